@@ -389,7 +389,9 @@ fn bench(cluster: &Cluster) {
         let entries = f64::from(u32::try_from(moved("ogee_wal_entries_total")).expect("few"));
         assert!(entries >= writes + 8.0, "{entries} entries for {writes} writes");
         assert!(moved("ogee_data_written_bytes_total") >= 8 << 20, "{after}");
-        assert!(moved("ogee_wal_written_bytes_total") >= 8 << 20 && moved("ogee_wal_flushes_total") > 0, "{after}");
+        // The large writes of the filling do not go through the log.
+        let logged = f64::from(u32::try_from(moved("ogee_wal_written_bytes_total")).expect("few"));
+        assert!(logged >= writes * 4096.0 && moved("ogee_wal_flushes_total") > 0, "{after}");
         assert!(moved("ogee_raft_applied_entries_total") > 0, "{after}");
     }
     let led: u64 = after.iter().map(|page| metric(page, "ogee_raft_groups_led")).sum();

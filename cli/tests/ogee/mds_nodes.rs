@@ -58,8 +58,8 @@ fn a_cluster_outlives_the_node_that_it_began_with() {
     let nodes = ["second", "third"].map(|name| Node::join(&cluster, name));
     let all = format!("{},{},{}", cluster.mds[0], nodes[0].addr, nodes[1].addr);
     until("three voters", || votes(&cluster.json(&["mds", "ls", "--mds", &all])).len() == 3);
-    let status = cluster.run(&["status", "--mds", &all]);
-    assert!(String::from_utf8_lossy(&status.stdout).contains("; 1 more may fail"), "{status:?}");
+    // A voter counts once it has caught up.
+    until("1 more may fail", || String::from_utf8_lossy(&cluster.run(&["status", "--mds", &all]).stdout).contains("; 1 more may fail"));
     assert!(cluster.refused(&["mds", "rm", "9", "--mds", &all], 3).contains("ogee mds ls"));
     assert_eq!(cluster.json(&["mds", "rm", "1", "--mds", &all])["removed"], 1);
     assert_eq!(cluster.json(&["mds", "rm", "1", "--mds", &all])["removed"], 1, "it may be repeated");
