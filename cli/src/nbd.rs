@@ -129,7 +129,7 @@ impl ServeArgs {
         if self.read_only || volume.snapshot.is_some() {
             OpenMode::ReadOnly
         } else {
-            OpenMode::ReadWrite { steal: self.steal }
+            OpenMode::ReadWrite { steal: false }
         }
     }
 }
@@ -275,16 +275,7 @@ async fn open_all(
     if let (Some(claim), [only]) = (claim, &looked[..]) {
         claim.identify_nameless(only.volume_id)?;
     }
-    // Those last that somebody may lose.
-    let mut order: Vec<usize> = (0..looked.len()).collect();
-    order.sort_by_key(|index| looked[*index].takes);
-    let mut opened: Vec<(usize, Volume)> = vec![];
-    for index in order {
-        let Looked { name, volume_id, .. } = &looked[index];
-        let volume = open_same(&cluster, name, args.mode(name), *volume_id).await?;
-        volumes.push(volume.clone());
-        opened.push((index, volume));
-    }
+    let mut opened = attach_all(&cluster, args, &looked, volumes).await?;
     opened.sort_by_key(|(index, _)| *index);
     place.volumes.are(opened.iter().map(|(_, volume)| volume.clone()).collect());
     let export = |(index, volume): (usize, Volume)| Export {
@@ -294,6 +285,49 @@ async fn open_all(
         device: volume,
     };
     Ok((place, opened.into_iter().map(export).collect()))
+}
+
+/// Attaches the volumes; each comes with its place in `looked`. At most one is taken from a running
+/// client, and that one last: if a second attach failed, the first client would have lost its disk
+/// for nothing.
+async fn attach_all(
+    cluster: &Cluster,
+    args: &ServeArgs,
+    looked: &[Looked<'_>],
+    volumes: &mut Vec<Volume>,
+) -> Result<Vec<(usize, Volume)>, CliError> {
+    let one_is_attached = looked.iter().filter(|one| one.takes).count() == 1;
+    let (mut opened, mut in_use) = (vec![], vec![]);
+    for (index, Looked { name, volume_id, takes, .. }) in looked.iter().enumerate() {
+        if args.steal && *takes && one_is_attached {
+            in_use.push(index);
+            continue;
+        }
+        // This gets the volumes of a dead client too.
+        match open_same(cluster, name, args.mode(name), *volume_id).await {
+            Ok(volume) => {
+                volumes.push(volume.clone());
+                opened.push((index, volume));
+            }
+            Err(error) if args.steal && error.kind() == ErrorKind::Conflict => in_use.push(index),
+            Err(error) => return Err(error),
+        }
+    }
+    if let [first, second, ..] = in_use[..] {
+        let (first, second) = (looked[first].name, looked[second].name);
+        let text = format!(
+            "running clients have {first} and {second}, and --steal takes only one volume; stop \
+             those clients first (ogee volume info {first})"
+        );
+        return Err(CliError::new(ErrorKind::Conflict, text));
+    }
+    if let Some(index) = in_use.pop() {
+        let Looked { name, volume_id, .. } = looked[index];
+        let volume = open_same(cluster, name, OpenMode::ReadWrite { steal: true }, volume_id).await?;
+        volumes.push(volume.clone());
+        opened.push((index, volume));
+    }
+    Ok(opened)
 }
 
 /// Looks at a volume: whether it is there and this process could serve it. Nothing is attached.

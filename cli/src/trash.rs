@@ -20,6 +20,7 @@ Examples:
   ogee trash restore vm1@monday
   ogee trash rm vm1                        # for good, to have its space now
   ogee trash empty
+  ogee trash keep vm1 --hours 168          # a week, for this volume
 
 What is deleted stays for a day (trash_hours of the MDS), or until a disk is full. A rollback leaves what the volume held
 before as a snapshot here: restore it, and roll back to it.";
@@ -28,7 +29,9 @@ before as a snapshot here: restore it, and roll back to it.";
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum TrashCommand {
     /// What was deleted and can be brought back
-    #[command(after_help = "Example:\n  ogee trash ls --json")]
+    #[command(after_help = "Example:\n  ogee trash ls --json\n\n\
+        HOLDS is space on all disks that only the trash needs. Snapshots of one volume are counted\n\
+        together: for the newest one here, or as `snapshots` in ogee status while one is not deleted.")]
     Ls,
     /// Bring a volume or snapshot back
     #[command(after_help = "Examples:\n  ogee trash restore vm1\n  ogee trash restore vm1@monday --as monday2")]
@@ -39,6 +42,23 @@ pub(crate) enum TrashCommand {
     /// Delete everything for good that is in the trash
     #[command(after_help = "Example:\n  ogee trash empty")]
     Empty,
+    /// Set how long the trash keeps one volume and its snapshots when they are deleted later
+    #[command(after_help = "Examples:\n  ogee trash keep vm1 --hours 168\n  ogee trash keep vm1 --default")]
+    Keep(KeepArgs),
+}
+
+/// Arguments of `trash keep`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct KeepArgs {
+    /// The volume
+    #[arg(value_parser = VolumePath::parse)]
+    volume: VolumePath,
+    /// So many hours; with 0 no deletion and no rollback can be undone
+    #[arg(long, required_unless_present = "default")]
+    hours: Option<u32>,
+    /// As long as the cluster keeps everything else
+    #[arg(long, conflicts_with = "hours")]
+    default: bool,
 }
 
 /// Which one.
@@ -75,6 +95,8 @@ struct TrashView {
     #[serde(skip_serializing_if = "Option::is_none")]
     rolled_back_to: Option<String>,
     size_bytes: u64,
+    /// Space on all disks that only the trash needs for it; null until a disk was counted.
+    held_bytes: Option<u64>,
     deleted_unix_ms: u64,
     until_unix_ms: u64,
 }
@@ -93,6 +115,7 @@ impl From<m::TrashItem> for TrashView {
             snapshot: Some(item.name).filter(|name| !name.is_empty()),
             rolled_back_to: Some(item.rolled_back_to).filter(|to| !to.is_empty()),
             size_bytes: item.size_bytes,
+            held_bytes: item.held_bytes,
             deleted_unix_ms: item.deleted_unix_ms,
             until_unix_ms: item.until_unix_ms,
         }
@@ -152,6 +175,11 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<(), 
             done.map_err(|e| call_failed(&format!("delete {} for good", item.name()), &e))?;
             out.result(&serde_json::json!({"deleted": item.name()}), |_| format!("{} is deleted for good", item.name()))
         }
+        TrashCommand::Keep(KeepArgs { volume, hours, .. }) => {
+            keep(&mds, &volume, hours).await?;
+            let kept = serde_json::json!({"volume": volume.to_string(), "trash_hours": hours});
+            out.result(&kept, |_| format!("trash time of {volume}: {}", describe_time(hours)))
+        }
         TrashCommand::Empty => {
             let done = mds.purge_trash(m::PurgeTrashRequest::default()).await;
             let m::PurgeTrashReply { purged, kept } = done.map_err(|e| call_failed("empty the trash", &e))?;
@@ -160,6 +188,25 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<(), 
                 _ => format!("{purged} deleted for good; {kept} stay, because clones stand on them (ogee trash ls)"),
             })
         }
+    }
+}
+
+/// Sets the trash time of a volume; `None`: the cluster's.
+pub(crate) async fn keep(
+    mds: &MdsClient,
+    volume: &VolumePath,
+    hours: Option<u32>,
+) -> Result<(), CliError> {
+    let done = mds.set_trash_time(m::SetTrashTimeRequest { path: volume.to_string(), hours }).await;
+    done.map(drop).map_err(|e| call_failed(&format!("set the trash time of {volume}"), &e))
+}
+
+/// A volume's trash time, for people.
+pub(crate) fn describe_time(hours: Option<u32>) -> String {
+    match hours {
+        None => "that of the cluster".to_owned(),
+        Some(0) => "none; deletions and rollbacks cannot be undone".to_owned(),
+        Some(hours) => counted(hours as usize, "hour"),
     }
 }
 
@@ -172,11 +219,13 @@ pub(crate) fn how_to_restore(what: &str, until_unix_ms: u64) -> String {
 }
 
 fn table(all: &[TrashView]) -> String {
-    let mut table = Table::new(&["NAME", "KIND", "ID", "SIZE", "DELETED", "GOES"]);
+    let mut table = Table::new(&["NAME", "KIND", "ID", "SIZE", "HOLDS", "DELETED", "GOES"]);
     for item in all {
         let kind = item.rolled_back_to.as_ref().map_or_else(|| item.kind.to_owned(), |to| format!("before rollback to {to}"));
         let (deleted, until) = (date(item.deleted_unix_ms), date(item.until_unix_ms));
-        table.row([item.name(), kind, item.id.to_string(), ByteLen(item.size_bytes).to_string(), deleted, until]);
+        let size = ByteLen(item.size_bytes).to_string();
+        let held = item.held_bytes.map_or("-".to_owned(), |bytes| ByteLen(bytes).to_string());
+        table.row([item.name(), kind, item.id.to_string(), size, held, deleted, until]);
     }
     format!("{table}{}", counted(all.len(), "item"))
 }

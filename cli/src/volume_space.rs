@@ -8,6 +8,7 @@ use crate::open::{close_volume, open_volume};
 use crate::output::Progress;
 use crate::sdk_error::io_failed;
 use crate::space::SpaceView;
+use crate::trash::describe_time;
 use crate::volume::{VolumeView, describe, stat};
 use clap::Args;
 use ogee_client::{BlockDevice, MdsClient, OpenMode, VolumeSpace};
@@ -33,6 +34,9 @@ pub(crate) struct InfoArgs {
 struct InfoView {
     #[serde(flatten)]
     volume: VolumeView,
+    /// How long the trash keeps it; absent: the cluster's time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    trash_hours: Option<u32>,
     /// Data that is seen, bytes of one replica; absent if it was not counted.
     #[serde(skip_serializing_if = "Option::is_none")]
     data_bytes: Option<u64>,
@@ -52,7 +56,7 @@ struct InfoView {
 /// # Errors
 /// There is no such volume, or the MDS does not answer.
 pub(crate) async fn info(context: &Context, mds: &MdsClient, args: &InfoArgs) -> Result<(), CliError> {
-    let volume = VolumeView::from(stat(mds, &args.volume).await?);
+    let found = stat(mds, &args.volume).await?;
     let space = match args.space_timeout {
         0 => Err("not asked for".to_owned()),
         seconds => {
@@ -64,13 +68,18 @@ pub(crate) async fn info(context: &Context, mds: &MdsClient, args: &InfoArgs) ->
         }
     };
     let view = InfoView {
-        volume,
+        trash_hours: found.trash_hours,
+        volume: found.into(),
         data_bytes: space.as_ref().ok().map(|space| space.data_bytes),
         own_bytes: space.as_ref().ok().map(|space| space.own_bytes),
         space_error: space.err(),
         space: SpaceView::ask(mds, &args.volume.to_string()).await,
     };
-    context.out.result(&view, |view| format!("{}\n{:<13} {}\n{:<13} {}", describe(&view.volume), "data", told(view), "space", on_disks(view)))
+    context.out.result(&view, |view| {
+        let trash = describe_time(view.trash_hours);
+        let more = [("trash time", trash), ("data", told(view)), ("space", on_disks(view))];
+        describe(&view.volume) + &more.map(|(name, text)| format!("\n{name:<13} {text}")).concat()
+    })
 }
 
 async fn count(context: &Context, args: &InfoArgs) -> Result<VolumeSpace, CliError> {

@@ -126,6 +126,8 @@ rpcs! {
     pub list_backup_parents(m::ListBackupParentsRequest) -> m::BackupParentList;
     /// Deletes something for good that is in the trash, or all of it.
     pub purge_trash(m::PurgeTrashRequest) -> m::PurgeTrashReply;
+    /// Sets how long the trash keeps one volume and its snapshots.
+    pub set_trash_time(m::SetTrashTimeRequest) -> m::Volume;
     /// What a volume takes on the disks, or the whole cluster if the path is empty.
     pub get_space(m::GetSpaceRequest) -> m::Space;
     /// Replicas of copysets, with addresses.

@@ -58,7 +58,7 @@ pub(crate) struct RestoreArgs {
     /// Leave it to snapclone as a task: --repo is the repository's name in its configuration
     #[arg(long)]
     detach: bool,
-    /// Roll a volume back: the new one takes its place, with its owner, sectors and limits. It must not be in use, and stays, with its snapshots, as
+    /// Roll a volume back: the new one takes its place, with its owner, sectors, limits and trash time. It must not be in use, and stays, with its snapshots, as
     /// VOLUME.replaced-TIME
     #[arg(long, conflicts_with_all = ["detach", "sector_size"])]
     replace: bool,
@@ -104,6 +104,10 @@ async fn look_first(cluster: &Cluster, args: &RestoreArgs) -> Result<Traits, Cli
 /// Gives the volume its name; what became of the one that had it.
 async fn name_it(cluster: &Cluster, temporary: &VolumePath, args: &RestoreArgs) -> Result<Option<Replaced>, CliError> {
     if args.replace {
+        let old = look_up(cluster, &VolumeRef { path: args.volume.clone(), snapshot: None }).await?;
+        if old.trash_hours.is_some() {
+            crate::trash::keep(cluster.mds(), temporary, old.trash_hours).await?;
+        }
         return take_place(cluster, temporary, &args.volume).await.map(Some);
     }
     rename(cluster, temporary, &args.volume).await.map(|()| None)

@@ -434,6 +434,9 @@ impl Mds for Node {
     async fn recover_trash(&self, _: Request<RecoverTrashRequest>) -> Answer<RecoverTrashReply> {
         absent()
     }
+    async fn set_trash_time(&self, _: Request<SetTrashTimeRequest>) -> Answer<Volume> {
+        absent()
+    }
     async fn purge_trash(&self, _: Request<PurgeTrashRequest>) -> Answer<PurgeTrashReply> {
         absent()
     }

@@ -89,6 +89,8 @@ async fn what_nobody_can_reach_leaves_the_disks() -> Result<()> {
     cluster.ok(&["rollback", "disk@good"])?;
     ensure!(cluster.ok(&["trash", "ls"])?.contains("before rollback to good"), "a rollback cannot be taken back");
     accounted(&cluster, SIZE * REPLICAS, "the count of what can be taken back")?;
+    let listed = cluster.json(&["trash", "ls", "--json"])?;
+    ensure!(listed[0]["held_bytes"] == SIZE * REPLICAS, "{listed}");
     cluster.ok(&["trash", "empty"])?;
     shrinks_to(&cluster, 1, "a rollback")?;
 
@@ -96,5 +98,32 @@ async fn what_nobody_can_reach_leaves_the_disks() -> Result<()> {
     let data = disk.read(SIZE - MIB, 1 << 20).await?;
     ensure!(data.to_vec().iter().all(|b| *b == 5), "the volume is not as it was at its snapshot");
     disk.detach().await?;
+    cluster.shut_down()
+}
+
+#[test]
+fn a_volume_may_have_its_own_trash_time() -> Result<()> {
+    let cluster = Cluster::start("trash-time", 3, 1)?;
+    let cases: [(&str, &[u64]); 3] =
+        [("--hours=168", &[168; 3]), ("--hours=0", &[]), ("--default", &[24; 3])];
+    for (option, expected) in cases {
+        cluster.ok(&["volume", "create", "before", "--size", "64M"])?;
+        cluster.ok(&["trash", "keep", "before", "--hours", "5"])?;
+        ensure!(cluster.json(&["volume", "info", "before", "--json"])?["trash_hours"] == 5);
+        cluster.ok(&["trash", "keep", "before", option])?;
+        cluster.ok(&["volume", "rename", "before", "disk"])?;
+        cluster.ok(&["snapshot", "create", "disk@s"])?;
+        cluster.ok(&["rollback", "disk@s"])?;
+        cluster.ok(&["snapshot", "rm", "disk@s"])?;
+        cluster.ok(&["volume", "rm", "disk"])?;
+        let listed = cluster.json(&["trash", "ls", "--json"])?;
+        let hours = |item: &serde_json::Value| {
+            let ms = item["until_unix_ms"].as_u64()? - item["deleted_unix_ms"].as_u64()?;
+            Some(ms.div_ceil(3_600_000))
+        };
+        let kept: Vec<_> = listed.as_array().context("a list")?.iter().filter_map(hours).collect();
+        ensure!(kept == expected, "{option}: {listed}");
+        cluster.ok(&["trash", "empty"])?;
+    }
     cluster.shut_down()
 }

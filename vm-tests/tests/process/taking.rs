@@ -151,6 +151,7 @@ async fn a_refused_command_takes_no_volume_from_its_client() -> Result<()> {
         (&["nbd", "map", "guest", "--steal", "--socket-dir", file], ""),
     ])?;
     attach_to_a_daemon(&cluster, &writer, &taken)?;
+    steal_two(&cluster, &writer, free).await?;
 
     let info = cluster.json(&["volume", "info", "guest", "--json"])?;
     ensure!(info["attached_by"] == "the guest" && !writer.volume.is_fenced(), "{info}");
@@ -164,6 +165,17 @@ async fn a_refused_command_takes_no_volume_from_its_client() -> Result<()> {
     wait_for("the client to lose its volume", PATIENCE, || Ok(writer.task.is_finished().then_some(())))?;
     ensure!(writer.stop().await.is_err(), "its writes fail");
     cluster.shut_down()
+}
+
+/// Two volumes cannot be taken in one step, so neither is.
+async fn steal_two(cluster: &Cluster, writer: &Writer, socket: &str) -> Result<()> {
+    cluster.ok(&["volume", "create", "second", "--size", "64M"])?;
+    let second = Writer::start(cluster, "second").await?;
+    second.goes_on()?;
+    let words = ["nbd", "serve", "guest", "other", "second", "--steal", "--socket", socket];
+    check(cluster, writer, &[(&words, "takes only one volume")])?;
+    second.goes_on()?;
+    second.stop().await
 }
 
 /// The same by `ogee vhost-blk attach`, which asks a daemon with many volumes.

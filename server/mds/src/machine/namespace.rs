@@ -7,7 +7,7 @@ use super::command::{Outcome, VolumeInfo};
 use super::info;
 use super::row::{
     AttachRow, Counter, DeletedSnapshotRow, DirectoryRow, EntryRow, LayerRow, PoolNameRow, PoolRow, SnapshotNameRow, SnapshotRow,
-    VolumeOptionsRow, VolumeRow,
+    TrashTimeRow, VolumeOptionsRow, VolumeRow,
 };
 use super::tx::Tx;
 use super::{Step, layers, snapshots, trash};
@@ -265,6 +265,7 @@ pub(crate) fn remove(tx: &mut Tx<'_>, id: VolumeId, head: LayerId) -> Step<()> {
     }
     tx.delete::<VolumeRow>(&id);
     tx.delete::<VolumeOptionsRow>(&id);
+    tx.clear::<TrashTimeRow>(&id)?;
     layers::retire_head(tx, head)
 }
 

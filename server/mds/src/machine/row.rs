@@ -34,7 +34,7 @@ pub(crate) use topology::{
     ChunkserverRow, ChunkserverUuidRow, CopysetRow, HostedRow, IdentityRow, MoveRow, MoveState, OutReason, OutRow,
     PoolNameRow, PoolRow, RebalancePausedRow, ReplicaRow,
 };
-pub(crate) use trash::{DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy};
+pub(crate) use trash::{DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, TrashTimeRow};
 
 /// A row of a table.
 pub(crate) trait Row: Serialize + DeserializeOwned {
@@ -105,6 +105,7 @@ tables! {
     DeletedVolumeRow = 45 "deleted volumes" key VolumeId,
     DeletedSnapshotRow = 46 "deleted snapshots" key VolumeSnapshotId,
     RebalancePausedRow = 49 "rebalance paused" key (),
+    TrashTimeRow = 50 "trash times" key VolumeId,
 }
 
 /// How far the log is applied. Written in the batch of every entry.

@@ -15,7 +15,8 @@
 
 use super::command::{Expected, Outcome};
 use super::row::{
-    ChildRow, DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, DirectoryRow, Hold, LayerRow, SnapshotNameRow, SnapshotRow, VolumeRow,
+    ChildRow, DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, DirectoryRow, Hold, LayerRow,
+    SnapshotNameRow, SnapshotRow, TrashTimeRow, VolumeRow,
 };
 use super::snapshots::NewSnapshot;
 use super::tx::Tx;
@@ -46,6 +47,8 @@ pub(crate) enum TrashCommand {
     PurgeVolume { volume: VolumeId },
     /// Deletes a snapshot for good.
     PurgeSnapshot { snapshot: VolumeSnapshotId },
+    /// Sets how long later deletions of this volume are kept; `None`: the cluster's time.
+    SetTime { path: String, hours: Option<u32> },
 }
 
 /// Carries out a command.
@@ -74,7 +77,20 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &TrashCommand, now_unix_ms: u64) -> 
         TrashCommand::RecoverSnapshot { snapshot, name } => recover_snapshot(tx, *snapshot, name),
         TrashCommand::PurgeVolume { volume } => purge_volume(tx, *volume),
         TrashCommand::PurgeSnapshot { snapshot } => purge_snapshot(tx, *snapshot),
+        TrashCommand::SetTime { path, hours } => {
+            let (id, row) = namespace::volume(tx, path)?;
+            match *hours {
+                Some(hours) => tx.put(&id, &TrashTimeRow { hours }),
+                None => tx.delete::<TrashTimeRow>(&id),
+            }
+            Ok(Outcome::Volume(Box::new(info::volume(tx, id, &row)?)))
+        }
     }
+}
+
+/// The volume's own trash time, if it has one.
+pub(crate) fn hours_of(tx: &Tx<'_>, volume: VolumeId) -> Step<Option<u32>> {
+    Ok(tx.get::<TrashTimeRow>(&volume)?.map(|row| row.hours))
 }
 
 /// Whether a volume is in the trash.

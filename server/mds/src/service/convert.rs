@@ -32,6 +32,7 @@ pub(crate) fn volume(v: VolumeInfo, options: VolumeOptionsRow, flatten: Progress
         limits: Some(options.limits.into()),
         sector_bytes: options.sector_bytes,
         backup: None,
+        trash_hours: None,
     }
 }
 

@@ -133,6 +133,7 @@ calls! {
         offer_copy(CopyPiece) -> OfferCopyReply;
         finish_recovery(FinishRecoveryRequest) -> RecoveryResult;
         purge_trash(PurgeTrashRequest) -> PurgeTrashReply;
+        set_trash_time(SetTrashTimeRequest) -> Volume;
         get_space(GetSpaceRequest) -> Space;
     }
     // Not for who has only a client's certificate.

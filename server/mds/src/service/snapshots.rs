@@ -126,7 +126,7 @@ impl Core {
             core.wait_ready(snapshot).await?;
             let row: VolumeRow = core.read(|tx| Ok(tx.get(&volume)?.ok_or(Refusal::VolumeGone)?))?;
             let ends = row.attached.filter(|_| r.detach).map(|a| a.epoch);
-            let command = match core.trash.until() {
+            let command = match core.trash_until(&path)? {
                 // Nodes of older builds may be there.
                 _ if core.level()? == 0 => Command::RollbackVolume { path, snapshot: name, ends },
                 Some(until_unix_ms) => Command::Trash(TrashCommand::Rollback { path, snapshot: name, ends, until_unix_ms }),

@@ -57,10 +57,17 @@ impl Spaces {
     }
 }
 
+/// Something in the trash. Bytes that several snapshots there share count for the newest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum TrashEntry {
+    Volume(VolumeId),
+    Snapshot(VolumeSnapshotId),
+}
+
 /// Who needs a part of a layer, the strongest claim last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Need {
-    Trash,
+    Trash(TrashEntry),
     Snapshots,
     Volume,
 }
@@ -72,6 +79,8 @@ struct Accounts {
     /// What volumes that are not in the trash stand on; `None` for one that is.
     chains: HashMap<VolumeId, Option<Vec<ParentRef>>>,
     sums: mds::Space,
+    /// The parts of `sums.trash_bytes`.
+    trash: BTreeMap<TrashEntry, u64>,
 }
 
 impl Accounts {
@@ -93,7 +102,8 @@ impl Accounts {
         Ok(match () {
             () if stands_on_it => Need::Volume,
             () if has_clones(tx, &row)? => Need::Snapshots,
-            () if gone || has_snapshot(tx, id)? => Need::Trash,
+            () if has_snapshot(tx, id)? => Need::Trash(TrashEntry::Snapshot(id)),
+            () if gone => Need::Trash(TrashEntry::Volume(row.volume)),
             () => Need::Snapshots,
         })
     }
@@ -114,7 +124,8 @@ impl Accounts {
             needs.push(self.need(tx, snapshot)?);
         }
         let newest = match row.head {
-            true => Some(if self.chain(tx, row.volume)?.is_some() { Need::Volume } else { Need::Trash }),
+            true if self.chain(tx, row.volume)?.is_some() => Some(Need::Volume),
+            true => Some(Need::Trash(TrashEntry::Volume(row.volume))),
             false => needs.pop(),
         };
         self.charge(newest, space.newest_bytes);
@@ -126,7 +137,10 @@ impl Accounts {
         let sum = match need {
             Some(Need::Volume) => &mut self.sums.volume_bytes,
             Some(Need::Snapshots) => &mut self.sums.snapshot_bytes,
-            Some(Need::Trash) => &mut self.sums.trash_bytes,
+            Some(Need::Trash(entry)) => {
+                *self.trash.entry(entry).or_default() += bytes;
+                &mut self.sums.trash_bytes
+            }
             None => &mut self.sums.unread_bytes,
         };
         *sum += bytes;
@@ -137,18 +151,30 @@ impl Core {
     pub(crate) async fn get_space(&self, r: mds::GetSpaceRequest) -> Result<mds::Space, CallError> {
         self.lead().await?;
         let of = if r.path.is_empty() { None } else { Some(self.volume_at(&names::path("path", &r.path)?)?) };
+        Ok(self.accounts(of).await?.sums)
+    }
+
+    /// Bytes on all disks that only the trash needs; `None` until a disk was counted.
+    pub(super) async fn held_by_trash(
+        &self,
+    ) -> Result<Option<BTreeMap<TrashEntry, u64>>, CallError> {
+        let accounts = self.accounts(None).await?;
+        Ok((accounts.sums.counted > 0).then_some(accounts.trash))
+    }
+
+    async fn accounts(&self, of: Option<VolumeId>) -> Result<Accounts, CallError> {
         let ids: Vec<ChunkserverId> =
             self.read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?))?.into_iter().map(|(id, _)| id).collect();
         let (mut sums, layers) = self.spaces.of(&ids);
         if of.is_some() {
             (sums.log_bytes, sums.metadata_bytes) = (0, 0);
         }
-        let mut accounts = Accounts { of, chains: HashMap::new(), sums };
+        let mut accounts = Accounts { of, chains: HashMap::new(), sums, trash: BTreeMap::new() };
         let layers: Vec<_> = layers.into_iter().collect();
         for some in layers.chunks(LAYERS_AT_ONCE) {
             self.read(|tx| some.iter().try_for_each(|(layer, space)| accounts.add(tx, *layer, space)))?;
             tokio::task::yield_now().await;
         }
-        Ok(accounts.sums)
+        Ok(accounts)
     }
 }

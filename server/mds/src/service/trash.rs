@@ -1,10 +1,11 @@
 //! Calls about the trash, and the duty of emptying it.
 
+use super::space::TrashEntry;
 use super::status::CallError;
-use super::{Core, names};
+use super::{Core, names, volumes};
 use crate::machine::command::{Command, DecodeError, Outcome};
 use crate::machine::row::{DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, SnapshotRow, VolumeRow};
-use crate::machine::trash::TrashCommand;
+use crate::machine::trash::{TrashCommand, hours_of};
 use crate::machine::{Step, namespace};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{VolumeId, VolumeSnapshotId};
@@ -34,12 +35,6 @@ impl Trash {
         Self { keep, next: Mutex::new(None) }
     }
 
-    /// When something that is deleted now goes for good; `None`: at once.
-    pub(crate) fn until(&self) -> Option<u64> {
-        let keep = u64::try_from(self.keep.as_millis()).unwrap_or(u64::MAX);
-        (keep > 0).then(|| clock::unix_ms().saturating_add(keep))
-    }
-
     fn is_due(&self) -> bool {
         let next = *self.next.lock().unwrap_or_else(PoisonError::into_inner);
         next.is_none_or(|at| clock::now() >= at)
@@ -62,22 +57,44 @@ fn everything(tx: &crate::machine::tx::Tx<'_>) -> Step<Vec<(u64, u64, TrashComma
 }
 
 impl Core {
+    /// When this volume, or a snapshot of it, goes for good if it is deleted now; `None`: at once.
+    pub(super) fn trash_until(&self, path: &str) -> Result<Option<u64>, CallError> {
+        let hours = match self.volume_at(path) {
+            Ok(volume) => self.read(|tx| hours_of(tx, volume))?,
+            // A folder, or a repeated call: the command finds out which.
+            Err(CallError::Refused(_)) => None,
+            Err(error) => return Err(error),
+        };
+        let keep = hours.map_or(self.trash.keep, |hours| Duration::from_hours(hours.into()));
+        let keep = u64::try_from(keep.as_millis()).unwrap_or(u64::MAX);
+        Ok((keep > 0).then(|| clock::unix_ms().saturating_add(keep)))
+    }
+
+    pub(crate) async fn set_trash_time(
+        &self,
+        r: mds::SetTrashTimeRequest,
+    ) -> Result<mds::Volume, CallError> {
+        let command = TrashCommand::SetTime { path: names::path("path", &r.path)?, hours: r.hours };
+        self.lead().await?;
+        self.described(volumes::volume(self.propose(None, Command::Trash(command)).await?)?)
+    }
+
     /// Refuses while nodes of older builds may be there, which know no trash: nobody loses for good
     /// what was to be kept.
-    async fn check_trash(&self) -> Result<(), CallError> {
-        self.lead().await?;
+    fn check_trash(&self) -> Result<(), CallError> {
         if self.level()? == 0 { Err(CallError::NoTrashYet) } else { Ok(()) }
     }
 
     /// Without a trash it is deleted at once.
     pub(crate) async fn discard_volume(&self, id: Id, r: mds::DiscardVolumeRequest) -> Result<mds::Discarded, CallError> {
         let (path, owner, takes) = (names::path("path", &r.path)?, names::owner(&r.owner)?, r.take);
-        let Some(until_unix_ms) = self.trash.until() else {
+        self.lead().await?;
+        let Some(until_unix_ms) = self.trash_until(&path)? else {
             let request = mds::DeleteVolumeRequest { path, owner };
             let done = if takes { self.take_and_delete_volume(id, request).await } else { self.delete_volume(id, request).await };
             return done.map(|_| mds::Discarded::default());
         };
-        self.check_trash().await?;
+        self.check_trash()?;
         let command = TrashCommand::DiscardVolume { path, owner, takes, until_unix_ms };
         match self.propose(id, Command::Trash(command)).await? {
             Outcome::Volume(info) => {
@@ -93,11 +110,12 @@ impl Core {
 
     /// Without a trash it is deleted at once.
     pub(crate) async fn discard_snapshot(&self, id: Id, r: mds::DeleteSnapshotRequest) -> Result<mds::Discarded, CallError> {
-        let Some(until_unix_ms) = self.trash.until() else {
+        let (path, name) = (names::path("path", &r.path)?, names::snapshot(&r.name)?);
+        self.lead().await?;
+        let Some(until_unix_ms) = self.trash_until(&path)? else {
             return self.delete_snapshot(id, r).await.map(|_| mds::Discarded::default());
         };
-        let (path, name) = (names::path("path", &r.path)?, names::snapshot(&r.name)?);
-        self.check_trash().await?;
+        self.check_trash()?;
         let _turn = self.ops.wait(self.volume_at(&path)?).await;
         self.propose(id, Command::Trash(TrashCommand::DiscardSnapshot { path, name, until_unix_ms })).await?;
         Ok(mds::Discarded { until_unix_ms })
@@ -105,12 +123,15 @@ impl Core {
 
     pub(crate) async fn list_trash(&self) -> Result<mds::TrashList, CallError> {
         self.lead().await?;
+        let held = self.held_by_trash().await?;
+        let held_by = |entry| held.as_ref().map(|held| held.get(&entry).copied().unwrap_or(0));
         let items = self.read(|tx| {
             let mut items = vec![];
             for (volume, deleted) in tx.scan::<DeletedVolumeRow>(&(), None, usize::MAX)? {
                 let row: VolumeRow = tx.expect(&volume)?;
                 items.push(mds::TrashItem {
                     volume: volume.0,
+                    held_bytes: held_by(TrashEntry::Volume(volume)),
                     path: deleted.path,
                     size_bytes: row.size_bytes,
                     deleted_unix_ms: deleted.deleted_unix_ms,
@@ -123,6 +144,7 @@ impl Core {
                 let of: VolumeRow = tx.expect(&row.volume)?;
                 items.push(mds::TrashItem {
                     snapshot: snapshot.0,
+                    held_bytes: held_by(TrashEntry::Snapshot(snapshot)),
                     path: namespace::path_of(tx, of.directory, &of.name)?,
                     name: deleted.name,
                     size_bytes: row.size_bytes,

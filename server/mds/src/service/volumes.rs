@@ -5,6 +5,7 @@ use super::{Core, convert, names};
 use crate::machine::command::{Command, Outcome, VolumeInfo};
 use crate::machine::namespace::Which;
 use crate::machine::row::{ScheduleRow, VolumeOptionsRow};
+use crate::machine::trash::hours_of;
 use crate::machine::taking::TakingCommand;
 use crate::machine::{flatten, info, options};
 use ogee_common::id::VolumeId;
@@ -36,7 +37,9 @@ impl Core {
     pub(super) fn described(&self, info: VolumeInfo) -> Result<mds::Volume, CallError> {
         let options = self.read(|tx| options::of(tx, info.id))?;
         let backup = self.backup_below(info.layer)?;
-        Ok(mds::Volume { backup, ..convert::volume(info, options, flatten::Progress::default()) })
+        let trash_hours = self.read(|tx| hours_of(tx, info.id))?;
+        let volume = convert::volume(info, options, flatten::Progress::default());
+        Ok(mds::Volume { backup, trash_hours, ..volume })
     }
 
     pub(crate) async fn create_volume(&self, id: Id, r: mds::CreateVolumeRequest) -> Result<mds::Volume, CallError> {
@@ -113,7 +116,9 @@ impl Core {
         self.lead().await?;
         let (layer, volume) = self.read(|tx| {
             let (id, row) = which.find(tx)?;
-            Ok((row.layer, convert::volume(info::volume(tx, id, &row)?, options::of(tx, id)?, flatten::progress(tx, id)?)))
+            let (options, progress) = (options::of(tx, id)?, flatten::progress(tx, id)?);
+            let volume = convert::volume(info::volume(tx, id, &row)?, options, progress);
+            Ok((row.layer, mds::Volume { trash_hours: hours_of(tx, id)?, ..volume }))
         })?;
         Ok(mds::Volume { backup: self.backup_below(layer)?, ..volume })
     }

@@ -37,3 +37,10 @@ pub(crate) struct DeletedSnapshotRow {
     /// When it goes for good.
     pub(crate) until_unix_ms: u64,
 }
+
+/// How long the trash keeps one volume and its snapshots. Without a row the cluster's time holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TrashTimeRow {
+    /// 0: they are deleted at once.
+    pub(crate) hours: u32,
+}

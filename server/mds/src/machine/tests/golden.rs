@@ -186,6 +186,7 @@ fn other_rows(l: &mut Lines) {
     l.row(&ChunkserverId(1), &IdentityRow { incarnation: 77, promised: 300 });
     age_rows(l);
     l.row(&(), &RebalancePausedRow { since_unix_ms: 1000 });
+    l.row(&VolumeId(2), &TrashTimeRow { hours: 72 });
     let (deleted_unix_ms, until_unix_ms) = (1000, 2000);
     l.row(&VolumeId(2), &DeletedVolumeRow { path: "f/a".into(), deleted_unix_ms, until_unix_ms });
     for why in [DeletedWhy::Deleted, DeletedWhy::RolledBack { to: "v0".into() }] {
@@ -332,7 +333,7 @@ fn newest_commands() -> impl Iterator<Item = Command> {
     commands.into_iter().chain(trash_commands().map(Command::Trash))
 }
 
-fn trash_commands() -> [TrashCommand; 7] {
+fn trash_commands() -> [TrashCommand; 8] {
     let (path, name, until_unix_ms) = (String::from("f/a"), String::from("s"), 2000);
     [
         TrashCommand::DiscardVolume { path: path.clone(), owner: "ann".into(), takes: true, until_unix_ms },
@@ -342,6 +343,7 @@ fn trash_commands() -> [TrashCommand; 7] {
         TrashCommand::RecoverSnapshot { snapshot: VolumeSnapshotId(300), name },
         TrashCommand::PurgeVolume { volume: VolumeId(300) },
         TrashCommand::PurgeSnapshot { snapshot: VolumeSnapshotId(300) },
+        TrashCommand::SetTime { path: "f/a".into(), hours: Some(72) },
     ]
 }
 
