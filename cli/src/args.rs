@@ -23,7 +23,7 @@ use crate::verify::VerifyCommand;
 use crate::snapshot::{CloneArgs, RollbackArgs, SnapshotCommand};
 use crate::task::TaskCommand;
 use crate::tls::TlsCommand;
-use crate::vhost_many::{self, VhostArgs};
+use crate::vhost::{self, VhostArgs};
 use crate::volume::VolumeCommand;
 use clap::error::ErrorKind as ClapKind;
 use clap::{Parser, Subcommand};
@@ -127,7 +127,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Task(TaskCommand),
     /// Serve volumes to virtual machines (QEMU, libvirt) over vhost-user sockets: one in the foreground, or many by serve, attach, detach
-    #[command(after_help = vhost_many::EXAMPLES)]
+    #[command(after_help = vhost::EXAMPLES)]
     VhostBlk(Box<VhostArgs>),
     /// Print what libvirt has to be told to use a volume: a disk element, or a whole domain
     #[command(after_help = libvirt::EXAMPLES)]

@@ -2,10 +2,10 @@
 //!
 //! SHA-256 cannot skip zeros: 16 TiB of them take hours. `--tree` can (`tree_hash.rs`).
 
-use crate::connect::Context;
+use crate::connect::{Context, open_for_reading};
 use crate::copy_out::{Sink, copy_out};
 use crate::error::CliError;
-use crate::open::{close_volume, open_for_reading};
+use crate::open::close_volume;
 use crate::output::{Progress, elapsed_ms};
 use crate::tree_hash::TreeHash;
 use clap::Args;

@@ -7,10 +7,12 @@
 use crate::dev;
 use crate::error::{CliError, ErrorKind};
 use crate::host_conf::{self, HostConf};
+use crate::open::open_volume;
 use crate::output::Output;
 use crate::sdk_error::call_failed;
 use clap::Args;
-use ogee_client::{BackupOpener, Cluster, ClusterConfig, LimitsPolicy, MdsClient};
+use ogee_client::{BackupOpener, Cluster, ClusterConfig, LimitsPolicy, MdsClient, OpenMode, Volume};
+use ogee_common::name::VolumeRef;
 use ogee_proto::net::{Network, TlsConfig};
 use ogee_snapclone::Repositories;
 use ogee_snapclone::service::SnapcloneConfig;
@@ -213,6 +215,16 @@ impl Context {
         let text = "no cluster is named: give --mds HOST:PORT or set OGEE_MDS; for a local one: ogee dev up";
         Err(CliError::new(ErrorKind::Usage, text))
     }
+}
+
+/// Opens for reading. A failure to close later is only a warning, because everything was read.
+///
+/// # Errors
+/// As [`open_volume`].
+pub(crate) async fn open_for_reading(context: &Context, name: &VolumeRef) -> Result<(Cluster, Volume), CliError> {
+    let cluster = context.copying_cluster()?;
+    let volume = open_volume(&cluster, name, OpenMode::ReadOnly).await?;
+    Ok((cluster, volume))
 }
 
 fn connect(config: ClusterConfig) -> Result<Cluster, CliError> {

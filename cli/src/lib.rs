@@ -3,7 +3,7 @@
 //! | file or folder | what |
 //! | --- | --- |
 //! | `args.rs` | the command line as a whole; arguments of a group are in the group's file |
-//! | `connect.rs`, `host_conf.rs`, `open.rs` | which cluster; open and close a volume |
+//! | `connect.rs`, `host_conf.rs` | which cluster |
 //! | `setup/` | `setup`: the configuration of a host |
 //! | `manual.rs` | the man pages and shell completion, for packages |
 //! | `cluster.rs` | `status`, `cluster`, `pool` |
@@ -14,20 +14,19 @@
 //! | `export/`, `checksum.rs`, `tree_hash.rs`, `copy_out.rs` | `export`, `checksum`; reading a whole volume in order |
 //! | `import_diff.rs`, `rbd_diff.rs` | `import-diff`: what changed between two snapshots, applied to a copy; its format |
 //! | `backup/`, `half_made.rs` | `backup`, `restore`; volumes that are being filled |
-//! | `vhost.rs`, `null_device.rs` | `vhost-blk` with one volume; the device of `--null` |
-//! | `vhost_many/` | `vhost-blk serve`, `attach`, `detach`, `ls`, `stats`: many volumes in one daemon |
+//! | `vhost/` | `vhost-blk` and its commands |
 //! | `libvirt.rs` | `libvirt-xml` |
 //! | `nbd.rs`, `nbd_tls.rs`, `nbd_metrics.rs`, `socket_access.rs` | `nbd serve`; mode and group of sockets |
 //! | `file_device.rs` | the device of `nbd serve --file`, for measurements |
 //! | `nbd_map/` | `nbd map`, `unmap`, `ls`: `/dev/nbdN` |
-//! | `volume_metrics.rs` | `/metrics` of `vhost-blk` |
 //! | `tls.rs` | `tls`: certificates |
 //! | `bench/` | `bench` |
 //! | `dev/` | `dev`: a cluster on this machine |
 //! | `daemon/` | `mds`, `chunkserver`, `snapclone` |
 //! | `task.rs` | `task`; leaving work to snapclone |
-//! | `error.rs`, `sdk_error.rs` | exit codes and the one line of an error |
-//! | `output/`, `logging.rs`, `signals.rs`, `names.rs` | tables, JSON, progress; logs; signals; names |
+//! | `output/`, `names.rs` | tables, JSON, progress; names |
+//!
+//! Errors with their exit codes, logs, signals and the opening of volumes are in [`ogee_host`].
 //!
 //! Invariants: an error is exactly one line on standard error, and its exit code is the one `ogee --help` documents;
 //! nothing is printed on standard output by a command that fails; a name or size is checked before anything is done;
@@ -37,13 +36,11 @@ mod args;
 mod backup;
 mod bench;
 mod checksum;
-mod claim;
 mod cluster;
 mod connect;
 mod copy_out;
 mod daemon;
 mod dev;
-mod error;
 mod export;
 mod file_device;
 mod half_made;
@@ -51,7 +48,6 @@ mod host_conf;
 mod image;
 mod import_diff;
 mod libvirt;
-mod logging;
 mod manual;
 mod mds;
 mod names;
@@ -59,36 +55,30 @@ mod nbd;
 mod nbd_map;
 mod nbd_metrics;
 mod nbd_tls;
-mod null_device;
-mod open;
 mod output;
 pub mod qcow2;
 mod qos;
 mod rbd_diff;
 mod scrub;
-mod sdk_error;
 mod setup;
-mod signals;
 mod snapshot;
 mod socket_access;
 mod space;
 mod sparse;
-mod take_over;
 mod task;
 mod tls;
 mod trash;
 mod tree_hash;
 mod verify;
 mod vhost;
-mod vhost_many;
 mod volume;
-mod volume_metrics;
 mod volume_space;
 
 use args::{Cli, Command, Parsed};
 use connect::Context;
 use error::{CliError, ErrorKind};
 use mds::MdsArgs;
+use ogee_host::{claim, error, logging, open, sdk_error, signals, volume_metrics};
 use output::Output;
 use std::ffi::OsString;
 use std::future::Future;
@@ -161,7 +151,7 @@ async fn act_as_client(context: Context, command: Command) -> Result<(), CliErro
         Command::Backup(command) => Box::pin(backup::run(c, command)).await,
         Command::Restore(args) => Box::pin(backup::run_restore(c, args)).await,
         Command::Task(command) => task::run(c, command).await,
-        Command::VhostBlk(args) => Box::pin(vhost_many::run(c, *args)).await,
+        Command::VhostBlk(args) => Box::pin(vhost::run(c, *args)).await,
         Command::Nbd(command) => nbd::run(c, command).await,
         Command::Bench(args) => Box::pin(bench::run(c, *args)).await,
         Command::Mds(MdsArgs { command: Some(command), .. }) => mds::run(c, command).await,

@@ -24,7 +24,7 @@ pub(crate) const EXAMPLES: &str = "\
 Examples:
   ogee libvirt-xml vm1                                    # what to add to a domain, and where
   ogee libvirt-xml vm1 --domain --memory 4G --vcpus 4 >vm1.xml && virsh define vm1.xml
-  ogee libvirt-xml data1 --device --target vdb >data1.xml && virsh attach-device vm1 data1.xml --live --config
+  ogee libvirt-xml data1 --device --target vdb             # a running machine: ogee vhost-blk plug
   ogee libvirt-xml team/db                                # on /run/ogee/team/db.sock
 
 Nothing is served by this: the host's daemon does that when the domain starts (docs/guide/libvirt.md).";

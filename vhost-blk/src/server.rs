@@ -1,6 +1,6 @@
 //! The server: one socket, front ends one after another, until stopped.
 //!
-//! Called by the CLI. While a front end is connected the next one waits in the socket's backlog; a front end that
+//! Called by the host's daemon. While a front end is connected the next one waits in the socket's backlog; a front end that
 //! disconnects (guest powered off, QEMU restarted or reconnecting) is followed by the next. Invariants: the next front end
 //! is served only when nothing of the previous one is in flight at the device, so a late write cannot overtake a new one;
 //! a stop closes the connection only after requests in flight are answered or `drain_timeout` is over. What stays
@@ -16,6 +16,7 @@ use crate::handover::HandOverTerms;
 use crate::identity::Identity;
 use crate::stats::VhostBlkStats;
 use crate::stop::{StopHandle, Waited, wait_for_one};
+use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use ogee_client::BlockDevice;
 use ogee_common::limits::{VHOST_CHAIN_DESCRIPTORS_MAX, VHOST_QUEUES_MAX, VHOST_STOP_DRAIN};
 use ogee_proto::unix_socket::{BoundSocket, ReservedSocket, SocketError};
@@ -395,6 +396,8 @@ impl<D: BlockDevice> VhostBlkServer<D> {
     /// Waits for the end of the connection; ends it if the server is to stop.
     fn watch(&self, connection: &Connection<D>, requests: Requests<D>) -> Result<ServeEnd, ServeError> {
         self.stats.count_connection();
+        let peer = getsockopt(&connection.stream, PeerCredentials);
+        self.stats.note_front_end(peer.map_or(0, |peer| peer.pid().cast_unsigned()));
         tracing::info!(target: "controlpath", socket = %self.config.socket.display(), "front end connected");
         let (gone, notifier) = new_event_consumer_and_notifier(EventFlag::NONBLOCK | EventFlag::CLOEXEC)
             .map_err(io_error("make connection event"))?;

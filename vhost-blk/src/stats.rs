@@ -4,6 +4,7 @@
 //! of slightly different moments. They live as long as the server, across front ends.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use tokio::sync::watch;
 
 /// Kinds of request that are counted apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,9 +71,20 @@ pub struct VhostBlkStats {
     connections: AtomicU64,
     connected: AtomicBool,
     resubmitted: AtomicU64,
+    pid: watch::Sender<Option<u32>>,
 }
 
 impl VhostBlkStats {
+    /// The process that connected last; 0 if it is in a namespace that cannot be seen from here.
+    #[must_use]
+    pub fn front_end_pid(&self) -> watch::Receiver<Option<u32>> {
+        self.pid.subscribe()
+    }
+
+    pub(crate) fn note_front_end(&self, pid: u32) {
+        self.pid.send_replace(Some(pid));
+    }
+
     /// The counts of a kind as of now.
     #[must_use]
     pub fn get(&self, kind: RequestKind) -> KindCounts {

@@ -191,6 +191,14 @@ impl Libvirt {
         run(command, &format!("virsh {}", arguments.join(" ")), VIRSH_LIMIT)
     }
 
+    /// Runs a program that calls virsh, as this libvirt's user; gives what it printed.
+    pub fn run_client(&self, program: &Path, arguments: &[&str]) -> Result<String> {
+        let program = program.to_string_lossy();
+        let mut command = Self::command(&program, &self.home());
+        command.env("LIBVIRT_DEFAULT_URI", self.uri()).args(arguments);
+        run(command, &format!("{program} {}", arguments.join(" ")), VIRSH_LIMIT)
+    }
+
     /// Writes an element into a file for `virsh`, and gives its path.
     ///
     /// # Errors

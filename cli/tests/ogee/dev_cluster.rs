@@ -429,8 +429,8 @@ fn serve(cluster: &Cluster) {
     let report = cluster.json(&["bench", "--vhost-socket", path, "--size", "4M", "--runtime", "1", "--ramp", "0"]);
     let page = scrape(ready["metrics"].as_str().expect("an address"));
     let reads = report["ios"].as_u64().expect("a count");
-    assert!(reads > 0 && metric(&page, "ogee_volume_ios_total{kind=\"read\"}") >= reads, "{report} {page}");
-    assert!(metric(&page, "ogee_volume_io_bytes_total{kind=\"read\"}") >= reads * 4096, "{page}");
+    assert!(reads > 0 && metric(&page, "ogee_volume_ios_total{volume=\"vms/vm2\",kind=\"read\"}") >= reads, "{report} {page}");
+    assert!(metric(&page, "ogee_volume_io_bytes_total{volume=\"vms/vm2\",kind=\"read\"}") >= reads * 4096, "{page}");
     assert!(cluster.refused(&["vhost-blk", "vms/vm2", "--socket", "other.sock"], 4).contains("--steal"));
     assert!(cluster.refused(&["volume", "rm", "vms/vm2"], 4).contains("vms/vm2"));
     signal("-TERM", &[server.id().to_string()]);

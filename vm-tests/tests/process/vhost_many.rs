@@ -596,3 +596,71 @@ fn under_a_renamed_guest(many: &mut Many<'_>, daemon: VhostBackend, posts: &[Pos
     all_go_on(posts).context("beside the new volume")?;
     Ok(daemon)
 }
+
+/// The volume is renamed, another one gets its name, and the daemon starts again with the old name.
+#[test]
+fn a_daemon_with_one_volume_follows_it_as_long_as_its_guest_runs() -> Result<()> {
+    let mut cluster = Cluster::start("vhost-one-names", 3, 1)?;
+    cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
+    let socket = cluster.folder().join("vm1.sock");
+    let claim = cluster.folder().join("vm1.sock.client");
+    let noted = |pid: u32| {
+        let is_noted = || Ok(std::fs::read_to_string(&claim)?.contains(&format!("guest {pid} ")).then_some(()));
+        wait_for("the guest in the claim", PATIENCE, is_noted)
+    };
+    let is_attached = |cluster: &Cluster| -> Result<bool> { Ok(cluster.json(&["volume", "info", "vm1", "--json"])?["attached"] == true) };
+    let daemon = cluster.serve_on("vm1", &socket)?;
+    let guest = Guest::new();
+    let inflight = Inflight::get(&mut connect(&socket, &guest), 1);
+    noted(std::process::id())?;
+    cluster.ok(&["volume", "rename", "vm1", "old"])?;
+    cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
+    daemon.kill();
+    let daemon = cluster.serve_on("vm1", &socket)?;
+    ensure!(goes_on(&socket, &guest, &inflight) && !is_attached(&cluster)?, "the guest lost its volume");
+
+    // Once the last front end has ended, the name counts.
+    let script = "import socket, sys; s = socket.socket(socket.AF_UNIX); s.connect(sys.argv[1]); s.recv(1)";
+    let mut last = std::process::Command::new("python3").args(["-c", script]).arg(&socket).spawn()?;
+    noted(last.id())?;
+    daemon.kill();
+    last.wait()?;
+    let daemon = cluster.serve_on("vm1", &socket)?;
+    ensure!(is_attached(&cluster)?, "nobody waits for the old volume");
+    ensure!(!goes_on(&socket, &guest, &inflight), "a guest went on with another volume");
+    daemon.stop()?;
+    cluster.shut_down()
+}
+
+/// Whether a guest that was served before is served again.
+fn goes_on(socket: &Path, guest: &Guest, inflight: &Inflight) -> bool {
+    let mut front = connect(socket, guest);
+    inflight.set(&mut front).is_ok() && vhost::VhostBackend::get_features(&front).is_ok()
+}
+
+/// The operator attaches a volume again while its guest still waits for the socket.
+#[test]
+fn a_waiting_guest_does_not_go_on_after_another_writer() -> Result<()> {
+    let cluster = Cluster::start("vhost-many-waits", 3, 1)?;
+    let mut many = Many::new(&cluster, "vhost-many-waits-daemon");
+    cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
+    let daemon = many.start()?;
+    many.json(&["attach", "vm1"])?;
+    let (socket, guest) = (many.socket("vm1"), Guest::new());
+    let inflight = Inflight::get(&mut connect(&socket, &guest), 1);
+    many.json(&["detach", "vm1", "--force"])?;
+    many.json(&["attach", "vm1"])?;
+    ensure!(goes_on(&socket, &guest, &inflight), "nobody else had it");
+
+    many.json(&["detach", "vm1", "--force"])?;
+    thief(&cluster, "vhost-many-waits-other", "vm1")?.stop()?;
+    many.json(&["attach", "vm1"])?;
+    ensure!(!goes_on(&socket, &guest, &inflight), "it would write over the other client's data");
+    daemon.kill();
+    let daemon = many.start()?;
+    ensure!(!goes_on(&socket, &guest, &inflight), "the next daemon has forgotten the other client");
+    let after_reset = Inflight::get(&mut connect(&socket, &guest), 1);
+    ensure!(goes_on(&socket, &guest, &after_reset), "a guest that was reset remembers nothing");
+    daemon.stop()?;
+    cluster.shut_down()
+}

@@ -28,6 +28,10 @@ mod runs;
 mod staff;
 mod world;
 
+/// As in the daemons.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> anyhow::Result<()> {
     runs::main()
 }

@@ -153,7 +153,7 @@ impl Net {
             for side in 0..2 {
                 let link = (connection.ends[side], connection.ends[1 - side]);
                 let way = &mut connection.ways[side];
-                if state.held.contains(&link) || state.dark.contains(&link.1) {
+                if way.flying.is_empty() || state.held.contains(&link) || state.dark.contains(&link.1) {
                     continue;
                 }
                 let mut news = false;

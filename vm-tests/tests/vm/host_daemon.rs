@@ -40,9 +40,11 @@ impl Host<'_> {
         self.cluster.ok(&[&["libvirt-xml", volume, "--socket", socket, "--queues", "2"], arguments].concat())
     }
 
-    fn attach(&self, volume: &str, guest: &str) -> Result<String> {
-        let control = self.libvirt.folder().join("vhost-blk.control");
-        self.cluster.ok(&["vhost-blk", "attach", volume, "--guest", guest, "--control", control.to_str().context("a plain path")?])
+    fn plug(&self, arguments: &[&str]) -> Result<String> {
+        let folder = self.libvirt.folder();
+        let control = format!("--control={}/vhost-blk.control", folder.display());
+        let words = [&["vhost-blk", "plug", "--guest", "one", &control], arguments].concat();
+        self.libvirt.run_client(&folder.join("ogee"), &words)
     }
 
     fn is_attached(&self, volume: &str) -> Result<bool> {
@@ -108,8 +110,7 @@ fn starting_a_domain_is_enough() -> Result<()> {
     let refused = libvirt.virsh(&["start", "one"]).err().context("a machine started without its disk")?;
     ensure!(format!("{refused:#}").contains("is it running?"), "{refused:#}");
     let daemon = host.daemon()?;
-    let data = libvirt.file("data.xml", &host.xml("team/data", &["--device", "--target", "vdb"])?)?;
-    libvirt.virsh(&["attach-device", "one", &data, "--config"])?;
+    host.plug(&["team/data"])?;
     let mut guest = libvirt.start_domain("one")?;
     ensure!(guest.console().has_heard(DATA_MARKER), "the guest does not see its data");
     ensure!(host.is_attached("vm1")? && host.is_attached("team/data")?, "a disk is served and not attached");
@@ -133,10 +134,11 @@ fn starting_a_domain_is_enough() -> Result<()> {
     let mut guest = libvirt.shell("one")?;
     ensure!(guest.run_ok("cat /mnt/note")? == "more", "the machine was restored with another disk");
 
-    // A disk that is plugged in is attached by hand, and goes with the machine all the same.
-    host.attach("extra", "one")?;
-    let extra = libvirt.file("extra.xml", &host.xml("extra", &["--device", "--target", "vdc"])?)?;
-    libvirt.virsh(&["attach-device", "one", &extra, "--live"])?;
+    // A disk that is plugged in goes with the machine too.
+    ensure!(host.plug(&["extra", "--target", "vda"]).is_err(), "two disks called vda");
+    ensure!(!host.is_attached("extra")?, "a refused disk stays attached");
+    host.plug(&["extra"])?;
+    ensure!(host.plug(&["extra"]).is_err() && host.is_attached("extra")?, "plugged in twice");
     guest.wait_until("test -e /sys/block/vdc", PATIENCE)?;
     drop(guest);
     libvirt.destroy("one")?;

@@ -20,12 +20,12 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::path::PathBuf;
 
 /// The version that is spoken.
-pub(crate) const VERSION: u32 = 1;
+pub const VERSION: u32 = 1;
 
 /// What a client may ask.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Request {
+pub enum Request {
     /// Attach a volume and serve it; answered when its socket can be connected to.
     Attach(Attach),
     /// Stop serving a volume and give it back; answered when that is done.
@@ -39,7 +39,7 @@ pub(crate) enum Request {
 /// See [`Request::Attach`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Attach {
+pub struct Attach {
     /// What and where.
     pub spec: Spec,
     /// Take it from the client that has it attached.
@@ -53,7 +53,7 @@ pub(crate) struct Attach {
 /// See [`Request::Detach`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Detach {
+pub struct Detach {
     /// Which.
     pub of: Which,
     /// Also under a front end, which loses its disk.
@@ -67,7 +67,7 @@ pub(crate) struct Detach {
 /// How an attached volume is named.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Which {
+pub enum Which {
     /// By its name; refused if several sockets have it.
     Volume(String),
     /// By its socket, an absolute path.
@@ -77,7 +77,7 @@ pub(crate) enum Which {
 /// An answer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Reply {
+pub enum Reply {
     /// An attach or detach is done.
     Done,
     /// What is attached, by socket.
@@ -91,7 +91,7 @@ pub(crate) enum Reply {
 /// How an attached volume is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Phase {
+pub enum Phase {
     /// It is being attached.
     Starting,
     /// Its socket is served.
@@ -106,7 +106,7 @@ pub(crate) enum Phase {
 
 impl Phase {
     /// The word for people.
-    pub(crate) const fn word(self) -> &'static str {
+    pub const fn word(self) -> &'static str {
         match self {
             Self::Starting => "starting",
             Self::Serving => "serving",
@@ -119,7 +119,7 @@ impl Phase {
 
 /// One attached volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Listed {
+pub struct Listed {
     /// Its name.
     pub volume: String,
     /// Where it is served.
@@ -143,7 +143,7 @@ pub(crate) struct Listed {
 
 /// What a volume did since it was attached.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Figures {
+pub struct Figures {
     /// Its name.
     pub volume: String,
     /// Where it is served.
@@ -162,7 +162,7 @@ pub(crate) struct Figures {
 
 /// What a volume did of one kind of IO.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct KindFigures {
+pub struct KindFigures {
     /// Which.
     pub kind: String,
     /// IOs that ended, well or not.
@@ -178,7 +178,7 @@ pub(crate) struct KindFigures {
 /// Why something was not done.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
-pub(crate) struct Refusal {
+pub struct Refusal {
     /// What a script can act on.
     #[serde(serialize_with = "write_kind", deserialize_with = "read_kind")]
     pub kind: ErrorKind,
@@ -188,7 +188,7 @@ pub(crate) struct Refusal {
 
 impl Refusal {
     /// A refusal.
-    pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into() }
     }
 }
@@ -238,7 +238,7 @@ struct Answered {
 ///
 /// # Errors
 /// [`ErrorKind::Usage`]: too long, no JSON of ours, or another version.
-pub(crate) fn parse_request(line: &[u8]) -> Result<Request, Refusal> {
+pub fn parse_request(line: &[u8]) -> Result<Request, Refusal> {
     let wrong = |text: String| Refusal::new(ErrorKind::Usage, text);
     if line.len() > VHOST_CONTROL_LINE_BYTES_MAX {
         return Err(wrong(format!("request: longer than {VHOST_CONTROL_LINE_BYTES_MAX} bytes")));
@@ -255,7 +255,7 @@ pub(crate) fn parse_request(line: &[u8]) -> Result<Request, Refusal> {
 ///
 /// # Errors
 /// A path that is not UTF-8 ([`ErrorKind::Usage`]).
-pub(crate) fn request_line(request: Request) -> Result<String, CliError> {
+pub fn request_line(request: Request) -> Result<String, CliError> {
     let asked = Asked { version: VERSION, request };
     let line = serde_json::to_string(&asked);
     line.map(|line| line + "\n").map_err(|e| CliError::caused(ErrorKind::Usage, "write the request as JSON", e))
@@ -263,7 +263,7 @@ pub(crate) fn request_line(request: Request) -> Result<String, CliError> {
 
 /// A reply as a line with its end.
 #[must_use]
-pub(crate) fn reply_line(reply: Reply) -> String {
+pub fn reply_line(reply: Reply) -> String {
     let line = serde_json::to_string(&Answered { version: VERSION, reply });
     line.expect("its only paths are sockets, which came as JSON and so are text") + "\n"
 }
@@ -272,7 +272,7 @@ pub(crate) fn reply_line(reply: Reply) -> String {
 ///
 /// # Errors
 /// No JSON of ours, or another version ([`ErrorKind::Failure`]); what the daemon refused.
-pub(crate) fn parse_reply(line: &[u8]) -> Result<Reply, CliError> {
+pub fn parse_reply(line: &[u8]) -> Result<Reply, CliError> {
     let wrong = |e| CliError::caused(ErrorKind::Failure, "read the daemon's answer", e);
     let answered: Answered = serde_json::from_slice(line).map_err(wrong)?;
     match (answered.version, answered.reply) {

@@ -1,6 +1,6 @@
 //! What the daemon does when it is asked: attach, detach, tell; and its start and end with all volumes.
 //!
-//! Called by the control socket and by `serve.rs`. Invariants: an attach or detach is answered after the state file has it, so that
+//! Called by the control socket and by `serve.rs` and `single.rs`. Invariants: an attach or detach is answered after the state file has it, so that
 //! what a client was told survives a kill; no lock is held while anything is waited for.
 
 use super::attachment::{Attachment, Begin, Ended, Until};
@@ -8,6 +8,7 @@ use super::book::Book;
 use super::guests::{self, Guest};
 use super::known::Known;
 use super::protocol::{Attach, Detach, Figures, Listed, Phase, Refusal, Reply, Request, Which};
+use super::single::Alone;
 use super::spec::Spec;
 use super::state::Kept;
 use super::table::Table;
@@ -16,30 +17,51 @@ use crate::open::{look_up, look_up_known};
 use ogee_client::Cluster;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::VolumeId;
+use ogee_common::limits::VHOST_ATTACHES_PARALLEL;
 use ogee_common::name::VolumeRef;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::{Arc, MutexGuard};
 use tokio::sync::{Semaphore, oneshot};
 
+/// How the daemon is told what to serve.
+pub(super) enum Entrance {
+    /// Through a control socket.
+    Control {
+        /// Absolute, for commands that are printed.
+        path: PathBuf,
+        /// Permission bits of sockets that are attached without their own.
+        socket_mode: Option<u32>,
+        /// Group of sockets that are attached without their own.
+        socket_group: Option<u32>,
+    },
+    /// Once, at its start.
+    Alone(Arc<Alone>),
+}
+
 /// What all volumes of the daemon have in common.
 pub(super) struct Site {
-    /// The control socket's absolute path, for commands that are printed.
-    pub(super) control: PathBuf,
+    pub(super) entrance: Entrance,
     /// The one connection to the cluster.
     pub(super) cluster: Cluster,
-    /// Permission bits of sockets that are attached without their own.
-    pub(super) socket_mode: Option<u32>,
-    /// Group of sockets that are attached without their own.
-    pub(super) socket_group: Option<u32>,
     /// One for each attach that may be under way.
     pub(super) attaches: Semaphore,
     /// What is attached, and where that is kept.
     pub(super) book: Book,
 }
 
+impl Site {
+    pub(super) fn new(entrance: Entrance, cluster: Cluster, book: Book) -> Self {
+        Self { entrance, cluster, book, attaches: Semaphore::new(VHOST_ATTACHES_PARALLEL) }
+    }
+
+    pub(super) fn alone(&self) -> Option<&Alone> {
+        if let Entrance::Alone(alone) = &self.entrance { Some(alone) } else { None }
+    }
+}
+
 /// Where the outcome of a first attempt is told.
-pub(super) type FirstAttempt = oneshot::Receiver<Result<(), Refusal>>;
+pub(super) type FirstAttempt = oneshot::Receiver<Result<(), CliError>>;
 
 /// The daemon.
 pub(super) struct Daemon {
@@ -153,14 +175,7 @@ impl Daemon {
             self.save().await?;
         }
         let attachment = self.add(Kept { spec, attach: Some(known), guest })?;
-        let started = self.begin(&attachment, Begin::Asked { steal }).await;
-        let ending = |_| Refusal::new(ErrorKind::Unavailable, "the daemon is ending");
-        if let Err(refusal) = started.map_err(ending).and_then(|outcome| outcome) {
-            // Not before what was opened on the way is given back.
-            attachment.wait_ended().await;
-            self.table().remove(&attachment);
-            return Err(refusal);
-        }
+        self.start(&attachment, Begin::Asked { steal }).await?;
         self.table().keep(&attachment, true);
         let Err(error) = self.save().await else { return Ok(()) };
         // A volume that the next daemon would not serve is not served by this one either.
@@ -172,6 +187,25 @@ impl Daemon {
             tracing::warn!(target: "controlpath", error = error.message, "state not written");
         }
         Err(error)
+    }
+
+    /// Serves the volume of a daemon without a control socket.
+    pub(super) async fn start_only(&self, attachment: &Arc<Attachment>, begin: Begin) -> Result<(), CliError> {
+        self.table().add(attachment)?;
+        self.table().keep(attachment, true);
+        self.start(attachment, begin).await
+    }
+
+    /// Waits for the first attempt at a volume that was added, and removes it if that fails.
+    async fn start(&self, attachment: &Arc<Attachment>, begin: Begin) -> Result<(), CliError> {
+        let ending = |_| Err(CliError::new(ErrorKind::Unavailable, "the daemon is ending"));
+        let started = self.begin(attachment, begin).await.unwrap_or_else(ending);
+        if started.is_err() {
+            // Not before what was opened on the way is given back.
+            attachment.wait_ended().await;
+            self.table().remove(attachment);
+        }
+        started
     }
 
     /// A volume that is served here had this name, and another one has it now: asks what the first is called.
@@ -267,7 +301,7 @@ impl Daemon {
             drop(tokio::spawn(guests::give_back(Arc::clone(&self.site), left)));
         }
         match ended {
-            Ended::GivenBack | Ended::NotAttached => Ok(()),
+            Ended::GivenBack | Ended::NotAttached | Ended::HandedOver => Ok(()),
             Ended::Failed(refusal) => Err(refusal),
         }
     }

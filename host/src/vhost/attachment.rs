@@ -16,27 +16,28 @@
 //! stolen but at the first attempt of a client that asked for it, and attached again only as `known.rs` has it; whoever waits for the end is told, also if
 //! the task panics.
 
-use super::daemon::Site;
+use super::daemon::{Entrance, Site};
 use super::guests::Guest;
-use super::known::{Found, Known, mode, taken};
+use super::known::{Known, Since};
 use super::protocol::{Figures, KindFigures, Listed, Phase, Refusal};
-use super::running::{Disk, Running, reserve};
+use super::running::{Disk, Running, ServerThread, reserve};
 use super::spec::Spec;
 use super::state::Kept;
 use crate::error::{CliError, ErrorKind};
-use crate::open::{look_up, look_up_incoming, look_up_known, open_same};
-use crate::vhost::shell_words;
+use crate::open::{give_back, look_up, look_up_incoming, look_up_known, open_same};
+use crate::shell_words;
 use ogee_client::{IncomingEnd, IncomingVolume, OpStats, OpenMode, Volume, VolumeStats};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::VolumeId;
-use ogee_common::limits::VHOST_REATTACH_PAUSE;
+use ogee_common::limits::{BOOT_PROFILE_RECORD_BYTES, VHOST_REATTACH_PAUSE};
 use ogee_common::name::{VolumePath, VolumeRef};
-use ogee_vhost_blk::VhostBlkStats;
+use ogee_proto::mds;
+use ogee_vhost_blk::{Identity, ServeEnd, VhostBlkStats};
+use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{oneshot, watch};
 
 /// What an attempt is made for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Begin {
     /// A client waits for it, the first time; if it fails, that is the end.
     Asked {
@@ -45,6 +46,8 @@ pub(super) enum Begin {
     },
     /// The state file has it, or it was served before; if it fails, it is tried again and again.
     Kept,
+    /// Another daemon has handed it over, and its server runs.
+    TakenOver(Box<Running>),
 }
 
 /// When it is served again.
@@ -63,6 +66,8 @@ pub(super) enum Ended {
     GivenBack,
     /// It was not attached by this daemon when it was told to end; a predecessor of the daemon may still have it.
     NotAttached,
+    /// Another daemon goes on with it.
+    HandedOver,
     /// It may still be attached.
     Failed(Refusal),
 }
@@ -184,43 +189,64 @@ impl Attachment {
         matches!(&*self.view(), View::Serving { stats, .. } if stats.is_connected())
     }
 
+    /// Whether a front end is connected; `None` if none has come yet.
+    pub(super) fn guest_is_there(&self) -> Option<bool> {
+        match &*self.view() {
+            View::Serving { stats, .. } => (stats.connections() > 0).then(|| stats.is_connected()),
+            // One may wait for the socket.
+            _ => Some(true),
+        }
+    }
+
+    /// The volume, while it is attached and served.
+    pub(super) fn volume(&self) -> Option<Volume> {
+        match &*self.view() {
+            View::Serving { disk, .. } => disk.volume(),
+            _ => None,
+        }
+    }
+
     /// Attaches and serves until told to end. The outcome of the first attempt goes to `first`.
-    pub(super) async fn keep(self: Arc<Self>, site: Arc<Site>, begin: Begin, first: oneshot::Sender<Result<(), Refusal>>) {
+    pub(super) async fn keep(self: Arc<Self>, site: Arc<Site>, begin: Begin, first: oneshot::Sender<Result<(), CliError>>) {
         let tell = TellEnd(&self);
         let ended = self.live(&site, begin, first).await;
         self.ended.send_replace(Some(ended));
         drop(tell);
     }
 
-    async fn live(&self, site: &Site, begin: Begin, first: oneshot::Sender<Result<(), Refusal>>) -> Ended {
-        let (mut end, mut first, mut attempt) = (self.end.subscribe(), Some(first), begin);
+    async fn live(&self, site: &Site, mut begin: Begin, first: oneshot::Sender<Result<(), CliError>>) -> Ended {
+        let (mut end, mut first) = (self.end.subscribe(), Some(first));
+        let mut tell = |outcome| {
+            // If nobody waits for it, it is served all the same.
+            drop(first.take().map(|first| first.send(outcome)));
+        };
         loop {
             let permit = tokio::select! {
                 biased;
                 _ = end.wait_for(Option::is_some) => return Ended::NotAttached,
                 permit = site.attaches.acquire() => permit,
             };
+            let is_repeated = matches!(begin, Begin::Kept);
             // Not given up half-way: what the MDS grants has to be given back.
-            let started = self.start(site, std::mem::replace(&mut attempt, Begin::Kept)).await;
+            let started = self.start(site, std::mem::replace(&mut begin, Begin::Kept)).await;
             drop(permit);
-            let refusal = match started {
+            match started {
                 Ok(running) => {
-                    if let Some(first) = first.take() {
-                        // Nobody waits for it: then it is served all the same.
-                        let _ = first.send(Ok(()));
-                    }
+                    let (disk, stats) = (running.disk.clone(), Arc::clone(&running.server.stats));
+                    self.show(View::Serving { disk, stats, since_unix_ms: clock::unix_ms() });
+                    tell(Ok(()));
                     match self.serve(site, running, &mut end).await {
                         Ok(ended) => return ended,
-                        Err(refusal) => refusal,
+                        Err(refusal) => self.wait_because(&refusal),
                     }
                 }
-                Err(error) => Refusal::from(error),
-            };
-            self.wait_because(&refusal);
-            if let Some(first) = first.take() {
-                let _ = first.send(Err(refusal.clone()));
-                if begin != Begin::Kept {
-                    return Ended::Failed(refusal);
+                Err(error) => {
+                    let refusal = Refusal::new(error.kind(), error.chain());
+                    self.wait_because(&refusal);
+                    tell(Err(error));
+                    if !is_repeated {
+                        return Ended::Failed(refusal);
+                    }
                 }
             }
             tokio::select! {
@@ -231,64 +257,107 @@ impl Attachment {
         }
     }
 
-    /// Attaches the volume and begins to serve it. Everything that may be refused comes before the attach, which may take the volume from a
-    /// client elsewhere.
+    /// Attaches the volume and begins to serve it. Everything that may be refused comes before the
+    /// attach, which may take the volume from a client elsewhere.
     async fn start(&self, site: &Site, begin: Begin) -> Result<Running, CliError> {
-        let socket = reserve(site, &self.spec).await?;
-        if self.spec.incoming {
-            return Running::expect(socket, self.name(), &self.look_up_incoming(site).await?);
-        }
-        let volume = self.open(site, begin).await?;
-        self.learn(Known::from(volume.attach_info()));
-        // Of one that was asked for it is written before that is answered.
-        if begin == Begin::Kept
-            && let Err(error) = site.book.save().await
-        {
-            // It is served all the same; the next daemon has it if it is the same client to the MDS.
-            tracing::warn!(target: "controlpath", volume = %self.name(), error = error.message, "the attach is not in the state file");
-        }
-        Running::start(socket, &self.spec, self.name(), volume).await
-    }
-
-    /// The volume that a guest brings along: the one with the number that is known, whatever it is called now.
-    async fn look_up_incoming(&self, site: &Site) -> Result<IncomingVolume, CliError> {
-        let known = self.known();
-        if let Some(known) = known {
-            let found = look_up_known(&site.cluster, &self.name(), known.volume_id).await.map_err(|e| self.if_gone(site, known, e))?;
-            self.is_called(&found.path);
-        }
-        let volume = look_up_incoming(&site.cluster, &self.name(), self.spec.serial.as_deref()).await?;
-        match known {
-            Some(known) if known.volume_id != volume.id() => {
-                Err(CliError::new(ErrorKind::Unavailable, format!("{} was renamed just now", self.name())))
+        let asked = match begin {
+            Begin::Asked { steal } => Some(OpenMode::ReadWrite { steal }),
+            Begin::Kept => None,
+            Begin::TakenOver(running) => {
+                if let Disk::Attached(volume) = &running.disk {
+                    self.is_called(&volume.attach_info().name.path.to_string());
+                    self.note_attach(site, 0, volume).await;
+                }
+                return Ok(*running);
             }
-            _ => Ok(volume),
+        };
+        let socket = reserve(site, &self.spec).await?;
+        let (known, found) = self.find(site).await?;
+        let name = self.name();
+        if self.spec.incoming {
+            let volume = self.expect(site, known.volume_id).await?;
+            // Which attach the guest had that comes is not known.
+            let identity = Identity { layer: volume.layer().0, attaches: None };
+            let server = ServerThread::listen(site, socket, volume.clone(), identity, &name)?;
+            return Ok(Running { disk: Disk::Incoming(volume), server });
+        }
+        let volume = self.spec.with_serial(self.open(site, asked, known, &found).await?);
+        if site.alone().is_some_and(|alone| alone.records_reads) {
+            volume.record(BOOT_PROFILE_RECORD_BYTES);
+        }
+        let attaches = self.note_attach(site, found.attach_epoch, &volume).await.attaches();
+        let identity = Identity { layer: volume.attach_info().layer.0, attaches };
+        match ServerThread::listen(site, socket, volume.clone(), identity, &name) {
+            Ok(server) => Ok(Running { disk: Disk::Attached(volume), server }),
+            Err(error) => {
+                give_back(&volume).await;
+                Err(error)
+            }
         }
     }
 
-    /// Opens the volume, if it may be opened: the one with the number that is known, whatever it is called now.
-    async fn open(&self, site: &Site, begin: Begin) -> Result<Volume, CliError> {
+    /// Looks the volume up: by its number, unless the state file of an older daemon has none.
+    async fn find(&self, site: &Site) -> Result<(Known, mds::Volume), CliError> {
         let (known, name) = (self.known(), self.name());
         let found = match known {
             Some(known) => look_up_known(&site.cluster, &name, known.volume_id).await.map_err(|e| self.if_gone(site, known, e))?,
             None => look_up(&site.cluster, &name).await?,
         };
         self.is_called(&found.path);
-        let (name, found) = (self.name(), Found::from(&found));
         if known.is_none() {
-            site.book.table().identify(self, found.volume_id)?;
+            site.book.table().identify(self, VolumeId(found.id))?;
         }
-        let allowed = mode(&self.spec, known, found).map_err(|refusal| self.guest_ends_first(site, refusal.into()))?;
-        let mode = match (allowed, begin) {
-            (OpenMode::ReadWrite { .. }, Begin::Asked { steal }) => OpenMode::ReadWrite { steal },
-            (mode, _) => mode,
+        Ok((known.unwrap_or(Known::unattached(VolumeId(found.id))), found))
+    }
+
+    /// Prepares the volume for a guest that brings it along.
+    async fn expect(&self, site: &Site, volume_id: VolumeId) -> Result<IncomingVolume, CliError> {
+        let name = self.name();
+        let volume = look_up_incoming(&site.cluster, &name, self.spec.serial.as_deref()).await?;
+        if volume.id() != volume_id {
+            return Err(CliError::new(ErrorKind::Unavailable, format!("{name} was renamed just now")));
+        }
+        Ok(volume)
+    }
+
+    /// Opens the volume. If another client had it since we did, only when somebody `asked` for it.
+    async fn open(&self, site: &Site, asked: Option<OpenMode>, known: Known, found: &mds::Volume) -> Result<Volume, CliError> {
+        let name = self.name();
+        let open = |mode| open_same(&site.cluster, &name, mode, known.volume_id);
+        if self.spec.read_only {
+            return open(OpenMode::ReadOnly).await;
+        }
+        match known.since(found) {
+            Since::Nobody => return open(asked.unwrap_or(OpenMode::ReadWrite { steal: false })).await,
+            Since::PerhapsUs => match open(OpenMode::Resume).await {
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                opened => return opened,
+            },
+            Since::Somebody => {}
+        }
+        let Some(mode) = asked else {
+            let text = format!("{name} was attached by another client, or rolled back, since it was served here");
+            return Err(self.guest_ends_first(site, CliError::new(ErrorKind::Conflict, text)));
         };
-        match open_same(&site.cluster, &name, mode, found.volume_id).await {
-            Err(error) if mode == OpenMode::Resume && error.kind() == ErrorKind::Conflict => {
-                Err(self.guest_ends_first(site, taken(&name.to_string()).into()))
-            }
-            opened => opened,
+        // Before the attach: if we die right after it, the next daemon takes it for an unbroken range.
+        self.learn(known.interrupted());
+        site.book.save().await?;
+        open(mode).await
+    }
+
+    /// Writes an attach down; `before` as for [`Known::attached`].
+    async fn note_attach(&self, site: &Site, before: u64, volume: &Volume) -> Known {
+        let info = volume.attach_info();
+        let known = self.known().unwrap_or(Known::unattached(info.volume)).attached(before, info.epoch);
+        self.learn(known);
+        // One that is not kept yet is written when its request is answered.
+        let is_kept = site.book.table().is_kept(self);
+        if is_kept && let Err(error) = site.book.save().await {
+            // It is served all the same: the next daemon is the same client, and resumes the attach.
+            tracing::warn!(target: "controlpath", volume = %self.name(), error = error.message,
+                "the attach is not written down");
         }
+        known
     }
 
     /// A volume that was served here and does not exist any more.
@@ -302,55 +371,73 @@ impl Attachment {
     /// Says what to do with a volume that must not be served any more. A guest may wait for the socket: whatever is attached there next would be its
     /// disk, so it has to end first.
     fn guest_ends_first(&self, site: &Site, error: CliError) -> CliError {
+        let Entrance::Control { path, .. } = &site.entrance else {
+            return error.with_advice("end the virtual machine that has this socket, then this daemon");
+        };
         let words = ["ogee", "vhost-blk", "detach", "--socket"].map(str::to_owned);
         let socket = self.spec.socket.display().to_string();
-        let control = site.control.display().to_string();
+        let control = path.display().to_string();
         let command = shell_words(&[&words[..], &[socket, "--control".to_owned(), control]].concat());
         error.with_advice(&format!("end the virtual machine that has this socket, then: {command}"))
     }
 
     /// Serves until told to end, or until the server ends by itself, which is the error.
-    async fn serve(&self, site: &Site, mut running: Running, end: &mut watch::Receiver<Option<Until>>) -> Result<Ended, Refusal> {
-        let (disk, stats) = (running.disk().clone(), running.stats());
-        self.show(View::Serving { disk, stats, since_unix_ms: clock::unix_ms() });
-        tracing::info!(target: "controlpath", volume = %self.name(), socket = %self.spec.socket.display(), "volume is served");
-        let disk = running.disk().clone();
-        let arrival = async {
-            // A guest has brought it along: now it is an attach as any other, and the state file has to know which.
-            self.learn(Known::from(disk.arrived().await.attach_info()));
-            if let Err(error) = site.book.save().await {
-                tracing::warn!(target: "controlpath", volume = %self.name(), error = error.message, "the attach is not in the state file");
-            }
-            std::future::pending::<()>().await;
-        };
-        let by_itself = tokio::select! {
+    async fn serve(&self, site: &Site, running: Running, end: &mut watch::Receiver<Option<Until>>) -> Result<Ended, Refusal> {
+        let Running { disk, mut server } = running;
+        tracing::info!(target: "controlpath", volume = %self.name(),
+            socket = %self.spec.socket.display(), "volume is served");
+        let stats = Arc::clone(&server.stats);
+        tokio::select! {
             biased;
-            _ = end.wait_for(Option::is_some) => None,
-            outcome = running.ended() => Some(outcome),
-            () = arrival => None,
-        };
-        self.show(View::Leaving);
-        let stays = *end.borrow() != Some(Until::Asked);
-        let ended = running.end(stays).await.map_err(Refusal::from);
-        match by_itself {
-            None => {
-                tracing::info!(target: "controlpath", volume = %self.name(), "volume is not served any more");
-                Ok(match ended {
-                    Ok(IncomingEnd::GivenBack) => Ended::GivenBack,
-                    // A daemon before this one may still have it attached, for a guest that has not come back yet.
-                    Ok(IncomingEnd::NeverAttached) if self.known().is_none_or(|known| known.epoch.0 == 0) => Ended::GivenBack,
-                    Ok(_) => Ended::NotAttached,
-                    Err(refusal) => Ended::Failed(refusal),
-                })
-            }
-            Some(outcome) => {
-                if let Err(refusal) = ended {
-                    tracing::warn!(target: "controlpath", volume = %self.name(), error = refusal.message, "volume not given back");
-                }
-                let unasked = || Refusal::new(ErrorKind::Failure, "its server ended without being told to");
-                Err(outcome.map_err(Refusal::from).err().unwrap_or_else(unasked))
-            }
+            never = self.note_guests(site, &disk, &stats) => match never {},
+            _ = end.wait_for(Option::is_some) => {}
+            () = server.ended() => {}
         }
+        self.show(View::Leaving);
+        let until = *end.borrow();
+        // A signal during a take-over stops the server directly.
+        let was_told = until.is_some() || server.is_stopped();
+        let served = server.end().await.map_err(Refusal::from);
+        if served == Ok(ServeEnd::HandedOver) {
+            return Ok(Ended::HandedOver);
+        }
+        let closed = disk.close(&self.name(), until != Some(Until::Asked)).await.map_err(Refusal::from);
+        if !was_told {
+            if let Err(refusal) = closed {
+                tracing::warn!(target: "controlpath", volume = %self.name(), error = refusal.message,
+                    "volume not given back");
+            }
+            served?;
+            return Err(Refusal::new(ErrorKind::Failure, "its server ended without being told to"));
+        }
+        tracing::info!(target: "controlpath", volume = %self.name(), "volume is not served any more");
+        let was_ever_attached = self.known().and_then(Known::attaches).is_some();
+        Ok(match served.and(closed) {
+            Ok(IncomingEnd::GivenBack) => Ended::GivenBack,
+            Ok(IncomingEnd::NeverAttached) if !was_ever_attached => Ended::GivenBack,
+            // It may still be attached, for a guest that comes back to the next daemon.
+            Ok(_) => Ended::NotAttached,
+            Err(refusal) => Ended::Failed(refusal),
+        })
+    }
+
+    /// Writes down who connects, and the attach that a migrated guest brings about.
+    async fn note_guests(&self, site: &Site, disk: &Disk, stats: &VhostBlkStats) -> Infallible {
+        let arrival = async {
+            let volume = disk.arrived().await;
+            // The guest has written elsewhere, so a new range begins.
+            if let Some(known) = self.known() {
+                self.learn(known.interrupted());
+            }
+            self.note_attach(site, volume.attach_info().epoch.0, &volume).await;
+        };
+        let front_ends = async {
+            if let Some(alone) = site.alone() {
+                alone.note_front_ends(stats).await;
+            }
+        };
+        tokio::join!(arrival, front_ends);
+        std::future::pending().await
     }
 
     /// Shows why it is not served; told in the log once for each reason.
@@ -373,18 +460,7 @@ impl Attachment {
 
     /// How it is.
     pub(super) fn listed(&self) -> Listed {
-        let Spec { socket, read_only, queues, .. } = self.spec.clone();
-        let mut listed = Listed {
-            volume: self.name().to_string(),
-            socket,
-            read_only,
-            state: Phase::Starting,
-            connected: false,
-            queues,
-            size_bytes: 0,
-            since_unix_ms: 0,
-            reason: None,
-        };
+        let mut listed = Listed { volume: self.name().to_string(), ..self.spec.listed() };
         match &*self.view() {
             View::Starting => {}
             View::Leaving => listed.state = Phase::Leaving,

@@ -142,9 +142,9 @@ impl Table {
     }
 
     /// Whether it is there and kept.
-    pub(super) fn is_kept(&self, attachment: &Arc<Attachment>) -> bool {
+    pub(super) fn is_kept(&self, attachment: &Attachment) -> bool {
         let entry = self.entries.get(&attachment.spec().socket);
-        entry.is_some_and(|entry| entry.is_kept && Arc::ptr_eq(&entry.attachment, attachment))
+        entry.is_some_and(|entry| entry.is_kept && std::ptr::eq(&*entry.attachment, attachment))
     }
 
     /// What is served on a socket, kept or not.
@@ -189,8 +189,8 @@ fn snapshot_of(volume: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::vhost_many::spec::Spec;
-    use crate::vhost_many::spec::tests::spec;
+    use crate::vhost::spec::Spec;
+    use crate::vhost::spec::tests::spec;
     use ogee_common::id::AttachEpoch;
 
     fn attachment(spec: Spec) -> Arc<Attachment> {
@@ -226,7 +226,7 @@ mod tests {
         assert!(Arc::ptr_eq(&table.find(&volume("/team/b"), None).expect("there"), &b));
         assert!(Arc::ptr_eq(&table.find(&Which::Socket("/b".into()), None).expect("there"), &b));
         assert_eq!(kind(table.find(&volume("c"), None)), ErrorKind::NotFound);
-        let known = Known { volume_id: VolumeId(7), epoch: AttachEpoch(3) };
+        let known = Known { volume_id: VolumeId(7), epoch: AttachEpoch(3), first: 2 };
         b.learn(known);
         let (kept_a, kept_b) = (Kept { spec: spec("a", "/a"), attach: None, guest: None }, Kept { spec: spec("team/b", "/b"), attach: Some(known), guest: None });
         assert_eq!(table.kept(), [kept_a, kept_b.clone()]);

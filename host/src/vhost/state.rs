@@ -164,7 +164,7 @@ fn parse(text: &[u8]) -> Result<Vec<Kept>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::vhost_many::spec::tests::spec;
+    use crate::vhost::spec::tests::spec;
     use ogee_common::id::{AttachEpoch, VolumeId};
     use std::os::unix::fs::PermissionsExt;
 
@@ -179,7 +179,8 @@ mod tests {
       "queues": 2,
       "attach": {
         "volume_id": 7,
-        "epoch": 3
+        "epoch": 3,
+        "first": 2
       }
     },
     {
@@ -213,7 +214,7 @@ mod tests {
         let (mode, group) = (Some(0o660), Some(64_055));
         let golden = spec("golden@v1", "/run/ogee/g.sock");
         let golden = Spec { read_only: true, serial: Some("SN1".to_owned()), socket_mode: mode, socket_group: group, ..golden };
-        let known = Known { volume_id: VolumeId(7), epoch: AttachEpoch(3) };
+        let known = Known { volume_id: VolumeId(7), epoch: AttachEpoch(3), first: 2 };
         vec![Kept { spec: spec("team/a", "/run/ogee/a.sock"), attach: Some(known), guest: None }, Kept { spec: golden, attach: None, guest: None }]
     }
 
@@ -236,6 +237,8 @@ mod tests {
     fn the_file_is_this() {
         assert_eq!(text_of(both()).expect("text"), GOLDEN);
         assert_eq!(parse(GOLDEN.as_bytes()).expect("read again"), both());
+        let without_range = parse(GOLDEN.replace(",\n        \"first\": 2", "").as_bytes()).expect("an older one");
+        assert_eq!(without_range[0].attach.and_then(Known::attaches), Some((0, 3)));
         let old = vec![Kept { spec: spec("team/a", "/run/ogee/a.sock"), attach: None, guest: None }];
         assert_eq!(parse(OLD.as_bytes()).expect("an older one"), old);
         assert_eq!(text_of(old).expect("text"), OLD);

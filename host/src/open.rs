@@ -1,6 +1,5 @@
 //! Opening and closing volumes for a command.
 
-use crate::connect::Context;
 use crate::error::{CliError, ErrorKind};
 use crate::sdk_error::call_failed;
 use ogee_client::{BlockDevice, Cluster, IncomingEnd, IncomingVolume, OpenError, OpenMode, Volume};
@@ -16,7 +15,7 @@ const DETACH_TIMEOUT: Duration = Duration::from_secs(20);
 ///
 /// # Errors
 /// There is none, or the MDS does not answer.
-pub(crate) async fn look_up(cluster: &Cluster, name: &VolumeRef) -> Result<mds::Volume, CliError> {
+pub async fn look_up(cluster: &Cluster, name: &VolumeRef) -> Result<mds::Volume, CliError> {
     let found = cluster.mds().stat_volume(mds::StatVolumeRequest { path: name.path.to_string() }).await;
     found.map_err(|e| call_failed(&format!("open {name}"), &e))
 }
@@ -25,7 +24,7 @@ pub(crate) async fn look_up(cluster: &Cluster, name: &VolumeRef) -> Result<mds::
 ///
 /// # Errors
 /// It is gone ([`ErrorKind::NotFound`]), or the MDS does not answer.
-pub(crate) async fn look_up_known(cluster: &Cluster, last_name: &VolumeRef, volume_id: VolumeId) -> Result<mds::Volume, CliError> {
+pub async fn look_up_known(cluster: &Cluster, last_name: &VolumeRef, volume_id: VolumeId) -> Result<mds::Volume, CliError> {
     let found = cluster.mds().find_volume(volume_id, &last_name.path).await;
     found.map_err(|e| call_failed(&format!("open volume {} ({last_name})", volume_id.0), &e))
 }
@@ -35,7 +34,7 @@ pub(crate) async fn look_up_known(cluster: &Cluster, last_name: &VolumeRef, volu
 ///
 /// # Errors
 /// As [`look_up`].
-pub(crate) async fn look_up_served(cluster: &Cluster, name: &VolumeRef, before: Option<VolumeId>) -> Result<mds::Volume, CliError> {
+pub async fn look_up_served(cluster: &Cluster, name: &VolumeRef, before: Option<VolumeId>) -> Result<mds::Volume, CliError> {
     match (look_up(cluster, name).await, before) {
         (Err(error), Some(before)) if error.kind() == ErrorKind::NotFound => look_up_known(cluster, name, before).await.map_err(|_| error),
         (found, _) => found,
@@ -46,7 +45,7 @@ pub(crate) async fn look_up_served(cluster: &Cluster, name: &VolumeRef, before: 
 ///
 /// # Errors
 /// What the MDS refused, with the name and, for an attached volume, what can be done.
-pub(crate) async fn open_volume(cluster: &Cluster, name: &VolumeRef, mode: OpenMode) -> Result<Volume, CliError> {
+pub async fn open_volume(cluster: &Cluster, name: &VolumeRef, mode: OpenMode) -> Result<Volume, CliError> {
     opened(name, Volume::open(cluster, name, mode).await)
 }
 
@@ -54,7 +53,7 @@ pub(crate) async fn open_volume(cluster: &Cluster, name: &VolumeRef, mode: OpenM
 ///
 /// # Errors
 /// The same.
-pub(crate) async fn open_same(cluster: &Cluster, name: &VolumeRef, mode: OpenMode, volume_id: VolumeId) -> Result<Volume, CliError> {
+pub async fn open_same(cluster: &Cluster, name: &VolumeRef, mode: OpenMode, volume_id: VolumeId) -> Result<Volume, CliError> {
     opened(name, Volume::open_known(cluster, volume_id, name, mode).await)
 }
 
@@ -83,7 +82,7 @@ fn opened(name: &VolumeRef, outcome: Result<Volume, OpenError>) -> Result<Volume
 ///
 /// # Errors
 /// What the MDS refused.
-pub(crate) async fn grow_volume(
+pub async fn grow_volume(
     cluster: &Cluster, volume: &Volume, size_bytes: u64,
 ) -> Result<(), CliError> {
     let path = volume.attach_info().name.path.to_string();
@@ -98,7 +97,7 @@ pub(crate) async fn grow_volume(
 ///
 /// # Errors
 /// The MDS does not answer, or IO in flight does not end in time. The next attach takes the volume over by its fence.
-pub(crate) async fn close_volume(volume: &Volume) -> Result<(), CliError> {
+pub async fn close_volume(volume: &Volume) -> Result<(), CliError> {
     let name = &volume.attach_info().name;
     match tokio::time::timeout(DETACH_TIMEOUT, volume.detach()).await {
         Ok(Ok(())) => Ok(()),
@@ -111,7 +110,7 @@ pub(crate) async fn close_volume(volume: &Volume) -> Result<(), CliError> {
 ///
 /// # Errors
 /// The MDS does not know it or does not answer, or the name is that of a snapshot.
-pub(crate) async fn look_up_incoming(cluster: &Cluster, name: &VolumeRef, serial: Option<&str>) -> Result<IncomingVolume, CliError> {
+pub async fn look_up_incoming(cluster: &Cluster, name: &VolumeRef, serial: Option<&str>) -> Result<IncomingVolume, CliError> {
     if name.snapshot.is_some() {
         return Err(CliError::new(ErrorKind::Usage, format!("{name} is a snapshot; --incoming is for volumes that are written")));
     }
@@ -123,7 +122,7 @@ pub(crate) async fn look_up_incoming(cluster: &Cluster, name: &VolumeRef, serial
 }
 
 /// Gives a volume back that is not used after all; that this fails is only told in the log.
-pub(crate) async fn give_back(volume: &Volume) {
+pub async fn give_back(volume: &Volume) {
     if let Err(error) = close_volume(volume).await {
         let name = &volume.attach_info().name;
         tracing::warn!(target: "controlpath", volume = %name, error = error.chain(), "volume not given back");
@@ -134,7 +133,7 @@ pub(crate) async fn give_back(volume: &Volume) {
 ///
 /// # Errors
 /// The same.
-pub(crate) async fn close_incoming(volume: &IncomingVolume, name: &VolumeRef) -> Result<IncomingEnd, CliError> {
+pub async fn close_incoming(volume: &IncomingVolume, name: &VolumeRef) -> Result<IncomingEnd, CliError> {
     match tokio::time::timeout(DETACH_TIMEOUT, volume.detach()).await {
         Ok(Ok(end)) => Ok(end),
         Ok(Err(e)) => Err(call_failed(&format!("detach {name}"), &e.0)),
@@ -145,14 +144,4 @@ pub(crate) async fn close_incoming(volume: &IncomingVolume, name: &VolumeRef) ->
 fn not_in_time(name: &VolumeRef) -> CliError {
     let text = format!("detach {name}: IO in flight has not ended within {} s", DETACH_TIMEOUT.as_secs());
     CliError::new(ErrorKind::Unavailable, text)
-}
-
-/// Opens for reading. A failure to close later is only a warning, because everything was read.
-///
-/// # Errors
-/// As [`open_volume`].
-pub(crate) async fn open_for_reading(context: &Context, name: &VolumeRef) -> Result<(Cluster, Volume), CliError> {
-    let cluster = context.copying_cluster()?;
-    let volume = open_volume(&cluster, name, OpenMode::ReadOnly).await?;
-    Ok((cluster, volume))
 }

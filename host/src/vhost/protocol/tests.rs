@@ -1,7 +1,7 @@
 //! Golden lines of the control socket, and lines that nobody should send.
 
 use super::*;
-use crate::vhost_many::spec::tests::spec;
+use crate::vhost::spec::tests::spec;
 use proptest::prelude::*;
 
 fn usage(line: &[u8]) -> String {

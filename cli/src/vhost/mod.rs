@@ -1,45 +1,24 @@
-//! `ogee vhost-blk serve`, `attach`, `detach`, `ls`, `stats`: many volumes in one daemon, managed through a control socket.
+//! The commands of `ogee vhost-blk`. The daemon itself is [`ogee_host::vhost`].
 //!
 //! | file | what |
 //! | --- | --- |
-//! | `serve.rs` | the daemon's life |
-//! | `daemon.rs` | what it does when it is asked |
-//! | `table.rs` | what is attached, by socket |
-//! | `attachment.rs`, `running.rs` | the life of one volume (drawing); its open volume and its server's thread |
-//! | `known.rs` | whether a name still means the volume that was served, and nobody else had it since |
-//! | `control.rs`, `protocol.rs`, `spec.rs` | the control socket; its language; how a volume is asked for |
-//! | `state.rs`, `book.rs` | the state file; the table with the file that follows it |
-//! | `figures.rs` | `/metrics` |
-//! | `client.rs` | the commands that ask a daemon |
-//! | `hook.rs`, `guests.rs` | volumes that come and go with virtual machines of libvirt |
-//!
-//! One process has one connection to the cluster and to the MDS is one client; each volume has a socket, a server's thread, and queue
-//! threads while a front end is connected. Invariants: what goes wrong with one volume (fenced, deleted, a hostile guest, a thread that
-//! panics, a socket that is gone) changes nothing for the others; what a client was told is done is done, and with `--state` it
-//! is done again after a kill. Deliberately absent: null devices.
+//! | `serve.rs`, `single.rs` | start the daemon with a control socket, or with one volume |
+//! | `client.rs` | `attach`, `detach`, `ls`, `stats` |
+//! | `hook.rs`, `plug.rs` | libvirt: a machine starts or ends; it gets another disk |
 
-mod attachment;
-mod book;
 mod client;
-mod control;
-mod daemon;
-mod figures;
-mod guests;
 mod hook;
-pub(crate) mod known;
-mod protocol;
-mod running;
+mod plug;
 mod serve;
-mod spec;
-mod state;
-mod table;
+mod single;
 
 use crate::connect::Context;
 use crate::error::CliError;
 use crate::socket_access::{socket_group, socket_mode};
-use crate::vhost::{self, VhostBlkArgs, serial};
 use clap::{Args, Subcommand};
 use ogee_common::name::VolumeRef;
+use ogee_host::vhost::spec::serial;
+use single::VhostBlkArgs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -53,7 +32,7 @@ It prints `ready` and what QEMU and libvirt need. SIGTERM and SIGINT end it: req
 
 Many volumes in one daemon:
   ogee vhost-blk serve --control /run/ogee/vhost-blk.control --state /var/lib/ogee/vhost-blk.state
-  ogee vhost-blk attach vm1 --control /run/ogee/vhost-blk.control
+  ogee vhost-blk attach vm1
 A volume that has the name of one of these commands comes after the options: ogee vhost-blk --socket /run/ogee/ls.sock ls";
 
 const SERVE_EXAMPLES: &str = "\
@@ -67,9 +46,9 @@ end it: requests in flight are answered first, then all volumes are given back; 
 
 const ATTACH_EXAMPLES: &str = "\
 Examples:
-  ogee vhost-blk attach vm1 --control /run/ogee/vhost-blk.control           # serves /run/ogee/vm1.sock
-  ogee vhost-blk attach team/db --control /run/ogee/vhost-blk.control --socket /run/ogee/team-db.sock --queues 4
-  ogee vhost-blk attach golden@v1 --control /run/ogee/vhost-blk.control --read-only
+  ogee vhost-blk attach vm1           # serves /run/ogee/vm1.sock
+  ogee vhost-blk attach team/db --socket /run/ogee/team-db.sock --queues 4
+  ogee vhost-blk attach golden@v1 --read-only
 
 When it returns the socket can be connected to. `ogee libvirt-xml` prints what libvirt has to be told.";
 
@@ -81,9 +60,9 @@ A disk whose socket lies beside the control socket is served: /run/ogee/team/db.
 
 const DETACH_EXAMPLES: &str = "\
 Examples:
-  ogee vhost-blk detach vm1 --control /run/ogee/vhost-blk.control
-  ogee vhost-blk detach --socket /run/ogee/v1.sock --control /run/ogee/vhost-blk.control
-  ogee vhost-blk detach vm1 --force --control /run/ogee/vhost-blk.control   # its virtual machine loses the disk
+  ogee vhost-blk detach vm1
+  ogee vhost-blk detach --socket /run/ogee/v1.sock
+  ogee vhost-blk detach vm1 --force   # its virtual machine loses the disk
 
 When it returns requests in flight were answered, the socket is gone and the volume is given back.";
 
@@ -106,14 +85,17 @@ enum ManyCommand {
     /// Attach a volume to a running daemon and serve it
     #[command(after_help = ATTACH_EXAMPLES)]
     Attach(AttachArgs),
+    /// Add a volume to a running virtual machine of libvirt
+    #[command(after_help = plug::EXAMPLES)]
+    Plug(plug::PlugArgs),
     /// Stop serving a volume and give it back
     #[command(after_help = DETACH_EXAMPLES)]
     Detach(DetachArgs),
     /// What a daemon has attached
-    #[command(after_help = "Example:\n  ogee vhost-blk ls --control /run/ogee/vhost-blk.control --json")]
+    #[command(after_help = "Example:\n  ogee vhost-blk ls --json")]
     Ls(ControlArgs),
     /// What the volumes of a daemon did since they were attached: IOs, errors, bytes, latency
-    #[command(after_help = "Example:\n  ogee vhost-blk stats --control /run/ogee/vhost-blk.control --json")]
+    #[command(after_help = "Example:\n  ogee vhost-blk stats --json")]
     Stats(ControlArgs),
     /// For libvirt, which runs it when a virtual machine starts or is gone: its volumes are attached and given back
     #[command(after_help = HOOK_HELP)]
@@ -139,7 +121,7 @@ struct HookArgs {
 #[derive(Debug, Clone, Args)]
 struct ControlArgs {
     /// The daemon's control socket
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, value_name = "PATH", default_value = "/run/ogee/vhost-blk.control")]
     control: PathBuf,
 }
 
@@ -233,11 +215,12 @@ pub(crate) async fn run(context: &Context, args: VhostArgs) -> Result<(), CliErr
             serve::run(context, &args).await.map_err(|e| e.within(doing))
         }
         (Some(ManyCommand::Attach(args)), _) => client::attach(context, args).await,
+        (Some(ManyCommand::Plug(args)), _) => plug::run(context, &args).await,
         (Some(ManyCommand::Detach(args)), _) => client::detach(context, args).await,
         (Some(ManyCommand::Ls(args)), _) => client::list(context, &args).await,
         (Some(ManyCommand::Stats(args)), _) => client::stats(context, &args).await,
         (Some(ManyCommand::LibvirtHook(args)), _) => hook::run(&args).await,
-        (None, Some(args)) => vhost::run(context, args).await,
+        (None, Some(args)) => single::run(context, &args).await,
         // clap asks for the arguments of one volume first.
         (None, None) => Err(CliError::new(crate::error::ErrorKind::Usage, "name a volume and --socket; see --help")),
     }

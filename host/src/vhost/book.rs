@@ -4,15 +4,33 @@
 //! that the last one is the truth; whoever is told that it is saved finds his change in it; no lock is held while anything but the file is waited for.
 
 use super::protocol::Refusal;
+use super::single::Alone;
 use super::state::{Kept, StateFile};
 use super::table::Table;
 use crate::error::{CliError, ErrorKind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The state file and its turns.
+/// Where the table is kept for the next daemon.
+pub(super) enum Store {
+    /// Any number of volumes.
+    State(StateFile),
+    /// One volume, beside its socket.
+    Claim(Arc<Alone>),
+}
+
+impl Store {
+    fn save(&self, volumes: Vec<Kept>) -> Result<(), CliError> {
+        match self {
+            Self::State(file) => file.save(volumes),
+            Self::Claim(alone) => alone.claim().attached(volumes.first().and_then(|kept| kept.attach?.attaches())),
+        }
+    }
+}
+
+/// The file and its turns.
 struct Record {
-    file: StateFile,
+    file: Store,
     /// How often it was to be written.
     asked: AtomicU64,
     /// Who has this lock writes; up to which asking it is written.
@@ -27,7 +45,7 @@ pub(super) struct Book {
 
 impl Book {
     /// One without volumes.
-    pub(super) fn new(state: Option<StateFile>) -> Self {
+    pub(super) fn new(state: Option<Store>) -> Self {
         let record = state.map(|file| Arc::new(Record { file, asked: AtomicU64::new(0), written: Mutex::new(0) }));
         Self { table: Arc::default(), record }
     }

@@ -4,19 +4,19 @@
 //! numbers that the server takes. That nobody else has the socket or the volume is not known here, nor which volume the name means. Absent: `steal`, which is
 //! said once and never kept: a daemon that starts again must not take a volume from who took it meanwhile.
 
-use super::protocol::Refusal;
+use super::protocol::{Listed, Phase, Refusal};
 use crate::error::ErrorKind;
-use crate::vhost::serial;
+use ogee_client::Volume;
 use ogee_common::limits::VHOST_QUEUES_MAX;
 use ogee_common::name::VolumeRef;
-use ogee_vhost_blk::SOCKET_PATH_BYTES_MAX;
+use ogee_vhost_blk::{SOCKET_PATH_BYTES_MAX, VhostBlkConfig};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
 /// One volume and its socket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Spec {
+pub struct Spec {
     /// The volume, or with `read_only` also a snapshot: `path` or `path@snapshot`.
     pub volume: String,
     /// The UNIX socket: absolute, at most 107 bytes.
@@ -45,14 +45,52 @@ const fn queues_default() -> u16 {
     ogee_vhost_blk::NUM_QUEUES_DEFAULT
 }
 
+/// A serial as virtio-blk has it: 1 to 20 printable ASCII characters.
+///
+/// # Errors
+/// A sentence that says what is understood.
+pub fn serial(text: &str) -> Result<String, String> {
+    let is_serial = (1..=ogee_vhost_blk::ID_BYTES).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_graphic());
+    if is_serial { Ok(text.to_owned()) } else { Err("a serial has 1 to 20 printable ASCII characters, no spaces".to_owned()) }
+}
+
 impl Spec {
+    /// A volume that is written, with all defaults.
+    pub fn new(volume: String, socket: PathBuf) -> Self {
+        Self { volume, socket, read_only: false, incoming: false, queues: queues_default(), serial: None, socket_mode: None, socket_group: None }
+    }
+
+    pub(super) fn name(&self) -> Result<VolumeRef, Refusal> {
+        VolumeRef::parse(&self.volume).map_err(|e| Refusal::new(ErrorKind::Usage, format!("volume {:?}: {e}", self.volume)))
+    }
+
+    /// The configuration of its server.
+    pub(super) fn config(&self) -> VhostBlkConfig {
+        let Self { queues, socket_mode, socket_group, .. } = *self;
+        VhostBlkConfig { num_queues: queues, socket_mode, socket_group, ..VhostBlkConfig::new(&self.socket) }
+    }
+
+    /// The volume with the serial that was asked for.
+    pub(super) fn with_serial(&self, volume: Volume) -> Volume {
+        match &self.serial {
+            Some(serial) => volume.with_serial(serial),
+            None => volume,
+        }
+    }
+
+    /// How it is listed before it is served.
+    pub(super) fn listed(&self) -> Listed {
+        let Self { volume, socket, read_only, queues, .. } = self.clone();
+        Listed { volume, socket, read_only, state: Phase::Starting, connected: false, queues, size_bytes: 0, since_unix_ms: 0, reason: None }
+    }
+
     /// Checks what can be checked without looking at anything; gives the volume's name.
     ///
     /// # Errors
     /// The first thing wrong, [`ErrorKind::Usage`].
-    pub(crate) fn check(&self) -> Result<VolumeRef, Refusal> {
+    pub fn check(&self) -> Result<VolumeRef, Refusal> {
         let wrong = |text: String| Refusal::new(ErrorKind::Usage, text);
-        let name = VolumeRef::parse(&self.volume).map_err(|e| wrong(format!("volume {:?}: {e}", self.volume)))?;
+        let name = self.name()?;
         if name.snapshot.is_some() && !self.read_only {
             return Err(wrong(format!("{name} is a snapshot; attach it read-only or clone it")));
         }
@@ -86,16 +124,15 @@ pub(super) mod tests {
     use super::*;
 
     /// A good one.
-    pub(in crate::vhost_many) fn spec(volume: &str, socket: &str) -> Spec {
-        Spec {
-            volume: volume.to_owned(),
-            socket: socket.into(),
-            read_only: false,
-            incoming: false,
-            queues: 2,
-            serial: None,
-            socket_mode: None,
-            socket_group: None,
+    pub(in crate::vhost) fn spec(volume: &str, socket: &str) -> Spec {
+        Spec { queues: 2, ..Spec::new(volume.to_owned(), socket.into()) }
+    }
+
+    #[test]
+    fn serials_are_what_a_guest_can_read() {
+        assert_eq!(serial("SN-0123456789abcdefX"), Ok("SN-0123456789abcdefX".to_owned()));
+        for bad in ["", "0123456789abcdefghijk", "a b", "\u{e9}", "a\nb"] {
+            assert!(serial(bad).is_err(), "{bad:?}");
         }
     }
 

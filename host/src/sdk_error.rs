@@ -7,7 +7,7 @@ use ogee_proto::MdsErrorKind;
 
 /// A call to the MDS that failed. `doing` is what was being done, with the object's name: `create volume golden`.
 #[must_use]
-pub(crate) fn call_failed(doing: &str, error: &MdsCallError) -> CliError {
+pub fn call_failed(doing: &str, error: &MdsCallError) -> CliError {
     let (kind, hint) = advice(error.kind);
     let unknown = error.outcome_unknown && !only_asks(error.rpc);
     let unknown = if unknown { "; it may have been carried out all the same" } else { "" };
@@ -41,7 +41,7 @@ const fn advice(kind: MdsErrorKind) -> (ErrorKind, &'static str) {
 
 /// A failed IO on a volume.
 #[must_use]
-pub(crate) fn io_failed(error: IoError) -> CliError {
+pub fn io_failed(error: IoError) -> CliError {
     let (kind, hint) = match error.kind {
         IoErrorKind::NoSpace => (ErrorKind::NoSpace, "the cluster has no space for new data"),
         IoErrorKind::Fenced => (ErrorKind::Conflict, "another client took the volume"),

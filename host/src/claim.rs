@@ -5,12 +5,12 @@
 //! the MDS lets that pass at once. The attach epoch rises all the same, so what the dead one sent is fenced.
 //!
 //! ```text
-//! PATH.sock.client, mode 0600:   ogee-client 1 / volume / id / volume's number / named / attaches FIRST LAST
+//! PATH.sock.client, mode 0600:   ogee-client 1 / volume / id / volume's number / named / attaches FIRST LAST / guest MARK
 //! (one line each; numbers have 16 hexadecimal digits)
 //! ```
 //!
 //! The number tells that the name means the same volume still: the guest of a dead daemon has requests in flight for that one. It is there if the
-//! daemon serves one volume (`vhost.rs`), and not in files of older daemons, which read no further than the id.
+//! daemon serves one volume (`vhost/single.rs`), and not in files of older daemons, which read no further than the id.
 //!
 //! `named` says that every guest of this socket knows which volume it was served: its in-flight memory has the number, and
 //! the server refuses a guest that comes back to another volume. Then a volume that was made anew under the old name is
@@ -19,18 +19,21 @@
 //! `attaches` are the first and the last attach by daemons of this socket between which nobody else wrote the volume or
 //! rolled it back. A guest that waits here may go on if it was served under one of them ([`ogee_vhost_blk::Identity`]).
 //!
+//! `guest` is the process that connected last (`process.rs`). While it runs, it may wait here.
+//!
 //! Invariants: the id in the file is used only under its lock and for the volume it was written for; a file that is not ours is
 //! not touched; the file goes when the volume is given back and no
 //! guest waits for it, and stays while it is or may be attached.
 
 use crate::error::{CliError, ErrorKind};
+use crate::process;
 use ogee_common::file_lock;
 use ogee_common::id::VolumeId;
 use ogee_common::rng;
 use rustix::fs::OFlags;
 use std::fs::{self, File, TryLockError};
 use std::io::{Read, Seek, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// First line of the file.
@@ -39,6 +42,8 @@ const MAGIC: &str = "ogee-client 1";
 const NAMED: &str = "named";
 /// Beginning of the line with the attaches.
 const ATTACHES: &str = "attaches ";
+/// Beginning of the line with the front end.
+const GUEST: &str = "guest ";
 /// More than any file of ours has.
 const FILE_BYTES_MAX: u64 = 8192;
 /// The file may be removed by a daemon that ends, between our opening and locking it.
@@ -46,7 +51,7 @@ const ATTEMPTS: u32 = 5;
 
 /// A held claim.
 #[derive(Debug)]
-pub(crate) struct Claim {
+pub struct Claim {
     path: PathBuf,
     /// The volume's name, as the daemon was told it.
     volume: String,
@@ -60,11 +65,13 @@ pub(crate) struct Claim {
     is_named: bool,
     /// See [`Claim::attaches`].
     attaches: Option<(u64, u64)>,
+    /// The process that connected last.
+    guest: Option<String>,
 }
 
 /// Whom a daemon follows on its socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Follows {
+pub enum Follows {
     /// Nobody, or one that served the same volume.
     Itself,
     /// One that served another volume: this daemon is another client ([`Claim::client`] has changed).
@@ -78,6 +85,7 @@ struct Found {
     volume_id: Option<VolumeId>,
     is_named: bool,
     attaches: Option<(u64, u64)>,
+    guest: Option<String>,
 }
 
 impl Claim {
@@ -85,7 +93,7 @@ impl Claim {
     ///
     /// # Errors
     /// Another process serves the socket ([`ErrorKind::Conflict`]), there is a file that is not ours, or the file system refuses.
-    pub(crate) fn take(socket: &Path, volume: &str) -> Result<Self, CliError> {
+    pub fn take(socket: &Path, volume: &str) -> Result<Self, CliError> {
         let path = Self::path_beside(socket);
         let file = Self::lock(&path, socket)?;
         let found = Self::read(&file, &path)?;
@@ -95,7 +103,8 @@ impl Claim {
         let client = same.as_ref().map_or_else(rng::nonzero_u64, |found| found.client);
         let before = same.as_ref().and_then(|found| found.volume_id);
         let attaches = same.as_ref().and_then(|found| found.attaches);
-        let claim = Self { client, path, volume: volume.to_owned(), file, before, is_new, is_named, attaches };
+        let guest = same.as_ref().and_then(|found| found.guest.clone());
+        let claim = Self { client, path, volume: volume.to_owned(), file, before, is_new, is_named, attaches, guest };
         if same.is_none() {
             claim.write()?;
         }
@@ -107,7 +116,7 @@ impl Claim {
     /// # Errors
     /// The dead predecessor served another one under this name, and a guest of it may wait that does not know
     /// ([`ErrorKind::Conflict`]); or the file cannot be written.
-    pub(crate) fn identify(&mut self, volume_id: VolumeId) -> Result<Follows, CliError> {
+    pub fn identify(&mut self, volume_id: VolumeId) -> Result<Follows, CliError> {
         let follows = match self.before {
             Some(before) if before == volume_id => return Ok(Follows::Itself),
             None => Follows::Itself,
@@ -124,13 +133,13 @@ impl Claim {
                 return Err(CliError::new(ErrorKind::Conflict, text));
             }
         };
-        (self.before, self.attaches) = (Some(volume_id), None);
+        (self.before, self.attaches, self.guest) = (Some(volume_id), None, None);
         self.save()?;
         Ok(follows)
     }
 
     /// The first and the last attach under which a guest that waits here may have been served; `None`: not known.
-    pub(crate) fn attaches(&self) -> Option<(u64, u64)> {
+    pub fn attaches(&self) -> Option<(u64, u64)> {
         self.attaches
     }
 
@@ -138,9 +147,20 @@ impl Claim {
     ///
     /// # Errors
     /// The file cannot be written.
-    pub(crate) fn attached(&mut self, attaches: Option<(u64, u64)>) -> Result<(), CliError> {
+    pub fn attached(&mut self, attaches: Option<(u64, u64)>) -> Result<(), CliError> {
         self.attaches = attaches;
         self.save()
+    }
+
+    /// Writes down that this process has connected.
+    pub(crate) fn serves(&mut self, pid: u32) -> Result<(), CliError> {
+        self.guest = process::mark(pid);
+        self.save()
+    }
+
+    /// Whether the process that connected last is known to run still.
+    pub(crate) fn guest_runs(&self) -> bool {
+        self.guest.as_deref().is_some_and(process::runs)
     }
 
     /// Writes all that is known over what is there. That is as long as the beginning of it, and nearly always the same:
@@ -157,8 +177,10 @@ impl Claim {
         if let Some((first, last)) = self.attaches {
             text += &format!("{ATTACHES}{first:016x} {last:016x}\n");
         }
-        (&self.file).rewind().map_err(failed)?;
-        (&self.file).write_all(text.as_bytes()).map_err(failed)?;
+        if let Some(guest) = &self.guest {
+            text += &format!("{GUEST}{guest}\n");
+        }
+        self.file.write_all_at(text.as_bytes(), 0).map_err(failed)?;
         self.file.set_len(text.len() as u64).map_err(failed)
     }
 
@@ -167,7 +189,7 @@ impl Claim {
     ///
     /// # Errors
     /// The same.
-    pub(crate) fn identify_nameless(&mut self, volume_id: VolumeId) -> Result<(), CliError> {
+    pub fn identify_nameless(&mut self, volume_id: VolumeId) -> Result<(), CliError> {
         self.is_named = false;
         self.identify(volume_id).map(drop)
     }
@@ -176,15 +198,16 @@ impl Claim {
     ///
     /// # Errors
     /// The file cannot be read, or is not ours.
-    pub(crate) fn handed_over(socket: &Path, volume: &str, file: File, client: u64) -> Result<Self, CliError> {
+    pub fn handed_over(socket: &Path, volume: &str, file: File, client: u64) -> Result<Self, CliError> {
         let path = Self::path_beside(socket);
         let found = Self::read(&file, &path)?;
         let (before, attaches) = (found.as_ref().and_then(|found| found.volume_id), found.as_ref().and_then(|found| found.attaches));
-        Ok(Self { path, volume: volume.to_owned(), file, client, before, is_new: false, is_named: found.is_some_and(|found| found.is_named), attaches })
+        let guest = found.as_ref().and_then(|found| found.guest.clone());
+        Ok(Self { path, volume: volume.to_owned(), file, client, before, is_new: false, is_named: found.is_some_and(|found| found.is_named), attaches, guest })
     }
 
     /// [`Claim::attaches`] of the daemon that serves `socket`, before it hands over.
-    pub(crate) fn attaches_beside(socket: &Path) -> Option<(u64, u64)> {
+    pub fn attaches_beside(socket: &Path) -> Option<(u64, u64)> {
         let path = Self::path_beside(socket);
         Self::read(&File::open(&path).ok()?, &path).ok()??.attaches
     }
@@ -193,7 +216,7 @@ impl Claim {
     ///
     /// # Errors
     /// No file descriptor.
-    pub(crate) fn file(&self) -> Result<File, CliError> {
+    pub fn file(&self) -> Result<File, CliError> {
         self.file.try_clone().map_err(|e| CliError::caused(ErrorKind::Failure, "duplicate the claim", e))
     }
 
@@ -204,17 +227,17 @@ impl Claim {
     }
 
     /// The volume that a dead daemon served here under the same name, if it said which.
-    pub(crate) fn served_before(&self) -> Option<VolumeId> {
+    pub fn served_before(&self) -> Option<VolumeId> {
         self.before
     }
 
     /// The client to attach as.
-    pub(crate) fn client(&self) -> u64 {
+    pub fn client(&self) -> u64 {
         self.client
     }
 
     /// The volume could not be attached. The id of a predecessor, which may still be, is kept.
-    pub(crate) fn not_attached(self) {
+    pub fn not_attached(&self) {
         if self.is_new {
             self.given_back();
         }
@@ -222,7 +245,7 @@ impl Claim {
 
     /// The volume is given back. The file goes, unless a guest waits here for the next daemon: `guest` says whether one
     /// was there to the end, and nothing if none came.
-    pub(crate) fn given_back_by_guest(self, guest: Option<bool>) {
+    pub fn given_back_by_guest(&self, guest: Option<bool>) {
         // One that has not come back from an earlier daemon still waits.
         if !guest.unwrap_or(!self.is_new) {
             self.given_back();
@@ -230,7 +253,7 @@ impl Claim {
     }
 
     /// The volume is given back: nobody needs the id.
-    pub(crate) fn given_back(self) {
+    pub fn given_back(&self) {
         if let Err(error) = fs::remove_file(&self.path) {
             tracing::warn!(target: "controlpath", file = %self.path.display(), %error, "claim not removed");
         }
@@ -282,7 +305,8 @@ impl Claim {
                 let attaches = rest.iter().find_map(|line| line.strip_prefix(ATTACHES)?.split_once(' '));
                 let hex = |text| u64::from_str_radix(text, 16).ok();
                 let attaches = attaches.filter(|(_, last)| last.len() == 16).and_then(|(first, last)| Some((hex(first)?, hex(last)?)));
-                Ok(Some(Found { volume: volume.to_owned(), client, volume_id: number.map(VolumeId), is_named, attaches }))
+                let guest = rest.iter().find_map(|line| line.strip_prefix(GUEST)).map(str::to_owned);
+                Ok(Some(Found { volume: volume.to_owned(), client, volume_id: number.map(VolumeId), is_named, attaches, guest }))
             }
             // Cut short: its writer died before it attached.
             (Some(MAGIC), _, _) => Ok(None),
@@ -320,6 +344,7 @@ mod tests {
         let next = Claim::take(&socket, "vm1").expect("the first one is dead");
         assert_eq!(next.client(), client);
         next.not_attached();
+        drop(next);
         let next = Claim::take(&socket, "vm1").expect("nobody else");
         assert_eq!(next.client(), client, "a failed start does not forget the dead one");
         drop(next);
@@ -349,6 +374,7 @@ mod tests {
         assert_eq!(refused.kind(), ErrorKind::Conflict);
         assert!(refused.chain().contains("(8, was 7)"), "{}", refused.chain());
         next.not_attached();
+        drop(next);
         let mut other = Claim::take(&socket, "vm2").expect("nobody else");
         other.identify(VolumeId(7)).expect("it was renamed");
         other.given_back();

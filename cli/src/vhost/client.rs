@@ -4,8 +4,8 @@
 //! [`VHOST_CONTROL_REPLY_BYTES_MAX`] bytes and [`VHOST_CONTROL_REPLY_LIMIT`] of time. A command that gives up has not undone
 //! anything: the daemon goes on with what it was asked.
 
-use super::protocol::{Attach, Detach, Figures, KindFigures, Listed, Reply, Request, Which, parse_reply, request_line};
-use super::spec::Spec;
+use ogee_host::vhost::protocol::{Attach, Detach, Figures, KindFigures, Listed, Reply, Request, Which, parse_reply, request_line};
+use ogee_host::vhost::spec::Spec;
 use super::{AttachArgs, ControlArgs, DetachArgs};
 use crate::connect::Context;
 use crate::error::{CliError, ErrorKind};
@@ -104,7 +104,7 @@ pub(super) async fn stats(context: &Context, args: &ControlArgs) -> Result<(), C
 }
 
 /// Beside the control socket, under the volume's name, in folders as that has them.
-fn default_socket(control: &Path, volume: &VolumeRef) -> Result<PathBuf, CliError> {
+pub(super) fn default_socket(control: &Path, volume: &VolumeRef) -> Result<PathBuf, CliError> {
     Ok(absolute(control)?.with_file_name(format!("{volume}.sock")))
 }
 

@@ -1,6 +1,6 @@
 //! Volumes that are attached for a virtual machine, and go when it goes.
 //!
-//! libvirt's hook (`hook.rs`) names the machine when it starts and when it is gone. A daemon that is not told, because
+//! libvirt's hook (`cli/src/vhost/hook.rs`) names the machine when it starts and when it is gone. A daemon that is not told, because
 //! the host crashed or it was down itself, finds out: no machine outlives its host's boot, and one that lives is
 //! connected to the socket of its disk.
 //! Invariants: what a machine has is never given back under it; what no machine can have any more is given back to the MDS,
@@ -10,6 +10,7 @@ use super::daemon::Site;
 use super::known::Known;
 use super::state::Kept;
 use crate::open::look_up_known;
+use crate::process::this_boot;
 use ogee_common::name::VolumeRef;
 use ogee_proto::{MdsErrorKind, mds};
 use serde::{Deserialize, Serialize};
@@ -55,11 +56,6 @@ impl Guest {
     }
 }
 
-/// Linux draws it at each boot; empty where it cannot be read, and then nothing is taken for gone.
-fn this_boot() -> String {
-    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|id| id.trim().to_owned()).unwrap_or_default()
-}
-
 /// Gives a volume back that no machine has any more and no daemon serves. Ends when the MDS has it, or somebody else has the volume.
 pub(super) async fn give_back(site: Arc<Site>, kept: Kept) {
     let (Some(known), Ok(name)) = (kept.attach, VolumeRef::parse(&kept.spec.volume)) else {
@@ -73,7 +69,7 @@ pub(super) async fn give_back(site: Arc<Site>, kept: Kept) {
     site.book.forget(&kept).await;
 }
 
-async fn given_back(site: &Site, name: &VolumeRef, Known { volume_id, epoch }: Known) -> Result<(), String> {
+async fn given_back(site: &Site, name: &VolumeRef, Known { volume_id, epoch, .. }: Known) -> Result<(), String> {
     match look_up_known(&site.cluster, name, volume_id).await {
         Ok(found) if found.attached && found.attach_epoch == epoch.0 => {}
         Err(error) if error.kind() != crate::error::ErrorKind::NotFound => return Err(error.chain()),

@@ -6,17 +6,17 @@ use std::io::IsTerminal;
 use tracing_subscriber::EnvFilter;
 
 /// The environment variable.
-pub(crate) const VARIABLE: &str = "OGEE_LOG";
+pub const VARIABLE: &str = "OGEE_LOG";
 
 /// Starts the log of a command: nothing, unless `OGEE_LOG` is set.
-pub(crate) fn start_for_command() {
+pub fn start_for_command() {
     if let Ok(filter) = std::env::var(VARIABLE) {
         start(EnvFilter::new(filter));
     }
 }
 
 /// Starts the log of a daemon: from `info` (the Raft library from `error`), unless `OGEE_LOG` says otherwise.
-pub(crate) fn start_for_daemon() {
+pub fn start_for_daemon() {
     start(EnvFilter::new(std::env::var(VARIABLE).unwrap_or_else(|_| "info,openraft=error,rustls=error".to_owned())));
 }
 

@@ -5,8 +5,8 @@
 //! whose disk cannot be served does not start, and the reason is in libvirt's message; nothing that a running machine has is touched.
 
 use super::client::ask;
-use super::protocol::{Attach, Detach, Reply, Request, Which};
-use super::spec::Spec;
+use ogee_host::vhost::protocol::{Attach, Detach, Reply, Request, Which};
+use ogee_host::vhost::spec::Spec;
 use super::{HookArgs, client};
 use crate::error::{CliError, ErrorKind};
 use ogee_common::limits::VHOST_QUEUES_MAX;
@@ -77,7 +77,7 @@ fn disks(xml: &str, folder: &Path) -> Result<Vec<Spec>, CliError> {
         let queues = part("driver").and_then(|driver| driver.attribute("queues")?.parse().ok());
         let queues = queues.unwrap_or(1).clamp(ogee_vhost_blk::NUM_QUEUES_DEFAULT, VHOST_QUEUES_MAX);
         let read_only = volume.contains('@');
-        Some(Spec { volume, socket, read_only, incoming: false, queues, serial: None, socket_mode: None, socket_group: None })
+        Some(Spec { read_only, queues, ..Spec::new(volume, socket) })
     };
     let all = document.descendants().filter(|node| node.has_tag_name("disk") && node.attribute("type") == Some("vhostuser"));
     Ok(all.filter_map(disk).collect())
@@ -86,7 +86,6 @@ fn disks(xml: &str, folder: &Path) -> Result<Vec<Spec>, CliError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::vhost_many::spec::tests::spec;
 
     #[test]
     fn the_disks_of_the_folder_are_found_with_their_volumes() {
@@ -98,6 +97,7 @@ mod tests {
             <interface type='vhostuser'><source type='unix' path='/run/ogee/net.sock'/></interface></devices></domain>";
         let found = disks(xml, Path::new("/run/ogee")).expect("good");
         let queues = ogee_vhost_blk::NUM_QUEUES_DEFAULT;
+        let spec = |volume: &str, socket: &str| Spec::new(volume.to_owned(), socket.into());
         let first = Spec { queues: 12.max(queues), ..spec("vm1", "/run/ogee/vm1.sock") };
         let second = Spec { queues, read_only: true, ..spec("team/db@v1", "/run/ogee/team/db@v1.sock") };
         assert_eq!(found, [first, second]);

@@ -12,7 +12,7 @@ type Source = Box<dyn Error + Send>;
 
 /// What a script can act on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ErrorKind {
+pub enum ErrorKind {
     /// Anything without a code of its own: a file that cannot be read, damaged data, a bug.
     Failure,
     /// The command line, a name, a size or an input format is wrong.
@@ -31,12 +31,12 @@ pub(crate) enum ErrorKind {
 
 impl ErrorKind {
     /// All, in the order of their exit codes.
-    pub(crate) const ALL: [Self; 7] =
+    pub const ALL: [Self; 7] =
         [Self::Failure, Self::Usage, Self::NotFound, Self::Conflict, Self::Unavailable, Self::NoSpace, Self::NotTakenOver];
 
     /// The exit code; also in the table of `ogee --help`.
     #[must_use]
-    pub(crate) const fn exit_code(self) -> u8 {
+    pub const fn exit_code(self) -> u8 {
         match self {
             Self::Failure => 1,
             Self::Usage => 2,
@@ -50,13 +50,13 @@ impl ErrorKind {
 
     /// The kind of an exit code of this program; anything else is [`ErrorKind::Failure`].
     #[must_use]
-    pub(crate) fn of_exit_code(code: Option<i32>) -> Self {
+    pub fn of_exit_code(code: Option<i32>) -> Self {
         Self::ALL.into_iter().find(|kind| code == Some(i32::from(kind.exit_code()))).unwrap_or(Self::Failure)
     }
 
     /// The word in JSON errors.
     #[must_use]
-    pub(crate) const fn as_str(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Failure => "failure",
             Self::Usage => "usage",
@@ -71,7 +71,7 @@ impl ErrorKind {
 
 /// A command that failed.
 #[derive(Debug)]
-pub(crate) struct CliError {
+pub struct CliError {
     kind: ErrorKind,
     reason: Option<&'static str>,
     context: String,
@@ -80,17 +80,17 @@ pub(crate) struct CliError {
 
 impl CliError {
     /// An error that starts here: `context` says what is wrong and what to do.
-    pub(crate) fn new(kind: ErrorKind, context: impl Into<String>) -> Self {
+    pub fn new(kind: ErrorKind, context: impl Into<String>) -> Self {
         Self { kind, reason: None, context: context.into(), source: None }
     }
 
     /// An error of something below, with what was being done.
-    pub(crate) fn caused(kind: ErrorKind, context: impl Into<String>, source: impl Error + Send + 'static) -> Self {
+    pub fn caused(kind: ErrorKind, context: impl Into<String>, source: impl Error + Send + 'static) -> Self {
         Self { kind, reason: None, context: context.into(), source: Some(Box::new(source)) }
     }
 
     /// A failed file operation: `verb` and the path. A missing file is [`ErrorKind::NotFound`].
-    pub(crate) fn file(verb: &str, path: &std::path::Path, source: std::io::Error) -> Self {
+    pub fn file(verb: &str, path: &std::path::Path, source: std::io::Error) -> Self {
         let kind = match source.kind() {
             std::io::ErrorKind::NotFound => ErrorKind::NotFound,
             std::io::ErrorKind::AlreadyExists => ErrorKind::Conflict,
@@ -102,20 +102,20 @@ impl CliError {
 
     /// Puts what was being done before the error; the kind stays.
     #[must_use]
-    pub(crate) fn within(self, context: impl Into<String>) -> Self {
+    pub fn within(self, context: impl Into<String>) -> Self {
         Self { kind: self.kind, reason: self.reason, context: context.into(), source: Some(Box::new(self)) }
     }
 
     /// Adds the MDS's own word for it, which is finer than the kind; programs see it as `reason`.
     #[must_use]
-    pub(crate) const fn with_reason(mut self, reason: &'static str) -> Self {
+    pub const fn with_reason(mut self, reason: &'static str) -> Self {
         self.reason = Some(reason);
         self
     }
 
     /// Adds what a person can do.
     #[must_use]
-    pub(crate) fn with_advice(mut self, advice: &str) -> Self {
+    pub fn with_advice(mut self, advice: &str) -> Self {
         // Writing to a String cannot fail.
         let _ = write!(self.context, "; {advice}");
         self
@@ -123,20 +123,20 @@ impl CliError {
 
     /// The same in one sentence, and then what became of things or what a person can do.
     #[must_use]
-    pub(crate) fn followed_by(self, more: &str) -> Self {
+    pub fn followed_by(self, more: &str) -> Self {
         let context = format!("{}; {more}", self.chain());
         Self { kind: self.kind, reason: self.reason, context, source: None }
     }
 
     /// What a script can act on.
     #[must_use]
-    pub(crate) const fn kind(&self) -> ErrorKind {
+    pub const fn kind(&self) -> ErrorKind {
         self.kind
     }
 
     /// The whole chain in one line, outermost first.
     #[must_use]
-    pub(crate) fn chain(&self) -> String {
+    pub fn chain(&self) -> String {
         let mut line = one_line(&self.context);
         let mut next = self.source();
         while let Some(cause) = next {
@@ -153,7 +153,7 @@ impl CliError {
 
     /// What is printed on standard error: one line for people, or one JSON object.
     #[must_use]
-    pub(crate) fn render(&self, json: bool) -> String {
+    pub fn render(&self, json: bool) -> String {
         if !json {
             return format!("ogee: {}", self.chain());
         }

@@ -12,17 +12,17 @@ use std::sync::{Arc, OnceLock};
 /// The figures of volumes that are opened after their address was had: nobody must lose a volume to a daemon that then ends because somebody has the
 /// address.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct OpenVolumes(Arc<OnceLock<Vec<Volume>>>);
+pub struct OpenVolumes(Arc<OnceLock<Vec<Volume>>>);
 
 impl OpenVolumes {
     /// From now on these are shown. Once.
-    pub(crate) fn are(&self, volumes: Vec<Volume>) {
+    pub fn are(&self, volumes: Vec<Volume>) {
         // An error means that they were known before.
         let _ = self.0.set(volumes);
     }
 
     /// Those that are open.
-    pub(crate) fn get(&self) -> &[Volume] {
+    pub fn get(&self) -> &[Volume] {
         self.0.get().map_or(&[], Vec::as_slice)
     }
 }
@@ -30,32 +30,16 @@ impl OpenVolumes {
 /// The figures of one kind of IO.
 type FiguresOf = fn(&VolumeStats) -> &OpStats;
 
-/// Serves the figures of an open volume until dropped.
-///
-/// # Errors
-/// The address cannot be had ([`ErrorKind::Conflict`] if somebody has it).
-pub(crate) fn serve(addr: SocketAddr, volume: &Volume) -> Result<MetricsServer, CliError> {
-    let volumes = OpenVolumes::default();
-    volumes.are(vec![volume.clone()]);
-    serve_figures(addr, Arc::new(volumes))
-}
-
 /// Serves figures until dropped.
 ///
 /// # Errors
-/// As [`serve`].
-pub(crate) fn serve_figures(addr: SocketAddr, figures: Arc<dyn Figures>) -> Result<MetricsServer, CliError> {
+/// The address cannot be had ([`ErrorKind::Conflict`] if somebody has it).
+pub fn serve_figures(addr: SocketAddr, figures: Arc<dyn Figures>) -> Result<MetricsServer, CliError> {
     MetricsServer::start(addr, figures).map_err(|error| {
         let is_taken = error.source.kind() == std::io::ErrorKind::AddrInUse;
         let kind = if is_taken { ErrorKind::Conflict } else { ErrorKind::Failure };
         CliError::caused(kind, format!("serve metrics on {addr}"), error.source)
     })
-}
-
-impl Figures for OpenVolumes {
-    fn fill(&self, page: &mut Page<'_>) -> std::fmt::Result {
-        fill(self.get(), page)
-    }
 }
 
 /// Kinds of IO and where their figures are.
@@ -94,7 +78,7 @@ const IN_FLIGHT: (&str, &str) = ("volume_ios_in_flight", "IOs that have not ende
 ///
 /// # Errors
 /// Only those of the page.
-pub(crate) fn fill(volumes: &[Volume], page: &mut Page<'_>) -> std::fmt::Result {
+pub fn fill(volumes: &[Volume], page: &mut Page<'_>) -> std::fmt::Result {
     let stats: Vec<VolumeStats> = volumes.iter().map(Volume::stats).collect();
     let sum = |value: fn(&VolumeStats) -> u64| stats.iter().map(value).sum::<u64>();
     for (name, meaning, value) in OF_KIND {
@@ -113,7 +97,7 @@ pub(crate) fn fill(volumes: &[Volume], page: &mut Page<'_>) -> std::fmt::Result 
 ///
 /// # Errors
 /// Only those of the page.
-pub(crate) fn fill_by_volume(volumes: &[(String, VolumeStats)], page: &mut Page<'_>) -> std::fmt::Result {
+pub fn fill_by_volume(volumes: &[(String, VolumeStats)], page: &mut Page<'_>) -> std::fmt::Result {
     let mut by_name: BTreeMap<&str, Vec<&VolumeStats>> = BTreeMap::new();
     for (name, stats) in volumes {
         by_name.entry(name).or_default().push(stats);

@@ -5,7 +5,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Listens from its making on, so that a signal that comes early is not lost.
 #[derive(Debug)]
-pub(crate) struct StopSignals {
+pub struct StopSignals {
     interrupt: Signal,
     terminate: Signal,
 }
@@ -15,7 +15,7 @@ impl StopSignals {
     ///
     /// # Errors
     /// When the handlers cannot be installed.
-    pub(crate) fn listen() -> Result<Self, CliError> {
+    pub fn listen() -> Result<Self, CliError> {
         let failed = |e| CliError::caused(ErrorKind::Failure, "listen for SIGINT and SIGTERM", e);
         let interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
         let terminate = signal(SignalKind::terminate()).map_err(failed)?;
@@ -23,7 +23,7 @@ impl StopSignals {
     }
 
     /// Waits for either. Cancellation-safe.
-    pub(crate) async fn wait(&mut self) {
+    pub async fn wait(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}

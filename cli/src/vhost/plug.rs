@@ -1,0 +1,126 @@
+//! `ogee vhost-blk plug`: attaches a volume and has libvirt add it to a running machine.
+//!
+//! libvirt runs no hook for a disk that is plugged in, so `virsh attach-device` alone is not enough.
+//! Invariant: if libvirt refuses the disk, the volume is given back.
+
+use super::ControlArgs;
+use super::client::{ask, default_socket};
+use crate::connect::Context;
+use crate::error::{CliError, ErrorKind};
+use clap::Args;
+use ogee_common::name::VolumeRef;
+use ogee_host::vhost::protocol::{Attach, Detach, Request, Which};
+use ogee_host::vhost::spec::Spec;
+use ogee_vhost_blk::LibvirtDisk;
+use std::io::Write as _;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+pub(super) const EXAMPLES: &str = "\
+Example:
+  ogee vhost-blk plug data1 --guest vm1
+
+The machine keeps the disk when it starts again. To remove it: virsh detach-disk vm1 vdb --persistent
+It runs virsh, which finds libvirt by LIBVIRT_DEFAULT_URI.";
+
+/// Arguments of `plug`.
+#[derive(Debug, Clone, Args)]
+pub(super) struct PlugArgs {
+    /// The volume, or a snapshot, which is read-only
+    #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
+    volume: VolumeRef,
+    /// The virtual machine
+    #[arg(long, value_name = "NAME")]
+    guest: String,
+    /// The disk's name in the machine; by default the first free one of vda, vdb ...
+    #[arg(long, value_name = "NAME")]
+    target: Option<String>,
+    #[command(flatten)]
+    control: ControlArgs,
+}
+
+pub(super) async fn run(context: &Context, args: &PlugArgs) -> Result<(), CliError> {
+    let (volume, guest) = (args.volume.to_string(), &args.guest);
+    let target = plug(args).await.map_err(|e| e.within(format!("add {volume} to {guest}")))?;
+    let plugged = serde_json::json!({"volume": volume, "guest": guest, "target": target});
+    context.out.result(&plugged, |_| format!("{volume} is {target} of {guest}"))
+}
+
+async fn plug(args: &PlugArgs) -> Result<String, CliError> {
+    let control = &args.control.control;
+    let socket = default_socket(control, &args.volume)?;
+    let machine = Machine::read(&virsh(&["dumpxml", "--domain", &args.guest], "")?, &socket)?;
+    let target = args.target.clone().or(machine.free_target);
+    let target = target.ok_or_else(|| CliError::new(ErrorKind::Usage, "vda to vdz are taken; give --target"))?;
+    let spec = Spec { read_only: args.volume.snapshot.is_some(), ..Spec::new(args.volume.to_string(), socket.clone()) };
+    let disk = LibvirtDisk::new(&socket, spec.queues).and_then(|disk| disk.with_target(&target));
+    let disk = disk.map_err(|e| CliError::caused(ErrorKind::Usage, "describe the disk", e))?;
+    if machine.runs {
+        ask(control, Request::Attach(Attach { spec, steal: false, guest: Some(machine.name) })).await?;
+    }
+    let added = virsh(&["attach-device", "--domain", &args.guest, "--file", "/dev/stdin", "--persistent"], &disk.xml());
+    if added.is_err() && machine.runs {
+        // Not by force: QEMU may have got the disk. What nobody uses is given back later anyway.
+        let _ = ask(control, Request::Detach(Detach { of: Which::Socket(socket), force: false, guest: None })).await;
+    }
+    added.map(|_| target)
+}
+
+/// What matters here of a machine's XML.
+#[derive(Debug, PartialEq, Eq)]
+struct Machine {
+    /// As the hook is told it; virsh takes numbers and UUIDs too.
+    name: String,
+    runs: bool,
+    free_target: Option<String>,
+}
+
+impl Machine {
+    /// Refuses a machine that has `socket` already: QEMU would wait for ever to connect twice.
+    fn read(xml: &str, socket: &Path) -> Result<Self, CliError> {
+        let document = roxmltree::Document::parse(xml).map_err(|e| CliError::caused(ErrorKind::Failure, "the machine's XML", e))?;
+        let domain = document.root_element();
+        let has = |tag, attribute, value: &str| domain.descendants().any(|node| node.has_tag_name(tag) && node.attribute(attribute) == Some(value));
+        if has("source", "path", &socket.to_string_lossy()) {
+            return Err(CliError::new(ErrorKind::Conflict, "the machine has this disk already"));
+        }
+        let name = domain.children().find(|node| node.has_tag_name("name")).and_then(|node| node.text());
+        Ok(Self {
+            name: name.unwrap_or_default().to_owned(),
+            runs: domain.has_attribute("id"),
+            free_target: ('a'..='z').map(|c| format!("vd{c}")).find(|dev| !has("target", "dev", dev)),
+        })
+    }
+}
+
+/// Runs virsh with this standard input, and returns what it printed.
+fn virsh(words: &[&str], input: &str) -> Result<String, CliError> {
+    let failed = |e| CliError::caused(ErrorKind::Failure, "run virsh", e);
+    let mut command = Command::new("virsh");
+    command.args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().map_err(failed)?;
+    // A virsh that does not read has failed, and says why.
+    drop(child.stdin.take().map(|mut stdin| stdin.write_all(input.as_bytes())));
+    let done = child.wait_with_output().map_err(failed)?;
+    if !done.status.success() {
+        let said = String::from_utf8_lossy(&done.stderr).replace("error: ", "");
+        return Err(CliError::new(ErrorKind::Failure, format!("virsh: {}", said.trim().replace('\n', ": "))));
+    }
+    Ok(String::from_utf8_lossy(&done.stdout).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_gets_the_first_free_name_and_is_never_added_twice() {
+        let xml = "<domain id='3'><name>m</name><devices><disk><target dev='vdc'/></disk>
+            <disk><source path='/a.sock'/><target dev='vda'/></disk></devices></domain>";
+        let read = |xml: &str, socket| Machine::read(xml, Path::new(socket)).map_err(|e| e.kind());
+        let machine = |runs| Ok(Machine { name: "m".into(), runs, free_target: Some("vdb".into()) });
+        assert_eq!(read(xml, "/b.sock"), machine(true));
+        assert_eq!(read(&xml.replace(" id='3'", ""), "/b.sock"), machine(false));
+        assert_eq!(read(xml, "/a.sock"), Err(ErrorKind::Conflict));
+    }
+}

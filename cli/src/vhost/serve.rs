@@ -1,0 +1,68 @@
+//! `ogee vhost-blk serve`: starts the host's daemon ([`serve`]) and prints that it is ready.
+
+use super::ServeArgs;
+use crate::connect::Context;
+use crate::daemon::allow_many_files;
+use crate::error::CliError;
+use crate::output::counted;
+use ogee_client::Cluster;
+use ogee_host::vhost::Launcher;
+use ogee_host::vhost::protocol::Listed;
+use ogee_host::vhost::serve::{self, ServeConfig};
+use serde::Serialize;
+use std::net::SocketAddr;
+use std::num::NonZeroU64;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+#[derive(Debug, Serialize)]
+struct Ready<'a> {
+    ready: bool,
+    control: &'a Path,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    state: Option<&'a PathBuf>,
+    /// What the state file had, and how it is.
+    volumes: Vec<Listed>,
+    /// Where `/metrics` is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    metrics: Option<SocketAddr>,
+}
+
+impl Ready<'_> {
+    fn text(&self) -> String {
+        let mut text = format!("ready: {} on {}", counted(self.volumes.len(), "volume"), self.control.display());
+        for listed in &self.volumes {
+            let reason = listed.reason.as_ref().map_or(String::new(), |reason| format!(": {reason}"));
+            text += &format!("\n  {} on {} ({}{reason})", listed.volume, listed.socket.display(), listed.state.word());
+        }
+        if let Some(addr) = self.metrics {
+            text += &format!("\nmetrics: http://{addr}/metrics");
+        }
+        text
+    }
+}
+
+pub(super) async fn run(context: &Context, args: &ServeArgs) -> Result<(), CliError> {
+    // A volume in use has some descriptors for each queue.
+    allow_many_files();
+    let ServeArgs { control, control_group, state, socket_mode, socket_group, metrics, .. } = args.clone();
+    let config = ServeConfig { control, control_group, state, socket_mode, socket_group, metrics };
+    serve::run(&Launch { context, args }, &config).await
+}
+
+struct Launch<'a> {
+    context: &'a Context,
+    args: &'a ServeArgs,
+}
+
+impl Launcher for Launch<'_> {
+    fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster, CliError> {
+        self.context.cluster_as(client, self.args.io_timeout.map(Duration::from_secs))
+    }
+
+    fn ready(&self, volumes: Vec<Listed>, metrics: Option<SocketAddr>) -> Result<(), CliError> {
+        let ServeArgs { control, state, .. } = self.args;
+        let ready = Ready { ready: true, control, state: state.as_ref(), volumes, metrics };
+        self.context.out.result(&ready, Ready::text)
+    }
+}

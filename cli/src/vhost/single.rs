@@ -1,0 +1,165 @@
+//! `ogee vhost-blk VOLUME`: its arguments and what it prints. The daemon is [`single`].
+
+use crate::connect::Context;
+use crate::error::CliError;
+use crate::socket_access::{socket_group, socket_mode};
+use clap::Args;
+use ogee_client::Cluster;
+use ogee_common::limits::PAGE_BYTES;
+use ogee_common::name::VolumeRef;
+use ogee_common::size::{ByteLen, parse_bytes};
+use ogee_host::shell_words;
+use ogee_host::vhost::Launcher;
+use ogee_host::vhost::protocol::Listed;
+use ogee_host::vhost::single::{self, SingleConfig};
+use ogee_host::vhost::spec::{Spec, serial};
+use ogee_snapclone::BootProfile;
+use ogee_vhost_blk::{LIBVIRT_MEMORY_BACKING, LibvirtDisk, QUEUE_SIZE_DEFAULT, QemuOptions, QemuReconnect, qemu_args};
+use serde::Serialize;
+use std::net::SocketAddr;
+use std::num::NonZeroU64;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Guest memory in the QEMU arguments that are printed, MiB; to be changed together with `-m`.
+const EXAMPLE_MEMORY_MIB: u32 = 1024;
+
+/// Arguments of `ogee vhost-blk`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct VhostBlkArgs {
+    /// The volume, or with --read-only also a snapshot
+    #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse, required_unless_present = "null")]
+    volume: Option<VolumeRef>,
+    /// Serve a device of this size that answers everything at once and keeps nothing, for measurements; needs no cluster
+    #[arg(long, value_name = "SIZE", value_parser = null_size, conflicts_with_all = ["volume", "steal", "read_only", "upgrade"])]
+    null: Option<u64>,
+    /// The UNIX socket to serve; at most 107 bytes
+    #[arg(long, value_name = "PATH")]
+    socket: PathBuf,
+    /// Permissions of the socket, octal; by default as the umask has it
+    #[arg(long, value_name = "MODE", value_parser = socket_mode)]
+    socket_mode: Option<u32>,
+    /// Group of the socket, a local name or a number: the one that QEMU runs in
+    #[arg(long, value_name = "GROUP", value_parser = socket_group)]
+    socket_group: Option<u32>,
+    /// Queues offered, best as many as the guest has CPUs
+    #[arg(long, default_value_t = ogee_vhost_blk::NUM_QUEUES_DEFAULT)]
+    queues: u16,
+    /// Refuse writes; any number of daemons may serve a volume or a snapshot so
+    #[arg(long)]
+    read_only: bool,
+    /// What the guest sees as the disk's serial, at most 20 characters; by default ogee and the volume's number
+    #[arg(long, value_name = "TEXT", value_parser = serial, conflicts_with = "null")]
+    serial: Option<String>,
+    /// Take the volume from the client that has it attached
+    #[arg(long, conflicts_with = "read_only")]
+    steal: bool,
+    /// Be the destination of a live migration: attach the volume when the guest starts here, taking it from the source
+    #[arg(long, conflicts_with_all = ["null", "read_only", "steal"])]
+    incoming: bool,
+    /// Take over from the daemon that serves the socket, without a reconnection of the guest; if there is none, start as ever
+    #[arg(long)]
+    upgrade: bool,
+    /// Fail an IO that takes longer, in seconds; by default the guest waits for ever
+    #[arg(long, value_name = "SECONDS")]
+    io_timeout: Option<u64>,
+    /// Write here, when it ends, which pages were read first: for ogee backup profile record
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["null", "incoming", "upgrade"])]
+    record_profile: Option<PathBuf>,
+    /// Answer GET /metrics here, for Prometheus: what the volume did; by default nowhere
+    #[arg(long, value_name = "ADDR", conflicts_with = "null")]
+    metrics: Option<SocketAddr>,
+}
+
+/// The size of a null device: whole pages.
+fn null_size(text: &str) -> Result<u64, String> {
+    match parse_bytes(text) {
+        Ok(bytes) if bytes > 0 && bytes % u64::from(PAGE_BYTES) == 0 => Ok(bytes),
+        Ok(_) => Err(format!("a null device has a multiple of {PAGE_BYTES} bytes")),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Ready<'a> {
+    ready: bool,
+    socket: &'a Path,
+    volume: String,
+    size_bytes: u64,
+    read_only: bool,
+    qemu_args: Vec<String>,
+    /// None if XML cannot hold the socket's path.
+    libvirt_xml: Option<String>,
+    /// Where `/metrics` is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    metrics: Option<SocketAddr>,
+}
+
+impl Ready<'_> {
+    fn text(&self) -> String {
+        let args = shell_words(&self.qemu_args);
+        let metrics = self.metrics.map_or(String::new(), |addr| format!("\n\nmetrics: http://{addr}/metrics"));
+        let (volume, size, socket) = (&self.volume, ByteLen(self.size_bytes), self.socket.display());
+        let memory: String = LIBVIRT_MEMORY_BACKING.lines().map(str::trim).collect();
+        let xml = self.libvirt_xml.as_ref().map_or(String::new(), |xml| {
+            format!("\n\nlibvirt (the domain also needs {memory}; see ogee libvirt-xml):\n{}", xml.trim_end())
+        });
+        format!(
+            "ready: {volume} ({size}) on {socket}\n\nQEMU (memory size as with -m {EXAMPLE_MEMORY_MIB}; \
+             QEMU before 9.2: reconnect=1 in place of reconnect-ms=200):\n  {args}{xml}{metrics}"
+        )
+    }
+}
+
+/// Carries out `ogee vhost-blk VOLUME`.
+pub(super) async fn run(context: &Context, args: &VhostBlkArgs) -> Result<(), CliError> {
+    let spec = Spec {
+        volume: args.volume.as_ref().map_or_else(|| "a null device".to_owned(), ToString::to_string),
+        socket: args.socket.clone(),
+        read_only: args.read_only,
+        incoming: args.incoming,
+        queues: args.queues,
+        serial: args.serial.clone(),
+        socket_mode: args.socket_mode,
+        socket_group: args.socket_group,
+    };
+    let doing = format!("serve {} on {}", spec.volume, args.socket.display());
+    let launch = Launch { context, args };
+    if let Some(size_bytes) = args.null {
+        return single::run_null(&launch, &spec, size_bytes).await.map_err(|e| e.within(doing));
+    }
+    let VhostBlkArgs { steal, upgrade, metrics, .. } = *args;
+    let config = SingleConfig { spec, steal, upgrade, metrics, records_reads: args.record_profile.is_some() };
+    let served = single::run(&launch, &config).await.map_err(|e| e.within(doing))?;
+    let Some((path, volume)) = args.record_profile.as_ref().zip(served) else { return Ok(()) };
+    std::fs::write(path, BootProfile::new(&volume.recorded()).json()).map_err(|e| CliError::file("write", path, e))
+}
+
+struct Launch<'a> {
+    context: &'a Context,
+    args: &'a VhostBlkArgs,
+}
+
+impl Launcher for Launch<'_> {
+    fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster, CliError> {
+        self.context.cluster_as(client, self.args.io_timeout.map(Duration::from_secs))
+    }
+
+    fn ready(&self, mut volumes: Vec<Listed>, metrics: Option<SocketAddr>) -> Result<(), CliError> {
+        let Some(Listed { volume, socket, size_bytes, read_only, queues, .. }) = volumes.pop() else { return Ok(()) };
+        // A guest finds the socket from its own working directory.
+        let socket = std::path::absolute(&socket).unwrap_or(socket);
+        let options = QemuOptions { memory_mib: EXAMPLE_MEMORY_MIB, num_queues: queues, queue_size: QUEUE_SIZE_DEFAULT, reconnect: QemuReconnect::Milliseconds };
+        let ready = Ready {
+            ready: true,
+            socket: &socket,
+            volume,
+            size_bytes,
+            read_only,
+            qemu_args: qemu_args(&socket, &options),
+            libvirt_xml: LibvirtDisk::new(&socket, queues).ok().map(|disk| disk.xml()),
+            metrics,
+        };
+        self.context.out.result(&ready, Ready::text)
+    }
+}

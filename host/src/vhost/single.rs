@@ -1,0 +1,204 @@
+//! `ogee vhost-blk VOLUME`: the daemon with one volume and no control socket.
+//!
+//! The claim beside the socket takes the place of the state file. SIGINT or SIGTERM drains the
+//! volume and gives it back. A second signal ends the daemon at once, which loses nothing that was
+//! acknowledged. When another daemon takes over, this one ends and gives nothing back.
+
+use super::Launcher;
+use super::attachment::{Attachment, Begin, Ended, Until};
+use super::book::{Book, Store};
+use super::daemon::{Daemon, Entrance, Site};
+use super::figures::DaemonFigures;
+use super::known::Known;
+use super::null_device::NullDevice;
+use super::protocol::{Listed, Phase};
+use super::running::{ServerThread, serve_failed};
+use super::spec::Spec;
+use super::state::Kept;
+use super::take_over;
+use crate::claim::{Claim, Follows};
+use crate::error::{CliError, ErrorKind};
+use crate::open::{look_up_known, look_up_served};
+use crate::signals::StopSignals;
+use crate::volume_metrics::serve_figures;
+use ogee_client::{Cluster, Volume};
+use ogee_common::id::VolumeId;
+use ogee_common::name::VolumeRef;
+use ogee_metrics::MetricsServer;
+use ogee_vhost_blk::{HandOverTerms, StopHandle, VhostBlkServer, VhostBlkStats};
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::num::NonZeroU64;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// After an upgrade the old daemon has the address of the metrics until it has ended.
+const METRICS_PAUSE: Duration = Duration::from_millis(100);
+const METRICS_ATTEMPTS: u32 = 300;
+
+/// What to serve, and how to begin.
+#[derive(Debug, Clone)]
+pub struct SingleConfig {
+    /// The volume and its socket, whose path may be relative.
+    pub spec: Spec,
+    /// Take the volume from the client that has it.
+    pub steal: bool,
+    /// Take over from the daemon that serves the socket, if there is one.
+    pub upgrade: bool,
+    /// Record which pages are read first ([`Volume::recorded`]).
+    pub records_reads: bool,
+    /// Where to answer `GET /metrics`.
+    pub metrics: Option<SocketAddr>,
+}
+
+/// What a daemon with one volume has in the place of a control socket.
+pub(super) struct Alone {
+    claim: Mutex<Claim>,
+    /// See [`HandOverTerms::subject`].
+    subject: String,
+    pub(super) records_reads: bool,
+}
+
+impl Alone {
+    pub(super) fn claim(&self) -> MutexGuard<'_, Claim> {
+        self.claim.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// What a daemon gets that takes over.
+    pub(super) fn terms(&self) -> Result<HandOverTerms, CliError> {
+        let claim = self.claim();
+        let volume = claim.served_before().map_or(0, |id| id.0);
+        Ok(HandOverTerms { subject: self.subject.clone(), client: claim.client(), volume, claim: Some(claim.file()?) })
+    }
+
+    /// Writes each front end that connects into the claim.
+    pub(super) async fn note_front_ends(&self, stats: &VhostBlkStats) -> Infallible {
+        let mut pids = stats.front_end_pid();
+        loop {
+            let pid = *pids.borrow_and_update();
+            if let Some(Err(error)) = pid.map(|pid| self.claim().serves(pid)) {
+                tracing::warn!(target: "controlpath", error = error.chain(), "the guest is not written down");
+            }
+            // The sender lives as long as `stats`.
+            let _ = pids.changed().await;
+        }
+    }
+}
+
+/// A claimed socket whose volume is known.
+pub(super) struct Claimed {
+    pub(super) claim: Claim,
+    pub(super) cluster: Cluster,
+    pub(super) volume_id: VolumeId,
+    pub(super) begin: Begin,
+}
+
+/// Serves one volume until a signal comes or another daemon takes over. Returns the volume if it
+/// was attached from the start and was given back.
+///
+/// # Errors
+/// The volume cannot be opened or given back, or the socket cannot be served.
+pub async fn run(launcher: &dyn Launcher, config: &SingleConfig) -> Result<Option<Volume>, CliError> {
+    let mut signals = StopSignals::listen()?;
+    let (spec, name) = (&config.spec, config.spec.name()?);
+    let upgrade = if config.upgrade { take_over::ask(spec, &mut signals).await? } else { None };
+    let late_metrics = config.metrics.filter(|_| upgrade.is_some());
+    let Claimed { claim, cluster, volume_id, begin } = match upgrade {
+        Some(upgrade) => take_over::run(launcher, spec, upgrade, &mut signals).await?,
+        None => claim(launcher, config, &name).await?,
+    };
+    let known = Known::new(volume_id, claim.attaches());
+    let alone = Arc::new(Alone { claim: Mutex::new(claim), subject: take_over::subject(spec), records_reads: config.records_reads });
+    let book = Book::new(Some(Store::Claim(Arc::clone(&alone))));
+    let daemon = Arc::new(Daemon::new(Site::new(Entrance::Alone(Arc::clone(&alone)), cluster, book)));
+    let figures = Arc::new(DaemonFigures(Arc::clone(&daemon)));
+    let attachment = Arc::new(Attachment::new(Kept { spec: spec.clone(), attach: Some(known), guest: None }, name));
+    // The attach comes last: it may take the volume from a guest elsewhere.
+    let start = async {
+        let addr = config.metrics.filter(|_| late_metrics.is_none());
+        let metrics = addr.map(|addr| serve_figures(addr, figures.clone())).transpose()?;
+        daemon.start_only(&attachment, begin).await.map(|()| metrics)
+    };
+    let metrics = start.await.inspect_err(|_| alone.claim().not_attached())?;
+    let volume = attachment.volume();
+    let said = launcher.ready(daemon.list(), metrics.as_ref().map(MetricsServer::addr).or(late_metrics));
+    if said.is_ok() {
+        tokio::select! {
+            _ = attachment.wait_ended() => {}
+            () = signals.wait() => {}
+            never = metrics_when_free(late_metrics, figures) => match never {},
+        }
+    }
+    let guest = attachment.guest_is_there();
+    attachment.end(Until::NextDaemon);
+    let ended = tokio::select! {
+        ended = attachment.wait_ended() => ended,
+        () = signals.wait() => return Err(CliError::new(ErrorKind::Failure, "second signal: the volume stays attached")),
+    };
+    match ended {
+        Ended::GivenBack => {
+            alone.claim().given_back_by_guest(guest);
+            said.map(|()| volume)
+        }
+        // The next daemon follows as the same client.
+        Ended::HandedOver | Ended::NotAttached => said.map(|()| None),
+        Ended::Failed(refusal) => Err(refusal.into()),
+    }
+}
+
+async fn claim(launcher: &dyn Launcher, config: &SingleConfig, name: &VolumeRef) -> Result<Claimed, CliError> {
+    let mut claim = Claim::take(&config.spec.socket, &config.spec.volume)?;
+    let identify = async {
+        let mut cluster = launcher.connect(NonZeroU64::new(claim.client()))?;
+        let volume_id = meant(&cluster, name, &claim).await?;
+        if claim.identify(volume_id)? == Follows::Another {
+            cluster = launcher.connect(NonZeroU64::new(claim.client()))?;
+        }
+        Ok::<_, CliError>((cluster, volume_id))
+    };
+    let (cluster, volume_id) = identify.await.inspect_err(|_| claim.not_attached())?;
+    Ok(Claimed { claim, cluster, volume_id, begin: Begin::Asked { steal: config.steal } })
+}
+
+/// Which volume the name means. A guest that waits here keeps its volume, even if another one has
+/// got the name since.
+async fn meant(cluster: &Cluster, name: &VolumeRef, claim: &Claim) -> Result<VolumeId, CliError> {
+    if let Some(before) = claim.served_before().filter(|_| claim.guest_runs()) {
+        match look_up_known(cluster, name, before).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            found => return found.map(|_| before),
+        }
+    }
+    Ok(VolumeId(look_up_served(cluster, name, claim.served_before()).await?.id))
+}
+
+/// Serves metrics as soon as the address is free, until dropped.
+async fn metrics_when_free(addr: Option<SocketAddr>, figures: Arc<DaemonFigures>) -> Infallible {
+    let mut attempts = METRICS_ATTEMPTS;
+    let _server = loop {
+        match addr.map(|addr| serve_figures(addr, figures.clone())).transpose() {
+            Ok(server) => break server,
+            Err(error) if error.kind() == ErrorKind::Conflict && attempts > 0 => attempts -= 1,
+            Err(error) => {
+                tracing::warn!(target: "controlpath", error = error.chain(), "no metrics after the upgrade");
+                break None;
+            }
+        }
+        tokio::time::sleep(METRICS_PAUSE).await;
+    };
+    std::future::pending().await
+}
+
+/// Serves a device that keeps nothing, until a signal comes. It needs no cluster.
+pub async fn run_null(launcher: &dyn Launcher, spec: &Spec, size_bytes: u64) -> Result<(), CliError> {
+    let mut signals = StopSignals::listen()?;
+    let stop = StopHandle::new().map_err(serve_failed)?;
+    let server = VhostBlkServer::bind(NullDevice::new(size_bytes), spec.config(), stop.clone()).map_err(serve_failed)?;
+    launcher.ready(vec![Listed { state: Phase::Serving, size_bytes, ..spec.listed() }], None)?;
+    let mut thread = ServerThread::spawn(server, stop, &spec.volume)?;
+    tokio::select! {
+        () = thread.ended() => {}
+        () = signals.wait() => {}
+    }
+    thread.end().await.map(drop)
+}

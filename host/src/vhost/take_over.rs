@@ -1,0 +1,157 @@
+//! Takes over from the daemon that serves a socket, without a reconnection of the guest (ADR 0015).
+//!
+//! First this daemon opens the volume without attaching it and starts its threads. Then it takes
+//! the sockets, the claim and the front end. Only then it attaches. Until the running daemon has
+//! let go, a failure here leaves that one serving.
+
+use super::Launcher;
+use super::attachment::Begin;
+use super::running::{Disk, Running, ServerThread, serve_failed};
+use super::single::Claimed;
+use super::spec::Spec;
+use crate::claim::Claim;
+use crate::error::{CliError, ErrorKind};
+use crate::open::{look_up_incoming, look_up_known, open_same};
+use crate::sdk_error::call_failed;
+use crate::signals::StopSignals;
+use ogee_client::{BlockDevice, OpenError, OpenMode, StandbyVolume};
+use ogee_common::id::{LayerId, VolumeId};
+use ogee_common::name::{VolumePath, VolumeRef};
+use ogee_vhost_blk::{HandOverError, Identity, StopHandle, TakenOver, Upgrade, VhostBlkConfig, VhostBlkServer, WireError};
+use std::num::NonZeroU64;
+
+/// What a daemon must serve, and how, to take over. Older builds compare these very words.
+pub(super) fn subject(spec: &Spec) -> String {
+    let mode = if spec.read_only { "read-only" } else { "read-write" };
+    let incoming = if spec.incoming { " incoming" } else { "" };
+    let serial = spec.serial.as_ref().map_or(String::new(), |serial| format!(" serial {serial}"));
+    format!("{} {mode}{incoming}{serial}", spec.volume)
+}
+
+/// Asks the daemon that serves the socket whether this one may take over; `None`: there is none.
+pub(super) async fn ask(spec: &Spec, signals: &mut StopSignals) -> Result<Option<Upgrade>, CliError> {
+    let (config, terms) = (spec.config(), subject(spec));
+    or_stopped(signals, blocking(move || Upgrade::begin(&config, &terms).map_err(failed))).await
+}
+
+/// What has taken nothing from the running daemon yet, unless a signal comes first.
+async fn or_stopped<T>(signals: &mut StopSignals, work: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
+    tokio::select! {
+        done = work => done,
+        () = signals.wait() => Err(failed(HandOverError::Stopped)),
+    }
+}
+
+/// Takes over and starts the server.
+pub(super) async fn run(launcher: &dyn Launcher, spec: &Spec, upgrade: Upgrade, signals: &mut StopSignals) -> Result<Claimed, CliError> {
+    let cluster = launcher.connect(NonZeroU64::new(upgrade.client()))?;
+    let (name, volume_id, serial) = (spec.name()?, VolumeId(upgrade.volume()), spec.serial.as_deref());
+    // The guest goes on with the volume that it has, whatever that is called by now.
+    let found = or_stopped(signals, look_up_known(&cluster, &name, volume_id)).await?;
+    let path = VolumePath::parse(&found.path).unwrap_or(name.path);
+    let name = &VolumeRef { path, snapshot: name.snapshot };
+    let (claim, running) = if spec.incoming {
+        let volume = or_stopped(signals, look_up_incoming(&cluster, name, serial)).await?;
+        check_volume(name, volume.id(), &upgrade)?;
+        let taken = take(spec, upgrade, volume.clone(), volume.layer(), signals).await?;
+        taken.run(Disk::Incoming(volume), name)?
+    } else if spec.read_only {
+        let open = open_same(&cluster, name, OpenMode::ReadOnly, volume_id);
+        let volume = spec.with_serial(or_stopped(signals, open).await?);
+        let taken = take(spec, upgrade, volume.clone(), volume.attach_info().layer, signals).await?;
+        taken.run(Disk::Attached(volume), name)?
+    } else {
+        let prepare = async { StandbyVolume::prepare(&cluster, name, serial).await.map_err(|e| not_attached(name, e)) };
+        let standby = or_stopped(signals, prepare).await?;
+        check_volume(name, standby.id(), &upgrade)?;
+        let taken = take(spec, upgrade, standby.clone(), standby.layer(), signals).await?;
+        // The guest waits from here on; without an MDS for as long as there is none.
+        let volume = tokio::select! {
+            attached = standby.attach() => attached.map_err(|e| not_attached(name, e))?,
+            () = signals.wait() => {
+                let text = format!("attach {name}: stopped before the MDS answered");
+                return Err(CliError::new(ErrorKind::Unavailable, text));
+            }
+        };
+        taken.run(Disk::Attached(volume), name)?
+    };
+    Ok(Claimed { claim, cluster, volume_id, begin: Begin::TakenOver(Box::new(running)) })
+}
+
+/// What was taken, and how the server that goes on with it is stopped.
+struct Taken<D: BlockDevice> {
+    server: VhostBlkServer<D>,
+    stop: StopHandle,
+    claim: Claim,
+}
+
+impl<D: BlockDevice> Taken<D> {
+    fn run(self, disk: Disk, name: &VolumeRef) -> Result<(Claim, Running), CliError> {
+        let server = ServerThread::spawn(self.server, self.stop, &name.to_string())?;
+        Ok((self.claim, Running { disk, server }))
+    }
+}
+
+/// Whether the name still means what the running daemon serves: it may have moved to another volume since it was looked up.
+fn check_volume(name: &VolumeRef, found: VolumeId, upgrade: &Upgrade) -> Result<(), CliError> {
+    if found.0 == upgrade.volume() {
+        return Ok(());
+    }
+    let text = format!("{name} is volume {found} now, and the running daemon serves volume {}: it goes on", upgrade.volume());
+    Err(CliError::new(ErrorKind::NotTakenOver, text))
+}
+
+/// A signal stops it as long as nothing was taken; after that the server ends as soon as it runs.
+async fn take<D: BlockDevice>(
+    spec: &Spec,
+    upgrade: Upgrade,
+    device: D,
+    layer: LayerId,
+    signals: &mut StopSignals,
+) -> Result<Taken<D>, CliError> {
+    let attaches = Claim::attaches_beside(&spec.socket).filter(|_| !spec.incoming);
+    let identity = Identity { layer: layer.0, attaches };
+    let config = VhostBlkConfig { identity, ..spec.config() };
+    let client = upgrade.client();
+    let stop = StopHandle::new().map_err(serve_failed)?;
+    let stops = stop.clone();
+    let take = move || upgrade.prepare(device, config, stops).and_then(ogee_vhost_blk::Prepared::take).map_err(failed);
+    let mut taking = std::pin::pin!(blocking(take));
+    let taken = tokio::select! {
+        taken = &mut taking => taken,
+        () = signals.wait() => {
+            stop.stop();
+            taking.await
+        }
+    };
+    let TakenOver { server, claim } = taken?;
+    let lost = || CliError::new(ErrorKind::Failure, "the running daemon handed no claim over");
+    let claim = Claim::handed_over(&spec.socket, &spec.volume, claim.ok_or_else(lost)?, client)?;
+    Ok(Taken { server, stop, claim })
+}
+
+/// Runs what blocks its thread.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, CliError> + Send + 'static) -> Result<T, CliError> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.unwrap_or_else(|e| Err(CliError::caused(ErrorKind::Failure, "take over", e)))
+}
+
+fn not_attached(name: &VolumeRef, error: OpenError) -> CliError {
+    match error {
+        OpenError::Attach { source, .. } => call_failed(&format!("attach {name} for the running daemon's guest"), &source),
+        other => CliError::caused(ErrorKind::Failure, format!("attach {name}"), other),
+    }
+}
+
+fn failed(error: HandOverError) -> CliError {
+    use ogee_vhost_blk::SocketError;
+    let kind = match &error {
+        HandOverError::Refused(_) | HandOverError::Version { .. } | HandOverError::OtherUser { .. } => ErrorKind::NotTakenOver,
+        HandOverError::Wire(WireError::TimedOut { .. }) => ErrorKind::Unavailable,
+        HandOverError::Stopped => ErrorKind::Failure,
+        HandOverError::Socket(SocketError::PathTooLong { .. }) => ErrorKind::Usage,
+        HandOverError::Serve(_) => ErrorKind::Usage,
+        _ => ErrorKind::Failure,
+    };
+    CliError::caused(kind, "take over from the running daemon", error)
+}
