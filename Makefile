@@ -62,7 +62,8 @@ demo: rocksdb ## boot a VM from a lazy clone on an embedded cluster, snapshot, d
 	cargo build --locked --workspace --profile demo --bin ogee --bin demo
 	@scripts/demo.sh
 
-lint: rocksdb ## clippy with the workspace lints
+lint: rocksdb ## rustfmt, and clippy with the workspace lints
+	cargo fmt --all --check
 	cargo clippy $(CARGO_FLAGS) --all-targets -- -D warnings
 
 # The simulation computes while the other tests wait. Its output comes last.

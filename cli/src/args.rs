@@ -15,14 +15,14 @@ use crate::import_diff::{self, ImportDiffArgs};
 use crate::libvirt::{self, LibvirtXmlArgs};
 use crate::manual::ManualArgs;
 use crate::mds::{self, MdsArgs};
-use crate::trash::{self, TrashCommand};
 use crate::nbd::NbdCommand;
 use crate::scrub::ScrubCommand;
 use crate::setup::{self, SetupArgs};
-use crate::verify::VerifyCommand;
 use crate::snapshot::{CloneArgs, RollbackArgs, SnapshotCommand};
 use crate::task::TaskCommand;
 use crate::tls::TlsCommand;
+use crate::trash::{self, TrashCommand};
+use crate::verify::VerifyCommand;
 use crate::vhost::{self, VhostArgs};
 use crate::volume::VolumeCommand;
 use clap::error::ErrorKind as ClapKind;
@@ -75,7 +75,9 @@ pub(crate) enum Command {
     #[command(after_help = setup::EXAMPLES)]
     Setup(SetupArgs),
     /// The cluster at a glance
-    #[command(after_help = "Examples:\n  ogee status --mds 10.0.0.1:7000,10.0.0.2:7000\n  ogee status --exit-code || mail -s ogee admin@example.org")]
+    #[command(
+        after_help = "Examples:\n  ogee status --mds 10.0.0.1:7000,10.0.0.2:7000\n  ogee status --exit-code || mail -s ogee admin@example.org"
+    )]
     Status(StatusArgs),
     /// Chunkservers, copysets and pools of the cluster
     #[command(subcommand)]
@@ -95,11 +97,14 @@ pub(crate) enum Command {
     /// Write a volume or a snapshot to an image file, a block device or a pipe
     #[command(after_help = export::EXAMPLES)]
     Export(ExportArgs),
-    /// Bring a copy of a volume up to date with what `ogee export --since` or `rbd export-diff` wrote
+    /// Bring a copy of a volume up to date with what `ogee export --since` or `rbd export-diff`
+    /// wrote
     #[command(after_help = import_diff::EXAMPLES)]
     ImportDiff(ImportDiffArgs),
     /// SHA-256 of the content of a volume or a snapshot
-    #[command(after_help = "Examples:\n  ogee checksum golden@v1\n  ogee checksum archive@2026 --tree")]
+    #[command(
+        after_help = "Examples:\n  ogee checksum golden@v1\n  ogee checksum archive@2026 --tree"
+    )]
     Checksum(ChecksumArgs),
     /// Create, list, show, delete, grow and rename volumes
     #[command(subcommand)]
@@ -108,7 +113,9 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
     /// Make a volume that shares all data with a snapshot, at once, whatever its size
-    #[command(after_help = "Examples:\n  ogee clone golden@v1 vm1\n  ogee clone golden vm2 --owner tenant-a")]
+    #[command(
+        after_help = "Examples:\n  ogee clone golden@v1 vm1\n  ogee clone golden vm2 --owner tenant-a"
+    )]
     Clone(CloneArgs),
     /// Take a volume back to one of its snapshots, at once, whatever its size
     #[command(after_help = "Example:\n  ogee rollback vm1@before-upgrade")]
@@ -120,19 +127,23 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Backup(BackupCommand),
     /// Make a new volume from a backup
-    #[command(after_help = "Examples:\n  ogee restore vm1@nightly vm1-old --repo file:///srv/backup\n  \
-        ogee restore vm1@nightly vm1 --replace --repo file:///srv/backup       roll vm1 back to a backup")]
+    #[command(
+        after_help = "Examples:\n  ogee restore vm1@nightly vm1-old --repo file:///srv/backup\n  \
+        ogee restore vm1@nightly vm1 --replace --repo file:///srv/backup       roll vm1 back to a backup"
+    )]
     Restore(RestoreArgs),
     /// Backups and restores that snapclone does in the background: list, show, watch, cancel
     #[command(subcommand)]
     Task(TaskCommand),
-    /// Serve volumes to virtual machines (QEMU, libvirt) over vhost-user sockets: one in the foreground, or many by serve, attach, detach
+    /// Serve volumes to virtual machines (QEMU, libvirt) over vhost-user sockets: one in the
+    /// foreground, or many by serve, attach, detach
     #[command(after_help = vhost::EXAMPLES)]
     VhostBlk(Box<VhostArgs>),
     /// Print what libvirt has to be told to use a volume: a disk element, or a whole domain
     #[command(after_help = libvirt::EXAMPLES)]
     LibvirtXml(LibvirtXmlArgs),
-    /// Serve volumes and snapshots over NBD, for bare hosts, backup tools and anything else that speaks it
+    /// Serve volumes and snapshots over NBD, for bare hosts, backup tools and anything else that
+    /// speaks it
     #[command(subcommand)]
     Nbd(NbdCommand),
     /// Put load on volumes and report rates, latencies and what they cost
@@ -141,13 +152,15 @@ pub(crate) enum Command {
     /// Make certificates for encrypted connections
     #[command(subcommand)]
     Tls(TlsCommand),
-    /// Run a metadata server in the foreground; list and remove the nodes of the MDS; back up and recover the metadata
+    /// Run a metadata server in the foreground; list and remove the nodes of the MDS; back up and
+    /// recover the metadata
     #[command(after_help = mds::EXAMPLES)]
     Mds(MdsArgs),
     /// Run a chunkserver in the foreground
     #[command(after_help = "Example:\n  ogee chunkserver --config /etc/ogee/chunkserver.toml")]
     Chunkserver(ChunkserverArgs),
-    /// Do the tasks that commands with --detach leave, in the foreground; any number of these may run
+    /// Do the tasks that commands with --detach leave, in the foreground; any number of these may
+    /// run
     #[command(after_help = "Example:\n  ogee snapclone --config /etc/ogee/snapclone.toml")]
     Snapclone(DaemonArgs),
     /// Write the man pages and the shell completion into a folder, for packages
@@ -178,7 +191,9 @@ where
         Err(error) => error,
     };
     match error.kind() {
-        ClapKind::DisplayHelp | ClapKind::DisplayVersion => Ok(Parsed::Show(error.render().to_string())),
+        ClapKind::DisplayHelp | ClapKind::DisplayVersion => {
+            Ok(Parsed::Show(error.render().to_string()))
+        }
         ClapKind::DisplayHelpOnMissingArgumentOrSubcommand | ClapKind::MissingSubcommand => {
             Err(CliError::new(ErrorKind::Usage, "a command is missing; see: ogee --help"))
         }

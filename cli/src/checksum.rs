@@ -1,4 +1,5 @@
-//! `ogee checksum`: SHA-256 of what a volume or snapshot reads as; the same as `sha256sum` of its raw export.
+//! `ogee checksum`: SHA-256 of what a volume or snapshot reads as; the same as `sha256sum` of its
+//! raw export.
 //!
 //! SHA-256 cannot skip zeros: 16 TiB of them take hours. `--tree` can (`tree_hash.rs`).
 
@@ -21,7 +22,8 @@ pub(crate) struct ChecksumArgs {
     /// What to read. A snapshot always gives the same sum; a volume that is being written does not
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
     source: VolumeRef,
-    /// A SHA-256 tree hash instead, in parts of 1 MiB, as S3 Glacier has it: empty space costs no time
+    /// A SHA-256 tree hash instead, in parts of 1 MiB, as S3 Glacier has it: empty space costs no
+    /// time
     #[arg(long)]
     tree: bool,
 }
@@ -91,14 +93,17 @@ pub(crate) async fn run(context: &Context, args: ChecksumArgs) -> Result<(), Cli
     let progress = Progress::new("checksum", bytes, context.out.is_json());
     let hashed = match args.tree {
         false => copy_out(&volume, HashSink::default(), &progress).await.map(HashSink::hex),
-        true => copy_out(&volume, TreeHash::default(), &progress).await.map(|tree| hex(&tree.root())),
+        true => {
+            copy_out(&volume, TreeHash::default(), &progress).await.map(|tree| hex(&tree.root()))
+        }
     };
     progress.finish();
     if let Err(e) = close_volume(&volume).await {
         context.out.warn(&e.chain());
     }
     let sum = hashed.map_err(|e| e.within(format!("checksum {name}")))?;
-    let (sha256, sha256_tree) = if args.tree { (None, Some(sum.clone())) } else { (Some(sum.clone()), None) };
+    let (sha256, sha256_tree) =
+        if args.tree { (None, Some(sum.clone())) } else { (Some(sum.clone()), None) };
     let result = Checksum { sha256, sha256_tree, bytes, seconds: elapsed_ms(start) / 1000.0 };
     context.out.result(&result, |_| format!("{sum}  {name}"))
 }
@@ -115,10 +120,19 @@ mod tests {
         sparse.put(0, &ReadData { pieces: pieces.into_iter().collect() }).expect("put");
         let mut plain = b"abc".to_vec();
         plain.resize(100_003, 0);
-        assert_eq!(sparse.hex(), Sha256::digest(&plain).iter().map(|b| format!("{b:02x}")).collect::<String>());
+        assert_eq!(
+            sparse.hex(),
+            Sha256::digest(&plain).iter().map(|b| format!("{b:02x}")).collect::<String>()
+        );
         // FIPS 180-2, appendix B.1.
         let mut abc = HashSink::default();
-        abc.put(0, &ReadData { pieces: [ReadPiece::Data(Bytes::from_static(b"abc"))].into_iter().collect() }).expect("put");
+        abc.put(
+            0,
+            &ReadData {
+                pieces: [ReadPiece::Data(Bytes::from_static(b"abc"))].into_iter().collect(),
+            },
+        )
+        .expect("put");
         assert_eq!(abc.hex(), "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
     }
 }

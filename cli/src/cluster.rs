@@ -3,8 +3,8 @@
 mod health;
 mod moves;
 mod ok_to_stop;
-mod rebalance;
 mod orphans;
+mod rebalance;
 mod upgrade;
 
 use self::health::Health;
@@ -44,34 +44,48 @@ pub(crate) enum ClusterCommand {
     /// Pools (the same as: ogee pool ls)
     Pools,
     /// Give a chunkserver up: its replicas are rebuilt on others, and it gets no new ones
-    #[command(after_help = "Examples:\n  ogee cluster out 4          # its disk is dead: rebuild now, do not wait\n  \
+    #[command(
+        after_help = "Examples:\n  ogee cluster out 4          # its disk is dead: rebuild now, do not wait\n  \
         ogee cluster out 4          # it is well: drain it before it is taken away\n\n\
-        The replicas are copied from the others of their copysets. See: ogee cluster moves --watch")]
+        The replicas are copied from the others of their copysets. See: ogee cluster moves --watch"
+    )]
     Out(ChunkserverArg),
     /// Take a chunkserver back that was given up
     In(ChunkserverArg),
     /// Forget a chunkserver that was given up and has no replicas any more
     #[command(after_help = "Example:\n  ogee cluster rm 4")]
     Rm(ChunkserverArg),
-    /// Replicas on disks that the metadata knows nothing of: they are kept until you say that nobody needs them
-    #[command(after_help = "Examples:\n  ogee cluster orphans\n  ogee cluster orphans --delete 5:17   # replica 17 on chunkserver 5")]
+    /// Replicas on disks that the metadata knows nothing of: they are kept until you say that
+    /// nobody needs them
+    #[command(
+        after_help = "Examples:\n  ogee cluster orphans\n  ogee cluster orphans --delete 5:17   # replica 17 on chunkserver 5"
+    )]
     Orphans(OrphansArgs),
     /// Replicas that are being rebuilt
-    #[command(after_help = "Examples:\n  ogee cluster moves\n  ogee cluster moves --watch   # until all is done, with ETA")]
+    #[command(
+        after_help = "Examples:\n  ogee cluster moves\n  ogee cluster moves --watch   # until all is done, with ETA"
+    )]
     Moves(MovesArgs),
     /// Whether daemons may be stopped for a while: ends with 4 if guests would have to wait
-    #[command(after_help = "Examples:\n  ogee cluster ok-to-stop 4             # chunkserver 4\n  \
+    #[command(
+        after_help = "Examples:\n  ogee cluster ok-to-stop 4             # chunkserver 4\n  \
         ogee cluster ok-to-stop 4 5 --mds 2   # a host with two disks and a node of the MDS\n  \
-        until ogee cluster ok-to-stop 4; do sleep 5; done; systemctl restart ogee-chunkserver@disk1")]
+        until ogee cluster ok-to-stop 4; do sleep 5; done; systemctl restart ogee-chunkserver@disk1"
+    )]
     OkToStop(OkToStopArgs),
-    /// How replicas are spread over the disks; the cluster moves them by itself until each disk has its share
-    #[command(after_help = "Examples:\n  ogee cluster rebalance            # shares, and what is still to move\n  \
+    /// How replicas are spread over the disks; the cluster moves them by itself until each disk has
+    /// its share
+    #[command(
+        after_help = "Examples:\n  ogee cluster rebalance            # shares, and what is still to move\n  \
         ogee cluster rebalance --pause    # move nothing but what is lost\n  \
-        ogee cluster rebalance --resume")]
+        ogee cluster rebalance --resume"
+    )]
     Rebalance(RebalanceArgs),
     /// Which version each daemon runs; and the end of an upgrade, after which no daemon can go back
-    #[command(after_help = "Examples:\n  ogee cluster upgrade              # versions, and what to do next\n  \
-        ogee cluster upgrade --finalize   # everything works: keep the new version, and use what it adds")]
+    #[command(
+        after_help = "Examples:\n  ogee cluster upgrade              # versions, and what to do next\n  \
+        ogee cluster upgrade --finalize   # everything works: keep the new version, and use what it adds"
+    )]
     Upgrade(UpgradeArgs),
 }
 
@@ -243,8 +257,8 @@ impl From<m::ClusterStatusReply> for StatusView {
 }
 
 impl StatusView {
-    /// Asks the MDS. A leader that has just begun takes chunkservers to be up until it should have heard of them; so long it is asked
-    /// again.
+    /// Asks the MDS. A leader that has just begun takes chunkservers to be up until it should have
+    /// heard of them; so long it is asked again.
     ///
     /// # Errors
     /// It does not answer.
@@ -263,7 +277,9 @@ impl StatusView {
         let up = format!("{} of {} up", self.chunkservers_up, self.chunkservers);
         match self.chunkservers_full {
             0 => up,
-            n => format!("{up}, {n} FULL: no new data on their copysets (ogee cluster chunkservers)"),
+            n => {
+                format!("{up}, {n} FULL: no new data on their copysets (ogee cluster chunkservers)")
+            }
         }
     }
 
@@ -293,10 +309,16 @@ impl StatusView {
             ("cluster", self.cluster.clone()),
             ("mds", self.mds()),
             ("chunkservers", self.up()),
-            ("copysets", format!("{} of {} with a leader", self.copysets_with_leader, self.copysets)),
+            (
+                "copysets",
+                format!("{} of {} with a leader", self.copysets_with_leader, self.copysets),
+            ),
             ("degraded", self.degraded()),
             ("volumes", self.volumes.to_string()),
-            ("space", self.space.as_ref().map_or_else(|| "not counted yet".to_owned(), SpaceView::text)),
+            (
+                "space",
+                self.space.as_ref().map_or_else(|| "not counted yet".to_owned(), SpaceView::text),
+            ),
             ("tasks", self.tasks.to_string()),
         ];
         let lines = lines.map(|(name, value)| format!("{name:<13} {value}")).join("\n");
@@ -373,7 +395,11 @@ struct CopysetView {
 
 impl From<m::Copyset> for CopysetView {
     fn from(c: m::Copyset) -> Self {
-        let replica = |r: m::Replica| ReplicaView { replica: r.replica, chunkserver: r.chunkserver, addr: r.addr };
+        let replica = |r: m::Replica| ReplicaView {
+            replica: r.replica,
+            chunkserver: r.chunkserver,
+            addr: r.addr,
+        };
         let replicas = c.replicas.into_iter().map(replica).collect();
         Self { id: c.id, pool: c.pool, leader: c.leader, term: c.term, replicas }
     }
@@ -428,7 +454,8 @@ pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<()
 /// # Errors
 /// The MDS does not answer.
 pub(crate) async fn status(context: &Context, args: StatusArgs) -> Result<(), CliError> {
-    let view = StatusView::ask(&*context.mds()?).await.map_err(|e| call_failed("cluster status", &e))?;
+    let view =
+        StatusView::ask(&*context.mds()?).await.map_err(|e| call_failed("cluster status", &e))?;
     context.out.result(&view, StatusView::text)?;
     if args.exit_code {
         view.health.exit_unless_served();
@@ -441,12 +468,19 @@ async fn wait_led(mds: &MdsClient, out: Output, pool: &m::Pool) {
     let deadline = now() + POOL_SERVES;
     loop {
         let list = mds.list_copysets().await.unwrap_or_default();
-        let led = list.copysets.iter().filter(|copyset| copyset.pool == pool.id && copyset.leader != 0).count();
+        let led = list
+            .copysets
+            .iter()
+            .filter(|copyset| copyset.pool == pool.id && copyset.leader != 0)
+            .count();
         if led >= pool.copysets as usize {
             return;
         }
         if now() >= deadline {
-            let text = format!("{led} of its {} copysets have a leader so far: ogee status says when guests are served", pool.copysets);
+            let text = format!(
+                "{led} of its {} copysets have a leader so far: ogee status says when guests are served",
+                pool.copysets
+            );
             out.warn(&text);
             return;
         }
@@ -463,8 +497,11 @@ pub(crate) async fn run_pool(context: &Context, command: PoolCommand) -> Result<
     match command {
         PoolCommand::Create(args) => {
             let name = args.name;
-            let request =
-                m::CreatePoolRequest { name: name.clone(), replicas: args.replicas, copysets: args.copysets };
+            let request = m::CreatePoolRequest {
+                name: name.clone(),
+                replicas: args.replicas,
+                copysets: args.copysets,
+            };
             let reply = mds.create_pool(request).await;
             let pool = reply.map_err(|e| call_failed(&format!("create pool {name}"), &e))?;
             wait_led(&mds, context.out, &pool).await;
@@ -475,7 +512,8 @@ pub(crate) async fn run_pool(context: &Context, command: PoolCommand) -> Result<
             let reply = mds.list_pools().await.map_err(|e| call_failed("list pools", &e))?;
             let pools: Vec<PoolView> = reply.pools.into_iter().map(PoolView::from).collect();
             context.out.result(&pools, |pools| {
-                let mut table = Table::new(&["NAME", "REPLICAS", "COPYSETS", "CHUNKSERVERS", "ZONES"]);
+                let mut table =
+                    Table::new(&["NAME", "REPLICAS", "COPYSETS", "CHUNKSERVERS", "ZONES"]);
                 for p in pools {
                     table.row([
                         p.name.clone(),
@@ -492,11 +530,18 @@ pub(crate) async fn run_pool(context: &Context, command: PoolCommand) -> Result<
 }
 
 async fn chunkservers(context: &Context) -> Result<(), CliError> {
-    let reply = context.mds()?.list_chunkservers().await.map_err(|e| call_failed("list chunkservers", &e))?;
-    let list: Vec<ChunkserverView> = reply.chunkservers.into_iter().map(ChunkserverView::from).collect();
+    let reply = context
+        .mds()?
+        .list_chunkservers()
+        .await
+        .map_err(|e| call_failed("list chunkservers", &e))?;
+    let list: Vec<ChunkserverView> =
+        reply.chunkservers.into_iter().map(ChunkserverView::from).collect();
     context.out.result(&list, |list| {
-        let mut table =
-            Table::new(&["ID", "ADDRESS", "STATE", "POOL", "ZONE", "FREE", "CAPACITY", "COPYSETS", "LEADS", "ERROR"]);
+        let mut table = Table::new(&[
+            "ID", "ADDRESS", "STATE", "POOL", "ZONE", "FREE", "CAPACITY", "COPYSETS", "LEADS",
+            "ERROR",
+        ]);
         for c in list {
             table.row([
                 c.id.to_string(),
@@ -523,7 +568,11 @@ struct OutView {
 
 async fn set_out(context: &Context, id: u32, out: bool) -> Result<(), CliError> {
     let doing = || format!("chunkserver {id}");
-    context.mds()?.set_out(m::SetOutRequest { chunkserver: id, out }).await.map_err(|e| call_failed(&doing(), &e))?;
+    context
+        .mds()?
+        .set_out(m::SetOutRequest { chunkserver: id, out })
+        .await
+        .map_err(|e| call_failed(&doing(), &e))?;
     context.out.result(&OutView { chunkserver: id, out }, |_| {
         if out {
             format!("chunkserver {id} is given up; its replicas are rebuilt elsewhere: ogee cluster moves --watch")
@@ -539,18 +588,21 @@ struct RemovedView {
 }
 
 async fn remove(context: &Context, id: u32) -> Result<(), CliError> {
-    let removed = context.mds()?.remove_chunkserver(m::RemoveChunkserverRequest { chunkserver: id }).await;
+    let removed =
+        context.mds()?.remove_chunkserver(m::RemoveChunkserverRequest { chunkserver: id }).await;
     removed.map_err(|e| call_failed(&format!("remove chunkserver {id}"), &e))?;
     context.out.result(&RemovedView { removed: id }, |_| format!("chunkserver {id} is forgotten"))
 }
 
 async fn copysets(context: &Context) -> Result<(), CliError> {
-    let reply = context.mds()?.list_copysets().await.map_err(|e| call_failed("list copysets", &e))?;
+    let reply =
+        context.mds()?.list_copysets().await.map_err(|e| call_failed("list copysets", &e))?;
     let list: Vec<CopysetView> = reply.copysets.into_iter().map(CopysetView::from).collect();
     context.out.result(&list, |list| {
         let mut table = Table::new(&["ID", "LEADER", "TERM", "CHUNKSERVERS"]);
         for c in list {
-            let replicas: Vec<String> = c.replicas.iter().map(|r| r.chunkserver.to_string()).collect();
+            let replicas: Vec<String> =
+                c.replicas.iter().map(|r| r.chunkserver.to_string()).collect();
             let leader = if c.leader == 0 { "-".to_owned() } else { c.leader.to_string() };
             table.row([c.id.to_string(), leader, c.term.to_string(), replicas.join(" ")]);
         }

@@ -1,8 +1,9 @@
 //! Which cluster a command talks to, and the connection.
 //!
-//! The addresses come, in this order, from `--mds`, `--dir` (a dev cluster), `OGEE_MDS`, `OGEE_DIR`, `./ogee-dev` if that
-//! is a dev cluster, and the host's own configuration ([`HostConf`]). That one is used whole or not at all, so that
-//! one cluster's certificates are never shown to another. Nothing is asked of the MDS before the command's first call.
+//! The addresses come, in this order, from `--mds`, `--dir` (a dev cluster), `OGEE_MDS`,
+//! `OGEE_DIR`, `./ogee-dev` if that is a dev cluster, and the host's own configuration
+//! ([`HostConf`]). That one is used whole or not at all, so that one cluster's certificates are
+//! never shown to another. Nothing is asked of the MDS before the command's first call.
 
 use crate::dev;
 use crate::error::{CliError, ErrorKind};
@@ -11,7 +12,9 @@ use crate::open::open_volume;
 use crate::output::Output;
 use crate::sdk_error::call_failed;
 use clap::Args;
-use ogee_client::{BackupOpener, Cluster, ClusterConfig, LimitsPolicy, MdsClient, OpenMode, Volume};
+use ogee_client::{
+    BackupOpener, Cluster, ClusterConfig, LimitsPolicy, MdsClient, OpenMode, Volume,
+};
 use ogee_common::name::VolumeRef;
 use ogee_proto::net::{Network, TlsConfig};
 use ogee_snapclone::Repositories;
@@ -28,18 +31,26 @@ pub(crate) const DEFAULT_DIR: &str = "./ogee-dev";
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct GlobalArgs {
     /// Addresses of the MDS nodes, host:port[,host:port] [env: OGEE_MDS]
-    #[arg(long, global = true, value_delimiter = ',', value_name = "ADDR", help_heading = "Global options")]
+    #[arg(
+        long,
+        global = true,
+        value_delimiter = ',',
+        value_name = "ADDR",
+        help_heading = "Global options"
+    )]
     pub mds: Vec<String>,
     /// Folder of a dev cluster, to find the MDS in [env: OGEE_DIR] [default: ./ogee-dev]
     #[arg(long, global = true, value_name = "DIR", help_heading = "Global options")]
     pub dir: Option<PathBuf>,
-    /// Folder with ca.pem, cert.pem and key.pem: connections to other hosts use TLS [env: OGEE_TLS_DIR]
+    /// Folder with ca.pem, cert.pem and key.pem: connections to other hosts use TLS [env:
+    /// OGEE_TLS_DIR]
     #[arg(long, global = true, value_name = "DIR", help_heading = "Global options")]
     pub tls_dir: Option<PathBuf>,
     /// Use TLS on loopback too, where it is off [env: OGEE_TLS_LOOPBACK=1]
     #[arg(long, global = true, help_heading = "Global options")]
     pub tls_loopback: bool,
-    /// The configuration of snapclone, or its [[repository]] tables: for volumes that stand on backups [env: OGEE_REPO_CONFIG]
+    /// The configuration of snapclone, or its [[repository]] tables: for volumes that stand on
+    /// backups [env: OGEE_REPO_CONFIG]
     #[arg(long, global = true, value_name = "FILE", help_heading = "Global options")]
     pub repo_config: Option<PathBuf>,
     /// Print JSON: one document on one line, errors too (on standard error)
@@ -56,14 +67,16 @@ pub(crate) struct Context {
     pub out: Output,
 }
 
-/// What a person needs to know when an IO takes long: commands give up, a served disk waits for ever.
+/// What a person needs to know when an IO takes long: commands give up, a served disk waits for
+/// ever.
 pub(crate) const COMMAND_IO_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Context {
     /// The folder of the dev cluster: `--dir`, `OGEE_DIR` or the default.
     #[must_use]
     pub(crate) fn dev_dir(&self) -> PathBuf {
-        let named = self.global.dir.clone().or_else(|| std::env::var_os("OGEE_DIR").map(PathBuf::from));
+        let named =
+            self.global.dir.clone().or_else(|| std::env::var_os("OGEE_DIR").map(PathBuf::from));
         named.unwrap_or_else(|| PathBuf::from(DEFAULT_DIR))
     }
 
@@ -90,22 +103,42 @@ impl Context {
     /// As [`Context::cluster`].
     pub(crate) fn copying_cluster_with(&self, backups: Repositories) -> Result<Cluster, CliError> {
         let config = self.config(None, Some(COMMAND_IO_TIMEOUT))?;
-        connect(ClusterConfig { limits: LimitsPolicy::Ignore, backups: Some(Arc::new(backups)), ..config })
+        connect(ClusterConfig {
+            limits: LimitsPolicy::Ignore,
+            backups: Some(Arc::new(backups)),
+            ..config
+        })
     }
 
     /// As [`Context::cluster`], as a known client.
     ///
     /// # Errors
     /// The same.
-    pub(crate) fn cluster_as(&self, client: Option<NonZeroU64>, io_timeout: Option<Duration>) -> Result<Cluster, CliError> {
+    pub(crate) fn cluster_as(
+        &self,
+        client: Option<NonZeroU64>,
+        io_timeout: Option<Duration>,
+    ) -> Result<Cluster, CliError> {
         connect(self.config(client, io_timeout)?)
     }
 
-    fn config(&self, client: Option<NonZeroU64>, io_timeout: Option<Duration>) -> Result<ClusterConfig, CliError> {
+    fn config(
+        &self,
+        client: Option<NonZeroU64>,
+        io_timeout: Option<Duration>,
+    ) -> Result<ClusterConfig, CliError> {
         let description = format!("{} ogee {}", host_name(), std::process::id());
         let (mds, network) = (self.mds_addrs()?, self.network()?);
         let backups = self.repositories()?.map(|all| -> Arc<dyn BackupOpener> { Arc::new(all) });
-        Ok(ClusterConfig { mds, network, description, client, io_timeout, backups, ..ClusterConfig::default() })
+        Ok(ClusterConfig {
+            mds,
+            network,
+            description,
+            client,
+            io_timeout,
+            backups,
+            ..ClusterConfig::default()
+        })
     }
 
     /// The repositories that this process has access to; `None` when no file names any.
@@ -113,7 +146,8 @@ impl Context {
     /// # Errors
     /// The file cannot be read or makes no sense.
     pub(crate) fn repositories(&self) -> Result<Option<Repositories>, CliError> {
-        let named = std::env::var_os("OGEE_REPO_CONFIG").filter(|path| !path.is_empty()).map(PathBuf::from);
+        let named =
+            std::env::var_os("OGEE_REPO_CONFIG").filter(|path| !path.is_empty()).map(PathBuf::from);
         let path = match self.global.repo_config.clone().or(named) {
             Some(path) => path,
             None => match self.host_conf()?.get("OGEE_REPO_CONFIG") {
@@ -122,7 +156,8 @@ impl Context {
             },
         };
         let doing = || format!("repositories of {}", path.display());
-        let all = SnapcloneConfig::load_repositories(&path).map_err(|e| CliError::caused(ErrorKind::Usage, doing(), e))?;
+        let all = SnapcloneConfig::load_repositories(&path)
+            .map_err(|e| CliError::caused(ErrorKind::Usage, doing(), e))?;
         Ok(Some(Repositories::new(all.into_iter().map(|r| (r.name, r.place)))))
     }
 
@@ -152,14 +187,16 @@ impl Context {
             return self.global.dir.clone();
         }
         let is_named = |list: String| !list.trim().is_empty();
-        let elsewhere = !self.global.mds.is_empty() || std::env::var("OGEE_MDS").is_ok_and(is_named);
+        let elsewhere =
+            !self.global.mds.is_empty() || std::env::var("OGEE_MDS").is_ok_and(is_named);
         Some(self.dev_dir()).filter(|dir| !elsewhere && dev::is_dev_dir(dir))
     }
 
     /// Whether anything names a cluster, as for [`Context::cluster`].
     #[must_use]
     pub(crate) fn names_cluster(&self) -> bool {
-        self.names_other_cluster() || self.host_conf().is_ok_and(|conf| conf.get("OGEE_MDS").is_some())
+        self.names_other_cluster()
+            || self.host_conf().is_ok_and(|conf| conf.get("OGEE_MDS").is_some())
     }
 
     /// The host's own configuration; nothing is in it when anything else names a cluster.
@@ -169,16 +206,25 @@ impl Context {
 
     fn names_other_cluster(&self) -> bool {
         let is_named = |list: String| !list.trim().is_empty();
-        let by_variable = std::env::var("OGEE_MDS").is_ok_and(is_named) || std::env::var_os("OGEE_DIR").is_some();
-        !self.global.mds.is_empty() || self.global.dir.is_some() || by_variable || dev::is_dev_dir(&self.dev_dir())
+        let by_variable =
+            std::env::var("OGEE_MDS").is_ok_and(is_named) || std::env::var_os("OGEE_DIR").is_some();
+        !self.global.mds.is_empty()
+            || self.global.dir.is_some()
+            || by_variable
+            || dev::is_dev_dir(&self.dev_dir())
     }
 
     /// How connections are made: as the options say, or as the dev cluster has it.
     fn network(&self) -> Result<Network, CliError> {
-        let dir = self.global.tls_dir.clone().or_else(|| std::env::var_os("OGEE_TLS_DIR").map(PathBuf::from));
+        let dir = self
+            .global
+            .tls_dir
+            .clone()
+            .or_else(|| std::env::var_os("OGEE_TLS_DIR").map(PathBuf::from));
         let config = match (dir, self.dev_cluster()) {
             (Some(dir), _) => {
-                let loopback = self.global.tls_loopback || std::env::var_os("OGEE_TLS_LOOPBACK").is_some_and(|v| v == "1");
+                let loopback = self.global.tls_loopback
+                    || std::env::var_os("OGEE_TLS_LOOPBACK").is_some_and(|v| v == "1");
                 Some(TlsConfig { dir, loopback })
             }
             (None, Some(dev)) => dev::client_tls(&dev)?,
@@ -188,7 +234,8 @@ impl Context {
                 conf.get("OGEE_TLS_DIR").map(|dir| TlsConfig { dir: dir.into(), loopback })
             }
         };
-        Network::new(config.as_ref()).map_err(|e| CliError::caused(ErrorKind::Usage, "set TLS up", e))
+        Network::new(config.as_ref())
+            .map_err(|e| CliError::caused(ErrorKind::Usage, "set TLS up", e))
     }
 
     fn mds_addrs(&self) -> Result<Vec<String>, CliError> {
@@ -221,7 +268,10 @@ impl Context {
 ///
 /// # Errors
 /// As [`open_volume`].
-pub(crate) async fn open_for_reading(context: &Context, name: &VolumeRef) -> Result<(Cluster, Volume), CliError> {
+pub(crate) async fn open_for_reading(
+    context: &Context,
+    name: &VolumeRef,
+) -> Result<(Cluster, Volume), CliError> {
     let cluster = context.copying_cluster()?;
     let volume = open_volume(&cluster, name, OpenMode::ReadOnly).await?;
     Ok((cluster, volume))
@@ -246,10 +296,13 @@ impl std::ops::Deref for Mds {
     }
 }
 
-/// Every address must look like `host:port`; said here, because a typo would otherwise look like a dead cluster.
+/// Every address must look like `host:port`; said here, because a typo would otherwise look like a
+/// dead cluster.
 fn checked(list: &[String], origin: &str) -> Result<Vec<String>, CliError> {
     let list: Vec<String> = list.iter().map(|a| a.trim().to_owned()).collect();
-    let is_addr = |a: &str| a.rsplit_once(':').is_some_and(|(h, p)| !h.is_empty() && p.parse::<u16>().is_ok());
+    let is_addr = |a: &str| {
+        a.rsplit_once(':').is_some_and(|(h, p)| !h.is_empty() && p.parse::<u16>().is_ok())
+    };
     match list.iter().find(|a| !is_addr(a)) {
         None => Ok(list),
         Some(bad) => {
@@ -272,7 +325,9 @@ mod tests {
 
     #[test]
     fn addresses_are_checked() {
-        let list = |texts: &[&str]| checked(&texts.iter().map(|t| (*t).to_owned()).collect::<Vec<_>>(), "--mds");
+        let list = |texts: &[&str]| {
+            checked(&texts.iter().map(|t| (*t).to_owned()).collect::<Vec<_>>(), "--mds")
+        };
         assert_eq!(list(&["a:1", " [::1]:70 "]).expect("good"), vec!["a:1", "[::1]:70"]);
         for bad in ["", "a", "a:", ":1", "a:99999"] {
             assert_eq!(list(&["a:1", bad]).expect_err(bad).kind(), ErrorKind::Usage);

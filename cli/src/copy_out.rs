@@ -40,7 +40,9 @@ pub(crate) trait Sink: Send + 'static {
 /// # Errors
 /// A read that failed, or what the sink said.
 pub(crate) async fn copy_out<D: BlockDevice, S: Sink>(
-    device: &D, sink: S, progress: &Progress,
+    device: &D,
+    sink: S,
+    progress: &Progress,
 ) -> Result<S, CliError> {
     copy(device, pieces(device), sink, progress).await
 }
@@ -51,13 +53,19 @@ pub(crate) async fn copy_out<D: BlockDevice, S: Sink>(
 /// # Errors
 /// As [`copy_out`].
 pub(crate) async fn copy_changes<D: BlockDevice, S: Sink>(
-    device: &D, since: Option<Moment>, sink: S, progress: &Progress,
+    device: &D,
+    since: Option<Moment>,
+    sink: S,
+    progress: &Progress,
 ) -> Result<S, CliError> {
     copy(device, changes(device, since, progress.clone()), sink, progress).await
 }
 
 async fn copy<D: BlockDevice, S: Sink>(
-    device: &D, pieces: impl Stream<Item = Result<Piece, IoError>>, sink: S, progress: &Progress,
+    device: &D,
+    pieces: impl Stream<Item = Result<Piece, IoError>>,
+    sink: S,
+    progress: &Progress,
 ) -> Result<S, CliError> {
     let (sender, receiver) = mpsc::channel(PIECES_IN_FLIGHT);
     let told = progress.clone();
@@ -111,7 +119,9 @@ fn pieces<D: BlockDevice>(device: &D) -> impl Stream<Item = Result<Piece, IoErro
 
 /// The ranges of [`copy_changes`] in order. What did not change is progress when it is passed.
 fn changes<D: BlockDevice>(
-    device: &D, since: Option<Moment>, progress: Progress,
+    device: &D,
+    since: Option<Moment>,
+    progress: Progress,
 ) -> impl Stream<Item = Result<Piece, IoError>> {
     // Second: what is left of an extent with data.
     let start = (ExtentWalk::new(device, since), 0..0);
@@ -128,7 +138,10 @@ fn changes<D: BlockDevice>(
                 } else if is_data {
                     data = offset..offset + len;
                 } else {
-                    return Ok(Some((Piece { offset, len, content: Content::Zeros }, (walk, data))));
+                    return Ok(Some((
+                        Piece { offset, len, content: Content::Zeros },
+                        (walk, data),
+                    )));
                 }
             }
             let (offset, len) = (data.start, BLOCK_BYTES.min(data.end - data.start));
@@ -147,7 +160,9 @@ async fn read<D: BlockDevice>(device: &D, piece: Piece) -> Result<Piece, IoError
 }
 
 async fn feed<D: BlockDevice>(
-    device: &D, pieces: impl Stream<Item = Result<Piece, IoError>>, sender: &mpsc::Sender<Piece>,
+    device: &D,
+    pieces: impl Stream<Item = Result<Piece, IoError>>,
+    sender: &mpsc::Sender<Piece>,
 ) -> Result<(), CliError> {
     let reads = pieces.map_ok(|piece| read(device, piece)).try_buffered(PIECES_IN_FLIGHT);
     let mut reads = std::pin::pin!(reads);
@@ -160,7 +175,9 @@ async fn feed<D: BlockDevice>(
 }
 
 fn drain<S: Sink>(
-    mut sink: S, mut receiver: mpsc::Receiver<Piece>, progress: &Progress,
+    mut sink: S,
+    mut receiver: mpsc::Receiver<Piece>,
+    progress: &Progress,
 ) -> Result<S, CliError> {
     while let Some(Piece { offset, len, content }) = receiver.blocking_recv() {
         match content {
@@ -200,7 +217,8 @@ mod tests {
     }
 
     fn device(len: usize) -> (MemoryDevice, Vec<u8>) {
-        let bytes: Vec<u8> = (0..len).map(|i| u8::try_from(i / 4096 % 251).expect("below 251")).collect();
+        let bytes: Vec<u8> =
+            (0..len).map(|i| u8::try_from(i / 4096 % 251).expect("below 251")).collect();
         (MemoryDevice::with_data(bytes.clone(), true), bytes)
     }
 
@@ -217,7 +235,10 @@ mod tests {
     async fn a_failing_sink_ends_the_copy_with_its_own_error() {
         let (device, _) = device(64 << 20);
         let sink = Collect { bytes: vec![], fail_at: Some(2 << 20) };
-        let error = copy_out(&device, sink, &Progress::new("test", 0, true)).await.map(|_| ()).expect_err("fails");
+        let error = copy_out(&device, sink, &Progress::new("test", 0, true))
+            .await
+            .map(|_| ())
+            .expect_err("fails");
         assert_eq!(error.kind(), ErrorKind::NoSpace);
     }
 }

@@ -1,9 +1,11 @@
-//! A local file as a device: to measure `ogee nbd serve` beside other NBD servers over the same file.
+//! A local file as a device: to measure `ogee nbd serve` beside other NBD servers over the same
+//! file.
 //!
-//! Served by `ogee nbd serve --file PATH`, which the help does not show. Reads and writes are done in the page cache by the
-//! thread that asks, so they cost what the kernel's copy costs as long as the file is in memory. **Not for data**: a
-//! completed write is durable only after a flush, which breaks the promise of [`BlockDevice`] (and FUA). Absent: waiting for
-//! a disk without blocking the thread, growth.
+//! Served by `ogee nbd serve --file PATH`, which the help does not show. Reads and writes are done
+//! in the page cache by the thread that asks, so they cost what the kernel's copy costs as long as
+//! the file is in memory. **Not for data**: a completed write is durable only after a flush, which
+//! breaks the promise of [`BlockDevice`] (and FUA). Absent: waiting for a disk without blocking the
+//! thread, growth.
 
 use bytes::{Bytes, BytesMut};
 use ogee_client::{BlockDevice, DeviceInfo, IoError, IoErrorKind, ReadData, ReadPiece};
@@ -33,7 +35,11 @@ impl FileDevice {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         let page = u64::from(PAGE_BYTES);
         let size_bytes = file.metadata()?.len() / page * page;
-        Ok(Self { file: Arc::new(file), size_bytes, resized: Arc::new(watch::Sender::new(size_bytes)) })
+        Ok(Self {
+            file: Arc::new(file),
+            size_bytes,
+            resized: Arc::new(watch::Sender::new(size_bytes)),
+        })
     }
 
     fn punch(&self, verb: &'static str, offset: u64, len: u64) -> Result<(), IoError> {

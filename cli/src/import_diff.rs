@@ -179,7 +179,9 @@ fn open(path: &Path) -> Result<Difference, CliError> {
 
 /// Checks the snapshots; the moment that the volume must be at.
 async fn check(
-    cluster: &Cluster, volume: &VolumePath, header: &DiffHeader,
+    cluster: &Cluster,
+    volume: &VolumePath,
+    header: &DiffHeader,
 ) -> Result<Option<Moment>, CliError> {
     let known = find_snapshot(cluster, volume, header.to.as_deref().unwrap_or_default()).await;
     let known = known.map_err(|e| match (e.kind(), &header.from) {
@@ -209,7 +211,9 @@ async fn check(
 }
 
 async fn roll_back(
-    cluster: &Cluster, volume: &VolumePath, header: &DiffHeader,
+    cluster: &Cluster,
+    volume: &VolumePath,
+    header: &DiffHeader,
 ) -> Result<(), CliError> {
     let Some(snapshot) = header.from.clone() else {
         let text = "the difference starts from an empty disk, so there is nothing to roll back to; \
@@ -225,7 +229,10 @@ async fn roll_back(
 /// Makes sure that the volume is as it was at the moment, and large enough. It is attached, so it
 /// stays so.
 async fn check_content(
-    cluster: &Cluster, device: &Volume, since: Option<Moment>, header: &DiffHeader,
+    cluster: &Cluster,
+    device: &Volume,
+    since: Option<Moment>,
+    header: &DiffHeader,
 ) -> Result<(), CliError> {
     let (volume, size) = (&device.attach_info().name.path, device.info().size_bytes);
     let conflict = |text| Err(CliError::new(ErrorKind::Conflict, text));
@@ -267,7 +274,8 @@ enum Unfinished {
 
 /// Writes until it is stopped, and then seals what was written, which nothing stops.
 async fn write_then_seal<T>(
-    write: impl Future<Output = Result<T, CliError>>, stop: impl Future<Output = ()>,
+    write: impl Future<Output = Result<T, CliError>>,
+    stop: impl Future<Output = ()>,
     seal: impl Future<Output = Result<(), CliError>>,
 ) -> Result<T, Unfinished> {
     let written = tokio::select! {
@@ -281,7 +289,9 @@ async fn write_then_seal<T>(
 
 /// Writes all changes and flushes; returns the bytes of data.
 async fn write_difference(
-    device: &Volume, difference: Difference, progress: &Progress,
+    device: &Volume,
+    difference: Difference,
+    progress: &Progress,
 ) -> Result<u64, CliError> {
     let (sender, receiver) = mpsc::channel(WRITES_IN_FLIGHT);
     let reading = tokio::task::spawn_blocking(move || read_all(difference.reader, &sender));
@@ -297,7 +307,9 @@ async fn write_difference(
 
 /// Takes the snapshot that the difference ends at, if it ends at one.
 async fn take_snapshot(
-    cluster: &Cluster, volume: &VolumePath, name: Option<&str>,
+    cluster: &Cluster,
+    volume: &VolumePath,
+    name: Option<&str>,
 ) -> Result<(), CliError> {
     let Some(name) = name else { return Ok(()) };
     let request = m::CreateSnapshotRequest { path: volume.to_string(), name: name.to_owned() };
@@ -307,7 +319,8 @@ async fn take_snapshot(
 
 /// Reads all changes, cut into requests. Blocks.
 fn read_all(
-    mut reader: DiffReader<Box<dyn Read + Send>>, sender: &mpsc::Sender<Change>,
+    mut reader: DiffReader<Box<dyn Read + Send>>,
+    sender: &mpsc::Sender<Change>,
 ) -> Result<(), DiffError> {
     while let Some(range) = reader.next()? {
         let (mut offset, len) = match range {
@@ -334,7 +347,9 @@ fn read_all(
 
 /// Writes changes, many at once while their offsets rise. One that goes back waits for the others.
 async fn write_all<D: BlockDevice>(
-    device: &D, mut changes: mpsc::Receiver<Change>, progress: &Progress,
+    device: &D,
+    mut changes: mpsc::Receiver<Change>,
+    progress: &Progress,
 ) -> Result<u64, CliError> {
     let (mut writing, mut data_bytes, mut reached) = (FuturesUnordered::new(), 0, 0);
     loop {
@@ -375,7 +390,10 @@ async fn write<D: BlockDevice>(device: &D, change: Change) -> Result<u64, CliErr
 
 /// Takes back what was written, and gives back why it was not all.
 async fn undo(
-    cluster: &Cluster, volume: &VolumePath, header: &DiffHeader, why: CliError,
+    cluster: &Cluster,
+    volume: &VolumePath,
+    header: &DiffHeader,
+    why: CliError,
 ) -> CliError {
     if header.from.is_none() {
         return left_there(volume, header, why);

@@ -28,9 +28,10 @@
 //!
 //! Errors with their exit codes, logs, signals and the opening of volumes are in [`ogee_host`].
 //!
-//! Invariants: an error is exactly one line on standard error, and its exit code is the one `ogee --help` documents;
-//! nothing is printed on standard output by a command that fails; a name or size is checked before anything is done;
-//! the command never panics on input. Deliberately absent: policy of any kind (it is the servers') and retries (the SDK's).
+//! Invariants: an error is exactly one line on standard error, and its exit code is the one
+//! `ogee --help` documents; nothing is printed on standard output by a command that fails; a name
+//! or size is checked before anything is done; the command never panics on input. Deliberately
+//! absent: policy of any kind (it is the servers') and retries (the SDK's).
 
 mod args;
 mod backup;
@@ -86,10 +87,12 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// Blocking work that is under way when a command ends gets this long; it is only reading or writing files then.
+/// Blocking work that is under way when a command ends gets this long; it is only reading or
+/// writing files then.
 const BLOCKING_END_LIMIT: Duration = Duration::from_secs(5);
 
-/// Runs the command of these arguments (the program's name first) and says what went wrong, if anything did.
+/// Runs the command of these arguments (the program's name first) and says what went wrong, if
+/// anything did.
 #[must_use]
 pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let arguments: Vec<OsString> = arguments.collect();
@@ -155,17 +158,25 @@ async fn act_as_client(context: Context, command: Command) -> Result<(), CliErro
         Command::Nbd(command) => nbd::run(c, command).await,
         Command::Bench(args) => Box::pin(bench::run(c, *args)).await,
         Command::Mds(MdsArgs { command: Some(command), .. }) => mds::run(c, command).await,
-        Command::Mds(_) | Command::Chunkserver(_) | Command::Snapclone(_) | Command::Tls(_) | Command::LibvirtXml(_)
-        | Command::Setup(_) | Command::Manual(_) => {
+        Command::Mds(_)
+        | Command::Chunkserver(_)
+        | Command::Snapclone(_)
+        | Command::Tls(_)
+        | Command::LibvirtXml(_)
+        | Command::Setup(_)
+        | Command::Manual(_) => {
             Err(CliError::new(ErrorKind::Failure, "this command talks to no cluster"))
         }
     }
 }
 
-/// Runs a client command. Its own runtime has two threads: one for the command's IO, one to spare for the rest.
+/// Runs a client command. Its own runtime has two threads: one for the command's IO, one to spare
+/// for the rest.
 fn on_runtime(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let runtime = runtime.map_err(|e| CliError::caused(ErrorKind::Failure, "start the runtime", e))?;
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    let runtime =
+        runtime.map_err(|e| CliError::caused(ErrorKind::Failure, "start the runtime", e))?;
     let done = runtime.block_on(work);
     runtime.shutdown_timeout(BLOCKING_END_LIMIT);
     done

@@ -1,7 +1,8 @@
 //! `ogee libvirt-xml`: what libvirt has to be told to use a volume that `ogee vhost-blk` serves.
 //!
-//! It only prints: no cluster is asked, no socket is looked at, so it also works before the volume or its daemon exists. What the
-//! elements look like is known to `ogee-vhost-blk` alone; here are arguments, defaults and the three ways to print.
+//! It only prints: no cluster is asked, no socket is looked at, so it also works before the volume
+//! or its daemon exists. What the elements look like is known to `ogee-vhost-blk` alone; here are
+//! arguments, defaults and the three ways to print.
 
 use crate::connect::Context;
 use crate::error::{CliError, ErrorKind};
@@ -10,7 +11,8 @@ use ogee_common::limits::VHOST_QUEUES_MAX;
 use ogee_common::name::VolumeRef;
 use ogee_common::size::parse_bytes;
 use ogee_vhost_blk::{
-    LIBVIRT_MEMORY_BACKING, LibvirtDisk, LibvirtDomain, LibvirtError, NUM_QUEUES_DEFAULT, SOCKET_PATH_BYTES_MAX, VirtType,
+    LIBVIRT_MEMORY_BACKING, LibvirtDisk, LibvirtDomain, LibvirtError, NUM_QUEUES_DEFAULT,
+    SOCKET_PATH_BYTES_MAX, VirtType,
 };
 use serde::Serialize;
 use std::path::{Path, PathBuf};
@@ -41,7 +43,8 @@ pub(crate) struct LibvirtXmlArgs {
     /// Queues, best as many as the guest has CPUs; at most those that the daemon offers
     #[arg(long, value_name = "N", default_value_t = NUM_QUEUES_DEFAULT, value_parser = clap::value_parser!(u16).range(1..=i64::from(VHOST_QUEUES_MAX)))]
     queues: u16,
-    /// Its place in the order of booting, from 1; with --domain it is 1. Not for a domain that has <boot dev=.../> in its <os>
+    /// Its place in the order of booting, from 1; with --domain it is 1. Not for a domain that has
+    /// <boot dev=.../> in its <os>
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     boot: Option<u16>,
     /// Its name in the domain: vda, vdb ...
@@ -113,7 +116,8 @@ impl Printed {
 /// Carries out `ogee libvirt-xml`.
 ///
 /// # Errors
-/// Something that libvirt cannot be told ([`ErrorKind::Usage`]), or standard output cannot be written.
+/// Something that libvirt cannot be told ([`ErrorKind::Usage`]), or standard output cannot be
+/// written.
 pub(crate) fn run(context: &Context, args: &LibvirtXmlArgs) -> Result<(), CliError> {
     let socket = match &args.socket {
         // libvirt has another working directory.
@@ -122,7 +126,10 @@ pub(crate) fn run(context: &Context, args: &LibvirtXmlArgs) -> Result<(), CliErr
     };
     let len = socket.as_os_str().len();
     if len > SOCKET_PATH_BYTES_MAX {
-        let text = format!("{}: {len} bytes, a socket path has at most {SOCKET_PATH_BYTES_MAX}", socket.display());
+        let text = format!(
+            "{}: {len} bytes, a socket path has at most {SOCKET_PATH_BYTES_MAX}",
+            socket.display()
+        );
         return Err(CliError::new(ErrorKind::Usage, text));
     }
     let disk = disk(args, &socket).map_err(refused)?;
@@ -151,7 +158,8 @@ fn disk(args: &LibvirtXmlArgs, socket: &Path) -> Result<LibvirtDisk, LibvirtErro
 }
 
 fn domain(args: &LibvirtXmlArgs, disk: LibvirtDisk) -> Result<String, LibvirtError> {
-    let name = args.name.clone().unwrap_or_else(|| args.volume.to_string().replace(['/', '@'], "-"));
+    let name =
+        args.name.clone().unwrap_or_else(|| args.volume.to_string().replace(['/', '@'], "-"));
     let mut domain = LibvirtDomain::new(&name, disk)?;
     domain.memory_kib = args.memory / 1024;
     domain.vcpus = args.vcpus;

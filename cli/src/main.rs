@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-/// The C library's allocator trims its heap when a burst of writes has ended and faults the pages in again for the next.
+/// The C library's allocator trims its heap when a burst of writes has ended and faults the pages
+/// in again for the next.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -41,5 +41,9 @@ pub(crate) fn plain(text: &str) -> Result<String, NameError> {
 /// [`NameError`] with the first thing wrong.
 pub(crate) fn folder(text: &str) -> Result<String, NameError> {
     let trimmed = text.trim_matches('/');
-    if trimmed.is_empty() { Ok(String::new()) } else { VolumePath::parse(trimmed).map(|p| p.to_string()) }
+    if trimmed.is_empty() {
+        Ok(String::new())
+    } else {
+        VolumePath::parse(trimmed).map(|p| p.to_string())
+    }
 }

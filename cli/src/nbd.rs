@@ -1,8 +1,9 @@
 //! `ogee nbd serve`: serves volumes and snapshots over NBD, in the foreground.
 //!
-//! Life: listen, look at every volume, open them all, say `ready`, serve, and on SIGINT or SIGTERM stop, answer what is in flight, detach
-//! and end with 0. A second signal ends it at once; nothing acknowledged is lost then either. Invariant: whatever was
-//! opened is given back, also when a later step fails.
+//! Life: listen, look at every volume, open them all, say `ready`, serve, and on SIGINT or SIGTERM
+//! stop, answer what is in flight, detach and end with 0. A second signal ends it at once; nothing
+//! acknowledged is lost then either. Invariant: whatever was opened is given back, also when a
+//! later step fails.
 
 use crate::claim::Claim;
 use crate::connect::Context;
@@ -13,11 +14,11 @@ use crate::nbd_map;
 use crate::nbd_metrics;
 use crate::nbd_tls::{NbdTlsArgs, Schemes};
 use crate::open::{close_volume, look_up_incoming, look_up_known, look_up_served, open_same};
+use crate::sdk_error::call_failed;
 use crate::signals::StopSignals;
 use crate::socket_access::socket_mode;
 use crate::volume_metrics::OpenVolumes;
 use clap::{Args, Subcommand};
-use crate::sdk_error::call_failed;
 use ogee_client::{BlockDevice, Cluster, Moment, OpenMode, Volume};
 use ogee_common::id::{LayerId, VolumeId, VolumeSeq};
 use ogee_common::limits::{NBD_CHANGED_CONTEXTS_MAX, NBD_CONNECTIONS_DEFAULT};
@@ -69,10 +70,12 @@ pub(crate) struct ServeArgs {
     /// What to export
     #[arg(required_unless_present = "file", value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
     volumes: Vec<VolumeRef>,
-    /// Export this file of this host in place of volumes, for measurements: a write is durable only after a flush; needs no cluster
+    /// Export this file of this host in place of volumes, for measurements: a write is durable only
+    /// after a flush; needs no cluster
     #[arg(long, value_name = "PATH", hide = true, conflicts_with_all = ["volumes", "read_only", "steal", "io_timeout"])]
     file: Option<PathBuf>,
-    /// The one volume that is named is the one with this number, whatever it is called now: for clients that go on with it
+    /// The one volume that is named is the one with this number, whatever it is called now: for
+    /// clients that go on with it
     #[arg(long, value_name = "N", hide = true, conflicts_with = "file")]
     number: Option<u64>,
     /// A UNIX socket to serve; at most 107 bytes
@@ -109,7 +112,8 @@ pub(crate) struct ServeArgs {
 impl ServeArgs {
     /// What is exported, for people.
     fn subject(&self) -> String {
-        let volumes = || self.volumes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        let volumes =
+            || self.volumes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         self.file.as_ref().map_or_else(volumes, |path| path.display().to_string())
     }
 
@@ -119,7 +123,8 @@ impl ServeArgs {
         if places.is_empty() { vec![ListenOn::Inherited] } else { places }
     }
 
-    /// The claim on the UNIX socket: whoever serves the same there after we were killed attaches as the same client, at once.
+    /// The claim on the UNIX socket: whoever serves the same there after we were killed attaches as
+    /// the same client, at once.
     fn claim(&self) -> Result<Option<Claim>, CliError> {
         let names: Vec<String> = self.volumes.iter().map(ToString::to_string).collect();
         self.socket.as_ref().map(|socket| Claim::take(socket, &names.join(" "))).transpose()
@@ -177,7 +182,9 @@ fn uris(name: &str, schemes: Schemes, socket: Option<&Path>, listen: &[SocketAdd
     let unix = socket.map(|path| {
         let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte);
         let bytes = std::os::unix::ffi::OsStrExt::as_bytes(path.as_os_str()).iter();
-        let quoted = |byte: &u8| if plain(*byte) { char::from(*byte).to_string() } else { format!("%{byte:02X}") };
+        let quoted = |byte: &u8| {
+            if plain(*byte) { char::from(*byte).to_string() } else { format!("%{byte:02X}") }
+        };
         format!("{}:///{name}?socket={}", schemes.unix, bytes.map(quoted).collect::<String>())
     });
     let tcp = listen.iter().map(|addr| format!("{}://{addr}/{name}", schemes.tcp));
@@ -187,7 +194,8 @@ fn uris(name: &str, schemes: Schemes, socket: Option<&Path>, listen: &[SocketAdd
 /// Carries out `ogee nbd`.
 ///
 /// # Errors
-/// A volume cannot be opened or not be given back, or a socket not served; a device not attached or detached.
+/// A volume cannot be opened or not be given back, or a socket not served; a device not attached or
+/// detached.
 pub(crate) async fn run(context: &Context, command: NbdCommand) -> Result<(), CliError> {
     let args = match command {
         NbdCommand::Serve(args) => args,
@@ -244,7 +252,10 @@ impl Place {
         config.tls = tls;
         let listening = NbdListening::open(names, config).map_err(serve_failed)?;
         let volumes = OpenVolumes::default();
-        let metrics = args.metrics.map(|addr| nbd_metrics::serve(addr, listening.stats(), volumes.clone())).transpose()?;
+        let metrics = args
+            .metrics
+            .map(|addr| nbd_metrics::serve(addr, listening.stats(), volumes.clone()))
+            .transpose()?;
         Ok(Self { listening, metrics, volumes })
     }
 }
@@ -258,10 +269,14 @@ struct Looked<'a> {
     snapshots: Vec<Snapshot>,
 }
 
-/// Opens the sockets, looks at every volume, and attaches them as the last step of all: a client that loses a volume by `--steal` must not lose it to a
-/// command that then fails. `volumes` has what was attached, also after an error.
+/// Opens the sockets, looks at every volume, and attaches them as the last step of all: a client
+/// that loses a volume by `--steal` must not lose it to a command that then fails. `volumes` has
+/// what was attached, also after an error.
 async fn open_all(
-    context: &Context, args: &ServeArgs, (tls, claim): (Option<NbdTls>, Option<&mut Claim>), volumes: &mut Vec<Volume>,
+    context: &Context,
+    args: &ServeArgs,
+    (tls, claim): (Option<NbdTls>, Option<&mut Claim>),
+    volumes: &mut Vec<Volume>,
 ) -> Result<(Place, Vec<Export<Volume>>), CliError> {
     let names: Vec<String> = args.volumes.iter().map(ToString::to_string).collect();
     let place = Place::open(args, &names.iter().map(String::as_str).collect::<Vec<_>>(), tls)?;
@@ -323,7 +338,8 @@ async fn attach_all(
     }
     if let Some(index) = in_use.pop() {
         let Looked { name, volume_id, .. } = looked[index];
-        let volume = open_same(cluster, name, OpenMode::ReadWrite { steal: true }, volume_id).await?;
+        let volume =
+            open_same(cluster, name, OpenMode::ReadWrite { steal: true }, volume_id).await?;
         volumes.push(volume.clone());
         opened.push((index, volume));
     }
@@ -331,7 +347,12 @@ async fn attach_all(
 }
 
 /// Looks at a volume: whether it is there and this process could serve it. Nothing is attached.
-async fn look<'a>(cluster: &Cluster, args: &ServeArgs, name: &'a VolumeRef, before: Option<VolumeId>) -> Result<Looked<'a>, CliError> {
+async fn look<'a>(
+    cluster: &Cluster,
+    args: &ServeArgs,
+    name: &'a VolumeRef,
+    before: Option<VolumeId>,
+) -> Result<Looked<'a>, CliError> {
     let found = match args.number {
         Some(number) => look_up_known(cluster, name, VolumeId(number)).await?,
         None => look_up_served(cluster, name, before).await?,
@@ -342,11 +363,15 @@ async fn look<'a>(cluster: &Cluster, args: &ServeArgs, name: &'a VolumeRef, befo
         look_up_incoming(cluster, &VolumeRef { path, snapshot: None }, None).await?;
     }
     let list = cluster.mds().list_snapshots(ListSnapshotsRequest { path: path.clone() }).await;
-    let snapshots = list.map_err(|e| call_failed(&format!("list snapshots of {path}"), &e))?.snapshots;
+    let snapshots =
+        list.map_err(|e| call_failed(&format!("list snapshots of {path}"), &e))?.snapshots;
     if let Some(wanted) = &name.snapshot
         && !snapshots.iter().any(|snapshot| snapshot.name == *wanted)
     {
-        return Err(CliError::new(ErrorKind::NotFound, format!("open {name}: there is no such snapshot")));
+        return Err(CliError::new(
+            ErrorKind::NotFound,
+            format!("open {name}: there is no such snapshot"),
+        ));
     }
     Ok(Looked { name, volume_id: VolumeId(found.id), takes: found.attached && writes, snapshots })
 }
@@ -360,26 +385,40 @@ async fn close_all(volumes: &[Volume]) -> Result<(), CliError> {
     result
 }
 
-/// The snapshots of a volume that what is served can be told from, the newest first, each with its context's name.
+/// The snapshots of a volume that what is served can be told from, the newest first, each with its
+/// context's name.
 fn changed_since(volume: &Volume, snapshots: &[Snapshot]) -> Vec<(String, Moment)> {
     let mut list: Vec<&Snapshot> = snapshots.iter().collect();
     list.sort_by_key(|snapshot| std::cmp::Reverse((snapshot.layer, snapshot.seq)));
     let served = volume.attach_info().name.snapshot.as_deref();
-    let moments = list.into_iter().filter(|s| s.ready && Some(s.name.as_str()) != served).map(|snapshot| {
-        let moment = Moment { layer: LayerId(snapshot.layer), seq: VolumeSeq(snapshot.seq) };
-        (format!("ogee:changed:{}", snapshot.name), moment)
-    });
-    moments.filter(|(_, moment)| volume.can_compare(*moment)).take(NBD_CHANGED_CONTEXTS_MAX).collect()
+    let moments =
+        list.into_iter().filter(|s| s.ready && Some(s.name.as_str()) != served).map(|snapshot| {
+            let moment = Moment { layer: LayerId(snapshot.layer), seq: VolumeSeq(snapshot.seq) };
+            (format!("ogee:changed:{}", snapshot.name), moment)
+        });
+    moments
+        .filter(|(_, moment)| volume.can_compare(*moment))
+        .take(NBD_CHANGED_CONTEXTS_MAX)
+        .collect()
 }
 
 fn file_export(path: &Path) -> Result<Export<FileDevice>, CliError> {
     let device = FileDevice::open(path).map_err(|e| CliError::file("open", path, e))?;
-    Ok(Export { name: "file".to_owned(), description: "A file, for measurements".to_owned(), device, changed_since: vec![] })
+    Ok(Export {
+        name: "file".to_owned(),
+        description: "A file, for measurements".to_owned(),
+        device,
+        changed_since: vec![],
+    })
 }
 
 /// Serves until a signal.
 async fn serve_open<D: BlockDevice>(
-    context: &Context, args: &ServeArgs, exports: Vec<Export<D>>, place: Place, signals: &mut StopSignals,
+    context: &Context,
+    args: &ServeArgs,
+    exports: Vec<Export<D>>,
+    place: Place,
+    signals: &mut StopSignals,
 ) -> Result<(), CliError> {
     let Place { listening, metrics, volumes } = place;
     let server = listening.serve(exports.clone()).map_err(serve_failed)?;
@@ -415,16 +454,25 @@ fn say_ready<D: BlockDevice>(
     (listen, metrics, volumes): (&[SocketAddr], Option<SocketAddr>, &[Volume]),
 ) -> Result<(), CliError> {
     // A client finds the socket from its own working directory.
-    let socket = args.socket.as_ref().map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()));
+    let socket =
+        args.socket.as_ref().map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()));
     let export = |(index, export): (usize, &Export<D>)| {
         let (name, info) = (export.name.clone(), export.device.info());
         let uris = uris(&name, args.tls.schemes(), socket.as_deref(), listen);
         let contexts = export.changed_since.iter().map(|(name, _)| name.clone()).collect();
         let volume_id = volumes.get(index).map(|volume| volume.attach_info().volume.0);
-        ReadyExport { name, volume_id, size_bytes: info.size_bytes, read_only: info.read_only, uris, contexts }
+        ReadyExport {
+            name,
+            volume_id,
+            size_bytes: info.size_bytes,
+            read_only: info.read_only,
+            uris,
+            contexts,
+        }
     };
     let exports = exports.iter().enumerate().map(export).collect();
-    let ready = Ready { ready: true, socket: socket.clone(), listen: listen.to_vec(), exports, metrics };
+    let ready =
+        Ready { ready: true, socket: socket.clone(), listen: listen.to_vec(), exports, metrics };
     context.out.result(&ready, Ready::text)
 }
 
@@ -440,12 +488,19 @@ fn serve_failed(error: ServeError) -> CliError {
             | ListenError::NotAListener { .. }
             | ListenError::Socket(SocketError::PathTooLong { .. } | SocketError::NotASocket { .. }),
         ) => ErrorKind::Usage,
-        ServeError::Listen(ListenError::Socket(SocketError::NoDirectory { .. })) => ErrorKind::NotFound,
+        ServeError::Listen(ListenError::Socket(SocketError::NoDirectory { .. })) => {
+            ErrorKind::NotFound
+        }
         ServeError::Listen(ListenError::Socket(SocketError::InUse { .. })) => ErrorKind::Conflict,
-        ServeError::Listen(ListenError::Tcp { source, .. }) if source.kind() == std::io::ErrorKind::AddrInUse => {
+        ServeError::Listen(ListenError::Tcp { source, .. })
+            if source.kind() == std::io::ErrorKind::AddrInUse =>
+        {
             ErrorKind::Conflict
         }
-        ServeError::Contexts { .. } | ServeError::Listen(_) | ServeError::Thread(_) | ServeError::NotDrained { .. } => ErrorKind::Failure,
+        ServeError::Contexts { .. }
+        | ServeError::Listen(_)
+        | ServeError::Thread(_)
+        | ServeError::NotDrained { .. } => ErrorKind::Failure,
     };
     let advice = "give --socket PATH or --listen ADDR, or start from a systemd socket unit";
     let is_nowhere = matches!(error, ServeError::Listen(ListenError::NothingInherited));
@@ -463,7 +518,11 @@ mod tests {
         let clear = Schemes { unix: "nbd+unix", tcp: "nbd" };
         assert_eq!(
             uris("team/db@v1", clear, Some(Path::new("/run/o&gee/s")), &listen),
-            ["nbd+unix:///team/db@v1?socket=/run/o%26gee/s", "nbd://127.0.0.1:10809/team/db@v1", "nbd://[::1]:1/team/db@v1"]
+            [
+                "nbd+unix:///team/db@v1?socket=/run/o%26gee/s",
+                "nbd://127.0.0.1:10809/team/db@v1",
+                "nbd://[::1]:1/team/db@v1"
+            ]
         );
     }
 }

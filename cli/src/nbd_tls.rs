@@ -1,8 +1,9 @@
 //! TLS of `ogee nbd serve`: its options, and what they mean for clients.
 //!
-//! The files are those of a daemon (`ogee tls daemon`), not of this process as a client of the cluster (`--tls-dir`).
-//! Policy: with certificates every client must use TLS and show one, unless asked for otherwise; without them everything
-//! goes in the clear, and if other hosts can connect, the log says so.
+//! The files are those of a daemon (`ogee tls daemon`), not of this process as a client of the
+//! cluster (`--tls-dir`). Policy: with certificates every client must use TLS and show one, unless
+//! asked for otherwise; without them everything goes in the clear, and if other hosts can connect,
+//! the log says so.
 
 use crate::error::{CliError, ErrorKind};
 use clap::{Args, ValueEnum};
@@ -15,8 +16,8 @@ use std::sync::Arc;
 /// Options of `ogee nbd serve`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct NbdTlsArgs {
-    /// Serve with TLS: folder with ca.pem, cert.pem and key.pem, as `ogee tls daemon` makes it. Clients must show a
-    /// certificate of an authority in ca.pem
+    /// Serve with TLS: folder with ca.pem, cert.pem and key.pem, as `ogee tls daemon` makes it.
+    /// Clients must show a certificate of an authority in ca.pem
     #[arg(long, value_name = "DIR")]
     tls: Option<PathBuf>,
     /// Which clients must use TLS [default: required]
@@ -58,9 +59,11 @@ impl NbdTlsArgs {
     /// They are of no use ([`ErrorKind::Usage`]).
     pub(crate) fn load(&self) -> Result<Option<NbdTls>, CliError> {
         let (Some(dir), Some(mode)) = (&self.tls, self.mode()) else { return Ok(None) };
-        let proof = if self.tls_anonymous { ClientProof::Nothing } else { ClientProof::Certificate };
+        let proof =
+            if self.tls_anonymous { ClientProof::Nothing } else { ClientProof::Certificate };
         let certificates = ServerTls::load(dir, proof).map_err(|e| {
-            CliError::caused(ErrorKind::Usage, "set TLS up", e).with_advice("ogee tls daemon makes a certificate")
+            CliError::caused(ErrorKind::Usage, "set TLS up", e)
+                .with_advice("ogee tls daemon makes a certificate")
         })?;
         let mode = match mode {
             TlsModeArg::Required => TlsMode::Required,
@@ -75,11 +78,16 @@ impl NbdTlsArgs {
         let mode = self.mode();
         Schemes {
             unix: if mode == Some(TlsModeArg::Required) { "nbds+unix" } else { "nbd+unix" },
-            tcp: if matches!(mode, Some(TlsModeArg::Required | TlsModeArg::Tcp)) { "nbds" } else { "nbd" },
+            tcp: if matches!(mode, Some(TlsModeArg::Required | TlsModeArg::Tcp)) {
+                "nbds"
+            } else {
+                "nbd"
+            },
         }
     }
 
-    /// Says in the log when other hosts may read and write without anything that keeps them from it.
+    /// Says in the log when other hosts may read and write without anything that keeps them from
+    /// it.
     pub(crate) fn warn_of_open_addresses(&self, listen: &[SocketAddr]) {
         let what = match self.mode() {
             None => "there is no TLS",

@@ -1,7 +1,8 @@
-//! Limits of volumes on the command line: `--iops 500`, `--write-mib 100:400:30`, `--read-iops none`.
+//! Limits of volumes on the command line: `--iops 500`, `--write-mib 100:400:30`,
+//! `--read-iops none`.
 //!
-//! Used by `ogee volume create`, `set`, `info` and `ls`. Invariant: what parses is within what a volume may have, so that
-//! a mistake is a usage error and the MDS is not asked.
+//! Used by `ogee volume create`, `set`, `info` and `ls`. Invariant: what parses is within what a
+//! volume may have, so that a mistake is a usage error and the MDS is not asked.
 
 use crate::error::{CliError, ErrorKind};
 use crate::sdk_error::call_failed;
@@ -76,7 +77,9 @@ pub(crate) struct SetArgs {
 pub(crate) async fn set(mds: &MdsClient, args: &SetArgs) -> Result<m::Volume, CliError> {
     let (path, changes) = (args.volume.to_string(), args.limits.changes());
     if changes.is_empty() {
-        let text = format!("set volume {path}: name at least one limit, for example --iops 500 or --iops none");
+        let text = format!(
+            "set volume {path}: name at least one limit, for example --iops 500 or --iops none"
+        );
         return Err(CliError::new(ErrorKind::Usage, text));
     }
     let request = m::SetVolumeLimitsRequest { path: path.clone(), limits: Some(changes.into()) };
@@ -129,7 +132,11 @@ pub(crate) type LimitsView = BTreeMap<&'static str, LimitView>;
 /// The limits of a volume for programs.
 #[must_use]
 pub(crate) fn view(limits: VolumeLimits) -> LimitsView {
-    let of = |limit: RateLimit| LimitView { rate: limit.rate, burst: limit.burst, burst_seconds: limit.burst_seconds.into() };
+    let of = |limit: RateLimit| LimitView {
+        rate: limit.rate,
+        burst: limit.burst,
+        burst_seconds: limit.burst_seconds.into(),
+    };
     limits.set().map(|(kind, limit)| (kind.as_str(), of(limit))).collect()
 }
 
@@ -157,11 +164,27 @@ mod tests {
     #[test]
     fn limits_are_read() {
         assert_eq!(parse(LimitKind::Iops, "500"), Ok(RateLimit { rate: 500, ..RateLimit::NONE }));
-        assert_eq!(parse(LimitKind::Iops, "500:2000:30"), Ok(RateLimit { rate: 500, burst: 2000, burst_seconds: 30 }));
+        assert_eq!(
+            parse(LimitKind::Iops, "500:2000:30"),
+            Ok(RateLimit { rate: 500, burst: 2000, burst_seconds: 30 })
+        );
         let mib = RateLimit { rate: 100 << 20, burst: 400 << 20, burst_seconds: 5 };
         assert_eq!(parse(LimitKind::WriteBytes, "100:400:5"), Ok(mib));
         assert_eq!(parse(LimitKind::ReadBytes, "none"), Ok(RateLimit::NONE));
-        for bad in ["", "0", "x", "-1", "5:", "5:6", "5:4:1", "5:6:0", "5:6:9999999999", "1:2:3:4", "1.5", "99999999999999999999"] {
+        for bad in [
+            "",
+            "0",
+            "x",
+            "-1",
+            "5:",
+            "5:6",
+            "5:4:1",
+            "5:6:0",
+            "5:6:9999999999",
+            "1:2:3:4",
+            "1.5",
+            "99999999999999999999",
+        ] {
             assert!(parse(LimitKind::Iops, bad).is_err(), "{bad}");
             assert!(parse(LimitKind::Bytes, bad).is_err(), "{bad}");
         }
@@ -176,6 +199,9 @@ mod tests {
         assert_eq!(describe(&view(limits)), "iops 500 (2000 for 30 s), write_bytes 100 MiB/s");
         assert_eq!(describe(&view(VolumeLimits::NONE)), "-");
         let json = serde_json::to_string(&view(limits)).expect("plain data");
-        assert_eq!(json, r#"{"iops":{"rate":500,"burst":2000,"burst_seconds":30},"write_bytes":{"rate":104857600}}"#);
+        assert_eq!(
+            json,
+            r#"{"iops":{"rate":500,"burst":2000,"burst_seconds":30},"write_bytes":{"rate":104857600}}"#
+        );
     }
 }

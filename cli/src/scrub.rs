@@ -17,9 +17,11 @@ const LOOK: Duration = Duration::from_millis(500);
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ScrubCommand {
     /// Read and verify all data now, and mend what is bad from other replicas
-    #[command(after_help = "Examples:\n  ogee scrub start --watch       # every chunkserver\n  ogee scrub start 3 4\n  \
+    #[command(
+        after_help = "Examples:\n  ogee scrub start --watch       # every chunkserver\n  ogee scrub start 3 4\n  \
         ogee scrub start --pool fast\n\nWithout it every chunkserver scrubs once a week (scrub_interval_hours).\n\
-        Exit code of --watch: 1 if anything bad was found that could not be mended, or replicas differ.")]
+        Exit code of --watch: 1 if anything bad was found that could not be mended, or replicas differ."
+    )]
     Start(StartArgs),
     /// How far the scrub of each chunkserver is, and what the last one found
     #[command(after_help = "Examples:\n  ogee scrub status\n  ogee scrub status --json")]
@@ -130,8 +132,21 @@ impl ScrubView {
 /// A table of them.
 pub(crate) fn text(list: &Vec<ScrubView>) -> String {
     let now = clock::unix_ms();
-    let ago = |at: u64| if at == 0 { "-".to_owned() } else { format!("{} s ago", now.saturating_sub(at) / 1000) };
-    let mut table = Table::new(&["CHUNKSERVER", "STATE", "DONE", "PAGES", "BAD", "MENDED", "DIFFER", "SKIPPED", "STARTED", "FINISHED"]);
+    let ago = |at: u64| {
+        if at == 0 { "-".to_owned() } else { format!("{} s ago", now.saturating_sub(at) / 1000) }
+    };
+    let mut table = Table::new(&[
+        "CHUNKSERVER",
+        "STATE",
+        "DONE",
+        "PAGES",
+        "BAD",
+        "MENDED",
+        "DIFFER",
+        "SKIPPED",
+        "STARTED",
+        "FINISHED",
+    ]);
     for s in list {
         table.row([
             s.chunkserver.to_string(),
@@ -177,7 +192,8 @@ async fn watch(context: &Context, mds: &Mds, ids: &[u32]) -> Result<Vec<ScrubVie
     let mut progress: Option<Progress> = None;
     loop {
         let all = list(mds).await?;
-        let own: Vec<ScrubView> = all.into_iter().filter(|s| ids.is_empty() || ids.contains(&s.chunkserver)).collect();
+        let own: Vec<ScrubView> =
+            all.into_iter().filter(|s| ids.is_empty() || ids.contains(&s.chunkserver)).collect();
         if !own.iter().any(ScrubView::is_under_way) {
             if let Some(bar) = &progress {
                 bar.finish();
@@ -187,7 +203,8 @@ async fn watch(context: &Context, mds: &Mds, ids: &[u32]) -> Result<Vec<ScrubVie
         let total: u64 = own.iter().map(|s| s.total_rows).sum();
         let done: u64 = own.iter().map(|s| s.done_rows.min(s.total_rows)).sum();
         if own.iter().all(|s| s.state != "ordered") {
-            let bar = progress.get_or_insert_with(|| Progress::items("scrub", total, context.out.is_json()));
+            let bar = progress
+                .get_or_insert_with(|| Progress::items("scrub", total, context.out.is_json()));
             bar.advance(done.saturating_sub(shown));
             shown = shown.max(done);
         }
@@ -202,7 +219,12 @@ struct OrderView {
 }
 
 async fn order(mds: &Mds, which: WhichArgs, cancel: bool) -> Result<OrderView, CliError> {
-    let request = m::OrderScrubRequest { chunkservers: which.ids, pool: which.pool, cancel, ..Default::default() };
+    let request = m::OrderScrubRequest {
+        chunkservers: which.ids,
+        pool: which.pool,
+        cancel,
+        ..Default::default()
+    };
     let reply = mds.order_scrub(request).await.map_err(|e| call_failed("order a scrub", &e))?;
     Ok(OrderView { order: reply.order, chunkservers: reply.chunkservers })
 }
@@ -210,14 +232,18 @@ async fn order(mds: &Mds, which: WhichArgs, cancel: bool) -> Result<OrderView, C
 /// Carries out a command of `ogee scrub`.
 ///
 /// # Errors
-/// The MDS does not answer or knows no such chunkserver; with `start --watch` also when bad pages were not mended.
+/// The MDS does not answer or knows no such chunkserver; with `start --watch` also when bad pages
+/// were not mended.
 pub(crate) async fn run(context: &Context, command: ScrubCommand) -> Result<(), CliError> {
     let mds = context.mds()?;
     match command {
         ScrubCommand::Start(StartArgs { which, watch: false }) => {
             let view = order(&mds, which, false).await?;
             context.out.result(&view, |v| {
-                format!("{} scrub from the beginning; see: ogee scrub status --watch", counted(v.chunkservers.len(), "chunkserver"))
+                format!(
+                    "{} scrub from the beginning; see: ogee scrub status --watch",
+                    counted(v.chunkservers.len(), "chunkserver")
+                )
             })
         }
         ScrubCommand::Start(StartArgs { which, watch: true }) => {
@@ -227,12 +253,15 @@ pub(crate) async fn run(context: &Context, command: ScrubCommand) -> Result<(), 
             judge("scrub", &views)
         }
         ScrubCommand::Status(args) => {
-            let views = if args.watch { watch(context, &mds, &[]).await? } else { list(&mds).await? };
+            let views =
+                if args.watch { watch(context, &mds, &[]).await? } else { list(&mds).await? };
             context.out.result(&views, text)
         }
         ScrubCommand::Cancel(which) => {
             let view = order(&mds, which, true).await?;
-            context.out.result(&view, |v| format!("{} stop their scrub", counted(v.chunkservers.len(), "chunkserver")))
+            context.out.result(&view, |v| {
+                format!("{} stop their scrub", counted(v.chunkservers.len(), "chunkserver"))
+            })
         }
     }
 }
@@ -243,8 +272,15 @@ mod tests {
 
     #[test]
     fn the_state_of_a_scrub_follows_from_its_report() {
-        let view = |ordered, report: Option<m::ScrubReport>| ScrubView::from(m::Scrub { chunkserver: 1, report, ordered, ..Default::default() });
-        let report = m::ScrubReport { started_unix_ms: 5, total_rows: 200, done_rows: 50, ..Default::default() };
+        let view = |ordered, report: Option<m::ScrubReport>| {
+            ScrubView::from(m::Scrub { chunkserver: 1, report, ordered, ..Default::default() })
+        };
+        let report = m::ScrubReport {
+            started_unix_ms: 5,
+            total_rows: 200,
+            done_rows: 50,
+            ..Default::default()
+        };
         assert_eq!(view(0, None).state, "unknown");
         assert_eq!(view(9, Some(report)).state, "ordered");
         let running = view(0, Some(m::ScrubReport { running: true, order: 9, ..report }));

@@ -1,4 +1,5 @@
-//! `ogee snapshot`, `ogee clone` and `ogee rollback`: one metadata transaction each, whatever the size.
+//! `ogee snapshot`, `ogee clone` and `ogee rollback`: one metadata transaction each, whatever the
+//! size.
 
 use crate::connect::Context;
 use crate::error::CliError;
@@ -19,11 +20,14 @@ use serde::Serialize;
 /// The commands of `ogee snapshot`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum SnapshotCommand {
-    /// Take an exact snapshot, also of a volume that is being written; of several volumes as one cut
-    #[command(after_help = "Examples:\n  ogee snapshot create tenant-a/web/disk0@before-upgrade\n  \
+    /// Take an exact snapshot, also of a volume that is being written; of several volumes as one
+    /// cut
+    #[command(
+        after_help = "Examples:\n  ogee snapshot create tenant-a/web/disk0@before-upgrade\n  \
         ogee snapshot create tenant-a/db/data@nightly tenant-a/db/log@nightly\n\n\
         Several snapshots are made all or none, and are one moment: none of them has a write that was made after\n\
-        another's was acknowledged without having that other one too.")]
+        another's was acknowledged without having that other one too."
+    )]
     Create(SnapshotCreateArgs),
     /// List the snapshots of a volume
     #[command(after_help = "Example:\n  ogee snapshot ls tenant-a/web/disk0")]
@@ -157,15 +161,23 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
             [snapshot] => {
                 let start = clock::now();
                 let reply = mds.create_snapshot(request_of(snapshot)).await;
-                let reply = reply.map_err(|e| call_failed(&format!("create snapshot {snapshot}"), &e))?;
-                let timed = Timed { result: SnapshotView::from(reply), elapsed_ms: elapsed_ms(start) };
-                out.result(&timed, |t| format!("created {snapshot} in {:.1} ms ({})", t.elapsed_ms, t.result.hold))
+                let reply =
+                    reply.map_err(|e| call_failed(&format!("create snapshot {snapshot}"), &e))?;
+                let timed =
+                    Timed { result: SnapshotView::from(reply), elapsed_ms: elapsed_ms(start) };
+                out.result(&timed, |t| {
+                    format!("created {snapshot} in {:.1} ms ({})", t.elapsed_ms, t.result.hold)
+                })
             }
             several => {
-                let request = m::CreateSnapshotGroupRequest { members: several.iter().map(request_of).collect() };
+                let request = m::CreateSnapshotGroupRequest {
+                    members: several.iter().map(request_of).collect(),
+                };
                 let start = clock::now();
                 let reply = mds.create_snapshot_group(request).await;
-                let reply = reply.map_err(|e| call_failed(&format!("create snapshots {}", joined(several)), &e))?;
+                let reply = reply.map_err(|e| {
+                    call_failed(&format!("create snapshots {}", joined(several)), &e)
+                })?;
                 let snapshots = reply.snapshots.into_iter().map(SnapshotView::from).collect();
                 let result = GroupView { group: reply.group, snapshots };
                 let timed = Timed { result, elapsed_ms: elapsed_ms(start) };
@@ -173,17 +185,30 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
             }
         },
         SnapshotCommand::Ls(SnapshotLsArgs { volume }) => {
-            let reply = mds.list_snapshots(m::ListSnapshotsRequest { path: volume.to_string() }).await;
-            let reply = reply.map_err(|e| call_failed(&format!("list snapshots of {volume}"), &e))?;
-            let snapshots: Vec<SnapshotView> = reply.snapshots.into_iter().map(SnapshotView::from).collect();
+            let reply =
+                mds.list_snapshots(m::ListSnapshotsRequest { path: volume.to_string() }).await;
+            let reply =
+                reply.map_err(|e| call_failed(&format!("list snapshots of {volume}"), &e))?;
+            let snapshots: Vec<SnapshotView> =
+                reply.snapshots.into_iter().map(SnapshotView::from).collect();
             out.result(&snapshots, |s| listing(s))
         }
         SnapshotCommand::Rm(SnapshotRmArgs { snapshot, now }) => {
-            let request = m::DeleteSnapshotRequest { path: snapshot.volume.to_string(), name: snapshot.name.clone() };
+            let request = m::DeleteSnapshotRequest {
+                path: snapshot.volume.to_string(),
+                name: snapshot.name.clone(),
+            };
             let start = clock::now();
-            let done = if now { mds.delete_snapshot(request).await.map(|()| m::Discarded::default()) } else { mds.discard_snapshot(request).await };
-            let until = done.map_err(|e| call_failed(&format!("delete snapshot {snapshot}"), &e))?.until_unix_ms;
-            let result = serde_json::json!({"deleted": snapshot.to_string(), "until_unix_ms": until});
+            let done = if now {
+                mds.delete_snapshot(request).await.map(|()| m::Discarded::default())
+            } else {
+                mds.discard_snapshot(request).await
+            };
+            let until = done
+                .map_err(|e| call_failed(&format!("delete snapshot {snapshot}"), &e))?
+                .until_unix_ms;
+            let result =
+                serde_json::json!({"deleted": snapshot.to_string(), "until_unix_ms": until});
             let timed = Timed { result, elapsed_ms: elapsed_ms(start) };
             out.result(&timed, |_| how_to_restore(&snapshot.to_string(), until))
         }
@@ -194,8 +219,13 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
 ///
 /// # Errors
 /// There is no such volume, or the MDS does not answer.
-pub(crate) async fn find_snapshot(cluster: &Cluster, volume: &VolumePath, name: &str) -> Result<Option<m::Snapshot>, CliError> {
-    let reply = cluster.mds().list_snapshots(m::ListSnapshotsRequest { path: volume.to_string() }).await;
+pub(crate) async fn find_snapshot(
+    cluster: &Cluster,
+    volume: &VolumePath,
+    name: &str,
+) -> Result<Option<m::Snapshot>, CliError> {
+    let reply =
+        cluster.mds().list_snapshots(m::ListSnapshotsRequest { path: volume.to_string() }).await;
     let reply = reply.map_err(|e| call_failed(&format!("list snapshots of {volume}"), &e))?;
     Ok(reply.snapshots.into_iter().find(|snapshot| snapshot.name == name))
 }
@@ -221,9 +251,14 @@ fn joined(snapshots: &[SnapshotRef]) -> String {
 /// One line per snapshot, and one about the cut.
 fn created(snapshots: &[SnapshotRef], timed: &Timed<GroupView>) -> String {
     let GroupView { group, snapshots: made } = &timed.result;
-    let line = |(name, made): (&SnapshotRef, &SnapshotView)| format!("created {name} ({})\n", made.hold);
+    let line =
+        |(name, made): (&SnapshotRef, &SnapshotView)| format!("created {name} ({})\n", made.hold);
     let lines: String = snapshots.iter().zip(made).map(line).collect();
-    format!("{lines}{} as one cut, group {group}, in {:.1} ms", counted(made.len(), "snapshot"), timed.elapsed_ms)
+    format!(
+        "{lines}{} as one cut, group {group}, in {:.1} ms",
+        counted(made.len(), "snapshot"),
+        timed.elapsed_ms
+    )
 }
 
 /// Carries out `ogee clone`.
@@ -273,7 +308,13 @@ pub(crate) async fn rollback(context: &Context, args: RollbackArgs) -> Result<()
     context.out.result(&timed, |t| {
         let done = format!("rolled {volume} back to {name} in {:.1} ms", t.elapsed_ms);
         let (now, before) = (t.result.result.size_bytes, t.result.size_bytes_before);
-        let resized = before.map(|before| format!("\nits size is that of the snapshot, too: {}, was {}", ByteLen(now), ByteLen(before)));
+        let resized = before.map(|before| {
+            format!(
+                "\nits size is that of the snapshot, too: {}, was {}",
+                ByteLen(now),
+                ByteLen(before)
+            )
+        });
         done + &resized.unwrap_or_default()
     })
 }

@@ -1,7 +1,9 @@
-//! Who may connect to a UNIX socket of ours, as the command line says it: permission bits and a group.
+//! Who may connect to a UNIX socket of ours, as the command line says it: permission bits and a
+//! group.
 //!
-//! Parsers for clap, used by `vhost-blk` and `nbd serve`. A group is a number or a name of the local files: names that only a
-//! directory service knows are not asked for, because the groups that hypervisors run in are local ones.
+//! Parsers for clap, used by `vhost-blk` and `nbd serve`. A group is a number or a name of the
+//! local files: names that only a directory service knows are not asked for, because the groups
+//! that hypervisors run in are local ones.
 
 use std::io::ErrorKind;
 
@@ -26,7 +28,11 @@ pub(crate) fn socket_mode(text: &str) -> Result<u32, String> {
 pub(crate) fn socket_group(text: &str) -> Result<u32, String> {
     if text.bytes().all(|b| b.is_ascii_digit()) {
         // The last id is the kernel's word for "leave it".
-        return text.parse().ok().filter(|id| *id != u32::MAX).ok_or_else(|| format!("{text} is no group id"));
+        return text
+            .parse()
+            .ok()
+            .filter(|id| *id != u32::MAX)
+            .ok_or_else(|| format!("{text} is no group id"));
     }
     for file in GROUP_FILES {
         match std::fs::read(file) {

@@ -1,6 +1,7 @@
 //! What a volume or the cluster takes on the disks, for people and programs.
 //!
-//! Invariant: an MDS that cannot say it, or has not heard of every disk yet, is no failure: the rest of a command is true without it.
+//! Invariant: an MDS that cannot say it, or has not heard of every disk yet, is no failure: the
+//! rest of a command is true without it.
 
 use ogee_client::MdsClient;
 use ogee_common::clock;
@@ -47,7 +48,11 @@ impl SpaceView {
             (self.log_bytes + self.metadata_bytes, "logs and metadata"),
         ];
         let total: u64 = parts.iter().map(|(bytes, _)| bytes).sum();
-        let told: Vec<String> = parts.iter().filter(|(bytes, _)| *bytes > 0).map(|(bytes, what)| format!("{what} {}", ByteLen(*bytes))).collect();
+        let told: Vec<String> = parts
+            .iter()
+            .filter(|(bytes, _)| *bytes > 0)
+            .map(|(bytes, what)| format!("{what} {}", ByteLen(*bytes)))
+            .collect();
         let split = if told.is_empty() { String::new() } else { format!(": {}", told.join(", ")) };
         let missing = match self.disks - self.disks_counted.min(self.disks) {
             0 => String::new(),
@@ -79,9 +84,22 @@ mod tests {
 
     #[test]
     fn the_line_names_every_byte_and_what_is_missing() {
-        let space = m::Space { volume_bytes: 3 << 30, unread_bytes: 1 << 20, log_bytes: 1 << 30, counted: 3, chunkservers: 3, ..m::Space::default() };
+        let space = m::Space {
+            volume_bytes: 3 << 30,
+            unread_bytes: 1 << 20,
+            log_bytes: 1 << 30,
+            counted: 3,
+            chunkservers: 3,
+            ..m::Space::default()
+        };
         let text = |space: &m::Space| SpaceView::from(*space).text();
-        assert_eq!(text(&space), "4.0 GiB on the disks: data 3 GiB, soon free 1 MiB, logs and metadata 1 GiB");
-        assert_eq!(text(&m::Space { counted: 2, chunkservers: 3, ..m::Space::default() }), "0 B on the disks; 1 of 3 disks not counted");
+        assert_eq!(
+            text(&space),
+            "4.0 GiB on the disks: data 3 GiB, soon free 1 MiB, logs and metadata 1 GiB"
+        );
+        assert_eq!(
+            text(&m::Space { counted: 2, chunkservers: 3, ..m::Space::default() }),
+            "0 B on the disks; 1 of 3 disks not counted"
+        );
     }
 }

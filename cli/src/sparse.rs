@@ -1,7 +1,8 @@
 //! Finding what is not zeros: in memory, and in files with holes.
 //!
-//! Pure but for [`next_data`], which asks the file system (`lseek` with `SEEK_DATA` and `SEEK_HOLE`). A file system that
-//! knows no holes answers that everything is data, so holes are only ever a saving and never decide what is read.
+//! Pure but for [`next_data`], which asks the file system (`lseek` with `SEEK_DATA` and
+//! `SEEK_HOLE`). A file system that knows no holes answers that everything is data, so holes are
+//! only ever a saving and never decide what is read.
 
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
@@ -17,8 +18,12 @@ pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(ZEROS.len()).all(|c| c == &ZEROS[..c.len()])
 }
 
-/// The parts of `bytes` that are not zeros, as few ranges as possible, cut at multiples of `granularity` (at least 1).
-pub(crate) fn nonzero_runs(bytes: &[u8], granularity: usize) -> impl Iterator<Item = Range<usize>> + '_ {
+/// The parts of `bytes` that are not zeros, as few ranges as possible, cut at multiples of
+/// `granularity` (at least 1).
+pub(crate) fn nonzero_runs(
+    bytes: &[u8],
+    granularity: usize,
+) -> impl Iterator<Item = Range<usize>> + '_ {
     let cell = move |at: usize| at..(at + granularity).min(bytes.len());
     let mut at = 0;
     std::iter::from_fn(move || {
@@ -36,11 +41,12 @@ pub(crate) fn nonzero_runs(bytes: &[u8], granularity: usize) -> impl Iterator<It
     })
 }
 
-/// The first range at or after `from` that may hold data, within a file of `size` bytes; `None` when only a hole
-/// follows.
+/// The first range at or after `from` that may hold data, within a file of `size` bytes; `None`
+/// when only a hole follows.
 ///
 /// # Errors
-/// What `lseek` says, except that a file which cannot tell (a pipe, an odd file system) is data all over.
+/// What `lseek` says, except that a file which cannot tell (a pipe, an odd file system) is data all
+/// over.
 pub(crate) fn next_data(file: &File, from: u64, size: u64) -> std::io::Result<Option<Range<u64>>> {
     if from >= size {
         return Ok(None);

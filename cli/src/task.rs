@@ -1,6 +1,8 @@
-//! `ogee task`: the work that commands with `--detach` leave to snapclone, and leaving it ([`leave`]).
+//! `ogee task`: the work that commands with `--detach` leave to snapclone, and leaving it
+//! ([`leave`]).
 //!
-//! Invariant: a command that leaves a task does so once, whatever answers are lost: its request has a key.
+//! Invariant: a command that leaves a task does so once, whatever answers are lost: its request has
+//! a key.
 
 use crate::connect::{Context, Mds};
 use crate::error::{CliError, ErrorKind};
@@ -103,7 +105,9 @@ impl TaskView {
     fn about(&self) -> String {
         let word = |name: &str| self.arguments[name].as_str().unwrap_or_default().to_owned();
         match self.kind.as_str() {
-            "backup" if self.arguments["snapshot"].is_string() => format!("{}@{}", word("volume"), word("snapshot")),
+            "backup" if self.arguments["snapshot"].is_string() => {
+                format!("{}@{}", word("volume"), word("snapshot"))
+            }
             "backup" => word("volume"),
             "group" => {
                 let volumes = self.arguments["volumes"].as_array().map_or(&[][..], Vec::as_slice);
@@ -117,7 +121,11 @@ impl TaskView {
 
     fn far(&self) -> String {
         let is_open = matches!(self.state.as_str(), "running" | "cancelling");
-        if is_open && self.total_bytes > 0 { format!("{}%", self.done_bytes.min(self.total_bytes) * 100 / self.total_bytes) } else { String::new() }
+        if is_open && self.total_bytes > 0 {
+            format!("{}%", self.done_bytes.min(self.total_bytes) * 100 / self.total_bytes)
+        } else {
+            String::new()
+        }
     }
 
     fn why(&self) -> &str {
@@ -132,11 +140,18 @@ impl TaskView {
         format!(
             "task        {}\nkind        {}\nrepository  {}\narguments   {}\nstate       {}\nowner       {}, taken {}\n\
              progress    {} of {}\ncreated     {}\nstarted     {}\nended       {}\nresult      {result}",
-            self.task, self.kind, self.repository, self.arguments, self.state,
+            self.task,
+            self.kind,
+            self.repository,
+            self.arguments,
+            self.state,
             if self.owner.is_empty() { "-" } else { &self.owner },
             counted(usize::try_from(self.takes).unwrap_or(usize::MAX), "time"),
-            ByteLen(self.done_bytes), ByteLen(self.total_bytes),
-            date(self.created_unix_ms), date(self.started_unix_ms), date(self.ended_unix_ms),
+            ByteLen(self.done_bytes),
+            ByteLen(self.total_bytes),
+            date(self.created_unix_ms),
+            date(self.started_unix_ms),
+            date(self.ended_unix_ms),
         )
     }
 }
@@ -149,11 +164,14 @@ pub(crate) async fn run(context: &Context, command: TaskCommand) -> Result<(), C
     let mds = context.mds()?;
     match command {
         TaskCommand::Ls(args) => ls(context, &mds, args.open).await,
-        TaskCommand::Show(TaskArg { task }) => context.out.result(&stat(&mds, task).await?, TaskView::text),
+        TaskCommand::Show(TaskArg { task }) => {
+            context.out.result(&stat(&mds, task).await?, TaskView::text)
+        }
         TaskCommand::Watch(TaskArg { task }) => watch(context, &mds, task).await,
         TaskCommand::Cancel(TaskArg { task }) => {
             let done = mds.cancel_service_task(m::ServiceTaskRequest { id: task }).await;
-            let view = TaskView::from(done.map_err(|e| call_failed(&format!("cancel task {task}"), &e))?);
+            let view =
+                TaskView::from(done.map_err(|e| call_failed(&format!("cancel task {task}"), &e))?);
             context.out.result(&view, |v| match v.state.as_str() {
                 "cancelling" => format!("task {task} is being cancelled: ogee task watch {task}"),
                 state => format!("task {task} has ended: {state}"),
@@ -166,7 +184,11 @@ pub(crate) async fn run(context: &Context, command: TaskCommand) -> Result<(), C
 ///
 /// # Errors
 /// What the MDS refused.
-pub(crate) async fn leave(context: &Context, work: &Work, repository: String) -> Result<(), CliError> {
+pub(crate) async fn leave(
+    context: &Context,
+    work: &Work,
+    repository: String,
+) -> Result<(), CliError> {
     let mds = context.mds()?;
     let view = make(&mds, work, repository).await?;
     context.out.result(&view, |v| format!("task {} is queued: ogee task watch {}", v.task, v.task))
@@ -176,8 +198,14 @@ pub(crate) async fn leave(context: &Context, work: &Work, repository: String) ->
 ///
 /// # Errors
 /// What the MDS refused.
-pub(crate) async fn leave_hydrate(mds: &MdsClient, path: &str, parent: &m::BackupParent, throttle: u64) -> Result<u64, CliError> {
-    let work = Work::Hydrate(HydrateTask { volume: path.to_owned(), layer: parent.layer, throttle });
+pub(crate) async fn leave_hydrate(
+    mds: &MdsClient,
+    path: &str,
+    parent: &m::BackupParent,
+    throttle: u64,
+) -> Result<u64, CliError> {
+    let work =
+        Work::Hydrate(HydrateTask { volume: path.to_owned(), layer: parent.layer, throttle });
     Ok(make(mds, &work, parent.repository.clone()).await?.task)
 }
 
@@ -190,7 +218,8 @@ async fn make(mds: &MdsClient, work: &Work, repository: String) -> Result<TaskVi
         key: key.into(),
     };
     let made = mds.create_service_task(request).await;
-    made.map(TaskView::from).map_err(|e| call_failed(&format!("make a task of kind {}", work.kind()), &e))
+    made.map(TaskView::from)
+        .map_err(|e| call_failed(&format!("make a task of kind {}", work.kind()), &e))
 }
 
 async fn stat(mds: &Mds, id: u64) -> Result<TaskView, CliError> {
@@ -202,7 +231,9 @@ async fn ls(context: &Context, mds: &Mds, open: bool) -> Result<(), CliError> {
     let mut tasks: Vec<TaskView> = vec![];
     loop {
         let start_after = tasks.last().map_or(0, |t| t.task);
-        let page = mds.list_service_tasks(m::ListServiceTasksRequest { start_after, limit: 0, open }).await;
+        let page = mds
+            .list_service_tasks(m::ListServiceTasksRequest { start_after, limit: 0, open })
+            .await;
         let page = page.map_err(|e| call_failed("list tasks", &e))?;
         let more = page.more && !page.tasks.is_empty();
         tasks.extend(page.tasks.into_iter().map(TaskView::from));
@@ -211,7 +242,16 @@ async fn ls(context: &Context, mds: &Mds, open: bool) -> Result<(), CliError> {
         }
     }
     context.out.result(&tasks, |tasks| {
-        let mut table = Table::new(&["TASK", "KIND", "REPOSITORY", "ABOUT", "STATE", "PROGRESS", "CREATED", "ERROR"]);
+        let mut table = Table::new(&[
+            "TASK",
+            "KIND",
+            "REPOSITORY",
+            "ABOUT",
+            "STATE",
+            "PROGRESS",
+            "CREATED",
+            "ERROR",
+        ]);
         for t in tasks {
             table.row([
                 t.task.to_string(),
@@ -234,7 +274,8 @@ async fn watch(context: &Context, mds: &Mds, id: u64) -> Result<(), CliError> {
     while matches!(view.state.as_str(), "queued" | "running" | "cancelling") {
         if view.total_bytes > 0 {
             let total = view.total_bytes;
-            let (progress, shown) = bar.get_or_insert_with(|| (Progress::new("task", total, context.global.json), 0));
+            let (progress, shown) =
+                bar.get_or_insert_with(|| (Progress::new("task", total, context.global.json), 0));
             // An owner that takes the task over begins anew, but goes faster; the bar waits for it.
             progress.advance(view.done_bytes.saturating_sub(*shown));
             *shown = view.done_bytes.max(*shown);

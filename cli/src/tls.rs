@@ -1,8 +1,9 @@
 //! `ogee tls`: an authority for the cluster, and certificates for its daemons and clients.
 //!
-//! Whoever has an authority already uses its own tools; these commands make what `docs/guide/tls.md` describes and nothing
-//! else. Invariants: nothing that exists is overwritten; private keys are readable by their owner alone; the authority's
-//! key never leaves its folder. All authorities made here have one name, so that only the key is needed to issue.
+//! Whoever has an authority already uses its own tools; these commands make what
+//! `docs/guide/tls.md` describes and nothing else. Invariants: nothing that exists is overwritten;
+//! private keys are readable by their owner alone; the authority's key never leaves its folder. All
+//! authorities made here have one name, so that only the key is needed to issue.
 
 use crate::connect::Context;
 use crate::error::{CliError, ErrorKind};
@@ -10,7 +11,8 @@ use clap::{Args, Subcommand};
 use ogee_common::clock;
 use ogee_proto::net::{CA_FILE, CERTIFICATE_FILE, KEY_FILE};
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose,
 };
 use serde::Serialize;
 use std::io::Write;
@@ -36,16 +38,22 @@ const BACKDATED: Duration = Duration::from_secs(3600);
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum TlsCommand {
     /// Make an authority: its certificate and its key, in a new folder
-    #[command(after_help = "Example:\n  ogee tls authority /root/ogee-ca\n\nKeep the folder off the hosts of the cluster: who has ca-key.pem can make certificates.")]
+    #[command(
+        after_help = "Example:\n  ogee tls authority /root/ogee-ca\n\nKeep the folder off the hosts of the cluster: who has ca-key.pem can make certificates."
+    )]
     Authority(AuthorityArgs),
     /// Make a certificate for the daemons of a host: all that others may call it by
-    #[command(after_help = "Example:\n  ogee tls daemon 10.0.0.11 node-11.example --authority /root/ogee-ca --out node-11\n\n\
-        Copy the folder to the host and name it in the daemons' configuration:\n  [tls]\n  dir = \"/etc/ogee/tls\"")]
+    #[command(
+        after_help = "Example:\n  ogee tls daemon 10.0.0.11 node-11.example --authority /root/ogee-ca --out node-11\n\n\
+        Copy the folder to the host and name it in the daemons' configuration:\n  [tls]\n  dir = \"/etc/ogee/tls\""
+    )]
     Daemon(DaemonCertificateArgs),
     /// Make a certificate for a client: vhost-blk, commands, an NBD client
-    #[command(after_help = "Example:\n  ogee tls client hypervisor-7 --authority /root/ogee-ca --out hypervisor-7\n\n\
+    #[command(
+        after_help = "Example:\n  ogee tls client hypervisor-7 --authority /root/ogee-ca --out hypervisor-7\n\n\
         Use it with --tls-dir DIR or OGEE_TLS_DIR=DIR. NBD clients that are not ours find their names in it as well:\n  \
-        nbdinfo 'nbds://10.0.0.5:10809/vm1?tls-certificates=/etc/ogee/tls'")]
+        nbdinfo 'nbds://10.0.0.5:10809/vm1?tls-certificates=/etc/ogee/tls'"
+    )]
     Client(ClientCertificateArgs),
 }
 
@@ -167,25 +175,39 @@ fn validity(params: &mut CertificateParams, days: u32) {
 ///
 /// # Errors
 /// The authority cannot be read, an address or name is none, or the folder exists.
-pub(crate) fn issue(authority: &Path, out: &Path, holder: Holder<'_>, days: u32) -> Result<(), CliError> {
+pub(crate) fn issue(
+    authority: &Path,
+    out: &Path,
+    holder: Holder<'_>,
+    days: u32,
+) -> Result<(), CliError> {
     let failed = |e: rcgen::Error| CliError::caused(ErrorKind::Failure, "make a certificate", e);
     let read = |file: &str| {
         let path = authority.join(file);
         std::fs::read_to_string(&path).map_err(|e| {
-            CliError::file("read", &path, e).with_advice("make an authority first: ogee tls authority DIR")
+            CliError::file("read", &path, e)
+                .with_advice("make an authority first: ogee tls authority DIR")
         })
     };
     let (ca, ca_key) = (read(CA_FILE)?, read(CA_KEY_FILE)?);
-    let bad_key = |e| CliError::caused(ErrorKind::Usage, format!("read {}", authority.join(CA_KEY_FILE).display()), e);
+    let bad_key = |e| {
+        CliError::caused(
+            ErrorKind::Usage,
+            format!("read {}", authority.join(CA_KEY_FILE).display()),
+            e,
+        )
+    };
     let issuer = Issuer::new(authority_params(), KeyPair::from_pem(&ca_key).map_err(bad_key)?);
     let (names, common, usages) = match holder {
         Holder::Daemon(addresses) => {
-            let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+            let usages =
+                vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
             (addresses.to_vec(), addresses.first().map_or("daemon", String::as_str), usages)
         }
         Holder::Client(name) => (vec![], name, vec![ExtendedKeyUsagePurpose::ClientAuth]),
     };
-    let bad_name = |e| CliError::caused(ErrorKind::Usage, format!("addresses {}", names.join(", ")), e);
+    let bad_name =
+        |e| CliError::caused(ErrorKind::Usage, format!("addresses {}", names.join(", ")), e);
     let mut params = CertificateParams::new(names.clone()).map_err(bad_name)?;
     name(&mut params, common);
     validity(&mut params, days);
@@ -201,7 +223,8 @@ pub(crate) fn issue(authority: &Path, out: &Path, holder: Holder<'_>, days: u32)
     if matches!(holder, Holder::Client(_)) {
         for (file, other) in NBD_NAMES {
             let link = out.join(other);
-            std::os::unix::fs::symlink(file, &link).map_err(|e| CliError::file("create", &link, e))?;
+            std::os::unix::fs::symlink(file, &link)
+                .map_err(|e| CliError::file("create", &link, e))?;
         }
     }
     // The key comes last: a folder that has it is whole.
@@ -214,7 +237,8 @@ fn make_folder(dir: &Path) -> Result<(), CliError> {
 
 fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), CliError> {
     let opened = std::fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
-    let written = opened.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
+    let written =
+        opened.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
     written.map_err(|e| CliError::file("write", path, e))
 }
 
@@ -229,14 +253,20 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let at = |name: &str| dir.path().join(name);
         let error = issue(&at("ca"), &at("x"), Holder::Client("x"), 1).expect_err("no authority");
-        assert!(error.kind() == ErrorKind::NotFound && error.chain().contains("ogee tls authority"), "{}", error.chain());
+        assert!(
+            error.kind() == ErrorKind::NotFound && error.chain().contains("ogee tls authority"),
+            "{}",
+            error.chain()
+        );
         authority(&at("ca")).expect("an authority");
-        issue(&at("ca"), &at("d"), Holder::Daemon(&["127.0.0.1".to_owned(), "node".to_owned()]), 1).expect("a daemon");
+        issue(&at("ca"), &at("d"), Holder::Daemon(&["127.0.0.1".to_owned(), "node".to_owned()]), 1)
+            .expect("a daemon");
         issue(&at("ca"), &at("c"), Holder::Client("me"), 1).expect("a client");
         for made in ["d", "c"] {
             let config = TlsConfig { dir: at(made), loopback: true };
             Network::new(Some(&config)).expect("certificates that can be used");
-            let mode = std::fs::metadata(at(made).join(KEY_FILE)).expect("a key").permissions().mode();
+            let mode =
+                std::fs::metadata(at(made).join(KEY_FILE)).expect("a key").permissions().mode();
             assert_eq!(mode & 0o077, 0, "others may read the key of {made}");
         }
         for (file, other) in NBD_NAMES {
@@ -249,6 +279,9 @@ mod tests {
         let error = serves("c").expect_err("a client's certificate");
         assert!(matches!(error, TlsError::ForClients { .. }), "{error}");
         assert_eq!(authority(&at("ca")).expect_err("exists").kind(), ErrorKind::Conflict);
-        assert_eq!(issue(&at("ca"), &at("d"), Holder::Client("x"), 1).expect_err("exists").kind(), ErrorKind::Conflict);
+        assert_eq!(
+            issue(&at("ca"), &at("d"), Holder::Client("x"), 1).expect_err("exists").kind(),
+            ErrorKind::Conflict
+        );
     }
 }

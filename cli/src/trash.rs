@@ -34,7 +34,9 @@ pub(crate) enum TrashCommand {
         together: for the newest one here, or as `snapshots` in ogee status while one is not deleted.")]
     Ls,
     /// Bring a volume or snapshot back
-    #[command(after_help = "Examples:\n  ogee trash restore vm1\n  ogee trash restore vm1@monday --as monday2")]
+    #[command(
+        after_help = "Examples:\n  ogee trash restore vm1\n  ogee trash restore vm1@monday --as monday2"
+    )]
     Restore(RestoreArgs),
     /// Delete one of them for good
     #[command(after_help = "Example:\n  ogee trash rm vm1 --id 12")]
@@ -43,7 +45,9 @@ pub(crate) enum TrashCommand {
     #[command(after_help = "Example:\n  ogee trash empty")]
     Empty,
     /// Set how long the trash keeps one volume and its snapshots when they are deleted later
-    #[command(after_help = "Examples:\n  ogee trash keep vm1 --hours 168\n  ogee trash keep vm1 --default")]
+    #[command(
+        after_help = "Examples:\n  ogee trash keep vm1 --hours 168\n  ogee trash keep vm1 --default"
+    )]
     Keep(KeepArgs),
 }
 
@@ -124,7 +128,9 @@ impl From<m::TrashItem> for TrashView {
 
 impl TrashView {
     fn name(&self) -> String {
-        self.snapshot.as_ref().map_or_else(|| self.volume.clone(), |name| format!("{}@{name}", self.volume))
+        self.snapshot
+            .as_ref()
+            .map_or_else(|| self.volume.clone(), |name| format!("{}@{name}", self.volume))
     }
 
     /// Its number, for the calls about it: of the volume, or of the snapshot.
@@ -145,7 +151,12 @@ async fn find(mds: &MdsClient, which: &WhichArgs) -> Result<TrashView, CliError>
     let name = which.what.to_string();
     let fits = |item: &TrashView| item.name() == name && which.id.is_none_or(|id| id == item.id);
     let found = list(mds).await?.into_iter().rfind(fits);
-    found.ok_or_else(|| CliError::new(ErrorKind::NotFound, format!("{name} is not in the trash; see: ogee trash ls")))
+    found.ok_or_else(|| {
+        CliError::new(
+            ErrorKind::NotFound,
+            format!("{name} is not in the trash; see: ogee trash ls"),
+        )
+    })
 }
 
 /// Carries out a command of `ogee trash`.
@@ -163,9 +174,17 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<(), 
             let back = mds.recover_trash(m::RecoverTrashRequest { volume, snapshot, name }).await;
             let back = back.map_err(|e| {
                 let error = call_failed(&format!("bring {} back", item.name()), &e);
-                if e.kind == MdsErrorKind::AlreadyExists { error.with_advice("give it another name: --as NAME") } else { error }
+                if e.kind == MdsErrorKind::AlreadyExists {
+                    error.with_advice("give it another name: --as NAME")
+                } else {
+                    error
+                }
             })?;
-            let name = if back.name.is_empty() { back.path } else { format!("{}@{}", back.path, back.name) };
+            let name = if back.name.is_empty() {
+                back.path
+            } else {
+                format!("{}@{}", back.path, back.name)
+            };
             out.result(&serde_json::json!({"restored": name}), |_| format!("{name} is back"))
         }
         TrashCommand::Rm(which) => {
@@ -173,7 +192,9 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<(), 
             let (volume, snapshot) = item.numbers();
             let done = mds.purge_trash(m::PurgeTrashRequest { volume, snapshot }).await;
             done.map_err(|e| call_failed(&format!("delete {} for good", item.name()), &e))?;
-            out.result(&serde_json::json!({"deleted": item.name()}), |_| format!("{} is deleted for good", item.name()))
+            out.result(&serde_json::json!({"deleted": item.name()}), |_| {
+                format!("{} is deleted for good", item.name())
+            })
         }
         TrashCommand::Keep(KeepArgs { volume, hours, .. }) => {
             keep(&mds, &volume, hours).await?;
@@ -182,7 +203,8 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<(), 
         }
         TrashCommand::Empty => {
             let done = mds.purge_trash(m::PurgeTrashRequest::default()).await;
-            let m::PurgeTrashReply { purged, kept } = done.map_err(|e| call_failed("empty the trash", &e))?;
+            let m::PurgeTrashReply { purged, kept } =
+                done.map_err(|e| call_failed("empty the trash", &e))?;
             out.result(&serde_json::json!({"deleted": purged, "kept": kept}), |_| match kept {
                 0 => format!("the trash is empty; {purged} deleted for good"),
                 _ => format!("{purged} deleted for good; {kept} stay, because clones stand on them (ogee trash ls)"),
@@ -214,14 +236,20 @@ pub(crate) fn describe_time(hours: Option<u32>) -> String {
 pub(crate) fn how_to_restore(what: &str, until_unix_ms: u64) -> String {
     match until_unix_ms {
         0 => format!("deleted {what}"),
-        until => format!("deleted {what}; until {} this brings it back: ogee trash restore {what}", date(until)),
+        until => format!(
+            "deleted {what}; until {} this brings it back: ogee trash restore {what}",
+            date(until)
+        ),
     }
 }
 
 fn table(all: &[TrashView]) -> String {
     let mut table = Table::new(&["NAME", "KIND", "ID", "SIZE", "HOLDS", "DELETED", "GOES"]);
     for item in all {
-        let kind = item.rolled_back_to.as_ref().map_or_else(|| item.kind.to_owned(), |to| format!("before rollback to {to}"));
+        let kind = item
+            .rolled_back_to
+            .as_ref()
+            .map_or_else(|| item.kind.to_owned(), |to| format!("before rollback to {to}"));
         let (deleted, until) = (date(item.deleted_unix_ms), date(item.until_unix_ms));
         let size = ByteLen(item.size_bytes).to_string();
         let held = item.held_bytes.map_or("-".to_owned(), |bytes| ByteLen(bytes).to_string());
@@ -237,7 +265,14 @@ mod tests {
     #[test]
     fn each_kind_is_told_apart() {
         let item = |volume, name: &str, to: &str| {
-            let item = m::TrashItem { volume, snapshot: 9, path: "vm1".into(), name: name.into(), rolled_back_to: to.into(), ..Default::default() };
+            let item = m::TrashItem {
+                volume,
+                snapshot: 9,
+                path: "vm1".into(),
+                name: name.into(),
+                rolled_back_to: to.into(),
+                ..Default::default()
+            };
             TrashView::from(m::TrashItem { snapshot: if volume == 0 { 9 } else { 0 }, ..item })
         };
         let all = [item(7, "", ""), item(0, "s", ""), item(0, "before-s", "s")];

@@ -6,16 +6,16 @@ use crate::names;
 use crate::output::{Output, Progress, Table, counted, date};
 use crate::qos::{self, LimitArgs, LimitsView, SetArgs};
 use crate::sdk_error::call_failed;
-use crate::trash::how_to_restore;
 use crate::task;
+use crate::trash::how_to_restore;
 use crate::volume_space::{InfoArgs, info};
 use clap::{Args, Subcommand};
 use ogee_client::MdsClient;
 use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 use ogee_common::name::VolumePath;
 use ogee_common::size::{ByteLen, parse_bytes};
-use ogee_proto::{MdsErrorKind, volume_limits};
 use ogee_proto::mds as m;
+use ogee_proto::{MdsErrorKind, volume_limits};
 use serde::Serialize;
 use std::time::Duration;
 
@@ -29,39 +29,53 @@ const FLATTEN_LOOK: Duration = Duration::from_millis(500);
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum VolumeCommand {
     /// Make an empty volume
-    #[command(after_help = "Example:\n  ogee volume create tenant-a/web/disk0 --size 64G --owner tenant-a")]
+    #[command(
+        after_help = "Example:\n  ogee volume create tenant-a/web/disk0 --size 64G --owner tenant-a"
+    )]
     Create(CreateArgs),
     /// List the volumes of a folder
     #[command(after_help = "Examples:\n  ogee volume ls\n  ogee volume ls tenant-a -r --json")]
     Ls(LsArgs),
     /// Show one volume, and the space that it takes
-    #[command(after_help = "Examples:\n  ogee volume info tenant-a/web/disk0\n  ogee volume info tenant-a/web/disk0 --json --space-timeout 300\n\n\
+    #[command(
+        after_help = "Examples:\n  ogee volume info tenant-a/web/disk0\n  ogee volume info tenant-a/web/disk0 --json --space-timeout 300\n\n\
         data is what the volume holds, by pages of 4 KiB: it grows by writes and shrinks by discards (fstrim). Of a clone, and after a rollback,\n\
-        its own is what was written since. What only snapshots keep is not in it.")]
+        its own is what was written since. What only snapshots keep is not in it."
+    )]
     Info(InfoArgs),
     /// Delete a volume that is detached and has no snapshots and no clones
-    #[command(after_help = "Examples:\n  ogee volume rm tenant-a/web/disk0\n  ogee volume rm golden.importing --force")]
+    #[command(
+        after_help = "Examples:\n  ogee volume rm tenant-a/web/disk0\n  ogee volume rm golden.importing --force"
+    )]
     Rm(RmArgs),
     /// Grow a volume; a running guest sees the new size
     #[command(after_help = "Example:\n  ogee volume resize tenant-a/web/disk0 --size 128G")]
     Resize(ResizeArgs),
     /// Limit what a volume does in a second; whoever has it attached obeys at once
-    #[command(after_help = "Examples:\n  ogee volume set tenant-a/web/disk0 --iops 500:2000:30 --write-mib 100\n  \
+    #[command(
+        after_help = "Examples:\n  ogee volume set tenant-a/web/disk0 --iops 500:2000:30 --write-mib 100\n  \
         ogee volume set tenant-a/web/disk0 --iops none\n\n\
         500:2000:30 is 500 a second, and after a rest 2000 a second for 30 s. Limits that are not named stay as they are.\n\
-        A read-only attach keeps the limits it began with.")]
+        A read-only attach keeps the limits it began with."
+    )]
     Set(SetArgs),
     /// Move a volume to another name; who has it attached does not notice
     #[command(after_help = "Example:\n  ogee volume rename tenant-a/web/disk0 tenant-a/old/disk0")]
     Rename(RenameArgs),
-    /// Copy what a clone reads from its parents into it, in the background, so that it stands on nothing
-    #[command(after_help = "Examples:\n  ogee volume flatten tenant-a/web/disk0 --wait\n  ogee volume flatten tenant-a/web/disk0 --cancel\n\n\
+    /// Copy what a clone reads from its parents into it, in the background, so that it stands on
+    /// nothing
+    #[command(
+        after_help = "Examples:\n  ogee volume flatten tenant-a/web/disk0 --wait\n  ogee volume flatten tenant-a/web/disk0 --cancel\n\n\
         Guests go on meanwhile. When it is done the parent's snapshot can be deleted.\n\
-        Pace: flatten_mib_per_second of the chunkservers.")]
+        Pace: flatten_mib_per_second of the chunkservers."
+    )]
     Flatten(FlattenArgs),
-    /// Have a volume that stands on a backup filled by snapclone, so that it needs the backup no more
-    #[command(after_help = "Example:\n  ogee volume hydrate tenant-a/web/disk0 --throttle 50MiB\n\n\
-        ogee restore --lazy leaves such a task itself. One more does no harm.")]
+    /// Have a volume that stands on a backup filled by snapclone, so that it needs the backup no
+    /// more
+    #[command(
+        after_help = "Example:\n  ogee volume hydrate tenant-a/web/disk0 --throttle 50MiB\n\n\
+        ogee restore --lazy leaves such a task itself. One more does no harm."
+    )]
     Hydrate(HydrateArgs),
 }
 
@@ -216,7 +230,8 @@ pub(crate) struct VolumeView {
     /// Bytes of a logical sector.
     sector_bytes: u32,
     limits: LimitsView,
-    /// The backup that it stands on, 16 digits, and that one's repository; empty: none, or not asked for.
+    /// The backup that it stands on, 16 digits, and that one's repository; empty: none, or not
+    /// asked for.
     backup: String,
     backup_repository: String,
 }
@@ -274,20 +289,31 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<(),
             let request = m::ExtendVolumeRequest { path: path.clone(), size_bytes: args.size };
             let done = mds.extend_volume(request).await;
             let volume = done.map_err(|e| call_failed(&format!("resize volume {path}"), &e))?;
-            out.result(&VolumeView::from(volume), |v| format!("{path} has {}", ByteLen(v.size_bytes)))
+            out.result(&VolumeView::from(volume), |v| {
+                format!("{path} has {}", ByteLen(v.size_bytes))
+            })
         }
         VolumeCommand::Set(args) => {
             let volume = qos::set(&mds, &args).await?;
-            out.result(&VolumeView::from(volume), |v| format!("limits of {}: {}", v.path, qos::describe(&v.limits)))
+            out.result(&VolumeView::from(volume), |v| {
+                format!("limits of {}: {}", v.path, qos::describe(&v.limits))
+            })
         }
         VolumeCommand::Flatten(args) => flatten(&mds, out, &args).await,
         VolumeCommand::Hydrate(args) => hydrate(&mds, out, &args).await,
         VolumeCommand::Rename(args) => {
             let (path, new_path) = (args.volume.to_string(), args.new_name.to_string());
-            let request = m::RenameVolumeRequest { path: path.clone(), new_path, create_parents: true, with_schedules: true };
+            let request = m::RenameVolumeRequest {
+                path: path.clone(),
+                new_path,
+                create_parents: true,
+                with_schedules: true,
+            };
             let done = mds.rename_volume(request).await;
             let volume = done.map_err(|e| call_failed(&format!("rename volume {path}"), &e))?;
-            out.result(&VolumeView::from(volume), |v| format!("{path} is now {}, also in its backup schedule if it has one", v.path))
+            out.result(&VolumeView::from(volume), |v| {
+                format!("{path} is now {}, also in its backup schedule if it has one", v.path)
+            })
         }
     }
 }
@@ -314,7 +340,9 @@ async fn create(mds: &MdsClient, out: Output, args: CreateArgs) -> Result<(), Cl
     };
     let reply = mds.create_volume(request).await;
     let volume = reply.map_err(|e| call_failed(&format!("create volume {path}"), &e))?;
-    out.result(&VolumeView::from(volume), |v| format!("created {} with {}", v.path, ByteLen(v.size_bytes)))
+    out.result(&VolumeView::from(volume), |v| {
+        format!("created {} with {}", v.path, ByteLen(v.size_bytes))
+    })
 }
 
 async fn remove(context: &Context, args: RmArgs) -> Result<(), CliError> {
@@ -323,9 +351,17 @@ async fn remove(context: &Context, args: RmArgs) -> Result<(), CliError> {
     let (owner, take) = (args.owner.unwrap_or_default(), args.force);
     // One step: a deletion that is refused takes the volume from nobody.
     let done = match (args.now, take) {
-        (false, _) => mds.discard_volume(m::DiscardVolumeRequest { path: path.clone(), owner, take }).await,
-        (true, false) => mds.delete_volume(m::DeleteVolumeRequest { path: path.clone(), owner }).await.map(|()| m::Discarded::default()),
-        (true, true) => mds.take_and_delete_volume(m::DeleteVolumeRequest { path: path.clone(), owner }).await.map(|()| m::Discarded::default()),
+        (false, _) => {
+            mds.discard_volume(m::DiscardVolumeRequest { path: path.clone(), owner, take }).await
+        }
+        (true, false) => mds
+            .delete_volume(m::DeleteVolumeRequest { path: path.clone(), owner })
+            .await
+            .map(|()| m::Discarded::default()),
+        (true, true) => mds
+            .take_and_delete_volume(m::DeleteVolumeRequest { path: path.clone(), owner })
+            .await
+            .map(|()| m::Discarded::default()),
     };
     let until = done.map_err(|e| {
         let error = call_failed(&format!("delete volume {path}"), &e);
@@ -352,11 +388,16 @@ async fn flatten(mds: &MdsClient, out: Output, args: &FlattenArgs) -> Result<(),
         }
         bar.finish();
         if volume.depth > 0 {
-            return Err(CliError::new(ErrorKind::Failure, format!("flatten of {path} was stopped: by --cancel or a rollback")));
+            return Err(CliError::new(
+                ErrorKind::Failure,
+                format!("flatten of {path} was stopped: by --cancel or a rollback"),
+            ));
         }
     }
     out.result(&VolumeView::from(volume), |v| match (args.cancel, v.flatten_total, v.depth) {
-        (_, total, _) if total > 0 => format!("{path} is being flattened; see: ogee volume info {path}"),
+        (_, total, _) if total > 0 => {
+            format!("{path} is being flattened; see: ogee volume info {path}")
+        }
         (true, ..) => format!("{path} is not being flattened"),
         (_, _, 0) => format!("{path} stands on nothing"),
         (..) => format!("{path} is not being flattened any more"),
@@ -367,10 +408,14 @@ async fn flatten(mds: &MdsClient, out: Output, args: &FlattenArgs) -> Result<(),
 async fn hydrate(mds: &MdsClient, out: Output, args: &HydrateArgs) -> Result<(), CliError> {
     let path = args.volume.to_string();
     let Some(parent) = stat(mds, &args.volume).await?.backup else {
-        return out.result(&serde_json::json!({"volume": path, "task": 0}), |_| format!("{path} stands on no backup"));
+        return out.result(&serde_json::json!({"volume": path, "task": 0}), |_| {
+            format!("{path} stands on no backup")
+        });
     };
     let task = task::leave_hydrate(mds, &path, &parent, args.throttle.unwrap_or(0)).await?;
-    out.result(&serde_json::json!({"volume": path, "task": task}), |_| format!("task {task} fills {path}: ogee task watch {task}"))
+    out.result(&serde_json::json!({"volume": path, "task": task}), |_| {
+        format!("task {task} fills {path}: ogee task watch {task}")
+    })
 }
 
 async fn ls(mds: &MdsClient, out: Output, args: &LsArgs) -> Result<(), CliError> {
@@ -395,7 +440,8 @@ async fn ls(mds: &MdsClient, out: Output, args: &LsArgs) -> Result<(), CliError>
 }
 
 fn listing(volumes: &[VolumeView]) -> String {
-    let mut table = Table::new(&["NAME", "SIZE", "OWNER", "SNAPSHOTS", "ATTACHED", "PARENT", "CREATED"]);
+    let mut table =
+        Table::new(&["NAME", "SIZE", "OWNER", "SNAPSHOTS", "ATTACHED", "PARENT", "CREATED"]);
     for v in volumes {
         if v.folder {
             table.row([format!("{}/", v.path)]);
@@ -418,7 +464,8 @@ fn listing(volumes: &[VolumeView]) -> String {
 /// The lines of `volume info`.
 pub(crate) fn describe(v: &VolumeView) -> String {
     let or_dash = |text: &str| if text.is_empty() { "-".to_owned() } else { text.to_owned() };
-    let attached = if v.attached { format!("yes, by {}", or_dash(&v.attached_by)) } else { "no".to_owned() };
+    let attached =
+        if v.attached { format!("yes, by {}", or_dash(&v.attached_by)) } else { "no".to_owned() };
     let flatten = match v.flatten_total {
         0 => "-".to_owned(),
         total => format!("under way, {} of {total} copysets done", v.flatten_done),
@@ -456,7 +503,10 @@ mod tests {
         assert_eq!(volume_size("64G").expect("good"), 64 << 30);
         assert_eq!(volume_size("1048577").expect("good"), (1 << 20) + 4096);
         assert_eq!(volume_size("64T").expect("good"), 64 << 40);
-        assert_eq!((sector_size("512"), sector_size("4096"), sector_size("4K")), (Ok(512), Ok(4096), Ok(4096)));
+        assert_eq!(
+            (sector_size("512"), sector_size("4096"), sector_size("4K")),
+            (Ok(512), Ok(4096), Ok(4096))
+        );
         assert!(["0", "1024", "8K", "x", ""].iter().all(|bad| sector_size(bad).is_err()));
         for bad in ["0", "1000K", "65T", "18446744073709551615", "x"] {
             assert!(volume_size(bad).is_err(), "{bad}");

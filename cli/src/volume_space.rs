@@ -1,6 +1,8 @@
-//! `ogee volume info`: the volume as the MDS has it, and the space that it takes, as its chunkservers have it.
+//! `ogee volume info`: the volume as the MDS has it, and the space that it takes, as its
+//! chunkservers have it.
 //!
-//! Invariants: what cannot be counted in time is told with its reason and is no failure of the command, because the rest is true without it.
+//! Invariants: what cannot be counted in time is told with its reason and is no failure of the
+//! command, because the rest is true without it.
 
 use crate::connect::Context;
 use crate::error::CliError;
@@ -55,15 +57,23 @@ struct InfoView {
 ///
 /// # Errors
 /// There is no such volume, or the MDS does not answer.
-pub(crate) async fn info(context: &Context, mds: &MdsClient, args: &InfoArgs) -> Result<(), CliError> {
+pub(crate) async fn info(
+    context: &Context,
+    mds: &MdsClient,
+    args: &InfoArgs,
+) -> Result<(), CliError> {
     let found = stat(mds, &args.volume).await?;
     let space = match args.space_timeout {
         0 => Err("not asked for".to_owned()),
         seconds => {
-            let counted = tokio::time::timeout(Duration::from_secs(seconds.into()), count(context, args)).await;
+            let counted =
+                tokio::time::timeout(Duration::from_secs(seconds.into()), count(context, args))
+                    .await;
             match counted {
                 Ok(counted) => counted.map_err(|error| error.chain()),
-                Err(_) => Err(format!("not done within {seconds} s; --space-timeout has it wait longer")),
+                Err(_) => {
+                    Err(format!("not done within {seconds} s; --space-timeout has it wait longer"))
+                }
             }
         }
     };
@@ -86,7 +96,11 @@ async fn count(context: &Context, args: &InfoArgs) -> Result<VolumeSpace, CliErr
     let name = VolumeRef { path: args.volume.clone(), snapshot: None };
     let cluster = context.copying_cluster()?;
     let volume = open_volume(&cluster, &name, OpenMode::ReadOnly).await?;
-    let progress = Progress::items("count", volume.info().size_bytes.div_ceil(SEGMENT_BYTES), context.out.is_json());
+    let progress = Progress::items(
+        "count",
+        volume.info().size_bytes.div_ceil(SEGMENT_BYTES),
+        context.out.is_json(),
+    );
     let counted = volume.space(|_, _| progress.advance(1)).await;
     progress.finish();
     // A reader that is not given back blocks nobody.

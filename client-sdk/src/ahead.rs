@@ -1,9 +1,13 @@
-//! Fetching ahead of the guest what it will read next of a backup: the blocks of the boot profile in their order, then neighbours of what was read.
+//! Fetching ahead of the guest what it will read next of a backup: the blocks of the boot profile
+//! in their order, then neighbours of what was read.
 //!
-//! One task for each volume that is open for writing and stands on a backup, started by `below.rs`. What it fetches it pastes, so the hydrator has that much
-//! less to do, and a small cache is enough. Invariants: at most `LAZY_AHEAD_PARALLEL` blocks are under way, and while a read of the guest waits for the repository no
-//! more than `LAZY_AHEAD_YIELDING`; a block that the layer has is not fetched; a read that wants a block which is on its way waits for that one fetch
-//! (`block_cache.rs`). Nothing depends on it: whatever fails is left to reads and to the hydrator. It ends with the volume, or when the layer is complete.
+//! One task for each volume that is open for writing and stands on a backup, started by `below.rs`.
+//! What it fetches it pastes, so the hydrator has that much less to do, and a small cache is
+//! enough. Invariants: at most `LAZY_AHEAD_PARALLEL` blocks are under way, and while a read of the
+//! guest waits for the repository no more than `LAZY_AHEAD_YIELDING`; a block that the layer has is
+//! not fetched; a read that wants a block which is on its way waits for that one fetch
+//! (`block_cache.rs`). Nothing depends on it: whatever fails is left to reads and to the hydrator.
+//! It ends with the volume, or when the layer is complete.
 
 use crate::attachment::Attachment;
 use crate::attempt::{DataPath, Failure};
@@ -14,7 +18,10 @@ use crate::session::Session;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ogee_common::id::ChunkIndex;
-use ogee_common::limits::{CHUNK_BYTES, LAZY_AHEAD_PARALLEL, LAZY_AHEAD_YIELDING, LAZY_NEAR_MAX, LAZY_NEAR_SEQUENTIAL, LAZY_PASTE_TIMEOUT};
+use ogee_common::limits::{
+    CHUNK_BYTES, LAZY_AHEAD_PARALLEL, LAZY_AHEAD_YIELDING, LAZY_NEAR_MAX, LAZY_NEAR_SEQUENTIAL,
+    LAZY_PASTE_TIMEOUT,
+};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -68,7 +75,11 @@ impl Ahead {
 
     /// How many blocks may be under way now.
     fn most(&self) -> usize {
-        if self.waiting.load(Ordering::Relaxed) > 0 { LAZY_AHEAD_YIELDING } else { LAZY_AHEAD_PARALLEL }
+        if self.waiting.load(Ordering::Relaxed) > 0 {
+            LAZY_AHEAD_YIELDING
+        } else {
+            LAZY_AHEAD_PARALLEL
+        }
     }
 }
 
@@ -90,13 +101,17 @@ pub(crate) async fn run(at: Weak<Attachment>, lazy: Arc<Lazy>, session: Arc<Sess
     }
 }
 
-/// Bounded in time, so that neither a repository nor a copyset that does not answer keeps a volume alive that nobody uses any more.
+/// Bounded in time, so that neither a repository nor a copyset that does not answer keeps a volume
+/// alive that nobody uses any more.
 async fn one(at: &Weak<Attachment>, lazy: &Lazy, session: &Session, block: u64) {
     let Some(at) = at.upgrade() else { return };
     if block >= lazy.parent.blocks() || !lazy.claim(block) {
         return;
     }
-    let filled = tokio::time::timeout(LAZY_PASTE_TIMEOUT, Box::pin(fill(DataPath { at: &at, session }, lazy, block)));
+    let filled = tokio::time::timeout(
+        LAZY_PASTE_TIMEOUT,
+        Box::pin(fill(DataPath { at: &at, session }, lazy, block)),
+    );
     if !matches!(filled.await, Ok(Ok(()))) {
         lazy.disclaim(block);
         tracing::debug!(target: "datapath", block, "a block was not fetched ahead");
@@ -104,7 +119,10 @@ async fn one(at: &Weak<Attachment>, lazy: &Lazy, session: &Session, block: u64) 
 }
 
 async fn fill(path: DataPath<'_>, lazy: &Lazy, block: u64) -> Result<(), Failure> {
-    let chunk = ChunkIndex(u32::try_from(lazy.parent.block_start(block) / u64::from(CHUNK_BYTES)).expect("volumes are bounded"));
+    let chunk = ChunkIndex(
+        u32::try_from(lazy.parent.block_start(block) / u64::from(CHUNK_BYTES))
+            .expect("volumes are bounded"),
+    );
     let Some(copyset) = path.copyset(chunk, Unplaced::Fine).await? else { return Ok(()) };
     let map = path.ask_page_map(copyset, chunk, None).await?;
     if is_present(&lazy.parent, &map.data.union(&map.zero), block) {

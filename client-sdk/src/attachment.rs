@@ -1,16 +1,17 @@
 //! What the handles of one open volume share.
 //!
-//! Made by `volume.rs`, used by every handle, the IO path and the control task. Invariant: the identity of the attach
-//! (volume, layer, epoch, ancestry) never changes; what changes is in the gate (seq, life), the caches and the size,
-//! which only grows. Absent: sessions, which belong to a handle.
+//! Made by `volume.rs`, used by every handle, the IO path and the control task. Invariant: the
+//! identity of the attach (volume, layer, epoch, ancestry) never changes; what changes is in the
+//! gate (seq, life), the caches and the size, which only grows. Absent: sessions, which belong to a
+//! handle.
 
 use crate::block_device::{IoErrorKind, Moment};
 use crate::cluster::{ClusterInner, LimitsPolicy};
 use crate::fence::FenceTable;
 use crate::gate::Gate;
+use crate::layout::LayoutCache;
 use crate::lazy::Lazy;
 use crate::profile::Recorder;
-use crate::layout::LayoutCache;
 use crate::stats::Stats;
 use crate::throttle::{self, Throttle};
 use crate::write_order::WriteOrder;
@@ -72,7 +73,8 @@ impl Attachment {
         std::iter::once(own).chain(self.chain.iter().map(|a| Moment { layer: a.layer, seq: a.seq }))
     }
 
-    /// Whether what is seen can be told from a moment: it is one of those looked through, or before it in the same layer.
+    /// Whether what is seen can be told from a moment: it is one of those looked through, or before
+    /// it in the same layer.
     pub(crate) fn can_compare(&self, moment: Moment) -> bool {
         let seen = self.moments().find(|seen| seen.layer == moment.layer);
         seen.is_some_and(|seen| moment.seq <= seen.seq)

@@ -1,13 +1,15 @@
 //! One request to one copyset, tried until it has a final outcome.
 //!
-//! Used by `io.rs`, under an IO's ticket and timeout. Each turn of the loop: find the leader, make sure that the fence
-//! is up, send, and act on the answer (`verdict.rs` has the table). The loop has no end of its own: the policy "for ever
-//! or for a set time" is the caller's timeout. Only checksum mismatches are bounded here, because asking again for
-//! ever cannot mend them. Invariants: the order of retries (`session.rs`), no request before the fence (`fence.rs`),
-//! the seq is read anew for every attempt (`gate.rs`).
+//! Used by `io.rs`, under an IO's ticket and timeout. Each turn of the loop: find the leader, make
+//! sure that the fence is up, send, and act on the answer (`verdict.rs` has the table). The loop
+//! has no end of its own: the policy "for ever or for a set time" is the caller's timeout. Only
+//! checksum mismatches are bounded here, because asking again for ever cannot mend them.
+//! Invariants: the order of retries (`session.rs`), no request before the fence (`fence.rs`), the
+//! seq is read anew for every attempt (`gate.rs`).
 //!
-//! A write whose seq became stale is sent again with the new one. Its earlier attempts carried a lower seq; the copyset
-//! that said so refuses them from now on, so none can be applied after the new one.
+//! A write whose seq became stale is sent again with the new one. Its earlier attempts carried a
+//! lower seq; the copyset that said so refuses them from now on, so none can be applied after the
+//! new one.
 
 use crate::attachment::Attachment;
 use crate::block_device::{IoErrorKind, Moment, ReadPiece};
@@ -25,8 +27,9 @@ use ogee_common::id::{ChunkserverId, CopysetId, LayerId, VolumeSeq};
 use ogee_common::limits::CORRUPT_RETRIES_MAX;
 use ogee_common::rng;
 use ogee_proto::data::{
-    Ancestor, Frame, LayerHead, OpenLayerHead, Opcode, PAGE_MAP_SINCE, PASTE_SINCE, PageMapHead, PageMapReply, PasteHead, PastePages,
-    ReadHead, ReadReply, Status, ThinReply, WriteHead, ZeroHead,
+    Ancestor, Frame, LayerHead, Opcode, OpenLayerHead, PAGE_MAP_SINCE, PASTE_SINCE, PageMapHead,
+    PageMapReply, PasteHead, PastePages, ReadHead, ReadReply, Status, ThinReply, WriteHead,
+    ZeroHead,
 };
 use smallvec::SmallVec;
 use std::error::Error;
@@ -71,9 +74,11 @@ pub(crate) enum Action {
     PageMap(Option<Moment>),
     /// Read the span, and say which of its pages no version has.
     ReadThin,
-    /// Fill pages of a layer with what the backup that it stands on holds; the span says only the chunk.
+    /// Fill pages of a layer with what the backup that it stands on holds; the span says only the
+    /// chunk.
     Paste { layer: LayerId, pages: Box<PastePages>, data: Bytes },
-    /// As a page map without comparison, of a chunkserver that can paste: "data" is no guess of ours about an older one.
+    /// As a page map without comparison, of a chunkserver that can paste: "data" is no guess of
+    /// ours about an older one.
     Present,
     /// Zero the span; `masks` where a backup may lie below.
     Zero { masks: bool },
@@ -87,7 +92,10 @@ static OLD_CHUNKSERVER: Once = Once::new();
 impl Action {
     /// Whether a chunkserver that does not know of missing pages would do something else.
     const fn needs_paste(&self) -> bool {
-        matches!(self, Self::ReadThin | Self::Present | Self::Paste { .. } | Self::Zero { masks: true })
+        matches!(
+            self,
+            Self::ReadThin | Self::Present | Self::Paste { .. } | Self::Zero { masks: true }
+        )
     }
 
     /// A write of `data` at byte `offset` of its chunk.
@@ -140,7 +148,8 @@ impl Pauses {
     async fn pause(&mut self) {
         self.quick = 0;
         tokio::time::sleep(rng::jitter(self.next)).await;
-        // By half, not double: the longest wait after a leader is there again is a third of the time without one.
+        // By half, not double: the longest wait after a leader is there again is a third of the
+        // time without one.
         self.next = (self.next * 3 / 2).min(self.max);
     }
 
@@ -176,7 +185,8 @@ impl<'a> DataPath<'a> {
         mut account: Option<&mut Unsettled<'_>>,
     ) -> Result<Outcome, Failure> {
         let timing = &self.at.cluster.config.timing;
-        let mut pauses = Pauses { next: timing.backoff_min, max: timing.backoff_max, quick: 0, mismatches: 0 };
+        let mut pauses =
+            Pauses { next: timing.backoff_min, max: timing.backoff_max, quick: 0, mismatches: 0 };
         loop {
             self.at.gate.check()?;
             let floor = self.at.gate.floor();
@@ -186,7 +196,9 @@ impl<'a> DataPath<'a> {
                 continue;
             };
             // An older chunkserver would end the connection.
-            if matches!(request.action, Action::PageMap(_)) && connection.link.version() < PAGE_MAP_SINCE {
+            if matches!(request.action, Action::PageMap(_))
+                && connection.link.version() < PAGE_MAP_SINCE
+            {
                 return Ok(Outcome::PageMap(Box::new(PageMapReply::unknown())));
             }
             if request.action.needs_paste() && connection.link.version() < PASTE_SINCE {
@@ -199,7 +211,8 @@ impl<'a> DataPath<'a> {
             }
             // No await from here until the request is queued; see `session.rs`.
             let seq = self.at.gate.seq();
-            // A snapshot has gone round this client since the fence was looked at: the copyset has to know before it is asked.
+            // A snapshot has gone round this client since the fence was looked at: the copyset has
+            // to know before it is asked.
             if self.at.gate.floor() > floor {
                 continue;
             }
@@ -214,7 +227,8 @@ impl<'a> DataPath<'a> {
                 settle(account, before, next);
             }
             if next == Next::Done
-                && let Some(outcome) = sent.answer.as_ref().and_then(|frame| verified(request, frame))
+                && let Some(outcome) =
+                    sent.answer.as_ref().and_then(|frame| verified(request, frame))
             {
                 return Ok(outcome);
             }
@@ -234,8 +248,13 @@ impl<'a> DataPath<'a> {
         }
     }
 
-    /// Raises the fence of a copyset, once for all who wait. Boxed: it runs a request of its own, and it is rare.
-    fn open(&self, copyset: CopysetId, floor: VolumeSeq) -> Pin<Box<dyn Future<Output = Result<u64, Failure>> + Send + 'a>> {
+    /// Raises the fence of a copyset, once for all who wait. Boxed: it runs a request of its own,
+    /// and it is rare.
+    fn open(
+        &self,
+        copyset: CopysetId,
+        floor: VolumeSeq,
+    ) -> Pin<Box<dyn Future<Output = Result<u64, Failure>> + Send + 'a>> {
         let path = *self;
         Box::pin(async move {
             let fence = path.at.fences.of(copyset);
@@ -252,7 +271,8 @@ impl<'a> DataPath<'a> {
         })
     }
 
-    /// The leader and an open connection to it. What is rare is boxed, so that an IO's future stays small.
+    /// The leader and an open connection to it. What is rare is boxed, so that an IO's future stays
+    /// small.
     pub(crate) async fn connection(&self, copyset: CopysetId) -> Option<(Target, Connection)> {
         let routes = &self.at.cluster.routes;
         let target = match routes.target(copyset) {
@@ -267,7 +287,8 @@ impl<'a> DataPath<'a> {
             routes.forget(copyset, &target);
             return None;
         }
-        // Asked anew: what was true before the await may not be true now, and the term may have risen.
+        // Asked anew: what was true before the await may not be true now, and the term may have
+        // risen.
         let target = routes.target(copyset)?;
         self.session.link(&target).map(|connection| (target, connection))
     }
@@ -287,7 +308,9 @@ impl<'a> DataPath<'a> {
         async move {
             match tokio::time::timeout(limit, reply).await {
                 Ok(Ok(frame)) => return Some(frame),
-                Ok(Err(error)) => tracing::debug!(target: "datapath", %chunkserver, %error, "attempt"),
+                Ok(Err(error)) => {
+                    tracing::debug!(target: "datapath", %chunkserver, %error, "attempt")
+                }
                 Err(_) => {
                     tracing::debug!(target: "datapath", %chunkserver, "attempt: no answer in time");
                     session.retire(chunkserver, connection);
@@ -298,7 +321,12 @@ impl<'a> DataPath<'a> {
         }
     }
 
-    fn encode(&self, request: &Request, target: &Target, seq: VolumeSeq) -> (Opcode, Bytes, SmallVec<[Bytes; 2]>) {
+    fn encode(
+        &self,
+        request: &Request,
+        target: &Target,
+        seq: VolumeSeq,
+    ) -> (Opcode, Bytes, SmallVec<[Bytes; 2]>) {
         let (info, span) = (&self.at.info, &request.span);
         let at = LayerHead {
             copyset: request.copyset,
@@ -318,10 +346,17 @@ impl<'a> DataPath<'a> {
                 (Opcode::Read, ReadHead { at, tells_missing, chain: chain() }.encode(), none)
             }
             Action::Paste { layer, pages, data } => {
-                let head = PasteHead { copyset: request.copyset, layer: *layer, chunk: span.chunk, pages: (**pages).clone() };
+                let head = PasteHead {
+                    copyset: request.copyset,
+                    layer: *layer,
+                    chunk: span.chunk,
+                    pages: (**pages).clone(),
+                };
                 (Opcode::Paste, head.encode(), smallvec::smallvec![data.clone()])
             }
-            Action::Present => (Opcode::PageMap, PageMapHead { at, since: None, chain: chain() }.encode(), none),
+            Action::Present => {
+                (Opcode::PageMap, PageMapHead { at, since: None, chain: chain() }.encode(), none)
+            }
             Action::PageMap(since) => {
                 let since = since.map(|moment| Ancestor { layer: moment.layer, seq: moment.seq });
                 (Opcode::PageMap, PageMapHead { at, since, chain: chain() }.encode(), none)
@@ -332,9 +367,14 @@ impl<'a> DataPath<'a> {
                 (Opcode::Write, head.encode(), smallvec::smallvec![data.clone()])
             }
             Action::Open => {
-                let (copyset, layer, epoch, term) = (request.copyset, info.layer, info.epoch, target.term);
+                let (copyset, layer, epoch, term) =
+                    (request.copyset, info.layer, info.epoch, target.term);
                 let chain = self.at.chain.clone();
-                (Opcode::OpenLayer, OpenLayerHead { copyset, layer, epoch, seq, term, chain }.encode(), none)
+                (
+                    Opcode::OpenLayer,
+                    OpenLayerHead { copyset, layer, epoch, seq, term, chain }.encode(),
+                    none,
+                )
             }
         }
     }
@@ -380,7 +420,9 @@ impl<'a> DataPath<'a> {
                 at.fences.of(copyset).invalidate(sent.round);
                 pauses.quick().await;
             }
-            Next::NoSpace if at.cluster.config.no_space == NoSpacePolicy::Wait => pauses.pause().await,
+            Next::NoSpace if at.cluster.config.no_space == NoSpacePolicy::Wait => {
+                pauses.pause().await
+            }
             Next::NoSpace => return Err(failure(request, sent, IoErrorKind::NoSpace)),
             Next::Never(kind) => return Err(failure(request, sent, end_by(at, request, kind))),
             Next::Mismatch | Next::Done => {
@@ -415,7 +457,8 @@ fn end_by(at: &Attachment, request: &Request, kind: IoErrorKind) -> IoErrorKind 
 }
 
 fn failure(request: &Request, sent: &Sent, kind: IoErrorKind) -> Failure {
-    let status = sent.answer.as_ref().map_or(Status::Unknown, |frame| Status::parse(frame.header.status));
+    let status =
+        sent.answer.as_ref().map_or(Status::Unknown, |frame| Status::parse(frame.header.status));
     let note = match (&sent.answer, status) {
         (Some(frame), Status::BadRequest) => String::from_utf8_lossy(&frame.payload()).into_owned(),
         (_, Status::Ok) => "with data that does not match its checksums".to_owned(),
@@ -427,23 +470,32 @@ fn failure(request: &Request, sent: &Sent, kind: IoErrorKind) -> Failure {
 /// What a good answer says, or `None` if it does not match its checksums.
 fn verified(request: &Request, frame: &Frame) -> Option<Outcome> {
     match request.action {
-        Action::Read => read_data(request, frame, &ReadReply::decode(frame.head()).ok()?).map(Outcome::Read),
+        Action::Read => {
+            read_data(request, frame, &ReadReply::decode(frame.head()).ok()?).map(Outcome::Read)
+        }
         Action::ReadThin => {
             let ThinReply { read, missing } = ThinReply::decode(frame.head()).ok()?;
             let pages = page_fragments(request.span.offset, request.span.len as usize).count();
             let piece = read_data(request, frame, &read).filter(|_| missing.len() == pages)?;
             Some(Outcome::Thin(piece, missing))
         }
-        Action::PageMap(_) | Action::Present => PageMapReply::decode(frame.head()).ok().map(|map| Outcome::PageMap(Box::new(map))),
+        Action::PageMap(_) | Action::Present => {
+            PageMapReply::decode(frame.head()).ok().map(|map| Outcome::PageMap(Box::new(map)))
+        }
         _ => Some(Outcome::Done),
     }
 }
 
-fn read_data(request: &Request, frame: &Frame, ReadReply { crcs }: &ReadReply) -> Option<ReadPiece> {
+fn read_data(
+    request: &Request,
+    frame: &Frame,
+    ReadReply { crcs }: &ReadReply,
+) -> Option<ReadPiece> {
     let data = frame.payload();
     if crcs.is_empty() && data.is_empty() {
         return Some(ReadPiece::Zeros(request.span.len));
     }
-    let matches = data.len() == request.span.len as usize && fragment_crcs(request.span.offset, &data).eq(crcs.iter().copied());
+    let matches = data.len() == request.span.len as usize
+        && fragment_crcs(request.span.offset, &data).eq(crcs.iter().copied());
     matches.then_some(ReadPiece::Data(data))
 }

@@ -1,8 +1,10 @@
-//! What a volume that stands on a backup needs from outside: the traits by which its missing pages are read.
+//! What a volume that stands on a backup needs from outside: the traits by which its missing pages
+//! are read.
 //!
-//! Implemented over a repository by `snapclone`, which knows formats, keys and servers; used by `lazy.rs`. Invariants: a source gives
-//! content that it has proved, or an error; a backup never changes, so one content belongs to a block for ever. Absent: caching
-//! and retries, which are `lazy.rs`; what is done with the content.
+//! Implemented over a repository by `snapclone`, which knows formats, keys and servers; used by
+//! `lazy.rs`. Invariants: a source gives content that it has proved, or an error; a backup never
+//! changes, so one content belongs to a block for ever. Absent: caching and retries, which are
+//! `lazy.rs`; what is done with the content.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -27,7 +29,8 @@ pub struct BackupParent {
     pub leaves: [u8; 32],
     /// Bytes that it holds, from the start of the volume on.
     pub size_bytes: u64,
-    /// Bytes of a block: a power of two from 256 KiB to 1 MiB, so that a block lies in one metadata row.
+    /// Bytes of a block: a power of two from 256 KiB to 1 MiB, so that a block lies in one metadata
+    /// row.
     pub block_bytes: u32,
 }
 
@@ -102,7 +105,8 @@ pub struct BackupError {
     pub source: Box<dyn std::error::Error + Send + Sync>,
 }
 
-/// What a block holds, without its content: a digest that no other content of the repository has; `None`: nothing but zeros.
+/// What a block holds, without its content: a digest that no other content of the repository has;
+/// `None`: nothing but zeros.
 pub type BlockDigest = Option<[u8; 32]>;
 
 /// An open backup. One attempt each; the caller repeats.
@@ -113,10 +117,12 @@ pub trait BackupSource: Debug + Send + Sync {
     /// What a block holds.
     fn digest(&self, block: u64) -> BoxFuture<'_, Result<BlockDigest, BackupError>>;
 
-    /// The content of a block, proved, [`BackupParent::block_len`] bytes; `None`: all of it is zeros.
+    /// The content of a block, proved, [`BackupParent::block_len`] bytes; `None`: all of it is
+    /// zeros.
     fn block(&self, block: u64) -> BoxFuture<'_, Result<Option<Bytes>, BackupError>>;
 
-    /// The blocks that a boot reads, in their order, as the backup's profile has them; none without one. A hint.
+    /// The blocks that a boot reads, in their order, as the backup's profile has them; none without
+    /// one. A hint.
     fn profile(&self) -> BoxFuture<'_, Result<Vec<u64>, BackupError>>;
 }
 
@@ -138,7 +144,10 @@ pub trait BackupOpener: Debug + Send + Sync {
 ///
 /// # Errors
 /// [`UnknownRepository`].
-pub(crate) fn can_read(opener: Option<&Arc<dyn BackupOpener>>, message: &mds::BackupParent) -> Result<(), UnknownRepository> {
+pub(crate) fn can_read(
+    opener: Option<&Arc<dyn BackupOpener>>,
+    message: &mds::BackupParent,
+) -> Result<(), UnknownRepository> {
     // What makes no sense is told by the attach.
     let Ok(parent) = BackupParent::of(message) else { return Ok(()) };
     match opener {
@@ -164,10 +173,20 @@ mod tests {
             volume: String::new(),
         };
         let parent = BackupParent::of(&message).expect("good");
-        assert_eq!((parent.blocks(), parent.block_of(600 << 10), parent.block_start(2)), (3, 2, 512 << 10));
-        assert_eq!([0, 1, 2, 3].map(|b| parent.block_len(b)), [256 << 10, 256 << 10, (88 << 10) + 4096, 0]);
-        let bad: [fn(&mut mds::BackupParent); 4] =
-            [|m| m.layer = 0, |m| m.size_bytes = 0, |m| m.block_bytes = 4096, |m| m.root = vec![0; 31].into()];
+        assert_eq!(
+            (parent.blocks(), parent.block_of(600 << 10), parent.block_start(2)),
+            (3, 2, 512 << 10)
+        );
+        assert_eq!(
+            [0, 1, 2, 3].map(|b| parent.block_len(b)),
+            [256 << 10, 256 << 10, (88 << 10) + 4096, 0]
+        );
+        let bad: [fn(&mut mds::BackupParent); 4] = [
+            |m| m.layer = 0,
+            |m| m.size_bytes = 0,
+            |m| m.block_bytes = 4096,
+            |m| m.root = vec![0; 31].into(),
+        ];
         for change in bad {
             let mut other = message.clone();
             change(&mut other);

@@ -1,11 +1,13 @@
-//! [`BackupLayer`]: a layer that stands on a backup, as its hydrator sees it: what it still lacks, and pasting.
+//! [`BackupLayer`]: a layer that stands on a backup, as its hydrator sees it: what it still lacks,
+//! and pasting.
 //!
-//! Used by `snapclone`. It is attached to no volume and fenced by nobody: it looks at the layer's own versions with a seq up to the first one
-//! that was ever written with, and pastes. Why that is enough (ADR 0016): a page that is present there is present for every seq that is read of
-//! the layer, now and ever after; what is present only for later seqs is pasted too, below them.
-//! Once the snapshot at that first seq is deleted, nobody may read there any more: then only what
-//! was pasted or flattened counts as present (the base version, which no merge touches). Absent:
-//! the backup's content and its order.
+//! Used by `snapclone`. It is attached to no volume and fenced by nobody: it looks at the layer's
+//! own versions with a seq up to the first one that was ever written with, and pastes. Why that is
+//! enough (ADR 0016): a page that is present there is present for every seq that is read of the
+//! layer, now and ever after; what is present only for later seqs is pasted too, below them. Once
+//! the snapshot at that first seq is deleted, nobody may read there any more: then only what was
+//! pasted or flattened counts as present (the base version, which no merge touches). Absent: the
+//! backup's content and its order.
 
 use crate::attachment::{AttachInfo, Attachment};
 use crate::attempt::{Action, DataPath, Failure, Outcome, Request};
@@ -59,7 +61,8 @@ impl BackupLayer {
     }
 
     fn attachment(cluster: &Cluster, parent: &BackupParent, seq: VolumeSeq) -> Attachment {
-        let path = VolumePath::parse(&format!("layer-{}", parent.layer.0)).expect("letters and digits are a name");
+        let path = VolumePath::parse(&format!("layer-{}", parent.layer.0))
+            .expect("letters and digits are a name");
         let info = AttachInfo {
             name: VolumeRef { path, snapshot: None },
             volume: VolumeId(0),
@@ -99,20 +102,24 @@ impl BackupLayer {
         first..(first + together).min(self.parent.blocks())
     }
 
-    /// Of the neighbours of a block those that have a page which is not present for everybody who reads the layer.
+    /// Of the neighbours of a block those that have a page which is not present for everybody who
+    /// reads the layer.
     ///
     /// # Errors
     /// `Gone` when the layer is, `TimedOut` by the cluster's policy.
     pub async fn lacking(&self, block: u64) -> Result<Vec<u64>, IoError> {
         let blocks = self.neighbours(block);
-        let chunk = u32::try_from(self.parent.block_start(blocks.start) / u64::from(CHUNK_BYTES)).expect("volumes are bounded");
+        let chunk = u32::try_from(self.parent.block_start(blocks.start) / u64::from(CHUNK_BYTES))
+            .expect("volumes are bounded");
         let present = self.present(ChunkIndex(chunk)).await?;
         Ok(blocks.filter(|block| !is_present(&self.parent, &present, *block)).collect())
     }
 
     async fn present(&self, chunk: ChunkIndex) -> Result<ChunkPages, IoError> {
         match self.present_at(&self.first, chunk).await {
-            Err(error) if error.kind == IoErrorKind::Gone => self.present_at(&self.base, chunk).await,
+            Err(error) if error.kind == IoErrorKind::Gone => {
+                self.present_at(&self.base, chunk).await
+            }
             other => other,
         }
     }
@@ -127,10 +134,18 @@ impl BackupLayer {
             let mut request = Request { copyset, span, action: Action::Present };
             match path.run(&mut request, None).await? {
                 Outcome::PageMap(map) => Ok::<_, Failure>(map.data.union(&map.zero)),
-                Outcome::Done | Outcome::Read(_) | Outcome::Thin(..) => Err(IoErrorKind::InvalidInput.into()),
+                Outcome::Done | Outcome::Read(_) | Outcome::Thin(..) => {
+                    Err(IoErrorKind::InvalidInput.into())
+                }
             }
         };
-        self.limited("look at", u64::from(chunk.0) * u64::from(CHUNK_BYTES), u64::from(CHUNK_BYTES), ask).await
+        self.limited(
+            "look at",
+            u64::from(chunk.0) * u64::from(CHUNK_BYTES),
+            u64::from(CHUNK_BYTES),
+            ask,
+        )
+        .await
     }
 
     /// Pastes the content of a block of the backup: what the layer lacks of it.
@@ -140,9 +155,12 @@ impl BackupLayer {
     pub async fn paste(&self, block: u64, content: &Bytes) -> Result<(), IoError> {
         let start = self.parent.block_start(block);
         let paste = async {
-            let Some((chunk, pages, data)) = paste_of(start, content, |_| true) else { return Ok(()) };
+            let Some((chunk, pages, data)) = paste_of(start, content, |_| true) else {
+                return Ok(());
+            };
             let copyset = self.copyset(chunk).await?;
-            let _in_flight = self.session.admit(u32::try_from(data.len()).unwrap_or(u32::MAX)).await;
+            let _in_flight =
+                self.session.admit(u32::try_from(data.len()).unwrap_or(u32::MAX)).await;
             let span = ChunkSpan { chunk, offset: 0, len: CHUNK_BYTES, buffer_offset: 0 };
             let action = Action::Paste { layer: self.parent.layer, pages: Box::new(pages), data };
             self.path().run(&mut Request { copyset, span, action }, None).await.map(drop)
@@ -168,7 +186,9 @@ impl BackupLayer {
     ) -> Result<T, IoError> {
         let done = match self.base.cluster.config.io_timeout {
             None => io.await,
-            Some(limit) => tokio::time::timeout(limit, io).await.unwrap_or(Err(IoErrorKind::TimedOut.into())),
+            Some(limit) => {
+                tokio::time::timeout(limit, io).await.unwrap_or(Err(IoErrorKind::TimedOut.into()))
+            }
         };
         done.map_err(|Failure { kind, source }| IoError { kind, verb, offset, len, source })
     }
@@ -176,7 +196,8 @@ impl BackupLayer {
 
 /// Whether all pages of a block are present in its chunk. Pure.
 pub(crate) fn is_present(parent: &BackupParent, present: &ChunkPages, block: u64) -> bool {
-    let offset = u32::try_from(parent.block_start(block) % u64::from(CHUNK_BYTES)).expect("a chunk is bounded");
+    let offset = u32::try_from(parent.block_start(block) % u64::from(CHUNK_BYTES))
+        .expect("a chunk is bounded");
     let len = u32::try_from(parent.block_len(block)).expect("a block is bounded");
     (offset / PAGE_BYTES..(offset + len).div_ceil(PAGE_BYTES)).all(|page| present.contains(page))
 }

@@ -1,7 +1,10 @@
-//! What a granted attach stands on, if that is a backup: checked, opened, and started with the volume.
+//! What a granted attach stands on, if that is a backup: checked, opened, and started with the
+//! volume.
 //!
-//! Used by `volume.rs`. Invariants: a grant whose backup is not that of the last of its ancestry is refused; an attach of a volume whose backup this
-//! process cannot read is not asked for, as far as that is known before, or given back before anything was done with it. Absent: the IO, which is `thin.rs`.
+//! Used by `volume.rs`. Invariants: a grant whose backup is not that of the last of its ancestry is
+//! refused; an attach of a volume whose backup this process cannot read is not asked for, as far as
+//! that is known before, or given back before anything was done with it. Absent: the IO, which is
+//! `thin.rs`.
 
 use crate::ahead;
 use crate::attachment::Attachment;
@@ -32,12 +35,16 @@ pub(crate) enum BadBelow {
     NoAccess(UnknownRepository),
 }
 
-/// Refuses to attach a volume for writing whose backup this process cannot read, before its present writer is fenced. The grant is checked again: another
-/// volume may have the name by then.
+/// Refuses to attach a volume for writing whose backup this process cannot read, before its present
+/// writer is fenced. The grant is checked again: another volume may have the name by then.
 ///
 /// # Errors
 /// [`OpenError::NoRepository`]; what the MDS refused.
-pub(crate) async fn look_first(cluster: &Cluster, number: Option<VolumeId>, name: &VolumeRef) -> Result<(), OpenError> {
+pub(crate) async fn look_first(
+    cluster: &Cluster,
+    number: Option<VolumeId>,
+    name: &VolumeRef,
+) -> Result<(), OpenError> {
     let opener = cluster.0.config.backups.as_ref();
     if opener.is_none() {
         // The MDS itself grants such a volume only to who says that it reads backups.
@@ -71,14 +78,18 @@ pub(crate) fn of(cluster: &Cluster, grant: &AttachGrant) -> Result<Option<Below>
 }
 
 impl Below {
-    /// Pastes from now on what is offered, with connections like those of `session`, and fetches ahead for who writes: a guest. Others read a volume once,
-    /// from its start to its end.
+    /// Pastes from now on what is offered, with connections like those of `session`, and fetches
+    /// ahead for who writes: a guest. Others read a volume once, from its start to its end.
     pub(crate) fn start(self, at: &Arc<Attachment>, session: &Session) {
         let control = at.cluster.control();
-        let pasting = control.spawn(thin::run_offers(Arc::downgrade(at), session.another(), self.offers));
+        let pasting =
+            control.spawn(thin::run_offers(Arc::downgrade(at), session.another(), self.offers));
         let fetch = || control.spawn(ahead::run(Arc::downgrade(at), self.lazy, session.another()));
         let fetching = (!at.is_read_only()).then(fetch);
-        at.tasks.lock().unwrap_or_else(PoisonError::into_inner).extend(std::iter::once(pasting).chain(fetching));
+        at.tasks
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .extend(std::iter::once(pasting).chain(fetching));
     }
 }
 

@@ -1,9 +1,13 @@
-//! Content of backups in memory, one cache for all volumes that a [`crate::Cluster`] has open on them.
+//! Content of backups in memory, one cache for all volumes that a [`crate::Cluster`] has open on
+//! them.
 //!
-//! Used by `lazy.rs`. A block is known by its repository and its digest there, so that volumes on one backup share it, and volumes on two backups of one image what
-//! these have in common. Invariants: only content that its source has proved comes in; the length is a part of the name, so that whoever is told a false one
-//! finds nothing and has the source refuse it; what was used last stays longest, within `LAZY_CACHE_BYTES` for each open volume, of which `LAZY_CACHE_VOLUMES_MAX` count;
-//! one at a time fetches a block, and if it gives up the next who waits goes on; when the last volume is gone, or needs its backup no more, nothing is kept.
+//! Used by `lazy.rs`. A block is known by its repository and its digest there, so that volumes on
+//! one backup share it, and volumes on two backups of one image what these have in common.
+//! Invariants: only content that its source has proved comes in; the length is a part of the name,
+//! so that whoever is told a false one finds nothing and has the source refuse it; what was used
+//! last stays longest, within `LAZY_CACHE_BYTES` for each open volume, of which
+//! `LAZY_CACHE_VOLUMES_MAX` count; one at a time fetches a block, and if it gives up the next who
+//! waits goes on; when the last volume is gone, or needs its backup no more, nothing is kept.
 
 use bytes::Bytes;
 use ogee_common::limits::{LAZY_CACHE_BYTES, LAZY_CACHE_VOLUMES_MAX};
@@ -142,7 +146,11 @@ mod tests {
         }
         assert_eq!((digests(&kept), kept.bytes), (vec![0, 3, 4, 5], 400));
         kept.insert(key(9), Bytes::from(vec![9; 1000]), 450);
-        assert_eq!((digests(&kept), kept.bytes), (vec![9], 1000), "the last one stays, however large");
+        assert_eq!(
+            (digests(&kept), kept.bytes),
+            (vec![9], 1000),
+            "the last one stays, however large"
+        );
     }
 
     #[test]
@@ -151,7 +159,11 @@ mod tests {
         cache.join();
         cache.join();
         cache.insert(key(1), Bytes::from(vec![1; 100]));
-        assert_eq!(cache.get(&BlockKey { len: 99, ..key(1) }), None, "another length is another block");
+        assert_eq!(
+            cache.get(&BlockKey { len: 99, ..key(1) }),
+            None,
+            "another length is another block"
+        );
         assert_eq!(cache.get(&BlockKey { repository: "other".into(), ..key(1) }), None);
         cache.leave();
         assert!(cache.get(&key(1)).is_some());

@@ -1,8 +1,9 @@
 //! The one interface between front ends (vhost-blk, nbd, cli) and volumes.
 //!
-//! A front end knows only this trait; it never sees a chunk, a copyset or Raft. Invariants: a completed write is
-//! durable and visible to every later read through any handle of the same device; buffers are owned by the callee until
-//! the future completes. Futures are **not** cancellation-safe: a dropped write is *unknown*, it may still land.
+//! A front end knows only this trait; it never sees a chunk, a copyset or Raft. Invariants: a
+//! completed write is durable and visible to every later read through any handle of the same
+//! device; buffers are owned by the callee until the future completes. Futures are **not**
+//! cancellation-safe: a dropped write is *unknown*, it may still land.
 
 use bytes::Bytes;
 use ogee_common::id::{LayerId, VolumeSeq};
@@ -89,7 +90,8 @@ pub enum ExtentKind {
     Data,
     /// It was made zeros and takes no space.
     Zero,
-    /// It was never written, also not in what the volume stands on: it reads as zeros and takes no space.
+    /// It was never written, also not in what the volume stands on: it reads as zeros and takes no
+    /// space.
     Hole,
 }
 
@@ -100,12 +102,14 @@ pub struct Extent {
     pub len: u64,
     /// What it is.
     pub kind: ExtentKind,
-    /// Whether it may differ from the moment that it was compared with; true if it was not compared.
+    /// Whether it may differ from the moment that it was compared with; true if it was not
+    /// compared.
     pub changed: bool,
 }
 
-/// A moment in the life of a layer, that of a volume snapshot: what the layer shows up to a seq. Neither number is ever
-/// used again in a cluster, so a moment stays what it is after its snapshot was deleted.
+/// A moment in the life of a layer, that of a volume snapshot: what the layer shows up to a seq.
+/// Neither number is ever used again in a cluster, so a moment stays what it is after its snapshot
+/// was deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Moment {
     /// The layer.
@@ -159,21 +163,21 @@ pub struct IoError {
 pub enum Arrival {
     /// It boots here: its hypervisor and its driver are new to the device.
     New,
-    /// It has run elsewhere, and was brought here by a live migration or from a file: its hypervisor is new to the device
-    /// and its driver is not.
+    /// It has run elsewhere, and was brought here by a live migration or from a file: its
+    /// hypervisor is new to the device and its driver is not.
     Migrated,
     /// Its hypervisor has used the device before, through a daemon that is dead, and comes back.
     Back,
 }
 
-/// A device that holds blocks. Clones share the device. Offsets and lengths are bytes and multiples of
-/// [`DeviceInfo::sector_bytes`].
+/// A device that holds blocks. Clones share the device. Offsets and lengths are bytes and multiples
+/// of [`DeviceInfo::sector_bytes`].
 pub trait BlockDevice: Clone + Send + Sync + 'static {
     /// Size and properties as of now; the size may grow (see [`BlockDevice::resized`]).
     fn info(&self) -> DeviceInfo;
 
-    /// A handle whose IO is driven by the runtime that first uses it. One per queue thread: sockets and buffers are not
-    /// shared between threads.
+    /// A handle whose IO is driven by the runtime that first uses it. One per queue thread: sockets
+    /// and buffers are not shared between threads.
     #[must_use]
     fn for_thread(&self) -> Self;
 
@@ -181,12 +185,14 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
     ///
     /// # Errors
     /// [`IoErrorKind`] says what a caller can do.
-    fn read(&self, offset: u64, len: u32) -> impl Future<Output = Result<ReadData, IoError>> + Send;
+    fn read(&self, offset: u64, len: u32)
+    -> impl Future<Output = Result<ReadData, IoError>> + Send;
 
     /// Writes `data` at `offset`; durable when it returns.
     ///
     /// # Errors
-    /// [`IoErrorKind`]; after any error the outcome is unknown except for `InvalidInput`, `ReadOnly` and `NoSpace`.
+    /// [`IoErrorKind`]; after any error the outcome is unknown except for `InvalidInput`,
+    /// `ReadOnly` and `NoSpace`.
     fn write(&self, offset: u64, data: Bytes) -> impl Future<Output = Result<(), IoError>> + Send;
 
     /// Waits until every write completed before the call is durable.
@@ -205,12 +211,17 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
     ///
     /// # Errors
     /// As [`BlockDevice::write`].
-    fn write_zeroes(&self, offset: u64, len: u64) -> impl Future<Output = Result<(), IoError>> + Send;
+    fn write_zeroes(
+        &self,
+        offset: u64,
+        len: u64,
+    ) -> impl Future<Output = Result<(), IoError>> + Send;
 
-    /// What a range holds, and what of it may have changed since an earlier moment: extents from `offset` on, at least one
-    /// if `len` is not 0, together at most `len` bytes. They may cover less than asked for. No change is missed; what was
-    /// written with the content it had counts as changed. A device that knows nothing says that there is data everywhere,
-    /// and that all of it changed.
+    /// What a range holds, and what of it may have changed since an earlier moment: extents from
+    /// `offset` on, at least one if `len` is not 0, together at most `len` bytes. They may cover
+    /// less than asked for. No change is missed; what was written with the content it had counts as
+    /// changed. A device that knows nothing says that there is data everywhere, and that all of it
+    /// changed.
     ///
     /// # Errors
     /// As [`BlockDevice::read`].
@@ -223,25 +234,30 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
         async move { Ok(vec![Extent { len, kind: ExtentKind::Data, changed: true }]) }
     }
 
-    /// A guest is about to send IO. Said before the first IO, and again whenever it starts anew; returns at once. For devices that are
-    /// taken only when a guest needs them ([`crate::IncomingVolume`]).
+    /// A guest is about to send IO. Said before the first IO, and again whenever it starts anew;
+    /// returns at once. For devices that are taken only when a guest needs them
+    /// ([`crate::IncomingVolume`]).
     fn guest_starts(&self, _arrival: Arrival) {}
 
-    /// The front end of that guest is gone, and nobody waits for its IO any more. Not said when it is the daemon that ends.
+    /// The front end of that guest is gone, and nobody waits for its IO any more. Not said when it
+    /// is the daemon that ends.
     fn guest_left(&self) {}
 
-    /// Makes ready what the first IO through this handle would have to wait for, as far as it can be without being attached for writing. Called on the
-    /// runtime that will drive the handle's IO; sends no IO and never fails.
+    /// Makes ready what the first IO through this handle would have to wait for, as far as it can
+    /// be without being attached for writing. Called on the runtime that will drive the handle's
+    /// IO; sends no IO and never fails.
     fn warm_up(&self) -> impl Future<Output = ()> + Send {
         async {}
     }
 
-    /// Whether [`BlockDevice::leave`] is possible: not while the device is being taken, for what is asked for may be granted later.
+    /// Whether [`BlockDevice::leave`] is possible: not while the device is being taken, for what is
+    /// asked for may be granted later.
     fn may_leave(&self) -> bool {
         true
     }
 
-    /// Another process goes on with the device as the same client: from now on no IO is sent through any handle, and the attach is not given back.
+    /// Another process goes on with the device as the same client: from now on no IO is sent
+    /// through any handle, and the attach is not given back.
     fn leave(&self) {}
 
     /// The device for a client that comes now, if that is another one than this: while a volume is

@@ -1,8 +1,8 @@
 //! A connection to a cluster: the MDS client, the control thread, and what its volumes share.
 //!
-//! Called by every front end before it opens a volume. Invariants: one [`Cluster`] has one client identity; the
-//! knowledge of who leads a copyset is shared by all volumes and threads, and its term never goes back (`routing.rs`).
-//! Absent: IO.
+//! Called by every front end before it opens a volume. Invariants: one [`Cluster`] has one client
+//! identity; the knowledge of who leads a copyset is shared by all volumes and threads, and its
+//! term never goes back (`routing.rs`). Absent: IO.
 
 use crate::backup::BackupOpener;
 use crate::block_cache::BlockCache;
@@ -22,8 +22,9 @@ use tokio::runtime::Handle;
 /// What a full cluster does to a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum NoSpacePolicy {
-    /// The write fails with [`crate::IoErrorKind::NoSpace`]; the front end or the guest decides. The default, because
-    /// a guest's file system can act on an error, and nobody can act on silence.
+    /// The write fails with [`crate::IoErrorKind::NoSpace`]; the front end or the guest decides.
+    /// The default, because a guest's file system can act on an error, and nobody can act on
+    /// silence.
     #[default]
     Fail,
     /// The write waits until there is space, or until the IO timeout.
@@ -85,16 +86,18 @@ pub struct ClusterConfig {
     pub network: Network,
     /// Shown to people in `volume info` as the one who attached: host, program, pid.
     pub description: String,
-    /// Who attaches: a client may take a volume from itself at once. `None`: somebody new. Only for a process that knows that
-    /// its predecessor of this id is dead.
+    /// Who attaches: a client may take a volume from itself at once. `None`: somebody new. Only for
+    /// a process that knows that its predecessor of this id is dead.
     pub client: Option<NonZeroU64>,
-    /// An IO that takes longer fails with [`crate::IoErrorKind::TimedOut`]; `None` retries for ever.
+    /// An IO that takes longer fails with [`crate::IoErrorKind::TimedOut`]; `None` retries for
+    /// ever.
     pub io_timeout: Option<Duration>,
     /// What a full cluster does to a write.
     pub no_space: NoSpacePolicy,
     /// What limits of volumes are to this client.
     pub limits: LimitsPolicy,
-    /// The repositories that it can read backups from. Without it volumes that stand on a backup are refused to it.
+    /// The repositories that it can read backups from. Without it volumes that stand on a backup
+    /// are refused to it.
     pub backups: Option<Arc<dyn BackupOpener>>,
     /// Times of single steps.
     pub timing: Timing,
@@ -118,12 +121,14 @@ impl ClusterInner {
     }
 }
 
-/// A connection to a cluster. Clones share it; the control thread ends with the last clone and the last volume.
+/// A connection to a cluster. Clones share it; the control thread ends with the last clone and the
+/// last volume.
 #[derive(Debug, Clone)]
 pub struct Cluster(pub(crate) Arc<ClusterInner>);
 
 impl Cluster {
-    /// Starts the control thread and asks the MDS for the cluster's identity, to say early that nobody answers.
+    /// Starts the control thread and asks the MDS for the cluster's identity, to say early that
+    /// nobody answers.
     ///
     /// # Errors
     /// `invalid-argument` without an address, `unavailable` when no MDS leader answers within
@@ -139,17 +144,27 @@ impl Cluster {
     /// # Errors
     /// `invalid-argument` without an address, `unavailable` when no thread can be started.
     pub fn connect_lazy(config: ClusterConfig) -> Result<Self, MdsCallError> {
-        let fail = |kind, message: String| MdsCallError { kind, rpc: "connect", message, outcome_unknown: false };
+        let fail = |kind, message: String| MdsCallError {
+            kind,
+            rpc: "connect",
+            message,
+            outcome_unknown: false,
+        };
         if config.mds.is_empty() || config.mds.len() > l::MDS_NODES_MAX {
             let message = format!("1 to {} MDS addresses are needed", l::MDS_NODES_MAX);
             return Err(fail(MdsErrorKind::InvalidArgument, message));
         }
-        let control = ControlThread::start().map_err(|e| fail(MdsErrorKind::Unavailable, e.to_string()))?;
+        let control =
+            ControlThread::start().map_err(|e| fail(MdsErrorKind::Unavailable, e.to_string()))?;
         let mds = MdsClient::new(control.handle().clone(), &config.mds, config.network.clone());
         let routes = RouteTable::default();
         let client = config.client.map_or_else(rng::nonzero_u64, NonZeroU64::get);
-        let inner = Arc::new(ClusterInner { config, mds, client, routes, blocks: Arc::default(), control });
-        inner.control().spawn(resolve::follow_replicas(Arc::downgrade(&inner), inner.config.timing.replicas_interval));
+        let inner =
+            Arc::new(ClusterInner { config, mds, client, routes, blocks: Arc::default(), control });
+        inner.control().spawn(resolve::follow_replicas(
+            Arc::downgrade(&inner),
+            inner.config.timing.replicas_interval,
+        ));
         Ok(Self(inner))
     }
 

@@ -1,8 +1,10 @@
-//! The control thread: one background thread per [`crate::Cluster`] with a current-thread runtime named `ogee-control`.
+//! The control thread: one background thread per [`crate::Cluster`] with a current-thread runtime
+//! named `ogee-control`.
 //!
-//! Everything that talks to the MDS runs here, so that gRPC never runs on a thread that serves a virtqueue and the
-//! caller's runtimes may come and go. Invariant: the thread ends, and is joined, when its owner is dropped (except when
-//! the last owner is a task of the thread itself, which cannot join itself). Absent: any knowledge of what runs here.
+//! Everything that talks to the MDS runs here, so that gRPC never runs on a thread that serves a
+//! virtqueue and the caller's runtimes may come and go. Invariant: the thread ends, and is joined,
+//! when its owner is dropped (except when the last owner is a task of the thread itself, which
+//! cannot join itself). Absent: any knowledge of what runs here.
 
 use std::io;
 use std::thread::{self, JoinHandle};

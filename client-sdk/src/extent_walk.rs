@@ -141,7 +141,10 @@ mod tests {
         }
 
         async fn extents(
-            &self, offset: u64, len: u64, _: Option<Moment>,
+            &self,
+            offset: u64,
+            len: u64,
+            _: Option<Moment>,
         ) -> Result<Vec<Extent>, IoError> {
             self.asked.fetch_add(1, Relaxed);
             let (mut start, mut told) = (0, vec![]);

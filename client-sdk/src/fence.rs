@@ -1,12 +1,14 @@
 //! The fence: before this attach touches a copyset, OpenLayer must have succeeded there, once.
 //!
-//! Used by `attempt.rs`. Invariant (`docs/internals/invariants.md`, "two writers never interleave"): a read or write of a
-//! write-attached client is sent to a copyset only after the copyset's state machine accepted the attach's epoch, so
-//! that every request of an earlier epoch is refused from then on. It is raised lazily and single-flight per copyset
-//! and shared by all handles; a copyset without quorum does not hold up the others. When a copyset says that the layer
-//! is not open, the fence is raised again; if another client has taken the volume meanwhile, that is refused with
-//! `Fenced`, so raising it twice is never wrong. OpenLayer carries the seq too, and below it the copyset takes no write any more: after a
-//! snapshot that went round this client every copyset is opened once more (`gate.rs` says why). Absent: the request itself.
+//! Used by `attempt.rs`. Invariant (`docs/internals/invariants.md`, "two writers never
+//! interleave"): a read or write of a write-attached client is sent to a copyset only after the
+//! copyset's state machine accepted the attach's epoch, so that every request of an earlier epoch
+//! is refused from then on. It is raised lazily and single-flight per copyset and shared by all
+//! handles; a copyset without quorum does not hold up the others. When a copyset says that the
+//! layer is not open, the fence is raised again; if another client has taken the volume meanwhile,
+//! that is refused with `Fenced`, so raising it twice is never wrong. OpenLayer carries the seq
+//! too, and below it the copyset takes no write any more: after a snapshot that went round this
+//! client every copyset is opened once more (`gate.rs` says why). Absent: the request itself.
 
 use ogee_common::id::{CopysetId, VolumeSeq};
 use std::collections::HashMap;
@@ -28,7 +30,8 @@ impl Fence {
     /// The round in which the layer was opened with a seq of at least `floor`, if it is open.
     pub(crate) fn round(&self, floor: VolumeSeq) -> Option<u64> {
         let round = self.round.load(Ordering::Acquire);
-        // It only grows, and what was once opened with a seq takes nothing below it for ever, whichever round that was.
+        // It only grows, and what was once opened with a seq takes nothing below it for ever,
+        // whichever round that was.
         let is_open = round != 0 && self.seq.load(Ordering::Acquire) >= floor.0;
         is_open.then_some(round)
     }
@@ -77,6 +80,10 @@ mod tests {
         let second = fence.opened(&mut count, seq);
         fence.invalidate(first);
         assert_eq!(fence.round(floor), Some(second));
-        assert_eq!((fence.round(seq), fence.round(VolumeSeq(4))), (Some(second), None), "opened with a lower seq");
+        assert_eq!(
+            (fence.round(seq), fence.round(VolumeSeq(4))),
+            (Some(second), None),
+            "opened with a lower seq"
+        );
     }
 }

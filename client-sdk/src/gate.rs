@@ -7,25 +7,29 @@
 //!    └───────────────────────┴────────────────────────────────────────────────┘
 //! ```
 //!
-//! Why a snapshot is exact (`docs/internals/invariants.md`). A write is counted from before its first attempt until its
-//! final outcome, and it reads the seq to write with only while it is counted. An acknowledgement is sent only when no
-//! write is counted, so afterwards no write with the old seq is under way and none starts. An **acknowledged** hold is
-//! let go only by the MDS, which has then either raised the seq or given the snapshot up: were it let go by time, a
-//! write with the old seq could follow the commit of the snapshot, and no copyset would refuse it. A hold that was
-//! **not** acknowledged is let go after `HOLD_RELEASE_AFTER`, because the MDS does not count on it: it raises the
-//! minimum seq in every copyset instead, writes with the old seq are refused, and the client learns the new one from
-//! the refusal.
+//! Why a snapshot is exact (`docs/internals/invariants.md`). A write is counted from before its
+//! first attempt until its final outcome, and it reads the seq to write with only while it is
+//! counted. An acknowledgement is sent only when no write is counted, so afterwards no write with
+//! the old seq is under way and none starts. An **acknowledged** hold is let go only by the MDS,
+//! which has then either raised the seq or given the snapshot up: were it let go by time, a write
+//! with the old seq could follow the commit of the snapshot, and no copyset would refuse it. A hold
+//! that was **not** acknowledged is let go after `HOLD_RELEASE_AFTER`, because the MDS does not
+//! count on it: it raises the minimum seq in every copyset instead, writes with the old seq are
+//! refused, and the client learns the new one from the refusal.
 //!
-//! So bypassed, writes with the old seq may still be on their way to copysets that are not sealed yet, and they belong to the snapshot, while
-//! those that begin now do not. What this client sees or writes anywhere with the new seq must come after them: a copyset is therefore opened
-//! anew, with the new seq, before the first request that follows (`fence.rs`, [`Gate::floor`]). Whatever the old attempt did there, it did
-//! before, and nobody saw the copyset without it in between; it counts as done when the seq was raised. An acknowledged hold needs none of that.
-//! (A *read-only* client of the live volume opens nothing: it may see new content in one copyset and then old content, which belongs to
-//! the snapshot, arrive in another.)
+//! So bypassed, writes with the old seq may still be on their way to copysets that are not sealed
+//! yet, and they belong to the snapshot, while those that begin now do not. What this client sees
+//! or writes anywhere with the new seq must come after them: a copyset is therefore opened anew,
+//! with the new seq, before the first request that follows (`fence.rs`, [`Gate::floor`]). Whatever
+//! the old attempt did there, it did before, and nobody saw the copyset without it in between; it
+//! counts as done when the seq was raised. An acknowledged hold needs none of that. (A *read-only*
+//! client of the live volume opens nothing: it may see new content in one copyset and then old
+//! content, which belongs to the snapshot, arrive in another.)
 //!
-//! A write that was given up with an unknown outcome (IO timeout, dropped future) may still land. It is remembered as
-//! *abandoned* with its seq, and as long as that is the current seq no hold is acknowledged: the MDS then bypasses this
-//! client, and its seal bounds the stray attempt. A detach tells the MDS of it, with the same effect on later snapshots.
+//! A write that was given up with an unknown outcome (IO timeout, dropped future) may still land.
+//! It is remembered as *abandoned* with its seq, and as long as that is the current seq no hold is
+//! acknowledged: the MDS then bypasses this client, and its seal bounds the stray attempt. A detach
+//! tells the MDS of it, with the same effect on later snapshots.
 //!
 //! Used by `io.rs` (entering), `attempt.rs` (seq) and `watch.rs` (holding). Absent: time, the MDS.
 
@@ -112,13 +116,15 @@ impl Gate {
         VolumeSeq(self.seq.load(Ordering::SeqCst))
     }
 
-    /// With what seq, at least, a copyset must have been opened before it is asked anything. Never above [`Gate::seq`] for longer than a moment.
+    /// With what seq, at least, a copyset must have been opened before it is asked anything. Never
+    /// above [`Gate::seq`] for longer than a moment.
     pub(crate) fn floor(&self) -> VolumeSeq {
         VolumeSeq(self.floor.load(Ordering::SeqCst))
     }
 
-    /// Raises the seq while writes with a lower one may be under way; a lower one changes nothing. Copysets only ever name a seq that
-    /// the MDS has committed, so a seq learned from a refusal is as good as one from the MDS.
+    /// Raises the seq while writes with a lower one may be under way; a lower one changes nothing.
+    /// Copysets only ever name a seq that the MDS has committed, so a seq learned from a refusal is
+    /// as good as one from the MDS.
     pub(crate) fn raise_seq(&self, seq: VolumeSeq) {
         if seq > self.seq() {
             // First, so that whoever reads the new seq finds the floor raised.
@@ -199,7 +205,10 @@ impl Gate {
     pub(crate) async fn settle(&self) -> Result<(), IoErrorKind> {
         self.check_new()?;
         let before = self.state().next;
-        self.wait(|state| state.inflight.first().is_none_or(|first| *first >= before).then_some(())).await;
+        self.wait(|state| {
+            state.inflight.first().is_none_or(|first| *first >= before).then_some(())
+        })
+        .await;
         self.check()
     }
 
@@ -224,7 +233,8 @@ impl Gate {
         self.changed.notify_waiters();
     }
 
-    /// Waits until the hold `token` may be acknowledged, and if so marks it as acknowledged in the same step.
+    /// Waits until the hold `token` may be acknowledged, and if so marks it as acknowledged in the
+    /// same step.
     pub(crate) async fn drained(&self, token: u64) -> Drained {
         self.wait(|state| {
             let seq = self.seq();
@@ -368,7 +378,8 @@ impl Drop for ReadTicket<'_> {
     }
 }
 
-/// Attempts of one part of a write whose outcome is not known. Dropped while there are any, the write is abandoned.
+/// Attempts of one part of a write whose outcome is not known. Dropped while there are any, the
+/// write is abandoned.
 #[derive(Debug)]
 pub(crate) struct Unsettled<'a> {
     gate: &'a Gate,
@@ -389,14 +400,14 @@ impl Unsettled<'_> {
         self.seq = before;
     }
 
-    /// The attempt was refused because the copyset accepts only a seq of at least `minimum` now. Nothing lower can
-    /// land any more, on this copyset, where all attempts of the part went.
+    /// The attempt was refused because the copyset accepts only a seq of at least `minimum` now.
+    /// Nothing lower can land any more, on this copyset, where all attempts of the part went.
     pub(crate) fn settled_below(&mut self, minimum: VolumeSeq, before: VolumeSeq) {
         self.seq = if self.seq < minimum { VolumeSeq(0) } else { before };
     }
 
-    /// No earlier attempt can be applied any more: the newest one succeeded (see `session.rs`), or the copyset refuses
-    /// the seq or the epoch of all of them.
+    /// No earlier attempt can be applied any more: the newest one succeeded (see `session.rs`), or
+    /// the copyset refuses the seq or the epoch of all of them.
     pub(crate) fn settled(&mut self) {
         self.seq = VolumeSeq(0);
     }
@@ -436,13 +447,22 @@ mod tests {
         assert!(gate.release_unacknowledged(7), "an acknowledged hold is not let go by time");
         assert!(waiting.as_mut().now_or_never().is_none());
         gate.release(VolumeSeq(4));
-        let ticket = waiting.now_or_never().expect("the gate is open again").expect("the attach runs");
-        assert_eq!((gate.seq(), gate.floor()), (VolumeSeq(4), VolumeSeq(0)), "nothing was under way");
+        let ticket =
+            waiting.now_or_never().expect("the gate is open again").expect("the attach runs");
+        assert_eq!(
+            (gate.seq(), gate.floor()),
+            (VolumeSeq(4), VolumeSeq(0)),
+            "nothing was under way"
+        );
         drop(ticket);
         gate.release(VolumeSeq(4));
         assert_eq!(gate.floor(), VolumeSeq(0), "the same again");
         gate.release(VolumeSeq(5));
-        assert_eq!((gate.seq(), gate.floor()), (VolumeSeq(5), VolumeSeq(5)), "something may have been");
+        assert_eq!(
+            (gate.seq(), gate.floor()),
+            (VolumeSeq(5), VolumeSeq(5)),
+            "something may have been"
+        );
     }
 
     #[test]
@@ -510,7 +530,10 @@ mod tests {
         let (write, read) = (enter(&gate), gate.enter_read().expect("the attach runs"));
         let mut close = Box::pin(gate.close());
         assert!(close.as_mut().now_or_never().is_none());
-        assert_eq!(gate.enter_write().now_or_never().map(|r| r.map(drop)), Some(Err(IoErrorKind::Closed)));
+        assert_eq!(
+            gate.enter_write().now_or_never().map(|r| r.map(drop)),
+            Some(Err(IoErrorKind::Closed))
+        );
         assert_eq!(gate.enter_read().map(drop), Err(IoErrorKind::Closed));
         assert_eq!(gate.check(), Ok(()));
         drop(write);

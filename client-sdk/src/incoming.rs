@@ -1,8 +1,10 @@
-//! A volume that is attached only when a guest starts to use it: the destination of a live migration.
+//! A volume that is attached only when a guest starts to use it: the destination of a live
+//! migration.
 //!
-//! Used by `ogee vhost-blk --incoming`. While the guest still runs elsewhere this device tells its size and serial and touches nothing;
-//! the source stays attached, and needs no MDS, whatever becomes of the migration. The start of the guest here is the moment at
-//! which the migration cannot be taken back, and that is when the volume is taken.
+//! Used by `ogee vhost-blk --incoming`. While the guest still runs elsewhere this device tells its
+//! size and serial and touches nothing; the source stays attached, and needs no MDS, whatever
+//! becomes of the migration. The start of the guest here is the moment at which the migration
+//! cannot be taken back, and that is when the volume is taken.
 //!
 //! ```text
 //!             guest_starts                     granted
@@ -14,18 +16,26 @@
 //! ```
 //!
 //! Invariants:
-//! - Nobody is stolen from but for a guest that was **migrated** here ([`Arrival::Migrated`]): the source has stopped its guest before, and a
-//!   guest that has run here never goes on at the source. A guest that boots here ([`Arrival::New`]) waits until nobody else has the volume: it may
-//!   have been started by mistake, while the guest runs elsewhere. A hypervisor that comes **back** gets the volume only if its last daemon here, which
-//!   was the same client, still has it attached: it may be the stopped source of a migration, whose ring holds requests that the guest has
-//!   long had answered elsewhere. See docs/adr/0013-live-migration.md.
-//! - So that a guest may come back after its daemon was stopped, the volume is not given back while a guest uses it.
-//! - No IO is sent before the attach is granted, so the fence (`fence.rs`) holds for every IO as for any other attach.
-//! - An attempt ends with the guest it was made for: a volume is not taken for a guest that is gone.
-//! - IO waits for the attach, at most for the cluster's IO timeout; it fails only if the attach is refused for good, or its guest left.
+//! - Nobody is stolen from but for a guest that was **migrated** here ([`Arrival::Migrated`]): the
+//!   source has stopped its guest before, and a guest that has run here never goes on at the
+//!   source. A guest that boots here ([`Arrival::New`]) waits until nobody else has the volume: it
+//!   may have been started by mistake, while the guest runs elsewhere. A hypervisor that comes
+//!   **back** gets the volume only if its last daemon here, which was the same client, still has it
+//!   attached: it may be the stopped source of a migration, whose ring holds requests that the
+//!   guest has long had answered elsewhere. See docs/adr/0013-live-migration.md.
+//! - So that a guest may come back after its daemon was stopped, the volume is not given back while
+//!   a guest uses it.
+//! - No IO is sent before the attach is granted, so the fence (`fence.rs`) holds for every IO as
+//!   for any other attach.
+//! - An attempt ends with the guest it was made for: a volume is not taken for a guest that is
+//!   gone.
+//! - IO waits for the attach, at most for the cluster's IO timeout; it fails only if the attach is
+//!   refused for good, or its guest left.
 
 use crate::backup::can_read;
-use crate::block_device::{Arrival, BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, Moment, ReadData};
+use crate::block_device::{
+    Arrival, BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, Moment, ReadData,
+};
 use crate::cluster::Cluster;
 use crate::mds_client::MdsCallError;
 use crate::volume::{DetachError, OpenError, OpenMode, Volume, serial as own_serial};
@@ -87,7 +97,8 @@ struct Shared {
     tasks: Mutex<Tasks>,
 }
 
-/// See the module's documentation. Clones share the attach; [`BlockDevice::for_thread`] makes a handle with connections of its own.
+/// See the module's documentation. Clones share the attach; [`BlockDevice::for_thread`] makes a
+/// handle with connections of its own.
 #[derive(Debug, Clone)]
 pub struct IncomingVolume {
     shared: Arc<Shared>,
@@ -96,16 +107,23 @@ pub struct IncomingVolume {
 }
 
 impl IncomingVolume {
-    /// Looks the volume up; nothing is attached. It shows `serial`, if there is one, in place of its own (see [`DeviceInfo`]).
+    /// Looks the volume up; nothing is attached. It shows `serial`, if there is one, in place of
+    /// its own (see [`DeviceInfo`]).
     ///
     /// # Errors
-    /// The MDS does not know the volume, does not answer, or says something that makes no sense; the volume stands on a backup that this
-    /// process cannot read.
-    pub async fn look_up(cluster: &Cluster, path: &VolumePath, serial: Option<&str>) -> Result<Self, OpenError> {
+    /// The MDS does not know the volume, does not answer, or says something that makes no sense;
+    /// the volume stands on a backup that this process cannot read.
+    pub async fn look_up(
+        cluster: &Cluster,
+        path: &VolumePath,
+        serial: Option<&str>,
+    ) -> Result<Self, OpenError> {
         let name = VolumeRef { path: path.clone(), snapshot: None };
         let found = cluster.mds().stat_volume(StatVolumeRequest { path: path.to_string() }).await;
-        let found = found.map_err(|source| OpenError::Attach { volume: name.to_string(), source })?;
-        let makes_sense = found.size_bytes <= VOLUME_BYTES_MAX && found.size_bytes.is_multiple_of(u64::from(PAGE_BYTES));
+        let found =
+            found.map_err(|source| OpenError::Attach { volume: name.to_string(), source })?;
+        let makes_sense = found.size_bytes <= VOLUME_BYTES_MAX
+            && found.size_bytes.is_multiple_of(u64::from(PAGE_BYTES));
         if !makes_sense {
             return Err(OpenError::BadGrant { volume: name.to_string(), field: "size" });
         }
@@ -166,7 +184,8 @@ impl IncomingVolume {
         }
     }
 
-    /// Ends attempts to attach, and gives the volume back if it is attached and no guest uses it. The caller has ended all IO.
+    /// Ends attempts to attach, and gives the volume back if it is attached and no guest uses it.
+    /// The caller has ended all IO.
     ///
     /// # Errors
     /// As [`Volume::detach`].
@@ -194,7 +213,9 @@ impl IncomingVolume {
         let decided = state.wait_for(|state| !matches!(state, State::Attaching));
         let decided = match self.shared.cluster.0.config.io_timeout {
             None => decided.await,
-            Some(limit) => tokio::time::timeout(limit, decided).await.map_err(|_| failed(IoErrorKind::TimedOut))?,
+            Some(limit) => tokio::time::timeout(limit, decided)
+                .await
+                .map_err(|_| failed(IoErrorKind::TimedOut))?,
         };
         let volume = match decided.as_deref() {
             Ok(State::Attached(volume)) => volume.for_thread(),
@@ -214,9 +235,12 @@ enum Refusal {
 
 /// Whether an attach may be granted when it is asked for again.
 fn after(error: &OpenError, arrival: Arrival) -> Refusal {
-    let OpenError::Attach { source: MdsCallError { kind, .. }, .. } = error else { return Refusal::ForGood };
+    let OpenError::Attach { source: MdsCallError { kind, .. }, .. } = error else {
+        return Refusal::ForGood;
+    };
     match (kind, arrival) {
-        // One that boots waits for the other client. One that was migrated takes the volume from anybody; somebody came between.
+        // One that boots waits for the other client. One that was migrated takes the volume from
+        // anybody; somebody came between.
         (MdsErrorKind::Attached, Arrival::New | Arrival::Migrated) => Refusal::Again,
         (kind, _) if kind.passes() => Refusal::Again,
         _ => Refusal::ForGood,
@@ -228,7 +252,8 @@ impl Shared {
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends an attempt that is under way. The caller holds the lock, under which a granted attach is published too.
+    /// Ends an attempt that is under way. The caller holds the lock, under which a granted attach
+    /// is published too.
     fn stop_attaching(&self, tasks: &mut Tasks) {
         let under_way = matches!(*self.state.borrow(), State::Attaching);
         if let Some(task) = tasks.attach.take().filter(|_| under_way) {
@@ -251,7 +276,8 @@ impl Shared {
             match Volume::open_known(&self.cluster, self.id, &self.name, mode).await {
                 Ok(volume) => return self.attached(volume),
                 Err(error) => {
-                    let text = std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string);
+                    let text = std::error::Error::source(&error)
+                        .map_or_else(|| error.to_string(), ToString::to_string);
                     let next = after(&error, arrival);
                     if said.as_ref() != Some(&text) {
                         tracing::warn!(target: "controlpath", volume = %self.name, ?arrival, error = %text, then = ?next,
@@ -341,7 +367,12 @@ impl BlockDevice for IncomingVolume {
         self.volume("write zeroes", offset, len).await?.write_zeroes(offset, len).await
     }
 
-    async fn extents(&self, offset: u64, len: u64, since: Option<Moment>) -> Result<Vec<Extent>, IoError> {
+    async fn extents(
+        &self,
+        offset: u64,
+        len: u64,
+        since: Option<Moment>,
+    ) -> Result<Vec<Extent>, IoError> {
         self.volume("extents", offset, len).await?.extents(offset, len, since).await
     }
 

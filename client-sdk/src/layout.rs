@@ -1,21 +1,25 @@
 //! The layout cache: which copyset holds a chunk.
 //!
-//! Used by the IO path. A segment's placement never changes once it exists, so it is cached for ever. That a segment
-//! has **no** placement is cached too, and then a read returns zeros without asking any chunkserver. Invariant: this
-//! is believed only as long as nobody else can have written. A write-attached client is the only one who can place a
-//! segment of its layer, a snapshot's layer is not written below its seq, and a read-only client of a live volume
-//! asks again after `live_layout_ttl`. (A client that was fenced and has not heard of it may still read zeros here:
-//! that is what it could have read a moment earlier. What it zeroes is confirmed by the MDS, ADR 0014.) A segment that an ancestor has is placed in the clone as well,
-//! so an unplaced segment has no ancestor's data.
+//! Used by the IO path. A segment's placement never changes once it exists, so it is cached for
+//! ever. That a segment has **no** placement is cached too, and then a read returns zeros without
+//! asking any chunkserver. Invariant: this is believed only as long as nobody else can have
+//! written. A write-attached client is the only one who can place a segment of its layer, a
+//! snapshot's layer is not written below its seq, and a read-only client of a live volume asks
+//! again after `live_layout_ttl`. (A client that was fenced and has not heard of it may still read
+//! zeros here: that is what it could have read a moment earlier. What it zeroes is confirmed by the
+//! MDS, ADR 0014.) A segment that an ancestor has is placed in the clone as well, so an unplaced
+//! segment has no ancestor's data.
 //!
-//! At most one question to the MDS is under way for reading and one for placing. Bounded by the volume's size: 256
-//! bytes for each GiB. Absent: retries.
+//! At most one question to the MDS is under way for reading and one for placing. Bounded by the
+//! volume's size: 256 bytes for each GiB. Absent: retries.
 
 use crate::mds_client::{MdsCallError, MdsClient};
 use ogee_common::clock::{self, Instant};
 use ogee_common::geometry::{segment_of, slot_in_segment};
 use ogee_common::id::{AttachEpoch, ChunkIndex, CopysetId, LayerId, SegmentIndex, VolumeId};
-use ogee_common::limits::{CHUNK_BYTES, CHUNKS_PER_SEGMENT, LAYOUT_PREFETCH_SEGMENTS, LAYOUT_SPARSE_SEGMENTS};
+use ogee_common::limits::{
+    CHUNK_BYTES, CHUNKS_PER_SEGMENT, LAYOUT_PREFETCH_SEGMENTS, LAYOUT_SPARSE_SEGMENTS,
+};
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds;
 use std::collections::{BTreeSet, HashMap};
@@ -79,7 +83,9 @@ impl LayoutCache {
         let segments = self.segments.read().unwrap_or_else(PoisonError::into_inner);
         match segments.get(&segment_of(chunk).0) {
             Some(Known::Placed(placement)) => Lookup::At(placement[slot_in_segment(chunk)]),
-            Some(Known::Absent { since }) if self.live.is_none_or(|live| since.elapsed() < live.absent_ttl) => {
+            Some(Known::Absent { since })
+                if self.live.is_none_or(|live| since.elapsed() < live.absent_ttl) =>
+            {
                 Lookup::Unplaced
             }
             _ => Lookup::Unknown,
@@ -95,11 +101,16 @@ impl LayoutCache {
         in_segments.into_iter().all(|chunk| self.lookup(ChunkIndex(chunk)) == Lookup::Unplaced)
     }
 
-    /// Asks the MDS for the segment of `chunk` and its neighbours, and returns the copysets it named.
+    /// Asks the MDS for the segment of `chunk` and its neighbours, and returns the copysets it
+    /// named.
     ///
     /// # Errors
     /// Those of the call; `invalid-argument` for an answer that makes no sense.
-    pub(crate) async fn fetch(&self, mds: &MdsClient, chunk: ChunkIndex) -> Result<Vec<CopysetId>, MdsCallError> {
+    pub(crate) async fn fetch(
+        &self,
+        mds: &MdsClient,
+        chunk: ChunkIndex,
+    ) -> Result<Vec<CopysetId>, MdsCallError> {
         let _one_at_a_time = self.asking.lock().await;
         if self.lookup(chunk) != Lookup::Unknown {
             return Ok(Vec::new());
@@ -115,10 +126,12 @@ impl LayoutCache {
         self.ask(mds, request).await
     }
 
-    /// Asks the MDS for `range` as the writer of this layer, whatever is known, and returns the copysets it named.
+    /// Asks the MDS for `range` as the writer of this layer, whatever is known, and returns the
+    /// copysets it named.
     ///
     /// # Errors
-    /// Those of the call: `fenced` when `epoch` is not the current attach; `invalid-argument` for an answer that makes no sense.
+    /// Those of the call: `fenced` when `epoch` is not the current attach; `invalid-argument` for
+    /// an answer that makes no sense.
     pub(crate) async fn confirm(
         &self,
         mds: &MdsClient,
@@ -132,7 +145,11 @@ impl LayoutCache {
         self.ask(mds, request).await
     }
 
-    async fn ask(&self, mds: &MdsClient, request: mds::GetLayoutRequest) -> Result<Vec<CopysetId>, MdsCallError> {
+    async fn ask(
+        &self,
+        mds: &MdsClient,
+        request: mds::GetLayoutRequest,
+    ) -> Result<Vec<CopysetId>, MdsCallError> {
         let range = request.first..request.first + request.count;
         let since = clock::now();
         let layout = mds.get_layout(request).await?;
@@ -142,7 +159,8 @@ impl LayoutCache {
         Ok(copysets)
     }
 
-    /// Takes over the placements that another cache of the same layer knows: they never change. That a segment has none is not taken over.
+    /// Takes over the placements that another cache of the same layer knows: they never change.
+    /// That a segment has none is not taken over.
     pub(crate) fn learn_from(&self, other: &Self) {
         if self.layer == other.layer {
             let known = other.segments.read().unwrap_or_else(PoisonError::into_inner);
@@ -166,7 +184,8 @@ impl LayoutCache {
         found.into_iter().take(max).map(CopysetId).collect()
     }
 
-    /// Takes over what was asked at `since`: of the segments in `range`, those in `placed` have a placement.
+    /// Takes over what was asked at `since`: of the segments in `range`, those in `placed` have a
+    /// placement.
     fn merge(&self, range: std::ops::Range<u32>, placed: Vec<(u32, Placement)>, since: Instant) {
         let mut segments = self.segments.write().unwrap_or_else(PoisonError::into_inner);
         for index in range {
@@ -194,11 +213,16 @@ impl LayoutCache {
             return Ok(Vec::new());
         }
         let SegmentIndex(index) = segment_of(chunk);
-        let request =
-            mds::AllocateSegmentRequest { volume: volume.0, epoch: epoch.0, layer: self.layer.0, index };
+        let request = mds::AllocateSegmentRequest {
+            volume: volume.0,
+            epoch: epoch.0,
+            layer: self.layer.0,
+            index,
+        };
         let layout = mds.allocate_segment(request).await?;
         let placed = self.check(&layout, &(index..index + 1))?;
-        let (_, placement) = placed.into_iter().next().ok_or_else(|| malformed("the segment is missing"))?;
+        let (_, placement) =
+            placed.into_iter().next().ok_or_else(|| malformed("the segment is missing"))?;
         let copysets = placement.to_vec();
         let mut segments = self.segments.write().unwrap_or_else(PoisonError::into_inner);
         segments.insert(index, Known::Placed(placement));
@@ -214,15 +238,17 @@ impl LayoutCache {
         if layout.layer != self.layer.0 {
             return Err(malformed("another layer"));
         }
-        let placements = layout.segments.iter().filter(|s| range.contains(&s.index)).map(|segment| {
-            let ids: Vec<CopysetId> = segment.copysets.iter().map(|id| CopysetId(*id)).collect();
-            let ids: [CopysetId; CHUNKS_PER_SEGMENT as usize] =
-                ids.try_into().map_err(|_| malformed("a segment does not have 64 copysets"))?;
-            if ids.iter().any(|id| id.0 == 0) {
-                return Err(malformed("copyset 0"));
-            }
-            Ok((segment.index, Arc::new(ids)))
-        });
+        let placements =
+            layout.segments.iter().filter(|s| range.contains(&s.index)).map(|segment| {
+                let ids: Vec<CopysetId> =
+                    segment.copysets.iter().map(|id| CopysetId(*id)).collect();
+                let ids: [CopysetId; CHUNKS_PER_SEGMENT as usize] =
+                    ids.try_into().map_err(|_| malformed("a segment does not have 64 copysets"))?;
+                if ids.iter().any(|id| id.0 == 0) {
+                    return Err(malformed("copyset 0"));
+                }
+                Ok((segment.index, Arc::new(ids)))
+            });
         placements.collect()
     }
 }
@@ -264,24 +290,33 @@ mod tests {
         let reader = LayoutCache::new(LayerId(7), Some(SHORT));
         reader.merge(0..64, vec![(3, placement)], clock::now());
         assert_eq!((reader.copysets(8), reader.copysets(0)), (vec![CopysetId(9)], vec![]));
-        let (writer, stranger) = (LayoutCache::new(LayerId(7), None), LayoutCache::new(LayerId(8), None));
+        let (writer, stranger) =
+            (LayoutCache::new(LayerId(7), None), LayoutCache::new(LayerId(8), None));
         writer.learn_from(&reader);
         stranger.learn_from(&reader);
-        let (chunk, other) = (ChunkIndex(3 * CHUNKS_PER_SEGMENT), ChunkIndex(4 * CHUNKS_PER_SEGMENT));
-        assert_eq!((writer.lookup(chunk), writer.lookup(other)), (Lookup::At(CopysetId(9)), Lookup::Unknown));
+        let (chunk, other) =
+            (ChunkIndex(3 * CHUNKS_PER_SEGMENT), ChunkIndex(4 * CHUNKS_PER_SEGMENT));
+        assert_eq!(
+            (writer.lookup(chunk), writer.lookup(other)),
+            (Lookup::At(CopysetId(9)), Lookup::Unknown)
+        );
         assert_eq!(stranger.lookup(chunk), Lookup::Unknown);
     }
 
     #[test]
     fn a_placement_is_never_forgotten_and_its_absence_is_by_its_time() {
         let placement: Placement = Arc::new([CopysetId(9); CHUNKS_PER_SEGMENT as usize]);
-        let (chunk, other) = (ChunkIndex(3 * CHUNKS_PER_SEGMENT), ChunkIndex(4 * CHUNKS_PER_SEGMENT));
+        let (chunk, other) =
+            (ChunkIndex(3 * CHUNKS_PER_SEGMENT), ChunkIndex(4 * CHUNKS_PER_SEGMENT));
         let for_ever = LayoutCache::new(LayerId(7), None);
         assert_eq!(for_ever.lookup(chunk), Lookup::Unknown);
         for_ever.merge(0..64, vec![(3, placement)], clock::now());
         // An older answer comes late.
         for_ever.merge(0..64, Vec::new(), clock::now());
-        assert_eq!((for_ever.lookup(chunk), for_ever.lookup(other)), (Lookup::At(CopysetId(9)), Lookup::Unplaced));
+        assert_eq!(
+            (for_ever.lookup(chunk), for_ever.lookup(other)),
+            (Lookup::At(CopysetId(9)), Lookup::Unplaced)
+        );
         let for_a_moment = LayoutCache::new(LayerId(7), Some(SHORT));
         for_a_moment.merge(0..64, Vec::new(), clock::now());
         assert_eq!(for_a_moment.lookup(other), Lookup::Unknown);

@@ -1,17 +1,24 @@
-//! The backup below an open volume: its blocks, fetched once for all who wait, and offered to be pasted.
+//! The backup below an open volume: its blocks, fetched once for all who wait, and offered to be
+//! pasted.
 //!
-//! Made by `below.rs` for a volume that stands on a backup, used by `thin.rs` and `ahead.rs`. Invariants: what comes out was proved by the source; content is kept in
-//! `block_cache.rs`, which all volumes of the process share, and so is who fetches what; the blocks in flight are bounded by what the front ends have in
-//! flight; offers are bounded and dropped when nobody keeps up, because the hydrator comes by anyway. A repository that does not answer makes IO wait without end, as a copyset without quorum does: the
-//! policy's timeout is the caller's. A damaged block is an error of its read, at once.
+//! Made by `below.rs` for a volume that stands on a backup, used by `thin.rs` and `ahead.rs`.
+//! Invariants: what comes out was proved by the source; content is kept in `block_cache.rs`, which
+//! all volumes of the process share, and so is who fetches what; the blocks in flight are bounded
+//! by what the front ends have in flight; offers are bounded and dropped when nobody keeps up,
+//! because the hydrator comes by anyway. A repository that does not answer makes IO wait without
+//! end, as a copyset without quorum does: the policy's timeout is the caller's. A damaged block is
+//! an error of its read, at once.
 //!
 //! # When the layer is complete
 //!
-//! Once every page with data is in the layer, the MDS drops its row, and the backup may be removed. A client that opened the volume before learns of it from
-//! the state of its attach (`watch.rs`), or asks when the backup fails or hangs: **no error and no endless wait comes from a backup that the volume
-//! does not need any more**. Then nothing is made of what was missing in an earlier answer of a copyset: the caller asks the copyset again, whose answer from
-//! now on holds all that the backup had. That the row is gone proves this only while the layer that is read is there: a volume that is deleted loses the
-//! row at once and its content later, so the MDS is asked for that layer, after the row. Then the row cannot have gone with its layer: what is read stood on it.
+//! Once every page with data is in the layer, the MDS drops its row, and the backup may be removed.
+//! A client that opened the volume before learns of it from the state of its attach (`watch.rs`),
+//! or asks when the backup fails or hangs: **no error and no endless wait comes from a backup that
+//! the volume does not need any more**. Then nothing is made of what was missing in an earlier
+//! answer of a copyset: the caller asks the copyset again, whose answer from now on holds all that
+//! the backup had. That the row is gone proves this only while the layer that is read is there: a
+//! volume that is deleted loses the row at once and its content later, so the MDS is asked for that
+//! layer, after the row. Then the row cannot have gone with its layer: what is read stood on it.
 //!
 //! Absent: what is missing, and pasting.
 
@@ -25,7 +32,8 @@ use crate::cluster::ClusterInner;
 use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{
-    LAZY_ASK_EVERY, LAZY_ASK_TIMEOUT, LAZY_OFFERS_MAX, LAZY_OFFERS_REMEMBERED, LAZY_RETRY_MAX, LAZY_RETRY_MIN,
+    LAZY_ASK_EVERY, LAZY_ASK_TIMEOUT, LAZY_OFFERS_MAX, LAZY_OFFERS_REMEMBERED, LAZY_RETRY_MAX,
+    LAZY_RETRY_MIN,
 };
 use ogee_common::rng;
 use ogee_proto::mds::{GetLayoutRequest, ListBackupParentsRequest};
@@ -98,12 +106,31 @@ impl<T> Drop for Owned<T> {
 
 impl Lazy {
     /// The backup below a volume, and where its offers come out.
-    pub(crate) fn new(parent: BackupParent, source: Arc<dyn BackupSource>, cluster: &ClusterInner) -> (Arc<Self>, mpsc::Receiver<u64>) {
+    pub(crate) fn new(
+        parent: BackupParent,
+        source: Arc<dyn BackupSource>,
+        cluster: &ClusterInner,
+    ) -> (Arc<Self>, mpsc::Receiver<u64>) {
         let (offers, taken) = mpsc::channel(LAZY_OFFERS_MAX);
-        let (control, cache, repository) = (cluster.control().clone(), cluster.blocks.clone(), parent.repository.as_str().into());
+        let (control, cache, repository) =
+            (cluster.control().clone(), cluster.blocks.clone(), parent.repository.as_str().into());
         cache.join();
         let (ahead, offered, complete, asked) = Default::default();
-        (Arc::new(Self { parent, source, control, cache, repository, ahead, offers, offered, complete, asked }), taken)
+        (
+            Arc::new(Self {
+                parent,
+                source,
+                control,
+                cache,
+                repository,
+                ahead,
+                offers,
+                offered,
+                complete,
+                asked,
+            }),
+            taken,
+        )
     }
 
     /// Whether a byte of the volume may be in the backup and nowhere else.
@@ -173,7 +200,8 @@ impl Lazy {
         if let Some(content) = self.cache.get(&key) {
             return Ok(Told::Held(Some(content)));
         }
-        let told = self.patiently(at, block, |source| async move { source.block(block).await }).await?;
+        let told =
+            self.patiently(at, block, |source| async move { source.block(block).await }).await?;
         if let Told::Held(Some(content)) = &told {
             self.cache.insert(key, content.clone());
         }
@@ -184,7 +212,11 @@ impl Lazy {
     ///
     /// # Errors
     /// The same.
-    pub(crate) async fn holds_data(&self, at: &Attachment, block: u64) -> Result<Told<bool>, Failure> {
+    pub(crate) async fn holds_data(
+        &self,
+        at: &Attachment,
+        block: u64,
+    ) -> Result<Told<bool>, Failure> {
         Ok(match self.digest(at, block).await? {
             Told::Held(digest) => Told::Held(digest.is_some()),
             Told::Complete => Told::Complete,
@@ -194,7 +226,9 @@ impl Lazy {
     async fn digest(&self, at: &Attachment, block: u64) -> Result<Told<BlockDigest>, Failure> {
         match self.source.known_digest(block) {
             Some(digest) => Ok(Told::Held(digest)),
-            None => self.patiently(at, block, |source| async move { source.digest(block).await }).await,
+            None => {
+                self.patiently(at, block, |source| async move { source.digest(block).await }).await
+            }
         }
     }
 
@@ -207,7 +241,12 @@ impl Lazy {
         })
     }
 
-    async fn patiently<T, F>(&self, at: &Attachment, block: u64, ask: impl Fn(Arc<dyn BackupSource>) -> F) -> Result<Told<T>, Failure>
+    async fn patiently<T, F>(
+        &self,
+        at: &Attachment,
+        block: u64,
+        ask: impl Fn(Arc<dyn BackupSource>) -> F,
+    ) -> Result<Told<T>, Failure>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, BackupError>> + Send + 'static,
@@ -236,7 +275,8 @@ impl Lazy {
             };
             let BackupParent { repository, backup, .. } = &self.parent;
             let is_damaged = error.kind == BackupErrorKind::Damaged;
-            // What is damaged may have been collected since the layer is complete: only a younger answer says that it was not.
+            // What is damaged may have been collected since the layer is complete: only a younger
+            // answer says that it was not.
             let since = if is_damaged { clock::now() } else { clock::now() - LAZY_ASK_EVERY };
             let standing = Box::pin(self.standing(at, since)).await?;
             if standing == Standing::Complete {
@@ -292,24 +332,42 @@ impl Lazy {
     async fn ask(&self, at: &Attachment) -> Result<Standing, Failure> {
         let mds = &at.cluster.mds;
         let bottom = self.parent.layer.0;
-        let list = match mds.list_backup_parents(ListBackupParentsRequest { after: bottom - 1 }).await {
+        let list = match mds
+            .list_backup_parents(ListBackupParentsRequest { after: bottom - 1 })
+            .await
+        {
             Ok(list) => list,
             Err(error) => {
                 tracing::debug!(target: "controlpath", layer = bottom, %error, "ask whether the volume stands on its backup");
-                return Ok(if error.kind.passes() { Standing::Unknown } else { Standing::OnBackup });
+                return Ok(if error.kind.passes() {
+                    Standing::Unknown
+                } else {
+                    Standing::OnBackup
+                });
             }
         };
         if list.parents.iter().any(|parent| parent.layer == bottom) {
             return Ok(Standing::OnBackup);
         }
         let (layer, volume, epoch) = (at.info.layer.0, at.info.volume.0, at.info.epoch.0);
-        match mds.get_layout(GetLayoutRequest { layer, first: 0, count: 1, volume, epoch, live: at.layout.is_live() }).await {
+        match mds
+            .get_layout(GetLayoutRequest {
+                layer,
+                first: 0,
+                count: 1,
+                volume,
+                epoch,
+                live: at.layout.is_live(),
+            })
+            .await
+        {
             Ok(_) => Ok(Standing::Complete),
             Err(error) => at.judge_mds(error).map(|()| Standing::Unknown),
         }
     }
 
-    /// The guest has read a block that the layer lacks: it is offered to be pasted, once, and its neighbours are fetched.
+    /// The guest has read a block that the layer lacks: it is offered to be pasted, once, and its
+    /// neighbours are fetched.
     pub(crate) fn offer(&self, block: u64) {
         if self.claim(block) && self.offers.try_send(block).is_err() {
             self.disclaim(block);

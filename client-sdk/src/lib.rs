@@ -1,9 +1,10 @@
-//! Client SDK of Ogee: [`Cluster`] (the control plane), [`Volume`] (an open volume) and the [`BlockDevice`] trait that
-//! front ends are written against.
+//! Client SDK of Ogee: [`Cluster`] (the control plane), [`Volume`] (an open volume) and the
+//! [`BlockDevice`] trait that front ends are written against.
 //!
-//! Used by vhost-blk, nbd, snapclone and the command line. Invariants: `docs/internals/invariants.md`; the
-//! arguments for them are in the module docs of `session.rs` (order of retries), `gate.rs` (exact snapshots),
-//! `fence.rs` (one writer) and `token_bucket.rs` (limits). Absent: virtio, NBD, files.
+//! Used by vhost-blk, nbd, snapclone and the command line. Invariants:
+//! `docs/internals/invariants.md`; the arguments for them are in the module docs of `session.rs`
+//! (order of retries), `gate.rs` (exact snapshots), `fence.rs` (one writer) and `token_bucket.rs`
+//! (limits). Absent: virtio, NBD, files.
 
 mod ahead;
 mod attachment;
@@ -43,9 +44,15 @@ mod watch;
 mod write_order;
 
 pub use attachment::AttachInfo;
-pub use backup::{BackupError, BackupErrorKind, BackupOpener, BackupParent, BackupSource, BlockDigest, UnknownRepository};
+pub use backup::{
+    BackupError, BackupErrorKind, BackupOpener, BackupParent, BackupSource, BlockDigest,
+    UnknownRepository,
+};
 pub use backup_layer::BackupLayer;
-pub use block_device::{Arrival, BlockDevice, DeviceInfo, Extent, ExtentKind, IoError, IoErrorKind, Moment, ReadData, ReadPiece};
+pub use block_device::{
+    Arrival, BlockDevice, DeviceInfo, Extent, ExtentKind, IoError, IoErrorKind, Moment, ReadData,
+    ReadPiece,
+};
 pub use cluster::{Cluster, ClusterConfig, LimitsPolicy, NoSpacePolicy, Timing};
 pub use extent_walk::ExtentWalk;
 pub use incoming::{IncomingEnd, IncomingVolume};

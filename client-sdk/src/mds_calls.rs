@@ -1,16 +1,17 @@
 //! The rpcs of the MDS, one method each, with the messages of `mds.proto`.
 //!
-//! Used by the command line and by the volume. Invariant: a mutation is carried out once, however often it has to be
-//! asked for, and its answer is that of the attempt which did it: each call has a number that its repetitions share.
-//! Making a snapshot is the exception. If its repetition finds the name taken, it gives the snapshot that is there.
+//! Used by the command line and by the volume. Invariant: a mutation is carried out once, however
+//! often it has to be asked for, and its answer is that of the attempt which did it: each call has
+//! a number that its repetitions share. Making a snapshot is the exception. If its repetition finds
+//! the name taken, it gives the snapshot that is there.
 
 use crate::mds_client::{MdsCallError, MdsClient};
 use ogee_common::id::VolumeId;
 use ogee_common::limits::{MDS_SLOW_ATTEMPT_TIMEOUT, SECTOR_BYTES};
 use ogee_common::name::VolumePath;
 use ogee_common::rng;
-use ogee_proto::{MdsErrorKind, REQUEST_METADATA, volume_limits};
 use ogee_proto::mds as m;
+use ogee_proto::{MdsErrorKind, REQUEST_METADATA, volume_limits};
 use tonic::metadata::{Ascii, MetadataValue};
 
 macro_rules! rpcs {
@@ -58,13 +59,16 @@ rpcs! {
     pub list_volumes(m::ListVolumesRequest) -> m::ListVolumesReply;
     /// Grows a volume; an equal size is no error.
     pub extend_volume(m::ExtendVolumeRequest) -> m::Volume;
-    /// Sets some of the limits of a volume; an attached client hears of it at once. Repeating it is no error.
+    /// Sets some of the limits of a volume; an attached client hears of it at once. Repeating it is
+    /// no error.
     pub set_volume_limits(m::SetVolumeLimitsRequest) -> m::Volume;
-    /// Has a volume copy what it reads from its ancestors, in the background, or stops that; repeating either is no error.
+    /// Has a volume copy what it reads from its ancestors, in the background, or stops that;
+    /// repeating either is no error.
     pub flatten_volume(m::FlattenVolumeRequest) -> m::Volume;
     /// The snapshots of a volume, oldest first.
     pub list_snapshots(m::ListSnapshotsRequest) -> m::ListSnapshotsReply;
-    /// Attaches a volume or snapshot. [`crate::Volume::open`] does this and everything that belongs to it.
+    /// Attaches a volume or snapshot. [`crate::Volume::open`] does this and everything that belongs
+    /// to it.
     pub attach_volume(m::AttachVolumeRequest) -> m::AttachGrant;
     /// Gives up an attach. [`crate::Volume::detach`] does this when all IO is done.
     pub detach_volume(m::DetachVolumeRequest) -> m::Empty;
@@ -76,11 +80,13 @@ rpcs! {
     pub get_layout(m::GetLayoutRequest) -> m::Layout;
     /// Gives a segment its placement, if it has none.
     pub allocate_segment(m::AllocateSegmentRequest) -> m::Layout;
-    /// Says that nobody needs a replica that the metadata does not know: its chunkserver deletes it.
+    /// Says that nobody needs a replica that the metadata does not know: its chunkserver deletes
+    /// it.
     pub delete_orphan(m::Orphan) -> m::Empty;
     /// A page of a copy of the whole metadata.
     pub copy_metadata(m::CopyMetadataRequest) -> m::CopyMetadataReply;
-    /// Has chunkservers report what they know to a recovery of the metadata; repeated, it says how far that is.
+    /// Has chunkservers report what they know to a recovery of the metadata; repeated, it says how
+    /// far that is.
     pub gather_recovery(m::GatherRecoveryRequest) -> m::RecoveryState;
     /// Gives a recovery a piece of a copy of the metadata.
     pub offer_copy(m::CopyPiece) -> m::OfferCopyReply;
@@ -106,7 +112,8 @@ rpcs! {
     pub list_service_tasks(m::ListServiceTasksRequest) -> m::ServiceTaskList;
     /// Wishes that a service task be given up; no error if it has ended.
     pub cancel_service_task(m::ServiceTaskRequest) -> m::ServiceTask;
-    /// Takes a service task that nobody is at. If the answer is lost the task is free again after its lease.
+    /// Takes a service task that nobody is at. If the answer is lost the task is free again after
+    /// its lease.
     pub take_service_task(m::TakeServiceTaskRequest) -> m::TakeServiceTaskReply;
     /// Says that an owner is at a service task; refused as `fenced` if it is not its any more.
     pub renew_service_task(m::RenewServiceTaskRequest) -> m::ServiceTask;
@@ -158,8 +165,8 @@ fn request_number() -> MetadataValue<Ascii> {
     MetadataValue::try_from(digits).expect("hex digits are ASCII")
 }
 
-/// Whether a refusal says that an earlier attempt of the same call was carried out. Only of snapshots, which hold a
-/// client's writes anew in each attempt.
+/// Whether a refusal says that an earlier attempt of the same call was carried out. Only of
+/// snapshots, which hold a client's writes anew in each attempt.
 fn already_done(error: &MdsCallError, kind: MdsErrorKind) -> bool {
     error.outcome_unknown && error.kind == kind
 }
@@ -168,20 +175,30 @@ impl MdsClient {
     /// Makes an empty volume.
     ///
     /// # Errors
-    /// `already-exists`, `not-found` (parent folder or pool), `invalid-argument` (also when the MDS is of an older build
-    /// and left options out that it does not know; the volume is there then), `limit`, `unavailable`.
-    pub async fn create_volume(&self, request: m::CreateVolumeRequest) -> Result<m::Volume, MdsCallError> {
-        let asked = (request.sector_bytes.max(SECTOR_BYTES), volume_limits(request.limits.as_ref()));
+    /// `already-exists`, `not-found` (parent folder or pool), `invalid-argument` (also when the MDS
+    /// is of an older build and left options out that it does not know; the volume is there then),
+    /// `limit`, `unavailable`.
+    pub async fn create_volume(
+        &self,
+        request: m::CreateVolumeRequest,
+    ) -> Result<m::Volume, MdsCallError> {
+        let asked =
+            (request.sector_bytes.max(SECTOR_BYTES), volume_limits(request.limits.as_ref()));
         let volume = self.create_volume_once(request).await?;
         if asked == (volume.sector_bytes.max(SECTOR_BYTES), volume_limits(volume.limits.as_ref())) {
             return Ok(volume);
         }
-        let message = "the volume was made without its sector size or limits: the MDS is of an older build".to_owned();
+        let message =
+            "the volume was made without its sector size or limits: the MDS is of an older build"
+                .to_owned();
         let kind = MdsErrorKind::InvalidArgument;
         Err(MdsCallError { kind, rpc: "create_volume", message, outcome_unknown: false })
     }
 
-    async fn create_volume_once(&self, request: m::CreateVolumeRequest) -> Result<m::Volume, MdsCallError> {
+    async fn create_volume_once(
+        &self,
+        request: m::CreateVolumeRequest,
+    ) -> Result<m::Volume, MdsCallError> {
         self.create_volume_raw(request).await
     }
 
@@ -193,22 +210,33 @@ impl MdsClient {
         self.delete_volume_raw(request).await.map(drop)
     }
 
-    /// As [`MdsClient::delete_volume`], whoever has the volume attached. If it is refused, that client keeps the volume.
+    /// As [`MdsClient::delete_volume`], whoever has the volume attached. If it is refused, that
+    /// client keeps the volume.
     ///
     /// # Errors
-    /// `not-found`, `in-use`, `wrong-owner`, `unavailable`; `invalid-argument` from an MDS of an older build.
-    pub async fn take_and_delete_volume(&self, request: m::DeleteVolumeRequest) -> Result<(), MdsCallError> {
+    /// `not-found`, `in-use`, `wrong-owner`, `unavailable`; `invalid-argument` from an MDS of an
+    /// older build.
+    pub async fn take_and_delete_volume(
+        &self,
+        request: m::DeleteVolumeRequest,
+    ) -> Result<(), MdsCallError> {
         self.take_and_delete_volume_raw(request).await.map(drop)
     }
 
-    /// The volume with this number, whatever it is called now. An MDS of an older build finds volumes by name alone: there
-    /// `last_name` must still mean it.
+    /// The volume with this number, whatever it is called now. An MDS of an older build finds
+    /// volumes by name alone: there `last_name` must still mean it.
     ///
     /// # Errors
     /// `not-found`, `unavailable`.
-    pub async fn find_volume(&self, volume: VolumeId, last_name: &VolumePath) -> Result<m::Volume, MdsCallError> {
+    pub async fn find_volume(
+        &self,
+        volume: VolumeId,
+        last_name: &VolumePath,
+    ) -> Result<m::Volume, MdsCallError> {
         let request = m::FindVolumeRequest { volume: volume.0 };
-        let found = self.call("find_volume", move |mut c| async move { c.find_volume(request).await }).await;
+        let found = self
+            .call("find_volume", move |mut c| async move { c.find_volume(request).await })
+            .await;
         // The only refusal of this kind: it does not know the call.
         let is_older = found.as_ref().is_err_and(|e| e.kind == MdsErrorKind::InvalidArgument);
         if !is_older {
@@ -219,15 +247,26 @@ impl MdsClient {
             return Ok(found);
         }
         // Not gone, only renamed: once the MDS is upgraded it is found.
-        let message = format!("{last_name} is {} now, and an MDS of an older build cannot find {volume} by its number", VolumeId(found.id));
-        Err(MdsCallError { kind: MdsErrorKind::Unavailable, rpc: "find_volume", message, outcome_unknown: false })
+        let message = format!(
+            "{last_name} is {} now, and an MDS of an older build cannot find {volume} by its number",
+            VolumeId(found.id)
+        );
+        Err(MdsCallError {
+            kind: MdsErrorKind::Unavailable,
+            rpc: "find_volume",
+            message,
+            outcome_unknown: false,
+        })
     }
 
     /// Moves a volume to another path.
     ///
     /// # Errors
     /// `not-found`, `already-exists`, `invalid-argument`, `unavailable`.
-    pub async fn rename_volume(&self, request: m::RenameVolumeRequest) -> Result<m::Volume, MdsCallError> {
+    pub async fn rename_volume(
+        &self,
+        request: m::RenameVolumeRequest,
+    ) -> Result<m::Volume, MdsCallError> {
         self.rename_volume_raw(request).await
     }
 
@@ -235,7 +274,10 @@ impl MdsClient {
     ///
     /// # Errors
     /// `not-found`, `already-exists`, `invalid-argument`, `unavailable`.
-    pub async fn create_snapshot(&self, request: m::CreateSnapshotRequest) -> Result<m::Snapshot, MdsCallError> {
+    pub async fn create_snapshot(
+        &self,
+        request: m::CreateSnapshotRequest,
+    ) -> Result<m::Snapshot, MdsCallError> {
         let (path, name) = (request.path.clone(), request.name.clone());
         match self.create_snapshot_raw(request).await {
             Err(e) if already_done(&e, MdsErrorKind::AlreadyExists) => {
@@ -246,19 +288,22 @@ impl MdsClient {
         }
     }
 
-    /// Takes snapshots of several volumes as one cut, all or none; may hold the writes of all their clients while the
-    /// slowest of them drains. A cut that has a write has every write that was acknowledged before that one began.
+    /// Takes snapshots of several volumes as one cut, all or none; may hold the writes of all their
+    /// clients while the slowest of them drains. A cut that has a write has every write that was
+    /// acknowledged before that one began.
     ///
     /// # Errors
-    /// `not-found`, `already-exists`, `invalid-argument` (a volume named twice), `limit`, `in-use` (two or more clients
-    /// do not answer), `unavailable`.
+    /// `not-found`, `already-exists`, `invalid-argument` (a volume named twice), `limit`, `in-use`
+    /// (two or more clients do not answer), `unavailable`.
     pub async fn create_snapshot_group(
         &self,
         request: m::CreateSnapshotGroupRequest,
     ) -> Result<m::SnapshotGroup, MdsCallError> {
         let members = request.members.clone();
         match self.create_snapshot_group_raw(request).await {
-            Err(e) if already_done(&e, MdsErrorKind::AlreadyExists) => self.find_group(&members).await?.ok_or(e),
+            Err(e) if already_done(&e, MdsErrorKind::AlreadyExists) => {
+                self.find_group(&members).await?.ok_or(e)
+            }
             other => other,
         }
     }
@@ -270,7 +315,8 @@ impl MdsClient {
     ) -> Result<Option<m::SnapshotGroup>, MdsCallError> {
         let mut snapshots: Vec<m::Snapshot> = vec![];
         for member in members {
-            let list = self.list_snapshots(m::ListSnapshotsRequest { path: member.path.clone() }).await?;
+            let list =
+                self.list_snapshots(m::ListSnapshotsRequest { path: member.path.clone() }).await?;
             match list.snapshots.into_iter().find(|s| s.name == member.name) {
                 Some(snapshot) if snapshot.group != 0 => snapshots.push(snapshot),
                 _ => return Ok(None),
@@ -284,8 +330,12 @@ impl MdsClient {
     /// Makes a volume that stands on a backup.
     ///
     /// # Errors
-    /// `already-exists`, `not-found` (pool), `invalid-argument`, `no-space`, `unavailable`; the call is unknown to an MDS of an older build.
-    pub async fn create_lazy_volume(&self, request: m::CreateLazyVolumeRequest) -> Result<m::Volume, MdsCallError> {
+    /// `already-exists`, `not-found` (pool), `invalid-argument`, `no-space`, `unavailable`; the
+    /// call is unknown to an MDS of an older build.
+    pub async fn create_lazy_volume(
+        &self,
+        request: m::CreateLazyVolumeRequest,
+    ) -> Result<m::Volume, MdsCallError> {
         self.create_lazy_volume_raw(request).await
     }
 
@@ -293,7 +343,10 @@ impl MdsClient {
     ///
     /// # Errors
     /// `not-found`, `in-use`, `unavailable`.
-    pub async fn delete_snapshot(&self, request: m::DeleteSnapshotRequest) -> Result<(), MdsCallError> {
+    pub async fn delete_snapshot(
+        &self,
+        request: m::DeleteSnapshotRequest,
+    ) -> Result<(), MdsCallError> {
         self.delete_snapshot_raw(request).await.map(drop)
     }
 
@@ -301,7 +354,10 @@ impl MdsClient {
     ///
     /// # Errors
     /// `not-found`, `already-exists`, `limit`, `unavailable`.
-    pub async fn clone_volume(&self, request: m::CloneVolumeRequest) -> Result<m::Volume, MdsCallError> {
+    pub async fn clone_volume(
+        &self,
+        request: m::CloneVolumeRequest,
+    ) -> Result<m::Volume, MdsCallError> {
         self.clone_volume_raw(request).await
     }
 
@@ -309,15 +365,22 @@ impl MdsClient {
     ///
     /// # Errors
     /// `not-found`, `attached` (without `detach`), `limit`, `unavailable`.
-    pub async fn rollback_volume(&self, request: m::RollbackVolumeRequest) -> Result<m::Volume, MdsCallError> {
+    pub async fn rollback_volume(
+        &self,
+        request: m::RollbackVolumeRequest,
+    ) -> Result<m::Volume, MdsCallError> {
         self.rollback_volume_raw(request).await
     }
 
     /// Deletes a volume, which can be brought back for a time if the cluster has a trash.
     ///
     /// # Errors
-    /// `not-found`, `attached`, `in-use`, `wrong-owner`, `unavailable`; `invalid-argument` from an MDS of an older build.
-    pub async fn discard_volume(&self, request: m::DiscardVolumeRequest) -> Result<m::Discarded, MdsCallError> {
+    /// `not-found`, `attached`, `in-use`, `wrong-owner`, `unavailable`; `invalid-argument` from an
+    /// MDS of an older build.
+    pub async fn discard_volume(
+        &self,
+        request: m::DiscardVolumeRequest,
+    ) -> Result<m::Discarded, MdsCallError> {
         self.discard_volume_raw(request).await
     }
 
@@ -325,7 +388,10 @@ impl MdsClient {
     ///
     /// # Errors
     /// `not-found`, `in-use`, `unavailable`; `invalid-argument` from an MDS of an older build.
-    pub async fn discard_snapshot(&self, request: m::DeleteSnapshotRequest) -> Result<m::Discarded, MdsCallError> {
+    pub async fn discard_snapshot(
+        &self,
+        request: m::DeleteSnapshotRequest,
+    ) -> Result<m::Discarded, MdsCallError> {
         self.discard_snapshot_raw(request).await
     }
 
@@ -333,7 +399,10 @@ impl MdsClient {
     ///
     /// # Errors
     /// `not-found`, `already-exists`, `limit`, `unavailable`.
-    pub async fn recover_trash(&self, request: m::RecoverTrashRequest) -> Result<m::RecoverTrashReply, MdsCallError> {
+    pub async fn recover_trash(
+        &self,
+        request: m::RecoverTrashRequest,
+    ) -> Result<m::RecoverTrashReply, MdsCallError> {
         self.recover_trash_raw(request).await
     }
 
@@ -348,8 +417,12 @@ impl MdsClient {
     /// Makes a pool and its copysets.
     ///
     /// # Errors
-    /// `already-exists`, `no-space` (too few zones or chunkservers), `invalid-argument`, `unavailable`.
-    pub async fn create_pool(&self, request: m::CreatePoolRequest) -> Result<m::Pool, MdsCallError> {
+    /// `already-exists`, `no-space` (too few zones or chunkservers), `invalid-argument`,
+    /// `unavailable`.
+    pub async fn create_pool(
+        &self,
+        request: m::CreatePoolRequest,
+    ) -> Result<m::Pool, MdsCallError> {
         self.create_pool_raw(request).await
     }
 
@@ -358,7 +431,11 @@ impl MdsClient {
     /// # Errors
     /// `unavailable`.
     pub async fn list_chunkservers(&self) -> Result<m::ChunkserverList, MdsCallError> {
-        self.call("list_chunkservers", |mut c| async move { c.list_chunkservers(m::Empty {}).await }).await
+        self.call(
+            "list_chunkservers",
+            |mut c| async move { c.list_chunkservers(m::Empty {}).await },
+        )
+        .await
     }
 
     /// Every pool.
@@ -390,7 +467,8 @@ impl MdsClient {
     /// # Errors
     /// `unavailable`.
     pub async fn show_rebalance(&self) -> Result<m::Rebalance, MdsCallError> {
-        self.call("show_rebalance", |mut c| async move { c.show_rebalance(m::Empty {}).await }).await
+        self.call("show_rebalance", |mut c| async move { c.show_rebalance(m::Empty {}).await })
+            .await
     }
 
     /// Replicas on disks that the metadata does not know.
@@ -405,7 +483,10 @@ impl MdsClient {
     ///
     /// # Errors
     /// `invalid-argument` when the metadata is current or the recovery is gone, `unavailable`.
-    pub async fn finish_recovery(&self, request: m::FinishRecoveryRequest) -> Result<m::RecoveryResult, MdsCallError> {
+    pub async fn finish_recovery(
+        &self,
+        request: m::FinishRecoveryRequest,
+    ) -> Result<m::RecoveryResult, MdsCallError> {
         self.finish_recovery_raw(request).await
     }
 
@@ -422,7 +503,8 @@ impl MdsClient {
     /// # Errors
     /// `unavailable`.
     pub async fn cluster_status(&self) -> Result<m::ClusterStatusReply, MdsCallError> {
-        self.call("cluster_status", |mut c| async move { c.cluster_status(m::Empty {}).await }).await
+        self.call("cluster_status", |mut c| async move { c.cluster_status(m::Empty {}).await })
+            .await
     }
 
     /// Every node of the MDS that there ever was.
@@ -430,6 +512,7 @@ impl MdsClient {
     /// # Errors
     /// [`MdsCallError`].
     pub async fn list_mds_nodes(&self) -> Result<m::MdsNodeList, MdsCallError> {
-        self.call("list_mds_nodes", |mut c| async move { c.list_mds_nodes(m::Empty {}).await }).await
+        self.call("list_mds_nodes", |mut c| async move { c.list_mds_nodes(m::Empty {}).await })
+            .await
     }
 }

@@ -1,10 +1,11 @@
-//! Calls to the MDS group: finds the leader, follows redirects, tries the other nodes, retries with a deadline.
+//! Calls to the MDS group: finds the leader, follows redirects, tries the other nodes, retries with
+//! a deadline.
 //!
-//! Used by the volume's control task, by the IO path for layouts, and by the command line. Invariants: every call ends
-//! within [`MDS_CALL_TIMEOUT`]; a refusal by the leader is returned at once and never retried; a call whose outcome is
-//! unknown is repeated (the MDS's operations are idempotent or tell by their refusal that they were carried out, see
-//! `mds_calls.rs`). All calls run on the control thread, so they may be awaited from any runtime. Absent: what calls
-//! mean.
+//! Used by the volume's control task, by the IO path for layouts, and by the command line.
+//! Invariants: every call ends within [`MDS_CALL_TIMEOUT`]; a refusal by the leader is returned at
+//! once and never retried; a call whose outcome is unknown is repeated (the MDS's operations are
+//! idempotent or tell by their refusal that they were carried out, see `mds_calls.rs`). All calls
+//! run on the control thread, so they may be awaited from any runtime. Absent: what calls mean.
 
 use ogee_common::clock;
 use ogee_common::limits::{
@@ -67,8 +68,8 @@ struct Inner {
 #[derive(Debug, Clone)]
 pub struct MdsClient(Arc<Inner>);
 
-/// A call that nobody waits for any more ends: an acknowledgement that is retried after its hold is over would be a
-/// lie.
+/// A call that nobody waits for any more ends: an acknowledgement that is retried after its hold is
+/// over would be a lie.
 struct AbortOnDrop<T>(JoinHandle<T>);
 
 impl<T> Drop for AbortOnDrop<T> {
@@ -78,7 +79,8 @@ impl<T> Drop for AbortOnDrop<T> {
 }
 
 /// What a person is told when no node knows a call.
-const OLDER_MDS: &str = "the MDS is of an older version, which does not know this: upgrade it first";
+const OLDER_MDS: &str =
+    "the MDS is of an older version, which does not know this: upgrade it first";
 
 /// What to do after one attempt.
 enum Verdict {
@@ -96,7 +98,12 @@ impl MdsClient {
     /// A client of the nodes at `addrs` (`host:port`); connects when first used.
     pub(crate) fn new(control: Handle, addrs: &[String], network: Network) -> Self {
         let list = addrs.iter().map(|a| Node { addr: a.clone(), client: None }).collect();
-        Self(Arc::new(Inner { configured: addrs.to_vec(), control, network, nodes: Mutex::new(Nodes { list, current: 0 }) }))
+        Self(Arc::new(Inner {
+            configured: addrs.to_vec(),
+            control,
+            network,
+            nodes: Mutex::new(Nodes { list, current: 0 }),
+        }))
     }
 
     /// The addresses known now, the presumed leader first.
@@ -111,7 +118,8 @@ impl MdsClient {
         self.0.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes the call on the control thread, again and again until it has an answer or the deadline passed.
+    /// Makes the call on the control thread, again and again until it has an answer or the deadline
+    /// passed.
     pub(crate) async fn call<T, F, Fut>(&self, rpc: &'static str, ask: F) -> Result<T, MdsCallError>
     where
         F: Fn(Client) -> Fut + Send + 'static,
@@ -134,14 +142,25 @@ impl MdsClient {
         T: Send + 'static,
     {
         let this = self.clone();
-        let mut task = AbortOnDrop(self.0.control.spawn(async move { this.run(rpc, attempt, ask).await }));
+        let mut task =
+            AbortOnDrop(self.0.control.spawn(async move { this.run(rpc, attempt, ask).await }));
         (&mut task.0).await.unwrap_or_else(|_| {
             let message = "the control thread has ended".to_owned();
-            Err(MdsCallError { kind: MdsErrorKind::Unavailable, rpc, message, outcome_unknown: true })
+            Err(MdsCallError {
+                kind: MdsErrorKind::Unavailable,
+                rpc,
+                message,
+                outcome_unknown: true,
+            })
         })
     }
 
-    async fn run<T, F, Fut>(&self, rpc: &'static str, attempt: Duration, ask: F) -> Result<T, MdsCallError>
+    async fn run<T, F, Fut>(
+        &self,
+        rpc: &'static str,
+        attempt: Duration,
+        ask: F,
+    ) -> Result<T, MdsCallError>
     where
         F: Fn(Client) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
@@ -163,7 +182,9 @@ impl MdsClient {
                 },
             };
             match verdict {
-                Verdict::Refused(kind) => return Err(MdsCallError { kind, rpc, message, outcome_unknown: unknown }),
+                Verdict::Refused(kind) => {
+                    return Err(MdsCallError { kind, rpc, message, outcome_unknown: unknown });
+                }
                 // While the MDS is upgraded, another node may know the call.
                 Verdict::Older if older + 1 < self.nodes().list.len() => {
                     older += 1;
@@ -188,7 +209,12 @@ impl MdsClient {
             tokio::time::sleep(rng::jitter(backoff)).await;
             backoff = (backoff * 2).min(RETRY_BACKOFF_MAX);
         }
-        Err(MdsCallError { kind: MdsErrorKind::Unavailable, rpc, message, outcome_unknown: unknown })
+        Err(MdsCallError {
+            kind: MdsErrorKind::Unavailable,
+            rpc,
+            message,
+            outcome_unknown: unknown,
+        })
     }
 
     /// The client of the node to ask; `None` if its address makes no URI.
@@ -197,7 +223,8 @@ impl MdsClient {
         let at = nodes.current;
         let node = nodes.list.get_mut(at)?;
         if node.client.is_none() {
-            node.client = Some(Grpc::new(channel(&self.0.network, &node.addr, MDS_ATTEMPT_TIMEOUT)?));
+            node.client =
+                Some(Grpc::new(channel(&self.0.network, &node.addr, MDS_ATTEMPT_TIMEOUT)?));
         }
         node.client.clone()
     }
@@ -207,8 +234,8 @@ impl MdsClient {
         nodes.current = (nodes.current + 1) % nodes.list.len().max(1);
     }
 
-    /// Takes over where the nodes of the MDS listen now, as the MDS says. So it finds them also when
-    /// all that it was made with were replaced.
+    /// Takes over where the nodes of the MDS listen now, as the MDS says. So it finds them also
+    /// when all that it was made with were replaced.
     pub(crate) fn learn(&self, told: &[String]) {
         if told.is_empty() {
             return;
@@ -222,7 +249,8 @@ impl MdsClient {
                 nodes.list.push(Node { addr: addr.clone(), client });
             }
         }
-        nodes.current = nodes.list.iter().position(|n| Some(&n.addr) == asked.as_ref()).unwrap_or(0);
+        nodes.current =
+            nodes.list.iter().position(|n| Some(&n.addr) == asked.as_ref()).unwrap_or(0);
     }
 
     fn point_to(&self, addr: &str) {
@@ -253,7 +281,9 @@ fn judge(status: &Status) -> Verdict {
     let kind = text(ERROR_METADATA).and_then(MdsErrorKind::parse);
     let leader = text(LEADER_METADATA);
     match (kind, leader) {
-        (Some(MdsErrorKind::NotLeader), leader) => Verdict::Redirect(leader.filter(|l| !l.is_empty()).map(Into::into)),
+        (Some(MdsErrorKind::NotLeader), leader) => {
+            Verdict::Redirect(leader.filter(|l| !l.is_empty()).map(Into::into))
+        }
         (None, Some(leader)) if status.code() == Code::FailedPrecondition => {
             Verdict::Redirect((!leader.is_empty()).then(|| leader.to_owned()))
         }
@@ -263,7 +293,9 @@ fn judge(status: &Status) -> Verdict {
             Code::NotFound => Verdict::Refused(MdsErrorKind::NotFound),
             Code::AlreadyExists => Verdict::Refused(MdsErrorKind::AlreadyExists),
             Code::Unimplemented => Verdict::Older,
-            Code::InvalidArgument | Code::OutOfRange => Verdict::Refused(MdsErrorKind::InvalidArgument),
+            Code::InvalidArgument | Code::OutOfRange => {
+                Verdict::Refused(MdsErrorKind::InvalidArgument)
+            }
             _ => Verdict::Unknown,
         },
     }
@@ -304,11 +336,17 @@ mod tests {
         };
         let named = status(Code::FailedPrecondition, Some("not-leader"), Some("a:1"));
         assert_eq!(redirect(&named).as_deref(), Some("a:1"));
-        assert_eq!(redirect(&status(Code::FailedPrecondition, None, Some("a:1"))).as_deref(), Some("a:1"));
+        assert_eq!(
+            redirect(&status(Code::FailedPrecondition, None, Some("a:1"))).as_deref(),
+            Some("a:1")
+        );
         assert_eq!(redirect(&status(Code::FailedPrecondition, None, Some(""))), None);
         let refused = status(Code::FailedPrecondition, Some("attached"), None);
         assert!(matches!(judge(&refused), Verdict::Refused(MdsErrorKind::Attached)));
         assert!(matches!(judge(&status(Code::Unavailable, None, None)), Verdict::Unknown));
-        assert!(matches!(judge(&status(Code::Internal, Some("unavailable"), None)), Verdict::Unknown));
+        assert!(matches!(
+            judge(&status(Code::Internal, Some("unavailable"), None)),
+            Verdict::Unknown
+        ));
     }
 }

@@ -1,7 +1,7 @@
 //! A [`BlockDevice`] in memory: for tests of the front ends and as the null backend of benchmarks.
 //!
-//! It keeps the promises of the trait (a completed write is visible to every later read) under one lock, and counts
-//! what it was asked. It is not durable: that is the one promise it cannot keep.
+//! It keeps the promises of the trait (a completed write is visible to every later read) under one
+//! lock, and counts what it was asked. It is not durable: that is the one promise it cannot keep.
 
 use crate::block_device::{BlockDevice, DeviceInfo, IoError, IoErrorKind, ReadData, ReadPiece};
 use bytes::Bytes;
@@ -79,7 +79,12 @@ impl MemoryDevice {
         self.0.data.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn range(&self, verb: &'static str, offset: u64, len: u64) -> Result<std::ops::Range<usize>, IoError> {
+    fn range(
+        &self,
+        verb: &'static str,
+        offset: u64,
+        len: u64,
+    ) -> Result<std::ops::Range<usize>, IoError> {
         let fail = |kind| IoError { kind, verb, offset, len, source: None };
         let sector = u64::from(self.0.sector_bytes);
         let end = offset.checked_add(len).ok_or_else(|| fail(IoErrorKind::InvalidInput))?;

@@ -1,7 +1,8 @@
 //! Which pages of a volume are read first, in which order: what a boot from it needs soonest.
 //!
-//! Off until [`crate::Volume::record`]; then each read costs a lock until enough pages are known, and an atomic load afterwards. Invariant: memory is
-//! bounded by the limit: at most as many pages are remembered. A page counts once, when it is first read. Absent: where a record is kept.
+//! Off until [`crate::Volume::record`]; then each read costs a lock until enough pages are known,
+//! and an atomic load afterwards. Invariant: memory is bounded by the limit: at most as many pages
+//! are remembered. A page counts once, when it is first read. Absent: where a record is kept.
 
 use ogee_common::limits::PAGE_BYTES;
 use std::collections::HashSet;
@@ -34,7 +35,8 @@ pub(crate) struct Recorder {
 impl Recorder {
     /// Remembers so many bytes' worth of pages.
     pub(crate) fn new(limit_bytes: u64) -> Self {
-        let limit_pages = usize::try_from(limit_bytes / u64::from(PAGE_BYTES)).unwrap_or(usize::MAX);
+        let limit_pages =
+            usize::try_from(limit_bytes / u64::from(PAGE_BYTES)).unwrap_or(usize::MAX);
         Self { limit_pages, is_full: AtomicBool::new(limit_pages == 0), seen: Mutex::default() }
     }
 
@@ -76,7 +78,8 @@ mod tests {
     #[test]
     fn pages_count_once_in_the_order_of_their_first_read() {
         let recorder = Recorder::new(1 << 20);
-        for (offset, len) in [(8192, 4096), (12288, 512), (0, 1024), (512, 16384), (1 << 30, 4096)] {
+        for (offset, len) in [(8192, 4096), (12288, 512), (0, 1024), (512, 16384), (1 << 30, 4096)]
+        {
             recorder.touch(offset, len);
         }
         assert_eq!(recorder.runs(), [run(2, 2), run(0, 2), run(4, 1), run(1 << 18, 1)]);

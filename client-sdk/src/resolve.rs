@@ -1,9 +1,9 @@
 //! Finds the leader of a copyset: asks its replicas, and the MDS where the replicas are.
 //!
-//! Used by `attempt.rs` when `routing.rs` knows no leader. Invariants: at most one round per copyset and session at a
-//! time, and rounds are at least [`ROUND_INTERVAL`] apart however many IOs wait; a round in which most replicas answered
-//! does not wait for one that hangs; an MDS that does not answer holds up nobody who has replicas to ask. Absent:
-//! retries, which belong to the caller.
+//! Used by `attempt.rs` when `routing.rs` knows no leader. Invariants: at most one round per
+//! copyset and session at a time, and rounds are at least [`ROUND_INTERVAL`] apart however many IOs
+//! wait; a round in which most replicas answered does not wait for one that hangs; an MDS that does
+//! not answer holds up nobody who has replicas to ask. Absent: retries, which belong to the caller.
 
 use crate::cluster::ClusterInner;
 use crate::routing::{ReplicaAddr, Target, Witness};
@@ -11,8 +11,8 @@ use crate::session::Session;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ogee_common::clock;
-use ogee_common::rng;
 use ogee_common::id::{ChunkserverId, CopysetId};
+use ogee_common::rng;
 use ogee_proto::data::{Opcode, Status, StatusHead, StatusReply};
 use ogee_proto::mds::GetCopysetsRequest;
 use smallvec::SmallVec;
@@ -31,7 +31,11 @@ const REFRESH_COPYSETS_MAX: usize = 1024;
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// The leader of `copyset`, or `None` if nobody names one now.
-pub(crate) async fn resolve(cluster: &Arc<ClusterInner>, session: &Session, copyset: CopysetId) -> Option<Target> {
+pub(crate) async fn resolve(
+    cluster: &Arc<ClusterInner>,
+    session: &Session,
+    copyset: CopysetId,
+) -> Option<Target> {
     let round = session.round(copyset);
     let mut last = round.lock().await;
     let routes = &cluster.routes;
@@ -54,7 +58,8 @@ pub(crate) async fn resolve(cluster: &Arc<ClusterInner>, session: &Session, copy
     routes.target(copyset)
 }
 
-/// Keeps the replicas of all copysets known while the cluster is in use, so that nobody needs the MDS to find them.
+/// Keeps the replicas of all copysets known while the cluster is in use, so that nobody needs the
+/// MDS to find them.
 pub(crate) async fn follow_replicas(cluster: Weak<ClusterInner>, interval: Duration) {
     loop {
         tokio::time::sleep(rng::jitter(interval)).await;
@@ -110,7 +115,9 @@ async fn ask(
         }
     };
     let head = StatusHead { copyset }.encode();
-    match tokio::time::timeout(limit, connection.link.call(Opcode::Status, &head, SmallVec::new())).await {
+    match tokio::time::timeout(limit, connection.link.call(Opcode::Status, &head, SmallVec::new()))
+        .await
+    {
         Ok(Ok(frame)) if Status::parse(frame.header.status) == Status::Ok => {
             StatusReply::decode(frame.head()).ok().map(|reply| (replica.chunkserver, reply))
         }

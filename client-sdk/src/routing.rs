@@ -1,11 +1,12 @@
-//! Who leads a copyset, and where its replicas are. Shared by all volumes and threads of a [`crate::Cluster`]. Pure
-//! bookkeeping, no IO (that is in `resolve.rs`).
+//! Who leads a copyset, and where its replicas are. Shared by all volumes and threads of a
+//! [`crate::Cluster`]. Pure bookkeeping, no IO (that is in `resolve.rs`).
 //!
-//! Invariant: the term of a copyset's target never goes back. `session.rs` rests on it: a retry is never sent with a
-//! lower term than an earlier attempt. A hint of a lower term is ignored, and when a leader is forgotten its term stays.
+//! Invariant: the term of a copyset's target never goes back. `session.rs` rests on it: a retry is
+//! never sent with a lower term than an earlier attempt. A hint of a lower term is ignored, and
+//! when a leader is forgotten its term stays.
 //!
-//! A leader that did not answer is *suspect*: the same leader and term named by another replica is no news (it has not
-//! noticed yet either) and is not believed; the leader's own word is.
+//! A leader that did not answer is *suspect*: the same leader and term named by another replica is
+//! no news (it has not noticed yet either) and is not believed; the leader's own word is.
 
 use ogee_common::id::{ChunkserverId, CopysetId, Term};
 use ogee_proto::mds;
@@ -87,8 +88,11 @@ impl RouteTable {
     /// Of `copysets`, those that are not known yet, without repetition.
     pub(crate) fn unknown(&self, copysets: &[CopysetId]) -> Vec<u32> {
         let map = self.map();
-        let mut ids: Vec<u32> =
-            copysets.iter().filter(|c| map.get(c).is_none_or(|r| r.replicas.is_empty())).map(|c| c.0).collect();
+        let mut ids: Vec<u32> = copysets
+            .iter()
+            .filter(|c| map.get(c).is_none_or(|r| r.replicas.is_empty()))
+            .map(|c| c.0)
+            .collect();
         ids.sort_unstable();
         ids.dedup();
         ids
@@ -101,7 +105,10 @@ impl RouteTable {
                 .replicas
                 .iter()
                 .filter_map(|r| {
-                    Some(ReplicaAddr { chunkserver: ChunkserverId(r.chunkserver), addr: r.addr.parse().ok()? })
+                    Some(ReplicaAddr {
+                        chunkserver: ChunkserverId(r.chunkserver),
+                        addr: r.addr.parse().ok()?,
+                    })
                 })
                 .collect();
             if replicas.len() < c.replicas.len() {
@@ -115,7 +122,13 @@ impl RouteTable {
     }
 
     /// Takes over a hint. Returns whether the copyset has a leader now that may be asked.
-    pub(crate) fn learn(&self, copyset: CopysetId, leader: ChunkserverId, term: Term, witness: Witness) -> bool {
+    pub(crate) fn learn(
+        &self,
+        copyset: CopysetId,
+        leader: ChunkserverId,
+        term: Term,
+        witness: Witness,
+    ) -> bool {
         let mut map = self.map();
         let route = map.entry(copyset).or_default();
         let is_news = leader.0 != 0
@@ -149,8 +162,13 @@ mod tests {
 
     fn table() -> RouteTable {
         let table = RouteTable::default();
-        let replica = |n: u32| mds::Replica { replica: u64::from(n), chunkserver: n, addr: format!("127.0.0.1:{n}") };
-        let copyset = mds::Copyset { id: C.0, replicas: (1..4).map(replica).collect(), ..Default::default() };
+        let replica = |n: u32| mds::Replica {
+            replica: u64::from(n),
+            chunkserver: n,
+            addr: format!("127.0.0.1:{n}"),
+        };
+        let copyset =
+            mds::Copyset { id: C.0, replicas: (1..4).map(replica).collect(), ..Default::default() };
         table.install(&[copyset]);
         table
     }
@@ -163,12 +181,19 @@ mod tests {
         table.forget(C, &target);
         assert_eq!(table.target(C), None);
         assert!(!table.learn(C, ChunkserverId(1), Term(4), Witness::Other));
-        assert!(!table.learn(C, ChunkserverId(2), Term(3), Witness::Leader), "an older term is no news");
+        assert!(
+            !table.learn(C, ChunkserverId(2), Term(3), Witness::Leader),
+            "an older term is no news"
+        );
         assert!(table.learn(C, ChunkserverId(1), Term(4), Witness::Leader));
         table.forget(C, &target);
         assert!(table.learn(C, ChunkserverId(2), Term(5), Witness::Other));
         table.forget(C, &target);
-        assert_eq!(table.target(C).map(|t| t.chunkserver), Some(ChunkserverId(2)), "only the one that failed");
+        assert_eq!(
+            table.target(C).map(|t| t.chunkserver),
+            Some(ChunkserverId(2)),
+            "only the one that failed"
+        );
     }
 
     #[test]

@@ -1,20 +1,25 @@
-//! A volume that another process of the same client still writes: everything for its IO is made ready, then it is attached.
+//! A volume that another process of the same client still writes: everything for its IO is made
+//! ready, then it is attached.
 //!
-//! Used by `ogee vhost-blk --upgrade`. The volume is opened for reading first, which takes nothing from the process that writes it and costs the
-//! MDS nothing: layout, leaders and connections are learned through that attach. When the other process has ended its IO for good, the attach is
-//! *resumed* ([`OpenMode::Resume`]): granted only if this very client still has the volume, with a higher epoch. From then on IO goes through the
-//! new attach and the connections that are there.
+//! Used by `ogee vhost-blk --upgrade`. The volume is opened for reading first, which takes nothing
+//! from the process that writes it and costs the MDS nothing: layout, leaders and connections are
+//! learned through that attach. When the other process has ended its IO for good, the attach is
+//! *resumed* ([`OpenMode::Resume`]): granted only if this very client still has the volume, with a
+//! higher epoch. From then on IO goes through the new attach and the connections that are there.
 //!
 //! ```text
 //!             attach granted
 //!   Standby ─────────────────► Attached
 //! ```
 //!
-//! Invariants: no IO before the attach is granted (it fails with [`IoErrorKind::Closed`]), so the fence (`fence.rs`) holds for every IO; what the
-//! reading attach knew is only believed as far as it cannot change (placements). Absent: who says that the other process has ended
+//! Invariants: no IO before the attach is granted (it fails with [`IoErrorKind::Closed`]), so the
+//! fence (`fence.rs`) holds for every IO; what the reading attach knew is only believed as far as
+//! it cannot change (placements). Absent: who says that the other process has ended
 //! (docs/adr/0015-upgrade-without-reconnection.md).
 
-use crate::block_device::{BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, Moment, ReadData};
+use crate::block_device::{
+    BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, Moment, ReadData,
+};
 use crate::cluster::Cluster;
 use crate::volume::{OpenError, OpenMode, Volume};
 use bytes::Bytes;
@@ -31,7 +36,8 @@ struct Shared {
     attached: OnceLock<Volume>,
 }
 
-/// See the module's documentation. Clones share the attach; [`BlockDevice::for_thread`] makes a handle with connections of its own.
+/// See the module's documentation. Clones share the attach; [`BlockDevice::for_thread`] makes a
+/// handle with connections of its own.
 #[derive(Debug, Clone)]
 pub struct StandbyVolume {
     shared: Arc<Shared>,
@@ -41,15 +47,21 @@ pub struct StandbyVolume {
 }
 
 impl StandbyVolume {
-    /// Opens the volume for reading and loads its layout. It shows `serial`, if there is one, in place of its own (see [`DeviceInfo`]).
+    /// Opens the volume for reading and loads its layout. It shows `serial`, if there is one, in
+    /// place of its own (see [`DeviceInfo`]).
     ///
     /// # Errors
     /// As [`Volume::open`].
-    pub async fn prepare(cluster: &Cluster, name: &VolumeRef, serial: Option<&str>) -> Result<Self, OpenError> {
+    pub async fn prepare(
+        cluster: &Cluster,
+        name: &VolumeRef,
+        serial: Option<&str>,
+    ) -> Result<Self, OpenError> {
         let reader = Volume::open(cluster, name, OpenMode::ReadOnly).await?;
         let reader = if let Some(serial) = serial { reader.with_serial(serial) } else { reader };
         reader.load_layout().await;
-        let shared = Shared { cluster: cluster.clone(), name: name.clone(), attached: OnceLock::new() };
+        let shared =
+            Shared { cluster: cluster.clone(), name: name.clone(), attached: OnceLock::new() };
         Ok(Self { shared: Arc::new(shared), reader, handle: Arc::default() })
     }
 
@@ -65,8 +77,9 @@ impl StandbyVolume {
         self.reader.attach_info().layer
     }
 
-    /// Attaches as the client that has the volume attached, whose IO the caller knows to have ended for good. Waits for the MDS, however long
-    /// that takes: a guest waits behind it. A second call gives the same volume.
+    /// Attaches as the client that has the volume attached, whose IO the caller knows to have ended
+    /// for good. Waits for the MDS, however long that takes: a guest waits behind it. A second call
+    /// gives the same volume.
     ///
     /// # Errors
     /// [`OpenError`]: somebody else has the volume, or it is gone.
@@ -77,7 +90,14 @@ impl StandbyVolume {
             if let Some(volume) = self.shared.attached.get() {
                 return Ok(self.reader.with_attach_of(volume));
             }
-            match Volume::open_known(&self.shared.cluster, self.id(), &self.shared.name, OpenMode::Resume).await {
+            match Volume::open_known(
+                &self.shared.cluster,
+                self.id(),
+                &self.shared.name,
+                OpenMode::Resume,
+            )
+            .await
+            {
                 Ok(volume) => {
                     volume.adopt_layout(&self.reader);
                     let volume = self.shared.attached.get_or_init(|| volume);
@@ -99,7 +119,13 @@ impl StandbyVolume {
             return Ok(volume);
         }
         let granted = self.shared.attached.get();
-        let granted = granted.ok_or(IoError { kind: IoErrorKind::Closed, verb, offset, len, source: None })?;
+        let granted = granted.ok_or(IoError {
+            kind: IoErrorKind::Closed,
+            verb,
+            offset,
+            len,
+            source: None,
+        })?;
         Ok(self.handle.get_or_init(|| self.reader.with_attach_of(granted)))
     }
 }
@@ -114,7 +140,11 @@ impl BlockDevice for StandbyVolume {
     }
 
     fn for_thread(&self) -> Self {
-        Self { shared: Arc::clone(&self.shared), reader: self.reader.for_thread(), handle: Arc::default() }
+        Self {
+            shared: Arc::clone(&self.shared),
+            reader: self.reader.for_thread(),
+            handle: Arc::default(),
+        }
     }
 
     async fn read(&self, offset: u64, len: u32) -> Result<ReadData, IoError> {
@@ -137,7 +167,12 @@ impl BlockDevice for StandbyVolume {
         self.volume("write zeroes", offset, len)?.write_zeroes(offset, len).await
     }
 
-    async fn extents(&self, offset: u64, len: u64, since: Option<Moment>) -> Result<Vec<Extent>, IoError> {
+    async fn extents(
+        &self,
+        offset: u64,
+        len: u64,
+        since: Option<Moment>,
+    ) -> Result<Vec<Extent>, IoError> {
         self.volume("extents", offset, len)?.extents(offset, len, since).await
     }
 

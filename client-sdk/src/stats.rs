@@ -1,14 +1,16 @@
 //! What a volume did: counters and coarse latency histograms.
 //!
-//! Written by the IO path with relaxed atomics, read by the command line. Invariant: a counter never goes back, except
-//! the gauge `inflight`. Absent: rates and percentiles over time; a reader takes two snapshots and subtracts.
+//! Written by the IO path with relaxed atomics, read by the command line. Invariant: a counter
+//! never goes back, except the gauge `inflight`. Absent: rates and percentiles over time; a reader
+//! takes two snapshots and subtracts.
 
 use ogee_common::clock;
 use serde::Serialize;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Buckets of a latency histogram: bucket `i` counts IOs that took `[2^i, 2^(i+1))` microseconds, the last all longer.
+/// Buckets of a latency histogram: bucket `i` counts IOs that took `[2^i, 2^(i+1))` microseconds,
+/// the last all longer.
 pub const LATENCY_BUCKETS: usize = 26;
 
 /// What was asked.

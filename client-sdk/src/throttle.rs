@@ -1,15 +1,17 @@
 //! The limits of an open volume: where IOs wait until they may begin.
 //!
-//! `volume.rs` sends every read, write, discard and write-zeroes through [`Throttle::enter`] before anything else: before
-//! the gate, so that a hold for a volume snapshot and a flush wait for no IO that has not begun, and before the order of
-//! writes, so that one that waits here keeps nobody's place. Two writes to one place that are in flight together have no
-//! order then, as without limits; one that began after another was answered still comes after it.
+//! `volume.rs` sends every read, write, discard and write-zeroes through [`Throttle::enter`] before
+//! anything else: before the gate, so that a hold for a volume snapshot and a flush wait for no IO
+//! that has not begun, and before the order of writes, so that one that waits here keeps nobody's
+//! place. Two writes to one place that are in flight together have no order then, as without
+//! limits; one that began after another was answered still comes after it.
 //!
-//! Invariants: without limits it costs one load and one branch; nothing is allocated for an IO but its entry in the line,
-//! whose memory is kept; who waits is woken by a task of the control thread, which sleeps until something is due and
-//! is started with the first limit; after [`Throttle::close`] everybody passes, to be refused by the gate. The IO
-//! timeout does not count the time spent here. Absent: what the limits are, which the MDS says (`watch.rs`); all clients of
-//! a volume together: each obeys by itself.
+//! Invariants: without limits it costs one load and one branch; nothing is allocated for an IO but
+//! its entry in the line, whose memory is kept; who waits is woken by a task of the control thread,
+//! which sleeps until something is due and is started with the first limit; after
+//! [`Throttle::close`] everybody passes, to be refused by the gate. The IO timeout does not count
+//! the time spent here. Absent: what the limits are, which the MDS says (`watch.rs`); all clients
+//! of a volume together: each obeys by itself.
 
 use crate::attachment::Attachment;
 use crate::token_bucket::{Lane, Lines};
@@ -72,7 +74,8 @@ impl Throttle {
         self.state().lines.limits()
     }
 
-    /// Sets the limits; who waits and may pass now is woken. Returns whether [`run`] is to be started.
+    /// Sets the limits; who waits and may pass now is woken. Returns whether [`run`] is to be
+    /// started.
     #[must_use]
     pub(crate) fn set(&self, limits: VolumeLimits) -> bool {
         let mut state = self.state();
@@ -95,8 +98,8 @@ impl Throttle {
         self.advance(state);
     }
 
-    /// Waits until an IO may begin, and says whether it had to wait. Cancellation-safe: one that is given up takes no
-    /// tokens.
+    /// Waits until an IO may begin, and says whether it had to wait. Cancellation-safe: one that is
+    /// given up takes no tokens.
     pub(crate) async fn enter(&self, lane: Lane, bytes: u64) -> bool {
         if !self.active.load(Ordering::Relaxed) {
             return false;
@@ -137,7 +140,8 @@ impl Throttle {
 pub(crate) async fn run(at: Weak<Attachment>) {
     loop {
         let Some(strong) = at.upgrade() else { return };
-        let (due, timer) = (strong.throttle.advance(strong.throttle.state()), strong.throttle.timer.clone());
+        let (due, timer) =
+            (strong.throttle.advance(strong.throttle.state()), strong.throttle.timer.clone());
         drop(strong);
         match due {
             // Either way somebody may be due.
@@ -196,7 +200,10 @@ mod tests {
 
     fn limited(kind: LimitKind, rate: u64) -> Throttle {
         let throttle = Throttle::default();
-        assert!(throttle.set(VolumeLimits::NONE.with(kind, RateLimit { rate, ..RateLimit::NONE })), "the timer is wanted");
+        assert!(
+            throttle.set(VolumeLimits::NONE.with(kind, RateLimit { rate, ..RateLimit::NONE })),
+            "the timer is wanted"
+        );
         throttle
     }
 
@@ -215,7 +222,9 @@ mod tests {
             assert_eq!(throttle.enter(Lane::Read, 512).now_or_never(), Some(false));
             let mut first = Box::pin(throttle.enter(Lane::Read, 512));
             let mut second = Box::pin(throttle.enter(Lane::Write, 512));
-            assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());
+            assert!(
+                (&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none()
+            );
             lift(&throttle);
             assert_eq!((first.now_or_never(), second.now_or_never()), (Some(true), Some(true)));
             assert_eq!(throttle.enter(Lane::Read, 512).now_or_never(), Some(false));
@@ -226,7 +235,9 @@ mod tests {
     async fn a_closed_throttle_takes_no_limits() {
         let throttle = limited(LimitKind::Iops, 1);
         throttle.close();
-        assert!(!throttle.set(VolumeLimits::NONE.with(LimitKind::Iops, RateLimit { rate: 1, ..RateLimit::NONE })));
+        assert!(!throttle.set(
+            VolumeLimits::NONE.with(LimitKind::Iops, RateLimit { rate: 1, ..RateLimit::NONE })
+        ));
         for _ in 0..9 {
             assert_eq!(throttle.enter(Lane::Write, 512).now_or_never(), Some(false));
         }

@@ -1,27 +1,32 @@
-//! The limits of a volume as token buckets, and the order in which IOs pass them. Pure: time is given.
+//! The limits of a volume as token buckets, and the order in which IOs pass them. Pure: time is
+//! given.
 //!
-//! A **bucket** gains `rate` tokens a second up to its capacity; an IO takes one token (of IOs) or its bytes (of bytes). It
-//! passes when the tokens are there **or the bucket is full**: then it takes what it costs, and the bucket is in debt. So
-//! IOs above the capacity pass too, and in any time `t` no more than `rate * t` and the larger of capacity and largest IO
-//! passes. A limit with a burst has two buckets. The one of the rate holds what a volume saves up while it rests:
-//! `(burst - rate) * seconds`, so that one that does `burst` empties it in just these seconds. The one of the burst keeps
-//! it from doing more than that. Each holds what [`SLACK`] gives besides, because a timer may come late.
+//! A **bucket** gains `rate` tokens a second up to its capacity; an IO takes one token (of IOs) or
+//! its bytes (of bytes). It passes when the tokens are there **or the bucket is full**: then it
+//! takes what it costs, and the bucket is in debt. So IOs above the capacity pass too, and in any
+//! time `t` no more than `rate * t` and the larger of capacity and largest IO passes. A limit with
+//! a burst has two buckets. The one of the rate holds what a volume saves up while it rests:
+//! `(burst - rate) * seconds`, so that one that does `burst` empties it in just these seconds. The
+//! one of the burst keeps it from doing more than that. Each holds what [`SLACK`] gives besides,
+//! because a timer may come late.
 //!
-//! **Order.** Reads wait in one line and writes (discards and write-zeroes too) in another, each first come, first served,
-//! so that a limit on writes alone holds up no read. Where both lines want tokens of the same bucket, the older head
-//! comes first and the younger waits for it, however small it is. A head that waits for tokens of its own line alone
-//! does not hold up the other line. So nobody starves: a head's own buckets fill for nobody else, and once they have
-//! what it wants, it is the oldest in the end.
+//! **Order.** Reads wait in one line and writes (discards and write-zeroes too) in another, each
+//! first come, first served, so that a limit on writes alone holds up no read. Where both lines
+//! want tokens of the same bucket, the older head comes first and the younger waits for it, however
+//! small it is. A head that waits for tokens of its own line alone does not hold up the other line.
+//! So nobody starves: a head's own buckets fill for nobody else, and once they have what it wants,
+//! it is the oldest in the end.
 //!
-//! Used by `throttle.rs` under its lock. Memory: one small entry for each IO that waits, as many as front ends have in
-//! flight (`VHOST_QUEUE_REQUESTS_MAX` for each virtqueue, `NBD_CONNECTION_REQUESTS_MAX` for each NBD connection).
+//! Used by `throttle.rs` under its lock. Memory: one small entry for each IO that waits, as many as
+//! front ends have in flight (`VHOST_QUEUE_REQUESTS_MAX` for each virtqueue,
+//! `NBD_CONNECTION_REQUESTS_MAX` for each NBD connection).
 
 use ogee_common::qos::{LimitKind, RateLimit, VolumeLimits};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// What every bucket holds besides its burst: what the rate gives in this time, at least one token. Timers are precise to
-/// a millisecond, and a busy machine may wake a thread late by more.
+/// What every bucket holds besides its burst: what the rate gives in this time, at least one token.
+/// Timers are precise to a millisecond, and a busy machine may wake a thread late by more.
 const SLACK: Duration = Duration::from_millis(100);
 /// Levels are counted in parts of a token, so that a rate of one a second is one part a nanosecond.
 const PARTS: i128 = 1_000_000_000;
@@ -73,7 +78,8 @@ impl Bucket {
         self.level = self.level.saturating_add(gained).min(self.capacity);
     }
 
-    /// Until an IO of this cost may pass; zero: now. One that costs nothing does not wait for a debt.
+    /// Until an IO of this cost may pass; zero: now. One that costs nothing does not wait for a
+    /// debt.
     fn wait(&self, cost: u64) -> Duration {
         let missing = parts(cost).min(self.capacity) - self.level;
         if missing <= 0 || cost == 0 {
@@ -108,12 +114,14 @@ struct Meter {
 impl Meter {
     /// `None`: no limit.
     fn new(limit: RateLimit) -> Option<Self> {
-        let saved = i128::from(limit.burst.saturating_sub(limit.rate)) * i128::from(limit.burst_seconds);
+        let saved =
+            i128::from(limit.burst.saturating_sub(limit.rate)) * i128::from(limit.burst_seconds);
         let peak = (saved > 0).then(|| Bucket::full(limit.burst, 0));
         (!limit.is_none()).then(|| Self { limit, sustained: Bucket::full(limit.rate, saved), peak })
     }
 
-    /// The meter of a new limit after one of another limit: what was saved up stays, as far as it fits; a debt is let go.
+    /// The meter of a new limit after one of another limit: what was saved up stays, as far as it
+    /// fits; a debt is let go.
     fn after(mut self, before: &Self) -> Self {
         self.sustained.level = before.sustained.level.clamp(0, self.sustained.capacity);
         self
@@ -158,11 +166,18 @@ pub(crate) struct Lines<W> {
 }
 
 impl<W: Default> Lines<W> {
-    /// Nobody waits, and nothing is limited. Times are durations since a moment of the caller's choice.
+    /// Nobody waits, and nothing is limited. Times are durations since a moment of the caller's
+    /// choice.
     pub(crate) fn new() -> Self {
         let line = || Line { first: 0, queue: VecDeque::new() };
         let meters = [None; LimitKind::ALL.len()];
-        Self { limits: VolumeLimits::NONE, meters, lines: [line(), line()], arrivals: 0, now: Duration::ZERO }
+        Self {
+            limits: VolumeLimits::NONE,
+            meters,
+            lines: [line(), line()],
+            arrivals: 0,
+            now: Duration::ZERO,
+        }
     }
 
     /// The limits as they are.
@@ -170,8 +185,8 @@ impl<W: Default> Lines<W> {
         self.limits
     }
 
-    /// Sets the limits. Meters of limits that stay go on; a limit that is new begins with everything saved up. Whoever
-    /// may pass now does with the next [`Lines::advance`].
+    /// Sets the limits. Meters of limits that stay go on; a limit that is new begins with
+    /// everything saved up. Whoever may pass now does with the next [`Lines::advance`].
     pub(crate) fn set(&mut self, now: Duration, limits: VolumeLimits) {
         self.gain(now);
         for kind in LimitKind::ALL {
@@ -216,8 +231,8 @@ impl<W: Default> Lines<W> {
         }
     }
 
-    /// Lets everything pass that may, in order, and says how long it will be until something else may; `None` when
-    /// nobody waits. `passed` is given what wakes each.
+    /// Lets everything pass that may, in order, and says how long it will be until something else
+    /// may; `None` when nobody waits. `passed` is given what wakes each.
     pub(crate) fn advance(&mut self, now: Duration, mut passed: impl FnMut(W)) -> Option<Duration> {
         self.gain(now);
         loop {
@@ -250,7 +265,11 @@ impl<W: Default> Lines<W> {
     fn gain(&mut self, now: Duration) {
         let elapsed = now.saturating_sub(self.now);
         self.now = self.now.max(now);
-        self.meters.iter_mut().flatten().flat_map(Meter::buckets).for_each(|bucket| bucket.gain(elapsed));
+        self.meters
+            .iter_mut()
+            .flatten()
+            .flat_map(Meter::buckets)
+            .for_each(|bucket| bucket.gain(elapsed));
     }
 
     /// Arrival and bytes of the first in a line that is still waited for.
@@ -264,7 +283,9 @@ impl<W: Default> Lines<W> {
     }
 
     fn wait(&self, kinds: [LimitKind; 2], bytes: u64) -> Duration {
-        let of = |kind: LimitKind| self.meters[kind as usize].map_or(Duration::ZERO, |meter| meter.wait(cost(kind, bytes)));
+        let of = |kind: LimitKind| {
+            self.meters[kind as usize].map_or(Duration::ZERO, |meter| meter.wait(cost(kind, bytes)))
+        };
         kinds.map(of).into_iter().max().unwrap_or_default()
     }
 

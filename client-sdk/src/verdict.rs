@@ -1,8 +1,10 @@
-//! What an answer of a chunkserver means: the table of statuses, and which attempts of a write can still land after it.
+//! What an answer of a chunkserver means: the table of statuses, and which attempts of a write can
+//! still land after it.
 //!
-//! Used by `attempt.rs`. Pure. Invariant: an attempt counts as refused only when its answer says that it was never
-//! proposed, or that the state machine refused it; `NotLeader` and `NotReady` do not say so, because a leader may lose
-//! its office, or its quorum, after it proposed. Absent: what is done about it.
+//! Used by `attempt.rs`. Pure. Invariant: an attempt counts as refused only when its answer says
+//! that it was never proposed, or that the state machine refused it; `NotLeader` and `NotReady` do
+//! not say so, because a leader may lose its office, or its quorum, after it proposed. Absent: what
+//! is done about it.
 
 use crate::block_device::IoErrorKind;
 use crate::gate::Unsettled;
@@ -42,7 +44,9 @@ pub(crate) fn judge(status: Status, head: &[u8]) -> Next {
         Status::NotReady | Status::DiskFailed | Status::Unknown => Next::Lost,
         Status::UnknownCopyset | Status::WrongTarget | Status::Version => Next::Misplaced,
         Status::Overloaded | Status::OldGeneration => Next::Again,
-        Status::StaleSeq => Next::Stale(head.try_into().ok().map(|b| VolumeSeq(u64::from_le_bytes(b)))),
+        Status::StaleSeq => {
+            Next::Stale(head.try_into().ok().map(|b| VolumeSeq(u64::from_le_bytes(b))))
+        }
         Status::LayerNotOpen => Next::Reopen,
         Status::NoSpace => Next::NoSpace,
         Status::PayloadChecksum | Status::Corrupt => Next::Mismatch,
@@ -58,7 +62,12 @@ pub(crate) fn settle(account: &mut Unsettled<'_>, before: VolumeSeq, next: Next)
         Next::Done | Next::Never(IoErrorKind::Fenced | IoErrorKind::Closed) => account.settled(),
         Next::Stale(Some(minimum)) => account.settled_below(minimum, before),
         Next::Moved(_) | Next::Lost => {}
-        Next::Misplaced | Next::Again | Next::Stale(None) | Next::Reopen | Next::NoSpace | Next::Mismatch => {
+        Next::Misplaced
+        | Next::Again
+        | Next::Stale(None)
+        | Next::Reopen
+        | Next::NoSpace
+        | Next::Mismatch => {
             account.refused(before);
         }
         Next::Never(_) => account.refused(before),
@@ -98,7 +107,10 @@ mod tests {
             gate.drained(1).now_or_never() == Some(crate::gate::Drained::Never)
         };
         for status in Status::ALL {
-            let unsure = matches!(status, Status::NotLeader | Status::NotReady | Status::DiskFailed | Status::Unknown);
+            let unsure = matches!(
+                status,
+                Status::NotLeader | Status::NotReady | Status::DiskFailed | Status::Unknown
+            );
             assert_eq!(may_land(judge(*status, &4u64.to_le_bytes())), unsure, "{status:?}");
         }
         assert!(may_land(Next::Lost), "no answer at all");

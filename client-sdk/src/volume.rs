@@ -1,15 +1,18 @@
 //! An open volume: attach, IO through handles, detach.
 //!
-//! Called by the front ends. A guest's write takes these steps: [`Volume`] (here: limits, checks, ticket, order, statistics) ->
-//! `io.rs` (cut at chunk bounds, placement) -> `attempt.rs` (fence, leader, retries) -> `session.rs` (connection).
-//! Invariants: no IO is sent after detach told the MDS; all handles of a volume share its fate, its seq and its
-//! statistics; every handle has its own connections. Absent: anything about VMs.
+//! Called by the front ends. A guest's write takes these steps: [`Volume`] (here: limits, checks,
+//! ticket, order, statistics) -> `io.rs` (cut at chunk bounds, placement) -> `attempt.rs` (fence,
+//! leader, retries) -> `session.rs` (connection). Invariants: no IO is sent after detach told the
+//! MDS; all handles of a volume share its fate, its seq and its statistics; every handle has its
+//! own connections. Absent: anything about VMs.
 
 use crate::attachment::{AttachInfo, Attachment};
+use crate::attempt::{DataPath, Failure};
 use crate::backup::UnknownRepository;
 use crate::below::{self, BadBelow};
-use crate::attempt::{DataPath, Failure};
-use crate::block_device::{BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, Moment, ReadData};
+use crate::block_device::{
+    BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, Moment, ReadData,
+};
 use crate::cluster::Cluster;
 use crate::gate::Gate;
 use crate::io::{LEN_MAX, check_range};
@@ -29,14 +32,15 @@ use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSeq};
 use ogee_common::limits::{ANCESTRY_DEPTH_MAX, PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX};
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_common::qos::VolumeLimits;
-use ogee_proto::{MdsErrorKind, volume_limits};
 use ogee_proto::data::{Ancestor, LIVE_READ_SEQ};
 use ogee_proto::mds::{AttachGrant, AttachVolumeRequest, DetachVolumeRequest};
+use ogee_proto::{MdsErrorKind, volume_limits};
 use std::future::Future;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 
-/// Copysets whose leaders are connected to ahead of the first IO; the leaders of so many are on nearly every chunkserver of a cluster.
+/// Copysets whose leaders are connected to ahead of the first IO; the leaders of so many are on
+/// nearly every chunkserver of a cluster.
 const WARM_COPYSETS_MAX: usize = 1024;
 
 /// How to open a volume.
@@ -47,7 +51,8 @@ pub enum OpenMode {
         /// Take it from another client that has it attached.
         steal: bool,
     },
-    /// Read and write, as the client that has it attached now; refused (`attached`, `fenced`) if that is not this very client.
+    /// Read and write, as the client that has it attached now; refused (`attached`, `fenced`) if
+    /// that is not this very client.
     Resume,
     /// Read a snapshot, or the live volume while others may write it.
     ReadOnly,
@@ -71,7 +76,8 @@ pub enum OpenError {
         /// What was asked for.
         volume: String,
     },
-    /// It stands on a backup in a repository that this process has no access to: it was not attached, or the attach was given back.
+    /// It stands on a backup in a repository that this process has no access to: it was not
+    /// attached, or the attach was given back.
     #[error("{volume} stands on a backup that this process cannot read")]
     NoRepository {
         /// What was asked for.
@@ -80,7 +86,8 @@ pub enum OpenError {
         #[source]
         source: UnknownRepository,
     },
-    /// The name means another volume by now, and the MDS, of an older build, goes by names. The attach was given back.
+    /// The name means another volume by now, and the MDS, of an older build, goes by names. The
+    /// attach was given back.
     #[error("{volume} is {granted} now, not {wanted}")]
     OtherVolume {
         /// What was asked for.
@@ -111,8 +118,9 @@ fn called_now(name: &VolumeRef, grant: &AttachGrant) -> VolumeRef {
 #[error("detach volume")]
 pub struct DetachError(#[source] pub MdsCallError);
 
-/// An open volume. Clones share the handle with its connections; [`BlockDevice::for_thread`] makes a handle of its own.
-/// A volume that is dropped without [`Volume::detach`] stays attached at the MDS until somebody else takes it.
+/// An open volume. Clones share the handle with its connections; [`BlockDevice::for_thread`] makes
+/// a handle of its own. A volume that is dropped without [`Volume::detach`] stays attached at the
+/// MDS until somebody else takes it.
 #[derive(Debug, Clone)]
 pub struct Volume {
     at: Arc<Attachment>,
@@ -122,26 +130,41 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// Attaches a volume, or a snapshot of one. Connections to chunkservers are made when first needed. A second
-    /// `open` for writing of the same volume through the same [`Cluster`] takes it from the first without being asked
-    /// to steal: to the MDS it is the same client.
+    /// Attaches a volume, or a snapshot of one. Connections to chunkservers are made when first
+    /// needed. A second `open` for writing of the same volume through the same [`Cluster`] takes it
+    /// from the first without being asked to steal: to the MDS it is the same client.
     ///
     /// # Errors
     /// [`OpenError`].
-    pub async fn open(cluster: &Cluster, volume: &VolumeRef, mode: OpenMode) -> Result<Self, OpenError> {
+    pub async fn open(
+        cluster: &Cluster,
+        volume: &VolumeRef,
+        mode: OpenMode,
+    ) -> Result<Self, OpenError> {
         Self::open_as(cluster, None, volume, mode).await
     }
 
-    /// As [`Volume::open`], of the volume with this number or of one of its snapshots, whatever it is called now. `last_name` is what it was
-    /// called when somebody looked: names move, and nobody must be given another volume because of that, or take it from its client.
+    /// As [`Volume::open`], of the volume with this number or of one of its snapshots, whatever it
+    /// is called now. `last_name` is what it was called when somebody looked: names move, and
+    /// nobody must be given another volume because of that, or take it from its client.
     ///
     /// # Errors
     /// [`OpenError`].
-    pub async fn open_known(cluster: &Cluster, volume: VolumeId, last_name: &VolumeRef, mode: OpenMode) -> Result<Self, OpenError> {
+    pub async fn open_known(
+        cluster: &Cluster,
+        volume: VolumeId,
+        last_name: &VolumeRef,
+        mode: OpenMode,
+    ) -> Result<Self, OpenError> {
         Self::open_as(cluster, Some(volume), last_name, mode).await
     }
 
-    async fn open_as(cluster: &Cluster, number: Option<VolumeId>, volume: &VolumeRef, mode: OpenMode) -> Result<Self, OpenError> {
+    async fn open_as(
+        cluster: &Cluster,
+        number: Option<VolumeId>,
+        volume: &VolumeRef,
+        mode: OpenMode,
+    ) -> Result<Self, OpenError> {
         let name = volume.to_string();
         if volume.snapshot.is_some() && mode != OpenMode::ReadOnly {
             return Err(OpenError::SnapshotIsReadOnly { volume: name });
@@ -161,12 +184,17 @@ impl Volume {
             Box::pin(below::look_first(cluster, number, volume)).await?;
         }
         let attach = cluster.mds().attach_volume(request);
-        let grant = attach.await.map_err(|source| OpenError::Attach { volume: name.clone(), source })?;
+        let grant =
+            attach.await.map_err(|source| OpenError::Attach { volume: name.clone(), source })?;
         let granted = grant.volume.as_ref().map_or(0, |volume| volume.id);
         if let Some(wanted) = number.filter(|wanted| wanted.0 != granted) {
             // An MDS of an older build goes by the path.
             below::give_back(cluster, &grant).await;
-            return Err(OpenError::OtherVolume { volume: name, wanted, granted: VolumeId(granted) });
+            return Err(OpenError::OtherVolume {
+                volume: name,
+                wanted,
+                granted: VolumeId(granted),
+            });
         }
         let volume = &called_now(volume, &grant);
         let bad = |field| OpenError::BadGrant { volume: name.clone(), field };
@@ -201,7 +229,8 @@ impl Volume {
         let volume = grant.volume.as_ref().filter(|v| v.id != 0).ok_or("volume")?;
         let writes = mode != OpenMode::ReadOnly;
         let page = u64::from(PAGE_BYTES);
-        let sector_bytes = if volume.sector_bytes == 0 { SECTOR_BYTES } else { volume.sector_bytes };
+        let sector_bytes =
+            if volume.sector_bytes == 0 { SECTOR_BYTES } else { volume.sector_bytes };
         let identity: [u8; 16] = grant.cluster.as_ref().try_into().map_err(|_| "cluster")?;
         let bad = [
             (grant.layer == 0, "layer"),
@@ -218,8 +247,14 @@ impl Volume {
         let live_reader = !writes && name.snapshot.is_none();
         let seq = if live_reader { LIVE_READ_SEQ } else { VolumeSeq(grant.seq) };
         let layer = LayerId(grant.layer);
-        let parent = |a: &ogee_proto::mds::Ancestor| Ancestor { layer: LayerId(a.layer), seq: VolumeSeq(a.seq) };
-        let live = LiveVolume { volume: VolumeId(volume.id), absent_ttl: cluster.0.config.timing.live_layout_ttl };
+        let parent = |a: &ogee_proto::mds::Ancestor| Ancestor {
+            layer: LayerId(a.layer),
+            seq: VolumeSeq(a.seq),
+        };
+        let live = LiveVolume {
+            volume: VolumeId(volume.id),
+            absent_ttl: cluster.0.config.timing.live_layout_ttl,
+        };
         let at = Attachment {
             cluster: cluster.0.clone(),
             info: AttachInfo {
@@ -252,15 +287,16 @@ impl Volume {
         &self.at.info
     }
 
-    /// What is seen, nearest first: the layer with the seq it is read at (of a snapshot, that is the snapshot's moment),
-    /// then its ancestors.
+    /// What is seen, nearest first: the layer with the seq it is read at (of a snapshot, that is
+    /// the snapshot's moment), then its ancestors.
     #[must_use]
     pub fn moments(&self) -> Vec<Moment> {
         self.at.moments().collect()
     }
 
-    /// Whether what is seen can be told from a moment, page by page: it is one of [`Volume::moments`], or earlier in the
-    /// same layer. Of any other everything counts as changed.
+    /// Whether what is seen can be told from a moment, page by page: it is one of
+    /// [`Volume::moments`], or earlier in the same layer. Of any other everything counts as
+    /// changed.
     #[must_use]
     pub fn can_compare(&self, moment: Moment) -> bool {
         self.at.can_compare(moment)
@@ -272,7 +308,8 @@ impl Volume {
         self.at.throttle.limits()
     }
 
-    /// This handle, and those made from it, with another serial in [`DeviceInfo`]; see there for what it may be.
+    /// This handle, and those made from it, with another serial in [`DeviceInfo`]; see there for
+    /// what it may be.
     #[must_use]
     pub fn with_serial(self, serial: &str) -> Self {
         Self { serial: Some(serial.into()), ..self }
@@ -284,21 +321,30 @@ impl Volume {
         self.at.stats.snapshot()
     }
 
-    /// Counts what it holds in the cluster. A question to a copyset for each chunk (16 MiB) of a segment (1 GiB) that was ever written; `told` hears
-    /// after each segment how many are done, of how many. Obeys no limits, and no timeout of IO: it may be dropped at any time.
+    /// Counts what it holds in the cluster. A question to a copyset for each chunk (16 MiB) of a
+    /// segment (1 GiB) that was ever written; `told` hears after each segment how many are done, of
+    /// how many. Obeys no limits, and no timeout of IO: it may be dropped at any time.
     ///
     /// # Errors
-    /// A copyset cannot be asked for good, or the volume was closed. One without a leader is waited for.
+    /// A copyset cannot be asked for good, or the volume was closed. One without a leader is waited
+    /// for.
     pub async fn space(&self, told: impl FnMut(u32, u32)) -> Result<VolumeSpace, IoError> {
         let size = self.info().size_bytes;
         let counted = async {
             let _ticket = self.at.gate.enter_read()?;
             self.path().space(size, told).await
         };
-        counted.await.map_err(|Failure { kind, source }| IoError { kind, verb: "space", offset: 0, len: size, source })
+        counted.await.map_err(|Failure { kind, source }| IoError {
+            kind,
+            verb: "space",
+            offset: 0,
+            len: size,
+            source,
+        })
     }
 
-    /// From now on records which pages are read first, of all handles together, until so many bytes of pages are known. Once for a volume.
+    /// From now on records which pages are read first, of all handles together, until so many bytes
+    /// of pages are known. Once for a volume.
     pub fn record(&self, limit_bytes: u64) {
         // An error means that it is recording already.
         let _ = self.at.recorder.set(Recorder::new(limit_bytes));
@@ -310,8 +356,9 @@ impl Volume {
         self.at.recorder.get().map(Recorder::runs).unwrap_or_default()
     }
 
-    /// Refuses further IO through every handle, waits for IO in flight, and gives the attach back to the MDS. IO that
-    /// cannot end (its copyset has no quorum and there is no IO timeout) is waited for without limit.
+    /// Refuses further IO through every handle, waits for IO in flight, and gives the attach back
+    /// to the MDS. IO that cannot end (its copyset has no quorum and there is no IO timeout) is
+    /// waited for without limit.
     ///
     /// # Errors
     /// [`DetachError`]; the volume is closed for IO either way, and detaching may be tried again.
@@ -339,7 +386,8 @@ impl Volume {
 
     /// Waits until the layout is loaded, as far as the MDS answers.
     pub(crate) async fn load_layout(&self) {
-        let loading = self.at.cluster.control().spawn(control::load_layout(Arc::downgrade(&self.at)));
+        let loading =
+            self.at.cluster.control().spawn(control::load_layout(Arc::downgrade(&self.at)));
         if let Err(error) = loading.await {
             tracing::debug!(target: "controlpath", %error, "load layout");
         }
@@ -405,13 +453,17 @@ impl Volume {
         }
     }
 
-    /// Waits until an IO may begin. What will be refused waits too. To zero what was never written is no work, and a new
-    /// file system does that to the whole disk.
+    /// Waits until an IO may begin. What will be refused waits too. To zero what was never written
+    /// is no work, and a new file system does that to the whole disk.
     async fn throttle(&self, verb: Verb, offset: u64, len: u64) {
         let (lane, bytes) = match verb {
             Verb::Read => (Lane::Read, len.min(LEN_MAX)),
             Verb::Write => (Lane::Write, len.min(LEN_MAX)),
-            Verb::Discard | Verb::WriteZeroes if self.at.layout.is_unplaced(offset..offset.saturating_add(len)) => return,
+            Verb::Discard | Verb::WriteZeroes
+                if self.at.layout.is_unplaced(offset..offset.saturating_add(len)) =>
+            {
+                return;
+            }
             Verb::Discard | Verb::WriteZeroes => (Lane::Write, 0),
             Verb::Flush => return,
         };
@@ -420,7 +472,8 @@ impl Volume {
         }
     }
 
-    /// Runs an IO within the volume's limits and under the policy's time, counts it, and says in its error what it was.
+    /// Runs an IO within the volume's limits and under the policy's time, counts it, and says in
+    /// its error what it was.
     async fn timed<T>(
         &self,
         verb: Verb,
@@ -435,7 +488,9 @@ impl Volume {
                 timer.done(len);
                 Ok(value)
             }
-            Err(Failure { kind, source }) => Err(IoError { kind, verb: verb.as_str(), offset, len, source }),
+            Err(Failure { kind, source }) => {
+                Err(IoError { kind, verb: verb.as_str(), offset, len, source })
+            }
         }
     }
 }
@@ -452,7 +507,10 @@ impl BlockDevice for Volume {
             size_bytes: self.size(),
             read_only: self.at.is_read_only(),
             sector_bytes: self.at.info.sector_bytes,
-            serial: self.serial.as_deref().map_or_else(|| serial(self.at.info.volume), str::to_owned),
+            serial: self
+                .serial
+                .as_deref()
+                .map_or_else(|| serial(self.at.info.volume), str::to_owned),
         }
     }
 
@@ -485,8 +543,8 @@ impl BlockDevice for Volume {
         self.timed(Verb::Write, offset, len, io).await
     }
 
-    /// A write is durable when it completes, so there is nothing to send. Waits for the writes of all handles that
-    /// started before, as `docs/internals/invariants.md` promises.
+    /// A write is durable when it completes, so there is nothing to send. Waits for the writes of
+    /// all handles that started before, as `docs/internals/invariants.md` promises.
     async fn flush(&self) -> Result<(), IoError> {
         let io = async { self.at.gate.settle().await.map_err(Failure::from) };
         self.timed(Verb::Flush, 0, 0, io).await
@@ -500,17 +558,24 @@ impl BlockDevice for Volume {
         self.zero(Verb::WriteZeroes, offset, len).await
     }
 
-    /// By page. The answer ends soon after the second extent began, or after 1 GiB of what was written.
-    /// A moment can be compared with that is one of [`Volume::moments`], or earlier in the same layer; of any other (after
-    /// a rollback: of what was given up) everything counts as changed. So it does where a chunkserver is too old to say.
-    /// One question to a copyset for each chunk (16 MiB) of a segment that was ever written. Counts in no statistics.
-    async fn extents(&self, offset: u64, len: u64, since: Option<Moment>) -> Result<Vec<Extent>, IoError> {
+    /// By page. The answer ends soon after the second extent began, or after 1 GiB of what was
+    /// written. A moment can be compared with that is one of [`Volume::moments`], or earlier in the
+    /// same layer; of any other (after a rollback: of what was given up) everything counts as
+    /// changed. So it does where a chunkserver is too old to say. One question to a copyset for
+    /// each chunk (16 MiB) of a segment that was ever written. Counts in no statistics.
+    async fn extents(
+        &self,
+        offset: u64,
+        len: u64,
+        since: Option<Moment>,
+    ) -> Result<Vec<Extent>, IoError> {
         let io = async {
             self.check(offset, len, u64::MAX)?;
             let _ticket = self.at.gate.enter_read()?;
             self.path().extents(offset, len, since).await
         };
-        let failed = |Failure { kind, source }| IoError { kind, verb: "extents", offset, len, source };
+        let failed =
+            |Failure { kind, source }| IoError { kind, verb: "extents", offset, len, source };
         self.limited(io).await.map_err(failed)
     }
 

@@ -1,12 +1,15 @@
-//! The control task of a write attach: listens to the MDS for holds, new seqs, sizes and limits, that the backup below is needed no more, and the end of the attach.
+//! The control task of a write attach: listens to the MDS for holds, new seqs, sizes and limits,
+//! that the backup below is needed no more, and the end of the attach.
 //!
-//! Runs on the control thread; owned by the `Attachment`, which it knows only weakly. Invariants: IO never waits for
-//! this task unless a hold is under way; when the stream ends, a new one is opened to whoever leads the MDS, for ever;
-//! the acknowledgement of a hold is sent by a task that ends as soon as the hold is over, so none is sent late.
+//! Runs on the control thread; owned by the `Attachment`, which it knows only weakly. Invariants:
+//! IO never waits for this task unless a hold is under way; when the stream ends, a new one is
+//! opened to whoever leads the MDS, for ever; the acknowledgement of a hold is sent by a task that
+//! ends as soon as the hold is over, so none is sent late.
 //!
-//! What it relies on at the MDS: the first message of a stream is the state; when a stream is opened while a hold that
-//! this client acknowledged is pending, the MDS must not count on that acknowledgement any more (bypass instead), for
-//! the state lets go; hold tokens do not repeat across MDS leaders.
+//! What it relies on at the MDS: the first message of a stream is the state; when a stream is
+//! opened while a hold that this client acknowledged is pending, the MDS must not count on that
+//! acknowledgement any more (bypass instead), for the state lets go; hold tokens do not repeat
+//! across MDS leaders.
 
 use crate::attachment::Attachment;
 use crate::gate::Drained;
@@ -14,8 +17,8 @@ use crate::mds_client::{MdsClient, refusal};
 use crate::stats::bump;
 use ogee_common::clock;
 use ogee_common::rng;
-use ogee_proto::{MdsErrorKind, volume_limits};
 use ogee_proto::mds::{AckHoldRequest, AttachEvent, WatchAttachRequest, attach_event::Event};
+use ogee_proto::{MdsErrorKind, volume_limits};
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -55,7 +58,8 @@ pub(crate) fn warm_up(at: &Arc<Attachment>) {
     at.tasks.lock().unwrap_or_else(PoisonError::into_inner).push(task);
 }
 
-/// Loads the whole layout and the replicas of its copysets. What it misses is asked for when needed.
+/// Loads the whole layout and the replicas of its copysets. What it misses is asked for when
+/// needed.
 pub(crate) async fn load_layout(weak: Weak<Attachment>) {
     use ogee_common::{geometry::segment_of, id::ChunkIndex, limits};
     let step = limits::LAYOUT_PREFETCH_SEGMENTS * limits::CHUNKS_PER_SEGMENT;
@@ -144,7 +148,8 @@ impl Watcher {
 
     /// Whether a refusal means that the attach is over; then IO ends too.
     fn is_over(&self, kind: MdsErrorKind) -> bool {
-        let over = matches!(kind, MdsErrorKind::Fenced | MdsErrorKind::NotFound | MdsErrorKind::Attached);
+        let over =
+            matches!(kind, MdsErrorKind::Fenced | MdsErrorKind::NotFound | MdsErrorKind::Attached);
         if over && let Some(at) = self.at.upgrade() {
             tracing::warn!(target: "controlpath", volume = %at.info.name, "the attach was ended by the MDS");
             at.end(true);
@@ -190,7 +195,8 @@ async fn drain_and_acknowledge(at: Weak<Attachment>, token: u64) {
     let began = clock::now();
     let drained = tokio::time::timeout(timing.hold_timeout, strong.gate.drained(token)).await;
     if let Ok(Drained::Yes) = drained {
-        let request = AckHoldRequest { volume: strong.info.volume.0, epoch: strong.info.epoch.0, token };
+        let request =
+            AckHoldRequest { volume: strong.info.volume.0, epoch: strong.info.epoch.0, token };
         let mds = strong.cluster.mds.clone();
         drop(strong);
         match mds.ack_hold(request).await {

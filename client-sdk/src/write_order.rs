@@ -1,16 +1,20 @@
-//! The order of writes to one volume: two that overlap never run at the same time, whatever handles they came by.
+//! The order of writes to one volume: two that overlap never run at the same time, whatever handles
+//! they came by.
 //!
-//! Why this is needed: an answer may be lost, and then the write A is sent once more. A write B to the same place that runs
-//! beside it could land between the two: a reader sees A, B completes, and the repeated A is there again. So B waits until
-//! A has its outcome. `volume.rs` enters every write, discard and write-zeroes here. A front end whose client repeats
-//! requests by itself keeps an order of its own, from the moment it took a request from the socket: an NBD client that
-//! loses a connection sends the write that was not answered on another one, and then something newer to the same place.
+//! Why this is needed: an answer may be lost, and then the write A is sent once more. A write B to
+//! the same place that runs beside it could land between the two: a reader sees A, B completes, and
+//! the repeated A is there again. So B waits until A has its outcome. `volume.rs` enters every
+//! write, discard and write-zeroes here. A front end whose client repeats requests by itself keeps
+//! an order of its own, from the moment it took a request from the socket: an NBD client that loses
+//! a connection sends the write that was not answered on another one, and then something newer to
+//! the same place.
 //!
-//! Invariants: a write waits only for overlapping ones that entered before it, so nobody waits in a circle; whoever
-//! leaves (or is dropped) wakes all that wait for it. Bounded by what front ends have in flight. Cost without overlap:
-//! a lock and a walk over the writes in flight. A write that was given up (IO timeout, dropped future) leaves, and may
-//! still land: its outcome is unknown (`docs/internals/invariants.md`). Absent: reads; a client that reads and
-//! writes one place at once has no order between them.
+//! Invariants: a write waits only for overlapping ones that entered before it, so nobody waits in a
+//! circle; whoever leaves (or is dropped) wakes all that wait for it. Bounded by what front ends
+//! have in flight. Cost without overlap: a lock and a walk over the writes in flight. A write that
+//! was given up (IO timeout, dropped future) leaves, and may still land: its outcome is unknown
+//! (`docs/internals/invariants.md`). Absent: reads; a client that reads and writes one place at
+//! once has no order between them.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -71,7 +75,8 @@ impl WritePlace {
         let mut state = self.order.lock();
         let mine = state.active.get(&self.number)?.range.clone();
         let overlaps = |entry: &Entry| entry.range.start < mine.end && mine.start < entry.range.end;
-        let (_, entry) = state.active.range_mut(..self.number).find(|(_, entry)| overlaps(entry))?;
+        let (_, entry) =
+            state.active.range_mut(..self.number).find(|(_, entry)| overlaps(entry))?;
         let (sender, receiver) = oneshot::channel();
         entry.waiters.push(sender);
         Some(receiver)
@@ -113,7 +118,10 @@ mod tests {
         let first = order.enter(0..10);
         let second = order.enter(5..15);
         let third = order.enter(12..20);
-        assert!(third.turn().now_or_never().is_none(), "it overlaps the second, which waits for the first");
+        assert!(
+            third.turn().now_or_never().is_none(),
+            "it overlaps the second, which waits for the first"
+        );
         drop(first);
         assert!(second.turn().now_or_never().is_some());
         assert!(third.turn().now_or_never().is_none());

@@ -1,4 +1,5 @@
-//! The clock seam: the only place that reads time. A simulation pauses tokio's clock and thereby this one.
+//! The clock seam: the only place that reads time. A simulation pauses tokio's clock and thereby
+//! this one.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

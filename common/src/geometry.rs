@@ -1,4 +1,5 @@
-//! Pure arithmetic of volumes, segments, chunks and pages. No IO. Property-tested against a byte-by-byte oracle.
+//! Pure arithmetic of volumes, segments, chunks and pages. No IO. Property-tested against a
+//! byte-by-byte oracle.
 
 use crate::checksum::PAGE;
 use crate::id::{ChunkIndex, SegmentIndex};
@@ -49,8 +50,8 @@ pub const fn slot_in_segment(chunk: ChunkIndex) -> usize {
     (chunk.0 % CHUNKS_PER_SEGMENT) as usize
 }
 
-/// Cuts `[offset, offset + len)` of a volume at chunk bounds and into spans of at most `span_max` bytes, in order.
-/// `span_max` must be a divisor of the chunk size or at least as large.
+/// Cuts `[offset, offset + len)` of a volume at chunk bounds and into spans of at most `span_max`
+/// bytes, in order. `span_max` must be a divisor of the chunk size or at least as large.
 pub fn chunk_spans(offset: u64, len: u64, span_max: u32) -> impl Iterator<Item = ChunkSpan> {
     let end = offset + len;
     let mut at = offset;
@@ -61,11 +62,15 @@ pub fn chunk_spans(offset: u64, len: u64, span_max: u32) -> impl Iterator<Item =
         let chunk_bytes = u64::from(CHUNK_BYTES);
         let in_chunk = u32::try_from(at % chunk_bytes).expect("a remainder of the chunk size fits");
         let room = (chunk_bytes - u64::from(in_chunk)).min(end - at);
-        // Cut at multiples of span_max inside the chunk, so that retries and neighbours split alike.
+        // Cut at multiples of span_max inside the chunk, so that retries and neighbours split
+        // alike.
         let to_cut = span_max - in_chunk % span_max;
         let len = u32::try_from(room).expect("a chunk's room fits").min(to_cut);
         let span = ChunkSpan {
-            chunk: ChunkIndex(u32::try_from(at / chunk_bytes).expect("volume size is bounded by VOLUME_BYTES_MAX")),
+            chunk: ChunkIndex(
+                u32::try_from(at / chunk_bytes)
+                    .expect("volume size is bounded by VOLUME_BYTES_MAX"),
+            ),
             offset: in_chunk,
             len,
             buffer_offset: at - offset,

@@ -1,7 +1,7 @@
 //! Identities. Each is its own type, so that a layer can never be passed where a volume is meant.
 //!
-//! All are allocated by the MDS, start at 1 and are never reused; 0 is never a valid id. The one exception is
-//! [`ChunkIndex`] and [`SegmentIndex`], which are positions and start at 0.
+//! All are allocated by the MDS, start at 1 and are never reused; 0 is never a valid id. The one
+//! exception is [`ChunkIndex`] and [`SegmentIndex`], which are positions and start at 0.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -46,7 +46,8 @@ id_type!(
     SnapshotGroupId, u64, "group-"
 );
 id_type!(
-    /// A service task: work that one instance of a daemon such as snapclone does, kept by the MDS until it is done.
+    /// A service task: work that one instance of a daemon such as snapclone does, kept by the MDS
+    /// until it is done.
     ServiceTaskId, u64, "task-"
 );
 id_type!(
@@ -94,6 +95,7 @@ id_type!(
     SessionId, u64, "session-"
 );
 id_type!(
-    /// Counts the connections of one session to one chunkserver, from 1; a newer one retires older ones.
+    /// Counts the connections of one session to one chunkserver, from 1; a newer one retires older
+    /// ones.
     ConnectionGeneration, u64, "gen-"
 );

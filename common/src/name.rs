@@ -1,4 +1,5 @@
-//! Names that people give: paths of volumes, `volume@snapshot` references, owners. Parsed once, at the edge.
+//! Names that people give: paths of volumes, `volume@snapshot` references, owners. Parsed once, at
+//! the edge.
 
 use crate::limits::{NAME_BYTES_MAX, PATH_BYTES_MAX, PATH_DEPTH_MAX};
 use std::fmt;
@@ -26,12 +27,19 @@ impl fmt::Display for NameError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Empty => write!(f, "a name is empty; write it as name or folder/name"),
-            Self::TooLong => write!(f, "longer than {NAME_BYTES_MAX} bytes a name or {PATH_BYTES_MAX} bytes in all"),
+            Self::TooLong => write!(
+                f,
+                "longer than {NAME_BYTES_MAX} bytes a name or {PATH_BYTES_MAX} bytes in all"
+            ),
             Self::TooDeep => write!(f, "deeper than {PATH_DEPTH_MAX} folders"),
-            Self::BadCharacter(c) => write!(f, "{c:?} is not allowed; use letters, digits, '.', '_' and '-'"),
+            Self::BadCharacter(c) => {
+                write!(f, "{c:?} is not allowed; use letters, digits, '.', '_' and '-'")
+            }
             Self::Dots => write!(f, "'.' and '..' are not names"),
             Self::UnexpectedSnapshot => write!(f, "a volume is wanted here, not volume@snapshot"),
-            Self::MissingSnapshot => write!(f, "a snapshot is wanted here, written volume@snapshot"),
+            Self::MissingSnapshot => {
+                write!(f, "a snapshot is wanted here, written volume@snapshot")
+            }
         }
     }
 }

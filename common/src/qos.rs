@@ -1,9 +1,9 @@
 //! Limits of a volume: how many IOs and bytes a second it may do, and how much more after a rest.
 //!
-//! Chosen on the command line, kept by the MDS in a row of the volume, applied by the client SDK to itself
-//! (`client-sdk/src/token_bucket.rs`). Invariants: the order of [`LimitKind`] is part of the MDS's row format, new kinds
-//! come at the end with a new version of that row; limits that passed [`RateLimit::check`] let every IO pass in the end.
-//! Absent: time, and what an IO costs.
+//! Chosen on the command line, kept by the MDS in a row of the volume, applied by the client SDK to
+//! itself (`client-sdk/src/token_bucket.rs`). Invariants: the order of [`LimitKind`] is part of the
+//! MDS's row format, new kinds come at the end with a new version of that row; limits that passed
+//! [`RateLimit::check`] let every IO pass in the end. Absent: time, and what an IO costs.
 
 use crate::limits::{
     QOS_BURST_SECONDS_MAX, QOS_BYTES_PER_SECOND_MAX, QOS_BYTES_PER_SECOND_MIN, QOS_IOPS_MAX,
@@ -29,8 +29,14 @@ pub enum LimitKind {
 
 impl LimitKind {
     /// Every kind, in the order of [`VolumeLimits`].
-    pub const ALL: [Self; 6] =
-        [Self::Iops, Self::ReadIops, Self::WriteIops, Self::Bytes, Self::ReadBytes, Self::WriteBytes];
+    pub const ALL: [Self; 6] = [
+        Self::Iops,
+        Self::ReadIops,
+        Self::WriteIops,
+        Self::Bytes,
+        Self::ReadBytes,
+        Self::WriteBytes,
+    ];
 
     /// As in JSON and messages.
     #[must_use]
@@ -153,7 +159,10 @@ impl VolumeLimits {
     /// The kinds that are limited.
     pub fn set(&self) -> impl Iterator<Item = (LimitKind, RateLimit)> {
         let limits = *self;
-        LimitKind::ALL.into_iter().map(move |kind| (kind, limits.get(kind))).filter(|(_, limit)| !limit.is_none())
+        LimitKind::ALL
+            .into_iter()
+            .map(move |kind| (kind, limits.get(kind)))
+            .filter(|(_, limit)| !limit.is_none())
     }
 }
 
@@ -184,7 +193,9 @@ impl LimitChanges {
     /// The limits after the changes.
     #[must_use]
     pub fn apply(&self, to: VolumeLimits) -> VolumeLimits {
-        let changed = |limits: VolumeLimits, kind| self.get(kind).map_or(limits, |limit| limits.with(kind, limit));
+        let changed = |limits: VolumeLimits, kind| {
+            self.get(kind).map_or(limits, |limit| limits.with(kind, limit))
+        };
         LimitKind::ALL.into_iter().fold(to, changed)
     }
 
@@ -194,7 +205,9 @@ impl LimitChanges {
     /// The first kind whose limit is wrong, and why.
     pub fn check(&self) -> Result<(), (LimitKind, LimitProblem)> {
         LimitKind::ALL.into_iter().try_for_each(|kind| {
-            self.get(kind).map_or(Ok(()), |limit| limit.check(kind)).map_err(|problem| (kind, problem))
+            self.get(kind)
+                .map_or(Ok(()), |limit| limit.check(kind))
+                .map_err(|problem| (kind, problem))
         })
     }
 }
@@ -236,13 +249,17 @@ mod tests {
 
     #[test]
     fn changes_leave_other_kinds_alone() {
-        let before = VolumeLimits::NONE.with(LimitKind::Iops, limit(5, 0, 0)).with(LimitKind::Bytes, limit(1 << 20, 0, 0));
-        let changes = LimitChanges::default().with(LimitKind::Iops, RateLimit::NONE).with(LimitKind::WriteIops, limit(7, 0, 0));
+        let before = VolumeLimits::NONE
+            .with(LimitKind::Iops, limit(5, 0, 0))
+            .with(LimitKind::Bytes, limit(1 << 20, 0, 0));
+        let changes = LimitChanges::default()
+            .with(LimitKind::Iops, RateLimit::NONE)
+            .with(LimitKind::WriteIops, limit(7, 0, 0));
         let after = changes.apply(before);
-        assert_eq!(after.set().collect::<Vec<_>>(), [
-            (LimitKind::WriteIops, limit(7, 0, 0)),
-            (LimitKind::Bytes, limit(1 << 20, 0, 0)),
-        ]);
+        assert_eq!(
+            after.set().collect::<Vec<_>>(),
+            [(LimitKind::WriteIops, limit(7, 0, 0)), (LimitKind::Bytes, limit(1 << 20, 0, 0)),]
+        );
         assert!(LimitChanges::default().is_empty() && !changes.is_empty());
         assert_eq!(LimitChanges::default().apply(before), before);
         let wrong = changes.with(LimitKind::ReadBytes, limit(1, 0, 0));

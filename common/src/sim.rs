@@ -1,11 +1,12 @@
-//! What a deterministic simulation tells the code that runs inside it. Used by the few seams that a thread-local can serve: the wall
-//! clock, blocking work, observation of Raft, and planted bugs.
+//! What a deterministic simulation tells the code that runs inside it. Used by the few seams that a
+//! thread-local can serve: the wall clock, blocking work, observation of Raft, and planted bugs.
 //!
-//! A simulation runs all processes of a cluster on one thread, one after the other, each on a runtime of its own with a paused clock,
-//! and says so to this module on that thread. Invariants: on a thread that was never told, every question is answered with "no" (one
-//! look at a thread-local), so production behaves as if this module did not exist; only the simulation calls the functions that
-//! tell (`ogee-sim`; checked by `common/tests/tidy.rs`). Absent: network (`ogee_proto::net`) and disk (`ogee_disk`), which have
-//! their own seams of the same kind.
+//! A simulation runs all processes of a cluster on one thread, one after the other, each on a
+//! runtime of its own with a paused clock, and says so to this module on that thread. Invariants:
+//! on a thread that was never told, every question is answered with "no" (one look at a
+//! thread-local), so production behaves as if this module did not exist; only the simulation calls
+//! the functions that tell (`ogee-sim`; checked by `common/tests/tidy.rs`). Absent: network
+//! (`ogee_proto::net`) and disk (`ogee_disk`), which have their own seams of the same kind.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -92,7 +93,8 @@ pub fn running() -> bool {
     NOW.get().is_some()
 }
 
-/// The time of the simulated world, nanoseconds; each call gives a later one, so that events can be ordered. `None` outside.
+/// The time of the simulated world, nanoseconds; each call gives a later one, so that events can be
+/// ordered. `None` outside.
 #[must_use]
 pub fn tick_ns() -> Option<u64> {
     let now = NOW.get()?;
@@ -100,7 +102,8 @@ pub fn tick_ns() -> Option<u64> {
     Some(now)
 }
 
-/// Sets the time of the simulated world; it never goes back. From the first call on this thread runs a simulation.
+/// Sets the time of the simulated world; it never goes back. From the first call on this thread
+/// runs a simulation.
 pub fn set_ns(now: u64) {
     NOW.set(Some(NOW.get().unwrap_or(0).max(now)));
 }
@@ -129,13 +132,16 @@ pub fn take_seen() -> Vec<Seen> {
     SEEN.take()
 }
 
-/// Runs work that may wait for a device: on tokio's blocking pool, or in a simulation on a task of the same thread, so that the order of
-/// events does not depend on the machine.
-pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+/// Runs work that may wait for a device: on tokio's blocking pool, or in a simulation on a task of
+/// the same thread, so that the order of events does not depend on the machine.
+pub fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
     if running() { tokio::spawn(async move { work() }) } else { tokio::task::spawn_blocking(work) }
 }
 
-/// How long a log write takes in a simulation, and how much of it would have reached the disk when it is cut off: both drawn anew.
+/// How long a log write takes in a simulation, and how much of it would have reached the disk when
+/// it is cut off: both drawn anew.
 #[must_use]
 pub fn log_write() -> (Duration, f64) {
     (crate::rng::jitter(Duration::from_micros(1500)), crate::rng::share())

@@ -7,12 +7,27 @@ use std::path::{Path, PathBuf};
 const FILE_LINES_MAX: usize = 800;
 /// Folders whose paths documents name.
 const FOLDERS: [&str; 14] = [
-    "common", "proto", "client-sdk", "vhost-blk", "nbd", "snapclone", "server", "host", "cli",
-    "vm-tests", "docs", "scripts", "packaging", ".ci",
+    "common",
+    "proto",
+    "client-sdk",
+    "vhost-blk",
+    "nbd",
+    "snapclone",
+    "server",
+    "host",
+    "cli",
+    "vm-tests",
+    "docs",
+    "scripts",
+    "packaging",
+    ".ci",
 ];
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate lies in the workspace").to_owned()
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .expect("the crate lies in the workspace")
+        .to_owned()
 }
 
 fn files(dir: &Path, extension: &str, out: &mut Vec<PathBuf>) {
@@ -37,7 +52,8 @@ fn sources() -> Vec<(String, String)> {
         let name = p.strip_prefix(root()).expect("below the root").to_string_lossy().into_owned();
         (name, fs::read_to_string(p).expect("UTF-8"))
     };
-    let mut all: Vec<_> = paths.iter().map(text).filter(|(name, _)| !name.ends_with("tidy.rs")).collect();
+    let mut all: Vec<_> =
+        paths.iter().map(text).filter(|(name, _)| !name.ends_with("tidy.rs")).collect();
     all.sort();
     assert!(all.len() > 50, "the walk found only {} files", all.len());
     all
@@ -53,20 +69,26 @@ fn report(what: &str, bad: &[String]) {
 
 #[test]
 fn every_file_says_what_it_is() {
-    let bad: Vec<_> = sources().into_iter().filter(|(_, t)| !t.starts_with("//!")).map(|(n, _)| n).collect();
+    let bad: Vec<_> =
+        sources().into_iter().filter(|(_, t)| !t.starts_with("//!")).map(|(n, _)| n).collect();
     report("files without module documentation", &bad);
 }
 
 #[test]
 fn no_file_is_too_big() {
-    let too_big = |(n, t): &(String, String)| !n.contains("/tests") && production_lines(t) > FILE_LINES_MAX;
+    let too_big =
+        |(n, t): &(String, String)| !n.contains("/tests") && production_lines(t) > FILE_LINES_MAX;
     let bad: Vec<_> = sources().into_iter().filter(too_big).map(|(n, _)| n).collect();
     report("files too big to hold in the head", &bad);
 }
 
 #[test]
 fn third_party_engines_are_named_in_one_place() {
-    let homes = [("openraft::", "server/raft/"), ("rocksdb::", "server/disk/"), ("io_uring::", "server/disk/")];
+    let homes = [
+        ("openraft::", "server/raft/"),
+        ("rocksdb::", "server/disk/"),
+        ("io_uring::", "server/disk/"),
+    ];
     let mut bad = vec![];
     for (name, text) in sources() {
         for (engine, home) in homes {
@@ -80,7 +102,8 @@ fn third_party_engines_are_named_in_one_place() {
 
 #[test]
 fn unsafe_code_is_contained() {
-    // A test that drives a foreign library, whose interface takes raw memory; a test that stands in for two functions of the C library.
+    // A test that drives a foreign library, whose interface takes raw memory; a test that stands in
+    // for two functions of the C library.
     let homes = [
         "server/disk/src/io.rs",
         "server/disk/src/cold_reads.rs",
@@ -89,7 +112,9 @@ fn unsafe_code_is_contained() {
         "vm-tests/tests/sim/entropy.rs",
     ];
     let allows = |text: &str| {
-        let allowing = |l: &str| l.starts_with("#![allow(unsafe_code)") || l.starts_with("#[allow(unsafe_code)");
+        let allowing = |l: &str| {
+            l.starts_with("#![allow(unsafe_code)") || l.starts_with("#[allow(unsafe_code)")
+        };
         text.lines().any(|l| allowing(l.trim_start()))
     };
     let elsewhere = |(n, t): &(String, String)| allows(t) && !homes.contains(&n.as_str());
@@ -100,7 +125,9 @@ fn unsafe_code_is_contained() {
 #[test]
 fn only_the_simulation_switches_itself_on() {
     let switches = ["sim::plant(", "sim::set_ns(", "use_wire(Some", "ogee_disk::simulate("];
-    let elsewhere = |(n, t): &(String, String)| !n.starts_with("vm-tests/tests/sim/") && switches.iter().any(|s| t.contains(s));
+    let elsewhere = |(n, t): &(String, String)| {
+        !n.starts_with("vm-tests/tests/sim/") && switches.iter().any(|s| t.contains(s))
+    };
     let bad: Vec<_> = sources().into_iter().filter(elsewhere).map(|(n, _)| n).collect();
     report("files that switch the simulation on", &bad);
 }
@@ -119,16 +146,29 @@ fn every_queue_is_bounded_and_no_test_is_ignored() {
     report("unbounded channels or ignored tests", &bad);
 }
 
-/// The trees of tests that start processes are named in the Makefile: one that is not named never runs.
+/// The trees of tests that start processes are named in the Makefile: one that is not named never
+/// runs.
 #[test]
 fn the_gate_runs_every_test_of_processes_and_guests() {
     let makefile = fs::read_to_string(root().join("Makefile")).expect("a Makefile");
     let named: Vec<&str> = makefile.split_whitespace().collect();
     let runs = |name: &str| named.windows(2).any(|w| w == ["--test", name]);
-    let folder = |n: &str| Some(n.strip_prefix("vm-tests/tests/").or(n.strip_prefix("cli/tests/"))?.split(['.', '/']).next()?.to_owned());
-    let trees: std::collections::BTreeSet<String> = sources().iter().filter_map(|(n, _)| folder(n)).collect();
+    let folder = |n: &str| {
+        Some(
+            n.strip_prefix("vm-tests/tests/")
+                .or(n.strip_prefix("cli/tests/"))?
+                .split(['.', '/'])
+                .next()?
+                .to_owned(),
+        )
+    };
+    let trees: std::collections::BTreeSet<String> =
+        sources().iter().filter_map(|(n, _)| folder(n)).collect();
     assert!(trees.len() > 5, "only {trees:?} were found");
-    report("tests that the Makefile does not name", &trees.into_iter().filter(|name| !runs(name)).collect::<Vec<_>>());
+    report(
+        "tests that the Makefile does not name",
+        &trees.into_iter().filter(|name| !runs(name)).collect::<Vec<_>>(),
+    );
 }
 
 /// A file in a tree of tests that is no module of it is never compiled.
@@ -136,12 +176,18 @@ fn the_gate_runs_every_test_of_processes_and_guests() {
 fn every_file_of_a_tree_of_tests_is_in_it() {
     let sources = sources();
     let is_lost = |(name, _): &&(String, String)| {
-        let Some((tree, file)) = name.rsplit_once('/').filter(|(tree, _)| tree.contains("/tests/")) else { return false };
+        let Some((tree, file)) = name.rsplit_once('/').filter(|(tree, _)| tree.contains("/tests/"))
+        else {
+            return false;
+        };
         let main = sources.iter().find(|(n, _)| *n == format!("{tree}/main.rs"));
         let module = format!("mod {};", file.trim_end_matches(".rs"));
         file != "main.rs" && main.is_some_and(|(_, text)| !text.contains(&module))
     };
-    report("files that no tree of tests has", &sources.iter().filter(is_lost).map(|(n, _)| n.clone()).collect::<Vec<_>>());
+    report(
+        "files that no tree of tests has",
+        &sources.iter().filter(is_lost).map(|(n, _)| n.clone()).collect::<Vec<_>>(),
+    );
 }
 
 #[test]
@@ -153,9 +199,13 @@ fn paths_named_in_documents_exist() {
         let text = fs::read_to_string(&document).expect("UTF-8");
         for quoted in text.split('`').skip(1).step_by(2) {
             let plain = !quoted.contains(|c: char| c.is_whitespace() || "<>{}*$~:@=|".contains(c));
-            let ours = quoted.contains('/') && FOLDERS.contains(&quoted.split('/').next().unwrap_or_default());
+            let ours = quoted.contains('/')
+                && FOLDERS.contains(&quoted.split('/').next().unwrap_or_default());
             if plain && ours && !root().join(quoted).exists() {
-                bad.push(format!("{}: {quoted}", document.strip_prefix(root()).expect("below the root").display()));
+                bad.push(format!(
+                    "{}: {quoted}",
+                    document.strip_prefix(root()).expect("below the root").display()
+                ));
             }
         }
     }

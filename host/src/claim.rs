@@ -1,28 +1,33 @@
-//! The claim of a daemon on its socket: a locked file beside it that names the client by which the daemon attached its volume.
+//! The claim of a daemon on its socket: a locked file beside it that names the client by which the
+//! daemon attached its volume.
 //!
-//! A daemon that was killed is still attached at the MDS, which gives it up after some seconds; so long the guest would wait. The
-//! daemon that follows on the same socket finds the lock free, so its predecessor is dead, and attaches as the same client:
-//! the MDS lets that pass at once. The attach epoch rises all the same, so what the dead one sent is fenced.
+//! A daemon that was killed is still attached at the MDS, which gives it up after some seconds; so
+//! long the guest would wait. The daemon that follows on the same socket finds the lock free, so
+//! its predecessor is dead, and attaches as the same client: the MDS lets that pass at once. The
+//! attach epoch rises all the same, so what the dead one sent is fenced.
 //!
 //! ```text
 //! PATH.sock.client, mode 0600:   ogee-client 1 / volume / id / volume's number / named / attaches FIRST LAST / guest MARK
 //! (one line each; numbers have 16 hexadecimal digits)
 //! ```
 //!
-//! The number tells that the name means the same volume still: the guest of a dead daemon has requests in flight for that one. It is there if the
-//! daemon serves one volume (`vhost/single.rs`), and not in files of older daemons, which read no further than the id.
+//! The number tells that the name means the same volume still: the guest of a dead daemon has
+//! requests in flight for that one. It is there if the daemon serves one volume
+//! (`vhost/single.rs`), and not in files of older daemons, which read no further than the id.
 //!
-//! `named` says that every guest of this socket knows which volume it was served: its in-flight memory has the number, and
-//! the server refuses a guest that comes back to another volume. Then a volume that was made anew under the old name is
-//! served at once. Guests of older daemons know nothing, so without this line such a volume is refused: one of them may wait.
+//! `named` says that every guest of this socket knows which volume it was served: its in-flight
+//! memory has the number, and the server refuses a guest that comes back to another volume. Then a
+//! volume that was made anew under the old name is served at once. Guests of older daemons know
+//! nothing, so without this line such a volume is refused: one of them may wait.
 //!
-//! `attaches` are the first and the last attach by daemons of this socket between which nobody else wrote the volume or
-//! rolled it back. A guest that waits here may go on if it was served under one of them ([`ogee_vhost_blk::Identity`]).
+//! `attaches` are the first and the last attach by daemons of this socket between which nobody else
+//! wrote the volume or rolled it back. A guest that waits here may go on if it was served under one
+//! of them ([`ogee_vhost_blk::Identity`]).
 //!
 //! `guest` is the process that connected last (`process.rs`). While it runs, it may wait here.
 //!
-//! Invariants: the id in the file is used only under its lock and for the volume it was written for; a file that is not ours is
-//! not touched; the file goes when the volume is given back and no
+//! Invariants: the id in the file is used only under its lock and for the volume it was written
+//! for; a file that is not ours is not touched; the file goes when the volume is given back and no
 //! guest waits for it, and stays while it is or may be attached.
 
 use crate::error::{CliError, ErrorKind};
@@ -74,7 +79,8 @@ pub struct Claim {
 pub enum Follows {
     /// Nobody, or one that served the same volume.
     Itself,
-    /// One that served another volume: this daemon is another client ([`Claim::client`] has changed).
+    /// One that served another volume: this daemon is another client ([`Claim::client`] has
+    /// changed).
     Another,
 }
 
@@ -92,7 +98,8 @@ impl Claim {
     /// Claims `socket` for a daemon that will attach `volume`.
     ///
     /// # Errors
-    /// Another process serves the socket ([`ErrorKind::Conflict`]), there is a file that is not ours, or the file system refuses.
+    /// Another process serves the socket ([`ErrorKind::Conflict`]), there is a file that is not
+    /// ours, or the file system refuses.
     pub fn take(socket: &Path, volume: &str) -> Result<Self, CliError> {
         let path = Self::path_beside(socket);
         let file = Self::lock(&path, socket)?;
@@ -104,7 +111,17 @@ impl Claim {
         let before = same.as_ref().and_then(|found| found.volume_id);
         let attaches = same.as_ref().and_then(|found| found.attaches);
         let guest = same.as_ref().and_then(|found| found.guest.clone());
-        let claim = Self { client, path, volume: volume.to_owned(), file, before, is_new, is_named, attaches, guest };
+        let claim = Self {
+            client,
+            path,
+            volume: volume.to_owned(),
+            file,
+            before,
+            is_new,
+            is_named,
+            attaches,
+            guest,
+        };
         if same.is_none() {
             claim.write()?;
         }
@@ -114,8 +131,8 @@ impl Claim {
     /// Says which volume is meant, by its number at the MDS.
     ///
     /// # Errors
-    /// The dead predecessor served another one under this name, and a guest of it may wait that does not know
-    /// ([`ErrorKind::Conflict`]); or the file cannot be written.
+    /// The dead predecessor served another one under this name, and a guest of it may wait that
+    /// does not know ([`ErrorKind::Conflict`]); or the file cannot be written.
     pub fn identify(&mut self, volume_id: VolumeId) -> Result<Follows, CliError> {
         let follows = match self.before {
             Some(before) if before == volume_id => return Ok(Follows::Itself),
@@ -126,7 +143,8 @@ impl Claim {
                 Follows::Another
             }
             Some(before) => {
-                let (volume, now, was, path) = (&self.volume, volume_id.0, before.0, self.path.display());
+                let (volume, now, was, path) =
+                    (&self.volume, volume_id.0, before.0, self.path.display());
                 let text = format!(
                     "{volume} is another volume now ({now}, was {was}), and a client of the one that was served may wait here: end it, then remove {path}"
                 );
@@ -138,7 +156,8 @@ impl Claim {
         Ok(follows)
     }
 
-    /// The first and the last attach under which a guest that waits here may have been served; `None`: not known.
+    /// The first and the last attach under which a guest that waits here may have been served;
+    /// `None`: not known.
     pub fn attaches(&self) -> Option<(u64, u64)> {
         self.attaches
     }
@@ -163,8 +182,8 @@ impl Claim {
         self.guest.as_deref().is_some_and(process::runs)
     }
 
-    /// Writes all that is known over what is there. That is as long as the beginning of it, and nearly always the same:
-    /// a death on the way loses nothing.
+    /// Writes all that is known over what is there. That is as long as the beginning of it, and
+    /// nearly always the same: a death on the way loses nothing.
     fn save(&self) -> Result<(), CliError> {
         let failed = |e| CliError::file("write", &self.path, e);
         let mut text = self.text();
@@ -184,8 +203,9 @@ impl Claim {
         self.file.set_len(text.len() as u64).map_err(failed)
     }
 
-    /// As [`Claim::identify`], for clients that do not know which volume they were served: NBD has no word for it, and the kernel connects again by itself. So
-    /// a name that means another volume by now is refused.
+    /// As [`Claim::identify`], for clients that do not know which volume they were served: NBD has
+    /// no word for it, and the kernel connects again by itself. So a name that means another volume
+    /// by now is refused.
     ///
     /// # Errors
     /// The same.
@@ -194,16 +214,35 @@ impl Claim {
         self.identify(volume_id).map(drop)
     }
 
-    /// The claim of a daemon that has handed its work and this file over: its lock is held as long as any process has the file open.
+    /// The claim of a daemon that has handed its work and this file over: its lock is held as long
+    /// as any process has the file open.
     ///
     /// # Errors
     /// The file cannot be read, or is not ours.
-    pub fn handed_over(socket: &Path, volume: &str, file: File, client: u64) -> Result<Self, CliError> {
+    pub fn handed_over(
+        socket: &Path,
+        volume: &str,
+        file: File,
+        client: u64,
+    ) -> Result<Self, CliError> {
         let path = Self::path_beside(socket);
         let found = Self::read(&file, &path)?;
-        let (before, attaches) = (found.as_ref().and_then(|found| found.volume_id), found.as_ref().and_then(|found| found.attaches));
+        let (before, attaches) = (
+            found.as_ref().and_then(|found| found.volume_id),
+            found.as_ref().and_then(|found| found.attaches),
+        );
         let guest = found.as_ref().and_then(|found| found.guest.clone());
-        Ok(Self { path, volume: volume.to_owned(), file, client, before, is_new: false, is_named: found.is_some_and(|found| found.is_named), attaches, guest })
+        Ok(Self {
+            path,
+            volume: volume.to_owned(),
+            file,
+            client,
+            before,
+            is_new: false,
+            is_named: found.is_some_and(|found| found.is_named),
+            attaches,
+            guest,
+        })
     }
 
     /// [`Claim::attaches`] of the daemon that serves `socket`, before it hands over.
@@ -217,7 +256,9 @@ impl Claim {
     /// # Errors
     /// No file descriptor.
     pub fn file(&self) -> Result<File, CliError> {
-        self.file.try_clone().map_err(|e| CliError::caused(ErrorKind::Failure, "duplicate the claim", e))
+        self.file
+            .try_clone()
+            .map_err(|e| CliError::caused(ErrorKind::Failure, "duplicate the claim", e))
     }
 
     fn path_beside(socket: &Path) -> PathBuf {
@@ -243,8 +284,8 @@ impl Claim {
         }
     }
 
-    /// The volume is given back. The file goes, unless a guest waits here for the next daemon: `guest` says whether one
-    /// was there to the end, and nothing if none came.
+    /// The volume is given back. The file goes, unless a guest waits here for the next daemon:
+    /// `guest` says whether one was there to the end, and nothing if none came.
     pub fn given_back_by_guest(&self, guest: Option<bool>) {
         // One that has not come back from an earlier daemon still waits.
         if !guest.unwrap_or(!self.is_new) {
@@ -260,8 +301,14 @@ impl Claim {
     }
 
     fn lock(path: &Path, socket: &Path) -> Result<File, CliError> {
-        let in_use = || CliError::new(ErrorKind::Conflict, format!("{}: another process serves this socket", socket.display()));
-        let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let in_use = || {
+            CliError::new(
+                ErrorKind::Conflict,
+                format!("{}: another process serves this socket", socket.display()),
+            )
+        };
+        let directory =
+            path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         if !directory.is_dir() {
             let text = format!("listen on {}: there is no such directory", socket.display());
             return Err(CliError::new(ErrorKind::NotFound, text));
@@ -269,7 +316,13 @@ impl Claim {
         let flags = i32::try_from(OFlags::NOFOLLOW.bits()).unwrap_or_default();
         for _ in 0..ATTEMPTS {
             let mut options = File::options();
-            options.read(true).write(true).create(true).truncate(false).mode(0o600).custom_flags(flags);
+            options
+                .read(true)
+                .write(true)
+                .create(true)
+                .truncate(false)
+                .mode(0o600)
+                .custom_flags(flags);
             let file = options.open(path).map_err(|e| CliError::file("open", path, e))?;
             match file_lock::take(&file, file_lock::BRIEF) {
                 Ok(()) => {}
@@ -277,7 +330,9 @@ impl Claim {
                 Err(TryLockError::Error(e)) => return Err(CliError::file("lock", path, e)),
             }
             let ours = file.metadata().map_err(|e| CliError::file("look at", path, e))?;
-            if fs::symlink_metadata(path).is_ok_and(|now| (now.dev(), now.ino()) == (ours.dev(), ours.ino())) {
+            if fs::symlink_metadata(path)
+                .is_ok_and(|now| (now.dev(), now.ino()) == (ours.dev(), ours.ino()))
+            {
                 return Ok(file);
             }
         }
@@ -288,30 +343,50 @@ impl Claim {
     fn read(mut file: &File, path: &Path) -> Result<Option<Found>, CliError> {
         let mut text = String::new();
         file.rewind().map_err(|e| CliError::file("read", path, e))?;
-        file.take(FILE_BYTES_MAX).read_to_string(&mut text).map_err(|e| CliError::file("read", path, e))?;
+        file.take(FILE_BYTES_MAX)
+            .read_to_string(&mut text)
+            .map_err(|e| CliError::file("read", path, e))?;
         file.rewind().map_err(|e| CliError::file("read", path, e))?;
         if text.is_empty() {
             return Ok(None);
         }
         let mut lines = text.lines();
-        let (magic, volume, client, number) = (lines.next(), lines.next(), lines.next(), lines.next());
-        let client = client.and_then(|hex| u64::from_str_radix(hex, 16).ok()).filter(|client| *client != 0);
+        let (magic, volume, client, number) =
+            (lines.next(), lines.next(), lines.next(), lines.next());
+        let client =
+            client.and_then(|hex| u64::from_str_radix(hex, 16).ok()).filter(|client| *client != 0);
         match (magic, volume, client) {
             (Some(MAGIC), Some(volume), Some(client)) => {
                 // Not one that was cut short.
-                let number = number.filter(|hex| hex.len() == 16).and_then(|hex| u64::from_str_radix(hex, 16).ok());
+                let number = number
+                    .filter(|hex| hex.len() == 16)
+                    .and_then(|hex| u64::from_str_radix(hex, 16).ok());
                 let rest: Vec<_> = lines.filter(|_| number.is_some()).collect();
                 let is_named = rest.contains(&NAMED);
-                let attaches = rest.iter().find_map(|line| line.strip_prefix(ATTACHES)?.split_once(' '));
+                let attaches =
+                    rest.iter().find_map(|line| line.strip_prefix(ATTACHES)?.split_once(' '));
                 let hex = |text| u64::from_str_radix(text, 16).ok();
-                let attaches = attaches.filter(|(_, last)| last.len() == 16).and_then(|(first, last)| Some((hex(first)?, hex(last)?)));
-                let guest = rest.iter().find_map(|line| line.strip_prefix(GUEST)).map(str::to_owned);
-                Ok(Some(Found { volume: volume.to_owned(), client, volume_id: number.map(VolumeId), is_named, attaches, guest }))
+                let attaches = attaches
+                    .filter(|(_, last)| last.len() == 16)
+                    .and_then(|(first, last)| Some((hex(first)?, hex(last)?)));
+                let guest =
+                    rest.iter().find_map(|line| line.strip_prefix(GUEST)).map(str::to_owned);
+                Ok(Some(Found {
+                    volume: volume.to_owned(),
+                    client,
+                    volume_id: number.map(VolumeId),
+                    is_named,
+                    attaches,
+                    guest,
+                }))
             }
             // Cut short: its writer died before it attached.
             (Some(MAGIC), _, _) => Ok(None),
             _ => {
-                let text = format!("{}: not a file of ogee; remove it, or use another socket path", path.display());
+                let text = format!(
+                    "{}: not a file of ogee; remove it, or use another socket path",
+                    path.display()
+                );
                 Err(CliError::new(ErrorKind::Conflict, text))
             }
         }
@@ -353,7 +428,11 @@ mod tests {
         other.given_back();
         assert_eq!(fs::read_dir(dir.path()).expect("the folder").count(), 0);
         Claim::take(&socket, "vm1").expect("nobody else").not_attached();
-        assert_eq!(fs::read_dir(dir.path()).expect("the folder").count(), 0, "nothing is left of a failed first start");
+        assert_eq!(
+            fs::read_dir(dir.path()).expect("the folder").count(),
+            0,
+            "nothing is left of a failed first start"
+        );
     }
 
     #[test]
@@ -366,7 +445,10 @@ mod tests {
         next.identify(VolumeId(7)).expect("it did not say which volume");
         next.identify(VolumeId(7)).expect("once more");
         drop(next); // as a kill does
-        assert_eq!(fs::read_to_string(&path).expect("the file"), "ogee-client 1\nvm1\n0000000000000012\n0000000000000007\n");
+        assert_eq!(
+            fs::read_to_string(&path).expect("the file"),
+            "ogee-client 1\nvm1\n0000000000000012\n0000000000000007\n"
+        );
         let mut next = Claim::take(&socket, "vm1").expect("the first one is dead");
         assert_eq!(next.client(), 0x12);
         next.identify(VolumeId(7)).expect("the same volume");
@@ -389,11 +471,20 @@ mod tests {
         assert_eq!(first.identify(VolumeId(7)).expect("a new socket"), Follows::Itself);
         let client = first.client();
         drop(first); // as a kill does
-        for (volume, follows) in [(7, Follows::Itself), (8, Follows::Another), (8, Follows::Itself), (9, Follows::Another)] {
+        for (volume, follows) in [
+            (7, Follows::Itself),
+            (8, Follows::Another),
+            (8, Follows::Itself),
+            (9, Follows::Another),
+        ] {
             let mut next = Claim::take(&socket, "vm1").expect("the one before is dead");
             let before = next.client();
             assert_eq!(next.identify(VolumeId(volume)).expect("guests know their volume"), follows);
-            assert_eq!(next.client() == before, follows == Follows::Itself, "another volume, another client");
+            assert_eq!(
+                next.client() == before,
+                follows == Follows::Itself,
+                "another volume, another client"
+            );
             assert_eq!(next.client() == client, volume == 7);
         }
         // A daemon that reads no further than the number leaves the rest.
@@ -406,9 +497,14 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let socket = dir.path().join("s");
         let old = Claim::take(&socket, "vm1").expect("nobody else");
-        let new = Claim::handed_over(&socket, "vm1", old.file().expect("a descriptor"), old.client()).expect("our file");
+        let new =
+            Claim::handed_over(&socket, "vm1", old.file().expect("a descriptor"), old.client())
+                .expect("our file");
         drop(old);
-        assert_eq!(Claim::take(&socket, "vm1").expect_err("it is held").kind(), ErrorKind::Conflict);
+        assert_eq!(
+            Claim::take(&socket, "vm1").expect_err("it is held").kind(),
+            ErrorKind::Conflict
+        );
         let client = new.client();
         drop(new); // as a kill does
         assert_eq!(Claim::take(&socket, "vm1").expect("nobody holds it").client(), client);
@@ -423,7 +519,9 @@ mod tests {
         assert_eq!(claim.attaches(), None);
         claim.attached(Some((3, 5))).expect("written");
         assert_eq!(Claim::attaches_beside(&socket), Some((3, 5)));
-        let next = Claim::handed_over(&socket, "vm1", claim.file().expect("a descriptor"), claim.client()).expect("our file");
+        let next =
+            Claim::handed_over(&socket, "vm1", claim.file().expect("a descriptor"), claim.client())
+                .expect("our file");
         assert_eq!(next.attaches(), Some((3, 5)));
         drop((claim, next)); // as a kill does
         let mut next = Claim::take(&socket, "vm1").expect("the one before is dead");

@@ -1,8 +1,10 @@
-//! What the command says when it cannot do what it was asked: one line on standard error and an exit code.
+//! What the command says when it cannot do what it was asked: one line on standard error and an
+//! exit code.
 //!
-//! A [`CliError`] has a kind (which decides the exit code and is the word programs read with `--json`), what was being
-//! done, and what lay below. The top prints the chain once: `ogee: import a.raw: open a.raw: No such file or directory`.
-//! Deliberately absent: retries. The SDK retries; what arrives here is final.
+//! A [`CliError`] has a kind (which decides the exit code and is the word programs read with
+//! `--json`), what was being done, and what lay below. The top prints the chain once: `ogee: import
+//! a.raw: open a.raw: No such file or directory`. Deliberately absent: retries. The SDK retries;
+//! what arrives here is final.
 
 use std::error::Error;
 use std::fmt::{self, Write as _};
@@ -25,14 +27,22 @@ pub enum ErrorKind {
     Unavailable,
     /// A limit, or no space left.
     NoSpace,
-    /// An upgrade was refused; the running daemon goes on, and trying again by itself would only disturb it.
+    /// An upgrade was refused; the running daemon goes on, and trying again by itself would only
+    /// disturb it.
     NotTakenOver,
 }
 
 impl ErrorKind {
     /// All, in the order of their exit codes.
-    pub const ALL: [Self; 7] =
-        [Self::Failure, Self::Usage, Self::NotFound, Self::Conflict, Self::Unavailable, Self::NoSpace, Self::NotTakenOver];
+    pub const ALL: [Self; 7] = [
+        Self::Failure,
+        Self::Usage,
+        Self::NotFound,
+        Self::Conflict,
+        Self::Unavailable,
+        Self::NoSpace,
+        Self::NotTakenOver,
+    ];
 
     /// The exit code; also in the table of `ogee --help`.
     #[must_use]
@@ -51,7 +61,10 @@ impl ErrorKind {
     /// The kind of an exit code of this program; anything else is [`ErrorKind::Failure`].
     #[must_use]
     pub fn of_exit_code(code: Option<i32>) -> Self {
-        Self::ALL.into_iter().find(|kind| code == Some(i32::from(kind.exit_code()))).unwrap_or(Self::Failure)
+        Self::ALL
+            .into_iter()
+            .find(|kind| code == Some(i32::from(kind.exit_code())))
+            .unwrap_or(Self::Failure)
     }
 
     /// The word in JSON errors.
@@ -85,7 +98,11 @@ impl CliError {
     }
 
     /// An error of something below, with what was being done.
-    pub fn caused(kind: ErrorKind, context: impl Into<String>, source: impl Error + Send + 'static) -> Self {
+    pub fn caused(
+        kind: ErrorKind,
+        context: impl Into<String>,
+        source: impl Error + Send + 'static,
+    ) -> Self {
         Self { kind, reason: None, context: context.into(), source: Some(Box::new(source)) }
     }
 
@@ -103,7 +120,12 @@ impl CliError {
     /// Puts what was being done before the error; the kind stays.
     #[must_use]
     pub fn within(self, context: impl Into<String>) -> Self {
-        Self { kind: self.kind, reason: self.reason, context: context.into(), source: Some(Box::new(self)) }
+        Self {
+            kind: self.kind,
+            reason: self.reason,
+            context: context.into(),
+            source: Some(Box::new(self)),
+        }
     }
 
     /// Adds the MDS's own word for it, which is finer than the kind; programs see it as `reason`.
@@ -190,10 +212,12 @@ mod tests {
     #[test]
     fn the_chain_is_printed_once_and_in_one_line() {
         let io = std::io::Error::new(std::io::ErrorKind::NotFound, "No such\nfile");
-        let error = CliError::file("open", std::path::Path::new("a.raw"), io).within("import a.raw to golden");
+        let error = CliError::file("open", std::path::Path::new("a.raw"), io)
+            .within("import a.raw to golden");
         assert_eq!(error.render(false), "ogee: import a.raw to golden: open a.raw: No such file");
         assert_eq!(error.kind().exit_code(), 3);
-        let json: serde_json::Value = serde_json::from_str(&error.render(true)).expect("one JSON object");
+        let json: serde_json::Value =
+            serde_json::from_str(&error.render(true)).expect("one JSON object");
         assert_eq!(json["error"]["kind"], "not-found");
         assert_eq!(json["error"]["exit_code"], 3);
     }
@@ -201,8 +225,12 @@ mod tests {
     #[test]
     fn what_became_of_things_is_said_last() {
         let io = std::io::Error::new(std::io::ErrorKind::StorageFull, "no space");
-        let error = CliError::file("write", std::path::Path::new("/dev/sdb"), io).followed_by("repeat it");
-        assert_eq!((error.kind(), error.chain()), (ErrorKind::NoSpace, "write /dev/sdb: no space; repeat it".to_owned()));
+        let error =
+            CliError::file("write", std::path::Path::new("/dev/sdb"), io).followed_by("repeat it");
+        assert_eq!(
+            (error.kind(), error.chain()),
+            (ErrorKind::NoSpace, "write /dev/sdb: no space; repeat it".to_owned())
+        );
     }
 
     #[test]

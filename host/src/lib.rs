@@ -16,7 +16,9 @@ pub mod volume_metrics;
 /// The words in one line that a shell reads back as the same words.
 pub fn shell_words(words: &[String]) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_=,./:@+%".contains(c);
-    let quoted = |w: &String| if w.chars().all(plain) { w.clone() } else { format!("'{}'", w.replace('\'', r"'\''")) };
+    let quoted = |w: &String| {
+        if w.chars().all(plain) { w.clone() } else { format!("'{}'", w.replace('\'', r"'\''")) }
+    };
     words.iter().map(quoted).collect::<Vec<_>>().join(" ")
 }
 
@@ -26,7 +28,8 @@ mod tests {
 
     #[test]
     fn words_survive_a_shell() {
-        let words = ["-device".to_owned(), "path=/a b/it's,reconnect=1".to_owned(), "$(x)".to_owned()];
+        let words =
+            ["-device".to_owned(), "path=/a b/it's,reconnect=1".to_owned(), "$(x)".to_owned()];
         let script = format!("printf '%s\\n' {}", shell_words(&words));
         let out = std::process::Command::new("sh").args(["-c", &script]).output().expect("a shell");
         assert_eq!(String::from_utf8_lossy(&out.stdout).lines().collect::<Vec<_>>(), words);

@@ -16,27 +16,40 @@ const DETACH_TIMEOUT: Duration = Duration::from_secs(20);
 /// # Errors
 /// There is none, or the MDS does not answer.
 pub async fn look_up(cluster: &Cluster, name: &VolumeRef) -> Result<mds::Volume, CliError> {
-    let found = cluster.mds().stat_volume(mds::StatVolumeRequest { path: name.path.to_string() }).await;
+    let found =
+        cluster.mds().stat_volume(mds::StatVolumeRequest { path: name.path.to_string() }).await;
     found.map_err(|e| call_failed(&format!("open {name}"), &e))
 }
 
-/// The same of the volume with this number, whatever it is called now; `last_name` is what it was called before.
+/// The same of the volume with this number, whatever it is called now; `last_name` is what it was
+/// called before.
 ///
 /// # Errors
 /// It is gone ([`ErrorKind::NotFound`]), or the MDS does not answer.
-pub async fn look_up_known(cluster: &Cluster, last_name: &VolumeRef, volume_id: VolumeId) -> Result<mds::Volume, CliError> {
+pub async fn look_up_known(
+    cluster: &Cluster,
+    last_name: &VolumeRef,
+    volume_id: VolumeId,
+) -> Result<mds::Volume, CliError> {
     let found = cluster.mds().find_volume(volume_id, &last_name.path).await;
     found.map_err(|e| call_failed(&format!("open volume {} ({last_name})", volume_id.0), &e))
 }
 
-/// As [`look_up`], for a daemon that follows a dead one. If nothing has the name any more, it is the volume with the number that the dead one served under
-/// that name: it was renamed, and its client waits for it.
+/// As [`look_up`], for a daemon that follows a dead one. If nothing has the name any more, it is
+/// the volume with the number that the dead one served under that name: it was renamed, and its
+/// client waits for it.
 ///
 /// # Errors
 /// As [`look_up`].
-pub async fn look_up_served(cluster: &Cluster, name: &VolumeRef, before: Option<VolumeId>) -> Result<mds::Volume, CliError> {
+pub async fn look_up_served(
+    cluster: &Cluster,
+    name: &VolumeRef,
+    before: Option<VolumeId>,
+) -> Result<mds::Volume, CliError> {
     match (look_up(cluster, name).await, before) {
-        (Err(error), Some(before)) if error.kind() == ErrorKind::NotFound => look_up_known(cluster, name, before).await.map_err(|_| error),
+        (Err(error), Some(before)) if error.kind() == ErrorKind::NotFound => {
+            look_up_known(cluster, name, before).await.map_err(|_| error)
+        }
         (found, _) => found,
     }
 }
@@ -45,7 +58,11 @@ pub async fn look_up_served(cluster: &Cluster, name: &VolumeRef, before: Option<
 ///
 /// # Errors
 /// What the MDS refused, with the name and, for an attached volume, what can be done.
-pub async fn open_volume(cluster: &Cluster, name: &VolumeRef, mode: OpenMode) -> Result<Volume, CliError> {
+pub async fn open_volume(
+    cluster: &Cluster,
+    name: &VolumeRef,
+    mode: OpenMode,
+) -> Result<Volume, CliError> {
     opened(name, Volume::open(cluster, name, mode).await)
 }
 
@@ -53,7 +70,12 @@ pub async fn open_volume(cluster: &Cluster, name: &VolumeRef, mode: OpenMode) ->
 ///
 /// # Errors
 /// The same.
-pub async fn open_same(cluster: &Cluster, name: &VolumeRef, mode: OpenMode, volume_id: VolumeId) -> Result<Volume, CliError> {
+pub async fn open_same(
+    cluster: &Cluster,
+    name: &VolumeRef,
+    mode: OpenMode,
+    volume_id: VolumeId,
+) -> Result<Volume, CliError> {
     opened(name, Volume::open_known(cluster, volume_id, name, mode).await)
 }
 
@@ -70,7 +92,9 @@ fn opened(name: &VolumeRef, outcome: Result<Volume, OpenError>) -> Result<Volume
             }
             Err(error)
         }
-        Err(e @ OpenError::OtherVolume { .. }) => Err(CliError::caused(ErrorKind::Conflict, format!("open {name}"), e)),
+        Err(e @ OpenError::OtherVolume { .. }) => {
+            Err(CliError::caused(ErrorKind::Conflict, format!("open {name}"), e))
+        }
         Err(e @ OpenError::SnapshotIsReadOnly { .. }) => {
             Err(CliError::caused(ErrorKind::Usage, format!("open {name}"), e))
         }
@@ -83,7 +107,9 @@ fn opened(name: &VolumeRef, outcome: Result<Volume, OpenError>) -> Result<Volume
 /// # Errors
 /// What the MDS refused.
 pub async fn grow_volume(
-    cluster: &Cluster, volume: &Volume, size_bytes: u64,
+    cluster: &Cluster,
+    volume: &Volume,
+    size_bytes: u64,
 ) -> Result<(), CliError> {
     let path = volume.attach_info().name.path.to_string();
     let doing = format!("grow {path}");
@@ -96,7 +122,8 @@ pub async fn grow_volume(
 /// Waits for IO in flight and gives the volume back.
 ///
 /// # Errors
-/// The MDS does not answer, or IO in flight does not end in time. The next attach takes the volume over by its fence.
+/// The MDS does not answer, or IO in flight does not end in time. The next attach takes the volume
+/// over by its fence.
 pub async fn close_volume(volume: &Volume) -> Result<(), CliError> {
     let name = &volume.attach_info().name;
     match tokio::time::timeout(DETACH_TIMEOUT, volume.detach()).await {
@@ -106,17 +133,27 @@ pub async fn close_volume(volume: &Volume) -> Result<(), CliError> {
     }
 }
 
-/// Looks up a volume that a guest will bring along by live migration; it is attached when that guest starts.
+/// Looks up a volume that a guest will bring along by live migration; it is attached when that
+/// guest starts.
 ///
 /// # Errors
 /// The MDS does not know it or does not answer, or the name is that of a snapshot.
-pub async fn look_up_incoming(cluster: &Cluster, name: &VolumeRef, serial: Option<&str>) -> Result<IncomingVolume, CliError> {
+pub async fn look_up_incoming(
+    cluster: &Cluster,
+    name: &VolumeRef,
+    serial: Option<&str>,
+) -> Result<IncomingVolume, CliError> {
     if name.snapshot.is_some() {
-        return Err(CliError::new(ErrorKind::Usage, format!("{name} is a snapshot; --incoming is for volumes that are written")));
+        return Err(CliError::new(
+            ErrorKind::Usage,
+            format!("{name} is a snapshot; --incoming is for volumes that are written"),
+        ));
     }
     match IncomingVolume::look_up(cluster, &name.path, serial).await {
         Ok(volume) => Ok(volume),
-        Err(OpenError::Attach { source, .. }) => Err(call_failed(&format!("look up {name}"), &source)),
+        Err(OpenError::Attach { source, .. }) => {
+            Err(call_failed(&format!("look up {name}"), &source))
+        }
         Err(e) => Err(CliError::caused(ErrorKind::Failure, format!("look up {name}"), e)),
     }
 }
@@ -133,7 +170,10 @@ pub async fn give_back(volume: &Volume) {
 ///
 /// # Errors
 /// The same.
-pub async fn close_incoming(volume: &IncomingVolume, name: &VolumeRef) -> Result<IncomingEnd, CliError> {
+pub async fn close_incoming(
+    volume: &IncomingVolume,
+    name: &VolumeRef,
+) -> Result<IncomingEnd, CliError> {
     match tokio::time::timeout(DETACH_TIMEOUT, volume.detach()).await {
         Ok(Ok(end)) => Ok(end),
         Ok(Err(e)) => Err(call_failed(&format!("detach {name}"), &e.0)),
@@ -142,6 +182,7 @@ pub async fn close_incoming(volume: &IncomingVolume, name: &VolumeRef) -> Result
 }
 
 fn not_in_time(name: &VolumeRef) -> CliError {
-    let text = format!("detach {name}: IO in flight has not ended within {} s", DETACH_TIMEOUT.as_secs());
+    let text =
+        format!("detach {name}: IO in flight has not ended within {} s", DETACH_TIMEOUT.as_secs());
     CliError::new(ErrorKind::Unavailable, text)
 }

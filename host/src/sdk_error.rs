@@ -1,11 +1,13 @@
-//! Turns what the SDK says into what the command says: the kind (and so the exit code) and a sentence that names the
-//! object and what to do. Pure; one table for refusals of the MDS and one for failed IO.
+//! Turns what the SDK says into what the command says: the kind (and so the exit code) and a
+//! sentence that names the object and what to do. Pure; one table for refusals of the MDS and one
+//! for failed IO.
 
 use crate::error::{CliError, ErrorKind};
 use ogee_client::{IoError, IoErrorKind, MdsCallError};
 use ogee_proto::MdsErrorKind;
 
-/// A call to the MDS that failed. `doing` is what was being done, with the object's name: `create volume golden`.
+/// A call to the MDS that failed. `doing` is what was being done, with the object's name:
+/// `create volume golden`.
 #[must_use]
 pub fn call_failed(doing: &str, error: &MdsCallError) -> CliError {
     let (kind, hint) = advice(error.kind);
@@ -17,7 +19,9 @@ pub fn call_failed(doing: &str, error: &MdsCallError) -> CliError {
 
 /// Whether a call changes nothing, so that nobody cares whether it was carried out.
 fn only_asks(rpc: &str) -> bool {
-    ["stat_", "list_", "get_", "cluster_status", "connect"].iter().any(|start| rpc.starts_with(start))
+    ["stat_", "list_", "get_", "cluster_status", "connect"]
+        .iter()
+        .any(|start| rpc.starts_with(start))
 }
 
 /// The exit code's kind, and what a person can do where the MDS cannot know it.
@@ -46,12 +50,15 @@ pub fn io_failed(error: IoError) -> CliError {
         IoErrorKind::NoSpace => (ErrorKind::NoSpace, "the cluster has no space for new data"),
         IoErrorKind::Fenced => (ErrorKind::Conflict, "another client took the volume"),
         IoErrorKind::ReadOnly => (ErrorKind::Conflict, "the volume is attached read-only"),
-        IoErrorKind::TimedOut => (ErrorKind::Unavailable, "too few replicas answer (see: ogee cluster copysets)"),
+        IoErrorKind::TimedOut => {
+            (ErrorKind::Unavailable, "too few replicas answer (see: ogee cluster copysets)")
+        }
         IoErrorKind::Corrupt => (ErrorKind::Failure, "data failed its checksum on every replica"),
         IoErrorKind::Closed => (ErrorKind::Failure, "the volume was detached meanwhile"),
-        IoErrorKind::Gone => {
-            (ErrorKind::NotFound, "what was read is no more: it was deleted, or the volume was rolled back, in the meantime")
-        }
+        IoErrorKind::Gone => (
+            ErrorKind::NotFound,
+            "what was read is no more: it was deleted, or the volume was rolled back, in the meantime",
+        ),
         IoErrorKind::InvalidInput => (ErrorKind::Failure, "the request does not fit the volume"),
     };
     CliError::caused(kind, hint, error)
@@ -62,7 +69,10 @@ mod tests {
     use super::*;
 
     fn refusal(kind: MdsErrorKind, rpc: &'static str, outcome_unknown: bool) -> CliError {
-        call_failed("doing it", &MdsCallError { kind, rpc, message: "because".to_owned(), outcome_unknown })
+        call_failed(
+            "doing it",
+            &MdsCallError { kind, rpc, message: "because".to_owned(), outcome_unknown },
+        )
     }
 
     #[test]
@@ -90,7 +100,8 @@ mod tests {
 
     #[test]
     fn an_unknown_outcome_is_told_only_of_changes() {
-        let told = |rpc| refusal(MdsErrorKind::Unavailable, rpc, true).chain().contains("carried out");
+        let told =
+            |rpc| refusal(MdsErrorKind::Unavailable, rpc, true).chain().contains("carried out");
         assert!(told("create_volume") && told("rollback_volume"));
         assert!(!told("stat_volume") && !told("cluster_status"));
     }
@@ -107,7 +118,8 @@ mod tests {
             (IoErrorKind::Gone, 3),
             (IoErrorKind::InvalidInput, 1),
         ] {
-            let error = io_failed(IoError { kind, verb: "write", offset: 4096, len: 512, source: None });
+            let error =
+                io_failed(IoError { kind, verb: "write", offset: 4096, len: 512, source: None });
             assert_eq!(error.kind().exit_code(), code, "{kind:?}");
             assert!(error.chain().contains("write of 512 bytes at 4096"), "{}", error.chain());
         }

@@ -1,4 +1,5 @@
-//! What `ogee vhost-blk` and `ogee nbd serve` show at `/metrics`: what their volumes did, as the SDK counts it.
+//! What `ogee vhost-blk` and `ogee nbd serve` show at `/metrics`: what their volumes did, as the
+//! SDK counts it.
 //!
 //! Invariant: nothing of the IO path is touched; the SDK's counters are read as they are.
 
@@ -9,8 +10,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
-/// The figures of volumes that are opened after their address was had: nobody must lose a volume to a daemon that then ends because somebody has the
-/// address.
+/// The figures of volumes that are opened after their address was had: nobody must lose a volume to
+/// a daemon that then ends because somebody has the address.
 #[derive(Debug, Clone, Default)]
 pub struct OpenVolumes(Arc<OnceLock<Vec<Volume>>>);
 
@@ -34,7 +35,10 @@ type FiguresOf = fn(&VolumeStats) -> &OpStats;
 ///
 /// # Errors
 /// The address cannot be had ([`ErrorKind::Conflict`] if somebody has it).
-pub fn serve_figures(addr: SocketAddr, figures: Arc<dyn Figures>) -> Result<MetricsServer, CliError> {
+pub fn serve_figures(
+    addr: SocketAddr,
+    figures: Arc<dyn Figures>,
+) -> Result<MetricsServer, CliError> {
     MetricsServer::start(addr, figures).map_err(|error| {
         let is_taken = error.source.kind() == std::io::ErrorKind::AddrInUse;
         let kind = if is_taken { ErrorKind::Conflict } else { ErrorKind::Failure };
@@ -66,9 +70,13 @@ const OF_VOLUME: [Counter<VolumeStats>; 6] = [
     ("volume_retries", "Attempts that did not end in success, redirects included", |s| s.retries),
     ("volume_redirects", "Attempts answered by a chunkserver that does not lead", |s| s.redirects),
     ("volume_unknown_outcomes", "Attempts without an answer in time", |s| s.unknown_outcomes),
-    ("volume_checksum_mismatches", "Replies and writes whose checksums did not match", |s| s.checksum_mismatches),
+    ("volume_checksum_mismatches", "Replies and writes whose checksums did not match", |s| {
+        s.checksum_mismatches
+    }),
     ("volume_holds", "Times that writes were held for a volume snapshot", |s| s.holds),
-    ("volume_throttled_ios", "IOs that waited for the volume's limits before they began", |s| s.throttled),
+    ("volume_throttled_ios", "IOs that waited for the volume's limits before they began", |s| {
+        s.throttled
+    }),
 ];
 
 /// The one gauge.
@@ -92,8 +100,8 @@ pub fn fill(volumes: &[Volume], page: &mut Page<'_>) -> std::fmt::Result {
     Ok(())
 }
 
-/// The figures of volumes, each under its name in the label `volume`; what has the same name is added up, because a page may
-/// not have the same figure twice.
+/// The figures of volumes, each under its name in the label `volume`; what has the same name is
+/// added up, because a page may not have the same figure twice.
 ///
 /// # Errors
 /// Only those of the page.
@@ -111,7 +119,12 @@ pub fn fill_by_volume(volumes: &[(String, VolumeStats)], page: &mut Page<'_>) ->
     let inflight = by_name.iter().map(|(volume, stats)| (*volume, sum(stats, |s| s.inflight)));
     page.gauges(IN_FLIGHT.0, IN_FLIGHT.1, "volume", inflight)?;
     for (name, meaning, value) in OF_VOLUME {
-        page.counters(name, meaning, "volume", by_name.iter().map(|(volume, stats)| (*volume, sum(stats, value))))?;
+        page.counters(
+            name,
+            meaning,
+            "volume",
+            by_name.iter().map(|(volume, stats)| (*volume, sum(stats, value))),
+        )?;
     }
     Ok(())
 }
@@ -129,7 +142,11 @@ mod tests {
 
     impl Figures for Two {
         fn fill(&self, page: &mut Page<'_>) -> std::fmt::Result {
-            let of = |ops, inflight| VolumeStats { read: OpStats { ops, ..OpStats::default() }, inflight, ..VolumeStats::default() };
+            let of = |ops, inflight| VolumeStats {
+                read: OpStats { ops, ..OpStats::default() },
+                inflight,
+                ..VolumeStats::default()
+            };
             let volumes = [("b@s", of(2, 1)), ("team/a", of(3, 0)), ("b@s", of(5, 1))];
             fill_by_volume(&volumes.map(|(name, stats)| (name.to_owned(), stats)), page)
         }

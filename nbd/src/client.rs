@@ -1,12 +1,15 @@
-//! The client's side of the handshake, for connections that the kernel then uses: fixed newstyle, GO, simple replies.
+//! The client's side of the handshake, for connections that the kernel then uses: fixed newstyle,
+//! GO, simple replies.
 //!
-//! Called by the CLI's `nbd map`, with a server of this host. Source: as `wire.rs`. The kernel's client knows neither structured replies
-//! nor metadata contexts, so they are not asked for. Invariants: every wait has a limit, and no limit is left on the socket that is
-//! handed out (the kernel would take it for its own); what the server says is bounded and never trusted. Absent: TLS, TCP, the
-//! transmission phase.
+//! Called by the CLI's `nbd map`, with a server of this host. Source: as `wire.rs`. The kernel's
+//! client knows neither structured replies nor metadata contexts, so they are not asked for.
+//! Invariants: every wait has a limit, and no limit is left on the socket that is handed out (the
+//! kernel would take it for its own); what the server says is bounded and never trusted. Absent:
+//! TLS, TCP, the transmission phase.
 
 use crate::wire::{
-    Fields, INIT_MAGIC, OPTION_MAGIC, OPTION_REPLY_MAGIC, handshake_flag, info, option, option_reply,
+    Fields, INIT_MAGIC, OPTION_MAGIC, OPTION_REPLY_MAGIC, handshake_flag, info, option,
+    option_reply,
 };
 use ogee_common::limits::PAGE_BYTES;
 use std::io::{self, Read, Write};
@@ -28,7 +31,8 @@ pub struct Negotiated {
     pub size_bytes: u64,
     /// What it can do (`wire::transmission_flag`).
     pub flags: u16,
-    /// The smallest block that it is efficient to ask for: the volume's logical sector; 512 if the server does not say.
+    /// The smallest block that it is efficient to ask for: the volume's logical sector; 512 if the
+    /// server does not say.
     pub block_bytes: u32,
 }
 
@@ -83,18 +87,25 @@ impl From<io::Error> for Failure {
     }
 }
 
-/// Connects and negotiates, up to the first request. The socket comes back without time limits, in blocking mode.
+/// Connects and negotiates, up to the first request. The socket comes back without time limits, in
+/// blocking mode.
 ///
 /// # Errors
 /// See [`ClientError`]; also when the server is silent for `limit`.
-pub fn connect(path: &Path, export: &str, limit: Duration) -> Result<(UnixStream, Negotiated), ClientError> {
+pub fn connect(
+    path: &Path,
+    export: &str,
+    limit: Duration,
+) -> Result<(UnixStream, Negotiated), ClientError> {
     let failed = |verb| move |source| ClientError::Io { verb, path: path.to_owned(), source };
     let mut stream = UnixStream::connect(path).map_err(failed("connect to"))?;
     set_limit(&stream, Some(limit)).map_err(failed("set up connection to"))?;
     let negotiated = negotiate(&mut stream, export).map_err(|failure| match failure {
         Failure::Io(source) => failed("negotiate with")(source),
         Failure::Protocol(what) => ClientError::Protocol { path: path.to_owned(), what },
-        Failure::Refused(reply) => ClientError::Refused { path: path.to_owned(), export: export.to_owned(), reply },
+        Failure::Refused(reply) => {
+            ClientError::Refused { path: path.to_owned(), export: export.to_owned(), reply }
+        }
     })?;
     set_limit(&stream, None).map_err(failed("set up connection to"))?;
     Ok((stream, negotiated))
@@ -179,7 +190,8 @@ fn export_info(data: &[u8]) -> Option<(u64, u16)> {
 fn block_info(data: &[u8]) -> Option<u32> {
     let mut fields = Fields(data);
     let bytes = if fields.u16()? == info::BLOCK_SIZE { fields.u32()? } else { return None };
-    (bytes.is_power_of_two() && (BLOCK_BYTES_DEFAULT..=PAGE_BYTES).contains(&bytes)).then_some(bytes)
+    (bytes.is_power_of_two() && (BLOCK_BYTES_DEFAULT..=PAGE_BYTES).contains(&bytes))
+        .then_some(bytes)
 }
 
 fn receive<const N: usize>(stream: &mut impl Read) -> Result<[u8; N], Failure> {
@@ -215,7 +227,14 @@ mod tests {
 
     fn reply(kind: u32, data: &[u8]) -> Vec<u8> {
         let len = u32::try_from(data.len()).expect("short").to_be_bytes();
-        [&OPTION_REPLY_MAGIC.to_be_bytes()[..], &7_u32.to_be_bytes(), &kind.to_be_bytes(), &len, data].concat()
+        [
+            &OPTION_REPLY_MAGIC.to_be_bytes()[..],
+            &7_u32.to_be_bytes(),
+            &kind.to_be_bytes(),
+            &len,
+            data,
+        ]
+        .concat()
     }
 
     fn talk(parts: &[&[u8]]) -> (Result<Negotiated, Failure>, Vec<u8>) {
@@ -231,7 +250,10 @@ mod tests {
     fn the_transcript_is_golden() {
         let block_sizes = reply(3, &[0, 3, 0, 0, 16, 0, 0, 0, 16, 0, 2, 0, 0, 0]);
         let (result, heard) = talk(&[GREETING, &block_sizes, &reply(3, EXPORT), &reply(1, &[])]);
-        assert_eq!(result.expect("agreed"), Negotiated { size_bytes: 1 << 30, flags: 0x0d6d, block_bytes: 4096 });
+        assert_eq!(
+            result.expect("agreed"),
+            Negotiated { size_bytes: 1 << 30, flags: 0x0d6d, block_bytes: 4096 }
+        );
         assert_eq!(heard, b"\0\0\0\x03IHAVEOPT\0\0\0\x07\0\0\0\x0b\0\0\0\x03vm1\0\x01\0\x03");
         for odd in [&[0, 3, 0, 0, 0, 1][..], &[0, 3, 0, 1, 0, 0], &[0, 3, 0], &[]] {
             let (result, _) = talk(&[GREETING, &reply(3, EXPORT), &reply(3, odd), &reply(1, &[])]);

@@ -1,8 +1,9 @@
 //! One connection: the handshake, then `transmission.rs`, then a close that loses no reply.
 //!
-//! A task of one worker thread of the server. Invariants: whatever happens here ends this connection alone, with one
-//! line in the log that says why; the handshake has a time limit; a reply to an option is sent before the next option
-//! is looked at, so that output is bounded by one answer.
+//! A task of one worker thread of the server. Invariants: whatever happens here ends this
+//! connection alone, with one line in the log that says why; the handshake has a time limit; a
+//! reply to an option is sent before the next option is looked at, so that output is bounded by one
+//! answer.
 
 use crate::execute::OpenExport;
 use crate::handshake::{Agreement, ExportInfo, Handshake, Progress};
@@ -22,8 +23,8 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 
-/// Asked for at least, so that a client's first options come with one read, and what is in the clear behind STARTTLS is seen.
-/// What is not seen goes into the TLS handshake, which it breaks.
+/// Asked for at least, so that a client's first options come with one read, and what is in the
+/// clear behind STARTTLS is seen. What is not seen goes into the TLS handshake, which it breaks.
 const HANDSHAKE_READ_BYTES: usize = 1024;
 
 /// Why a connection ended otherwise than the client or a stop wanted.
@@ -51,7 +52,9 @@ pub(crate) enum ConnectionError {
     #[error("the client closed the connection in the middle of a message")]
     Truncated,
     /// The client cut it and left requests behind, which it may have repeated elsewhere.
-    #[error("the client cut the connection; {requests} requests that it left in the socket are not carried out")]
+    #[error(
+        "the client cut the connection; {requests} requests that it left in the socket are not carried out"
+    )]
     Cut {
         /// How many.
         requests: usize,
@@ -93,16 +96,27 @@ impl<D: BlockDevice> Thread<D> {
         let renewed = self.exports.iter().map(|export| async {
             let device = export.device.renewed().await?;
             let sector_bytes = device.info().sector_bytes;
-            Some(OpenExport { device, sector_bytes, order: export.order.clone(), changed_since: export.changed_since.clone() })
+            Some(OpenExport {
+                device,
+                sector_bytes,
+                order: export.order.clone(),
+                changed_since: export.changed_since.clone(),
+            })
         });
         futures_util::future::join_all(renewed).await
     }
 
     /// What a client that comes now is told: volumes grow.
     fn infos_now(&self, renewed: &[Option<OpenExport<D>>]) -> Vec<ExportInfo> {
-        let now = self.exports.iter().zip(renewed).map(|(export, renewed)| renewed.as_ref().unwrap_or(export).device.info());
-        let told = |(info, now): (&ExportInfo, DeviceInfo)| {
-            ExportInfo { size_bytes: now.size_bytes, sector_bytes: now.sector_bytes, ..info.clone() }
+        let now = self
+            .exports
+            .iter()
+            .zip(renewed)
+            .map(|(export, renewed)| renewed.as_ref().unwrap_or(export).device.info());
+        let told = |(info, now): (&ExportInfo, DeviceInfo)| ExportInfo {
+            size_bytes: now.size_bytes,
+            sector_bytes: now.sector_bytes,
+            ..info.clone()
         };
         self.infos.iter().zip(now).map(told).collect()
     }
@@ -115,7 +129,9 @@ pub(crate) async fn serve<D: BlockDevice>(mut stream: Stream, thread: &Thread<D>
     match run(&mut stream, thread, peer).await {
         Ok(()) => tracing::debug!(target: "controlpath", peer, "NBD client left"),
         Err(error) => {
-            let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
+            let cause = std::error::Error::source(&error)
+                .map(|cause| format!(": {cause}"))
+                .unwrap_or_default();
             tracing::warn!(target: "controlpath", peer, "NBD connection closed: {error}{cause}");
         }
     }
@@ -123,7 +139,11 @@ pub(crate) async fn serve<D: BlockDevice>(mut stream: Stream, thread: &Thread<D>
     thread.counters.disconnected();
 }
 
-async fn run<D: BlockDevice>(stream: &mut Stream, thread: &Thread<D>, peer: &str) -> Result<(), ConnectionError> {
+async fn run<D: BlockDevice>(
+    stream: &mut Stream,
+    thread: &Thread<D>,
+    peer: &str,
+) -> Result<(), ConnectionError> {
     let mut renewed = thread.renewed().await;
     let infos = thread.infos_now(&renewed);
     let mut stop = thread.stop.clone();
@@ -145,7 +165,8 @@ async fn run<D: BlockDevice>(stream: &mut Stream, thread: &Thread<D>, peer: &str
     tracing::info!(target: "controlpath", peer, export = name, framing = ?agreed.framing, tls, "NBD client attached");
     let transmission = Transmission::new(stream, agreed, input, &thread.counters);
     let renewed = renewed.swap_remove(agreed.export);
-    let ended = transmission.run(renewed.as_ref().unwrap_or(&thread.exports[agreed.export]), stop).await;
+    let ended =
+        transmission.run(renewed.as_ref().unwrap_or(&thread.exports[agreed.export]), stop).await;
     ended.inspect_err(|_| thread.counters.failed(Stage::Transmission))
 }
 
@@ -166,7 +187,8 @@ async fn shake_hands<D: BlockDevice>(
             Progress::Replied => {}
             Progress::NeedBytes(more) => {
                 input.reserve(more.max(HANDSHAKE_READ_BYTES));
-                let received = stream.read_buf(&mut input).await.map_err(io_error("receive handshake"))?;
+                let received =
+                    stream.read_buf(&mut input).await.map_err(io_error("receive handshake"))?;
                 if received == 0 {
                     return match (handshake.lacks_tls(), input.is_empty()) {
                         (true, _) => Err(ConnectionError::NoTls),
@@ -204,8 +226,8 @@ async fn send(stream: &mut Stream, output: &mut BytesMut) -> Result<(), Connecti
     stream.flush().await.map_err(io_error("send handshake"))
 }
 
-/// Says that nothing more will come, and waits a moment for the client to close: a socket that is closed with unread
-/// input is reset, which could take the last replies with it.
+/// Says that nothing more will come, and waits a moment for the client to close: a socket that is
+/// closed with unread input is reset, which could take the last replies with it.
 async fn linger(stream: &mut Stream) {
     let until_closed = async {
         stream.shutdown().await?;

@@ -1,9 +1,11 @@
-//! Metadata contexts: which an export has, which of them a query means, and what a device's extents are in each.
+//! Metadata contexts: which an export has, which of them a query means, and what a device's extents
+//! are in each.
 //!
-//! Called by `handshake.rs` (names, queries) and `execute.rs` (extents). The first context of every export is
-//! `base:allocation`; the others are `ogee:changed:SNAPSHOT`, as the export names them. In those, bit 0 says that the range
-//! may differ from the snapshot, the other bits are 0: what QEMU's `qemu:dirty-bitmap:` means by "dirty". Invariants: pure; a
-//! context has the same number on every connection to a server; neighbours that are alike are told as one.
+//! Called by `handshake.rs` (names, queries) and `execute.rs` (extents). The first context of every
+//! export is `base:allocation`; the others are `ogee:changed:SNAPSHOT`, as the export names them.
+//! In those, bit 0 says that the range may differ from the snapshot, the other bits are 0: what
+//! QEMU's `qemu:dirty-bitmap:` means by "dirty". Invariants: pure; a context has the same number on
+//! every connection to a server; neighbours that are alike are told as one.
 
 use crate::handshake::ExportInfo;
 use crate::wire::{self, STATE_CHANGED, STATE_HOLE, STATE_ZERO};
@@ -40,7 +42,8 @@ impl Contexts {
 
 /// The number of a context in replies.
 pub(crate) fn id(context: usize) -> u32 {
-    wire::BASE_ALLOCATION_ID + u32::try_from(context).expect("contexts are bounded by NBD_CHANGED_CONTEXTS_MAX")
+    wire::BASE_ALLOCATION_ID
+        + u32::try_from(context).expect("contexts are bounded by NBD_CHANGED_CONTEXTS_MAX")
 }
 
 fn names(export: &ExportInfo) -> impl Iterator<Item = (usize, &str)> {
@@ -48,14 +51,25 @@ fn names(export: &ExportInfo) -> impl Iterator<Item = (usize, &str)> {
     std::iter::once(wire::BASE_ALLOCATION).chain(changed).enumerate()
 }
 
-/// The contexts that a listing is about: all, those of a name, and those whose name begins with a query that ends in a colon.
-pub(crate) fn listed<'a>(export: &'a ExportInfo, queries: &'a [&str]) -> impl Iterator<Item = (usize, &'a str)> {
-    let is_meant = |name: &str, query: &str| query == name || (query.ends_with(':') && name.starts_with(query));
-    names(export).filter(move |(_, name)| queries.is_empty() || queries.iter().any(|query| is_meant(name, query)))
+/// The contexts that a listing is about: all, those of a name, and those whose name begins with a
+/// query that ends in a colon.
+pub(crate) fn listed<'a>(
+    export: &'a ExportInfo,
+    queries: &'a [&str],
+) -> impl Iterator<Item = (usize, &'a str)> {
+    let is_meant = |name: &str, query: &str| {
+        query == name || (query.ends_with(':') && name.starts_with(query))
+    };
+    names(export).filter(move |(_, name)| {
+        queries.is_empty() || queries.iter().any(|query| is_meant(name, query))
+    })
 }
 
 /// The contexts that are chosen: by their names.
-pub(crate) fn chosen<'a>(export: &'a ExportInfo, queries: &'a [&str]) -> impl Iterator<Item = (usize, &'a str)> {
+pub(crate) fn chosen<'a>(
+    export: &'a ExportInfo,
+    queries: &'a [&str],
+) -> impl Iterator<Item = (usize, &'a str)> {
     names(export).filter(move |(_, name)| queries.contains(name))
 }
 
@@ -101,7 +115,12 @@ mod tests {
     fn what_is_alike_in_a_context_is_told_as_one() {
         let extent = |len, kind, changed| Extent { len, kind, changed };
         let (data, zero, hole) = (ExtentKind::Data, ExtentKind::Zero, ExtentKind::Hole);
-        let all = [extent(1, data, true), extent(2, zero, true), extent(3, hole, false), extent(4, data, false)];
+        let all = [
+            extent(1, data, true),
+            extent(2, zero, true),
+            extent(3, hole, false),
+            extent(4, data, false),
+        ];
         let told = |context| {
             let mut told = vec![];
             all.iter().for_each(|extent| tell(context, &mut told, std::slice::from_ref(extent)));

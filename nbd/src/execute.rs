@@ -1,9 +1,9 @@
 //! One request against the device.
 //!
-//! Called by `connection.rs`, which owns the futures. Invariants: a failed IO becomes the error of one request and
-//! nothing else; an answer of a wrong length is an error, never shown to the client; a write holds its place in the
-//! export's order from before its first step to its end. Every write is durable when the device completes it, so the
-//! flag FUA asks for nothing more.
+//! Called by `connection.rs`, which owns the futures. Invariants: a failed IO becomes the error of
+//! one request and nothing else; an answer of a wrong length is an error, never shown to the
+//! client; a write holds its place in the export's order from before its first step to its end.
+//! Every write is durable when the device completes it, so the flag FUA asks for nothing more.
 
 use crate::context::{self, ContextExtents, StatusExtent};
 use crate::odd_range;
@@ -15,7 +15,8 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ogee_client::{BlockDevice, IoError, IoErrorKind, Moment, WriteOrder, WritePlace};
 use ogee_common::limits::{
-    NBD_CACHE_BYTES_MAX, NBD_EXTENTS_MAX, NBD_STATUS_QUESTIONS_MAX, NBD_ZERO_WRITES_PARALLEL, REQUEST_BYTES_MAX,
+    NBD_CACHE_BYTES_MAX, NBD_EXTENTS_MAX, NBD_STATUS_QUESTIONS_MAX, NBD_ZERO_WRITES_PARALLEL,
+    REQUEST_BYTES_MAX,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -46,11 +47,14 @@ impl Work {
     pub(crate) fn new<D>(command: Command, payload: Bytes, export: &OpenExport<D>) -> Self {
         let range = match &command {
             Command::Write { offset } => Some(*offset..offset + payload.len() as u64),
-            Command::Trim { offset, len } | Command::WriteZeroes { offset, len, .. } => Some(*offset..offset + len),
+            Command::Trim { offset, len } | Command::WriteZeroes { offset, len, .. } => {
+                Some(*offset..offset + len)
+            }
             _ => None,
         };
         // What changes a part of a sector writes all of it.
-        let place = range.map(|range| export.order.enter(odd_range::whole(range, export.sector_bytes)));
+        let place =
+            range.map(|range| export.order.enter(odd_range::whole(range, export.sector_bytes)));
         Self { command, payload, place }
     }
 
@@ -70,8 +74,13 @@ impl Work {
     }
 }
 
-/// Carries out a request. `gone`: nobody waits for the answer, so work that comes in many steps may end early.
-pub(crate) async fn execute<D: BlockDevice>(export: &OpenExport<D>, work: Work, gone: &AtomicBool) -> Outcome {
+/// Carries out a request. `gone`: nobody waits for the answer, so work that comes in many steps may
+/// end early.
+pub(crate) async fn execute<D: BlockDevice>(
+    export: &OpenExport<D>,
+    work: Work,
+    gone: &AtomicBool,
+) -> Outcome {
     if let Some(place) = &work.place {
         place.turn().await;
     }
@@ -97,7 +106,10 @@ async fn call<D: BlockDevice>(
             let data = odd_range::read(device, sector, offset, len).await?;
             if data.len() != len as usize {
                 tracing::error!(target: "datapath", offset, len, got = data.len(), "read of a wrong length");
-                return Ok(Outcome::Failed(Refusal { errno: Errno::Io, reason: "the device answered wrongly" }));
+                return Ok(Outcome::Failed(Refusal {
+                    errno: Errno::Io,
+                    reason: "the device answered wrongly",
+                }));
             }
             return Ok(Outcome::Read { data, one_chunk });
         }
@@ -114,7 +126,8 @@ async fn call<D: BlockDevice>(
             let (first, sectors, last) = odd_range::cut_up(offset..offset + len, sector);
             for part in [first, last].into_iter().filter(|part| !part.is_empty()) {
                 // Below a sector.
-                let zeros = BytesMut::zeroed(usize::try_from(part.end - part.start).unwrap_or(usize::MAX));
+                let zeros =
+                    BytesMut::zeroed(usize::try_from(part.end - part.start).unwrap_or(usize::MAX));
                 odd_range::write(device, sector, part.start, zeros.freeze()).await?;
             }
             let len = sectors.end - sectors.start;
@@ -142,7 +155,8 @@ async fn call<D: BlockDevice>(
     Ok(Outcome::Done)
 }
 
-/// The extents of a range in a context. The device may say less than asked for; it is asked on while all is of one kind.
+/// The extents of a range in a context. The device may say less than asked for; it is asked on
+/// while all is of one kind.
 async fn block_status<D: BlockDevice>(
     export: &OpenExport<D>,
     context: usize,
@@ -191,13 +205,21 @@ async fn write_real_zeros<D: BlockDevice>(
     }
     result?;
     if at < end {
-        return Ok(Outcome::Failed(Refusal { errno: Errno::Shutdown, reason: "the connection ended" }));
+        return Ok(Outcome::Failed(Refusal {
+            errno: Errno::Shutdown,
+            reason: "the connection ended",
+        }));
     }
     Ok(Outcome::Done)
 }
 
 /// Reads and forgets, so that the chunkservers have it in memory.
-async fn read_ahead<D: BlockDevice>(device: &D, offset: u64, len: u64, gone: &AtomicBool) -> Result<(), IoError> {
+async fn read_ahead<D: BlockDevice>(
+    device: &D,
+    offset: u64,
+    len: u64,
+    gone: &AtomicBool,
+) -> Result<(), IoError> {
     let (mut at, end) = (offset, offset + len.min(NBD_CACHE_BYTES_MAX));
     while at < end && !gone.load(Ordering::Relaxed) {
         let part = u32::try_from(end - at).unwrap_or(u32::MAX).min(REQUEST_BYTES_MAX);
@@ -246,7 +268,12 @@ mod tests {
     #[tokio::test]
     async fn zeros_without_a_hole_are_written_and_end_early_when_nobody_waits() {
         let device = MemoryDevice::with_data(vec![7; 20 << 20], false);
-        let export = OpenExport { device: device.clone(), sector_bytes: 512, order: Arc::default(), changed_since: vec![] };
+        let export = OpenExport {
+            device: device.clone(),
+            sector_bytes: 512,
+            order: Arc::default(),
+            changed_since: vec![],
+        };
         let zeroes = |offset, len| Command::WriteZeroes { offset, len, allocate: true };
         let work = Work::new(zeroes(512, (18 << 20) - 512), Bytes::new(), &export);
         assert_eq!(execute(&export, work, &AtomicBool::new(false)).await, Outcome::Done);

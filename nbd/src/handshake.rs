@@ -10,18 +10,20 @@
 //!                             └──> Aborted (ABORT)
 //! ```
 //!
-//! Called by `connection.rs` (and by the fuzz target). Invariants: total, whatever the input; one call takes at most one
-//! option, so that the caller sends its reply before it looks at the next; nothing is taken from the input before an
-//! option is complete; a refused option changes nothing but, for SET_META_CONTEXT, the choice (proto.md wants that);
-//! nothing that was agreed on or sent in the clear counts under TLS (what may be said before it: `protection.rs`).
-//! Absent: TLS itself, the old style.
+//! Called by `connection.rs` (and by the fuzz target). Invariants: total, whatever the input; one
+//! call takes at most one option, so that the caller sends its reply before it looks at the next;
+//! nothing is taken from the input before an option is complete; a refused option changes nothing
+//! but, for SET_META_CONTEXT, the choice (proto.md wants that); nothing that was agreed on or sent
+//! in the clear counts under TLS (what may be said before it: `protection.rs`). Absent: TLS itself,
+//! the old style.
 
 use crate::context::{self, Contexts};
 use crate::handshake_error::HandshakeError;
 use crate::option;
 use crate::protection::{Protection, TlsOffer, Verdict};
 use crate::wire::{
-    self, Fields, INIT_MAGIC, OPTION_HEAD_BYTES, OPTION_MAGIC, OPTION_REPLY_MAGIC, handshake_flag, option_reply,
+    self, Fields, INIT_MAGIC, OPTION_HEAD_BYTES, OPTION_MAGIC, OPTION_REPLY_MAGIC, handshake_flag,
+    option_reply,
 };
 use bytes::{Buf, BufMut, BytesMut};
 use ogee_common::limits::{NBD_OPTION_BYTES_MAX, NBD_OPTIONS_MAX, NBD_STRING_BYTES_MAX};
@@ -78,8 +80,8 @@ pub enum Progress {
     NeedBytes(usize),
     /// Something was done: send the output and call again.
     Replied,
-    /// Send the output, which tells the client to begin TLS; what comes under TLS is the next input. Nothing is left of
-    /// the input in the clear.
+    /// Send the output, which tells the client to begin TLS; what comes under TLS is the next
+    /// input. Nothing is left of the input in the clear.
     StartTls,
     /// Send the output; what is left of the input are requests.
     Transmission(Agreement),
@@ -152,7 +154,9 @@ impl Handshake {
     }
 
     fn client_flags(&mut self, input: &mut BytesMut) -> Result<Progress, HandshakeError> {
-        let Some(flags) = Fields(input).u32() else { return Ok(Progress::NeedBytes(4 - input.len())) };
+        let Some(flags) = Fields(input).u32() else {
+            return Ok(Progress::NeedBytes(4 - input.len()));
+        };
         let known = u32::from(handshake_flag::FIXED_NEWSTYLE | handshake_flag::NO_ZEROES);
         if flags & !known != 0 {
             return Err(HandshakeError::ClientFlags { flags });
@@ -231,7 +235,11 @@ impl Handshake {
                     return Ok(Progress::Transmission(self.agreement(exports, export)));
                 }
             }
-            wire::option::LIST | wire::option::STRUCTURED_REPLY | wire::option::EXTENDED_HEADERS if has_data => {
+            wire::option::LIST
+            | wire::option::STRUCTURED_REPLY
+            | wire::option::EXTENDED_HEADERS
+                if has_data =>
+            {
                 reply.invalid("this option takes no data");
             }
             wire::option::LIST => {
@@ -239,7 +247,10 @@ impl Handshake {
                 reply.ack();
             }
             wire::option::STRUCTURED_REPLY if self.framing == Framing::Extended => {
-                reply.error(option_reply::ERR_EXT_HEADER_REQD, "extended headers are agreed on already");
+                reply.error(
+                    option_reply::ERR_EXT_HEADER_REQD,
+                    "extended headers are agreed on already",
+                );
             }
             wire::option::STRUCTURED_REPLY => {
                 self.framing = Framing::Structured;
@@ -270,7 +281,8 @@ impl Handshake {
         }
         let name = String::from_utf8_lossy(&data[..data.len().min(NBD_STRING_BYTES_MAX)]);
         let found = std::str::from_utf8(data).ok().and_then(|name| find(exports, name));
-        let export = found.ok_or_else(|| HandshakeError::UnknownExport { name: name.into_owned() })?;
+        let export =
+            found.ok_or_else(|| HandshakeError::UnknownExport { name: name.into_owned() })?;
         out.put_u64(exports[export].size_bytes);
         out.put_u16(option::transmission_flags(&exports[export], self.framing));
         if !self.no_zeroes {
@@ -283,7 +295,10 @@ impl Handshake {
         Agreement {
             export,
             framing: self.framing,
-            contexts: self.chosen.filter(|(of, _)| *of == export).map_or(Contexts::default(), |(_, contexts)| contexts),
+            contexts: self
+                .chosen
+                .filter(|(of, _)| *of == export)
+                .map_or(Contexts::default(), |(_, contexts)| contexts),
             size_bytes: exports[export].size_bytes,
             read_only: exports[export].read_only,
             sector_bytes: exports[export].sector_bytes,

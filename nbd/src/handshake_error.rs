@@ -1,7 +1,7 @@
 //! Ways in which a client breaks the handshake.
 //!
-//! Returned by `handshake.rs`. Invariant: each ends the connection; what the protocol lets a server refuse is refused with
-//! a reply instead. Absent: errors of sockets and of TLS (`connection.rs`).
+//! Returned by `handshake.rs`. Invariant: each ends the connection; what the protocol lets a server
+//! refuse is refused with a reply instead. Absent: errors of sockets and of TLS (`connection.rs`).
 
 use ogee_common::limits::{NBD_OPTION_BYTES_MAX, NBD_OPTIONS_MAX};
 
@@ -43,8 +43,8 @@ pub enum HandshakeError {
     /// EXPORT_NAME before TLS, which is demanded, cannot be refused in another way.
     #[error("EXPORT_NAME without TLS, which is demanded here")]
     ExportNameWithoutTls,
-    /// A client waits for the answer to STARTTLS. What follows it was sent by somebody who wants it to be taken as if it
-    /// had come under TLS.
+    /// A client waits for the answer to STARTTLS. What follows it was sent by somebody who wants it
+    /// to be taken as if it had come under TLS.
     #[error("{bytes} bytes in the clear behind STARTTLS")]
     ClearBehindStartTls {
         /// How many.

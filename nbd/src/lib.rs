@@ -1,6 +1,7 @@
 //! An NBD server: `BlockDevice`s of the client SDK as exports, over UNIX sockets and TCP.
 //!
-//! Called by the CLI's `nbd serve`, and for `/dev/nbdN` by its `nbd map`. It knows NBD, but no chunk, copyset or Raft. Where to read:
+//! Called by the CLI's `nbd serve`, and for `/dev/nbdN` by its `nbd map`. It knows NBD, but no
+//! chunk, copyset or Raft. Where to read:
 //!
 //! | file | what |
 //! | --- | --- |
@@ -19,10 +20,11 @@
 //! | `client.rs` | a client's handshake, for connections that the kernel uses |
 //! | `kernel/` | `/dev/nbdN` through netlink |
 //!
-//! Invariants across them: a client's bytes never make the server panic, wait for ever or allocate without bound; an
-//! error of one connection ends that connection, an error of one request that request; a write is answered after it is
-//! durable and visible to every connection, so FLUSH, FUA and CAN_MULTI_CONN hold; nothing that came in the clear is taken
-//! as if it had come under TLS. Deliberately absent: the old style handshake.
+//! Invariants across them: a client's bytes never make the server panic, wait for ever or allocate
+//! without bound; an error of one connection ends that connection, an error of one request that
+//! request; a write is answered after it is durable and visible to every connection, so FLUSH, FUA
+//! and CAN_MULTI_CONN hold; nothing that came in the clear is taken as if it had come under TLS.
+//! Deliberately absent: the old style handshake.
 
 pub mod client;
 mod connection;

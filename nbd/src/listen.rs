@@ -1,7 +1,8 @@
 //! Where the server listens: UNIX sockets, TCP, and sockets that systemd hands over.
 //!
-//! Called by `server.rs`. Invariants: a UNIX socket that was made here is removed at the end; one that was handed over
-//! is systemd's and stays. Absent: who may connect; that is the socket's directory and mode, or the network.
+//! Called by `server.rs`. Invariants: a UNIX socket that was made here is removed at the end; one
+//! that was handed over is systemd's and stays. Absent: who may connect; that is the socket's
+//! directory and mode, or the network.
 
 use crate::stream::Accepted;
 use listenfd::ListenFd;
@@ -67,7 +68,10 @@ pub enum ListenError {
 pub(crate) enum Listener {
     Tcp(TcpListener),
     /// With what removes its path.
-    Unix { listener: UnixListener, _path: Option<BoundSocket> },
+    Unix {
+        listener: UnixListener,
+        _path: Option<BoundSocket>,
+    },
 }
 
 impl Listener {
@@ -76,7 +80,8 @@ impl Listener {
         match at {
             ListenOn::Unix { path, mode } => {
                 let (bound, listener) = BoundSocket::bind(path, *mode)?;
-                let failed = |source| SocketError::Io { verb: "listen on", path: path.clone(), source };
+                let failed =
+                    |source| SocketError::Io { verb: "listen on", path: path.clone(), source };
                 listener.set_nonblocking(true).map_err(failed)?;
                 let listener = UnixListener::from_std(listener).map_err(failed)?;
                 Ok(vec![Self::Unix { listener, _path: Some(bound) }])
@@ -135,7 +140,8 @@ impl Listener {
             Self::Unix { listener, .. } => {
                 let (stream, _) = listener.accept().await?;
                 let pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
-                let peer = pid.map_or_else(|| "unix".to_owned(), |pid| format!("unix, process {pid}"));
+                let peer =
+                    pid.map_or_else(|| "unix".to_owned(), |pid| format!("unix, process {pid}"));
                 Ok((Accepted::Unix(stream.into_std()?), peer))
             }
         }

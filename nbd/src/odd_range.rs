@@ -1,9 +1,11 @@
-//! Ranges that are not in whole logical sectors. A device takes none, and a client that did not ask for block sizes may
-//! send any (proto.md, "Size constraints"): the kernel's client does on volumes with sectors of 4,096 bytes.
+//! Ranges that are not in whole logical sectors. A device takes none, and a client that did not ask
+//! for block sizes may send any (proto.md, "Size constraints"): the kernel's client does on volumes
+//! with sectors of 4,096 bytes.
 //!
-//! Called by `execute.rs`. Invariants: a change of a part of a sector reads the sector, and writes it back as a whole; so the
-//! place that the change has in the export's order ([`whole`]) covers whole sectors, and no other change can come between.
-//! Requests in whole sectors cost a comparison.
+//! Called by `execute.rs`. Invariants: a change of a part of a sector reads the sector, and writes
+//! it back as a whole; so the place that the change has in the export's order ([`whole`]) covers
+//! whole sectors, and no other change can come between. Requests in whole sectors cost a
+//! comparison.
 
 use crate::context::StatusExtent;
 use bytes::{Bytes, BytesMut};
@@ -13,7 +15,8 @@ use std::ops::Range;
 /// The smallest range of whole sectors that has all of `range`.
 pub(crate) fn whole(range: Range<u64>, sector: u32) -> Range<u64> {
     let sector = u64::from(sector.max(1));
-    range.start - range.start % sector..range.end.checked_next_multiple_of(sector).unwrap_or(range.end)
+    range.start - range.start % sector
+        ..range.end.checked_next_multiple_of(sector).unwrap_or(range.end)
 }
 
 /// A range cut up: a part of a sector, whole sectors, a part of a sector. Each may be empty.
@@ -28,7 +31,12 @@ pub(crate) fn cut_up(range: Range<u64>, sector: u32) -> (Range<u64>, Range<u64>,
 ///
 /// # Errors
 /// The device's.
-pub(crate) async fn read<D: BlockDevice>(device: &D, sector: u32, offset: u64, len: u32) -> Result<ReadData, IoError> {
+pub(crate) async fn read<D: BlockDevice>(
+    device: &D,
+    sector: u32,
+    offset: u64,
+    len: u32,
+) -> Result<ReadData, IoError> {
     let range = offset..offset + u64::from(len);
     let all = whole(range.clone(), sector);
     if range.is_empty() {
@@ -37,8 +45,15 @@ pub(crate) async fn read<D: BlockDevice>(device: &D, sector: u32, offset: u64, l
     if all == range {
         return device.read(offset, len).await;
     }
-    let too_long = |_| IoError { kind: IoErrorKind::InvalidInput, verb: "read", offset, len: u64::from(len), source: None };
-    let data = device.read(all.start, u32::try_from(all.end - all.start).map_err(too_long)?).await?;
+    let too_long = |_| IoError {
+        kind: IoErrorKind::InvalidInput,
+        verb: "read",
+        offset,
+        len: u64::from(len),
+        source: None,
+    };
+    let data =
+        device.read(all.start, u32::try_from(all.end - all.start).map_err(too_long)?).await?;
     // Below a sector.
     let before = usize::try_from(offset - all.start).unwrap_or(usize::MAX);
     Ok(part(data, before, len as usize))
@@ -48,7 +63,12 @@ pub(crate) async fn read<D: BlockDevice>(device: &D, sector: u32, offset: u64, l
 ///
 /// # Errors
 /// The device's.
-pub(crate) async fn write<D: BlockDevice>(device: &D, sector: u32, offset: u64, data: Bytes) -> Result<(), IoError> {
+pub(crate) async fn write<D: BlockDevice>(
+    device: &D,
+    sector: u32,
+    offset: u64,
+    data: Bytes,
+) -> Result<(), IoError> {
     let range = offset..offset + data.len() as u64;
     let all = whole(range.clone(), sector);
     if all == range {
@@ -120,14 +140,30 @@ mod tests {
         for sector in [512, 4096] {
             let device = MemoryDevice::with_sectors(64 << 10, sector);
             let mut expected = vec![0; 64 << 10];
-            for (round, (offset, len)) in
-                [(0, 65_536), (1, 1), (511, 2), (512, 4096), (4095, 4098), (100, 50), (65_535, 1), (5000, 30_001)].into_iter().enumerate()
+            for (round, (offset, len)) in [
+                (0, 65_536),
+                (1, 1),
+                (511, 2),
+                (512, 4096),
+                (4095, 4098),
+                (100, 50),
+                (65_535, 1),
+                (5000, 30_001),
+            ]
+            .into_iter()
+            .enumerate()
             {
                 let fill = u8::try_from(round + 1).unwrap();
                 expected[offset..offset + len].fill(fill);
                 write(&device, sector, offset as u64, vec![fill; len].into()).await.unwrap();
-                assert_eq!(device.read(0, 64 << 10).await.unwrap().to_vec(), expected, "{len} at {offset}");
-                let read = read(&device, sector, offset as u64, u32::try_from(len).unwrap()).await.unwrap();
+                assert_eq!(
+                    device.read(0, 64 << 10).await.unwrap().to_vec(),
+                    expected,
+                    "{len} at {offset}"
+                );
+                let read = read(&device, sector, offset as u64, u32::try_from(len).unwrap())
+                    .await
+                    .unwrap();
                 assert_eq!(read.to_vec(), expected[offset..offset + len]);
             }
         }

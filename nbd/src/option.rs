@@ -1,7 +1,7 @@
 //! The data of handshake options, parsed, and what is said of an export.
 //!
-//! Called by `handshake.rs`. Invariants: pure and total; a parse takes the data to its last byte or fails. Absent: the
-//! order of options.
+//! Called by `handshake.rs`. Invariants: pure and total; a parse takes the data to its last byte or
+//! fails. Absent: the order of options.
 
 use crate::handshake::{ExportInfo, Framing};
 use crate::wire::{Fields, info, transmission_flag as flag};
@@ -31,8 +31,13 @@ impl<'a> InfoRequest<'a> {
     }
 }
 
-/// The payloads of the INFO replies for an export: size and flags always, the rest if it was asked for.
-pub(crate) fn export_infos(export: &ExportInfo, framing: Framing, wanted: &InfoRequest<'_>) -> Vec<Vec<u8>> {
+/// The payloads of the INFO replies for an export: size and flags always, the rest if it was asked
+/// for.
+pub(crate) fn export_infos(
+    export: &ExportInfo,
+    framing: Framing,
+    wanted: &InfoRequest<'_>,
+) -> Vec<Vec<u8>> {
     let mut size = Vec::with_capacity(12);
     size.put_u16(info::EXPORT);
     size.put_u64(export.size_bytes);
@@ -57,11 +62,14 @@ pub(crate) fn export_infos(export: &ExportInfo, framing: Framing, wanted: &InfoR
     all
 }
 
-/// What may be done with an export. Every write is durable and visible to all connections when it is answered, so
-/// FUA, FLUSH and CAN_MULTI_CONN hold by themselves.
+/// What may be done with an export. Every write is durable and visible to all connections when it
+/// is answered, so FUA, FLUSH and CAN_MULTI_CONN hold by themselves.
 pub(crate) fn transmission_flags(export: &ExportInfo, framing: Framing) -> u16 {
-    let mut flags =
-        flag::HAS_FLAGS | flag::SEND_FLUSH | flag::SEND_FUA | flag::CAN_MULTI_CONN | flag::SEND_CACHE;
+    let mut flags = flag::HAS_FLAGS
+        | flag::SEND_FLUSH
+        | flag::SEND_FUA
+        | flag::CAN_MULTI_CONN
+        | flag::SEND_CACHE;
     if framing != Framing::Simple {
         flags |= flag::SEND_DF;
     }

@@ -6,8 +6,8 @@
 //!   Demanded ──┴────────> Begun    before it Demanded answers STARTTLS and ABORT alone; STARTTLS is refused now
 //! ```
 //!
-//! Called by `handshake.rs` for each option. Source: proto.md, "TLS support" (NOTLS, OPTIONALTLS, FORCEDTLS). Absent:
-//! SELECTIVETLS, where only some exports want TLS.
+//! Called by `handshake.rs` for each option. Source: proto.md, "TLS support" (NOTLS, OPTIONALTLS,
+//! FORCEDTLS). Absent: SELECTIVETLS, where only some exports want TLS.
 
 use crate::wire::{option, option_reply};
 
@@ -60,12 +60,18 @@ impl Protection {
             (option::STARTTLS, _) if !data.is_empty() => {
                 Verdict::Refuse(option_reply::ERR_INVALID, "this option takes no data")
             }
-            (option::STARTTLS, Self::None) => Verdict::Refuse(option_reply::ERR_UNSUP, "this server has no TLS"),
-            (option::STARTTLS, Self::Begun) => Verdict::Refuse(option_reply::ERR_INVALID, "TLS has begun already"),
+            (option::STARTTLS, Self::None) => {
+                Verdict::Refuse(option_reply::ERR_UNSUP, "this server has no TLS")
+            }
+            (option::STARTTLS, Self::Begun) => {
+                Verdict::Refuse(option_reply::ERR_INVALID, "TLS has begun already")
+            }
             (option::STARTTLS, Self::Offered | Self::Demanded) => Verdict::StartTls,
             (option::ABORT, Self::Demanded) => Verdict::Answer,
             (option::EXPORT_NAME, Self::Demanded) => Verdict::Close,
-            (_, Self::Demanded) => Verdict::Refuse(option_reply::ERR_TLS_REQD, "this server wants TLS"),
+            (_, Self::Demanded) => {
+                Verdict::Refuse(option_reply::ERR_TLS_REQD, "this server wants TLS")
+            }
             (_, Self::None | Self::Offered | Self::Begun) => Verdict::Answer,
         }
     }

@@ -1,9 +1,9 @@
 //! Replies: encoded into a queue of buffers that is sent with vectored writes.
 //!
-//! Called by `connection.rs`. Invariants: data is never copied, only queued; heads that follow each other lie in one
-//! buffer; the last chunk of a request, and only that, has the flag DONE; a read that failed has no data (the encoder
-//! gets outcomes, not progress). In structured framing a success without data is a simple reply, which is shorter and
-//! allowed. Absent: when to send.
+//! Called by `connection.rs`. Invariants: data is never copied, only queued; heads that follow each
+//! other lie in one buffer; the last chunk of a request, and only that, has the flag DONE; a read
+//! that failed has no data (the encoder gets outcomes, not progress). In structured framing a
+//! success without data is a simple reply, which is shorter and allowed. Absent: when to send.
 
 use crate::context::{ContextExtents, StatusExtent};
 use crate::handshake::Framing;
@@ -18,7 +18,8 @@ use std::io::IoSlice;
 
 /// Zeros that stand for a hole where the client wants bytes.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
-/// Room for heads is made for this many bytes at once, and then cut up: an allocation for about a hundred replies.
+/// Room for heads is made for this many bytes at once, and then cut up: an allocation for about a
+/// hundred replies.
 const HEADS_BYTES: usize = 4096;
 /// Room that any head finds at least, or makes.
 const HEAD_BYTES_MAX: usize = 64;
@@ -83,7 +84,9 @@ impl Replies {
             self.heads.reserve(HEADS_BYTES);
         }
         match (self.framing, outcome) {
-            (Framing::Simple, Outcome::Done) | (Framing::Structured, Outcome::Done) => self.simple(to, 0),
+            (Framing::Simple, Outcome::Done) | (Framing::Structured, Outcome::Done) => {
+                self.simple(to, 0)
+            }
             (Framing::Extended, Outcome::Done) => self.chunk(to, chunk::NONE, REPLY_FLAG_DONE, 0),
             (Framing::Simple, Outcome::Read { data, .. }) => {
                 self.simple(to, 0);
@@ -120,7 +123,8 @@ impl Replies {
             self.heads.put_u64(to.offset);
             self.heads.put_u64(len);
         } else {
-            self.heads.put_u32(u32::try_from(len).expect("replies are bounded by NBD_PAYLOAD_BYTES_MAX"));
+            self.heads
+                .put_u32(u32::try_from(len).expect("replies are bounded by NBD_PAYLOAD_BYTES_MAX"));
         }
     }
 
@@ -143,7 +147,9 @@ impl Replies {
             if hole {
                 self.chunk(to, chunk::OFFSET_HOLE, flags, 12);
                 self.heads.put_u64(at);
-                self.heads.put_u32(u32::try_from(len).expect("reads are bounded by NBD_PAYLOAD_BYTES_MAX"));
+                self.heads.put_u32(
+                    u32::try_from(len).expect("reads are bounded by NBD_PAYLOAD_BYTES_MAX"),
+                );
             } else {
                 self.chunk(to, chunk::OFFSET_DATA, flags, 8 + len);
                 self.heads.put_u64(at);
@@ -161,7 +167,12 @@ impl Replies {
         }
     }
 
-    fn context(&mut self, to: ReplyTo, ContextExtents { id, extents }: &ContextExtents, flags: u16) {
+    fn context(
+        &mut self,
+        to: ReplyTo,
+        ContextExtents { id, extents }: &ContextExtents,
+        flags: u16,
+    ) {
         if self.framing == Framing::Extended {
             self.chunk(to, chunk::BLOCK_STATUS_EXT, flags, 8 + 16 * extents.len() as u64);
             self.heads.put_u32(*id);

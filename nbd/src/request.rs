@@ -1,15 +1,16 @@
 //! Requests: their heads decoded, and what they ask for checked before anything is done.
 //!
-//! Called by `connection.rs` (and by the fuzz target): first [`RequestHead::decode`], then, with the payload at hand,
-//! [`check`]. Invariants: pure and total; no length is used for an allocation before `decode` has bounded it; a
-//! request that passes `check` lies inside the export and changes nothing on a read-only export. It may begin and end anywhere.
-//! Errors are those proto.md names ("Error values"). Absent: the payload itself.
+//! Called by `connection.rs` (and by the fuzz target): first [`RequestHead::decode`], then, with
+//! the payload at hand, [`check`]. Invariants: pure and total; no length is used for an allocation
+//! before `decode` has bounded it; a request that passes `check` lies inside the export and changes
+//! nothing on a read-only export. It may begin and end anywhere. Errors are those proto.md names
+//! ("Error values"). Absent: the payload itself.
 
 use crate::context::Contexts;
 use crate::handshake::{Agreement, Framing};
 use crate::wire::{
-    EXTENDED_REQUEST_BYTES, EXTENDED_REQUEST_MAGIC, Errno, Fields, REQUEST_BYTES, REQUEST_MAGIC, command,
-    command_flag as flag,
+    EXTENDED_REQUEST_BYTES, EXTENDED_REQUEST_MAGIC, Errno, Fields, REQUEST_BYTES, REQUEST_MAGIC,
+    command, command_flag as flag,
 };
 use ogee_common::limits::NBD_PAYLOAD_BYTES_MAX;
 
@@ -172,7 +173,11 @@ pub fn check(head: &RequestHead, agreed: &Agreement) -> Result<Command, Refusal>
     let has = |bit| head.flags & bit != 0;
     if head.kind == command::FLUSH {
         let is_plain = (offset, len) == (0, 0);
-        return if is_plain { Ok(Command::Flush) } else { refuse(Errno::Inval, "a flush has no range") };
+        return if is_plain {
+            Ok(Command::Flush)
+        } else {
+            refuse(Errno::Inval, "a flush has no range")
+        };
     }
     let writes = matches!(head.kind, command::WRITE | command::TRIM | command::WRITE_ZEROES);
     if writes && agreed.read_only {
@@ -192,10 +197,15 @@ pub fn check(head: &RequestHead, agreed: &Agreement) -> Result<Command, Refusal>
         command::WRITE_ZEROES if has(flag::NO_HOLE) && has(flag::FAST_ZERO) => {
             refuse(Errno::NotSup, "zeros without a hole are written like data")
         }
-        command::WRITE_ZEROES => Ok(Command::WriteZeroes { offset, len, allocate: has(flag::NO_HOLE) }),
-        command::BLOCK_STATUS => {
-            Ok(Command::BlockStatus { offset, len, one: has(flag::REQ_ONE), contexts: agreed.contexts })
+        command::WRITE_ZEROES => {
+            Ok(Command::WriteZeroes { offset, len, allocate: has(flag::NO_HOLE) })
         }
+        command::BLOCK_STATUS => Ok(Command::BlockStatus {
+            offset,
+            len,
+            one: has(flag::REQ_ONE),
+            contexts: agreed.contexts,
+        }),
         _ => refuse(Errno::Inval, "unknown command"),
     }
 }
@@ -227,7 +237,10 @@ fn check_range(head: &RequestHead, agreed: &Agreement) -> Result<(), Refusal> {
     let is_inside = head.offset.checked_add(head.len).is_some_and(|end| end <= agreed.size_bytes);
     if !is_inside {
         let grows = matches!(head.kind, command::WRITE | command::WRITE_ZEROES);
-        return refuse(if grows { Errno::NoSpc } else { Errno::Inval }, "beyond the end of the export");
+        return refuse(
+            if grows { Errno::NoSpc } else { Errno::Inval },
+            "beyond the end of the export",
+        );
     }
     Ok(())
 }

@@ -1,9 +1,10 @@
 //! The server: listens, gives each connection to a thread, and stops without losing a reply.
 //!
-//! Called by the CLI. Each thread has a runtime of its own and its own handles of the devices, so that sockets and
-//! buffers of the SDK are not shared between threads; a connection stays on its thread. Invariants: at most
-//! `connections_max` connections, more are closed at once with a line in the log; a stop accepts nothing more, lets
-//! every connection answer what it took, and ends within `drain_timeout`.
+//! Called by the CLI. Each thread has a runtime of its own and its own handles of the devices, so
+//! that sockets and buffers of the SDK are not shared between threads; a connection stays on its
+//! thread. Invariants: at most `connections_max` connections, more are closed at once with a line
+//! in the log; a stop accepts nothing more, lets every connection answer what it took, and ends
+//! within `drain_timeout`.
 
 use crate::connection::{Thread, serve};
 use crate::execute::OpenExport;
@@ -16,8 +17,8 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ogee_client::{BlockDevice, Moment, WriteOrder};
 use ogee_common::limits::{
-    NBD_ACCEPT_PAUSE, NBD_CHANGED_CONTEXTS_MAX, NBD_CONNECTIONS_DEFAULT, NBD_CONNECTIONS_MAX, NBD_EXPORTS_MAX, NBD_HANDSHAKE_TIMEOUT,
-    NBD_STOP_DRAIN, NBD_STRING_BYTES_MAX, NBD_THREADS_MAX,
+    NBD_ACCEPT_PAUSE, NBD_CHANGED_CONTEXTS_MAX, NBD_CONNECTIONS_DEFAULT, NBD_CONNECTIONS_MAX,
+    NBD_EXPORTS_MAX, NBD_HANDSHAKE_TIMEOUT, NBD_STOP_DRAIN, NBD_STRING_BYTES_MAX, NBD_THREADS_MAX,
 };
 use ogee_proto::net::ServerTls;
 use std::collections::BTreeSet;
@@ -40,7 +41,8 @@ pub struct Export<D> {
     pub description: String,
     /// The device; it says itself whether it can be written.
     pub device: D,
-    /// Contexts that tell what changed since a snapshot, by their whole names; at most `NBD_CHANGED_CONTEXTS_MAX`.
+    /// Contexts that tell what changed since a snapshot, by their whole names; at most
+    /// `NBD_CHANGED_CONTEXTS_MAX`.
     pub changed_since: Vec<(String, Moment)>,
 }
 
@@ -51,7 +53,8 @@ pub enum TlsMode {
     Required,
     /// Clients that come by TCP; others may. Who may open a UNIX socket is said by its permissions.
     RequiredOnTcp,
-    /// Nobody; who wants to may. This keeps nobody out, and who can change packets can keep a client from TLS.
+    /// Nobody; who wants to may. This keeps nobody out, and who can change packets can keep a
+    /// client from TLS.
     Allowed,
 }
 
@@ -129,7 +132,9 @@ pub enum ServeError {
         len: usize,
     },
     /// Too many contexts, or a name that is too long, not of the namespace, or there twice.
-    #[error("the contexts of {export} cannot be served: at most {NBD_CHANGED_CONTEXTS_MAX}, each name once and in the namespace ogee")]
+    #[error(
+        "the contexts of {export} cannot be served: at most {NBD_CHANGED_CONTEXTS_MAX}, each name once and in the namespace ogee"
+    )]
     Contexts {
         /// The export.
         export: String,
@@ -162,8 +167,9 @@ pub enum ServeError {
     },
 }
 
-/// The sockets of a server whose devices are not there yet; who connects waits. What can be refused about them, about the names of the exports and
-/// about the configuration has been refused: so a daemon opens them before it takes a volume from another client.
+/// The sockets of a server whose devices are not there yet; who connects waits. What can be refused
+/// about them, about the names of the exports and about the configuration has been refused: so a
+/// daemon opens them before it takes a volume from another client.
 #[derive(Debug)]
 pub struct NbdListening {
     config: NbdConfig,
@@ -172,7 +178,8 @@ pub struct NbdListening {
 }
 
 impl NbdListening {
-    /// Checks the configuration and the names of the exports to come, and listens. Needs a tokio runtime.
+    /// Checks the configuration and the names of the exports to come, and listens. Needs a tokio
+    /// runtime.
     ///
     /// # Errors
     /// [`ServeError`].
@@ -266,7 +273,10 @@ impl<D: BlockDevice> NbdServer<D> {
         let orders: Vec<Arc<WriteOrder>> = self.exports.iter().map(|_| Arc::default()).collect();
         let mut workers = vec![];
         for number in 0..self.config.threads {
-            workers.push(Worker::start(number, self.thread(number, &orders, &stopped)).map_err(ServeError::Thread)?);
+            workers.push(
+                Worker::start(number, self.thread(number, &orders, &stopped))
+                    .map_err(ServeError::Thread)?,
+            );
         }
         let slots = Arc::new(Semaphore::new(self.config.connections_max));
         let accepting = accept_all(&self.listeners, &workers, &slots, &self.stats);
@@ -288,7 +298,12 @@ impl<D: BlockDevice> NbdServer<D> {
         }
     }
 
-    fn thread(&self, number: usize, orders: &[Arc<WriteOrder>], stop: &watch::Receiver<bool>) -> Thread<D> {
+    fn thread(
+        &self,
+        number: usize,
+        orders: &[Arc<WriteOrder>],
+        stop: &watch::Receiver<bool>,
+    ) -> Thread<D> {
         let open = |(export, order): (&Export<D>, &Arc<WriteOrder>)| OpenExport {
             device: export.device.for_thread(),
             sector_bytes: export.device.info().sector_bytes,
@@ -318,7 +333,8 @@ impl<D: BlockDevice> NbdServer<D> {
 }
 
 fn has_sound_contexts<D>(export: &Export<D>) -> bool {
-    let names: BTreeSet<&str> = export.changed_since.iter().map(|(name, _)| name.as_str()).collect();
+    let names: BTreeSet<&str> =
+        export.changed_since.iter().map(|(name, _)| name.as_str()).collect();
     let is_sound = |name: &&str| name.len() <= NBD_STRING_BYTES_MAX && name.starts_with("ogee:");
     export.changed_since.len() <= NBD_CHANGED_CONTEXTS_MAX
         && names.len() == export.changed_since.len()
@@ -370,10 +386,11 @@ impl<D: BlockDevice> Worker<D> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let (end, ended) = oneshot::channel();
-        let thread = std::thread::Builder::new().name(format!("nbd-{number}")).spawn(move || {
-            // An error: the server is gone, which is the end as well.
-            let _ = runtime.block_on(ended);
-        })?;
+        let thread =
+            std::thread::Builder::new().name(format!("nbd-{number}")).spawn(move || {
+                // An error: the server is gone, which is the end as well.
+                let _ = runtime.block_on(ended);
+            })?;
         Ok(Self { runtime: handle, shared: Arc::new(shared), end, thread })
     }
 
@@ -383,7 +400,9 @@ impl<D: BlockDevice> Worker<D> {
         self.runtime.spawn(async move {
             match client.register() {
                 Ok(stream) => serve(stream, &shared, &peer).await,
-                Err(error) => tracing::warn!(target: "controlpath", peer, %error, "set up connection"),
+                Err(error) => {
+                    tracing::warn!(target: "controlpath", peer, %error, "set up connection")
+                }
             }
             drop(slot);
         });

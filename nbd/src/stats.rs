@@ -1,8 +1,9 @@
 //! What a server did, in counters that only grow.
 //!
-//! Each thread of the server counts for itself, so that threads share no cache line on the way of a request; a reader adds
-//! them up. Invariants: a request is counted when it ends, well or not, and as in flight from when it was taken until
-//! then; a refused one too. DISC, which has no reply, is not. Absent: names of exports and clients.
+//! Each thread of the server counts for itself, so that threads share no cache line on the way of a
+//! request; a reader adds them up. Invariants: a request is counted when it ends, well or not, and
+//! as in flight from when it was taken until then; a refused one too. DISC, which has no reply, is
+//! not. Absent: names of exports and clients.
 
 use crate::wire::command;
 use ogee_common::clock::Instant;
@@ -238,7 +239,8 @@ impl NbdStats {
     /// What was counted so far.
     #[must_use]
     pub fn now(&self) -> NbdFigures {
-        let mut sum = NbdFigures { connections_refused: get(&self.refused), ..NbdFigures::default() };
+        let mut sum =
+            NbdFigures { connections_refused: get(&self.refused), ..NbdFigures::default() };
         for thread in self.threads.iter() {
             // What ends is read before what begins, so that nothing ends that has not begun.
             let ended = get(&thread.connections_ended);

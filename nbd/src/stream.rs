@@ -1,11 +1,14 @@
 //! A client's connection, TCP or UNIX, in the clear or under TLS, as one type.
 //!
-//! Made by `server.rs`, used by `connection.rs`. These are sockets to clients on this host or near it, not of the
-//! cluster's own network. Invariants: TCP connections have NODELAY, because replies are batched here, and keepalive,
-//! so that a client whose machine died does not hold a connection for hours; once TLS has begun no byte goes or comes in
-//! the clear. What was written may stay here until it is flushed.
+//! Made by `server.rs`, used by `connection.rs`. These are sockets to clients on this host or near
+//! it, not of the cluster's own network. Invariants: TCP connections have NODELAY, because replies
+//! are batched here, and keepalive, so that a client whose machine died does not hold a connection
+//! for hours; once TLS has begun no byte goes or comes in the clear. What was written may stay here
+//! until it is flushed.
 
-use ogee_common::limits::{NBD_KEEPALIVE, NBD_KEEPALIVE_INTERVAL, NBD_READ_BYTES, NBD_UNIX_SEND_BYTES};
+use ogee_common::limits::{
+    NBD_KEEPALIVE, NBD_KEEPALIVE_INTERVAL, NBD_READ_BYTES, NBD_UNIX_SEND_BYTES,
+};
 use ogee_proto::net::{ServerTls, ServerTlsStream};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
@@ -30,13 +33,16 @@ impl Accepted {
         match self {
             Self::Tcp(stream) => {
                 stream.set_nodelay(true)?;
-                let keepalive = TcpKeepalive::new().with_time(NBD_KEEPALIVE).with_interval(NBD_KEEPALIVE_INTERVAL);
+                let keepalive = TcpKeepalive::new()
+                    .with_time(NBD_KEEPALIVE)
+                    .with_interval(NBD_KEEPALIVE_INTERVAL);
                 SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
                 stream.set_nonblocking(true)?;
                 Ok(Socket::Tcp(TcpStream::from_std(stream)?).into())
             }
             Self::Unix(stream) => {
-                // Past the system's limit if we may, else up to it. Without either all works, in smaller pieces.
+                // Past the system's limit if we may, else up to it. Without either all works, in
+                // smaller pieces.
                 if set_socket_send_buffer_size_force(&stream, NBD_UNIX_SEND_BYTES).is_err() {
                     let _ = SockRef::from(&stream).set_send_buffer_size(NBD_UNIX_SEND_BYTES);
                 }
@@ -84,7 +90,8 @@ impl Stream {
         matches!(self.0, Kind::Tls(_))
     }
 
-    /// Shakes hands for TLS. The client decides how long that takes; if this future is dropped, the socket is.
+    /// Shakes hands for TLS. The client decides how long that takes; if this future is dropped, the
+    /// socket is.
     ///
     /// # Errors
     /// Why the client is not let in; the connection is good for nothing but to be shut down.
@@ -105,8 +112,9 @@ impl Stream {
         }
     }
 
-    /// Whether the client has closed the connection in both directions. On a UNIX socket this is so from the moment it did; over TCP once
-    /// its packets are here. A client that only says no more (half a close) still waits for answers: that is no cut.
+    /// Whether the client has closed the connection in both directions. On a UNIX socket this is so
+    /// from the moment it did; over TCP once its packets are here. A client that only says no more
+    /// (half a close) still waits for answers: that is no cut.
     pub(crate) fn is_cut(&self) -> bool {
         let socket = match &self.0 {
             Kind::Clear(socket) => socket,
@@ -125,11 +133,15 @@ impl Stream {
 }
 
 impl AsyncRead for Stream {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         match &mut self.get_mut().0 {
             Kind::Clear(socket) => Pin::new(socket).poll_read(cx, buf),
-            // The end without the alert that announces it: NBD has an end of its own, and a message that is cut short
-            // is found here as on a connection in the clear.
+            // The end without the alert that announces it: NBD has an end of its own, and a message
+            // that is cut short is found here as on a connection in the clear.
             Kind::Tls(stream) => Pin::new(stream).poll_read(cx, buf).map(|read| match read {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
                 other => other,
@@ -151,7 +163,11 @@ macro_rules! inside {
 }
 
 impl AsyncWrite for Stream {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         inside!(self, poll_write(cx, buf), gone Err(io::ErrorKind::NotConnected.into()))
     }
 
@@ -177,7 +193,11 @@ impl AsyncWrite for Stream {
 }
 
 impl AsyncRead for Socket {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Tcp(stream) => Pin::new(stream).poll_read(cx, buf),
             Self::Unix(stream) => Pin::new(stream).poll_read(cx, buf),
@@ -186,7 +206,11 @@ impl AsyncRead for Socket {
 }
 
 impl AsyncWrite for Socket {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Self::Tcp(stream) => Pin::new(stream).poll_write(cx, buf),
             Self::Unix(stream) => Pin::new(stream).poll_write(cx, buf),

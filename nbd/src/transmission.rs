@@ -1,4 +1,5 @@
-//! The transmission phase of one connection: requests in, work in flight, replies out, all in one task.
+//! The transmission phase of one connection: requests in, work in flight, replies out, all in one
+//! task.
 //!
 //! ```text
 //!             DISC, end of input, stop                 nothing in flight, nothing to send
@@ -6,14 +7,16 @@
 //!    └── broken protocol, socket error ────^ (with the error; replies that cannot be sent are dropped)
 //! ```
 //!
-//! Invariants: requests run concurrently and are answered in any order; what was taken from the socket is always
-//! carried out to its end, also when the client is gone (`WriteOrder` of the SDK says why). Taken is what has its place in that order
-//! while the client still holds the connection. A client that cuts it may repeat its requests elsewhere at once, so what it left behind in
-//! the socket or in the buffer must never be carried out: the cut is looked for between taking the places and the first step, and
-//! on a UNIX socket it is seen in the moment the client makes it. The bytes and requests held are
-//! bounded by `NBD_CONNECTION_BYTES_MAX` and `NBD_CONNECTION_REQUESTS_MAX`, then the socket is not read; a payload is
-//! a slice of the buffer that the socket was read into. A stop takes no further request: the client finds its
-//! connection closed, and what is not answered was not taken.
+//! Invariants: requests run concurrently and are answered in any order; what was taken from the
+//! socket is always carried out to its end, also when the client is gone (`WriteOrder` of the SDK
+//! says why). Taken is what has its place in that order while the client still holds the
+//! connection. A client that cuts it may repeat its requests elsewhere at once, so what it left
+//! behind in the socket or in the buffer must never be carried out: the cut is looked for between
+//! taking the places and the first step, and on a UNIX socket it is seen in the moment the client
+//! makes it. The bytes and requests held are bounded by `NBD_CONNECTION_BYTES_MAX` and
+//! `NBD_CONNECTION_REQUESTS_MAX`, then the socket is not read; a payload is a slice of the buffer
+//! that the socket was read into. A stop takes no further request: the client finds its connection
+//! closed, and what is not answered was not taken.
 
 use crate::connection::{ConnectionError, io_error};
 use crate::execute::{OpenExport, Work, execute};
@@ -26,7 +29,9 @@ use bytes::{Buf, BytesMut};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ogee_client::BlockDevice;
 use ogee_common::clock;
-use ogee_common::limits::{NBD_CONNECTION_BYTES_MAX, NBD_CONNECTION_REQUESTS_MAX, NBD_READ_BYTES, NBD_READ_BYTES_MAX};
+use ogee_common::limits::{
+    NBD_CONNECTION_BYTES_MAX, NBD_CONNECTION_REQUESTS_MAX, NBD_READ_BYTES, NBD_READ_BYTES_MAX,
+};
 use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::{Pin, pin};
@@ -87,10 +92,26 @@ pub(crate) struct Transmission<'a> {
 
 impl<'a> Transmission<'a> {
     /// `input`: what the handshake has left.
-    pub(crate) fn new(stream: &'a mut Stream, agreed: Agreement, input: BytesMut, counters: &'a Counters) -> Self {
+    pub(crate) fn new(
+        stream: &'a mut Stream,
+        agreed: Agreement,
+        input: BytesMut,
+        counters: &'a Counters,
+    ) -> Self {
         let replies = Replies::new(agreed.framing);
         let buffer_bytes = NBD_READ_BYTES;
-        Self { stream, agreed, input, buffer_bytes, replies, unflushed: false, held: 0, closing: None, counters, disconnected: false }
+        Self {
+            stream,
+            agreed,
+            input,
+            buffer_bytes,
+            replies,
+            unflushed: false,
+            held: 0,
+            closing: None,
+            counters,
+            disconnected: false,
+        }
     }
 
     /// Serves until the client, an error or a stop ends it.
@@ -108,7 +129,9 @@ impl<'a> Transmission<'a> {
         let mut fresh: Vec<Fresh> = vec![];
         poll_fn(|cx| {
             loop {
-                while let Poll::Ready(Some(Finished { to, taken, held, outcome })) = in_flight.poll_next_unpin(cx) {
+                while let Poll::Ready(Some(Finished { to, taken, held, outcome })) =
+                    in_flight.poll_next_unpin(cx)
+                {
                     self.held -= held;
                     self.answer(to, taken, outcome);
                 }
@@ -136,7 +159,8 @@ impl<'a> Transmission<'a> {
                 self.drop_if_cut(&mut fresh);
                 for Fresh { to, taken, held, work } in fresh.drain(..) {
                     let work = execute(export, work, &gone);
-                    in_flight.push(async move { Finished { to, taken, held, outcome: work.await } });
+                    in_flight
+                        .push(async move { Finished { to, taken, held, outcome: work.await } });
                 }
                 if matches!(self.closing, Some(Err(_))) {
                     gone.store(true, Ordering::Relaxed);
@@ -164,9 +188,13 @@ impl<'a> Transmission<'a> {
         self.replies.push(to, outcome);
     }
 
-    /// Gives up requests that were taken after the client had cut the connection, without DISC, if there are any that change something.
+    /// Gives up requests that were taken after the client had cut the connection, without DISC, if
+    /// there are any that change something.
     fn drop_if_cut(&mut self, fresh: &mut Vec<Fresh>) {
-        if fresh.iter().any(|fresh| fresh.work.is_change()) && !self.disconnected && self.stream.is_cut() {
+        if fresh.iter().any(|fresh| fresh.work.is_change())
+            && !self.disconnected
+            && self.stream.is_cut()
+        {
             self.closing = Some(Err(ConnectionError::Cut { requests: fresh.len() }));
             for Fresh { taken, held, .. } in fresh.drain(..) {
                 self.held -= held;
@@ -184,14 +212,17 @@ impl<'a> Transmission<'a> {
         let head_bytes = RequestHead::bytes(self.agreed.framing);
         let head = match RequestHead::decode(self.agreed.framing, &self.input) {
             Ok(Some(head)) => head,
-            Ok(None) => return Next::Incomplete(head_bytes.saturating_sub(self.input.len()).max(1)),
+            Ok(None) => {
+                return Next::Incomplete(head_bytes.saturating_sub(self.input.len()).max(1));
+            }
             Err(error) => {
                 self.close(Err(error.into()));
                 return Next::Handled;
             }
         };
         if head.payload_len > 0 {
-            self.buffer_bytes = (WRITES_IN_BUFFER * head.payload_len).clamp(NBD_READ_BYTES, NBD_READ_BYTES_MAX);
+            self.buffer_bytes =
+                (WRITES_IN_BUFFER * head.payload_len).clamp(NBD_READ_BYTES, NBD_READ_BYTES_MAX);
         }
         let total = head_bytes + head.payload_len;
         if self.input.len() < total {
@@ -244,7 +275,9 @@ impl<'a> Transmission<'a> {
                     self.replies.sent(bytes);
                     self.unflushed = true;
                 }
-                Poll::Ready(other) => self.cannot_send(other.err().unwrap_or_else(|| io::ErrorKind::WriteZero.into())),
+                Poll::Ready(other) => {
+                    self.cannot_send(other.err().unwrap_or_else(|| io::ErrorKind::WriteZero.into()))
+                }
             }
             progress = true;
         }

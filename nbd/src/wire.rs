@@ -1,8 +1,9 @@
 //! Numbers of the NBD protocol and the reading of big-endian fields.
 //!
-//! Source: proto.md of the NBD project (`NetworkBlockDevice/nbd`), with its branch `extension-ext-header`; names are
-//! those of the document without `NBD_`. Invariants: [`Fields`] never reads behind its end and never panics; every
-//! field on the wire is big-endian. Absent: meaning.
+//! Source: proto.md of the NBD project (`NetworkBlockDevice/nbd`), with its branch
+//! `extension-ext-header`; names are those of the document without `NBD_`. Invariants: [`Fields`]
+//! never reads behind its end and never panics; every field on the wire is big-endian. Absent:
+//! meaning.
 
 /// First word of the greeting, `NBDMAGIC`.
 pub const INIT_MAGIC: u64 = 0x4e42_444d_4147_4943;

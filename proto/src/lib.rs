@@ -1,7 +1,8 @@
-//! Wire messages of Ogee: the binary data protocol ([`data`]), its connections ([`link`]) and the gRPC control plane
-//! ([`mds`]); also the [`unix_socket`] of front ends. Used by the client SDK and the servers. Invariants: everything decoded from a socket is checked before it
-//! is used, no length is trusted for an allocation before it was compared with a limit, and no decoder panics. Absent:
-//! any decision about what to do with a message.
+//! Wire messages of Ogee: the binary data protocol ([`data`]), its connections ([`link`]) and the
+//! gRPC control plane ([`mds`]); also the [`unix_socket`] of front ends. Used by the client SDK and
+//! the servers. Invariants: everything decoded from a socket is checked before it is used, no
+//! length is trusted for an allocation before it was compared with a limit, and no decoder panics.
+//! Absent: any decision about what to do with a message.
 
 pub mod data;
 pub mod link;
@@ -26,7 +27,8 @@ pub const BUILD_VERSION: &str = env!("CARGO_PKG_VERSION");
 /// finalised. 0 is the build of 2026-12-23. See `docs/internals/upgrades.md`.
 pub const FEATURE_LEVEL: u32 = 1;
 
-/// Metadata key of a request's own number, 32 hex digits. The MDS carries a mutation out once and gives the same answer to each repetition.
+/// Metadata key of a request's own number, 32 hex digits. The MDS carries a mutation out once and
+/// gives the same answer to each repetition.
 pub const REQUEST_METADATA: &str = "ogee-request";
 
 /// gRPC metadata key by which a non-leader MDS names the leader's address.
@@ -79,14 +81,16 @@ error_kinds! {
     NotLeader = "not-leader",
     /// The request belongs to another cluster, or a disk's identity does not match.
     WrongCluster = "wrong-cluster",
-    /// The MDS could not carry it out now; nothing was changed, or the outcome is unknown and a retry is safe.
+    /// The MDS could not carry it out now; nothing was changed, or the outcome is unknown and a
+    /// retry is safe.
     Unavailable = "unavailable",
     /// The metadata is older than the cluster. It changes nothing until a person has recovered it.
     Outdated = "outdated",
 }
 
 impl MdsErrorKind {
-    /// Whether the same call may succeed later without anything else being changed: what runs waits for it.
+    /// Whether the same call may succeed later without anything else being changed: what runs waits
+    /// for it.
     #[must_use]
     pub const fn passes(self) -> bool {
         matches!(self, Self::Unavailable | Self::NotLeader | Self::Outdated)

@@ -1,12 +1,14 @@
 //! Connections of the data protocol: many requests at once over one stream, replies in any order.
 //!
-//! Used by the SDK and the Raft transport ([`Link`], the asking side) and by the servers ([`serve`], the answering
-//! side). Invariants: frames leave in the order in which they were queued; the handler sees requests in the order in
-//! which they arrived; when a connection ends, every unanswered call ends with [`LinkError::Closed`] and its outcome is
-//! unknown. Everything queued when the writer wakes goes out in one vectored system call. Absent: retries, routing.
+//! Used by the SDK and the Raft transport ([`Link`], the asking side) and by the servers
+//! ([`serve`], the answering side). Invariants: frames leave in the order in which they were
+//! queued; the handler sees requests in the order in which they arrived; when a connection ends,
+//! every unanswered call ends with [`LinkError::Closed`] and its outcome is unknown. Everything
+//! queued when the writer wakes goes out in one vectored system call. Absent: retries, routing.
 
 use crate::data::{
-    DecodeError, Frame, FrameReader, HelloHead, HelloReply, Opcode, OutFrame, PROTOCOL_MAX, PROTOCOL_MIN, Role, Status,
+    DecodeError, Frame, FrameReader, HelloHead, HelloReply, Opcode, OutFrame, PROTOCOL_MAX,
+    PROTOCOL_MIN, Role, Status,
 };
 use crate::net::{Network, Peer, Plane, ReadHalf, Stream, WriteHalf};
 use bytes::Bytes;
@@ -159,8 +161,8 @@ impl Drop for LinkInner {
     }
 }
 
-/// The asking side of a connection. Clones share it; it closes when the last one is dropped. Its tasks live on the
-/// runtime that connected.
+/// The asking side of a connection. Clones share it; it closes when the last one is dropped. Its
+/// tasks live on the runtime that connected.
 #[derive(Debug, Clone)]
 pub struct Link(Arc<LinkInner>);
 
@@ -169,7 +171,11 @@ impl Link {
     ///
     /// # Errors
     /// [`LinkError`].
-    pub async fn connect(network: &Network, addr: SocketAddr, hello: &HelloHead) -> Result<Self, LinkError> {
+    pub async fn connect(
+        network: &Network,
+        addr: SocketAddr,
+        hello: &HelloHead,
+    ) -> Result<Self, LinkError> {
         let connect = |source| LinkError::Connect { addr, source };
         let attempt = async {
             let stream = network.connect(addr, Plane::Data).await.map_err(connect)?;
@@ -181,7 +187,11 @@ impl Link {
         }
     }
 
-    async fn handshake(addr: SocketAddr, stream: Stream, hello: &HelloHead) -> Result<Self, LinkError> {
+    async fn handshake(
+        addr: SocketAddr,
+        stream: Stream,
+        hello: &HelloHead,
+    ) -> Result<Self, LinkError> {
         let connect = |source| LinkError::Connect { addr, source };
         let (read, mut write) = stream.into_split();
         let frame = OutFrame::request(Opcode::Hello, 0, &hello.encode(), Bytes::new());
@@ -210,7 +220,16 @@ impl Link {
         });
         let reader = tokio::spawn(read_replies(addr, frames, queue.clone(), pending.clone()));
         let next_request = AtomicU64::new(1);
-        Ok(Self(Arc::new(LinkInner { addr, process, version, queue, pending, next_request, reader, writer })))
+        Ok(Self(Arc::new(LinkInner {
+            addr,
+            process,
+            version,
+            queue,
+            pending,
+            next_request,
+            reader,
+            writer,
+        })))
     }
 
     /// The peer's address.
@@ -246,8 +265,8 @@ impl Link {
         }
     }
 
-    /// Queues a request at once, in the order of calls, and returns the future of its reply. Dropping the future
-    /// abandons the reply; the request may still be carried out.
+    /// Queues a request at once, in the order of calls, and returns the future of its reply.
+    /// Dropping the future abandons the reply; the request may still be carried out.
     pub fn call(
         &self,
         opcode: Opcode,
@@ -295,7 +314,8 @@ async fn read_replies(
     loop {
         match frames.next().await {
             Ok(Some(frame)) if frame.header.is_reply => {
-                let waiter = lock(&pending).as_mut().and_then(|map| map.remove(&frame.header.request));
+                let waiter =
+                    lock(&pending).as_mut().and_then(|map| map.remove(&frame.header.request));
                 if let Some(waiter) = waiter {
                     // An error means that the caller gave up; its reply is of no use.
                     let _ = waiter.send(frame);
@@ -344,8 +364,8 @@ impl Responder {
 
 /// What a server does with requests of one connection.
 pub trait Handler: Send + Sync + 'static {
-    /// Called for each request in order of arrival, on the connection's task. It must not block; what takes time is
-    /// spawned with the responder.
+    /// Called for each request in order of arrival, on the connection's task. It must not block;
+    /// what takes time is spawned with the responder.
     fn handle(&self, frame: Frame, responder: Responder);
 
     /// Called once when the connection has ended.
@@ -355,8 +375,8 @@ pub trait Handler: Send + Sync + 'static {
 /// Why a server does not want a connection.
 pub type Refusal = Status;
 
-/// Serves one admitted connection until it ends. `accept` looks at the hello and returns the handler, or a refusal. Who
-/// has only a client's certificate is refused as a daemon.
+/// Serves one admitted connection until it ends. `accept` looks at the hello and returns the
+/// handler, or a refusal. Who has only a client's certificate is refused as a daemon.
 ///
 /// # Errors
 /// Errors of the socket and malformed frames; the connection is closed in either case.

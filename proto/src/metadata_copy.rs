@@ -1,4 +1,5 @@
-//! The file that holds a copy of the metadata: `ogee mds backup` writes it, and every chunkserver keeps one.
+//! The file that holds a copy of the metadata: `ogee mds backup` writes it, and every chunkserver
+//! keeps one.
 //!
 //! | bytes | field |
 //! | --: | --- |
@@ -10,7 +11,8 @@
 //! | 4 + n each | length of a page, page |
 //! | 4 | CRC32C of everything before |
 //!
-//! Integers are little-endian. What is in a page is the MDS's business. Invariant: a copy that decodes is whole.
+//! Integers are little-endian. What is in a page is the MDS's business. Invariant: a copy that
+//! decodes is whole.
 
 use crate::mds::MetadataMark;
 use bytes::Bytes;
@@ -48,7 +50,9 @@ impl MetadataCopy {
     /// The bytes of the file.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(HEAD_BYTES + self.pages.iter().map(|p| p.len() + 4).sum::<usize>() + 4);
+        let mut out = Vec::with_capacity(
+            HEAD_BYTES + self.pages.iter().map(|p| p.len() + 4).sum::<usize>() + 4,
+        );
         out.extend_from_slice(&MAGIC);
         out.extend_from_slice(&self.cluster);
         out.extend_from_slice(&self.mark.lead.to_le_bytes());
@@ -82,7 +86,10 @@ impl MetadataCopy {
         }
         let mut at = HEAD_BYTES;
         while at < body.len() {
-            let len = body[at..].first_chunk::<4>().map(|len| u32::from_le_bytes(*len) as usize).ok_or(Damaged)?;
+            let len = body[at..]
+                .first_chunk::<4>()
+                .map(|len| u32::from_le_bytes(*len) as usize)
+                .ok_or(Damaged)?;
             let end = (at + 4).checked_add(len).filter(|end| *end <= body.len()).ok_or(Damaged)?;
             copy.pages.push(bytes.slice(at + 4..end));
             at = end;
@@ -107,7 +114,12 @@ impl MetadataCopy {
             tag: Bytes::copy_from_slice(tag),
             version: u64::from_le_bytes(*version),
         };
-        Ok(Self { cluster: *cluster, mark, taken_unix_ms: u64::from_le_bytes(*taken), pages: vec![] })
+        Ok(Self {
+            cluster: *cluster,
+            mark,
+            taken_unix_ms: u64::from_le_bytes(*taken),
+            pages: vec![],
+        })
     }
 }
 

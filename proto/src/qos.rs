@@ -1,8 +1,8 @@
 //! Limits of volumes between the words of `ogee_common::qos` and the messages of the MDS.
 //!
-//! Used by the MDS, the client SDK and the command line. Invariant: a limit that is absent in a message and one whose
-//! rate is 0 mean the same in what the MDS says; in what it is asked, an absent one changes nothing. Absent: checks of
-//! ranges, which are the MDS's.
+//! Used by the MDS, the client SDK and the command line. Invariant: a limit that is absent in a
+//! message and one whose rate is 0 mean the same in what the MDS says; in what it is asked, an
+//! absent one changes nothing. Absent: checks of ranges, which are the MDS's.
 
 use crate::mds;
 use ogee_common::qos::{LimitChanges, LimitKind, RateLimit, VolumeLimits};
@@ -20,7 +20,11 @@ const fn slot(message: &mds::VolumeLimits, kind: LimitKind) -> Option<&mds::Rate
 
 fn message_of(limit: impl Fn(LimitKind) -> Option<RateLimit>) -> mds::VolumeLimits {
     let of = |kind| {
-        limit(kind).map(|l| mds::RateLimit { rate: l.rate, burst: l.burst, burst_seconds: l.burst_seconds })
+        limit(kind).map(|l| mds::RateLimit {
+            rate: l.rate,
+            burst: l.burst,
+            burst_seconds: l.burst_seconds,
+        })
     };
     mds::VolumeLimits {
         iops: of(LimitKind::Iops),
@@ -48,9 +52,14 @@ impl From<LimitChanges> for mds::VolumeLimits {
 #[must_use]
 pub fn limit_changes(message: Option<&mds::VolumeLimits>) -> LimitChanges {
     let Some(message) = message else { return LimitChanges::default() };
-    LimitKind::ALL.into_iter().fold(LimitChanges::default(), |changes, kind| match slot(message, kind) {
-        Some(l) => changes.with(kind, RateLimit { rate: l.rate, burst: l.burst, burst_seconds: l.burst_seconds }),
-        None => changes,
+    LimitKind::ALL.into_iter().fold(LimitChanges::default(), |changes, kind| {
+        match slot(message, kind) {
+            Some(l) => changes.with(
+                kind,
+                RateLimit { rate: l.rate, burst: l.burst, burst_seconds: l.burst_seconds },
+            ),
+            None => changes,
+        }
     })
 }
 

@@ -1,7 +1,8 @@
 //! A listening UNIX socket: made with care for what is at its path already, removed at the end.
 //!
-//! Used by the servers of front ends (vhost-blk, nbd). Invariants: only a socket that nobody listens on is replaced, never a file and never a live
-//! socket; at the end only the socket that was made here is removed, not one that somebody put in its place.
+//! Used by the servers of front ends (vhost-blk, nbd). Invariants: only a socket that nobody
+//! listens on is replaced, never a file and never a live socket; at the end only the socket that
+//! was made here is removed, not one that somebody put in its place.
 //!
 //! A server that takes a volume from another client makes its socket first and listens last:
 //!
@@ -24,7 +25,9 @@ pub const SOCKET_PATH_BYTES_MAX: usize = 107;
 #[derive(Debug, thiserror::Error)]
 pub enum SocketError {
     /// Longer than [`SOCKET_PATH_BYTES_MAX`].
-    #[error("listen on {path}: the path has {len} bytes, a socket path at most {SOCKET_PATH_BYTES_MAX}")]
+    #[error(
+        "listen on {path}: the path has {len} bytes, a socket path at most {SOCKET_PATH_BYTES_MAX}"
+    )]
     PathTooLong {
         /// The path.
         path: PathBuf,
@@ -87,7 +90,13 @@ impl ReservedSocket {
             rustix::io::Errno::ADDRINUSE => SocketError::InUse { path: path.to_owned() },
             errno => io_error("listen on")(errno.into()),
         };
-        let fd = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None).map_err(failed)?;
+        let fd = rustix::net::socket_with(
+            AddressFamily::UNIX,
+            SocketType::STREAM,
+            SocketFlags::CLOEXEC,
+            None,
+        )
+        .map_err(failed)?;
         let address = SocketAddrUnix::new(path).map_err(failed)?;
         rustix::net::bind(&fd, &address).map_err(failed)?;
         Ok(Self { socket: BoundSocket::adopt(path)?, fd })
@@ -96,10 +105,15 @@ impl ReservedSocket {
     /// Lets clients connect.
     ///
     /// # Errors
-    /// Somebody took the path meanwhile ([`SocketError::InUse`]): a socket that does not listen looks like a dead one's.
+    /// Somebody took the path meanwhile ([`SocketError::InUse`]): a socket that does not listen
+    /// looks like a dead one's.
     pub fn listen(self) -> Result<(BoundSocket, UnixListener), SocketError> {
         let path = self.socket.path.clone();
-        let failed = |errno: rustix::io::Errno| SocketError::Io { verb: "listen on", path: path.clone(), source: errno.into() };
+        let failed = |errno: rustix::io::Errno| SocketError::Io {
+            verb: "listen on",
+            path: path.clone(),
+            source: errno.into(),
+        };
         rustix::net::listen(&self.fd, BACKLOG).map_err(failed)?;
         if fs::symlink_metadata(&path).is_ok_and(|found| self.socket.is(&found)) {
             Ok((self.socket, UnixListener::from(self.fd)))
@@ -126,13 +140,17 @@ impl BoundSocket {
         let reserved = ReservedSocket::make(path)?;
         if let Some(mode) = mode {
             let set = fs::set_permissions(path, Permissions::from_mode(mode));
-            set.map_err(|source| SocketError::Io { verb: "set the mode of", path: path.to_owned(), source })?;
+            set.map_err(|source| SocketError::Io {
+                verb: "set the mode of",
+                path: path.to_owned(),
+                source,
+            })?;
         }
         reserved.listen()
     }
 
-    /// Whether [`BoundSocket::bind`] would find fault with the path or with what is there; changes nothing. Whether the folder may be written
-    /// to is not looked at.
+    /// Whether [`BoundSocket::bind`] would find fault with the path or with what is there; changes
+    /// nothing. Whether the folder may be written to is not looked at.
     ///
     /// # Errors
     /// See [`SocketError`].
@@ -141,13 +159,18 @@ impl BoundSocket {
         has_stale(path).map(drop)
     }
 
-    /// The socket of another process at `path`, whose listener was given to this one: from now on it is removed here.
+    /// The socket of another process at `path`, whose listener was given to this one: from now on
+    /// it is removed here.
     ///
     /// # Errors
     /// [`SocketError`]: there is none.
     pub fn adopt(path: &Path) -> Result<Self, SocketError> {
         let metadata = fs::symlink_metadata(path);
-        let metadata = metadata.map_err(|source| SocketError::Io { verb: "look at", path: path.to_owned(), source })?;
+        let metadata = metadata.map_err(|source| SocketError::Io {
+            verb: "look at",
+            path: path.to_owned(),
+            source,
+        })?;
         if !metadata.file_type().is_socket() {
             return Err(SocketError::NotASocket { path: path.to_owned() });
         }
@@ -180,8 +203,13 @@ fn check_path(path: &Path) -> Result<(), SocketError> {
     if len > SOCKET_PATH_BYTES_MAX {
         return Err(SocketError::PathTooLong { path: path.to_owned(), len });
     }
-    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    if directory.is_dir() { Ok(()) } else { Err(SocketError::NoDirectory { path: path.to_owned() }) }
+    let directory =
+        path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    if directory.is_dir() {
+        Ok(())
+    } else {
+        Err(SocketError::NoDirectory { path: path.to_owned() })
+    }
 }
 
 /// Whether a socket is there that nobody listens on; anything else that is there is the error.
@@ -189,7 +217,9 @@ fn has_stale(path: &Path) -> Result<bool, SocketError> {
     let metadata = match fs::symlink_metadata(path) {
         Ok(metadata) => metadata,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        Err(source) => return Err(SocketError::Io { verb: "look at", path: path.to_owned(), source }),
+        Err(source) => {
+            return Err(SocketError::Io { verb: "look at", path: path.to_owned(), source });
+        }
     };
     if !metadata.file_type().is_socket() {
         return Err(SocketError::NotASocket { path: path.to_owned() });
@@ -240,7 +270,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s");
         let reserved = ReservedSocket::make(&path).unwrap();
-        assert_eq!(UnixStream::connect(&path).unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+        assert_eq!(
+            UnixStream::connect(&path).unwrap_err().kind(),
+            io::ErrorKind::ConnectionRefused
+        );
         let (socket, _listener) = reserved.listen().unwrap();
         UnixStream::connect(&path).unwrap();
         drop(socket);
@@ -248,7 +281,10 @@ mod tests {
         assert!(!path.exists(), "what was not used is removed");
         let reserved = ReservedSocket::make(&path).unwrap();
         let (_other, _listener) = BoundSocket::bind(&path, None).unwrap();
-        assert!(matches!(reserved.listen(), Err(SocketError::InUse { .. })), "another one took it for a dead one's");
+        assert!(
+            matches!(reserved.listen(), Err(SocketError::InUse { .. })),
+            "another one took it for a dead one's"
+        );
         UnixStream::connect(&path).unwrap();
     }
 

@@ -1,9 +1,9 @@
 //! Where objects lie. Two kinds, the same format: a local directory and S3.
 //!
-//! Invariants: [`Backend::create`] never replaces an object, and of several at once for one key exactly one makes it;
-//! whatever was created or deleted shows in every later read and listing. Retries are the kinds' own and are bounded.
-//! A storage that cannot do that is found out before it is changed, and refused
-//! ([`RepoErrorKind::NoCreateIfAbsent`](crate::RepoErrorKind)).
+//! Invariants: [`Backend::create`] never replaces an object, and of several at once for one key
+//! exactly one makes it; whatever was created or deleted shows in every later read and listing.
+//! Retries are the kinds' own and are bounded. A storage that cannot do that is found out before it
+//! is changed, and refused ([`RepoErrorKind::NoCreateIfAbsent`](crate::RepoErrorKind)).
 
 use crate::dir::DirBackend;
 use crate::error::{RepoError, RepoErrorKind};
@@ -109,9 +109,12 @@ impl Backend {
         }
     }
 
-    /// The keys that start with `prefix` (which ends in `/`), in no order, that `keep` makes something of.
+    /// The keys that start with `prefix` (which ends in `/`), in no order, that `keep` makes
+    /// something of.
     pub(crate) async fn list<T: Send + 'static>(
-        &self, prefix: &str, keep: impl Fn(&str) -> Option<T> + Send + 'static,
+        &self,
+        prefix: &str,
+        keep: impl Fn(&str) -> Option<T> + Send + 'static,
     ) -> Result<Vec<T>, RepoError> {
         match &self.0 {
             Kind::Dir(dir) => dir.list(prefix, keep).await,
@@ -127,8 +130,8 @@ impl Backend {
         }
     }
 
-    /// Deletes what writers left that died before their object had a name, if it is older than `age`; how many there
-    /// were. A living writer of that age fails.
+    /// Deletes what writers left that died before their object had a name, if it is older than
+    /// `age`; how many there were. A living writer of that age fails.
     pub(crate) async fn sweep(&self, age: Duration) -> Result<u64, RepoError> {
         match &self.0 {
             Kind::Dir(dir) => dir.sweep(age).await,

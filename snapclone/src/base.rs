@@ -1,8 +1,9 @@
-//! The backup on which the next one is built: what did not change since is referred to without being read.
+//! The backup on which the next one is built: what did not change since is referred to without
+//! being read.
 //!
-//! Called by `export.rs`. Invariants: a base is one of the run's bases, so its blocks are protected and it was found whole; it
-//! is of a moment of the same cluster that the snapshot can be compared with; what cannot be told is read. Absent: finding
-//! out what changed, which is the device's.
+//! Called by `export.rs`. Invariants: a base is one of the run's bases, so its blocks are protected
+//! and it was found whole; it is of a moment of the same cluster that the snapshot can be compared
+//! with; what cannot be told is read. Absent: finding out what changed, which is the device's.
 
 use crate::error::{RepoError, RepoErrorKind};
 use crate::index::Index;
@@ -19,22 +20,30 @@ pub(crate) struct Base<'a> {
 }
 
 impl<'a> Base<'a> {
-    /// The nearest to what is backed up: of the nearest layer that `moments` names, the newest not behind it.
+    /// The nearest to what is backed up: of the nearest layer that `moments` names, the newest not
+    /// behind it.
     pub(crate) fn choose(bases: &'a [Index], cluster: &str, moments: &[Moment]) -> Option<Self> {
         let of_cluster = bases.iter().filter(|index| index.cluster == cluster);
         let ranked = of_cluster.filter_map(|index| {
             let moment = index.moment()?;
             let depth = moments.iter().position(|seen| seen.layer == moment.layer)?;
-            (moment.seq <= moments[depth].seq).then_some(((Reverse(depth), moment.seq), Self { index, moment }))
+            (moment.seq <= moments[depth].seq)
+                .then_some(((Reverse(depth), moment.seq), Self { index, moment }))
         });
         ranked.max_by_key(|(rank, _)| *rank).map(|(_, base)| base)
     }
 
-    /// Its blocks in a leaf, as far as they are as long as those of the new backup; none if it cannot be read.
+    /// Its blocks in a leaf, as far as they are as long as those of the new backup; none if it
+    /// cannot be read.
     ///
     /// # Errors
     /// The repository does not answer.
-    pub(crate) async fn leaf(&self, repo: &Repository, new: &Index, leaf: usize) -> Result<Vec<BlockRef>, RepoError> {
+    pub(crate) async fn leaf(
+        &self,
+        repo: &Repository,
+        new: &Index,
+        leaf: usize,
+    ) -> Result<Vec<BlockRef>, RepoError> {
         let Some(place) = self.index.leaf_refs().nth(leaf).flatten() else { return Ok(Vec::new()) };
         let mut blocks = match repo.leaf(self.index, leaf, place).await {
             Err(e) if e.kind == RepoErrorKind::Corrupt => {
@@ -45,7 +54,10 @@ impl<'a> Base<'a> {
         };
         // The last block of a volume that has grown was shorter.
         let first = crate::export::first_block(leaf);
-        let same = (first..).take(blocks.len()).take_while(|i| self.index.block_len(*i) == new.block_len(*i)).count();
+        let same = (first..)
+            .take(blocks.len())
+            .take_while(|i| self.index.block_len(*i) == new.block_len(*i))
+            .count();
         blocks.truncate(same);
         Ok(blocks)
     }
@@ -87,8 +99,19 @@ mod tests {
             Base::choose(bases, "c", moments).map(|b| (b.moment.layer.0, b.moment.seq.0))
         };
         let seen = [moment(5, 7), moment(4, 3)];
-        let all = [index("c", 4, 3), index("c", 5, 2), index("c", 5, 6), index("c", 5, 8), index("c", 0, 0), index("d", 5, 7)];
-        assert_eq!(chosen(&all, &seen), Some((5, 6)), "not the one behind it, nor that of another cluster");
+        let all = [
+            index("c", 4, 3),
+            index("c", 5, 2),
+            index("c", 5, 6),
+            index("c", 5, 8),
+            index("c", 0, 0),
+            index("d", 5, 7),
+        ];
+        assert_eq!(
+            chosen(&all, &seen),
+            Some((5, 6)),
+            "not the one behind it, nor that of another cluster"
+        );
         assert_eq!(chosen(&all[..1], &seen), Some((4, 3)), "what it stands on");
         assert_eq!(chosen(&[index("c", 4, 4), index("c", 0, 0), index("c", 9, 1)], &seen), None);
         assert_eq!(chosen(&all, &[]), None, "nothing is known of the snapshot");

@@ -1,7 +1,9 @@
 //! Compares what a device reads with a backup: whether a volume that was made of the backup is it.
 //!
-//! Called by the drill. Invariants: each block that is compared is held against the address by which the backup knows it, and the addresses against the
-//! backup's Merkle root, so no list of blocks is taken on trust; what the backup has as zeros must read as zeros. It ends at the first difference.
+//! Called by the drill. Invariants: each block that is compared is held against the address by
+//! which the backup knows it, and the addresses against the backup's Merkle root, so no list of
+//! blocks is taken on trust; what the backup has as zeros must read as zeros. It ends at the first
+//! difference.
 
 use crate::error::{RepoError, TransferError};
 use crate::export::{Content, contents, first_block, leaf_bytes};
@@ -22,12 +24,18 @@ pub struct CompareReport {
     pub differs_at: Option<u64>,
 }
 
-/// Reads the device as far as the backup goes, or every `sample`th block of it (1 is all). `progress` is told of bytes that are done.
+/// Reads the device as far as the backup goes, or every `sample`th block of it (1 is all).
+/// `progress` is told of bytes that are done.
 ///
 /// # Errors
-/// The device cannot be read, or the backup's lists of blocks are missing or damaged. A difference is no error: it is in the report.
+/// The device cannot be read, or the backup's lists of blocks are missing or damaged. A difference
+/// is no error: it is in the report.
 pub async fn compare<D: BlockDevice>(
-    repo: &Repository, index: &Index, device: &D, sample: u64, progress: impl Fn(u64),
+    repo: &Repository,
+    index: &Index,
+    device: &D,
+    sample: u64,
+    progress: impl Fn(u64),
 ) -> Result<CompareReport, TransferError> {
     let mut report = CompareReport::default();
     let (mut merkle, mut walk) = (Merkle::new(&repo.sealer), ExtentWalk::new(device, None));
@@ -45,8 +53,11 @@ pub async fn compare<D: BlockDevice>(
         };
         let numbered = (first_block(leaf)..).zip(blocks.iter().copied()).zip(held);
         // Where neither has anything, nothing is read.
-        let chosen = numbered.filter(|((i, block), held)| i % sample == 0 && (held.has_data || !block.is_zeros()));
-        let read = |((i, block), _)| async move { Ok::<_, TransferError>((i, block, is_equal(repo, index, device, (i, block)).await?)) };
+        let chosen = numbered
+            .filter(|((i, block), held)| i % sample == 0 && (held.has_data || !block.is_zeros()));
+        let read = |((i, block), _)| async move {
+            Ok::<_, TransferError>((i, block, is_equal(repo, index, device, (i, block)).await?))
+        };
         let mut reads = stream::iter(chosen).map(read).buffered(BACKUP_BLOCKS_PARALLEL);
         while let Some((i, block, equal)) = reads.try_next().await? {
             if !equal {
@@ -55,7 +66,11 @@ pub async fn compare<D: BlockDevice>(
             }
             report.data_bytes += if block.is_zeros() { 0 } else { u64::from(index.block_len(i)) };
         }
-        progress((0..blocks.len() as u64).map(|i| u64::from(index.block_len(first_block(leaf) + i))).sum());
+        progress(
+            (0..blocks.len() as u64)
+                .map(|i| u64::from(index.block_len(first_block(leaf) + i)))
+                .sum(),
+        );
     }
     if merkle.root(index.size_bytes) == index.root {
         return Ok(report);
@@ -64,14 +79,29 @@ pub async fn compare<D: BlockDevice>(
 }
 
 async fn is_equal<D: BlockDevice>(
-    repo: &Repository, index: &Index, device: &D, (i, block): (u64, BlockRef),
+    repo: &Repository,
+    index: &Index,
+    device: &D,
+    (i, block): (u64, BlockRef),
 ) -> Result<bool, TransferError> {
     let data = device.read(i * u64::from(index.block_bytes), index.block_len(i)).await?;
     let sealer = repo.sealer.clone();
     let compared = tokio::task::spawn_blocking(move || {
         let content = data.to_vec();
-        if block.is_zeros() { is_zero(&content) } else { sealer.address(&[&content]) == block.address }
+        if block.is_zeros() {
+            is_zero(&content)
+        } else {
+            sealer.address(&[&content]) == block.address
+        }
     });
-    let failed = |e| RepoError::new(crate::error::RepoErrorKind::Failure, "compare", block.key(), "a thread ended").because(e);
+    let failed = |e| {
+        RepoError::new(
+            crate::error::RepoErrorKind::Failure,
+            "compare",
+            block.key(),
+            "a thread ended",
+        )
+        .because(e)
+    };
     Ok(compared.await.map_err(failed)?)
 }

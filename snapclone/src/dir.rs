@@ -1,12 +1,13 @@
 //! A repository in a local directory: an object is a file.
 //!
-//! An object is written to a file in `tmp/` and then linked under its name (which fails if the name exists) or renamed
-//! over it. Invariants: no object is seen half-written by a process; single objects are flushed when they are replaced,
-//! and all of them by [`DirBackend::settle`], so that an index is durable after what it refers to. A block that was
-//! created but not settled may be torn by a power cut: no published index refers to it. What is not there is told to be missing only if the
-//! repository's description is there: a folder that is not mounted looks empty. Nothing is made
-//! durable in a folder whose disk should be mounted and is not. All file work is done on threads
-//! that may block.
+//! An object is written to a file in `tmp/` and then linked under its name (which fails if the name
+//! exists) or renamed over it. Invariants: no object is seen half-written by a process; single
+//! objects are flushed when they are replaced, and all of them by [`DirBackend::settle`], so that
+//! an index is durable after what it refers to. A block that was created but not settled may be
+//! torn by a power cut: no published index refers to it. What is not there is told to be missing
+//! only if the repository's description is there: a folder that is not mounted looks empty. Nothing
+//! is made durable in a folder whose disk should be mounted and is not. All file work is done on
+//! threads that may block.
 
 use crate::error::{RepoError, RepoErrorKind};
 use crate::layout::REPOSITORY;
@@ -22,7 +23,8 @@ use std::time::{Duration, UNIX_EPOCH};
 /// Where files are written before they have their name.
 const TEMPORARY: &str = "tmp";
 
-/// Only for measurements: milliseconds that each read of an object takes longer, as if it lay behind a network.
+/// Only for measurements: milliseconds that each read of an object takes longer, as if it lay
+/// behind a network.
 const DELAY: &str = "OGEE_TEST_REPO_DELAY_MS";
 
 /// A local directory.
@@ -35,7 +37,10 @@ pub(crate) struct DirBackend {
 
 impl DirBackend {
     pub(crate) fn new(root: &Path) -> Self {
-        let delay = std::env::var(DELAY).ok().and_then(|text| text.parse().ok()).map_or(Duration::ZERO, Duration::from_millis);
+        let delay = std::env::var(DELAY)
+            .ok()
+            .and_then(|text| text.parse().ok())
+            .map_or(Duration::ZERO, Duration::from_millis);
         Self { root: Arc::new(root.to_owned()), delay, mounts: Arc::default() }
     }
 
@@ -51,11 +56,14 @@ impl DirBackend {
     }
 
     async fn work<T: Send + 'static>(
-        &self, work: impl FnOnce(&Path) -> Result<T, RepoError> + Send + 'static,
+        &self,
+        work: impl FnOnce(&Path) -> Result<T, RepoError> + Send + 'static,
     ) -> Result<T, RepoError> {
         let root = self.root.clone();
         let done = tokio::task::spawn_blocking(move || work(&root)).await;
-        done.map_err(|e| RepoError::new(RepoErrorKind::Failure, "use", "repository", "a thread ended").because(e))?
+        done.map_err(|e| {
+            RepoError::new(RepoErrorKind::Failure, "use", "repository", "a thread ended").because(e)
+        })?
     }
 
     pub(crate) async fn create(&self, key: &str, object: Vec<u8>) -> Result<bool, RepoError> {
@@ -90,7 +98,9 @@ impl DirBackend {
         self.work(move |root| {
             let (path, temporary) = write_temporary(root, &key, &object)?;
             let flushed = File::open(&temporary).and_then(|file| file.sync_all());
-            flushed.and_then(|()| fs::rename(&temporary, &path)).map_err(|e| RepoError::file("write", key, e))
+            flushed
+                .and_then(|()| fs::rename(&temporary, &path))
+                .map_err(|e| RepoError::file("write", key, e))
         })
         .await
     }
@@ -119,31 +129,41 @@ impl DirBackend {
                 File::open(root.join(&key))?.take(limit).read_to_end(&mut object)?;
                 Ok(object)
             })?;
-            if object.len() > max { Err(RepoError::corrupt(&key, "it is too long")) } else { Ok(object) }
+            if object.len() > max {
+                Err(RepoError::corrupt(&key, "it is too long"))
+            } else {
+                Ok(object)
+            }
         })
         .await
     }
 
     pub(crate) async fn exists(&self, key: &str) -> Result<bool, RepoError> {
         let key = key.to_owned();
-        self.work(move |root| match look(root, "look for", &key, || fs::metadata(root.join(&key))) {
-            Ok(_) => Ok(true),
-            Err(e) if e.kind == RepoErrorKind::NotFound => Ok(false),
-            Err(e) => Err(e),
+        self.work(move |root| {
+            match look(root, "look for", &key, || fs::metadata(root.join(&key))) {
+                Ok(_) => Ok(true),
+                Err(e) if e.kind == RepoErrorKind::NotFound => Ok(false),
+                Err(e) => Err(e),
+            }
         })
         .await
     }
 
     pub(crate) async fn list<T: Send + 'static>(
-        &self, prefix: &str, keep: impl Fn(&str) -> Option<T> + Send + 'static,
+        &self,
+        prefix: &str,
+        keep: impl Fn(&str) -> Option<T> + Send + 'static,
     ) -> Result<Vec<T>, RepoError> {
         let prefix = prefix.to_owned();
         self.work(move |root| {
             let (mut found, mut folders) = (vec![], vec![prefix.clone()]);
             while let Some(folder) = folders.pop() {
                 let failed = |e| RepoError::file("list", folder.clone(), e);
-                let entries = match look(root, "list", &folder, || fs::read_dir(root.join(&folder))) {
-                    // Nothing was written there yet. Folders below it do not go: nobody deletes them.
+                let entries = match look(root, "list", &folder, || fs::read_dir(root.join(&folder)))
+                {
+                    // Nothing was written there yet. Folders below it do not go: nobody deletes
+                    // them.
                     Err(e) if e.kind == RepoErrorKind::NotFound && folder == prefix => continue,
                     entries => entries?,
                 };
@@ -180,7 +200,9 @@ impl DirBackend {
             let mut swept = 0;
             for name in names {
                 // Gone meanwhile: its writer lives.
-                let Ok(modified) = fs::metadata(root.join(&name)).and_then(|m| m.modified()) else { continue };
+                let Ok(modified) = fs::metadata(root.join(&name)).and_then(|m| m.modified()) else {
+                    continue;
+                };
                 let written = modified.duration_since(UNIX_EPOCH).unwrap_or_default();
                 if written + age <= now && fs::remove_file(root.join(&name)).is_ok() {
                     swept += 1;
@@ -203,8 +225,14 @@ fn not_linked(key: String, error: io::Error) -> RepoError {
     RepoError::file("write", key, error)
 }
 
-/// Looks at what may be missing. It is, if the repository's description is there, and it is still missing afterwards.
-fn look<T>(root: &Path, verb: &'static str, key: &str, look: impl Fn() -> io::Result<T>) -> Result<T, RepoError> {
+/// Looks at what may be missing. It is, if the repository's description is there, and it is still
+/// missing afterwards.
+fn look<T>(
+    root: &Path,
+    verb: &'static str,
+    key: &str,
+    look: impl Fn() -> io::Result<T>,
+) -> Result<T, RepoError> {
     let failed = |e| RepoError::file(verb, key, e);
     match look() {
         Err(e) if e.kind() == ErrorKind::NotFound && key != REPOSITORY => {
@@ -224,7 +252,8 @@ fn is_there(root: &Path, verb: &'static str, key: &str) -> Result<(), RepoError>
     Err(RepoError::new(RepoErrorKind::NoStorage, verb, key, why))
 }
 
-/// Writes the object to a temporary file; its path to be and where it is. Not into the folder below a mount that went: nobody would find it again.
+/// Writes the object to a temporary file; its path to be and where it is. Not into the folder below
+/// a mount that went: nobody would find it again.
 fn write_temporary(root: &Path, key: &str, object: &[u8]) -> Result<(PathBuf, PathBuf), RepoError> {
     if key != REPOSITORY {
         is_there(root, "write", key)?;

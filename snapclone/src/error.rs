@@ -1,4 +1,5 @@
-//! What can go wrong with a repository. Every error names the object and what was being done with it.
+//! What can go wrong with a repository. Every error names the object and what was being done with
+//! it.
 
 use std::error::Error;
 
@@ -14,7 +15,8 @@ pub enum RepoErrorKind {
     /// The storage does not refuse to create an object that exists. All safety of backups rests on
     /// that, so nothing is written to it. Reading is safe.
     NoCreateIfAbsent,
-    /// What the repository lies in is not there: the bucket, or the folder, which may not be mounted. That says nothing about its objects.
+    /// What the repository lies in is not there: the bucket, or the folder, which may not be
+    /// mounted. That says nothing about its objects.
     NoStorage,
     /// The object's bytes are not what was written: cut short, changed, or of another object.
     Corrupt,
@@ -55,7 +57,12 @@ pub struct RepoError {
 
 impl RepoError {
     /// An error that starts here.
-    pub(crate) fn new(kind: RepoErrorKind, verb: &'static str, object: impl Into<String>, why: &'static str) -> Self {
+    pub(crate) fn new(
+        kind: RepoErrorKind,
+        verb: &'static str,
+        object: impl Into<String>,
+        why: &'static str,
+    ) -> Self {
         Self { kind, verb, object: object.into(), why, source: None }
     }
 
@@ -71,12 +78,20 @@ impl RepoError {
     }
 
     /// A failed operation on a file.
-    pub(crate) fn file(verb: &'static str, object: impl Into<String>, source: std::io::Error) -> Self {
+    pub(crate) fn file(
+        verb: &'static str,
+        object: impl Into<String>,
+        source: std::io::Error,
+    ) -> Self {
         use std::io::ErrorKind as K;
         let (kind, why) = match source.kind() {
             K::NotFound => (RepoErrorKind::NotFound, "it does not exist"),
-            K::PermissionDenied | K::ReadOnlyFilesystem => (RepoErrorKind::Denied, "the file system refuses"),
-            K::StorageFull | K::QuotaExceeded => (RepoErrorKind::NoSpace, "the file system is full"),
+            K::PermissionDenied | K::ReadOnlyFilesystem => {
+                (RepoErrorKind::Denied, "the file system refuses")
+            }
+            K::StorageFull | K::QuotaExceeded => {
+                (RepoErrorKind::NoSpace, "the file system is full")
+            }
             _ => (RepoErrorKind::Failure, "the file system failed"),
         };
         Self::new(kind, verb, object, why).because(source)

@@ -1,8 +1,9 @@
 //! Makes a backup of a device that does not change: a snapshot opened for reading.
 //!
-//! The device says what it holds, page by page. A block without data is not read; nor is one of which no page changed
-//! since the base (`base.rs`): its reference is kept. Invariants: the index is published after every block it refers to is
-//! stored; what the device does not know is read. Memory is bounded by the blocks in flight, two leaves, and the known blocks.
+//! The device says what it holds, page by page. A block without data is not read; nor is one of
+//! which no page changed since the base (`base.rs`): its reference is kept. Invariants: the index
+//! is published after every block it refers to is stored; what the device does not know is read.
+//! Memory is bounded by the blocks in flight, two leaves, and the known blocks.
 
 use crate::base::Base;
 use crate::error::{RepoError, RepoErrorKind, TransferError};
@@ -33,8 +34,8 @@ pub struct Source {
     pub snapshot: String,
     /// When the snapshot was taken, milliseconds since 1970.
     pub snapshot_unix_ms: u64,
-    /// Its moment, then those of what it stands on, nearest first. Empty: not known; then everything that holds data is
-    /// read, and the next backup cannot be built on this one.
+    /// Its moment, then those of what it stands on, nearest first. Empty: not known; then
+    /// everything that holds data is read, and the next backup cannot be built on this one.
     pub moments: Vec<Moment>,
     /// Build on no other backup: read everything that holds data.
     pub full: bool,
@@ -68,12 +69,18 @@ pub(crate) struct Content {
     changed: bool,
 }
 
-/// Copies the whole device into the repository as one backup. `progress` is told of bytes that are done.
+/// Copies the whole device into the repository as one backup. `progress` is told of bytes that are
+/// done.
 ///
 /// # Errors
-/// The device cannot be read or the repository not written; then no backup is made, and the next one goes on from there.
+/// The device cannot be read or the repository not written; then no backup is made, and the next
+/// one goes on from there.
 pub async fn export<D: BlockDevice>(
-    repo: &Repository, device: &D, source: Source, throttle: &Throttle, progress: impl Fn(u64) + Sync,
+    repo: &Repository,
+    device: &D,
+    source: Source,
+    throttle: &Throttle,
+    progress: impl Fn(u64) + Sync,
 ) -> Result<ExportReport, TransferError> {
     Box::pin(export_guarded(repo, device, source, (throttle, &Unguarded), progress)).await
 }
@@ -83,9 +90,14 @@ pub async fn export<D: BlockDevice>(
 /// # Errors
 /// The same, and what the guard says.
 pub async fn export_guarded<D: BlockDevice>(
-    repo: &Repository, device: &D, source: Source, (throttle, guard): (&Throttle, &impl RunGuard), progress: impl Fn(u64) + Sync,
+    repo: &Repository,
+    device: &D,
+    source: Source,
+    (throttle, guard): (&Throttle, &impl RunGuard),
+    progress: impl Fn(u64) + Sync,
 ) -> Result<ExportReport, TransferError> {
-    let run = Arc::new(Run::start(repo, &format!("{}-{:016x}", source.cluster, source.volume_id)).await?);
+    let run =
+        Arc::new(Run::start(repo, &format!("{}-{:016x}", source.cluster, source.volume_id)).await?);
     guard.opened(&RunName(run.record.target.clone())).await?;
     let mut index = Index {
         format: FORMAT,
@@ -126,7 +138,8 @@ pub async fn export_guarded<D: BlockDevice>(
             None => Vec::new(),
         };
         let plan = plan(&held, &kept);
-        let blocks = export_leaf(&run, device, (&index, leaf), plan, (throttle, &progress, &done)).await?;
+        let blocks =
+            export_leaf(&run, device, (&index, leaf), plan, (throttle, &progress, &done)).await?;
         index.data_bytes += data_bytes(&index, leaf, &blocks);
         merkle.leaf(&blocks);
         index.leaves.push(ref_text(run.store_leaf(&blocks, throttle).await?));
@@ -163,10 +176,12 @@ pub(crate) fn leaf_bytes(index: &Index, leaf: usize) -> u64 {
     index.size_bytes.saturating_sub(start).min(blocks * u64::from(index.block_bytes))
 }
 
-/// What the device says of the blocks of a leaf; `None` if it holds nothing there. The walk stands at
-/// the start of the leaf.
+/// What the device says of the blocks of a leaf; `None` if it holds nothing there. The walk stands
+/// at the start of the leaf.
 pub(crate) async fn contents<D: BlockDevice>(
-    walk: &mut ExtentWalk<D>, index: &Index, leaf: usize,
+    walk: &mut ExtentWalk<D>,
+    index: &Index,
+    leaf: usize,
 ) -> Result<Option<Vec<Content>>, IoError> {
     let block = u64::from(index.block_bytes);
     let (start, len) = (first_block(leaf) * block, leaf_bytes(index, leaf));
@@ -199,7 +214,10 @@ fn plan(held: &[Content], kept: &[BlockRef]) -> Vec<Option<BlockRef>> {
 }
 
 async fn export_leaf<D: BlockDevice>(
-    run: &Arc<Run>, device: &D, (index, leaf): (&Index, usize), plan: Vec<Option<BlockRef>>,
+    run: &Arc<Run>,
+    device: &D,
+    (index, leaf): (&Index, usize),
+    plan: Vec<Option<BlockRef>>,
     (throttle, progress, done): (&Throttle, &(impl Fn(u64) + Sync), &Done),
 ) -> Result<Vec<BlockRef>, TransferError> {
     let copy = |(i, known): (u64, Option<BlockRef>)| async move {
@@ -222,7 +240,11 @@ async fn export_leaf<D: BlockDevice>(
         progress(u64::from(len));
         Ok::<_, TransferError>(block)
     };
-    stream::iter((first_block(leaf)..).zip(plan)).map(copy).buffered(BACKUP_BLOCKS_PARALLEL).try_collect().await
+    stream::iter((first_block(leaf)..).zip(plan))
+        .map(copy)
+        .buffered(BACKUP_BLOCKS_PARALLEL)
+        .try_collect()
+        .await
 }
 
 /// The bytes in one piece; `None` if they are known to be zeros.

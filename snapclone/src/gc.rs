@@ -1,8 +1,10 @@
 //! Deletes what nothing refers to: blocks of removed backups and of runs that died.
 //!
-//! Safe beside running backups, other collections, and a crash or a pause anywhere; the argument, step by step, is in
-//! `docs/internals/formats/backup.md`. Invariants: nothing is deleted unless all backups that show could be read; the order of
-//! the steps in [`collect`]; what the storage named once and does not find again must have left what explains it, else the storage is not believed.
+//! Safe beside running backups, other collections, and a crash or a pause anywhere; the argument,
+//! step by step, is in `docs/internals/formats/backup.md`. Invariants: nothing is deleted unless
+//! all backups that show could be read; the order of the steps in [`collect`]; what the storage
+//! named once and does not find again must have left what explains it, else the storage is not
+//! believed.
 
 use crate::error::{RepoError, RepoErrorKind};
 use crate::index::{IndexKey, seal_index};
@@ -33,11 +35,12 @@ pub struct GcReport {
     pub temporary: u64,
 }
 
-/// Collects garbage. Runs that did not say for `abandon_after` that they live are given up: should one live after all,
-/// it fails when it publishes.
+/// Collects garbage. Runs that did not say for `abandon_after` that they live are given up: should
+/// one live after all, it fails when it publishes.
 ///
 /// # Errors
-/// The repository fails, or a backup is damaged: then nothing of a live backup was deleted. It can be run again.
+/// The repository fails, or a backup is damaged: then nothing of a live backup was deleted. It can
+/// be run again.
 pub async fn collect(repo: &Repository, abandon_after: Duration) -> Result<GcReport, RepoError> {
     let mut report = GcReport::default();
     let backend = &repo.backend;
@@ -48,13 +51,16 @@ pub async fn collect(repo: &Repository, abandon_after: Duration) -> Result<GcRep
     let removed: HashSet<IndexKey> = repo.removed_keys().await?.into_iter().collect();
     // 2. Runs that died can never publish afterwards.
     let runs = give_up(repo, abandon_after, &mut report).await?;
-    // 3. Candidates, before open runs are looked at: a run that starts later has no block among them.
+    // 3. Candidates, before open runs are looked at: a run that starts later has no block among
+    //    them.
     let candidates = backend.list(BLOCKS, BlockRef::parse).await?;
     // 4. Open runs protect themselves, their bases and whom they adopted.
     let (open, over) = open_or_over(repo, runs).await?;
-    let protected: HashSet<u64> = open.iter().flat_map(|(run, r)| r.adopted.iter().chain([run]).copied()).collect();
+    let protected: HashSet<u64> =
+        open.iter().flat_map(|(run, r)| r.adopted.iter().chain([run]).copied()).collect();
     let bases: HashSet<&IndexKey> = open.iter().flat_map(|(_, r)| &r.bases).collect();
-    // 5. Indexes, after the runs: whoever is not open any more has published. Twice, because blocks of one that a listing lacks would be garbage.
+    // 5. Indexes, after the runs: whoever is not open any more has published. Twice, because blocks
+    //    of one that a listing lacks would be garbage.
     let is_dead = |key: &IndexKey| removed.contains(key) && !bases.contains(key);
     let (mut indexes, mut live) = (HashSet::new(), HashSet::new());
     for _ in 0..2 {
@@ -89,23 +95,37 @@ pub async fn collect(repo: &Repository, abandon_after: Duration) -> Result<GcRep
     Ok(report)
 }
 
-async fn delete_all(repo: &Repository, keys: impl Iterator<Item = String>) -> Result<(), RepoError> {
+async fn delete_all(
+    repo: &Repository,
+    keys: impl Iterator<Item = String>,
+) -> Result<(), RepoError> {
     let delete = |key: String| async move { repo.backend.delete(&key).await };
-    stream::iter(keys).map(delete).buffer_unordered(BACKUP_DELETES_PARALLEL).try_collect::<()>().await
+    stream::iter(keys)
+        .map(delete)
+        .buffer_unordered(BACKUP_DELETES_PARALLEL)
+        .try_collect::<()>()
+        .await
 }
 
 /// Makes it impossible for dead runs to publish, then forgets them. All runs that had a record.
-async fn give_up(repo: &Repository, abandon_after: Duration, report: &mut GcReport) -> Result<BTreeSet<u64>, RepoError> {
+async fn give_up(
+    repo: &Repository,
+    abandon_after: Duration,
+    report: &mut GcReport,
+) -> Result<BTreeSet<u64>, RepoError> {
     let limit = u64::try_from(abandon_after.as_millis()).unwrap_or(u64::MAX);
-    let runs: BTreeSet<u64> = repo.backend.list(RUNS, parse_run_record).await?.into_iter().collect();
+    let runs: BTreeSet<u64> =
+        repo.backend.list(RUNS, parse_run_record).await?.into_iter().collect();
     for run in &runs {
         let Some(record) = read_record(repo, *run).await? else { continue };
         if record.seen_unix_ms.saturating_add(limit) > clock::unix_ms() {
             continue;
         }
         let key = record.target.key();
-        // If it exists, the run has published and died before it could delete its record, or was given up before.
-        report.runs_given_up += u64::from(repo.backend.create(&key, seal_index(&repo.sealer, &key, None)).await?);
+        // If it exists, the run has published and died before it could delete its record, or was
+        // given up before.
+        report.runs_given_up +=
+            u64::from(repo.backend.create(&key, seal_index(&repo.sealer, &key, None)).await?);
         repo.backend.settle().await?;
         repo.backend.delete(&run_record(*run)).await?;
     }
@@ -113,7 +133,10 @@ async fn give_up(repo: &Repository, abandon_after: Duration, report: &mut GcRepo
 }
 
 /// Of these runs and those that a new listing names: the open ones, and those that are over.
-async fn open_or_over(repo: &Repository, mut runs: BTreeSet<u64>) -> Result<(Vec<(u64, RunRecord)>, Vec<u64>), RepoError> {
+async fn open_or_over(
+    repo: &Repository,
+    mut runs: BTreeSet<u64>,
+) -> Result<(Vec<(u64, RunRecord)>, Vec<u64>), RepoError> {
     runs.extend(repo.backend.list(RUNS, parse_run_record).await?);
     let (mut open, mut over) = (Vec::new(), Vec::new());
     for run in runs {
@@ -126,7 +149,11 @@ async fn open_or_over(repo: &Repository, mut runs: BTreeSet<u64>) -> Result<(Vec
 }
 
 /// Notes everything that an index refers to.
-async fn mark(repo: &Repository, key: &IndexKey, live: &mut HashSet<BlockRef>) -> Result<(), RepoError> {
+async fn mark(
+    repo: &Repository,
+    key: &IndexKey,
+    live: &mut HashSet<BlockRef>,
+) -> Result<(), RepoError> {
     let index = match repo.published(key).await? {
         Published::Index(index) => index,
         Published::GivenUp => return Ok(()),

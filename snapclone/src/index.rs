@@ -1,15 +1,17 @@
 //! The index of a backup: what it is a backup of, its leaves, and the Merkle root over its content.
 //!
-//! A leaf lists [`BACKUP_LEAF_BLOCKS`] blocks (40 bytes each: run, address) and is stored as a block itself. Invariant:
-//! the root depends on the volume's size and content (and the repository's key) and on nothing else, so equal content
-//! has equal roots wherever its blocks are. Pure.
+//! A leaf lists [`BACKUP_LEAF_BLOCKS`] blocks (40 bytes each: run, address) and is stored as a
+//! block itself. Invariant: the root depends on the volume's size and content (and the repository's
+//! key) and on nothing else, so equal content has equal roots wherever its blocks are. Pure.
 
 use crate::error::RepoError;
 use crate::layout::{Address, BlockRef, INDEXES, REMOVED, hex, parse_run, unhex};
 use crate::seal::Sealer;
 use ogee_client::Moment;
 use ogee_common::id::{LayerId, VolumeSeq};
-use ogee_common::limits::{BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, BACKUP_LEAF_BLOCKS, VOLUME_BYTES_MAX};
+use ogee_common::limits::{
+    BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, BACKUP_LEAF_BLOCKS, VOLUME_BYTES_MAX,
+};
 use serde::{Deserialize, Serialize};
 
 /// The format of indexes and of the repository.
@@ -57,7 +59,11 @@ impl IndexKey {
     pub(crate) fn parse(prefix: &str, key: &str) -> Option<Self> {
         let (volume, rest) = key.strip_prefix(prefix)?.split_once('/')?;
         let (generation, run) = rest.split_once('-')?;
-        Some(Self { volume: volume.to_owned(), generation: parse_run(generation)?, run: parse_run(run)? })
+        Some(Self {
+            volume: volume.to_owned(),
+            generation: parse_run(generation)?,
+            run: parse_run(run)?,
+        })
     }
 }
 
@@ -119,7 +125,9 @@ impl Index {
     /// Number of blocks of leaf `i`.
     pub(crate) fn leaf_len(&self, i: usize) -> usize {
         let before = u64::try_from(i * BACKUP_LEAF_BLOCKS).unwrap_or(u64::MAX);
-        usize::try_from(self.blocks().saturating_sub(before)).unwrap_or(usize::MAX).min(BACKUP_LEAF_BLOCKS)
+        usize::try_from(self.blocks().saturating_sub(before))
+            .unwrap_or(usize::MAX)
+            .min(BACKUP_LEAF_BLOCKS)
     }
 
     /// The leaves' places.
@@ -154,7 +162,11 @@ impl Index {
 
 /// A place as text.
 pub(crate) fn ref_text(place: BlockRef) -> String {
-    if place.is_zeros() { String::new() } else { format!("{:016x}/{}", place.run, hex(&place.address)) }
+    if place.is_zeros() {
+        String::new()
+    } else {
+        format!("{:016x}/{}", place.run, hex(&place.address))
+    }
 }
 
 fn parse_ref(text: &str) -> Option<BlockRef> {
@@ -175,15 +187,22 @@ pub(crate) fn seal_index(sealer: &Sealer, key: &str, index: Option<&Index>) -> V
 ///
 /// # Errors
 /// [`crate::RepoErrorKind::Corrupt`].
-pub(crate) fn open_index(sealer: &Sealer, key: &str, object: &[u8], max: usize) -> Result<Option<Index>, RepoError> {
+pub(crate) fn open_index(
+    sealer: &Sealer,
+    key: &str,
+    object: &[u8],
+    max: usize,
+) -> Result<Option<Index>, RepoError> {
     let content = sealer.open(key, object, max)?;
     let bad = |why| RepoError::corrupt(key, why);
     let (address, json) = content.split_at_checked(32).ok_or_else(|| bad("it is cut short"))?;
     if sealer.address(&[json])[..] != *address {
         return Err(bad("its checksum is wrong"));
     }
-    let index: Option<Index> = serde_json::from_slice(json).map_err(|e| bad("it is no index").because(e))?;
-    let is_sound = index.as_ref().is_none_or(|i| i.is_sound() && key.ends_with(&format!("-{}", i.id)));
+    let index: Option<Index> =
+        serde_json::from_slice(json).map_err(|e| bad("it is no index").because(e))?;
+    let is_sound =
+        index.as_ref().is_none_or(|i| i.is_sound() && key.ends_with(&format!("-{}", i.id)));
     if is_sound { Ok(index) } else { Err(bad("it makes no sense, or is of a newer version")) }
 }
 

@@ -1,6 +1,7 @@
 //! The key of an encrypted repository, and the keys that are made from it.
 //!
-//! Invariants: the key itself is used for nothing but HMAC; each purpose has its own derived key; no key is printed.
+//! Invariants: the key itself is used for nothing but HMAC; each purpose has its own derived key;
+//! no key is printed.
 
 use crate::error::{RepoError, RepoErrorKind};
 use crate::layout::{Address, hex, unhex};
@@ -28,10 +29,12 @@ impl KeyFile {
     /// It cannot be read, or is not a key ([`RepoErrorKind::WrongKey`]).
     pub fn read(path: &Path) -> Result<Self, RepoError> {
         let name = path.display().to_string();
-        let text = std::fs::read_to_string(path).map_err(|e| RepoError::file("read key file", name.clone(), e))?;
+        let text = std::fs::read_to_string(path)
+            .map_err(|e| RepoError::file("read key file", name.clone(), e))?;
         let why = "it is not a key: write 64 hexadecimal digits, as from openssl rand -hex 32";
         let bytes = unhex::<32>(&text.trim().to_ascii_lowercase());
-        let bytes = bytes.ok_or_else(|| RepoError::new(RepoErrorKind::WrongKey, "read key file", name, why))?;
+        let bytes = bytes
+            .ok_or_else(|| RepoError::new(RepoErrorKind::WrongKey, "read key file", name, why))?;
         Ok(Self::new(&bytes))
     }
 
@@ -39,9 +42,15 @@ impl KeyFile {
     #[must_use]
     pub fn new(bytes: &[u8; 32]) -> Self {
         let master = hmac::Key::new(hmac::HMAC_SHA256, bytes);
-        let derive = |purpose: &[u8]| hmac::Key::new(hmac::HMAC_SHA256, hmac::sign(&master, purpose).as_ref());
+        let derive = |purpose: &[u8]| {
+            hmac::Key::new(hmac::HMAC_SHA256, hmac::sign(&master, purpose).as_ref())
+        };
         let check = digest(&derive(b"ogee-backup-v1 check"), &[b"key"]);
-        Self { addresses: derive(b"ogee-backup-v1 address"), objects: derive(b"ogee-backup-v1 object"), check }
+        Self {
+            addresses: derive(b"ogee-backup-v1 address"),
+            objects: derive(b"ogee-backup-v1 object"),
+            check,
+        }
     }
 
     /// What the repository keeps to tell a wrong key from damage.

@@ -1,7 +1,7 @@
 //! Names of the objects of a repository. Pure. The table is in `docs/internals/formats/backup.md`.
 //!
-//! Invariant: a name that a run made is never made by another run, so that whoever was about to delete it (and slept)
-//! can never delete anything newer.
+//! Invariant: a name that a run made is never made by another run, so that whoever was about to
+//! delete it (and slept) can never delete anything newer.
 
 use ring::digest::SHA256_OUTPUT_LEN;
 
@@ -13,7 +13,8 @@ pub(crate) const BLOCKS: &str = "blocks/";
 pub(crate) const INDEXES: &str = "index/";
 /// Prefix of marks of removed indexes; then as the index.
 pub(crate) const REMOVED: &str = "removed/";
-/// Prefix of the records of removals that have begun, and of what was decided about them; then run of the backup and number.
+/// Prefix of the records of removals that have begun, and of what was decided about them; then run
+/// of the backup and number.
 pub(crate) const REMOVALS: &str = "removals/";
 /// What the name of a decision ends in.
 const DECISION: &str = "-decision";
@@ -30,7 +31,8 @@ pub(crate) const PROBES: &str = "probes/";
 /// A content address: SHA-256, or HMAC-SHA-256 in an encrypted repository.
 pub(crate) type Address = [u8; SHA256_OUTPUT_LEN];
 
-/// Where a block is stored: the run that wrote it and its content address. All zeros: no block, the range is zeros.
+/// Where a block is stored: the run that wrote it and its content address. All zeros: no block, the
+/// range is zeros.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub(crate) struct BlockRef {
     /// The run, never 0 for a block.
@@ -88,7 +90,8 @@ impl RemovalKey {
 
     /// From the name of its record, or of the decision: then the second is `false`.
     pub(crate) fn parse(key: &str) -> Option<(Self, bool)> {
-        let (record, is_record) = key.strip_suffix(DECISION).map_or((key, true), |record| (record, false));
+        let (record, is_record) =
+            key.strip_suffix(DECISION).map_or((key, true), |record| (record, false));
         let (run, number) = record.strip_prefix(REMOVALS)?.split_once('/')?;
         Some((Self { run: parse_run(run)?, number: parse_run(number)? }, is_record))
     }
@@ -170,7 +173,9 @@ mod tests {
         assert_eq!(block.key(), format!("blocks/00000000000000ab/{}", "5a".repeat(32)));
         assert_eq!(BlockRef::parse(&block.key()), Some(block));
         assert_eq!(parse_run_record(&run_record(7)), Some(7));
-        for bad in ["", "blocks/", "blocks/1/5a", "blocks/0000000000000000/", "blocks/00000000000000AB/5a"] {
+        for bad in
+            ["", "blocks/", "blocks/1/5a", "blocks/0000000000000000/", "blocks/00000000000000AB/5a"]
+        {
             assert_eq!(BlockRef::parse(bad), None, "{bad}");
         }
         assert_eq!(parse_run("+000000000000001"), None);

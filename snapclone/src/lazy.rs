@@ -1,10 +1,14 @@
-//! Backups as what volumes stand on: [`Repositories`] and its sources, by which the SDK reads missing pages (ADR 0016).
+//! Backups as what volumes stand on: [`Repositories`] and its sources, by which the SDK reads
+//! missing pages (ADR 0016).
 //!
-//! Invariants: a source gives only blocks of the very backup that the MDS names: the index must have its root and size, and the leaves' places
-//! that were pinned when the volume was made; a leaf is proved by its place, a block by its leaf. Nothing is asked of the repository before
-//! something is wanted of the backup. Volumes on one backup share its index and leaves. What cannot be opened or found is taken for *unavailable*: a folder that is not mounted and a bucket that is misspelt look like a
-//! backup that is gone, and IO that waits can go on when somebody has looked. Only what is there and is not what it should be is damage.
-//! Content is not kept here, leaves are, at most `LAZY_LEAVES_MAX`.
+//! Invariants: a source gives only blocks of the very backup that the MDS names: the index must
+//! have its root and size, and the leaves' places that were pinned when the volume was made; a leaf
+//! is proved by its place, a block by its leaf. Nothing is asked of the repository before something
+//! is wanted of the backup. Volumes on one backup share its index and leaves. What cannot be opened
+//! or found is taken for *unavailable*: a folder that is not mounted and a bucket that is misspelt
+//! look like a backup that is gone, and IO that waits can go on when somebody has looked. Only what
+//! is there and is not what it should be is damage. Content is not kept here, leaves are, at most
+//! `LAZY_LEAVES_MAX`.
 
 use crate::error::{RepoError, RepoErrorKind};
 use crate::index::{BackupId, Index, IndexKey, Merkle};
@@ -13,9 +17,12 @@ use crate::place::Place;
 use crate::repository::Repository;
 use crate::seal::Sealer;
 use bytes::Bytes;
-use futures_util::{FutureExt, TryStreamExt};
 use futures_util::future::BoxFuture;
-use ogee_client::{BackupError, BackupErrorKind, BackupOpener, BackupParent, BackupSource, BlockDigest, UnknownRepository};
+use futures_util::{FutureExt, TryStreamExt};
+use ogee_client::{
+    BackupError, BackupErrorKind, BackupOpener, BackupParent, BackupSource, BlockDigest,
+    UnknownRepository,
+};
 use ogee_common::id::LayerId;
 use ogee_common::limits::{BACKUP_LEAF_BLOCKS, BACKUP_RECORD_BYTES_MAX, LAZY_LEAVES_MAX};
 use ogee_proto::mds;
@@ -51,12 +58,16 @@ impl Repositories {
 
 impl BackupOpener for Repositories {
     fn open(&self, parent: &BackupParent) -> Result<Arc<dyn BackupSource>, UnknownRepository> {
-        let place = self.place(&parent.repository).ok_or_else(|| UnknownRepository(parent.repository.clone()))?;
+        let place = self
+            .place(&parent.repository)
+            .ok_or_else(|| UnknownRepository(parent.repository.clone()))?;
         // To the repository the volume's layer is nothing.
         let parent = BackupParent { layer: LayerId(0), ..parent.clone() };
         let mut opened = self.opened.lock().unwrap_or_else(PoisonError::into_inner);
         opened.retain(|backup| backup.strong_count() > 0);
-        if let Some(backup) = opened.iter().filter_map(Weak::upgrade).find(|backup| backup.parent == parent) {
+        if let Some(backup) =
+            opened.iter().filter_map(Weak::upgrade).find(|backup| backup.parent == parent)
+        {
             return Ok(backup);
         }
         let backup = Arc::new(RepositoryBackup::new(place.clone(), parent));
@@ -65,11 +76,15 @@ impl BackupOpener for Repositories {
     }
 }
 
-/// What pins the leaves of a backup: their places, with the sizes by which they are read. Not keyed: the cluster keeps it, and it tells who sees
-/// it nothing but whether two volumes stand on the same backup.
+/// What pins the leaves of a backup: their places, with the sizes by which they are read. Not
+/// keyed: the cluster keeps it, and it tells who sees it nothing but whether two volumes stand on
+/// the same backup.
 fn pin(index: &Index) -> [u8; 32] {
-    let head = [index.size_bytes.to_le_bytes().as_slice(), index.block_bytes.to_le_bytes().as_slice()].concat();
-    let leaves: Vec<u8> = index.leaves.iter().flat_map(|leaf| [leaf.as_bytes(), b"\n"].concat()).collect();
+    let head =
+        [index.size_bytes.to_le_bytes().as_slice(), index.block_bytes.to_le_bytes().as_slice()]
+            .concat();
+    let leaves: Vec<u8> =
+        index.leaves.iter().flat_map(|leaf| [leaf.as_bytes(), b"\n"].concat()).collect();
     Sealer::default().address(&[&head, &leaves])
 }
 
@@ -78,7 +93,8 @@ fn pin(index: &Index) -> [u8; 32] {
 /// # Errors
 /// [`RepoErrorKind::Corrupt`] for an index without a root, which none is.
 pub fn parent_of(index: &Index, repository: &str) -> Result<mds::BackupParent, RepoError> {
-    let root: [u8; 32] = unhex(&index.root).ok_or_else(|| RepoError::corrupt(&index.id, "its root is no digest"))?;
+    let root: [u8; 32] =
+        unhex(&index.root).ok_or_else(|| RepoError::corrupt(&index.id, "its root is no digest"))?;
     Ok(mds::BackupParent {
         layer: 0,
         repository: repository.to_owned(),
@@ -122,7 +138,13 @@ impl RepositoryBackup {
     /// The backup of a parent, in a repository at this place.
     #[must_use]
     pub fn new(place: Place, parent: BackupParent) -> Self {
-        Self { place, parent, opened: OnceCell::new(), leaves: Mutex::default(), reading: tokio::sync::Mutex::default() }
+        Self {
+            place,
+            parent,
+            opened: OnceCell::new(),
+            leaves: Mutex::default(),
+            reading: tokio::sync::Mutex::default(),
+        }
     }
 
     /// The repository and the index, which are opened if need be.
@@ -137,7 +159,10 @@ impl RepositoryBackup {
             if is_of(&index, &self.parent) {
                 return Ok((repo, index));
             }
-            Err(damaged(RepoError::corrupt(&index.id, "it is not the backup that the volume was made of")))
+            Err(damaged(RepoError::corrupt(
+                &index.id,
+                "it is not the backup that the volume was made of",
+            )))
         });
         self.opened.get_or_try_init(|| open).await
     }
@@ -194,7 +219,10 @@ impl RepositoryBackup {
     ///
     /// # Errors
     /// [`BackupError`].
-    pub(crate) async fn prove(&self, mut each: impl FnMut(usize, &[BlockRef])) -> Result<(), BackupError> {
+    pub(crate) async fn prove(
+        &self,
+        mut each: impl FnMut(usize, &[BlockRef]),
+    ) -> Result<(), BackupError> {
         let (repo, index) = self.open().await?;
         let mut merkle = Merkle::new(&repo.sealer);
         let mut leaves = std::pin::pin!(repo.leaves(index));
@@ -211,12 +239,18 @@ impl RepositoryBackup {
     }
 
     /// An object that is missing is damage only if the repository is there.
-    async fn judged<T>(&self, repo: &Repository, read: Result<T, RepoError>) -> Result<T, BackupError> {
+    async fn judged<T>(
+        &self,
+        repo: &Repository,
+        read: Result<T, RepoError>,
+    ) -> Result<T, BackupError> {
         let error = match read {
             Ok(content) => return Ok(content),
             Err(error) => error,
         };
-        if error.kind == RepoErrorKind::Corrupt && repo.backend.get(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await.is_err() {
+        if error.kind == RepoErrorKind::Corrupt
+            && repo.backend.get(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await.is_err()
+        {
             return Err(unavailable(error));
         }
         Err(judge(error))
@@ -233,9 +267,17 @@ fn digest_of(place: BlockRef) -> BlockDigest {
     (!place.is_zeros()).then_some(place.address)
 }
 
-/// The index of a run, also of a backup that is marked as removed: its blocks are there until they are collected.
+/// The index of a run, also of a backup that is marked as removed: its blocks are there until they
+/// are collected.
 async fn find(repo: &Repository, run: u64) -> Result<Index, RepoError> {
-    let missing = || RepoError::new(RepoErrorKind::NotFound, "find", BackupId(run).to_string(), "the backup below the volume is not there");
+    let missing = || {
+        RepoError::new(
+            RepoErrorKind::NotFound,
+            "find",
+            BackupId(run).to_string(),
+            "the backup below the volume is not there",
+        )
+    };
     let keys = repo.backend.list(INDEXES, |key| IndexKey::parse(INDEXES, key)).await?;
     let key = keys.into_iter().find(|key| key.run == run).ok_or_else(missing)?;
     repo.index(&key).await?.ok_or_else(missing)
@@ -270,7 +312,8 @@ impl BackupSource for RepositoryBackup {
         async move {
             let (repo, index) = self.open().await?;
             let profile = repo.profile(index.backup_id()).await.map_err(judge)?;
-            Ok(profile.map_or_else(Vec::new, |profile| profile.blocks(index.block_bytes, index.blocks())))
+            Ok(profile
+                .map_or_else(Vec::new, |profile| profile.blocks(index.block_bytes, index.blocks())))
         }
         .boxed()
     }

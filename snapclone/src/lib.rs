@@ -1,6 +1,7 @@
 //! Backups of volumes: the repository, making backups, restoring them, collecting garbage.
 //!
-//! Used by the command line and by the service that does tasks which the MDS keeps ([`service`]). The format, and why its garbage collection is safe, is `docs/internals/formats/backup.md`.
+//! Used by the command line and by the service that does tasks which the MDS keeps ([`service`]).
+//! The format, and why its garbage collection is safe, is `docs/internals/formats/backup.md`.
 //!
 //! | file | what |
 //! | --- | --- |
@@ -20,9 +21,10 @@
 //! | `profile.rs` | boot profiles |
 //! | `export.rs`, `restore.rs`, `verify.rs`, `compare.rs`, `gc.rs` | what is done with all of it |
 //!
-//! Invariants: nothing that was read is returned unless it has the content it is addressed by; an index is written last,
-//! once, under a name of its own; an object that an index or an open run refers to is never deleted. Deliberately
-//! absent: placement (the MDS's), policy (the caller's); names of volumes, but in the service.
+//! Invariants: nothing that was read is returned unless it has the content it is addressed by; an
+//! index is written last, once, under a name of its own; an object that an index or an open run
+//! refers to is never deleted. Deliberately absent: placement (the MDS's), policy (the caller's);
+//! names of volumes, but in the service.
 
 mod backend;
 mod base;

@@ -1,14 +1,18 @@
 //! How long a server is asked again: each call by itself. Used by `s3.rs`.
 //!
-//! The retries of the S3 library draw on one budget of the whole process: a storm of refusals uses it up, and then calls fail at once that would
-//! have gone through a second later. So they are switched off, and this loop is around each call.
+//! The retries of the S3 library draw on one budget of the whole process: a storm of refusals uses
+//! it up, and then calls fail at once that would have gone through a second later. So they are
+//! switched off, and this loop is around each call.
 //!
-//! Invariants: attempts and time of a call are bounded, whatever other calls do; pauses grow and are jittered; what cannot pass is not repeated.
-//! A server that has answered once is waited for long enough to sit out a storm of half a minute; one that never did, for a few seconds.
+//! Invariants: attempts and time of a call are bounded, whatever other calls do; pauses grow and
+//! are jittered; what cannot pass is not repeated. A server that has answered once is waited for
+//! long enough to sit out a storm of half a minute; one that never did, for a few seconds.
 
 use crate::error::{RepoError, RepoErrorKind};
 use ogee_common::clock;
-use ogee_common::limits::{S3_ATTEMPTS, S3_CALL_TIMEOUT, S3_FIRST_ATTEMPTS, S3_RETRY_MAX, S3_RETRY_MIN};
+use ogee_common::limits::{
+    S3_ATTEMPTS, S3_CALL_TIMEOUT, S3_FIRST_ATTEMPTS, S3_RETRY_MAX, S3_RETRY_MIN,
+};
 use ogee_common::rng;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -21,11 +25,17 @@ pub(crate) struct Patience {
 }
 
 impl Patience {
-    /// Makes attempts until one does not fail with [`RepoErrorKind::Unavailable`], or there were enough. `verb` and `key` are for messages.
+    /// Makes attempts until one does not fail with [`RepoErrorKind::Unavailable`], or there were
+    /// enough. `verb` and `key` are for messages.
     ///
     /// # Errors
     /// That of the last attempt; [`RepoErrorKind::Unavailable`] if it took too long.
-    pub(crate) async fn call<T, F>(&self, verb: &'static str, key: &str, attempt: impl Fn() -> F) -> Result<T, RepoError>
+    pub(crate) async fn call<T, F>(
+        &self,
+        verb: &'static str,
+        key: &str,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, RepoError>
     where
         F: Future<Output = Result<T, RepoError>>,
     {
@@ -41,7 +51,12 @@ impl Patience {
                     return done;
                 }
                 Err(_) => {
-                    let error = RepoError::new(RepoErrorKind::Unavailable, verb, key, "the server takes too long, after all retries");
+                    let error = RepoError::new(
+                        RepoErrorKind::Unavailable,
+                        verb,
+                        key,
+                        "the server takes too long, after all retries",
+                    );
                     return Err(match before {
                         Some(before) => error.because(before),
                         None => error,
@@ -49,7 +64,8 @@ impl Patience {
                 }
             };
             attempts += 1;
-            let most = if self.has_answered.load(Relaxed) { S3_ATTEMPTS } else { S3_FIRST_ATTEMPTS };
+            let most =
+                if self.has_answered.load(Relaxed) { S3_ATTEMPTS } else { S3_FIRST_ATTEMPTS };
             let pause = rng::jitter(pause(attempts));
             if attempts >= most || clock::now() + pause >= until {
                 return Err(error);
@@ -79,7 +95,8 @@ mod tests {
         RepoError::new(RepoErrorKind::Unavailable, "read", "x", "it is overloaded")
     }
 
-    /// What comes of a call to a server that refuses everything for `storm`; attempts and time that it took.
+    /// What comes of a call to a server that refuses everything for `storm`; attempts and time that
+    /// it took.
     async fn in_storm(patience: &Patience, storm: Duration) -> (bool, u32, Duration) {
         let (start, attempts) = (clock::now(), Cell::new(0));
         let attempt = || async {
@@ -94,7 +111,10 @@ mod tests {
     async fn a_storm_is_waited_out_by_each_call_and_a_server_that_never_answered_is_not() {
         let patience = Patience::default();
         let (is_done, attempts, took) = in_storm(&patience, Duration::from_secs(30)).await;
-        assert!(!is_done && attempts == S3_FIRST_ATTEMPTS && took < Duration::from_secs(4), "{attempts} attempts in {took:?}");
+        assert!(
+            !is_done && attempts == S3_FIRST_ATTEMPTS && took < Duration::from_secs(4),
+            "{attempts} attempts in {took:?}"
+        );
         assert!(in_storm(&patience, Duration::ZERO).await.0, "it answers");
         // As many calls as would have used up any common budget.
         for _ in 0..200 {
@@ -102,7 +122,10 @@ mod tests {
             assert!(is_done && took <= Duration::from_secs(35) + S3_RETRY_MAX, "{took:?}");
         }
         let (is_done, attempts, took) = in_storm(&patience, Duration::from_secs(3600)).await;
-        assert!(!is_done && attempts == S3_ATTEMPTS && took < S3_CALL_TIMEOUT, "{attempts} attempts in {took:?}");
+        assert!(
+            !is_done && attempts == S3_ATTEMPTS && took < S3_CALL_TIMEOUT,
+            "{attempts} attempts in {took:?}"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -112,10 +135,21 @@ mod tests {
             attempts.set(attempts.get() + 1);
             Err::<(), _>(RepoError::new(RepoErrorKind::Denied, "read", "x", "no"))
         };
-        assert_eq!(patience.call("read", "x", denied).await.expect_err("refused").kind, RepoErrorKind::Denied);
+        assert_eq!(
+            patience.call("read", "x", denied).await.expect_err("refused").kind,
+            RepoErrorKind::Denied
+        );
         assert_eq!(attempts.get(), 1);
         let start = clock::now();
-        let error = patience.call("read", "x", std::future::pending::<Result<(), RepoError>>).await.expect_err("it hangs");
-        assert!(error.kind == RepoErrorKind::Unavailable && start.elapsed() < S3_CALL_TIMEOUT + S3_RETRY_MIN, "{:?}", start.elapsed());
+        let error = patience
+            .call("read", "x", std::future::pending::<Result<(), RepoError>>)
+            .await
+            .expect_err("it hangs");
+        assert!(
+            error.kind == RepoErrorKind::Unavailable
+                && start.elapsed() < S3_CALL_TIMEOUT + S3_RETRY_MIN,
+            "{:?}",
+            start.elapsed()
+        );
     }
 }

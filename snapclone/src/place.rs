@@ -1,4 +1,5 @@
-//! Where a repository is and how it is opened, as people write it: on the command line, and in the service's configuration.
+//! Where a repository is and how it is opened, as people write it: on the command line, and in the
+//! service's configuration.
 //!
 //! Invariant: what makes no sense is said before anything is asked of a server.
 
@@ -25,7 +26,8 @@ pub struct Place {
     /// S3 region; by default `AWS_REGION` or `us-east-1`.
     #[serde(default)]
     pub region: Option<String>,
-    /// The bucket's name goes into the host name, not into the path. Amazon's server wants it so and gets it.
+    /// The bucket's name goes into the host name, not into the path. Amazon's server wants it so
+    /// and gets it.
     #[serde(default)]
     pub virtual_hosts: bool,
     /// Certificates (PEM) that the S3 server is checked by, instead of the system's.
@@ -78,7 +80,11 @@ impl Place {
         if bucket.is_empty() {
             return Err(bad(&self.url, wanted));
         }
-        if let Some(e) = self.endpoint.as_ref().filter(|e| !e.starts_with("http://") && !e.starts_with("https://")) {
+        if let Some(e) = self
+            .endpoint
+            .as_ref()
+            .filter(|e| !e.starts_with("http://") && !e.starts_with("https://"))
+        {
             return Err(bad(e, "write http://host:port or https://host:port"));
         }
         Backend::s3(&S3Options {
@@ -100,10 +106,18 @@ mod tests {
 
     #[test]
     fn a_place_that_makes_no_sense_is_refused() {
-        let place = |url: &str| Place { url: url.to_owned(), endpoint: Some("ftp://x".to_owned()), ..Place::default() };
+        let place = |url: &str| Place {
+            url: url.to_owned(),
+            endpoint: Some("ftp://x".to_owned()),
+            ..Place::default()
+        };
         assert!(place("file:///srv/backup").backend().is_ok());
         for bad in ["", "/srv", "file://srv", "s3://", "s3:///a", "s3://bucket", "main"] {
-            assert_eq!(place(bad).backend().map(drop).expect_err(bad).kind, RepoErrorKind::Unusable, "{bad}");
+            assert_eq!(
+                place(bad).backend().map(drop).expect_err(bad).kind,
+                RepoErrorKind::Unusable,
+                "{bad}"
+            );
         }
     }
 }

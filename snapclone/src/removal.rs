@@ -5,15 +5,20 @@
 //!     │                    └── something does: taken back (no record)
 //!     └── the remover died: a collection decides "given up" ──> no record
 //! ```
-//! Who removes and who restores lazily each write first and look afterwards: the remover writes its record and then asks the cluster what stands on the
-//! backup; the restorer makes its volume and then looks for records, marks and the index ([`Repository::refuse_removed`]). So one of them sees
-//! the other. Invariants:
-//! - A record goes only after the backup was marked as removed, or when its remover can never mark it any more. Each removal has a record of its own, so that
-//!   one that is taken back hides no other.
-//! - Whether a removal goes on or was given up is decided by one create-if-absent of one key: a remover that slept for a week marks nothing.
-//! - The record goes after the mark was made, the mark after the index was deleted: who looks for record, mark and index in this order misses none.
+//! Who removes and who restores lazily each write first and look afterwards: the remover writes its
+//! record and then asks the cluster what stands on the backup; the restorer makes its volume and
+//! then looks for records, marks and the index ([`Repository::refuse_removed`]). So one of them
+//! sees the other. Invariants:
+//! - A record goes only after the backup was marked as removed, or when its remover can never mark
+//!   it any more. Each removal has a record of its own, so that one that is taken back hides no
+//!   other.
+//! - Whether a removal goes on or was given up is decided by one create-if-absent of one key: a
+//!   remover that slept for a week marks nothing.
+//! - The record goes after the mark was made, the mark after the index was deleted: who looks for
+//!   record, mark and index in this order misses none.
 //!
-//! A repository does not know the clusters that use it: whoever removes asks those that it knows ([`standing_on`]).
+//! A repository does not know the clusters that use it: whoever removes asks those that it knows
+//! ([`standing_on`]).
 
 use crate::error::{RepoError, RepoErrorKind};
 use crate::index::{BackupId, IndexKey};
@@ -41,7 +46,8 @@ struct Record {
     began_unix_ms: u64,
 }
 
-/// A removal that has begun. Dropped, it is as if its remover had died: nobody restores the backup lazily until a collection gives it up.
+/// A removal that has begun. Dropped, it is as if its remover had died: nobody restores the backup
+/// lazily until a collection gives it up.
 #[derive(Debug)]
 #[must_use = "carry it out or take it back"]
 pub struct Removal {
@@ -51,18 +57,28 @@ pub struct Removal {
 }
 
 impl Removal {
-    /// Marks the backup as removed: it shows no more. Its space comes back with the next collection.
+    /// Marks the backup as removed: it shows no more. Its space comes back with the next
+    /// collection.
     ///
     /// # Errors
-    /// [`RepoErrorKind::Abandoned`] if a collection has given the removal up; the mark cannot be written: then the next collection may still do it.
+    /// [`RepoErrorKind::Abandoned`] if a collection has given the removal up; the mark cannot be
+    /// written: then the next collection may still do it.
     pub async fn carry_out(self) -> Result<(), RepoError> {
         let backend = &self.repo.backend;
         let decision = self.key.decision();
         // The answer to a first attempt may have been lost: only a remover decides so.
-        if !backend.create(&decision, GO.to_vec()).await? && decided(&self.repo, &self.key).await?.as_deref() != Some(GO) {
+        if !backend.create(&decision, GO.to_vec()).await?
+            && decided(&self.repo, &self.key).await?.as_deref() != Some(GO)
+        {
             backend.delete(&self.key.record()).await?;
-            let why = "the removal took so long that a collection gave it up; remove the backup again";
-            return Err(RepoError::new(RepoErrorKind::Abandoned, "remove", BackupId(self.index.run).to_string(), why));
+            let why =
+                "the removal took so long that a collection gave it up; remove the backup again";
+            return Err(RepoError::new(
+                RepoErrorKind::Abandoned,
+                "remove",
+                BackupId(self.index.run).to_string(),
+                why,
+            ));
         }
         finish(&self.repo, &self.index, &self.key).await
     }
@@ -70,7 +86,8 @@ impl Removal {
     /// The backup stays.
     ///
     /// # Errors
-    /// The storage fails: then nobody restores the backup lazily until a collection gives the removal up.
+    /// The storage fails: then nobody restores the backup lazily until a collection gives the
+    /// removal up.
     pub async fn take_back(self) -> Result<(), RepoError> {
         self.repo.backend.delete(&self.key.record()).await
     }
@@ -86,20 +103,29 @@ async fn finish(repo: &Repository, index: &IndexKey, key: &RemovalKey) -> Result
 }
 
 impl Repository {
-    /// Begins the removal of a backup, whole or damaged: from now on nobody restores it lazily. Ask then what stands on it.
+    /// Begins the removal of a backup, whole or damaged: from now on nobody restores it lazily. Ask
+    /// then what stands on it.
     ///
     /// # Errors
     /// [`RepoErrorKind::NotFound`], or the record cannot be written.
     pub async fn begin_removal(&self, id: BackupId) -> Result<Removal, RepoError> {
         let keys = self.index_keys().await?;
-        let missing = || RepoError::new(RepoErrorKind::NotFound, "remove", id.to_string(), "there is no such backup");
+        let missing = || {
+            RepoError::new(
+                RepoErrorKind::NotFound,
+                "remove",
+                id.to_string(),
+                "there is no such backup",
+            )
+        };
         let index = keys.into_iter().find(|key| key.run == id.0).ok_or_else(missing)?;
         // The note that a run was given up stays for ever: without it that run could publish.
         if let Ok(None) = self.index(&index).await {
             return Err(missing());
         }
         let key = RemovalKey { run: id.0, number: rng::nonzero_u64() };
-        let record = serde_json::to_vec(&Record { began_unix_ms: clock::unix_ms() }).expect("a record is a number");
+        let record = serde_json::to_vec(&Record { began_unix_ms: clock::unix_ms() })
+            .expect("a record is a number");
         self.backend.create(&key.record(), record).await?;
         self.backend.settle().await?;
         Ok(Removal { repo: self.clone(), index, key })
@@ -121,11 +147,13 @@ impl Repository {
         self.begin_removal(id).await?.carry_out().await
     }
 
-    /// Refuses a backup that is removed or about to be. Asked after a volume was made that stands on it; then every later removal finds the volume.
-    /// Waits a little for removals that are under way.
+    /// Refuses a backup that is removed or about to be. Asked after a volume was made that stands
+    /// on it; then every later removal finds the volume. Waits a little for removals that are under
+    /// way.
     ///
     /// # Errors
-    /// [`RepoErrorKind::NotFound`] when it is removed, [`RepoErrorKind::Abandoned`] while it is being removed.
+    /// [`RepoErrorKind::NotFound`] when it is removed, [`RepoErrorKind::Abandoned`] while it is
+    /// being removed.
     pub async fn refuse_removed(&self, id: BackupId) -> Result<(), RepoError> {
         let refused = |kind, why| RepoError::new(kind, "stand on", id.to_string(), why);
         let until = clock::now() + REMOVAL_WAIT;
@@ -135,9 +163,17 @@ impl Repository {
                 return Err(refused(RepoErrorKind::NotFound, "the backup was removed meanwhile"));
             }
             let run = id.0;
-            let indexes = self.backend.list(INDEXES, move |key| IndexKey::parse(INDEXES, key).filter(|key| key.run == run)).await?;
+            let indexes = self
+                .backend
+                .list(INDEXES, move |key| {
+                    IndexKey::parse(INDEXES, key).filter(|key| key.run == run)
+                })
+                .await?;
             if indexes.is_empty() {
-                return Err(refused(RepoErrorKind::NotFound, "the backup was removed and collected meanwhile"));
+                return Err(refused(
+                    RepoErrorKind::NotFound,
+                    "the backup was removed and collected meanwhile",
+                ));
             }
             if begun.is_empty() {
                 return Ok(());
@@ -155,7 +191,10 @@ impl Repository {
 ///
 /// # Errors
 /// The MDS does not answer.
-pub async fn standing_on(mds: &MdsClient, backup: BackupId) -> Result<Option<String>, MdsCallError> {
+pub async fn standing_on(
+    mds: &MdsClient,
+    backup: BackupId,
+) -> Result<Option<String>, MdsCallError> {
     let mut after = 0;
     loop {
         let list = match mds.list_backup_parents(ListBackupParentsRequest { after }).await {
@@ -165,7 +204,11 @@ pub async fn standing_on(mds: &MdsClient, backup: BackupId) -> Result<Option<Str
         };
         if let Some(parent) = list.parents.iter().find(|parent| parent.backup == backup.0) {
             let path = &parent.volume;
-            return Ok(Some(if path.is_empty() { format!("layer {}", parent.layer) } else { format!("volume {path}") }));
+            return Ok(Some(if path.is_empty() {
+                format!("layer {}", parent.layer)
+            } else {
+                format!("volume {path}")
+            }));
         }
         match list.parents.last() {
             Some(last) if list.more => after = last.layer,
@@ -174,8 +217,8 @@ pub async fn standing_on(mds: &MdsClient, backup: BackupId) -> Result<Option<Str
     }
 }
 
-/// Brings removals to an end that began longer than `abandon_after` ago: those that were decided are carried out, others given up. How many were
-/// given up.
+/// Brings removals to an end that began longer than `abandon_after` ago: those that were decided
+/// are carried out, others given up. How many were given up.
 pub(crate) async fn give_up(repo: &Repository, abandon_after: Duration) -> Result<u64, RepoError> {
     let backend = &repo.backend;
     let keys = backend.list(REMOVALS, RemovalKey::parse).await?;
@@ -219,8 +262,9 @@ pub(crate) async fn forget(repo: &Repository) -> Result<(), RepoError> {
     Ok(())
 }
 
-/// The indexes that are there, by their runs. One that is not there after a removal of it was begun will never be there again; listed twice, because
-/// a removal that is forgotten although its backup is there could go on behind the back of a lazy restore.
+/// The indexes that are there, by their runs. One that is not there after a removal of it was begun
+/// will never be there again; listed twice, because a removal that is forgotten although its backup
+/// is there could go on behind the back of a lazy restore.
 async fn indexes(repo: &Repository) -> Result<HashMap<u64, IndexKey>, RepoError> {
     let mut indexes = repo.backend.list(INDEXES, |key| IndexKey::parse(INDEXES, key)).await?;
     indexes.extend(repo.backend.list(INDEXES, |key| IndexKey::parse(INDEXES, key)).await?);
@@ -244,7 +288,8 @@ async fn began_before(repo: &Repository, key: &RemovalKey, limit: u64) -> Result
         Err(e) => Err(e),
         Ok(json) => {
             let why = "it is no record of a removal; if no backup is being removed, delete it";
-            let record: Record = serde_json::from_slice(&json).map_err(|e| RepoError::corrupt(&name, why).because(e))?;
+            let record: Record = serde_json::from_slice(&json)
+                .map_err(|e| RepoError::corrupt(&name, why).because(e))?;
             Ok(record.began_unix_ms.saturating_add(limit) <= clock::unix_ms())
         }
     }

@@ -96,10 +96,14 @@ impl Repository {
             found => found?,
         };
         let bad = |kind, why| RepoError::new(kind, "open", REPOSITORY, why);
-        let description: Description = serde_json::from_slice(&found)
-            .map_err(|e| bad(RepoErrorKind::Corrupt, "it is no description of a repository").because(e))?;
+        let description: Description = serde_json::from_slice(&found).map_err(|e| {
+            bad(RepoErrorKind::Corrupt, "it is no description of a repository").because(e)
+        })?;
         if description.format != FORMAT {
-            return Err(bad(RepoErrorKind::Unusable, "the repository is of another format; use a newer ogee"));
+            return Err(bad(
+                RepoErrorKind::Unusable,
+                "the repository is of another format; use a newer ogee",
+            ));
         }
         let sizes = BACKUP_BLOCK_BYTES_MIN..=BACKUP_BLOCK_BYTES_MAX;
         if !sizes.contains(&description.block_bytes) || !description.block_bytes.is_power_of_two() {
@@ -109,7 +113,9 @@ impl Repository {
             (None, None) => None,
             (None, Some(_)) => Some("the repository is not encrypted; leave the key file out"),
             (Some(_), None) => Some("the repository is encrypted; name its key file"),
-            (Some(e), Some(key)) => (e.key_check != key.check()).then_some("this is not the repository's key"),
+            (Some(e), Some(key)) => {
+                (e.key_check != key.check()).then_some("this is not the repository's key")
+            }
         };
         match why {
             Some(why) => Err(bad(RepoErrorKind::WrongKey, why)),
@@ -128,7 +134,8 @@ impl Repository {
         &self.id
     }
 
-    /// All backups that are complete and not removed, oldest first. One that cannot be read is an error of its own.
+    /// All backups that are complete and not removed, oldest first. One that cannot be read is an
+    /// error of its own.
     ///
     /// # Errors
     /// The repository cannot be listed.
@@ -139,31 +146,47 @@ impl Repository {
         Ok(found)
     }
 
-    /// The indexes that show, and what is wrong with those that cannot be read; in the order of their names.
+    /// The indexes that show, and what is wrong with those that cannot be read; in the order of
+    /// their names.
     async fn read_indexes(&self) -> Result<Vec<(IndexKey, Result<Index, RepoError>)>, RepoError> {
         let read = |key: IndexKey| async move {
             let index = self.index(&key).await;
             index.transpose().map(|index| (key, index))
         };
         let keys = self.index_keys().await?;
-        Ok(stream::iter(keys).map(read).buffered(BACKUP_BLOCKS_PARALLEL).filter_map(std::future::ready).collect().await)
+        Ok(stream::iter(keys)
+            .map(read)
+            .buffered(BACKUP_BLOCKS_PARALLEL)
+            .filter_map(std::future::ready)
+            .collect()
+            .await)
     }
 
-    /// One backup, by the digits its identity starts with, or the newest by `volume` or `volume@snapshot`.
+    /// One backup, by the digits its identity starts with, or the newest by `volume` or
+    /// `volume@snapshot`.
     ///
     /// # Errors
-    /// [`RepoErrorKind::NotFound`]; [`RepoErrorKind::Unusable`] if several identities start so; why an index cannot be read that may be the newest of
-    /// this name: an older backup is not taken for it.
+    /// [`RepoErrorKind::NotFound`]; [`RepoErrorKind::Unusable`] if several identities start so; why
+    /// an index cannot be read that may be the newest of this name: an older backup is not taken
+    /// for it.
     pub async fn find(&self, name: &str) -> Result<Index, RepoError> {
         let keys = self.index_keys().await?;
-        let by_id: Vec<_> = keys.iter().filter(|k| name.len() >= 4 && BackupId(k.run).to_string().starts_with(name)).collect();
+        let by_id: Vec<_> = keys
+            .iter()
+            .filter(|k| name.len() >= 4 && BackupId(k.run).to_string().starts_with(name))
+            .collect();
         if let [key] = by_id[..]
             && let Some(index) = self.index(key).await?
         {
             return Ok(index);
         }
         if by_id.len() > 1 {
-            return Err(RepoError::new(RepoErrorKind::Unusable, "find", name, "several backups start so; give more digits"));
+            return Err(RepoError::new(
+                RepoErrorKind::Unusable,
+                "find",
+                name,
+                "several backups start so; give more digits",
+            ));
         }
         newest(self.read_indexes().await?, name)
     }
@@ -215,7 +238,9 @@ impl Repository {
         let name = block.key();
         let object = match self.backend.get(&name, len + BACKUP_OBJECT_OVERHEAD).await {
             Err(e) if e.kind == RepoErrorKind::NotFound => {
-                return Err(RepoError::corrupt(&name, "a block of the backup is missing").because(e));
+                return Err(
+                    RepoError::corrupt(&name, "a block of the backup is missing").because(e)
+                );
             }
             object => object?,
         };
@@ -227,11 +252,18 @@ impl Repository {
             }
             Ok(content)
         });
-        opened.await.map_err(|e| RepoError::new(RepoErrorKind::Failure, "read", block.key(), "a thread ended").because(e))?
+        opened.await.map_err(|e| {
+            RepoError::new(RepoErrorKind::Failure, "read", block.key(), "a thread ended").because(e)
+        })?
     }
 
     /// The blocks of a leaf of an index.
-    pub(crate) async fn leaf(&self, index: &Index, i: usize, place: BlockRef) -> Result<Vec<BlockRef>, RepoError> {
+    pub(crate) async fn leaf(
+        &self,
+        index: &Index,
+        i: usize,
+        place: BlockRef,
+    ) -> Result<Vec<BlockRef>, RepoError> {
         let len = index.leaf_len(i);
         if place.is_zeros() {
             return Ok(vec![BlockRef::ZEROS; len]);
@@ -242,10 +274,12 @@ impl Repository {
 
     /// All leaves of an index in order, a few ahead.
     pub(crate) fn leaves<'a>(
-        &'a self, index: &'a Index,
+        &'a self,
+        index: &'a Index,
     ) -> impl futures_util::Stream<Item = Result<(usize, Vec<BlockRef>), RepoError>> + 'a {
         let read = move |(i, place): (usize, Option<BlockRef>)| async move {
-            let place = place.ok_or_else(|| RepoError::corrupt(&index.id, "a leaf has no place"))?;
+            let place =
+                place.ok_or_else(|| RepoError::corrupt(&index.id, "a leaf has no place"))?;
             Ok((i, self.leaf(index, i, place).await?))
         };
         stream::iter(index.leaf_refs().enumerate()).map(read).buffered(BACKUP_BLOCKS_PARALLEL)
@@ -253,7 +287,9 @@ impl Repository {
 
     /// Blocks of all leaves, to be worked on; leaves themselves are not among them.
     pub(crate) async fn each_leaf(
-        &self, index: &Index, mut each: impl FnMut(&[BlockRef]),
+        &self,
+        index: &Index,
+        mut each: impl FnMut(&[BlockRef]),
     ) -> Result<(), RepoError> {
         let leaves = self.leaves(index);
         let mut leaves = std::pin::pin!(leaves);
@@ -274,8 +310,11 @@ pub(crate) enum Published {
     Gone,
 }
 
-/// What was damaged on its way looks like what is damaged where it lies: only what is read so twice is damaged.
-pub(crate) async fn twice<T, F: Future<Output = Result<T, RepoError>>>(read: impl Fn() -> F) -> Result<T, RepoError> {
+/// What was damaged on its way looks like what is damaged where it lies: only what is read so twice
+/// is damaged.
+pub(crate) async fn twice<T, F: Future<Output = Result<T, RepoError>>>(
+    read: impl Fn() -> F,
+) -> Result<T, RepoError> {
     match read().await {
         Err(e) if e.kind == RepoErrorKind::Corrupt => read().await,
         done => done,
@@ -290,7 +329,9 @@ fn age(index: &Index) -> (u64, u64) {
 /// The newest backup of a name, unless one that cannot be read may be newer.
 fn newest(read: Vec<(IndexKey, Result<Index, RepoError>)>, name: &str) -> Result<Index, RepoError> {
     let is_named = |i: &Index| i.volume == name || format!("{}@{}", i.volume, i.snapshot) == name;
-    let is_of_volume = |i: &Index| name.strip_prefix(&i.volume).is_some_and(|rest| rest.is_empty() || rest.starts_with('@'));
+    let is_of_volume = |i: &Index| {
+        name.strip_prefix(&i.volume).is_some_and(|rest| rest.is_empty() || rest.starts_with('@'))
+    };
     let (mut whole, mut damaged) = (Vec::new(), Vec::new());
     for (key, index) in read {
         match index {
@@ -299,18 +340,28 @@ fn newest(read: Vec<(IndexKey, Result<Index, RepoError>)>, name: &str) -> Result
         }
     }
     let found = whole.iter().filter(|(_, i)| is_named(i)).max_by_key(|(_, i)| age(i));
-    // It cannot be asked for its name. Others of the same volume tell it, if there are any; and their order tells which is older.
+    // It cannot be asked for its name. Others of the same volume tell it, if there are any; and
+    // their order tells which is older.
     let may_be_newer = |key: &IndexKey| {
         let mut same = whole.iter().filter(|(other, _)| other.volume == key.volume).peekable();
         let is_other = same.peek().is_some() && !same.any(|(_, i)| is_of_volume(i));
-        let is_older = found.is_some_and(|(found, _)| found.volume == key.volume && key.generation < found.generation);
+        let is_older = found.is_some_and(|(found, _)| {
+            found.volume == key.volume && key.generation < found.generation
+        });
         !is_other && !is_older
     };
     if let Some((_, error)) = damaged.into_iter().rfind(|(key, _)| may_be_newer(key)) {
         let why = "a backup that may be the newest of it cannot be read; to take another, name it by its identity, as ogee backup ls tells it";
         return Err(RepoError::new(error.kind, "find", name, why).because(error));
     }
-    let missing = || RepoError::new(RepoErrorKind::NotFound, "find", name, "there is no such backup; see: ogee backup ls");
+    let missing = || {
+        RepoError::new(
+            RepoErrorKind::NotFound,
+            "find",
+            name,
+            "there is no such backup; see: ogee backup ls",
+        )
+    };
     found.map(|(_, index)| index.clone()).ok_or_else(missing)
 }
 

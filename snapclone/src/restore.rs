@@ -1,6 +1,7 @@
 //! Writes a backup to a device that reads as zeros, as a new volume does.
 //!
-//! Invariants: every byte is proved before it is written; what is zeros is not written; the device is flushed at the end.
+//! Invariants: every byte is proved before it is written; what is zeros is not written; the device
+//! is flushed at the end.
 
 use crate::error::{RepoError, RepoErrorKind, TransferError};
 use crate::export::{first_block, leaf_bytes};
@@ -29,11 +30,17 @@ pub struct RestoreReport {
 /// # Errors
 /// A block that is missing or damaged, or the device cannot be written; it is then written in part.
 pub async fn restore<D: BlockDevice>(
-    repo: &Repository, index: &Index, device: &D, throttle: &Throttle, progress: impl Fn(u64) + Sync,
+    repo: &Repository,
+    index: &Index,
+    device: &D,
+    throttle: &Throttle,
+    progress: impl Fn(u64) + Sync,
 ) -> Result<RestoreReport, TransferError> {
     if device.info().size_bytes < index.size_bytes {
         let why = "the volume is smaller than the backup";
-        return Err(RepoError::new(RepoErrorKind::Unusable, "restore", index.id.clone(), why).into());
+        return Err(
+            RepoError::new(RepoErrorKind::Unusable, "restore", index.id.clone(), why).into()
+        );
     }
     let mut report = RestoreReport::default();
     let mut merkle = Merkle::new(&repo.sealer);
@@ -56,19 +63,29 @@ pub async fn restore<D: BlockDevice>(
             }
         };
         let numbered: Vec<_> = (first_block(leaf)..).zip(blocks).collect();
-        let len = |(i, b): &(u64, BlockRef)| if b.is_zeros() { 0 } else { u64::from(index.block_len(*i)) };
+        let len = |(i, b): &(u64, BlockRef)| {
+            if b.is_zeros() { 0 } else { u64::from(index.block_len(*i)) }
+        };
         report.read_bytes += numbered.iter().map(len).sum::<u64>();
-        stream::iter(numbered.into_iter().map(Ok)).try_for_each_concurrent(BACKUP_BLOCKS_PARALLEL, copy).await?;
+        stream::iter(numbered.into_iter().map(Ok))
+            .try_for_each_concurrent(BACKUP_BLOCKS_PARALLEL, copy)
+            .await?;
     }
     if merkle.root(index.size_bytes) != index.root {
-        return Err(RepoError::corrupt(&index.id, "the Merkle root is not that of its blocks").into());
+        return Err(
+            RepoError::corrupt(&index.id, "the Merkle root is not that of its blocks").into()
+        );
     }
     device.flush().await?;
     Ok(report)
 }
 
 async fn copy_block<D: BlockDevice>(
-    repo: &Repository, index: &Index, device: &D, (i, block): (u64, BlockRef), throttle: &Throttle,
+    repo: &Repository,
+    index: &Index,
+    device: &D,
+    (i, block): (u64, BlockRef),
+    throttle: &Throttle,
 ) -> Result<(), TransferError> {
     let len = index.block_len(i);
     throttle.pass(u64::from(len)).await;

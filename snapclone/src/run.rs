@@ -1,21 +1,26 @@
 //! A backup that is being made: its record, what it may refer to, its blocks, its publishing.
 //!
-//! States: open (its record exists) -> published (its index exists) or given up (garbage collection wrote a note under
-//! the index's name). Both are decided by one create-if-absent of the same key, so a run that slept for a week cannot
-//! publish what was collected. Invariant: a run refers only to blocks of its own, of its bases, and of runs it adopted;
-//! base and adopted runs are named in its record before they are looked at. The argument is in `docs/internals/formats/backup.md`.
+//! States: open (its record exists) -> published (its index exists) or given up (garbage collection
+//! wrote a note under the index's name). Both are decided by one create-if-absent of the same key,
+//! so a run that slept for a week cannot publish what was collected. Invariant: a run refers only
+//! to blocks of its own, of its bases, and of runs it adopted; base and adopted runs are named in
+//! its record before they are looked at. The argument is in `docs/internals/formats/backup.md`.
 //!
-//! A run that fails leaves its record and blocks: the next backup of the volume adopts them, or they are collected.
+//! A run that fails leaves its record and blocks: the next backup of the volume adopts them, or
+//! they are collected.
 
 use crate::error::{RepoError, RepoErrorKind};
 use crate::index::{Index, IndexKey, leaf_content, seal_index};
-use crate::layout::{Address, BlockRef, INDEXES, REMOVED, RUNS, parse_run_record, run_blocks, run_record};
+use crate::layout::{
+    Address, BlockRef, INDEXES, REMOVED, RUNS, parse_run_record, run_blocks, run_record,
+};
 use crate::repository::{Repository, twice};
 use crate::throttle::Throttle;
 use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{
-    BACKUP_ADOPTED_MAX, BACKUP_BASES_MAX, BACKUP_KNOWN_BLOCKS_MAX, BACKUP_RECORD_BYTES_MAX, BACKUP_RUN_REFRESH,
+    BACKUP_ADOPTED_MAX, BACKUP_BASES_MAX, BACKUP_KNOWN_BLOCKS_MAX, BACKUP_RECORD_BYTES_MAX,
+    BACKUP_RUN_REFRESH,
 };
 use ogee_common::rng;
 use serde::{Deserialize, Serialize};
@@ -37,7 +42,10 @@ pub(crate) struct RunRecord {
 }
 
 /// Reads a run's record; `None` if the run is over.
-pub(crate) async fn read_record(repo: &Repository, run: u64) -> Result<Option<RunRecord>, RepoError> {
+pub(crate) async fn read_record(
+    repo: &Repository,
+    run: u64,
+) -> Result<Option<RunRecord>, RepoError> {
     twice(|| read_record_once(repo, run)).await
 }
 
@@ -48,8 +56,13 @@ async fn read_record_once(repo: &Repository, run: u64) -> Result<Option<RunRecor
         Err(e) => Err(e),
         Ok(json) => {
             let why = "it is no record of a run; if no backup is running, delete it";
-            let record: RunRecord = serde_json::from_slice(&json).map_err(|e| RepoError::corrupt(&key, why).because(e))?;
-            if record.target.run == run { Ok(Some(record)) } else { Err(RepoError::corrupt(&key, why)) }
+            let record: RunRecord = serde_json::from_slice(&json)
+                .map_err(|e| RepoError::corrupt(&key, why).because(e))?;
+            if record.target.run == run {
+                Ok(Some(record))
+            } else {
+                Err(RepoError::corrupt(&key, why))
+            }
         }
     }
 }
@@ -94,7 +107,8 @@ impl Run {
         let run = rng::nonzero_u64();
         let (bases, newest) = choose_bases(repo, volume).await?;
         let open = open_runs(repo).await?;
-        let mut same: Vec<_> = open.into_iter().filter(|(_, r)| r.target.volume == volume).collect();
+        let mut same: Vec<_> =
+            open.into_iter().filter(|(_, r)| r.target.volume == volume).collect();
         let generation = same.iter().map(|(_, r)| r.target.generation).fold(newest, u64::max) + 1;
         same.truncate(BACKUP_ADOPTED_MAX);
         let record = RunRecord {
@@ -129,8 +143,9 @@ impl Run {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Learns the blocks of the bases, which are protected now, and returns those that are whole. A base that went before
-    /// it was protected is left out, and so is what cannot be read of a damaged one.
+    /// Learns the blocks of the bases, which are protected now, and returns those that are whole. A
+    /// base that went before it was protected is left out, and so is what cannot be read of a
+    /// damaged one.
     async fn learn_bases(&self) -> Result<Vec<Index>, RepoError> {
         let mut whole = Vec::new();
         // First the marks, then the indexes: collection deletes them in the other order.
@@ -143,7 +158,9 @@ impl Run {
             };
             match self.repo.each_leaf(&index, |blocks| self.learn(blocks.iter().copied())).await {
                 Err(e) if e.kind != RepoErrorKind::Corrupt => return Err(e),
-                Err(error) => tracing::warn!(target: "controlpath", %error, "a base of the backup is damaged"),
+                Err(error) => {
+                    tracing::warn!(target: "controlpath", %error, "a base of the backup is damaged")
+                }
                 Ok(()) => {
                     self.learn(index.leaf_refs().flatten());
                     whole.push(index);
@@ -174,16 +191,24 @@ impl Run {
         Ok(())
     }
 
-    /// Stores a block unless its content is zeros or is there already. `kept` says which of the two it was.
-    pub(crate) async fn store(self: &Arc<Self>, content: Bytes, throttle: &Throttle) -> Result<BlockRef, RepoError> {
+    /// Stores a block unless its content is zeros or is there already. `kept` says which of the two
+    /// it was.
+    pub(crate) async fn store(
+        self: &Arc<Self>,
+        content: Bytes,
+        throttle: &Throttle,
+    ) -> Result<BlockRef, RepoError> {
         let this = self.clone();
         let packed = tokio::task::spawn_blocking(move || this.pack(&content)).await;
-        let died = |e| RepoError::new(RepoErrorKind::Failure, "pack", "block", "a thread ended").because(e);
+        let died = |e| {
+            RepoError::new(RepoErrorKind::Failure, "pack", "block", "a thread ended").because(e)
+        };
         let (block, len, object) = match packed.map_err(died)? {
             Packed::Zeros => return Ok(BlockRef::ZEROS),
             Packed::Known(block, len) => {
                 // What a run that died left may be torn; what was published was settled before.
-                let is_sound = !self.record.adopted.contains(&block.run) || self.repo.block(block, len).await.is_ok();
+                let is_sound = !self.record.adopted.contains(&block.run)
+                    || self.repo.block(block, len).await.is_ok();
                 if is_sound {
                     return Ok(block);
                 }
@@ -204,7 +229,11 @@ impl Run {
     }
 
     /// As [`Run::store`], and once more if what an interrupted run left turns out to be torn.
-    pub(crate) async fn store_sound(self: &Arc<Self>, content: Bytes, throttle: &Throttle) -> Result<BlockRef, RepoError> {
+    pub(crate) async fn store_sound(
+        self: &Arc<Self>,
+        content: Bytes,
+        throttle: &Throttle,
+    ) -> Result<BlockRef, RepoError> {
         match self.store(content.clone(), throttle).await {
             Err(e) if e.why == TORN => self.store(content, throttle).await,
             done => done,
@@ -212,7 +241,11 @@ impl Run {
     }
 
     /// Stores a leaf.
-    pub(crate) async fn store_leaf(self: &Arc<Self>, blocks: &[BlockRef], throttle: &Throttle) -> Result<BlockRef, RepoError> {
+    pub(crate) async fn store_leaf(
+        self: &Arc<Self>,
+        blocks: &[BlockRef],
+        throttle: &Throttle,
+    ) -> Result<BlockRef, RepoError> {
         if blocks.iter().all(BlockRef::is_zeros) {
             return Ok(BlockRef::ZEROS);
         }
@@ -249,13 +282,16 @@ impl Run {
         backend.settle().await?;
         let object = seal_index(&self.repo.sealer, &target.key(), Some(index));
         // "It exists" may also be said of a put of ours whose answer was lost.
-        if !backend.create(&target.key(), object).await? && self.repo.index(target).await?.as_ref() != Some(index) {
+        if !backend.create(&target.key(), object).await?
+            && self.repo.index(target).await?.as_ref() != Some(index)
+        {
             let why = "garbage collection gave this backup up, because it did not say that it lives; run it again";
             return Err(RepoError::new(RepoErrorKind::Abandoned, "publish", target.key(), why));
         }
         backend.settle().await?;
         backend.delete(&run_record(target.run)).await?;
-        // What interrupted runs left and was of use is referred to now; their records need not wait for collection.
+        // What interrupted runs left and was of use is referred to now; their records need not wait
+        // for collection.
         Ok(())
     }
 }
@@ -275,11 +311,18 @@ pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(ZEROS.len()).all(|c| c == &ZEROS[..c.len()])
 }
 
-/// The newest backups: first of the volume itself, then of every other; and the newest generation ever used.
+/// The newest backups: first of the volume itself, then of every other; and the newest generation
+/// ever used.
 async fn choose_bases(repo: &Repository, volume: &str) -> Result<(Vec<IndexKey>, u64), RepoError> {
     let removed = repo.backend.list(REMOVED, |key| IndexKey::parse(REMOVED, key)).await?;
     let mut keys = repo.backend.list(INDEXES, |key| IndexKey::parse(INDEXES, key)).await?;
-    let newest = keys.iter().chain(&removed).filter(|k| k.volume == volume).map(|k| k.generation).max().unwrap_or(0);
+    let newest = keys
+        .iter()
+        .chain(&removed)
+        .filter(|k| k.volume == volume)
+        .map(|k| k.generation)
+        .max()
+        .unwrap_or(0);
     keys.retain(|key| !removed.contains(key));
     keys.sort_by_key(|key| std::cmp::Reverse(key.generation));
     let (mut own, others): (Vec<_>, Vec<_>) = keys.into_iter().partition(|k| k.volume == volume);

@@ -1,12 +1,13 @@
 //! A repository in a bucket of any S3-compatible server that honours `If-None-Match: *`.
 //!
-//! Invariants: every request has a bounded time and a bounded number of attempts (`patience.rs`); an object is created by one
-//! conditional put, never by parts; an answer is not read beyond the caller's bound. An object counts as missing only if the server says so of
-//! the object, or lists its bucket without it: a 404 may be that of the bucket. Nothing but probes
-//! is written or deleted before the server has shown that it creates only what is absent
-//! ([`S3Backend::probe`]). A listing that broke off is no listing. A put whose answer was lost may
-//! be reported as "exists": callers look at whose the object is. Credentials come from the named
-//! profile, else from the environment, else from the default profile.
+//! Invariants: every request has a bounded time and a bounded number of attempts (`patience.rs`);
+//! an object is created by one conditional put, never by parts; an answer is not read beyond the
+//! caller's bound. An object counts as missing only if the server says so of the object, or lists
+//! its bucket without it: a 404 may be that of the bucket. Nothing but probes is written or deleted
+//! before the server has shown that it creates only what is absent ([`S3Backend::probe`]). A
+//! listing that broke off is no listing. A put whose answer was lost may be reported as "exists":
+//! callers look at whose the object is. Credentials come from the named profile, else from the
+//! environment, else from the default profile.
 
 use crate::error::{RepoError, RepoErrorKind};
 use crate::layout::{PROBES, parse_probe, probe_key};
@@ -16,7 +17,8 @@ use aws_sdk_s3::config::http::HttpResponse;
 use aws_sdk_s3::config::retry::RetryConfig;
 use aws_sdk_s3::config::timeout::TimeoutConfig;
 use aws_sdk_s3::config::{
-    BehaviorVersion, Builder, Credentials, Region, RequestChecksumCalculation, ResponseChecksumValidation,
+    BehaviorVersion, Builder, Credentials, Region, RequestChecksumCalculation,
+    ResponseChecksumValidation,
 };
 use aws_sdk_s3::error::{ProvideErrorMetadata, SdkError};
 use aws_sdk_s3::operation::list_objects_v2::ListObjectsV2Output;
@@ -78,7 +80,11 @@ const REFUSES: &str = "the S3 server does not know the header If-None-Match of a
 impl S3Backend {
     pub(crate) fn new(options: &S3Options) -> Result<Self, RepoError> {
         let variable = |name: &str| env::var(name).ok().filter(|v| !v.is_empty());
-        let region = options.region.clone().or_else(|| variable("AWS_REGION")).unwrap_or_else(|| "us-east-1".to_owned());
+        let region = options
+            .region
+            .clone()
+            .or_else(|| variable("AWS_REGION"))
+            .unwrap_or_else(|| "us-east-1".to_owned());
         let timeouts = TimeoutConfig::builder()
             .connect_timeout(S3_ATTEMPT_TIMEOUT / 3)
             .operation_attempt_timeout(S3_ATTEMPT_TIMEOUT)
@@ -97,7 +103,8 @@ impl S3Backend {
         if let Some(endpoint) = &options.endpoint {
             builder = builder.endpoint_url(endpoint);
         }
-        let prefix = if options.prefix.is_empty() { String::new() } else { format!("{}/", options.prefix) };
+        let prefix =
+            if options.prefix.is_empty() { String::new() } else { format!("{}/", options.prefix) };
         let client = Client::from_conf(builder.build());
         Ok(Self {
             client,
@@ -198,14 +205,25 @@ impl S3Backend {
     }
 
     async fn get_once(&self, key: &str, max: usize) -> Result<Vec<u8>, RepoError> {
-        let mut body = match self.client.get_object().bucket(&self.bucket).key(self.name(key)).send().await {
-            Ok(answer) => answer.body,
-            Err(e) if status(&e) == Some(404) && !says_what_is_missing(&e) => return Err(self.not_found(key).await),
-            Err(e) => return Err(failed("read", key, e)),
-        };
+        let mut body =
+            match self.client.get_object().bucket(&self.bucket).key(self.name(key)).send().await {
+                Ok(answer) => answer.body,
+                Err(e) if status(&e) == Some(404) && !says_what_is_missing(&e) => {
+                    return Err(self.not_found(key).await);
+                }
+                Err(e) => return Err(failed("read", key, e)),
+            };
         let mut object = Vec::new();
         while let Some(part) = body.next().await {
-            let cut = |e| RepoError::new(RepoErrorKind::Unavailable, "read all of", key, "the answer ended early").because(e);
+            let cut = |e| {
+                RepoError::new(
+                    RepoErrorKind::Unavailable,
+                    "read all of",
+                    key,
+                    "the answer ended early",
+                )
+                .because(e)
+            };
             let part = part.map_err(cut)?;
             if object.len() + part.len() > max {
                 return Err(RepoError::corrupt(key, "it is too long"));
@@ -215,26 +233,38 @@ impl S3Backend {
         Ok(object)
     }
 
-    /// What a 404 means that does not say what is missing: an object is only if its bucket is there.
+    /// What a 404 means that does not say what is missing: an object is only if its bucket is
+    /// there.
     async fn not_found(&self, key: &str) -> RepoError {
         match self.exists(key).await {
             Ok(false) => RepoError::new(RepoErrorKind::NotFound, "read", key, "it does not exist"),
-            Ok(true) => RepoError::new(RepoErrorKind::Unavailable, "read", key, "the server lists it and does not find it"),
+            Ok(true) => RepoError::new(
+                RepoErrorKind::Unavailable,
+                "read",
+                key,
+                "the server lists it and does not find it",
+            ),
             Err(error) => error,
         }
     }
 
-    /// Asks for a listing: the answer to a HEAD of an object does not tell a missing bucket from a missing object.
+    /// Asks for a listing: the answer to a HEAD of an object does not tell a missing bucket from a
+    /// missing object.
     pub(crate) async fn exists(&self, key: &str) -> Result<bool, RepoError> {
         let found = self.list(key, |found| (found == key).then_some(())).await?;
         Ok(!found.is_empty())
     }
 
-    pub(crate) async fn list<T>(&self, prefix: &str, keep: impl Fn(&str) -> Option<T>) -> Result<Vec<T>, RepoError> {
+    pub(crate) async fn list<T>(
+        &self,
+        prefix: &str,
+        keep: impl Fn(&str) -> Option<T>,
+    ) -> Result<Vec<T>, RepoError> {
         let mut found = Vec::new();
         let mut token = None;
         loop {
-            let page = self.patience.call("list", prefix, || self.page(prefix, token.clone())).await?;
+            let page =
+                self.patience.call("list", prefix, || self.page(prefix, token.clone())).await?;
             let keys = page.contents().iter().filter_map(|o| o.key()?.strip_prefix(&self.prefix));
             found.extend(keys.filter_map(&keep));
             let next = page.next_continuation_token().map(str::to_owned);
@@ -249,24 +279,38 @@ impl S3Backend {
         }
     }
 
-    /// One page of a listing. The library takes what came of an answer that broke off for all of it; whoever collects garbage would take the rest of
-    /// the objects for gone.
-    async fn page(&self, prefix: &str, token: Option<String>) -> Result<ListObjectsV2Output, RepoError> {
+    /// One page of a listing. The library takes what came of an answer that broke off for all of
+    /// it; whoever collects garbage would take the rest of the objects for gone.
+    async fn page(
+        &self,
+        prefix: &str,
+        token: Option<String>,
+    ) -> Result<ListObjectsV2Output, RepoError> {
         let list = self.client.list_objects_v2().bucket(&self.bucket).prefix(self.name(prefix));
         let page = list.set_continuation_token(token).send().await.map_err(|e| {
             let error = failed("list", prefix, e);
             // Whatever a listing does not find, it is the bucket.
-            let kind = if error.kind == RepoErrorKind::NotFound { RepoErrorKind::NoStorage } else { error.kind };
+            let kind = if error.kind == RepoErrorKind::NotFound {
+                RepoErrorKind::NoStorage
+            } else {
+                error.kind
+            };
             RepoError { kind, ..error }
         })?;
         // Some servers count first, some last.
-        let is_counted = page.key_count().is_some_and(|n| usize::try_from(n) == Ok(page.contents().len()));
+        let is_counted =
+            page.key_count().is_some_and(|n| usize::try_from(n) == Ok(page.contents().len()));
         // The size comes after the key.
         let are_whole = page.contents().iter().all(|o| o.key().is_some() && o.size().is_some());
         if page.is_truncated().is_some() && is_counted && are_whole {
             return Ok(page);
         }
-        Err(RepoError::new(RepoErrorKind::Unavailable, "list", prefix, "the answer broke off, or does not count its keys"))
+        Err(RepoError::new(
+            RepoErrorKind::Unavailable,
+            "list",
+            prefix,
+            "the answer broke off, or does not count its keys",
+        ))
     }
 
     pub(crate) async fn delete(&self, key: &str) -> Result<(), RepoError> {
@@ -276,7 +320,8 @@ impl S3Backend {
 
     async fn remove(&self, key: &str) -> Result<(), RepoError> {
         let attempt = || async {
-            match self.client.delete_object().bucket(&self.bucket).key(self.name(key)).send().await {
+            match self.client.delete_object().bucket(&self.bucket).key(self.name(key)).send().await
+            {
                 Err(e) if code(&e) != Some("NoSuchKey") => Err(failed("delete", key, e)),
                 _ => Ok(()),
             }
@@ -307,29 +352,48 @@ where
     let (kind, why) = match (code(&error), status(&error)) {
         (Some("NoSuchBucket"), _) => (K::NoStorage, "there is no such bucket; make it first"),
         (Some("NoSuchKey"), _) => (K::NotFound, "it does not exist"),
-        (Some("QuotaExceeded" | "XMinioStorageFull"), _) | (_, Some(507)) => (K::NoSpace, "the bucket is full"),
+        (Some("QuotaExceeded" | "XMinioStorageFull"), _) | (_, Some(507)) => {
+            (K::NoSpace, "the bucket is full")
+        }
         (Some("InvalidAccessKeyId"), _) => (K::Denied, "the server does not know the access key"),
         (Some("SignatureDoesNotMatch"), _) => (K::Denied, "the secret key is wrong"),
-        (Some("RequestTimeTooSkewed"), _) => (K::Denied, "the clock of this machine or of the server is wrong"),
-        (Some("RequestTimeout"), _) => (K::Unavailable, "the server got it too slowly, after all retries"),
-        (_, Some(401 | 403)) => (K::Denied, "the server refuses; look at the credentials and the bucket's rights"),
-        (_, Some(404)) => (K::NoStorage, "the server finds neither it nor the bucket; look at the bucket's name and --endpoint"),
-        (_, Some(501)) => (K::Unusable, "the server cannot do what a repository needs (conditional writes)"),
+        (Some("RequestTimeTooSkewed"), _) => {
+            (K::Denied, "the clock of this machine or of the server is wrong")
+        }
+        (Some("RequestTimeout"), _) => {
+            (K::Unavailable, "the server got it too slowly, after all retries")
+        }
+        (_, Some(401 | 403)) => {
+            (K::Denied, "the server refuses; look at the credentials and the bucket's rights")
+        }
+        (_, Some(404)) => (
+            K::NoStorage,
+            "the server finds neither it nor the bucket; look at the bucket's name and --endpoint",
+        ),
+        (_, Some(501)) => {
+            (K::Unusable, "the server cannot do what a repository needs (conditional writes)")
+        }
         // 409: another conditional write of the key is under way.
-        (_, Some(409 | 429 | 500..=599)) => (K::Unavailable, "the server is overloaded or broken, after all retries"),
+        (_, Some(409 | 429 | 500..=599)) => {
+            (K::Unavailable, "the server is overloaded or broken, after all retries")
+        }
         (_, Some(200..=299)) => (K::Unavailable, "the answer makes no sense, after all retries"),
         (_, Some(_)) => (K::Failure, "the server refuses"),
-        (_, None) if matches!(error, SdkError::ConstructionFailure(_)) => (K::Failure, "it cannot be asked for"),
+        (_, None) if matches!(error, SdkError::ConstructionFailure(_)) => {
+            (K::Failure, "it cannot be asked for")
+        }
         (_, None) => (K::Unavailable, "the server does not answer; look at --endpoint"),
     };
     RepoError::new(kind, verb, key, why).because(error)
 }
 
 fn http_client(options: &S3Options) -> Result<aws_sdk_s3::config::SharedHttpClient, RepoError> {
-    let tls = aws_smithy_http_client::Builder::new().tls_provider(Provider::Rustls(CryptoMode::Ring));
+    let tls =
+        aws_smithy_http_client::Builder::new().tls_provider(Provider::Rustls(CryptoMode::Ring));
     let Some(path) = &options.ca else { return Ok(tls.build_https()) };
     let name = path.display().to_string();
-    let pem = std::fs::read(path).map_err(|e| RepoError::file("read certificates", name.clone(), e))?;
+    let pem =
+        std::fs::read(path).map_err(|e| RepoError::file("read certificates", name.clone(), e))?;
     if !pem.windows(27).any(|w| w == b"-----BEGIN CERTIFICATE-----") {
         let why = "there is no certificate in it (PEM is needed)";
         return Err(RepoError::new(RepoErrorKind::Unusable, "read certificates", name, why));
@@ -337,26 +401,46 @@ fn http_client(options: &S3Options) -> Result<aws_sdk_s3::config::SharedHttpClie
     let store = TrustStore::empty().with_pem_certificate(pem);
     let why = "they cannot be used";
     let context = TlsContext::builder().with_trust_store(store).build();
-    let context = context.map_err(|e| RepoError::new(RepoErrorKind::Unusable, "read certificates", name, why).because(e))?;
+    let context = context.map_err(|e| {
+        RepoError::new(RepoErrorKind::Unusable, "read certificates", name, why).because(e)
+    })?;
     Ok(tls.tls_context(context).build_https())
 }
 
 fn credentials(options: &S3Options) -> Result<Credentials, RepoError> {
     let variable = |name: &str| env::var(name).ok().filter(|v| !v.is_empty());
     let explicit = options.profile.is_some() || options.credentials.is_some();
-    if let (false, Some(id), Some(secret)) = (explicit, variable("AWS_ACCESS_KEY_ID"), variable("AWS_SECRET_ACCESS_KEY")) {
-        return Ok(Credentials::new(id, secret, variable("AWS_SESSION_TOKEN"), None, "environment"));
+    if let (false, Some(id), Some(secret)) =
+        (explicit, variable("AWS_ACCESS_KEY_ID"), variable("AWS_SECRET_ACCESS_KEY"))
+    {
+        return Ok(Credentials::new(
+            id,
+            secret,
+            variable("AWS_SESSION_TOKEN"),
+            None,
+            "environment",
+        ));
     }
-    let file = options.credentials.clone().or_else(|| variable("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from));
-    let file = file.or_else(|| variable("HOME").map(|home| PathBuf::from(home).join(".aws/credentials")));
+    let file = options
+        .credentials
+        .clone()
+        .or_else(|| variable("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from));
+    let file =
+        file.or_else(|| variable("HOME").map(|home| PathBuf::from(home).join(".aws/credentials")));
     let file = file.unwrap_or_default();
     let name = file.display().to_string();
     let why = "no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or name a file";
-    let text = std::fs::read_to_string(&file)
-        .map_err(|e| RepoError::new(RepoErrorKind::Denied, "read credentials", name.clone(), why).because(e))?;
-    let profile = options.profile.clone().or_else(|| variable("AWS_PROFILE")).unwrap_or_else(|| "default".to_owned());
+    let text = std::fs::read_to_string(&file).map_err(|e| {
+        RepoError::new(RepoErrorKind::Denied, "read credentials", name.clone(), why).because(e)
+    })?;
+    let profile = options
+        .profile
+        .clone()
+        .or_else(|| variable("AWS_PROFILE"))
+        .unwrap_or_else(|| "default".to_owned());
     let why = "the profile is not in it, or lacks aws_access_key_id or aws_secret_access_key";
-    profile_keys(&text, &profile).ok_or_else(|| RepoError::new(RepoErrorKind::Denied, "read credentials", name, why))
+    profile_keys(&text, &profile)
+        .ok_or_else(|| RepoError::new(RepoErrorKind::Denied, "read credentials", name, why))
 }
 
 /// The keys of a profile in the text of a credentials file.
@@ -387,7 +471,10 @@ mod tests {
     fn a_profile_is_found_among_others() {
         let text = "# x\n[default]\naws_access_key_id = a\naws_secret_access_key=b=c\n\n[other]\naws_access_key_id=d\n";
         let keys = profile_keys(text, "default").expect("found");
-        assert_eq!((keys.access_key_id(), keys.secret_access_key(), keys.session_token()), ("a", "b=c", None));
+        assert_eq!(
+            (keys.access_key_id(), keys.secret_access_key(), keys.session_token()),
+            ("a", "b=c", None)
+        );
         assert!(profile_keys(text, "other").is_none() && profile_keys(text, "none").is_none());
     }
 }

@@ -1,4 +1,5 @@
-//! The bytes of an object: compressed if that helps, encrypted if the repository is, and opened again.
+//! The bytes of an object: compressed if that helps, encrypted if the repository is, and opened
+//! again.
 //!
 //! | bytes | what |
 //! | --: | --- |
@@ -11,8 +12,9 @@
 //! | 32 | only if encrypted: salt |
 //! | n | the content; if encrypted with 16 bytes of tag |
 //!
-//! Invariants: no length is believed beyond the caller's bound; an encrypted object has a key of its own (from a salt of
-//! 256 random bits and its name), so that one nonce serves all; the tag covers the header and, by the key, the name.
+//! Invariants: no length is believed beyond the caller's bound; an encrypted object has a key of
+//! its own (from a salt of 256 random bits and its name), so that one nonce serves all; the tag
+//! covers the header and, by the key, the name.
 
 use crate::error::RepoError;
 use crate::key_file::KeyFile;
@@ -56,13 +58,16 @@ impl Sealer {
     /// The object of this content, to be stored as `name`. Content is at most 4 GiB.
     pub(crate) fn seal(&self, name: &str, content: &[u8]) -> Vec<u8> {
         let packed = zstd::bulk::compress(content, LEVEL).ok().filter(|p| p.len() < content.len());
-        let flags = if packed.is_some() { ZSTD } else { 0 } | if self.key.is_some() { ENCRYPTED } else { 0 };
+        let flags = if packed.is_some() { ZSTD } else { 0 }
+            | if self.key.is_some() { ENCRYPTED } else { 0 };
         let body = packed.as_deref().unwrap_or(content);
         let extra = if self.key.is_some() { SALT + TAG } else { 0 };
         let mut out = Vec::with_capacity(HEAD + body.len() + extra);
         out.extend_from_slice(&MAGIC);
         out.extend_from_slice(&[VERSION, flags, 0, 0]);
-        let length = |n: usize| u32::try_from(n).expect("objects are bounded by OBJECT_BYTES_MAX").to_le_bytes();
+        let length = |n: usize| {
+            u32::try_from(n).expect("objects are bounded by OBJECT_BYTES_MAX").to_le_bytes()
+        };
         out.extend_from_slice(&length(content.len()));
         out.extend_from_slice(&length(body.len() + extra));
         let Some(key) = &self.key else {
@@ -74,7 +79,11 @@ impl Sealer {
             part.copy_from_slice(&rng::nonzero_u64().to_le_bytes());
         }
         let mut body = body.to_vec();
-        let tag = cipher(key, &salt, name).seal_in_place_separate_tag(nonce(), Aad::from(&out[..HEAD]), &mut body);
+        let tag = cipher(key, &salt, name).seal_in_place_separate_tag(
+            nonce(),
+            Aad::from(&out[..HEAD]),
+            &mut body,
+        );
         let tag = tag.expect("an object is far below AES-GCM's 64 GiB");
         out.extend_from_slice(&salt);
         out.extend_from_slice(&body);
@@ -86,7 +95,12 @@ impl Sealer {
     ///
     /// # Errors
     /// [`crate::RepoErrorKind::Corrupt`], saying what is wrong.
-    pub(crate) fn open(&self, name: &str, object: &[u8], content_max: usize) -> Result<Vec<u8>, RepoError> {
+    pub(crate) fn open(
+        &self,
+        name: &str,
+        object: &[u8],
+        content_max: usize,
+    ) -> Result<Vec<u8>, RepoError> {
         let bad = |why| RepoError::corrupt(name, why);
         let (head, rest) = object.split_at_checked(HEAD).ok_or_else(|| bad("it is cut short"))?;
         if head[..4] != MAGIC {
@@ -106,9 +120,11 @@ impl Sealer {
         let body = match (&self.key, head[5] & ENCRYPTED != 0) {
             (None, false) => rest,
             (Some(key), true) => {
-                let (salt, sealed) = rest.split_at_checked(SALT).ok_or_else(|| bad("it is cut short"))?;
+                let (salt, sealed) =
+                    rest.split_at_checked(SALT).ok_or_else(|| bad("it is cut short"))?;
                 let mut sealed = sealed.to_vec();
-                let opened = cipher(key, salt, name).open_in_place(nonce(), Aad::from(head), &mut sealed);
+                let opened =
+                    cipher(key, salt, name).open_in_place(nonce(), Aad::from(head), &mut sealed);
                 let len = opened.map_err(|_| bad("it does not decrypt: it was changed"))?.len();
                 sealed.truncate(len);
                 decrypted = sealed;
@@ -120,7 +136,8 @@ impl Sealer {
         let content = if head[5] & ZSTD == 0 {
             body.to_vec()
         } else {
-            zstd::bulk::decompress(body, content_len).map_err(|e| bad("it does not decompress").because(e))?
+            zstd::bulk::decompress(body, content_len)
+                .map_err(|e| bad("it does not decompress").because(e))?
         };
         if content.len() == content_len { Ok(content) } else { Err(bad("its length is wrong")) }
     }
@@ -186,7 +203,10 @@ mod tests {
         assert_ne!(object, sealer.seal("a", b"content"), "every object has its own key");
         assert!(sealer.open("b", &object, 100).is_err() && plain.open("a", &object, 100).is_err());
         assert!(Sealer { key: Some(KeyFile::new(&[8; 32])) }.open("a", &object, 100).is_err());
-        assert!(sealer.open("a", &plain.seal("a", b"content"), 100).is_err(), "encryption cannot be left out");
+        assert!(
+            sealer.open("a", &plain.seal("a", b"content"), 100).is_err(),
+            "encryption cannot be left out"
+        );
         assert!(sealer.open("a", &object, 6).is_err(), "longer than the caller expects");
         assert_ne!(plain.address(&[b"content"]), sealer.address(&[b"content"]));
         assert_eq!(plain.address(&[b"con", b"tent"]), plain.address(&[b"content"]));

@@ -1,11 +1,15 @@
-//! Several runs that are to make one backup: each takes over from those before it, because their owners died or seemed to.
+//! Several runs that are to make one backup: each takes over from those before it, because their
+//! owners died or seemed to.
 //!
-//! Whoever wants one backup and no second one writes each run down (durably, and fenced against owners before it) when it is
-//! opened ([`RunGuard::opened`]), and makes sure that no earlier one publishes any more ([`bury`]) before its own does
-//! ([`RunGuard::publishes`]). Invariant: of the runs that were written down at most one publishes, whoever sleeps for how long: for
-//! each of them one create-if-absent decides, and a later one publishes only after it has won those of all earlier ones.
+//! Whoever wants one backup and no second one writes each run down (durably, and fenced against
+//! owners before it) when it is opened ([`RunGuard::opened`]), and makes sure that no earlier one
+//! publishes any more ([`bury`]) before its own does ([`RunGuard::publishes`]). Invariant: of the
+//! runs that were written down at most one publishes, whoever sleeps for how long: for each of them
+//! one create-if-absent decides, and a later one publishes only after it has won those of all
+//! earlier ones.
 //!
-//! A run that was buried is still adopted by the next one: it is buried after its blocks were referred to by a run with a record.
+//! A run that was buried is still adopted by the next one: it is buried after its blocks were
+//! referred to by a run with a record.
 
 use crate::error::{RepoError, TransferError};
 use crate::index::{Index, IndexKey, seal_index};
@@ -74,7 +78,8 @@ pub async fn published(repo: &Repository, runs: &[RunName]) -> Result<Option<Ind
     Ok(None)
 }
 
-/// Makes sure that none of these runs publishes any more. If one has done so, that is what it published.
+/// Makes sure that none of these runs publishes any more. If one has done so, that is what it
+/// published.
 ///
 /// # Errors
 /// The repository fails; then some may be buried.
@@ -82,7 +87,8 @@ pub async fn bury(repo: &Repository, runs: &[RunName]) -> Result<Option<Index>, 
     let mut found = None;
     for RunName(key) in runs {
         let name = key.key();
-        // "It exists" may also be said of a note of ours whose answer was lost: then there is no index in it.
+        // "It exists" may also be said of a note of ours whose answer was lost: then there is no
+        // index in it.
         if !repo.backend.create(&name, seal_index(&repo.sealer, &name, None)).await? {
             found = found.or(repo.index(key).await?);
         }
@@ -91,8 +97,9 @@ pub async fn bury(repo: &Repository, runs: &[RunName]) -> Result<Option<Index>, 
     Ok(found)
 }
 
-/// Deletes the records of runs, so that collection need not wait until they count as dead. All of them must have been given to [`bury`]: whoever
-/// adopts a run looks whether it was, and must not adopt one that nothing protects any more.
+/// Deletes the records of runs, so that collection need not wait until they count as dead. All of
+/// them must have been given to [`bury`]: whoever adopts a run looks whether it was, and must not
+/// adopt one that nothing protects any more.
 ///
 /// # Errors
 /// The repository fails.

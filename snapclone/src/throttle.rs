@@ -1,6 +1,7 @@
 //! A limit of bytes per second, shared by all transfers of one command.
 //!
-//! Invariant: over any time the bytes let through are at most the rate times that time and one second's worth.
+//! Invariant: over any time the bytes let through are at most the rate times that time and one
+//! second's worth.
 
 use ogee_common::clock::{self, Instant};
 use std::sync::{Mutex, PoisonError};
@@ -27,7 +28,8 @@ impl Throttle {
         if self.rate == 0 || bytes == 0 {
             return;
         }
-        let micros = u64::try_from(u128::from(bytes) * 1_000_000 / u128::from(self.rate)).unwrap_or(u64::MAX);
+        let micros = u64::try_from(u128::from(bytes) * 1_000_000 / u128::from(self.rate))
+            .unwrap_or(u64::MAX);
         let cost = Duration::from_micros(micros);
         let until = {
             let mut paid = self.paid.lock().unwrap_or_else(PoisonError::into_inner);

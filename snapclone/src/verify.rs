@@ -1,7 +1,7 @@
 //! Reads a backup as a restore would and says what is wrong with it.
 //!
-//! Invariant: it goes on after a damaged block, so that all damage is counted; it stops when the repository does not
-//! answer, because that says nothing about the backup.
+//! Invariant: it goes on after a damaged block, so that all damage is counted; it stops when the
+//! repository does not answer, because that says nothing about the backup.
 
 use crate::error::{RepoError, RepoErrorKind};
 use crate::export::first_block;
@@ -46,7 +46,10 @@ impl VerifyReport {
 /// # Errors
 /// The repository does not answer. Damage is no error: it is in the report.
 pub async fn verify(
-    repo: &Repository, index: &Index, sample: u64, progress: impl Fn(u64),
+    repo: &Repository,
+    index: &Index,
+    sample: u64,
+    progress: impl Fn(u64),
 ) -> Result<VerifyReport, RepoError> {
     let mut report = VerifyReport::default();
     let mut merkle = Merkle::new(&repo.sealer);
@@ -65,7 +68,9 @@ pub async fn verify(
         merkle.leaf(&blocks);
         report.blocks += u64::from(!place.is_zeros());
         seen.clear();
-        let chosen = (first_block(leaf)..).zip(blocks.iter().copied()).filter(|(i, b)| i % sample == 0 && !b.is_zeros() && seen.insert(*b));
+        let chosen = (first_block(leaf)..)
+            .zip(blocks.iter().copied())
+            .filter(|(i, b)| i % sample == 0 && !b.is_zeros() && seen.insert(*b));
         let read = |(i, block): (u64, BlockRef)| async move {
             let len = index.block_len(i);
             (len, repo.block(block, usize::try_from(len).unwrap_or(usize::MAX)).await)
@@ -78,7 +83,11 @@ pub async fn verify(
                 Err(e) => report.note(e)?,
             }
         }
-        progress((0..blocks.len() as u64).map(|i| u64::from(index.block_len(first_block(leaf) + i))).sum());
+        progress(
+            (0..blocks.len() as u64)
+                .map(|i| u64::from(index.block_len(first_block(leaf) + i)))
+                .sum(),
+        );
     }
     if whole && merkle.root(index.size_bytes) != index.root {
         report.note(RepoError::corrupt(&index.id, "the Merkle root is not that of its blocks"))?;

@@ -1,11 +1,13 @@
 //! Serves an image file, loaded into memory, on a socket until a line or the end of standard input.
 //!
-//! `cargo run --release -p ogee-vhost-blk --example serve_memory -- IMAGE SOCKET [QUEUES]`: what a guest writes is lost
-//! at the end. For trying a hypervisor without a cluster, and as the null back end of measurements.
+//! `cargo run --release -p ogee-vhost-blk --example serve_memory -- IMAGE SOCKET [QUEUES]`: what a
+//! guest writes is lost at the end. For trying a hypervisor without a cluster, and as the null back
+//! end of measurements.
 
 use ogee_client::MemoryDevice;
 use ogee_vhost_blk::{
-    LibvirtDisk, QemuOptions, QemuReconnect, RequestKind, StopHandle, VhostBlkConfig, VhostBlkServer, qemu_args,
+    LibvirtDisk, QemuOptions, QemuReconnect, RequestKind, StopHandle, VhostBlkConfig,
+    VhostBlkServer, qemu_args,
 };
 use std::path::Path;
 
@@ -39,7 +41,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("connections {}", stats.connections());
     for kind in RequestKind::ALL {
         let counts = stats.get(kind);
-        println!("{} requests {} bytes {} errors {}", kind.name(), counts.requests, counts.bytes, counts.errors);
+        println!(
+            "{} requests {} bytes {} errors {}",
+            kind.name(),
+            counts.requests,
+            counts.bytes,
+            counts.errors
+        );
     }
     Ok(())
 }

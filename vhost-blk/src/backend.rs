@@ -1,9 +1,10 @@
 //! The back end of one front end: the device, its queues and their threads.
 //!
-//! Made by the server for each connection and dropped with it, so nothing of one front end (features, write cache mode,
-//! a broken ring) is left for the next. The protocol handler sets rings up; this module starts, stops and ends them.
-//! Invariants: one thread per queue; a ring is stopped only after the requests taken from it were completed; a thread ends
-//! only through [`Backend::end_threads`].
+//! Made by the server for each connection and dropped with it, so nothing of one front end
+//! (features, write cache mode, a broken ring) is left for the next. The protocol handler sets
+//! rings up; this module starts, stops and ends them. Invariants: one thread per queue; a ring is
+//! stopped only after the requests taken from it were completed; a thread ends only through
+//! [`Backend::end_threads`].
 //!
 //! | at the stop of a ring | requests in flight |
 //! | --- | --- |
@@ -13,9 +14,10 @@
 //! | front end closed the connection | waited for before the next front end is served, but not answered |
 //! | daemon killed | unknown to the device |
 //!
-//! What is left unanswered is noted in the shared in-flight memory (`inflight.rs`), if the front end keeps one, and
-//! submitted again by the back end of the next connection. Without it the front end starts again from the used index, so
-//! a request answered before an older one may run twice and the older one be left out.
+//! What is left unanswered is noted in the shared in-flight memory (`inflight.rs`), if the front
+//! end keeps one, and submitted again by the back end of the next connection. Without it the front
+//! end starts again from the used index, so a request answered before an older one may run twice
+//! and the older one be left out.
 
 use crate::config_space::ConfigSpace;
 use crate::dirty_log::QueueLog;
@@ -29,7 +31,8 @@ use crate::server::VhostBlkConfig;
 use crate::stats::VhostBlkStats;
 use ogee_client::{Arrival, BlockDevice};
 use ogee_common::limits::{
-    VHOST_QUEUE_SIZE_MAX, VHOST_UPGRADE_DRAIN, VHOST_UPGRADE_DRAIN_UNRECORDED, VHOST_UPGRADE_STEP, VHOST_UPGRADE_WARM_UP,
+    VHOST_QUEUE_SIZE_MAX, VHOST_UPGRADE_DRAIN, VHOST_UPGRADE_DRAIN_UNRECORDED, VHOST_UPGRADE_STEP,
+    VHOST_UPGRADE_WARM_UP,
 };
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -57,7 +60,8 @@ struct Worker<D> {
 impl<D: BlockDevice> Worker<D> {
     /// Opens connections ahead of the first request.
     fn warm_up(&self, ready: &SyncSender<()>) {
-        let warm = async { tokio::time::timeout(VHOST_UPGRADE_WARM_UP, self.device.warm_up()).await };
+        let warm =
+            async { tokio::time::timeout(VHOST_UPGRADE_WARM_UP, self.device.warm_up()).await };
         if self.runtime.block_on(warm).is_err() {
             tracing::warn!(target: "controlpath", "not all connections are open at the take-over");
         }
@@ -90,7 +94,8 @@ pub(crate) struct Backend<D> {
     pub(crate) needs_seals: bool,
     pub(crate) queues: Vec<Queue>,
     pub(crate) memory: GuestMemoryAtomic<GuestMemoryMmap>,
-    /// Whether the front end has asked for what only a new hypervisor asks for; see [`Backend::arrival`].
+    /// Whether the front end has asked for what only a new hypervisor asks for; see
+    /// [`Backend::arrival`].
     pub(crate) is_new: AtomicBool,
     /// Set when the first ring starts while all others stand; see [`Backend::must_tell_size`].
     has_begun: AtomicBool,
@@ -99,7 +104,8 @@ pub(crate) struct Backend<D> {
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// What a back end knows of the hypervisor, as far as the next one must know it; see [`Backend::arrival`].
+/// What a back end knows of the hypervisor, as far as the next one must know it; see
+/// [`Backend::arrival`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KnownArrival {
     /// No ring has run, and nothing was asked.
@@ -110,7 +116,8 @@ pub(crate) enum KnownArrival {
     Used,
 }
 
-/// Requests in flight were dropped, so the ring's position says nothing; the connection ends without an answer.
+/// Requests in flight were dropped, so the ring's position says nothing; the connection ends
+/// without an answer.
 #[derive(Debug, thiserror::Error)]
 #[error("stop virtqueue {index}: requests in flight were given up")]
 pub(crate) struct GaveUp {
@@ -131,10 +138,15 @@ impl<D: BlockDevice> Backend<D> {
     ///
     /// # Errors
     /// No file descriptors, runtime or thread for a queue.
-    pub(crate) fn start(device: D, config: &VhostBlkConfig, stats: Arc<VhostBlkStats>) -> io::Result<Arc<Self>> {
+    pub(crate) fn start(
+        device: D,
+        config: &VhostBlkConfig,
+        stats: Arc<VhostBlkStats>,
+    ) -> io::Result<Arc<Self>> {
         let memory = GuestMemoryAtomic::new(GuestMemoryMmap::new());
         let queue = |_| {
-            let vring = Vring::new(memory.clone(), VHOST_QUEUE_SIZE_MAX).map_err(io::Error::other)?;
+            let vring =
+                Vring::new(memory.clone(), VHOST_QUEUE_SIZE_MAX).map_err(io::Error::other)?;
             Ok(Queue {
                 vring,
                 phase: QueuePhase::new(),
@@ -176,16 +188,17 @@ impl<D: BlockDevice> Backend<D> {
         let backend = Arc::clone(self);
         // What the thread logs is told of the server's volume, where a process has many.
         let span = tracing::Span::current();
-        let thread = std::thread::Builder::new().name(format!("vhost-queue-{index}")).spawn(move || {
-            let _span = span.enter();
-            let queue = &backend.queues[index];
-            while let Some(call) = queue.summons.wait() {
-                match call {
-                    Call::Run => backend.run_queue(index, &worker),
-                    Call::WarmUp(ready) => worker.warm_up(&ready),
+        let thread =
+            std::thread::Builder::new().name(format!("vhost-queue-{index}")).spawn(move || {
+                let _span = span.enter();
+                let queue = &backend.queues[index];
+                while let Some(call) = queue.summons.wait() {
+                    match call {
+                        Call::Run => backend.run_queue(index, &worker),
+                        Call::WarmUp(ready) => worker.warm_up(&ready),
+                    }
                 }
-            }
-        });
+            });
         self.threads.lock().unwrap_or_else(PoisonError::into_inner).push(thread?);
         Ok(())
     }
@@ -193,7 +206,8 @@ impl<D: BlockDevice> Backend<D> {
     /// Ends the threads and waits for them; only after every queue is closed and idle.
     pub(crate) fn end_threads(&self) {
         self.queues.iter().for_each(|queue| queue.summons.end());
-        let threads = std::mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner));
+        let threads =
+            std::mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner));
         for thread in threads {
             if thread.join().is_err() {
                 tracing::error!(target: "controlpath", "a virtqueue's thread panicked");
@@ -233,8 +247,9 @@ impl<D: BlockDevice> Backend<D> {
         while ready.recv().is_ok() {}
     }
 
-    /// Stops all rings for a hand-over: when this has succeeded guest memory is not written any more, until [`Backend::thaw`]. Requests that are not
-    /// answered then are in the in-flight record of their ring, and go on at the device.
+    /// Stops all rings for a hand-over: when this has succeeded guest memory is not written any
+    /// more, until [`Backend::thaw`]. Requests that are not answered then are in the in-flight
+    /// record of their ring, and go on at the device.
     ///
     /// # Errors
     /// [`NotStill`]; the rings have to be thawed in this case too.
@@ -245,7 +260,8 @@ impl<D: BlockDevice> Backend<D> {
         }
         let deadline = ogee_common::clock::now() + VHOST_UPGRADE_DRAIN_UNRECORDED;
         for queue in self.queues.iter().filter(|queue| !queue.recorded.load(Ordering::Acquire)) {
-            if !queue.phase.wait_idle(deadline.saturating_duration_since(ogee_common::clock::now())) {
+            if !queue.phase.wait_idle(deadline.saturating_duration_since(ogee_common::clock::now()))
+            {
                 return Err(NotStill::InFlight);
             }
         }
@@ -261,7 +277,8 @@ impl<D: BlockDevice> Backend<D> {
         }
     }
 
-    /// The ring is set up: marks it as started, with its requests noted in `record` from now on, and wakes its thread.
+    /// The ring is set up: marks it as started, with its requests noted in `record` from now on,
+    /// and wakes its thread.
     pub(crate) fn start_ring(&self, queue: &Queue, record: Option<QueueRecord>) {
         queue.recorded.store(record.is_some(), Ordering::Release);
         *queue.record.lock().unwrap_or_else(PoisonError::into_inner) = record;
@@ -279,7 +296,8 @@ impl<D: BlockDevice> Backend<D> {
         queue.summons.call();
     }
 
-    /// What the ring's loop writes into guest memory from now on is marked in `log`, and in no other.
+    /// What the ring's loop writes into guest memory from now on is marked in `log`, and in no
+    /// other.
     pub(crate) fn set_log(queue: &Queue, log: Option<QueueLog>) {
         queue.phase.set_log(log);
     }
@@ -296,7 +314,8 @@ impl<D: BlockDevice> Backend<D> {
         if drained { Ok(()) } else { Err(GaveUp { index }) }
     }
 
-    /// The chains that a dead back end left in flight; nothing after the first look since the ring started.
+    /// The chains that a dead back end left in flight; nothing after the first look since the ring
+    /// started.
     fn left_in_flight(
         &self,
         index: usize,
@@ -316,9 +335,10 @@ impl<D: BlockDevice> Backend<D> {
         Ok(again)
     }
 
-    /// A hypervisor that has never used the device reads its configuration space (QEMU: when the device is made) and has no in-flight
-    /// memory to bring; one that comes back starts its rings with what it has. What it asks later says nothing. A guest that
-    /// boots has rings that no driver has used; one that was migrated brings those that it used elsewhere.
+    /// A hypervisor that has never used the device reads its configuration space (QEMU: when the
+    /// device is made) and has no in-flight memory to bring; one that comes back starts its rings
+    /// with what it has. What it asks later says nothing. A guest that boots has rings that no
+    /// driver has used; one that was migrated brings those that it used elsewhere.
     fn arrival(&self) -> Arrival {
         let found = || match self.is_new.load(Ordering::Acquire) {
             false => Arrival::Back,
@@ -328,26 +348,37 @@ impl<D: BlockDevice> Backend<D> {
         *self.arrival.get_or_init(found)
     }
 
-    /// Whether requests were answered on a started ring before it came here. Drivers begin with a ring of zeros (virtio 1.2, 2.7);
-    /// where the indices have wrapped to 0, the last entry of the used ring still has what was written there.
+    /// Whether requests were answered on a started ring before it came here. Drivers begin with a
+    /// ring of zeros (virtio 1.2, 2.7); where the indices have wrapped to 0, the last entry of the
+    /// used ring still has what was written there.
     fn has_run(&self, queue: &Queue) -> bool {
         let ring = queue.vring.get_ref();
         let ring = ring.get_queue();
-        let last = (ring.used_ring() + USED_ENTRIES_AT).checked_add(USED_ENTRY_BYTES * u64::from(ring.size().saturating_sub(1)));
-        let written = || last.and_then(|at| self.memory.memory().read_obj::<u64>(GuestAddress(at)).ok());
-        ring.ready() && (ring.next_avail() != 0 || ring.next_used() != 0 || written().is_some_and(|entry| entry != 0))
+        let last = (ring.used_ring() + USED_ENTRIES_AT)
+            .checked_add(USED_ENTRY_BYTES * u64::from(ring.size().saturating_sub(1)));
+        let written =
+            || last.and_then(|at| self.memory.memory().read_obj::<u64>(GuestAddress(at)).ok());
+        ring.ready()
+            && (ring.next_avail() != 0
+                || ring.next_used() != 0
+                || written().is_some_and(|entry| entry != 0))
     }
 
-    /// Whether the front end has to be told to look at the device's size; asked after each of its messages. QEMU keeps the
-    /// size that it read when the guest's device was made: it does not look again when it reconnects or when the guest
-    /// reboots, and it ignores what it is told while no ring runs. So it is told when the first ring has started.
+    /// Whether the front end has to be told to look at the device's size; asked after each of its
+    /// messages. QEMU keeps the size that it read when the guest's device was made: it does not
+    /// look again when it reconnects or when the guest reboots, and it ignores what it is told
+    /// while no ring runs. So it is told when the first ring has started.
     pub(crate) fn must_tell_size(&self) -> bool {
-        self.has_begun.swap(false, Ordering::AcqRel) && !self.config.is_size_told(&self.device.info())
+        self.has_begun.swap(false, Ordering::AcqRel)
+            && !self.config.is_size_told(&self.device.info())
     }
 
     /// Queues up to the last one whose ring is started.
     pub(crate) fn rings_in_use(&self) -> usize {
-        self.queues.iter().rposition(|queue| queue.vring.get_ref().get_queue().ready()).map_or(0, |last| last + 1)
+        self.queues
+            .iter()
+            .rposition(|queue| queue.vring.get_ref().get_queue().ready())
+            .map_or(0, |last| last + 1)
     }
 
     /// What is known of the front end's arrival, for a daemon that takes over.

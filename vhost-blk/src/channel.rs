@@ -1,10 +1,12 @@
 //! The back end's own requests, out on the channel that the front end gave.
 //!
-//! Called by the connection's threads: the one that reads messages finds the channel, and one waits for the volume to be resized. Invariant: a front end
-//! that does not read its channel delays nobody for longer than [`SEND_LIMIT`], and then has no channel any more.
+//! Called by the connection's threads: the one that reads messages finds the channel, and one waits
+//! for the volume to be resized. Invariant: a front end that does not read its channel delays
+//! nobody for longer than [`SEND_LIMIT`], and then has no channel any more.
 //!
-//! The `vhost` crate keeps the channel's descriptor to itself and has no call for CONFIG_CHANGE_MSG. So each message is
-//! looked at before the crate takes it (MSG_PEEK), and the descriptor of SET_BACKEND_REQ_FD is copied.
+//! The `vhost` crate keeps the channel's descriptor to itself and has no call for
+//! CONFIG_CHANGE_MSG. So each message is looked at before the crate takes it (MSG_PEEK), and the
+//! descriptor of SET_BACKEND_REQ_FD is copied.
 
 use ogee_client::BlockDevice;
 use rustix::io::Errno;
@@ -18,7 +20,8 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Notify, watch};
 use vhost::vhost_user::message::{BackendReq, FrontendReq};
 
-/// Header of a message: request, flags, bytes that follow, 4 bytes each in the order of the machine.
+/// Header of a message: request, flags, bytes that follow, 4 bytes each in the order of the
+/// machine.
 const HEADER_BYTES: usize = 12;
 /// Flags of a message that wants no reply: version 1.
 const FLAGS: u32 = 1;
@@ -42,11 +45,16 @@ impl Channel {
     /// # Errors
     /// No file descriptor.
     pub(crate) fn duplicate(&self) -> io::Result<Option<UnixStream>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(UnixStream::try_clone).transpose()
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .as_ref()
+            .map(UnixStream::try_clone)
+            .transpose()
     }
 
-    /// Tells the front end to read the configuration space again. Without a channel nothing is said: the guest sees the
-    /// change when it reads by itself.
+    /// Tells the front end to read the configuration space again. Without a channel nothing is
+    /// said: the guest sees the change when it reads by itself.
     pub(crate) fn config_changed(&self) {
         let mut message = [0; HEADER_BYTES];
         message[..4].copy_from_slice(&(BackendReq::CONFIG_CHANGE_MSG as u32).to_ne_bytes());
@@ -54,7 +62,9 @@ impl Channel {
         let mut channel = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(stream) = channel.as_mut() else { return };
         match stream.write_all(&message) {
-            Ok(()) => tracing::info!(target: "controlpath", "front end told to look at the volume's size"),
+            Ok(()) => {
+                tracing::info!(target: "controlpath", "front end told to look at the volume's size")
+            }
             Err(error) => {
                 tracing::warn!(target: "controlpath", %error, "front end not told to look at the volume's size");
                 // Half a message may be out.
@@ -64,12 +74,18 @@ impl Channel {
     }
 }
 
-/// Waits for a message and copies the descriptor that comes with SET_BACKEND_REQ_FD; the message stays where it is.
+/// Waits for a message and copies the descriptor that comes with SET_BACKEND_REQ_FD; the message
+/// stays where it is.
 pub(crate) fn peek_channel(stream: &UnixStream) -> io::Result<Option<UnixStream>> {
     let mut header = [0; HEADER_BYTES];
     let flags = RecvFlags::PEEK | RecvFlags::CMSG_CLOEXEC;
     loop {
-        match recvmsg(stream, &mut [IoSliceMut::new(&mut header)], &mut RecvAncillaryBuffer::default(), flags) {
+        match recvmsg(
+            stream,
+            &mut [IoSliceMut::new(&mut header)],
+            &mut RecvAncillaryBuffer::default(),
+            flags,
+        ) {
             Ok(_) => break,
             Err(Errno::INTR) => {}
             Err(error) => return Err(error.into()),
@@ -86,7 +102,8 @@ pub(crate) fn peek_channel(stream: &UnixStream) -> io::Result<Option<UnixStream>
         RecvAncillaryMessage::ScmRights(descriptors) => Some(descriptors),
         _ => None,
     });
-    // Whether it is a socket the crate checks; if not, the connection ends before anything is written to it.
+    // Whether it is a socket the crate checks; if not, the connection ends before anything is
+    // written to it.
     Ok(descriptors.flatten().next().map(UnixStream::from))
 }
 
@@ -106,7 +123,11 @@ impl ResizeWatch {
     pub(crate) fn new<D: BlockDevice>(device: &D) -> io::Result<Self> {
         let mut size = device.resized();
         size.mark_unchanged();
-        Ok(Self { runtime: Builder::new_current_thread().build()?, size: Mutex::new(size), end: Notify::new() })
+        Ok(Self {
+            runtime: Builder::new_current_thread().build()?,
+            size: Mutex::new(size),
+            end: Notify::new(),
+        })
     }
 
     /// Calls `changed` after each change, until [`ResizeWatch::end`] or the device's end.

@@ -1,9 +1,10 @@
 //! Feature bits and configuration space of the device (virtio 1.2, 5.2.3 and 5.2.4).
 //!
-//! Called by the back end for the front end's GET_FEATURES, GET_CONFIG and SET_CONFIG. Invariants: the bytes are built
-//! from the device's size at the moment of the call; offset and length of a request are checked; the only writable field
-//! is the write cache. Deliberately absent: SIZE_MAX (Linux complains about values below 4,096 and needs none), geometry,
-//! secure erase, zones, lifetime. `VHOST_F_LOG_ALL` is offered for live migration; it is no feature of the guest's.
+//! Called by the back end for the front end's GET_FEATURES, GET_CONFIG and SET_CONFIG. Invariants:
+//! the bytes are built from the device's size at the moment of the call; offset and length of a
+//! request are checked; the only writable field is the write cache. Deliberately absent: SIZE_MAX
+//! (Linux complains about values below 4,096 and needs none), geometry, secure erase, zones,
+//! lifetime. `VHOST_F_LOG_ALL` is offered for live migration; it is no feature of the guest's.
 //!
 //! | bytes | field | value |
 //! | --- | --- | --- |
@@ -22,17 +23,21 @@
 //! | 57..256 | padding | 0 |
 
 use ogee_client::DeviceInfo;
-use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VHOST_ZERO_RANGES_MAX, VHOST_ZERO_SECTORS_MAX};
+use ogee_common::limits::{
+    PAGE_BYTES, SECTOR_BYTES, VHOST_ZERO_RANGES_MAX, VHOST_ZERO_SECTORS_MAX,
+};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use vhost::vhost_user::message::VhostUserVirtioFeatures;
 use virtio_bindings::virtio_blk::{
-    VIRTIO_BLK_F_BLK_SIZE, VIRTIO_BLK_F_CONFIG_WCE, VIRTIO_BLK_F_DISCARD, VIRTIO_BLK_F_FLUSH, VIRTIO_BLK_F_MQ,
-    VIRTIO_BLK_F_RO, VIRTIO_BLK_F_SEG_MAX, VIRTIO_BLK_F_TOPOLOGY, VIRTIO_BLK_F_WRITE_ZEROES,
+    VIRTIO_BLK_F_BLK_SIZE, VIRTIO_BLK_F_CONFIG_WCE, VIRTIO_BLK_F_DISCARD, VIRTIO_BLK_F_FLUSH,
+    VIRTIO_BLK_F_MQ, VIRTIO_BLK_F_RO, VIRTIO_BLK_F_SEG_MAX, VIRTIO_BLK_F_TOPOLOGY,
+    VIRTIO_BLK_F_WRITE_ZEROES,
 };
 use virtio_bindings::virtio_config::VIRTIO_F_VERSION_1;
 use virtio_bindings::virtio_ring::{VIRTIO_RING_F_EVENT_IDX, VIRTIO_RING_F_INDIRECT_DESC};
 
-/// Bytes a front end may ask for: 256, the largest space of the vhost-user specification. The rest after our fields is 0.
+/// Bytes a front end may ask for: 256, the largest space of the vhost-user specification. The rest
+/// after our fields is 0.
 const SPACE_BYTES: usize = 256;
 /// Bytes of the capacity, the first field.
 const CAPACITY_BYTES: usize = 8;
@@ -62,15 +67,21 @@ pub(crate) fn offered_features(info: &DeviceInfo) -> u64 {
         VIRTIO_BLK_F_CONFIG_WCE,
         VIRTIO_BLK_F_MQ,
     ];
-    let by_access: &[u32] =
-        if info.read_only { &[VIRTIO_BLK_F_RO] } else { &[VIRTIO_BLK_F_DISCARD, VIRTIO_BLK_F_WRITE_ZEROES] };
+    let by_access: &[u32] = if info.read_only {
+        &[VIRTIO_BLK_F_RO]
+    } else {
+        &[VIRTIO_BLK_F_DISCARD, VIRTIO_BLK_F_WRITE_ZEROES]
+    };
     let bits = always.iter().chain(by_access).fold(0, |bits, bit| bits | 1_u64 << bit);
-    bits | VhostUserVirtioFeatures::PROTOCOL_FEATURES.bits() | VhostUserVirtioFeatures::LOG_ALL.bits()
+    bits | VhostUserVirtioFeatures::PROTOCOL_FEATURES.bits()
+        | VhostUserVirtioFeatures::LOG_ALL.bits()
 }
 
 /// Why a write to the configuration space is refused.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error("write {len} bytes at {offset} of the configuration space: only the write cache byte may be set")]
+#[error(
+    "write {len} bytes at {offset} of the configuration space: only the write cache byte may be set"
+)]
 pub(crate) struct ConfigWriteError {
     offset: u32,
     len: usize,
@@ -81,8 +92,8 @@ pub(crate) struct ConfigWriteError {
 pub(crate) struct ConfigSpace {
     num_queues: u16,
     seg_max: u32,
-    /// Only remembered: a completed write is durable in either mode (the promise of `BlockDevice`), so that flushes may
-    /// be left out in write-through mode.
+    /// Only remembered: a completed write is durable in either mode (the promise of `BlockDevice`),
+    /// so that flushes may be left out in write-through mode.
     writeback: AtomicBool,
     /// The device's size that this front end was told last; 0: none.
     told_bytes: AtomicU64,
@@ -91,26 +102,39 @@ pub(crate) struct ConfigSpace {
 impl ConfigSpace {
     pub(crate) fn new(num_queues: u16, queue_size: u16) -> Self {
         let seg_max = u32::from(queue_size.saturating_sub(2)).max(1);
-        Self { num_queues, seg_max, writeback: AtomicBool::new(true), told_bytes: AtomicU64::new(0) }
+        Self {
+            num_queues,
+            seg_max,
+            writeback: AtomicBool::new(true),
+            told_bytes: AtomicU64::new(0),
+        }
     }
 
-    /// `len` bytes from `offset` on; empty if that is outside of the space, which the front end takes as a refusal.
+    /// `len` bytes from `offset` on; empty if that is outside of the space, which the front end
+    /// takes as a refusal.
     pub(crate) fn read(&self, info: &DeviceInfo, offset: u32, len: u32) -> Vec<u8> {
-        let range = usize::try_from(offset).ok().zip(offset.checked_add(len).and_then(|end| usize::try_from(end).ok()));
+        let range = usize::try_from(offset)
+            .ok()
+            .zip(offset.checked_add(len).and_then(|end| usize::try_from(end).ok()));
         let bytes = self.bytes(info);
-        let answer = range.and_then(|(start, end)| bytes.get(start..end)).map(<[u8]>::to_vec).unwrap_or_default();
+        let answer = range
+            .and_then(|(start, end)| bytes.get(start..end))
+            .map(<[u8]>::to_vec)
+            .unwrap_or_default();
         if offset == 0 && answer.len() >= CAPACITY_BYTES {
             self.told_bytes.store(info.size_bytes, Ordering::Relaxed);
         }
         answer
     }
 
-    /// Whether the front end has read the size that the device has now. One that comes back does not read it again.
+    /// Whether the front end has read the size that the device has now. One that comes back does
+    /// not read it again.
     pub(crate) fn is_size_told(&self, info: &DeviceInfo) -> bool {
         self.told_bytes.load(Ordering::Relaxed) == info.size_bytes
     }
 
-    /// Sets the write cache byte; whatever is not 0 turns the cache on, so that a guest's odd value has a meaning.
+    /// Sets the write cache byte; whatever is not 0 turns the cache on, so that a guest's odd value
+    /// has a meaning.
     pub(crate) fn write(&self, offset: u32, data: &[u8]) -> Result<(), ConfigWriteError> {
         match (offset, data) {
             (WRITEBACK_AT, [mode]) => {
@@ -159,7 +183,12 @@ mod tests {
     use super::*;
 
     fn info(read_only: bool) -> DeviceInfo {
-        DeviceInfo { size_bytes: 0x1_2345_6789 * 512, read_only, sector_bytes: 512, serial: String::new() }
+        DeviceInfo {
+            size_bytes: 0x1_2345_6789 * 512,
+            read_only,
+            sector_bytes: 512,
+            serial: String::new(),
+        }
     }
 
     #[test]
@@ -183,17 +212,30 @@ mod tests {
     #[test]
     fn large_sectors_are_said_and_the_capacity_stays_in_small_ones() {
         let space = ConfigSpace::new(1, 128);
-        let bytes = space.read(&DeviceInfo { size_bytes: 1 << 30, sector_bytes: 4096, ..info(false) }, 0, 60);
+        let bytes = space.read(
+            &DeviceInfo { size_bytes: 1 << 30, sector_bytes: 4096, ..info(false) },
+            0,
+            60,
+        );
         assert_eq!(bytes[0..8], (1_u64 << 21).to_le_bytes());
-        assert_eq!((&bytes[20..24], bytes[24], &bytes[26..28]), (&4096_u32.to_le_bytes()[..], 0, &[1, 0][..]));
-        assert_eq!((&bytes[36..40], &bytes[44..48]), (&0x0020_0000_u32.to_le_bytes()[..], &8_u32.to_le_bytes()[..]));
+        assert_eq!(
+            (&bytes[20..24], bytes[24], &bytes[26..28]),
+            (&4096_u32.to_le_bytes()[..], 0, &[1, 0][..])
+        );
+        assert_eq!(
+            (&bytes[36..40], &bytes[44..48]),
+            (&0x0020_0000_u32.to_le_bytes()[..], &8_u32.to_le_bytes()[..])
+        );
     }
 
-    /// What a guest is told of discards and write-zeroes is what the parser takes, and nothing on a read-only device.
+    /// What a guest is told of discards and write-zeroes is what the parser takes, and nothing on a
+    /// read-only device.
     #[test]
     fn limits_of_discards_and_write_zeroes_are_those_of_the_parser() {
         let space = ConfigSpace::new(1, 128);
-        let word = |bytes: &[u8], at: usize| bytes.get(at..at + 4).and_then(|b| b.try_into().ok()).map(u32::from_le_bytes);
+        let word = |bytes: &[u8], at: usize| {
+            bytes.get(at..at + 4).and_then(|b| b.try_into().ok()).map(u32::from_le_bytes)
+        };
         let bytes = space.read(&info(false), 0, 60);
         for at in [36, 48] {
             assert_eq!(word(&bytes, at), Some(VHOST_ZERO_SECTORS_MAX));
@@ -220,8 +262,13 @@ mod tests {
             space.write(32, &[on]).unwrap();
             assert_eq!(space.read(&info(false), 32, 1), [1]);
         }
-        for (offset, data) in [(32, &[0_u8, 0][..]), (0, &[0]), (33, &[1]), (32, &[]), (u32::MAX, &[1])] {
-            assert_eq!(space.write(offset, data), Err(ConfigWriteError { offset, len: data.len() }));
+        for (offset, data) in
+            [(32, &[0_u8, 0][..]), (0, &[0]), (33, &[1]), (32, &[]), (u32::MAX, &[1])]
+        {
+            assert_eq!(
+                space.write(offset, data),
+                Err(ConfigWriteError { offset, len: data.len() })
+            );
         }
     }
 

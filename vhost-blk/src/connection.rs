@@ -1,7 +1,8 @@
 //! One connection of a front end: its socket, what answers on it, and the thread that reads it.
 //!
-//! Made by the server for each front end, and by a daemon that takes one over (`handover/taker.rs`). Invariants: a message that is refused ends the connection and
-//! nothing else; the protocol thread stops between two messages when it is asked to (`parking.rs`).
+//! Made by the server for each front end, and by a daemon that takes one over
+//! (`handover/taker.rs`). Invariants: a message that is refused ends the connection and nothing
+//! else; the protocol thread stops between two messages when it is asked to (`parking.rs`).
 
 use crate::backend::Backend;
 use crate::channel::{Channel, peek_channel};
@@ -40,7 +41,10 @@ impl<D: BlockDevice> Connection<D> {
     ///
     /// # Errors
     /// No file descriptors.
-    pub(crate) fn new(stream: UnixStream, backend: Arc<Backend<D>>) -> io::Result<(Self, Requests<D>)> {
+    pub(crate) fn new(
+        stream: UnixStream,
+        backend: Arc<Backend<D>>,
+    ) -> io::Result<(Self, Requests<D>)> {
         let handler = Arc::new(Mutex::new(Handler::new(Arc::clone(&backend))));
         let requests = BackendReqHandler::from_stream(stream.try_clone()?, Arc::clone(&handler));
         let (channel, parking) = (Channel::default(), Parking::new()?);
@@ -59,7 +63,9 @@ impl<D: BlockDevice> Connection<D> {
                 Ok(Some(found)) => self.channel.set(found),
                 Ok(None) => {}
                 // The crate will find the same and say it better.
-                Err(error) => tracing::debug!(target: "controlpath", %error, "message not peeked at"),
+                Err(error) => {
+                    tracing::debug!(target: "controlpath", %error, "message not peeked at")
+                }
             }
             if let Err(error) = requests.handle_request() {
                 return Ended::Closed(error);

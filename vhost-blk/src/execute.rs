@@ -1,8 +1,9 @@
 //! One request on its way: the device call between the parser and the used ring.
 //!
-//! Called by the queue loop, which owns the futures. Invariants: a failed IO becomes a status byte and nothing else; the
-//! answer is only *prepared* here, guest memory is written by [`Finished::write_reply`], which the queue loop calls after
-//! it has checked that the ring may still be written; an answer of a wrong length is an error, never shown to the guest.
+//! Called by the queue loop, which owns the futures. Invariants: a failed IO becomes a status byte
+//! and nothing else; the answer is only *prepared* here, guest memory is written by
+//! [`Finished::write_reply`], which the queue loop calls after it has checked that the ring may
+//! still be written; an answer of a wrong length is an error, never shown to the guest.
 
 use crate::dirty_log::QueueLog;
 use crate::guest_buffer::ReplyArea;
@@ -34,7 +35,12 @@ pub(crate) struct Finished {
 
 impl Finished {
     /// A chain that is answered without asking the device.
-    pub(crate) fn refused(head: u16, memory: Arc<GuestMemoryMmap>, reply: ReplyArea, status: Status) -> Self {
+    pub(crate) fn refused(
+        head: u16,
+        memory: Arc<GuestMemoryMmap>,
+        reply: ReplyArea,
+        status: Status,
+    ) -> Self {
         Self { head, payload_bytes: 0, reply: Some((reply, status, ReplyData::None)), memory }
     }
 
@@ -43,15 +49,17 @@ impl Finished {
         Self { head, payload_bytes: 0, reply: None, memory }
     }
 
-    /// Writes data and status into guest memory and marks the pages in the dirty log, if there is one; returns the bytes to
-    /// report in the used ring (virtio 1.2, 2.7.8.2).
+    /// Writes data and status into guest memory and marks the pages in the dirty log, if there is
+    /// one; returns the bytes to report in the used ring (virtio 1.2, 2.7.8.2).
     pub(crate) fn write_reply(&self, log: Option<&QueueLog>) -> u32 {
         let Some((reply, status, data)) = &self.reply else { return 0 };
         let memory = self.memory.as_ref();
         let (written, data_bytes) = match data {
             ReplyData::None => (Ok(()), 0),
             ReplyData::Read(data) => (reply.write_data(memory, data), reply.data.len()),
-            ReplyData::Id(id) => (reply.write_bytes(memory, id), reply.data.len().min(ID_BYTES as u64)),
+            ReplyData::Id(id) => {
+                (reply.write_bytes(memory, id), reply.data.len().min(ID_BYTES as u64))
+            }
         };
         let status = if written.is_ok() { *status } else { Status::IoError };
         let answered = reply.write_status(memory, status.byte());
@@ -101,7 +109,10 @@ enum CallError {
 }
 
 /// The device call; returns the bytes covered and the data to answer with.
-async fn call<D: BlockDevice>(device: &D, operation: Operation) -> Result<(u64, ReplyData), CallError> {
+async fn call<D: BlockDevice>(
+    device: &D,
+    operation: Operation,
+) -> Result<(u64, ReplyData), CallError> {
     match operation {
         Operation::Read { offset, len } => {
             let data = device.read(offset, len).await.map_err(CallError::Io)?;
@@ -135,7 +146,8 @@ async fn call<D: BlockDevice>(device: &D, operation: Operation) -> Result<(u64, 
     }
 }
 
-/// The serial, cut to 20 bytes or filled with NUL (virtio 1.2, 5.2.6: no terminator is needed at full length).
+/// The serial, cut to 20 bytes or filled with NUL (virtio 1.2, 5.2.6: no terminator is needed at
+/// full length).
 fn id_bytes(serial: &str) -> [u8; ID_BYTES] {
     let mut id = [0; ID_BYTES];
     for (to, from) in id.iter_mut().zip(serial.bytes()) {

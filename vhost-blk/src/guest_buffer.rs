@@ -1,14 +1,17 @@
 //! Buffers in guest memory: the segments of a descriptor chain, read once and written once.
 //!
-//! Called by the request parser (copy out) and by the queue loop (reply). Invariants: every segment was checked against
-//! guest memory before it is used, so no length of the guest's leads to an allocation that guest memory does not back
-//! (segments may overlap, therefore the parser bounds the sum as well); the status byte lies outside the data segments.
+//! Called by the request parser (copy out) and by the queue loop (reply). Invariants: every segment
+//! was checked against guest memory before it is used, so no length of the guest's leads to an
+//! allocation that guest memory does not back (segments may overlap, therefore the parser bounds
+//! the sum as well); the status byte lies outside the data segments.
 //!
-//! **The one copy** (decision record). Write data is copied once from guest memory into an owned buffer. Guest memory is
-//! shared with running vCPUs, so a checksum computed over it in place could differ from the bytes that are sent a moment
-//! later, and a retry could send other bytes than the first attempt: the copy pins what the guest asked to write. The SDK
-//! computes its CRC over this buffer while it is in the cache and sends it from there. Read data is copied once from the
-//! SDK's verified buffer into guest memory. There is no `unsafe` here: vm-memory does the volatile copies.
+//! **The one copy** (decision record). Write data is copied once from guest memory into an owned
+//! buffer. Guest memory is shared with running vCPUs, so a checksum computed over it in place could
+//! differ from the bytes that are sent a moment later, and a retry could send other bytes than the
+//! first attempt: the copy pins what the guest asked to write. The SDK computes its CRC over this
+//! buffer while it is in the cache and sends it from there. Read data is copied once from the SDK's
+//! verified buffer into guest memory. There is no `unsafe` here: vm-memory does the volatile
+//! copies.
 
 use ogee_client::{ReadData, ReadPiece};
 use smallvec::SmallVec;
@@ -70,7 +73,13 @@ impl Segments {
     ///
     /// # Errors
     /// Guest memory that cannot be read; part of the bytes may have been appended.
-    pub fn copy_out<M>(&self, memory: &M, skip: u64, len: usize, out: &mut Vec<u8>) -> Result<(), GuestMemoryError>
+    pub fn copy_out<M>(
+        &self,
+        memory: &M,
+        skip: u64,
+        len: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<(), GuestMemoryError>
     where
         M: GuestMemory + ?Sized,
     {
@@ -91,7 +100,12 @@ impl Segments {
     ///
     /// # Errors
     /// Guest memory that cannot be read.
-    pub fn read_into<M>(&self, memory: &M, skip: u64, out: &mut [u8]) -> Result<(), GuestMemoryError>
+    pub fn read_into<M>(
+        &self,
+        memory: &M,
+        skip: u64,
+        out: &mut [u8],
+    ) -> Result<(), GuestMemoryError>
     where
         M: GuestMemory + ?Sized,
     {
@@ -208,7 +222,8 @@ impl<'a> ReplyWriter<'a> {
             let room = first.len - self.used_of_first;
             let count = u32::try_from(rest.len()).unwrap_or(u32::MAX).min(room);
             let (now, later) = rest.split_at(count as usize);
-            memory.write_slice(now, GuestAddress(first.address.0 + u64::from(self.used_of_first)))?;
+            memory
+                .write_slice(now, GuestAddress(first.address.0 + u64::from(self.used_of_first)))?;
             self.used_of_first += count;
             if self.used_of_first == first.len {
                 self.list = &self.list[1..];
@@ -272,7 +287,10 @@ mod tests {
     fn pieces_and_zeros_cross_segment_borders() {
         let memory = memory();
         memory.write_slice(&[0xff; 0x4000], GuestAddress(0)).unwrap();
-        let reply = ReplyArea { data: segments(&[(0x10, 3), (0x1000, 0x1800)]), status: GuestAddress(0x3000) };
+        let reply = ReplyArea {
+            data: segments(&[(0x10, 3), (0x1000, 0x1800)]),
+            status: GuestAddress(0x3000),
+        };
         let data = ReadData {
             pieces: smallvec::smallvec![
                 ReadPiece::Data(Buffer::from_static(b"hello")),

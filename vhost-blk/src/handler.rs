@@ -1,13 +1,16 @@
-//! What a front end says, message by message: the handler that the `vhost` crate calls for each request it has decoded.
+//! What a front end says, message by message: the handler that the `vhost` crate calls for each
+//! request it has decoded.
 //!
-//! Made for each connection, called by its protocol thread alone. It keeps the translation of the front end's addresses and
-//! the shared in-flight memory, sets rings up, and leaves running and stopping them to the back end. It stands in place of
-//! vhost-user-backend's own handler, which refuses the in-flight messages and cannot be extended
-//! (docs/adr/0011-in-flight-requests.md); rings are still that crate's.
+//! Made for each connection, called by its protocol thread alone. It keeps the translation of the
+//! front end's addresses and the shared in-flight memory, sets rings up, and leaves running and
+//! stopping them to the back end. It stands in place of vhost-user-backend's own handler, which
+//! refuses the in-flight messages and cannot be extended (docs/adr/0011-in-flight-requests.md);
+//! rings are still that crate's.
 //!
-//! Invariants: everything from the front end is checked before use (indices, addresses, sizes, descriptors); an error ends the
-//! connection or is told to the front end, and changes nothing else; a ring that runs is drained before its addresses, size
-//! or kick change. A dirty log may come and go while rings run: when that message is answered they use it, or do so no more.
+//! Invariants: everything from the front end is checked before use (indices, addresses, sizes,
+//! descriptors); an error ends the connection or is told to the front end, and changes nothing
+//! else; a ring that runs is drained before its addresses, size or kick change. A dirty log may
+//! come and go while rings run: when that message is answered they use it, or do so no more.
 //! Deliberately absent: packed rings, post-copy, device state, GPU and shared objects.
 
 mod taken;
@@ -26,15 +29,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use vhost::VhostUserMemoryRegionBase;
 use vhost::vhost_user::message::{
-    VhostTransferStateDirection, VhostTransferStatePhase, VhostUserConfigFlags, VhostUserInflight, VhostUserLog,
-    VhostUserMemoryRegion, VhostUserProtocolFeatures, VhostUserShMemConfig, VhostUserSharedMsg,
-    VhostUserSingleMemoryRegion, VhostUserVirtioFeatures, VhostUserVringAddrFlags, VhostUserVringState,
+    VhostTransferStateDirection, VhostTransferStatePhase, VhostUserConfigFlags, VhostUserInflight,
+    VhostUserLog, VhostUserMemoryRegion, VhostUserProtocolFeatures, VhostUserShMemConfig,
+    VhostUserSharedMsg, VhostUserSingleMemoryRegion, VhostUserVirtioFeatures,
+    VhostUserVringAddrFlags, VhostUserVringState,
 };
 use vhost::vhost_user::{Error, GpuBackend, Result, VhostUserBackendReqHandlerMut};
 use vhost_user_backend::VringT;
 use virtio_bindings::virtio_ring::VIRTIO_RING_F_EVENT_IDX;
 use virtio_queue::QueueT;
-use vm_memory::{GuestAddress, GuestAddressSpace, GuestMemoryMmap, GuestMemoryRegion, GuestRegionMmap};
+use vm_memory::{
+    GuestAddress, GuestAddressSpace, GuestMemoryMmap, GuestMemoryRegion, GuestRegionMmap,
+};
 
 /// Where a region of guest memory lies for the front end and for the guest.
 #[derive(Debug, Clone, Copy)]
@@ -44,7 +50,8 @@ struct Mapping {
     len: u64,
 }
 
-/// Guest memory that a front end could cut short, in a process that serves others as well ([`crate::VhostBlkConfig::sealed_memory`]).
+/// Guest memory that a front end could cut short, in a process that serves others as well
+/// ([`crate::VhostBlkConfig::sealed_memory`]).
 #[derive(Debug, thiserror::Error)]
 #[error(
     "guest memory is not sealed against shrinking, which would end this daemon under all its guests: give the guest QEMU's \
@@ -52,7 +59,8 @@ struct Mapping {
 )]
 struct NotSealed;
 
-/// The descriptors of a queue, once more: the crates that use them do not give them out, and a daemon that takes over needs them.
+/// The descriptors of a queue, once more: the crates that use them do not give them out, and a
+/// daemon that takes over needs them.
 #[derive(Debug, Default)]
 struct QueueFiles {
     kick: Option<File>,
@@ -129,7 +137,11 @@ impl<D: BlockDevice> Handler<D> {
     }
 
     fn apply_logs(&self) {
-        self.backend.queues.iter().enumerate().for_each(|(index, queue)| self.apply_log(index, queue));
+        self.backend
+            .queues
+            .iter()
+            .enumerate()
+            .for_each(|(index, queue)| self.apply_log(index, queue));
     }
 
     /// Whether the ring runs with these addresses.
@@ -139,9 +151,15 @@ impl<D: BlockDevice> Handler<D> {
         queue.ready() && (queue.desc_table(), queue.avail_ring(), queue.used_ring()) == addresses
     }
 
-    fn region(&self, region: &VhostUserMemoryRegion, file: File) -> Result<(Arc<GuestRegionMmap>, Mapping)> {
+    fn region(
+        &self,
+        region: &VhostUserMemoryRegion,
+        file: File,
+    ) -> Result<(Arc<GuestRegionMmap>, Mapping)> {
         // A file that is no memfd has no seals and answers EINVAL.
-        if self.backend.needs_seals && !fcntl_get_seals(&file).is_ok_and(|seals| seals.contains(SealFlags::SHRINK)) {
+        if self.backend.needs_seals
+            && !fcntl_get_seals(&file).is_ok_and(|seals| seals.contains(SealFlags::SHRINK))
+        {
             return Err(refused(NotSealed));
         }
         // Access behind the end of a file raises SIGBUS; other kinds of file have no length.
@@ -150,8 +168,13 @@ impl<D: BlockDevice> Handler<D> {
         if about.is_file() && end > about.len() {
             return Err(Error::InvalidParam);
         }
-        let mapped = GuestRegionMmap::new(region.mmap_region(file)?, GuestAddress(region.guest_phys_addr));
-        let mapping = Mapping { user: region.user_addr, guest: region.guest_phys_addr, len: region.memory_size };
+        let mapped =
+            GuestRegionMmap::new(region.mmap_region(file)?, GuestAddress(region.guest_phys_addr));
+        let mapping = Mapping {
+            user: region.user_addr,
+            guest: region.guest_phys_addr,
+            len: region.memory_size,
+        };
         Ok((Arc::new(mapped.ok_or(Error::InvalidParam)?), mapping))
     }
 
@@ -163,7 +186,8 @@ impl<D: BlockDevice> Handler<D> {
 
     fn replace_memory(&mut self, memory: GuestMemoryMmap) -> Result<()> {
         if let Some(Err(error)) = self.log.as_ref().map(|log| log.check_covers(&memory)) {
-            // While rings run the log is made larger first. Rings that stand are about to get another one.
+            // While rings run the log is made larger first. Rings that stand are about to get
+            // another one.
             if self.backend.queues.iter().any(|queue| queue.vring.get_ref().get_queue().ready()) {
                 return Err(refused(error));
             }
@@ -212,14 +236,16 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
             return Err(Error::InvalidParam);
         }
         self.acked_features = features;
-        // SET_LOG_BASE comes before the feature that starts the log, and the log is over when the feature is taken back.
+        // SET_LOG_BASE comes before the feature that starts the log, and the log is over when the
+        // feature is taken back.
         if features & VhostUserVirtioFeatures::LOG_ALL.bits() == 0 {
             self.log = None;
         }
         self.apply_logs();
         for queue in &self.backend.queues {
             queue.vring.set_queue_event_idx(features & 1 << VIRTIO_RING_F_EVENT_IDX != 0);
-            // Without protocol features there is no message that enables rings ("Ring states" of the specification).
+            // Without protocol features there is no message that enables rings ("Ring states" of
+            // the specification).
             if features & VhostUserVirtioFeatures::PROTOCOL_FEATURES.bits() == 0 {
                 self.backend.enable_ring(queue, true);
             }
@@ -234,7 +260,8 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
         _postcopy_listening: Option<bool>,
     ) -> Result<Option<Vec<VhostUserMemoryRegionBase>>> {
         let pairs = regions.iter().zip(files).map(|(region, file)| self.region(region, file));
-        let (mapped, mappings): (Vec<_>, Vec<_>) = pairs.collect::<Result<Vec<_>>>()?.into_iter().unzip();
+        let (mapped, mappings): (Vec<_>, Vec<_>) =
+            pairs.collect::<Result<Vec<_>>>()?.into_iter().unzip();
         self.replace_memory(Self::memory_of(mapped)?)?;
         self.mappings = mappings;
         Ok(None)
@@ -242,7 +269,9 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
 
     fn set_vring_num(&mut self, index: u32, num: u32) -> Result<()> {
         let (index, queue) = self.queue(index)?;
-        let num = u16::try_from(num).ok().filter(|num| num.is_power_of_two() && *num <= VHOST_QUEUE_SIZE_MAX);
+        let num = u16::try_from(num)
+            .ok()
+            .filter(|num| num.is_power_of_two() && *num <= VHOST_QUEUE_SIZE_MAX);
         let num = num.ok_or(Error::InvalidParam)?;
         self.settle(index, queue)?;
         queue.vring.set_queue_size(num);
@@ -266,7 +295,8 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
             *used_in_log = logged.then_some(GuestAddress(log));
         }
         let (index, queue) = self.queue(index)?;
-        // A migration starts and ends the log of a ring that runs by this message; nothing else changes then.
+        // A migration starts and ends the log of a ring that runs by this message; nothing else
+        // changes then.
         if Self::runs_at(queue, (descriptor, available, used)) {
             self.apply_log(index, queue);
             return Ok(());
@@ -315,7 +345,8 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
         let (index, queue) = self.queue(u32::from(index))?;
         let again = copy(file.as_ref())?;
         queue.vring.set_call(file);
-        // For an answer whose interrupt was lost with a dead back end or sent to the old descriptor.
+        // For an answer whose interrupt was lost with a dead back end or sent to the old
+        // descriptor.
         if let Err(error) = queue.vring.signal_used_queue() {
             tracing::debug!(target: "controlpath", %error, "interrupt not sent");
         }
@@ -360,7 +391,12 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
         Ok(())
     }
 
-    fn get_config(&mut self, offset: u32, size: u32, _flags: VhostUserConfigFlags) -> Result<Vec<u8>> {
+    fn get_config(
+        &mut self,
+        offset: u32,
+        size: u32,
+        _flags: VhostUserConfigFlags,
+    ) -> Result<Vec<u8>> {
         self.backend.is_new.store(true, Ordering::Release);
         Ok(self.backend.config.read(&self.backend.device.info(), offset, size))
     }
@@ -369,13 +405,18 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
         self.backend.config.write(offset, buf).map_err(refused)
     }
 
-    fn get_inflight_fd(&mut self, inflight: &VhostUserInflight) -> Result<(VhostUserInflight, File)> {
+    fn get_inflight_fd(
+        &mut self,
+        inflight: &VhostUserInflight,
+    ) -> Result<(VhostUserInflight, File)> {
         self.backend.is_new.store(true, Ordering::Release);
-        InflightArea::create(inflight.num_queues, inflight.queue_size, self.backend.identity).map_err(refused)
+        InflightArea::create(inflight.num_queues, inflight.queue_size, self.backend.identity)
+            .map_err(refused)
     }
 
     fn set_inflight_fd(&mut self, inflight: &VhostUserInflight, file: File) -> Result<()> {
-        self.inflight = Some(InflightArea::map(inflight, file, self.backend.identity).map_err(refused)?);
+        self.inflight =
+            Some(InflightArea::map(inflight, file, self.backend.identity).map_err(refused)?);
         Ok(())
     }
 
@@ -401,7 +442,12 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
 
     fn remove_mem_region(&mut self, region: &VhostUserSingleMemoryRegion) -> Result<()> {
         let start = GuestAddress(region.guest_phys_addr);
-        let (memory, _) = self.backend.memory.memory().remove_region(start, region.memory_size).map_err(refused)?;
+        let (memory, _) = self
+            .backend
+            .memory
+            .memory()
+            .remove_region(start, region.memory_size)
+            .map_err(refused)?;
         self.replace_memory(memory)?;
         self.mappings.retain(|mapping| mapping.guest != region.guest_phys_addr);
         Ok(())

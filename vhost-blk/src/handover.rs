@@ -1,7 +1,9 @@
-//! The hand-over of a running daemon's work to a new one, without a reconnection of the front end: an upgrade that the guest does not see.
+//! The hand-over of a running daemon's work to a new one, without a reconnection of the front end:
+//! an upgrade that the guest does not see.
 //!
-//! The old daemon listens on a second socket beside its own, `PATH.sock.upgrade` (mode 0600; only its own user and root are let in). The new one makes everything
-//! ready first, which takes as long as it takes, and then the rings stand still for a moment:
+//! The old daemon listens on a second socket beside its own, `PATH.sock.upgrade` (mode 0600; only
+//! its own user and root are let in). The new one makes everything ready first, which takes as long
+//! as it takes, and then the rings stand still for a moment:
 //!
 //! ```text
 //!  new                                                   old
@@ -23,16 +25,22 @@
 //! ```
 //!
 //! Invariants:
-//! - Two processes never write the guest's memory or the volume: before `Accepted` the new one does neither, and after it the old one never again.
-//! - Until `Accepted` has come the old daemon can go on as if nothing had been, and does so if the new one dies, refuses or is late: its requests in flight go on at
-//!   the device all the time, only their answers are kept back while it stands still (`queue_phase.rs`).
-//! - After that it has given up, whatever becomes of the new one. Then the front end's reconnection is the way out, as after any death of a daemon.
-//! - What is in flight at that moment is in the front end's in-flight memory, and is run again by the new daemon under its own, higher attach epoch, as after a kill:
-//!   an old copy that is still on its way is fenced (docs/adr/0011-in-flight-requests.md). Where there is no in-flight memory the old daemon answers everything
-//!   first, or refuses.
-//! - At most one upgrade at a time. A message that is not understood is refused, and the old daemon goes on.
+//! - Two processes never write the guest's memory or the volume: before `Accepted` the new one does
+//!   neither, and after it the old one never again.
+//! - Until `Accepted` has come the old daemon can go on as if nothing had been, and does so if the
+//!   new one dies, refuses or is late: its requests in flight go on at the device all the time,
+//!   only their answers are kept back while it stands still (`queue_phase.rs`).
+//! - After that it has given up, whatever becomes of the new one. Then the front end's reconnection
+//!   is the way out, as after any death of a daemon.
+//! - What is in flight at that moment is in the front end's in-flight memory, and is run again by
+//!   the new daemon under its own, higher attach epoch, as after a kill: an old copy that is still
+//!   on its way is fenced (docs/adr/0011-in-flight-requests.md). Where there is no in-flight memory
+//!   the old daemon answers everything first, or refuses.
+//! - At most one upgrade at a time. A message that is not understood is refused, and the old daemon
+//!   goes on.
 //!
-//! Design and failures: docs/adr/0015-upgrade-without-reconnection.md. Deliberately absent: how the volume is attached (the caller's), and processes.
+//! Design and failures: docs/adr/0015-upgrade-without-reconnection.md. Deliberately absent: how the
+//! volume is attached (the caller's), and processes.
 
 pub(crate) mod doorman;
 mod exchange;
@@ -51,9 +59,11 @@ use std::path::{Path, PathBuf};
 /// What a daemon says and gives to the one that takes over from it, besides sockets and rings.
 #[derive(Debug)]
 pub struct HandOverTerms {
-    /// What is served, in words that are the same for every daemon that serves it in the same way: another one may not take over.
+    /// What is served, in words that are the same for every daemon that serves it in the same way:
+    /// another one may not take over.
     pub subject: String,
-    /// The id of the client that has the volume attached; told before the rings stop. 0: there is none.
+    /// The id of the client that has the volume attached; told before the rings stop. 0: there is
+    /// none.
     pub client: u64,
     /// The volume's number, which stays when it is renamed; told likewise. 0: there is none.
     pub volume: u64,
@@ -101,7 +111,13 @@ impl HandOverRefusal {
 
     fn of(code: u16) -> Self {
         let known = [
-            Self::Version, Self::Busy, Self::OtherSubject, Self::OtherShape, Self::FrontEndBusy, Self::InFlight, Self::Failed,
+            Self::Version,
+            Self::Busy,
+            Self::OtherSubject,
+            Self::OtherShape,
+            Self::FrontEndBusy,
+            Self::InFlight,
+            Self::Failed,
             Self::Attaching,
         ];
         known.into_iter().find(|refusal| refusal.code() == code).unwrap_or(Self::Unknown(code))
@@ -114,7 +130,9 @@ impl HandOverRefusal {
             Self::OtherSubject => "it serves something else, or with other options",
             Self::OtherShape => "it has another number of queues",
             Self::FrontEndBusy => "the hypervisor waits for an answer of it",
-            Self::InFlight => "requests in flight do not end, and the hypervisor keeps no in-flight memory",
+            Self::InFlight => {
+                "requests in flight do not end, and the hypervisor keeps no in-flight memory"
+            }
             Self::Failed => "it failed; see its log",
             Self::Attaching => "it is attaching the volume for a guest that has just arrived",
             Self::Unknown(_) => "it gives a reason that this version does not know",
@@ -135,7 +153,10 @@ pub enum HandOverError {
     #[error("the running daemon goes on: {0}")]
     Refused(HandOverRefusal),
     /// It speaks another version of the protocol.
-    #[error("the running daemon speaks version {theirs} of the hand-over protocol, this one {}", wire::VERSION)]
+    #[error(
+        "the running daemon speaks version {theirs} of the hand-over protocol, this one {}",
+        wire::VERSION
+    )]
     Version {
         /// Its version.
         theirs: u16,
@@ -169,7 +190,8 @@ pub enum HandOverError {
     /// This daemon cannot go on with what the front end has negotiated.
     #[error("go on with the hypervisor's connection")]
     FrontEnd(#[source] vhost::vhost_user::Error),
-    /// Its rings stand, and it did not say that it has ended its IO: it may have, so it must not be waited for.
+    /// Its rings stand, and it did not say that it has ended its IO: it may have, so it must not be
+    /// waited for.
     #[error("the running daemon did not let go; whether it goes on is unknown")]
     NoGo(#[source] wire::WireError),
     /// A system call of this process.
@@ -197,7 +219,9 @@ pub(crate) fn socket_beside(socket: &Path) -> PathBuf {
 /// The user of the other side, if it is neither ours nor root.
 fn stranger(stream: &UnixStream) -> io::Result<Option<u32>> {
     let uid = rustix::net::sockopt::socket_peercred(stream)?.uid;
-    Ok(Some(uid).filter(|uid| *uid != geteuid() && !uid.is_root()).map(rustix::process::Uid::as_raw))
+    Ok(Some(uid)
+        .filter(|uid| *uid != geteuid() && !uid.is_root())
+        .map(rustix::process::Uid::as_raw))
 }
 
 #[cfg(test)]

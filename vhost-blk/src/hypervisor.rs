@@ -1,7 +1,7 @@
 //! What to tell QEMU so that it uses a socket of ours; `libvirt.rs` is the same for libvirt.
 //!
-//! Called by the CLI. Pure functions; nothing is run or read. The guest needs memory that is shared with the daemon, and
-//! reconnects by itself when the daemon restarts.
+//! Called by the CLI. Pure functions; nothing is run or read. The guest needs memory that is shared
+//! with the daemon, and reconnects by itself when the daemon restarts.
 
 use std::path::Path;
 
@@ -59,13 +59,20 @@ mod tests {
 
     #[test]
     fn commas_in_paths_are_escaped() {
-        let options =
-            QemuOptions { memory_mib: 512, num_queues: 2, queue_size: 128, reconnect: QemuReconnect::Milliseconds };
+        let options = QemuOptions {
+            memory_mib: 512,
+            num_queues: 2,
+            queue_size: 128,
+            reconnect: QemuReconnect::Milliseconds,
+        };
         let args = qemu_args(Path::new("/tmp/a,b"), &options);
         assert_eq!(args[1], "memory-backend-memfd,id=ogee-mem,size=512M,share=on");
         assert_eq!(args[5], "socket,id=ogee-disk0,path=/tmp/a,,b,reconnect-ms=200");
         assert!(args[7].contains("num-queues=2,queue-size=128"));
-        let old = qemu_args(Path::new("/s"), &QemuOptions { reconnect: QemuReconnect::Seconds, ..options });
+        let old = qemu_args(
+            Path::new("/s"),
+            &QemuOptions { reconnect: QemuReconnect::Seconds, ..options },
+        );
         assert_eq!(old[5], "socket,id=ogee-disk0,path=/s,reconnect=1");
     }
 }

@@ -1,9 +1,10 @@
 //! What a guest was served, so that it never goes on with something else.
 //!
-//! Part of the configuration of a server; `inflight.rs` keeps it in the memory that a front end brings back after its
-//! daemon has died or was restarted. Such a guest has pages in its cache and requests in flight. If another volume is
-//! served by now, or the volume was rolled back or written by somebody else, they would destroy it. A guest that starts
-//! or is reset has none of that, and brings new memory.
+//! Part of the configuration of a server; `inflight.rs` keeps it in the memory that a front end
+//! brings back after its daemon has died or was restarted. Such a guest has pages in its cache and
+//! requests in flight. If another volume is served by now, or the volume was rolled back or written
+//! by somebody else, they would destroy it. A guest that starts or is reset has none of that, and
+//! brings new memory.
 
 /// Bits of a stamp that hold the layer's number. Numbers are given out one by one.
 const LAYER_BITS: u32 = 40;
@@ -13,11 +14,12 @@ const ATTACHES: u64 = (1 << (u64::BITS - LAYER_BITS)) - 1;
 /// See the module.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Identity {
-    /// The number of the layer that the guest writes or reads: no other volume ever has it, and a rollback begins a new
-    /// one. 0: none.
+    /// The number of the layer that the guest writes or reads: no other volume ever has it, and a
+    /// rollback begins a new one. 0: none.
     pub layer: u64,
-    /// The first and the last attach (their epochs) between which nobody else wrote the volume. A guest that was last
-    /// served under an earlier one is refused. `None`: not known, and not checked.
+    /// The first and the last attach (their epochs) between which nobody else wrote the volume. A
+    /// guest that was last served under an earlier one is refused. `None`: not known, and not
+    /// checked.
     pub attaches: Option<(u64, u64)>,
 }
 
@@ -54,7 +56,9 @@ impl Identity {
         if theirs != 0 && ours != 0 && theirs != ours {
             return Err(Mismatch::Layer);
         }
-        let (attach, Some((first, last))) = (stamp >> LAYER_BITS, self.attaches) else { return Ok(()) };
+        let (attach, Some((first, last))) = (stamp >> LAYER_BITS, self.attaches) else {
+            return Ok(());
+        };
         if attach == 0 {
             return Ok(());
         }
@@ -87,6 +91,9 @@ mod tests {
         assert_eq!(served(7, 6, 6).check(0), Ok(()), "an older daemon said nothing");
         let wraps = ATTACHES - 1;
         assert_eq!(served(7, wraps, wraps + 3).check(served(7, wraps, wraps + 2).stamp()), Ok(()));
-        assert_eq!(served(7, wraps + 1, wraps + 3).check(served(7, wraps, wraps).stamp()), Err(Mismatch::Written));
+        assert_eq!(
+            served(7, wraps + 1, wraps + 3).check(served(7, wraps, wraps).stamp()),
+            Err(Mismatch::Written)
+        );
     }
 }

@@ -1,12 +1,14 @@
-//! The shared memory in which a back end notes which requests it has taken and not yet answered (vhost-user
-//! specification, "Inflight I/O tracking", split virtqueue). The front end keeps it while the back end is dead.
+//! The shared memory in which a back end notes which requests it has taken and not yet answered
+//! (vhost-user specification, "Inflight I/O tracking", split virtqueue). The front end keeps it
+//! while the back end is dead.
 //!
 //! Called by the protocol handler (create, map) and by the loop of each queue (everything else).
 //!
-//! **The front end says how large the memory is, the driver how large the ring is, and neither knows of the other.** QEMU
-//! asks for memory of `queue-size` entries before any driver runs, and some versions then offer drivers 1,024 whatever
-//! `queue-size` says. So a ring may have more entries than its record. The record then limits how many requests are in
-//! flight at a time ([`QueueRecord::entries`]), and each entry says which chain it notes.
+//! **The front end says how large the memory is, the driver how large the ring is, and neither
+//! knows of the other.** QEMU asks for memory of `queue-size` entries before any driver runs, and
+//! some versions then offer drivers 1,024 whatever `queue-size` says. So a ring may have more
+//! entries than its record. The record then limits how many requests are in flight at a time
+//! ([`QueueRecord::entries`]), and each entry says which chain it notes.
 //!
 //! One record per queue:
 //!
@@ -20,19 +22,24 @@
 //! | 16 + 16 n | inflight (u8), 1 byte free, head (u16, version 2), 2 bytes free, next (u16), counter (u64) | entry n |
 //!
 //! Invariants:
-//! - A chain is noted before its request runs, in the order of the available ring. So "used index plus entries noted" is
-//!   how far the dead back end had got in the available ring, and chains that it had read but not noted were not run.
-//! - Chains are answered one at a time: `next` and `last_batch_head`, used ring, `inflight = 0`, `used_idx`. A back end
-//!   that dies between the second and the third step leaves `used_idx` behind the used ring; [`QueueRecord::recover`]
-//!   then clears the one entry that is answered already.
-//! - Version 1, the specification's, is used whenever the ring fits into the record, so that daemons which know nothing
-//!   else can go on with it. Version 2 is used for longer rings alone. A driver cannot change its ring without a reset,
-//!   after which nothing is in flight: so notes of the other version are void, and [`QueueRecord::recover`] drops them.
-//! - Memory of a guest that may not go on with what is served is refused. Older daemons leave the stamp alone.
-//! - Each store is a release: who sees a later one sees the earlier ones. A killed process cannot undo any of them.
-//! - The memory is only mapped when its file cannot shrink (sealed), so reading it never raises SIGBUS. What is in it is
-//!   not believed: entries are below `desc_num`, heads are of the ring, and a list in it is followed for at most `desc_num`
-//!   steps.
+//! - A chain is noted before its request runs, in the order of the available ring. So "used index
+//!   plus entries noted" is how far the dead back end had got in the available ring, and chains
+//!   that it had read but not noted were not run.
+//! - Chains are answered one at a time: `next` and `last_batch_head`, used ring, `inflight = 0`,
+//!   `used_idx`. A back end that dies between the second and the third step leaves `used_idx`
+//!   behind the used ring; [`QueueRecord::recover`] then clears the one entry that is answered
+//!   already.
+//! - Version 1, the specification's, is used whenever the ring fits into the record, so that
+//!   daemons which know nothing else can go on with it. Version 2 is used for longer rings alone. A
+//!   driver cannot change its ring without a reset, after which nothing is in flight: so notes of
+//!   the other version are void, and [`QueueRecord::recover`] drops them.
+//! - Memory of a guest that may not go on with what is served is refused. Older daemons leave the
+//!   stamp alone.
+//! - Each store is a release: who sees a later one sees the earlier ones. A killed process cannot
+//!   undo any of them.
+//! - The memory is only mapped when its file cannot shrink (sealed), so reading it never raises
+//!   SIGBUS. What is in it is not believed: entries are below `desc_num`, heads are of the ring,
+//!   and a list in it is followed for at most `desc_num` steps.
 
 mod slots;
 
@@ -72,7 +79,9 @@ const COUNTER_AT: usize = 8;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum InflightError {
     /// Numbers that this back end cannot have.
-    #[error("in-flight memory for {num_queues} queues of {queue_size} entries: at most {VHOST_QUEUES_MAX} of {VHOST_QUEUE_SIZE_MAX}")]
+    #[error(
+        "in-flight memory for {num_queues} queues of {queue_size} entries: at most {VHOST_QUEUES_MAX} of {VHOST_QUEUE_SIZE_MAX}"
+    )]
     Shape { num_queues: u16, queue_size: u16 },
     /// Less room than its records need.
     #[error("in-flight memory of {mmap_size} bytes: its records need {needed}")]
@@ -84,7 +93,9 @@ pub(crate) enum InflightError {
     #[error("in-flight memory of {mmap_size} bytes at {mmap_offset}: its file has {file_len}")]
     Short { mmap_offset: u64, mmap_size: u64, file_len: u64 },
     /// Another layout.
-    #[error("in-flight memory has a queue of version {version} and {desc_num} entries beside one of {entries}")]
+    #[error(
+        "in-flight memory has a queue of version {version} and {desc_num} entries beside one of {entries}"
+    )]
     Layout { version: u16, desc_num: u16, entries: u16 },
     /// The guest comes back to something else than it left.
     #[error(transparent)]
@@ -120,8 +131,9 @@ pub(crate) struct InflightArea {
 }
 
 impl InflightArea {
-    /// New memory, all idle, for the front end to keep: the answer to GET_INFLIGHT_FD. It has the shape that was asked for,
-    /// since QEMU says that one at SET_INFLIGHT_FD whatever it was answered.
+    /// New memory, all idle, for the front end to keep: the answer to GET_INFLIGHT_FD. It has the
+    /// shape that was asked for, since QEMU says that one at SET_INFLIGHT_FD whatever it was
+    /// answered.
     ///
     /// # Errors
     /// Numbers out of range, or no memory or file descriptor.
@@ -134,25 +146,34 @@ impl InflightArea {
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
         let file = File::from(memfd_create("ogee-inflight", flags).map_err(failed("create"))?);
         file.set_len(bytes as u64).map_err(|source| InflightError::Io { verb: "size", source })?;
-        fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL).map_err(failed("seal"))?;
+        fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)
+            .map_err(failed("seal"))?;
         let message = VhostUserInflight::new(bytes as u64, 0, num_queues, queue_size);
-        let copy = file.try_clone().map_err(|source| InflightError::Io { verb: "duplicate", source })?;
+        let copy =
+            file.try_clone().map_err(|source| InflightError::Io { verb: "duplicate", source })?;
         Self::map(&message, copy, identity)?;
         Ok((message, file))
     }
 
-    /// Memory that the front end kept, perhaps from another process: SET_INFLIGHT_FD. What the memory says of its records
-    /// counts, not the queue size of the message; that one is only believed of memory that no back end has set up.
+    /// Memory that the front end kept, perhaps from another process: SET_INFLIGHT_FD. What the
+    /// memory says of its records counts, not the queue size of the message; that one is only
+    /// believed of memory that no back end has set up.
     ///
     /// # Errors
-    /// It is not what a back end makes, is of a guest that may not go on with `identity`, or cannot be mapped.
-    pub(crate) fn map(message: &VhostUserInflight, file: File, identity: Identity) -> Result<Self, InflightError> {
+    /// It is not what a back end makes, is of a guest that may not go on with `identity`, or cannot
+    /// be mapped.
+    pub(crate) fn map(
+        message: &VhostUserInflight,
+        file: File,
+        identity: Identity,
+    ) -> Result<Self, InflightError> {
         let VhostUserInflight { mmap_size, mmap_offset, num_queues, queue_size } = *message;
         if !fcntl_get_seals(&file).map_err(failed("check seals of"))?.contains(SealFlags::SHRINK) {
             return Err(InflightError::NotSealed);
         }
         // Mapping checks nothing of this, and access behind the end raises SIGBUS.
-        let file_len = file.metadata().map_err(|source| InflightError::Io { verb: "measure", source })?.len();
+        let file_len =
+            file.metadata().map_err(|source| InflightError::Io { verb: "measure", source })?.len();
         if mmap_offset.checked_add(mmap_size).is_none_or(|end| end > file_len) {
             return Err(InflightError::Short { mmap_offset, mmap_size, file_len });
         }
@@ -167,13 +188,16 @@ impl InflightArea {
             return Err(InflightError::Size { mmap_size, needed });
         }
         let mapping = MmapRegion::from_file(FileOffset::new(file, mmap_offset), needed);
-        let area = Self { mapping: Arc::new(mapping.map_err(InflightError::Map)?), num_queues, entries };
+        let area =
+            Self { mapping: Arc::new(mapping.map_err(InflightError::Map)?), num_queues, entries };
         (0..num_queues).try_for_each(|index| area.record_at(index).check(identity))?;
         Ok(area)
     }
 
     fn bytes(num_queues: u16, entries: u16) -> Result<usize, InflightError> {
-        if !(1..=VHOST_QUEUES_MAX).contains(&num_queues) || !(1..=VHOST_QUEUE_SIZE_MAX).contains(&entries) {
+        if !(1..=VHOST_QUEUES_MAX).contains(&num_queues)
+            || !(1..=VHOST_QUEUE_SIZE_MAX).contains(&entries)
+        {
             return Err(InflightError::Shape { num_queues, queue_size: entries });
         }
         Ok(usize::from(num_queues) * record_bytes(entries))
@@ -181,18 +205,35 @@ impl InflightArea {
 
     fn record_at(&self, index: u16) -> QueueRecord {
         let at = usize::from(index) * record_bytes(self.entries);
-        QueueRecord { mapping: Arc::clone(&self.mapping), at, entries: self.entries, counter: 0, slots: None }
+        QueueRecord {
+            mapping: Arc::clone(&self.mapping),
+            at,
+            entries: self.entries,
+            counter: 0,
+            slots: None,
+        }
     }
 
     /// What it is and its file, for another process.
     pub(crate) fn source(&self) -> Option<(VhostUserInflight, &File)> {
         let at = self.mapping.file_offset()?;
-        Some((VhostUserInflight::new(self.mapping.size() as u64, at.start(), self.num_queues, self.entries), at.file()))
+        Some((
+            VhostUserInflight::new(
+                self.mapping.size() as u64,
+                at.start(),
+                self.num_queues,
+                self.entries,
+            ),
+            at.file(),
+        ))
     }
 
     /// The record of one queue; `None` if the memory was made for fewer.
     pub(crate) fn record(&self, index: usize) -> Option<QueueRecord> {
-        u16::try_from(index).ok().filter(|index| *index < self.num_queues).map(|index| self.record_at(index))
+        u16::try_from(index)
+            .ok()
+            .filter(|index| *index < self.num_queues)
+            .map(|index| self.record_at(index))
     }
 }
 
@@ -233,9 +274,9 @@ impl QueueRecord {
         }
     }
 
-    /// What a back end before this one left of a ring of `ring_size` entries whose used ring stands at `used_idx`: the heads
-    /// to be submitted again, in the order in which they were taken. Afterwards the record is in step with the ring; a
-    /// second call gives the same.
+    /// What a back end before this one left of a ring of `ring_size` entries whose used ring stands
+    /// at `used_idx`: the heads to be submitted again, in the order in which they were taken.
+    /// Afterwards the record is in step with the ring; a second call gives the same.
     pub(crate) fn recover(&mut self, used_idx: u16, ring_size: u16) -> Vec<u16> {
         let version = if ring_size > self.entries { BY_SLOT } else { BY_HEAD };
         if self.load::<u16>(VERSION_AT) != version {
@@ -263,7 +304,10 @@ impl QueueRecord {
         }
         let mut slots = Slots::new(ring_size);
         // The lowest is claimed first, so that little memory is touched.
-        (0..self.entries).rev().filter(|entry| !self.is_noted(*entry)).for_each(|entry| slots.free(entry));
+        (0..self.entries)
+            .rev()
+            .filter(|entry| !self.is_noted(*entry))
+            .for_each(|entry| slots.free(entry));
         let mut heads = Vec::new();
         for entry in entries {
             let head = self.load(self.entry(entry) + HEAD_AT);
@@ -278,7 +322,8 @@ impl QueueRecord {
         heads
     }
 
-    /// Notes that a chain was taken; before its request runs. A head that no ring has is left out: it cannot be answered.
+    /// Notes that a chain was taken; before its request runs. A head that no ring has is left out:
+    /// it cannot be answered.
     pub(crate) fn taken(&mut self, head: u16) {
         let entry = match &mut self.slots {
             Some(slots) => slots.claim(head),

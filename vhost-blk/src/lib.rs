@@ -1,6 +1,8 @@
-//! A vhost-user-blk back end: serves a `BlockDevice` of the client SDK to a hypervisor over a UNIX socket.
+//! A vhost-user-blk back end: serves a `BlockDevice` of the client SDK to a hypervisor over a UNIX
+//! socket.
 //!
-//! Called by the CLI's `vhost-blk` command. It knows virtio and vhost-user, but no chunk, copyset or Raft. Where to read:
+//! Called by the CLI's `vhost-blk` command. It knows virtio and vhost-user, but no chunk, copyset
+//! or Raft. Where to read:
 //!
 //! | file | what |
 //! | --- | --- |
@@ -22,10 +24,11 @@
 //! | `stats.rs` | counters |
 //! | `hypervisor.rs`, `libvirt.rs` | what QEMU and libvirt have to be told |
 //!
-//! Invariants across them: a guest's bytes never make the daemon panic, wait forever or allocate without bound; a failed
-//! IO is a status for one request and never ends a queue; a request is answered after the device completed it, never
-//! before; a request in flight at the death of the daemon is run by the next one, one that was answered is not.
-//! Deliberately absent: post-copy migration, packed rings.
+//! Invariants across them: a guest's bytes never make the daemon panic, wait forever or allocate
+//! without bound; a failed IO is a status for one request and never ends a queue; a request is
+//! answered after the device completed it, never before; a request in flight at the death of the
+//! daemon is run by the next one, one that was answered is not. Deliberately absent: post-copy
+//! migration, packed rings.
 //!
 //! Legacy drivers (virtio 0.9) are served: QEMU's virtio-mmio is legacy by default. They use the
 //! guest's byte order. A front end whose guest has another order than the host must say so by
@@ -59,13 +62,14 @@ pub use handover::state::EstateError;
 pub use handover::taker::{Prepared, TakenOver, Upgrade};
 pub use handover::wire::WireError;
 pub use handover::{HandOverError, HandOverRefusal, HandOverTerms};
-pub use identity::Identity;
 pub use hypervisor::{QemuOptions, QemuReconnect, qemu_args};
+pub use identity::Identity;
 pub use libvirt::{LIBVIRT_MEMORY_BACKING, LibvirtDisk, LibvirtDomain, LibvirtError, VirtType};
+pub use ogee_proto::unix_socket::{SOCKET_PATH_BYTES_MAX, SocketError};
 pub use request::{ByteRange, ID_BYTES, Operation, Parsed, Refusal, Request, Status, parse};
 pub use server::{
-    NUM_QUEUES_DEFAULT, QUEUE_SIZE_DEFAULT, ServeEnd, ServeError, VhostBlkConfig, VhostBlkServer, VhostBlkSocket, serve,
+    NUM_QUEUES_DEFAULT, QUEUE_SIZE_DEFAULT, ServeEnd, ServeError, VhostBlkConfig, VhostBlkServer,
+    VhostBlkSocket, serve,
 };
-pub use stop::StopHandle;
-pub use ogee_proto::unix_socket::{SOCKET_PATH_BYTES_MAX, SocketError};
 pub use stats::{KindCounts, RequestKind, VhostBlkStats};
+pub use stop::StopHandle;

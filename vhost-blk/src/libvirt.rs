@@ -1,9 +1,12 @@
-//! What libvirt has to be told of a socket of ours: a `<disk>` element, the memory it needs, or a whole domain.
+//! What libvirt has to be told of a socket of ours: a `<disk>` element, the memory it needs, or a
+//! whole domain.
 //!
-//! Called by the CLI. Pure functions; nothing is run or read. Invariants: what is printed is well-formed whatever the names are (a
-//! path that XML cannot hold is refused), passes libvirt's schema, and has all that the disk depends on: memory that is shared
-//! with the daemon, a connection that is made again when the daemon restarts, and in a whole domain free PCI ports for disks
-//! that are plugged in later. libvirt refuses cache, serial, readonly and most other settings on a vhostuser disk: they come from the daemon.
+//! Called by the CLI. Pure functions; nothing is run or read. Invariants: what is printed is
+//! well-formed whatever the names are (a path that XML cannot hold is refused), passes libvirt's
+//! schema, and has all that the disk depends on: memory that is shared with the daemon, a
+//! connection that is made again when the daemon restarts, and in a whole domain free PCI ports for
+//! disks that are plugged in later. libvirt refuses cache, serial, readonly and most other settings
+//! on a vhostuser disk: they come from the daemon.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -11,7 +14,8 @@ use std::path::{Path, PathBuf};
 /// What a domain needs besides the disk: memory that the daemon can map.
 pub const LIBVIRT_MEMORY_BACKING: &str =
     "<memoryBacking>\n  <source type='memfd'/>\n  <access mode='shared'/>\n</memoryBacking>\n";
-/// PCI Express ports of a whole domain. A disk takes one, the memory balloon another; the rest is for plugging in.
+/// PCI Express ports of a whole domain. A disk takes one, the memory balloon another; the rest is
+/// for plugging in.
 const ROOT_PORTS: u32 = 8;
 /// Letters of a target behind `vd`: libvirt counts on to `vdzzz`.
 const TARGET_LETTERS_MAX: usize = 3;
@@ -49,29 +53,35 @@ pub struct LibvirtDisk {
 }
 
 impl LibvirtDisk {
-    /// A disk on `socket` with at most as many `queues` as the daemon offers; `vda`, not for booting.
+    /// A disk on `socket` with at most as many `queues` as the daemon offers; `vda`, not for
+    /// booting.
     ///
     /// # Errors
     /// [`LibvirtError::SocketPath`].
     pub fn new(socket: &Path, queues: u16) -> Result<Self, LibvirtError> {
         let text = socket.to_str().filter(|text| text.chars().all(is_xml));
-        let socket = text.ok_or_else(|| LibvirtError::SocketPath { path: socket.to_owned() })?.to_owned();
+        let socket =
+            text.ok_or_else(|| LibvirtError::SocketPath { path: socket.to_owned() })?.to_owned();
         Ok(Self { socket, queues, target: "vda".to_owned(), boot_order: None })
     }
 
-    /// With another target, `vda` to `vdzzz`: unique in the domain. What the guest calls the disk is its own affair.
+    /// With another target, `vda` to `vdzzz`: unique in the domain. What the guest calls the disk
+    /// is its own affair.
     ///
     /// # Errors
     /// [`LibvirtError::Target`].
     pub fn with_target(self, target: &str) -> Result<Self, LibvirtError> {
         let letters = target.strip_prefix("vd").unwrap_or_default();
-        if !(1..=TARGET_LETTERS_MAX).contains(&letters.len()) || !letters.bytes().all(|b| b.is_ascii_lowercase()) {
+        if !(1..=TARGET_LETTERS_MAX).contains(&letters.len())
+            || !letters.bytes().all(|b| b.is_ascii_lowercase())
+        {
             return Err(LibvirtError::Target { target: target.to_owned() });
         }
         Ok(Self { target: target.to_owned(), ..self })
     }
 
-    /// With a place in the order of booting, from 1. libvirt refuses it in a domain that has `<boot dev=.../>` in its `<os>`.
+    /// With a place in the order of booting, from 1. libvirt refuses it in a domain that has
+    /// `<boot dev=.../>` in its `<os>`.
     #[must_use]
     pub fn with_boot_order(self, order: u16) -> Self {
         Self { boot_order: Some(order), ..self }
@@ -128,7 +138,13 @@ impl LibvirtDomain {
         if name.trim().is_empty() || name.contains(bad) {
             return Err(LibvirtError::DomainName { name: name.to_owned() });
         }
-        Ok(Self { name: name.to_owned(), memory_kib: 1 << 20, vcpus: 2, virt_type: VirtType::Kvm, disk })
+        Ok(Self {
+            name: name.to_owned(),
+            memory_kib: 1 << 20,
+            vcpus: 2,
+            virt_type: VirtType::Kvm,
+            disk,
+        })
     }
 
     /// The element, as `virsh define` takes it.
@@ -177,7 +193,8 @@ fn is_xml(c: char) -> bool {
     matches!(c, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{1_0000}'..)
 }
 
-/// `text` as content or between quotes of either kind. Line ends and tabs would be read as blanks between quotes.
+/// `text` as content or between quotes of either kind. Line ends and tabs would be read as blanks
+/// between quotes.
 fn escaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
@@ -269,7 +286,10 @@ mod tests {
 
         let good = disk("/s").unwrap();
         for bad in ["", "vd", "sda", "vdA", "vd1", "vdaaaa", "vda'/>", "xvda"] {
-            assert!(matches!(good.clone().with_target(bad), Err(LibvirtError::Target { .. })), "{bad:?}");
+            assert!(
+                matches!(good.clone().with_target(bad), Err(LibvirtError::Target { .. })),
+                "{bad:?}"
+            );
         }
         for bad in ["", " ", "a/b", "a\nb", "a\u{0}"] {
             let refused = LibvirtDomain::new(bad, good.clone());

@@ -1,6 +1,7 @@
 //! A place between two messages of the front end, where the protocol thread can be held.
 //!
-//! Used by a hand-over: while the thread is parked no message of the front end is begun, none is half read, and the handler belongs to whoever parked it.
+//! Used by a hand-over: while the thread is parked no message of the front end is begun, none is
+//! half read, and the handler belongs to whoever parked it.
 //!
 //! ```text
 //!             ask                  seen by the thread              release
@@ -9,13 +10,16 @@
 //!      └───────────────┘                                 └───────► Left
 //! ```
 //!
-//! Invariants: only one thread parks; a thread that has ended is never parked; what the front end sends meanwhile waits in the socket.
+//! Invariants: only one thread parks; a thread that has ended is never parked; what the front end
+//! sends meanwhile waits in the socket.
 
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use vmm_sys_util::event::{EventConsumer, EventFlag, EventNotifier, new_event_consumer_and_notifier};
+use vmm_sys_util::event::{
+    EventConsumer, EventFlag, EventNotifier, new_event_consumer_and_notifier,
+};
 use vmm_sys_util::poll::PollContext;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -146,7 +150,8 @@ mod tests {
         let parking = Parking::new().unwrap();
         assert!(!parking.park(Duration::from_millis(1)), "there is no thread");
         std::thread::scope(|scope| {
-            let thread = scope.spawn(|| (parking.next(&ours).unwrap(), parking.next(&ours).unwrap()));
+            let thread =
+                scope.spawn(|| (parking.next(&ours).unwrap(), parking.next(&ours).unwrap()));
             assert!(parking.park(LIMIT));
             theirs.write_all(b"message").unwrap();
             assert!(!thread.is_finished());

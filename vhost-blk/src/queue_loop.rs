@@ -1,23 +1,30 @@
-//! The loop of one virtqueue: takes chains, runs them against the device, answers them. One thread per queue.
+//! The loop of one virtqueue: takes chains, runs them against the device, answers them. One thread
+//! per queue.
 //!
-//! Called by the queue's thread when its ring starts; returns when the ring stops. While the ring runs the thread polls the
-//! kick, the requests in flight and the device's sockets in one tokio runtime, so a request stays on the thread that
-//! received it and the device's connections are looked after even when the guest is idle.
+//! Called by the queue's thread when its ring starts; returns when the ring stops. While the ring
+//! runs the thread polls the kick, the requests in flight and the device's sockets in one tokio
+//! runtime, so a request stays on the thread that received it and the device's connections are
+//! looked after even when the guest is idle.
 //!
 //! Invariants:
-//! - The kick eventfd is never read, only its edges are watched. The ring is looked at before the first wait, so a kick that
-//!   a dead back end swallowed is not missed; and the driver is interrupted once at the start, for an answer whose
-//!   interrupt a dead back end did not send.
-//! - What a turn writes into guest memory is marked in the dirty log of that turn, if there is one (`queue_phase.rs`).
-//! - A chain is noted in the in-flight record, if there is one, before it is parsed, and the note goes when it is answered.
-//! - What a dead back end left is begun, in its order, before anything new is taken; a request that overlaps one of those
-//!   begun before waits for it.
-//! - The lock of the ring is held for taking and for answering a batch, never across an await or a copy of payload.
-//! - A chain that was taken is answered exactly once, unless the phase says that guest memory belongs to somebody else.
-//! - From a turn that begins in phase `Holding` to the next one guest memory is not written, and no request is begun.
-//! - In flight are at most as many chains as the ring has entries, as the in-flight record can note (it may have fewer), and
-//!   [`VHOST_QUEUE_REQUESTS_MAX`]; and [`VHOST_QUEUE_BYTES_MAX`] bytes of payload plus one request. The rest waits in the
-//!   ring.
+//! - The kick eventfd is never read, only its edges are watched. The ring is looked at before the
+//!   first wait, so a kick that a dead back end swallowed is not missed; and the driver is
+//!   interrupted once at the start, for an answer whose interrupt a dead back end did not send.
+//! - What a turn writes into guest memory is marked in the dirty log of that turn, if there is one
+//!   (`queue_phase.rs`).
+//! - A chain is noted in the in-flight record, if there is one, before it is parsed, and the note
+//!   goes when it is answered.
+//! - What a dead back end left is begun, in its order, before anything new is taken; a request that
+//!   overlaps one of those begun before waits for it.
+//! - The lock of the ring is held for taking and for answering a batch, never across an await or a
+//!   copy of payload.
+//! - A chain that was taken is answered exactly once, unless the phase says that guest memory
+//!   belongs to somebody else.
+//! - From a turn that begins in phase `Holding` to the next one guest memory is not written, and no
+//!   request is begun.
+//! - In flight are at most as many chains as the ring has entries, as the in-flight record can note
+//!   (it may have fewer), and [`VHOST_QUEUE_REQUESTS_MAX`]; and [`VHOST_QUEUE_BYTES_MAX`] bytes of
+//!   payload plus one request. The rest waits in the ring.
 
 use crate::execute::{Finished, execute};
 use crate::inflight::QueueRecord;
@@ -52,7 +59,8 @@ pub(crate) type Taken = (Chain, Arc<GuestMemoryMmap>);
 /// Why the ring gives no further chains.
 #[derive(Debug, thiserror::Error)]
 enum RingError {
-    /// The driver's index runs ahead by more than the ring has entries, or the ring is not in guest memory.
+    /// The driver's index runs ahead by more than the ring has entries, or the ring is not in guest
+    /// memory.
     #[error("read available ring")]
     Queue(#[source] virtio_queue::Error),
     /// An entry that is announced cannot be read.
@@ -105,17 +113,25 @@ pub(crate) fn started_kick(vring: &Vring) -> std::io::Result<Option<EventConsume
 }
 
 /// Watches the edges of a kick.
-#[expect(deprecated, reason = "the successor wants `AsFd`, which `EventConsumer` lacks; it owns its descriptor, so the call is sound")]
+#[expect(
+    deprecated,
+    reason = "the successor wants `AsFd`, which `EventConsumer` lacks; it owns its descriptor, so the call is sound"
+)]
 fn watch(kick: EventConsumer) -> std::io::Result<AsyncFd<EventConsumer>> {
     AsyncFd::with_interest(kick, Interest::READABLE)
 }
 
 impl<D: BlockDevice> QueueLoop<'_, D> {
-    /// Runs until the ring stops and nothing is in flight; `again` are the chains to be run before new ones.
+    /// Runs until the ring stops and nothing is in flight; `again` are the chains to be run before
+    /// new ones.
     ///
     /// # Errors
     /// The kick cannot be watched; nothing was taken then.
-    pub(crate) async fn run(&self, kick: EventConsumer, mut again: VecDeque<Taken>) -> std::io::Result<()> {
+    pub(crate) async fn run(
+        &self,
+        kick: EventConsumer,
+        mut again: VecDeque<Taken>,
+    ) -> std::io::Result<()> {
         let kick = watch(kick)?;
         self.interrupt();
         let mut changed = std::pin::pin!(self.phase.changed());
@@ -131,7 +147,10 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
             match phase {
                 Phase::Abandoning => return Ok(()),
                 Phase::Holding => {
-                    poll_fn(|cx| Self::poll_held(cx, changed.as_mut(), &mut in_flight, &mut finished)).await;
+                    poll_fn(|cx| {
+                        Self::poll_held(cx, changed.as_mut(), &mut in_flight, &mut finished)
+                    })
+                    .await;
                     if changed.as_mut().enable() {
                         changed.set(self.phase.changed());
                     }
@@ -171,12 +190,16 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
                 if stopped && in_flight.is_empty() && waiting.is_empty() && again.is_empty() {
                     return Ok(());
                 }
-                poll_fn(|cx| Self::poll_turn(cx, &kick, changed.as_mut(), &mut in_flight, &mut finished)).await;
+                poll_fn(|cx| {
+                    Self::poll_turn(cx, &kick, changed.as_mut(), &mut in_flight, &mut finished)
+                })
+                .await;
                 if changed.as_mut().enable() {
                     changed.set(self.phase.changed());
                 }
             }
-            payload_bytes -= finished.iter().map(|done: &Finished| done.payload_bytes).sum::<usize>();
+            payload_bytes -=
+                finished.iter().map(|done: &Finished| done.payload_bytes).sum::<usize>();
             self.answer(&mut finished);
         }
     }
@@ -268,7 +291,8 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
             if !ring.enable_notification().map_err(RingError::Queue)? {
                 return Ok(RingState::Open);
             }
-            // The driver may have published its entry after the ring was read, so only an entry that was promised before is missed.
+            // The driver may have published its entry after the ring was read, so only an entry
+            // that was promised before is missed.
             if promised && waiting.len() == before {
                 return Err(RingError::Entry { next_avail: ring.get_queue().next_avail() });
             }
@@ -279,7 +303,9 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
     /// Parses a chain.
     fn begin(&self, chain: Chain, memory: &Arc<GuestMemoryMmap>) -> Begun {
         let head = chain.head_index();
-        let refuse = |reply, status| Begun::Answer(Finished::refused(head, Arc::clone(memory), reply, status));
+        let refuse = |reply, status| {
+            Begun::Answer(Finished::refused(head, Arc::clone(memory), reply, status))
+        };
         match parse(chain) {
             Parsed::Request(request) => Begun::Run(head, request),
             Parsed::Refused { reply, refusal } => {
@@ -298,17 +324,21 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
         tracing::debug!(target: "datapath", queue = self.index, %refusal, "chain refused");
     }
 
-    /// Answers a batch: replies first, then the used ring under its lock, then at most one interrupt.
+    /// Answers a batch: replies first, then the used ring under its lock, then at most one
+    /// interrupt.
     fn answer(&self, finished: &mut Vec<Finished>) {
         let phase = self.phase.get();
         // Whoever has set `Holding` waits until this turn is over.
-        if finished.is_empty() || !matches!(phase, Phase::Running | Phase::Draining | Phase::Holding) {
+        if finished.is_empty()
+            || !matches!(phase, Phase::Running | Phase::Draining | Phase::Holding)
+        {
             finished.clear();
             return;
         }
         let turn = self.turn.borrow();
         let log = turn.log.as_ref();
-        let used: Vec<(u16, u32)> = finished.drain(..).map(|done| (done.head, done.write_reply(log))).collect();
+        let used: Vec<(u16, u32)> =
+            finished.drain(..).map(|done| (done.head, done.write_reply(log))).collect();
         let mut ring = self.vring.get_mut();
         let mut record = self.record.borrow_mut();
         for (head, len) in used {

@@ -1,4 +1,5 @@
-//! The life of one virtqueue's loop, shared between its thread and the thread of the vhost-user protocol.
+//! The life of one virtqueue's loop, shared between its thread and the thread of the vhost-user
+//! protocol.
 //!
 //! ```text
 //!            enter                    drain (GET_VRING_BASE, stop, pause)
@@ -23,14 +24,16 @@
 //! | Discarding | no | waits for those started | no |
 //! | Abandoning | no | no, they are dropped | no |
 //!
-//! Invariants: after [`QueuePhase::wait_idle`] returned true the loop touches guest memory no more until the next
-//! `enter`; after [`QueuePhase::hold`] returned true it does so no more until [`QueuePhase::thaw`], and between
-//! [`QueuePhase::pause`] and `thaw` no `enter` is granted (a hand-over to another process, `handover.rs`); once closed (by a stop or because the front end left) `enter` is refused for good. Transitions that make no
-//! sense in a phase leave it as it is.
+//! Invariants: after [`QueuePhase::wait_idle`] returned true the loop touches guest memory no more
+//! until the next `enter`; after [`QueuePhase::hold`] returned true it does so no more until
+//! [`QueuePhase::thaw`], and between [`QueuePhase::pause`] and `thaw` no `enter` is granted (a
+//! hand-over to another process, `handover.rs`); once closed (by a stop or because the front end
+//! left) `enter` is refused for good. Transitions that make no sense in a phase leave it as it is.
 //!
-//! **Dirty log.** It is handed over here, because the loop asks for its phase in each turn anyway: a turn writes guest memory with one log
-//! from its start to its end, and [`QueuePhase::set_log`] returns when no turn with another one is under way. So what is written after
-//! the front end has its answer is in the new log, and nothing is written into one that the front end has let go.
+//! **Dirty log.** It is handed over here, because the loop asks for its phase in each turn anyway:
+//! a turn writes guest memory with one log from its start to its end, and [`QueuePhase::set_log`]
+//! returns when no turn with another one is under way. So what is written after the front end has
+//! its answer is in the new log, and nothing is written into one that the front end has let go.
 
 use crate::dirty_log::QueueLog;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -77,7 +80,9 @@ impl Phase {
             (Self::Draining, Event::Hold) => Self::Holding,
             (Self::Draining | Self::Holding, Event::Thaw) => Self::Running,
             (Self::Running | Self::Draining | Self::Holding, Event::Discard) => Self::Discarding,
-            (Self::Running | Self::Draining | Self::Holding | Self::Discarding, Event::GiveUp) => Self::Abandoning,
+            (Self::Running | Self::Draining | Self::Holding | Self::Discarding, Event::GiveUp) => {
+                Self::Abandoning
+            }
             (phase, _) => phase,
         }
     }
@@ -158,7 +163,8 @@ impl QueuePhase {
         Some(Running(self))
     }
 
-    /// Begins a turn of the loop: gives the phase, and puts the log to be used until the next turn into `turn`.
+    /// Begins a turn of the loop: gives the phase, and puts the log to be used until the next turn
+    /// into `turn`.
     pub(crate) fn begin_turn(&self, turn: &mut TurnLog) -> Phase {
         let mut state = self.lock();
         if turn.number != state.log_number {
@@ -183,7 +189,8 @@ impl QueuePhase {
         state.log = log;
         state.log_number += 1;
         self.changed.notify_one();
-        let other = |state: &mut State| state.phase != Phase::Idle && state.log_seen != state.log_number;
+        let other =
+            |state: &mut State| state.phase != Phase::Idle && state.log_seen != state.log_number;
         drop(self.idle.wait_while(state, other).unwrap_or_else(PoisonError::into_inner));
     }
 
@@ -193,7 +200,8 @@ impl QueuePhase {
         self.apply(Event::Drain, false);
     }
 
-    /// Of a paused ring: answers are kept back from now on. True when that is so, or the loop is not running; false after `timeout`.
+    /// Of a paused ring: answers are kept back from now on. True when that is so, or the loop is
+    /// not running; false after `timeout`.
     pub(crate) fn hold(&self, timeout: Duration) -> bool {
         self.apply(Event::Hold, false);
         let turning = |state: &mut State| state.phase != Phase::Idle && !state.holds;
@@ -202,7 +210,8 @@ impl QueuePhase {
         !turning(&mut state)
     }
 
-    /// The hand-over did not come about: the ring goes on. Its thread must be called, since the loop may have ended.
+    /// The hand-over did not come about: the ring goes on. Its thread must be called, since the
+    /// loop may have ended.
     pub(crate) fn thaw(&self) {
         let mut state = self.lock();
         (state.paused, state.holds) = (false, false);
@@ -233,12 +242,14 @@ impl QueuePhase {
     /// Waits until the loop is not running; false after `timeout`.
     pub(crate) fn wait_idle(&self, timeout: Duration) -> bool {
         let state = self.lock();
-        let waited = self.idle.wait_timeout_while(state, timeout, |state| state.phase != Phase::Idle);
+        let waited =
+            self.idle.wait_timeout_while(state, timeout, |state| state.phase != Phase::Idle);
         let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
         state.phase == Phase::Idle
     }
 
-    /// Waits until the loop is not running; false if it gave requests up instead of completing them.
+    /// Waits until the loop is not running; false if it gave requests up instead of completing
+    /// them.
     pub(crate) fn wait_drained(&self) -> bool {
         let waited = self.idle.wait_while(self.lock(), |state| state.phase != Phase::Idle);
         !waited.unwrap_or_else(PoisonError::into_inner).gave_up
@@ -281,7 +292,8 @@ mod tests {
             (Abandoning, [Abandoning, Abandoning, Abandoning, Abandoning, Abandoning, Abandoning]),
         ];
         for (from, to) in table {
-            for (event, expected) in [Enter, Drain, Hold, Thaw, Discard, GiveUp].into_iter().zip(to) {
+            for (event, expected) in [Enter, Drain, Hold, Thaw, Discard, GiveUp].into_iter().zip(to)
+            {
                 assert_eq!(from.after(event), expected, "{from:?} after {event:?}");
             }
             assert_eq!(from.after(Event::Leave), Idle);
@@ -334,7 +346,8 @@ mod tests {
         let file = std::fs::File::from(memfd_create("log", MemfdFlags::ALLOW_SEALING).unwrap());
         file.set_len(8).unwrap();
         fcntl_add_seals(&file, SealFlags::SHRINK).unwrap();
-        let log = DirtyLog::map(&vhost::vhost_user::message::VhostUserLog::new(8, 0), file).unwrap();
+        let log =
+            DirtyLog::map(&vhost::vhost_user::message::VhostUserLog::new(8, 0), file).unwrap();
         let log = QueueLog { log: Arc::new(log), used: None };
         // 0: between turns, 1: in a turn without a log, 2: in a turn with one.
         let (queue, turns, end) = (QueuePhase::new(), AtomicU8::new(0), AtomicBool::new(false));
@@ -357,7 +370,11 @@ mod tests {
                 queue.set_log(Some(log.clone()));
                 assert_ne!(turns.load(Ordering::SeqCst), 1, "a turn without the log");
                 queue.set_log(None);
-                assert_ne!(turns.load(Ordering::SeqCst), 2, "a turn with the log that was taken back");
+                assert_ne!(
+                    turns.load(Ordering::SeqCst),
+                    2,
+                    "a turn with the log that was taken back"
+                );
             }
             end.store(true, Ordering::SeqCst);
         });

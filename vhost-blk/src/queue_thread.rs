@@ -1,8 +1,9 @@
-//! The thread of one virtqueue: sleeps until its ring starts, runs the queue's loop, and sleeps again until it is ended.
+//! The thread of one virtqueue: sleeps until its ring starts, runs the queue's loop, and sleeps
+//! again until it is ended.
 //!
-//! Used by the back end, one for each queue it offers. Invariants: a call that comes while the loop runs is kept, so the
-//! ring is looked at once more after it; an end is seen only between two runs, so whoever ends a thread must have closed
-//! its queue first.
+//! Used by the back end, one for each queue it offers. Invariants: a call that comes while the loop
+//! runs is kept, so the ring is looked at once more after it; an end is seen only between two runs,
+//! so whoever ends a thread must have closed its queue first.
 
 use std::sync::mpsc::SyncSender;
 use std::sync::{Condvar, Mutex, PoisonError};

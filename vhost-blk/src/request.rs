@@ -1,11 +1,11 @@
 //! The request parser: a descriptor chain in, a checked [`Request`] or a reasoned refusal out.
 //!
-//! Called by the queue loop for every chain and by the fuzz target. It is total: no chain makes it panic, loop or
-//! allocate by an unchecked length. Data is bounded by [`IO_BYTES_MAX`], descriptors by
-//! [`VHOST_CHAIN_DESCRIPTORS_MAX`], and every segment is checked against guest memory first.
+//! Called by the queue loop for every chain and by the fuzz target. It is total: no chain makes it
+//! panic, loop or allocate by an unchecked length. Data is bounded by [`IO_BYTES_MAX`], descriptors
+//! by [`VHOST_CHAIN_DESCRIPTORS_MAX`], and every segment is checked against guest memory first.
 //!
-//! A request (virtio 1.2, 5.2.6) is a stream of device-readable bytes followed by device-writable ones, cut into
-//! descriptors anywhere (2.7.4.2, no assumption on framing):
+//! A request (virtio 1.2, 5.2.6) is a stream of device-readable bytes followed by device-writable
+//! ones, cut into descriptors anywhere (2.7.4.2, no assumption on framing):
 //!
 //! | bytes | direction | meaning |
 //! | --- | --- | --- |
@@ -15,22 +15,26 @@
 //! | data | readable (write, discard, write-zeroes) or writable (read, get-id) | |
 //! | last | writable | status |
 //!
-//! Drivers are older than the specification, and QEMU's own device has always let two things pass, so this one does too:
-//! the type may have the flag `VIRTIO_BLK_T_BARRIER` (the firmware of POWER machines, SLOF, sets it on every request), and
-//! a flush or get-id the flag `VIRTIO_BLK_T_OUT`. Neither means anything.
+//! Drivers are older than the specification, and QEMU's own device has always let two things pass,
+//! so this one does too: the type may have the flag `VIRTIO_BLK_T_BARRIER` (the firmware of POWER
+//! machines, SLOF, sets it on every request), and a flush or get-id the flag `VIRTIO_BLK_T_OUT`.
+//! Neither means anything.
 //!
-//! The bounds of the volume are not checked here but by the device, which alone knows its size at that moment.
+//! The bounds of the volume are not checked here but by the device, which alone knows its size at
+//! that moment.
 
 use crate::guest_buffer::{ReplyArea, Segment, Segments};
 use bytes::Bytes;
 use ogee_common::limits::{
-    IO_BYTES_MAX, SECTOR_BYTES, VHOST_CHAIN_DESCRIPTORS_MAX, VHOST_ZERO_RANGES_MAX, VHOST_ZERO_SECTORS_MAX,
+    IO_BYTES_MAX, SECTOR_BYTES, VHOST_CHAIN_DESCRIPTORS_MAX, VHOST_ZERO_RANGES_MAX,
+    VHOST_ZERO_SECTORS_MAX,
 };
 use smallvec::SmallVec;
 use std::ops::Deref;
 use virtio_bindings::virtio_blk::{
-    VIRTIO_BLK_ID_BYTES, VIRTIO_BLK_S_IOERR, VIRTIO_BLK_S_OK, VIRTIO_BLK_S_UNSUPP, VIRTIO_BLK_T_BARRIER,
-    VIRTIO_BLK_T_DISCARD, VIRTIO_BLK_T_FLUSH, VIRTIO_BLK_T_GET_ID, VIRTIO_BLK_T_IN, VIRTIO_BLK_T_OUT, VIRTIO_BLK_T_WRITE_ZEROES,
+    VIRTIO_BLK_ID_BYTES, VIRTIO_BLK_S_IOERR, VIRTIO_BLK_S_OK, VIRTIO_BLK_S_UNSUPP,
+    VIRTIO_BLK_T_BARRIER, VIRTIO_BLK_T_DISCARD, VIRTIO_BLK_T_FLUSH, VIRTIO_BLK_T_GET_ID,
+    VIRTIO_BLK_T_IN, VIRTIO_BLK_T_OUT, VIRTIO_BLK_T_WRITE_ZEROES,
     VIRTIO_BLK_WRITE_ZEROES_FLAG_UNMAP,
 };
 use virtio_queue::DescriptorChain;
@@ -130,8 +134,8 @@ pub struct Request {
 /// Why a chain is not a request.
 #[derive(Debug, thiserror::Error)]
 pub enum Refusal {
-    /// The chain ends in the middle: a descriptor that cannot be read, an index out of range, a loop, or more than
-    /// [`VHOST_CHAIN_DESCRIPTORS_MAX`] descriptors.
+    /// The chain ends in the middle: a descriptor that cannot be read, an index out of range, a
+    /// loop, or more than [`VHOST_CHAIN_DESCRIPTORS_MAX`] descriptors.
     #[error("parse request: chain of {descriptors} descriptors does not end")]
     Truncated {
         /// Descriptors read.
@@ -250,7 +254,8 @@ where
     let mut writable = Segments::default();
     let mut seen_writable = false;
     let mut descriptors = 0;
-    // The iterator just ends at a descriptor it cannot follow, so the end is only believed if it is marked as one.
+    // The iterator just ends at a descriptor it cannot follow, so the end is only believed if it is
+    // marked as one.
     let mut complete = false;
     while let Some(descriptor) = chain.next() {
         descriptors += 1;
@@ -258,7 +263,8 @@ where
             return Err(Refusal::Truncated { descriptors });
         }
         let segment = Segment { address: descriptor.addr(), len: descriptor.len() };
-        let access = if descriptor.is_write_only() { Permissions::Write } else { Permissions::Read };
+        let access =
+            if descriptor.is_write_only() { Permissions::Write } else { Permissions::Read };
         let outside = Refusal::Outside { address: segment.address.0, len: segment.len };
         let Ok(len) = usize::try_from(segment.len) else { return Err(outside) };
         if len > 0 && !chain.memory().check_range(segment.address, len, access) {
@@ -309,17 +315,29 @@ where
         VIRTIO_BLK_T_DISCARD | VIRTIO_BLK_T_WRITE_ZEROES => {
             let max = u64::from(VHOST_ZERO_RANGES_MAX) * RANGE_BYTES as u64;
             let whole = readable_len > 0 && readable_len.is_multiple_of(RANGE_BYTES as u64);
-            let len = usize::try_from(readable_len).ok().filter(|_| whole && readable_len <= max).ok_or_else(bad_len)?;
+            let len = usize::try_from(readable_len)
+                .ok()
+                .filter(|_| whole && readable_len <= max)
+                .ok_or_else(bad_len)?;
             let payload = payload(memory, readable, len)?;
-            let allowed = if asked == VIRTIO_BLK_T_DISCARD { 0 } else { VIRTIO_BLK_WRITE_ZEROES_FLAG_UNMAP };
-            let ranges = payload.chunks_exact(RANGE_BYTES).map(|raw| range(raw, allowed)).collect::<Result<_, _>>()?;
-            Ok(if asked == VIRTIO_BLK_T_DISCARD { Operation::Discard(ranges) } else { Operation::WriteZeroes(ranges) })
+            let allowed =
+                if asked == VIRTIO_BLK_T_DISCARD { 0 } else { VIRTIO_BLK_WRITE_ZEROES_FLAG_UNMAP };
+            let ranges = payload
+                .chunks_exact(RANGE_BYTES)
+                .map(|raw| range(raw, allowed))
+                .collect::<Result<_, _>>()?;
+            Ok(if asked == VIRTIO_BLK_T_DISCARD {
+                Operation::Discard(ranges)
+            } else {
+                Operation::WriteZeroes(ranges)
+            })
         }
         _ => Err(Refusal::UnknownType { kind }),
     }
 }
 
-/// Copies `len` checked bytes after the header; the one copy of write data (see [`crate::guest_buffer`]).
+/// Copies `len` checked bytes after the header; the one copy of write data (see
+/// [`crate::guest_buffer`]).
 fn payload<M>(memory: &M, readable: &Segments, len: usize) -> Result<Vec<u8>, Refusal>
 where
     M: GuestMemory + ?Sized,

@@ -1,10 +1,11 @@
 //! What a dead back end left in flight, as chains to be run again.
 //!
-//! Called when a ring starts. Invariants: nothing of the guest is written; a chain is built from the descriptor table by
-//! its head, since its entry of the available ring may have been used again by the driver; two requests that overlap, one
-//! of them a change, never run at the same time, so the later one prevails as it would have without the death. The order
-//! against the dead back end's own copies, which may still be on their way, is the business of the device: its attach
-//! raises the fence, and they are refused (docs/adr/0011-in-flight-requests.md).
+//! Called when a ring starts. Invariants: nothing of the guest is written; a chain is built from
+//! the descriptor table by its head, since its entry of the available ring may have been used again
+//! by the driver; two requests that overlap, one of them a change, never run at the same time, so
+//! the later one prevails as it would have without the death. The order against the dead back end's
+//! own copies, which may still be on their way, is the business of the device: its attach raises
+//! the fence, and they are refused (docs/adr/0011-in-flight-requests.md).
 
 use crate::inflight::QueueRecord;
 use crate::queue_loop::{Chain, Taken};
@@ -13,15 +14,19 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use virtio_queue::{Queue, QueueOwnedT, QueueT};
-use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryError, GuestMemoryMmap, GuestRegionCollectionError, GuestRegionMmap, MmapRegion};
 use vm_memory::mmap::MmapRegionError;
+use vm_memory::{
+    Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryError, GuestMemoryMmap,
+    GuestRegionCollectionError, GuestRegionMmap, MmapRegion,
+};
 
 /// Bytes of the page that holds the private available ring.
 const PAGE_BYTES: u64 = 4096;
 /// Entries of an available ring start here.
 const ENTRIES_AT: u64 = 4;
 
-/// Why requests in flight cannot be submitted again; their ring is not served then, so nothing is lost or repeated.
+/// Why requests in flight cannot be submitted again; their ring is not served then, so nothing is
+/// lost or repeated.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ResubmitError {
     /// The rings are not in guest memory.
@@ -58,9 +63,14 @@ pub(crate) fn recover(
     chains(queue, &heads, memory)
 }
 
-/// The chains with these heads. virtio-queue makes chains only out of an available ring; so one is put behind a copy of the
-/// guest's memory table. A guest that points a descriptor there finds these heads and nothing else.
-fn chains(queue: &Queue, heads: &[u16], memory: &Arc<GuestMemoryMmap>) -> Result<VecDeque<Taken>, ResubmitError> {
+/// The chains with these heads. virtio-queue makes chains only out of an available ring; so one is
+/// put behind a copy of the guest's memory table. A guest that points a descriptor there finds
+/// these heads and nothing else.
+fn chains(
+    queue: &Queue,
+    heads: &[u16],
+    memory: &Arc<GuestMemoryMmap>,
+) -> Result<VecDeque<Taken>, ResubmitError> {
     let bytes = (ENTRIES_AT + 2 * u64::from(queue.size()) + 2).next_multiple_of(PAGE_BYTES);
     let after = memory.last_addr().0.checked_add(PAGE_BYTES).map(|end| end & !(PAGE_BYTES - 1));
     let base = GuestAddress(after.ok_or(ResubmitError::Place(None))?);
@@ -76,7 +86,9 @@ fn chains(queue: &Queue, heads: &[u16], memory: &Arc<GuestMemoryMmap>) -> Result
     extended.write_obj(count.to_le(), GuestAddress(base.0 + 2)).map_err(ResubmitError::Write)?;
     let mut private = Queue::new(queue.max_size()).map_err(ResubmitError::Ring)?;
     private.set_size(queue.size());
-    private.try_set_desc_table_address(GuestAddress(queue.desc_table())).map_err(ResubmitError::Ring)?;
+    private
+        .try_set_desc_table_address(GuestAddress(queue.desc_table()))
+        .map_err(ResubmitError::Ring)?;
     private.try_set_avail_ring_address(base).map_err(ResubmitError::Ring)?;
     private.set_ready(true);
     let chains = private.iter(Arc::clone(&extended)).map_err(ResubmitError::Ring)?;
@@ -107,7 +119,9 @@ impl Overlaps {
     pub(crate) fn must_wait(&mut self, chain: &Chain) -> bool {
         let touched = touched(chain);
         let collides = |new: &Touched| {
-            let with = |old: &Touched| (old.changes || new.changes) && old.start < new.end && new.start < old.end;
+            let with = |old: &Touched| {
+                (old.changes || new.changes) && old.start < new.end && new.start < old.end
+            };
             self.running.iter().any(with)
         };
         if touched.iter().any(collides) {
@@ -118,10 +132,12 @@ impl Overlaps {
     }
 }
 
-/// What a chain's request touches. It is parsed once more than needed; this happens only after a death.
+/// What a chain's request touches. It is parsed once more than needed; this happens only after a
+/// death.
 fn touched(chain: &Chain) -> Vec<Touched> {
     let Parsed::Request(request) = parse(chain.clone()) else { return Vec::new() };
-    let range = |start: u64, len: u64, changes| Touched { start, end: start.saturating_add(len), changes };
+    let range =
+        |start: u64, len: u64, changes| Touched { start, end: start.saturating_add(len), changes };
     match request.operation {
         Operation::Read { offset, len } => vec![range(offset, u64::from(len), false)],
         Operation::Write { offset, data } => vec![range(offset, data.len() as u64, true)],

@@ -1,18 +1,20 @@
 //! The server: one socket, front ends one after another, until stopped.
 //!
-//! Called by the host's daemon. While a front end is connected the next one waits in the socket's backlog; a front end that
-//! disconnects (guest powered off, QEMU restarted or reconnecting) is followed by the next. Invariants: the next front end
-//! is served only when nothing of the previous one is in flight at the device, so a late write cannot overtake a new one;
-//! a stop closes the connection only after requests in flight are answered or `drain_timeout` is over. What stays
-//! unanswered is noted in the front end's in-flight memory and run again for the connection that brings it back.
-//! A server may end by handing everything over to another process (`handover.rs`): then it closes no connection and removes no socket.
+//! Called by the host's daemon. While a front end is connected the next one waits in the socket's
+//! backlog; a front end that disconnects (guest powered off, QEMU restarted or reconnecting) is
+//! followed by the next. Invariants: the next front end is served only when nothing of the previous
+//! one is in flight at the device, so a late write cannot overtake a new one; a stop closes the
+//! connection only after requests in flight are answered or `drain_timeout` is over. What stays
+//! unanswered is noted in the front end's in-flight memory and run again for the connection that
+//! brings it back. A server may end by handing everything over to another process (`handover.rs`):
+//! then it closes no connection and removes no socket.
 
 use crate::backend::Backend;
 use crate::channel::ResizeWatch;
 use crate::connection::{Connection, Ended, Requests};
+use crate::handover::HandOverTerms;
 use crate::handover::doorman::Doorman;
 use crate::handover::giver::give;
-use crate::handover::HandOverTerms;
 use crate::identity::Identity;
 use crate::stats::VhostBlkStats;
 use crate::stop::{StopHandle, Waited, wait_for_one};
@@ -31,7 +33,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use vmm_sys_util::event::{EventConsumer, EventFlag, new_event_consumer_and_notifier};
 
-/// Queues offered unless configured: as many as small VMs have vCPUs, so that `num-queues` may be left out.
+/// Queues offered unless configured: as many as small VMs have vCPUs, so that `num-queues` may be
+/// left out.
 pub const NUM_QUEUES_DEFAULT: u16 = 8;
 /// Ring entries announced unless configured: QEMU's default for vhost-user-blk.
 pub const QUEUE_SIZE_DEFAULT: u16 = 128;
@@ -45,8 +48,8 @@ pub struct VhostBlkConfig {
     pub socket: PathBuf,
     /// Queues offered, 1 to 64; each costs a thread while a front end is connected.
     pub num_queues: u16,
-    /// Ring entries the front end is started with, 4 to 1,024, a power of two. Segments per request follow from it, and
-    /// nothing else: a ring of any other size is served as well.
+    /// Ring entries the front end is started with, 4 to 1,024, a power of two. Segments per request
+    /// follow from it, and nothing else: a ring of any other size is served as well.
     pub queue_size: u16,
     /// Permission bits of the socket; `None`: as the umask has it.
     pub socket_mode: Option<u32>,
@@ -54,8 +57,9 @@ pub struct VhostBlkConfig {
     pub socket_group: Option<u32>,
     /// At a stop, requests in flight are waited for this long.
     pub drain_timeout: Duration,
-    /// Takes guest memory only if it is sealed against shrinking. Access to memory that a front end has cut off ends the process by SIGBUS: one that
-    /// serves other guests as well must not leave that to each of them.
+    /// Takes guest memory only if it is sealed against shrinking. Access to memory that a front end
+    /// has cut off ends the process by SIGBUS: one that serves other guests as well must not leave
+    /// that to each of them.
     pub sealed_memory: bool,
     /// What is served: a guest that comes back here after it was served something else is refused.
     pub identity: Identity,
@@ -99,7 +103,9 @@ pub enum ServeError {
         num_queues: u16,
     },
     /// A queue size that is not a power of two from 4 to 1,024.
-    #[error("queue size {queue_size}: must be a power of two from 4 to {VHOST_CHAIN_DESCRIPTORS_MAX}")]
+    #[error(
+        "queue size {queue_size}: must be a power of two from 4 to {VHOST_CHAIN_DESCRIPTORS_MAX}"
+    )]
     QueueSize {
         /// As configured.
         queue_size: u16,
@@ -132,7 +138,8 @@ fn socket_error(verb: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Se
 pub enum ServeEnd {
     /// By the stop; the socket is removed.
     Stopped,
-    /// Another process goes on, with the sockets, the front end and the device: the device must not be given back.
+    /// Another process goes on, with the sockets, the front end and the device: the device must not
+    /// be given back.
     HandedOver,
 }
 
@@ -152,9 +159,11 @@ pub(crate) struct TakenConnection<D: BlockDevice> {
     pub(crate) started: Vec<usize>,
 }
 
-/// A socket for a server whose device is not there yet. Whatever can be refused about it has been refused, and no front end can connect.
+/// A socket for a server whose device is not there yet. Whatever can be refused about it has been
+/// refused, and no front end can connect.
 ///
-/// A daemon makes it before it takes a volume from another client: that client must not lose the volume to a server that cannot serve.
+/// A daemon makes it before it takes a volume from another client: that client must not lose the
+/// volume to a server that cannot serve.
 #[derive(Debug)]
 pub struct VhostBlkSocket {
     config: VhostBlkConfig,
@@ -208,7 +217,8 @@ impl Drop for EndOnDrop<'_> {
 }
 
 impl<D: BlockDevice> VhostBlkServer<D> {
-    /// Listens on the socket; front ends may connect from now on and are answered once [`VhostBlkServer::run`] runs.
+    /// Listens on the socket; front ends may connect from now on and are answered once
+    /// [`VhostBlkServer::run`] runs.
     ///
     /// # Errors
     /// A configuration out of range, or the socket ([`SocketError`]).
@@ -217,12 +227,17 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         Self::on(VhostBlkSocket::reserve(config)?, device, identity, stop)
     }
 
-    /// As [`VhostBlkServer::bind`], on a socket that was reserved before the device was there; `identity` is the device's
-    /// ([`VhostBlkConfig::identity`]).
+    /// As [`VhostBlkServer::bind`], on a socket that was reserved before the device was there;
+    /// `identity` is the device's ([`VhostBlkConfig::identity`]).
     ///
     /// # Errors
     /// Somebody took the socket's path meanwhile.
-    pub fn on(socket: VhostBlkSocket, device: D, identity: Identity, stop: StopHandle) -> Result<Self, ServeError> {
+    pub fn on(
+        socket: VhostBlkSocket,
+        device: D,
+        identity: Identity,
+        stop: StopHandle,
+    ) -> Result<Self, ServeError> {
         let VhostBlkSocket { config, socket } = socket;
         let config = VhostBlkConfig { identity, ..config };
         let (socket, listener) = socket.listen()?;
@@ -243,10 +258,21 @@ impl<D: BlockDevice> VhostBlkServer<D> {
     ) -> Result<Self, ServeError> {
         config.validate()?;
         let (stats, current) = (Arc::default(), Mutex::new(None));
-        Ok(Self { device, config, listener, stats, stop, socket: None, doorman: None, taken: None, current })
+        Ok(Self {
+            device,
+            config,
+            listener,
+            stats,
+            stop,
+            socket: None,
+            doorman: None,
+            taken: None,
+            current,
+        })
     }
 
-    /// Lets a daemon of the same user, or root's, take over; see `handover.rs`. It comes to a socket beside the server's, `PATH.upgrade`.
+    /// Lets a daemon of the same user, or root's, take over; see `handover.rs`. It comes to a
+    /// socket beside the server's, `PATH.upgrade`.
     ///
     /// # Errors
     /// That socket, whose path is 8 bytes longer than the server's.
@@ -284,11 +310,13 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         Arc::clone(&self.stats)
     }
 
-    /// Serves front ends one after another until stopped, then removes the socket, or until another daemon has taken over. Blocks its thread; must not be
-    /// called from within a tokio runtime's worker.
+    /// Serves front ends one after another until stopped, then removes the socket, or until another
+    /// daemon has taken over. Blocks its thread; must not be called from within a tokio runtime's
+    /// worker.
     ///
     /// # Errors
-    /// System calls that fail for the server itself; what a front end does wrong only ends its connection.
+    /// System calls that fail for the server itself; what a front end does wrong only ends its
+    /// connection.
     pub fn run(mut self) -> Result<ServeEnd, ServeError> {
         self.listener.set_nonblocking(true).map_err(io_error("prepare listening socket"))?;
         let taken = self.taken.take();
@@ -334,7 +362,14 @@ impl<D: BlockDevice> VhostBlkServer<D> {
             let end = match self.listener.accept() {
                 Ok((stream, _)) => self.serve_front_end(stream)?,
                 // Gone before it was accepted.
-                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::ConnectionAborted) => continue,
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        ErrorKind::WouldBlock | ErrorKind::ConnectionAborted
+                    ) =>
+                {
+                    continue;
+                }
                 Err(source) => return Err(ServeError::Io { verb: "accept front end", source }),
             };
             if end == ServeEnd::HandedOver {
@@ -358,7 +393,9 @@ impl<D: BlockDevice> VhostBlkServer<D> {
     fn give(&self, connection: Option<&Connection<D>>) -> bool {
         let Some(doorman) = &self.doorman else { return false };
         let successor = doorman.successor();
-        successor.is_some_and(|successor| give(doorman, &successor, &self.listener, &self.device, connection))
+        successor.is_some_and(|successor| {
+            give(doorman, &successor, &self.listener, &self.device, connection)
+        })
     }
 
     fn serve_front_end(&self, stream: UnixStream) -> Result<ServeEnd, ServeError> {
@@ -367,7 +404,8 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         let stats = Arc::clone(&self.stats);
         let backend = Backend::start(self.device.clone(), config, stats);
         let backend = backend.map_err(io_error("make queues"))?;
-        let made = Connection::new(stream, Arc::clone(&backend)).map_err(io_error("prepare connection"));
+        let made =
+            Connection::new(stream, Arc::clone(&backend)).map_err(io_error("prepare connection"));
         match made {
             Ok((connection, requests)) => self.serve_connection(&connection, requests),
             Err(error) => {
@@ -378,9 +416,14 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         }
     }
 
-    fn serve_connection(&self, connection: &Connection<D>, requests: Requests<D>) -> Result<ServeEnd, ServeError> {
+    fn serve_connection(
+        &self,
+        connection: &Connection<D>,
+        requests: Requests<D>,
+    ) -> Result<ServeEnd, ServeError> {
         let backend = &connection.backend;
-        let set_current = |current| *self.current.lock().unwrap_or_else(PoisonError::into_inner) = current;
+        let set_current =
+            |current| *self.current.lock().unwrap_or_else(PoisonError::into_inner) = current;
         let _unwinding = EndOnPanic(backend);
         set_current(Some(Arc::clone(backend)));
         let served = self.watch(connection, requests);
@@ -394,13 +437,18 @@ impl<D: BlockDevice> VhostBlkServer<D> {
     }
 
     /// Waits for the end of the connection; ends it if the server is to stop.
-    fn watch(&self, connection: &Connection<D>, requests: Requests<D>) -> Result<ServeEnd, ServeError> {
+    fn watch(
+        &self,
+        connection: &Connection<D>,
+        requests: Requests<D>,
+    ) -> Result<ServeEnd, ServeError> {
         self.stats.count_connection();
         let peer = getsockopt(&connection.stream, PeerCredentials);
         self.stats.note_front_end(peer.map_or(0, |peer| peer.pid().cast_unsigned()));
         tracing::info!(target: "controlpath", socket = %self.config.socket.display(), "front end connected");
-        let (gone, notifier) = new_event_consumer_and_notifier(EventFlag::NONBLOCK | EventFlag::CLOEXEC)
-            .map_err(io_error("make connection event"))?;
+        let (gone, notifier) =
+            new_event_consumer_and_notifier(EventFlag::NONBLOCK | EventFlag::CLOEXEC)
+                .map_err(io_error("make connection event"))?;
         let resizes = ResizeWatch::new(&self.device).map_err(io_error("watch size"))?;
         let span = tracing::Span::current();
         let (ended, waited) = std::thread::scope(|scope| {
@@ -416,22 +464,33 @@ impl<D: BlockDevice> VhostBlkServer<D> {
             (ended, waited)
         });
         match ended {
-            Ok(Ok(Ended::Closed(reason))) => tracing::info!(target: "controlpath", %reason, "front end left"),
+            Ok(Ok(Ended::Closed(reason))) => {
+                tracing::info!(target: "controlpath", %reason, "front end left")
+            }
             // Said by who handed it over.
             Ok(Ok(Ended::Left)) => {}
-            Ok(Err(error)) => tracing::warn!(target: "controlpath", %error, "end of connection not signalled"),
+            Ok(Err(error)) => {
+                tracing::warn!(target: "controlpath", %error, "end of connection not signalled")
+            }
             Err(_) => tracing::warn!(target: "controlpath", "protocol thread panicked"),
         }
         waited
     }
 
-    /// Waits until the front end has left, the server is to stop (then the connection is ended), or everything was handed over.
-    fn wait_for_end(&self, connection: &Connection<D>, gone: &EventConsumer) -> Result<ServeEnd, ServeError> {
+    /// Waits until the front end has left, the server is to stop (then the connection is ended), or
+    /// everything was handed over.
+    fn wait_for_end(
+        &self,
+        connection: &Connection<D>,
+        gone: &EventConsumer,
+    ) -> Result<ServeEnd, ServeError> {
         loop {
             let woken = self.wait_or(gone);
             match woken {
                 Ok(Woken::Other) => return Ok(ServeEnd::Stopped),
-                Ok(Woken::Successor) if self.give(Some(connection)) => return Ok(ServeEnd::HandedOver),
+                Ok(Woken::Successor) if self.give(Some(connection)) => {
+                    return Ok(ServeEnd::HandedOver);
+                }
                 Ok(Woken::Successor) => continue,
                 Ok(Woken::Stop) | Err(_) => {}
             }
@@ -471,8 +530,8 @@ impl<D: BlockDevice> VhostBlkServer<D> {
     }
 }
 
-/// Ends the queues if the server panics: in a process with other servers nobody else would, and they would go on with a ring that the
-/// front end brings to the next one.
+/// Ends the queues if the server panics: in a process with other servers nobody else would, and
+/// they would go on with a ring that the front end brings to the next one.
 struct EndOnPanic<'a, D: BlockDevice>(&'a Arc<Backend<D>>);
 
 impl<D: BlockDevice> Drop for EndOnPanic<'_, D> {
@@ -489,6 +548,10 @@ impl<D: BlockDevice> Drop for EndOnPanic<'_, D> {
 ///
 /// # Errors
 /// As [`VhostBlkServer::bind`] and [`VhostBlkServer::run`].
-pub fn serve<D: BlockDevice>(device: D, config: VhostBlkConfig, stop: StopHandle) -> Result<ServeEnd, ServeError> {
+pub fn serve<D: BlockDevice>(
+    device: D,
+    config: VhostBlkConfig,
+    stop: StopHandle,
+) -> Result<ServeEnd, ServeError> {
     VhostBlkServer::bind(device, config, stop)?.run()
 }

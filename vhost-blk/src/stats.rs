@@ -1,7 +1,8 @@
 //! Counters of a vhost-user-blk device, readable while it serves.
 //!
-//! Written by the queue loops, read by anyone. Relaxed atomics: each number is exact, but numbers read together may be
-//! of slightly different moments. They live as long as the server, across front ends.
+//! Written by the queue loops, read by anyone. Relaxed atomics: each number is exact, but numbers
+//! read together may be of slightly different moments. They live as long as the server, across
+//! front ends.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::watch;
@@ -27,8 +28,15 @@ pub enum RequestKind {
 
 impl RequestKind {
     /// All kinds in the order of [`VhostBlkStats`].
-    pub const ALL: [Self; 7] =
-        [Self::Read, Self::Write, Self::Flush, Self::GetId, Self::Discard, Self::WriteZeroes, Self::Malformed];
+    pub const ALL: [Self; 7] = [
+        Self::Read,
+        Self::Write,
+        Self::Flush,
+        Self::GetId,
+        Self::Discard,
+        Self::WriteZeroes,
+        Self::Malformed,
+    ];
 
     /// A name for tables and metrics.
     #[must_use]

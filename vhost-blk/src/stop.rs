@@ -1,13 +1,16 @@
 //! The wish that a server ends, and waiting for it among other things.
 //!
-//! Used by the server's thread and by those that take visitors for it. Invariant: a stop that was asked for is never forgotten; its event stays readable.
+//! Used by the server's thread and by those that take visitors for it. Invariant: a stop that was
+//! asked for is never forgotten; its event stays readable.
 
 use crate::server::{ServeError, io_error};
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use vmm_sys_util::event::{EventConsumer, EventFlag, EventNotifier, new_event_consumer_and_notifier};
+use vmm_sys_util::event::{
+    EventConsumer, EventFlag, EventNotifier, new_event_consumer_and_notifier,
+};
 use vmm_sys_util::poll::PollContext;
 
 /// Ends a server from another thread. Clones stop the same server.
@@ -65,8 +68,14 @@ pub(crate) enum Waited {
 ///
 /// # Errors
 /// The wait itself fails.
-pub(crate) fn wait_for_one(wanted: &[&dyn AsRawFd], limit: Option<Duration>) -> Result<Waited, ServeError> {
-    let failed = |source: vmm_sys_util::errno::Error| ServeError::Io { verb: "wait for events", source: source.into() };
+pub(crate) fn wait_for_one(
+    wanted: &[&dyn AsRawFd],
+    limit: Option<Duration>,
+) -> Result<Waited, ServeError> {
+    let failed = |source: vmm_sys_util::errno::Error| ServeError::Io {
+        verb: "wait for events",
+        source: source.into(),
+    };
     let poll = PollContext::new().map_err(failed)?;
     for (token, one) in (0_u32..).zip(wanted) {
         poll.add(*one, token).map_err(failed)?;
@@ -75,7 +84,9 @@ pub(crate) fn wait_for_one(wanted: &[&dyn AsRawFd], limit: Option<Duration>) -> 
         let waited = limit.map_or_else(|| poll.wait(), |limit| poll.wait_timeout(limit));
         match waited {
             Ok(events) => match events.iter().map(|event| event.token()).min() {
-                Some(token) => return Ok(usize::try_from(token).map_or(Waited::TimedOut, Waited::For)),
+                Some(token) => {
+                    return Ok(usize::try_from(token).map_or(Waited::TimedOut, Waited::For));
+                }
                 None if limit.is_some() => return Ok(Waited::TimedOut),
                 None => {}
             },

@@ -1,12 +1,14 @@
-//! Programs of this machine in a guest: a disk with them, the libraries they are linked to, and modules of the guest's kernel.
+//! Programs of this machine in a guest: a disk with them, the libraries they are linked to, and
+//! modules of the guest's kernel.
 //!
 //! ```text
 //! /bin/ogee, ...   without debug information      /lib/*.so.*     what they are linked to, the loader as well
 //! /modules/*.ko    of the guest's kernel          the rest        free, for what they write
 //! ```
 //!
-//! Used with [`QemuDisk::Appliance`](crate::qemu::QemuDisk::Appliance): for what this machine's kernel cannot do. The guest mounts it with
-//! [`Appliance::mount`]. Invariant: the disk belongs to one test.
+//! Used with [`QemuDisk::Appliance`](crate::qemu::QemuDisk::Appliance): for what this machine's
+//! kernel cannot do. The guest mounts it with [`Appliance::mount`]. Invariant: the disk belongs to
+//! one test.
 
 use crate::places;
 use crate::vm::Vm;
@@ -30,26 +32,40 @@ impl Appliance {
     ///
     /// # Errors
     /// A program or module is missing, or a tool fails.
-    pub fn make(folder: &Path, programs: &[&Path], modules: &[&str], size_mib: u32) -> Result<Self> {
+    pub fn make(
+        folder: &Path,
+        programs: &[&Path],
+        modules: &[&str],
+        size_mib: u32,
+    ) -> Result<Self> {
         let tree = folder.join("appliance.d");
         for name in ["bin", "lib", "modules"] {
             std::fs::create_dir_all(tree.join(name)).context("make the disk's folders")?;
         }
         let mut libraries = BTreeSet::new();
         for program in programs {
-            let name = program.file_name().with_context(|| format!("{} has no name", program.display()))?;
+            let name = program
+                .file_name()
+                .with_context(|| format!("{} has no name", program.display()))?;
             run(Command::new("strip").arg("-o").arg(tree.join("bin").join(name)).arg(program))?;
             libraries.extend(linked(&run(Command::new("ldd").arg(program))?));
         }
         for library in libraries {
-            let name = library.file_name().with_context(|| format!("{} has no name", library.display()))?;
-            std::fs::copy(&library, tree.join("lib").join(name)).with_context(|| format!("copy {}", library.display()))?;
+            let name = library
+                .file_name()
+                .with_context(|| format!("{} has no name", library.display()))?;
+            std::fs::copy(&library, tree.join("lib").join(name))
+                .with_context(|| format!("copy {}", library.display()))?;
         }
         for module in modules {
             copy_module(module, &tree.join("modules"))?;
         }
         let disk = folder.join("appliance.img");
-        run(Command::new("mke2fs").args(["-q", "-t", "ext4", "-d"]).arg(&tree).arg(&disk).arg(format!("{size_mib}M")))?;
+        run(Command::new("mke2fs")
+            .args(["-q", "-t", "ext4", "-d"])
+            .arg(&tree)
+            .arg(&disk)
+            .arg(format!("{size_mib}M")))?;
         Ok(Self { disk })
     }
 
@@ -59,22 +75,29 @@ impl Appliance {
     /// The guest has no second disk.
     pub fn mount(vm: &mut Vm) -> Result<()> {
         vm.run_ok(&format!("mkdir {MOUNT} && mount -t ext4 /dev/vdb {MOUNT} && ln -s {MOUNT}/lib /lib64 && mkdir -p /run /etc"))?;
-        vm.run_ok(&format!("export PATH=/bin:{MOUNT}/bin LD_LIBRARY_PATH={MOUNT}/lib && ip link set lo up")).map(drop)
+        vm.run_ok(&format!(
+            "export PATH=/bin:{MOUNT}/bin LD_LIBRARY_PATH={MOUNT}/lib && ip link set lo up"
+        ))
+        .map(drop)
     }
 }
 
 /// The libraries in the output of ldd(1): `name => path (address)`, and the loader's path alone.
 fn linked(said: &str) -> BTreeSet<PathBuf> {
-    let path = |line: &str| line.split_whitespace().find(|word| word.starts_with('/')).map(PathBuf::from);
+    let path =
+        |line: &str| line.split_whitespace().find(|word| word.starts_with('/')).map(PathBuf::from);
     said.lines().filter_map(path).collect()
 }
 
 /// Copies a module of the guest's kernel, unpacked.
 fn copy_module(name: &str, to: &Path) -> Result<()> {
     let packages = places::cache().join("packages");
-    let chosen = std::fs::read_to_string(packages.join("chosen")).context("the guest's kernel is not there: make the image first")?;
+    let chosen = std::fs::read_to_string(packages.join("chosen"))
+        .context("the guest's kernel is not there: make the image first")?;
     let kernel = packages.join(chosen.lines().next().context("no kernel was chosen")?);
-    let found = run(Command::new("find").arg(kernel.join("lib/modules")).args(["-name", &format!("{name}.ko*")]))?;
+    let found = run(Command::new("find")
+        .arg(kernel.join("lib/modules"))
+        .args(["-name", &format!("{name}.ko*")]))?;
     let Some(file) = found.lines().next() else { bail!("the guest's kernel has no module {name}") };
     let to = to.join(format!("{name}.ko"));
     if file.ends_with(".xz") {
@@ -89,8 +112,15 @@ fn copy_module(name: &str, to: &Path) -> Result<()> {
 
 fn run(command: &mut Command) -> Result<String> {
     let path = std::env::var("PATH").unwrap_or_default();
-    let output = command.env("PATH", format!("{path}:/usr/sbin:/sbin")).output().with_context(|| format!("run {command:?}"))?;
-    ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim());
+    let output = command
+        .env("PATH", format!("{path}:/usr/sbin:/sbin"))
+        .output()
+        .with_context(|| format!("run {command:?}"))?;
+    ensure!(
+        output.status.success(),
+        "{command:?}: {}",
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
@@ -103,6 +133,12 @@ mod tests {
         let said = "\tlinux-vdso.so.1 (0x00007ffd)\n\tlibc.so.6 => /lib/x86_64-linux-gnu/libc.so.6 (0x00007f)\n\
             \t/lib64/ld-linux-x86-64.so.2 (0x00007f)\n\tlibnone.so => not found\n";
         let paths: Vec<PathBuf> = linked(said).into_iter().collect();
-        assert_eq!(paths, [PathBuf::from("/lib/x86_64-linux-gnu/libc.so.6"), "/lib64/ld-linux-x86-64.so.2".into()]);
+        assert_eq!(
+            paths,
+            [
+                PathBuf::from("/lib/x86_64-linux-gnu/libc.so.6"),
+                "/lib64/ld-linux-x86-64.so.2".into()
+            ]
+        );
     }
 }

@@ -1,15 +1,17 @@
-//! A real Ogee cluster for one test, driven only through the `ogee` command as a user would: `ogee dev up` starts its daemons,
-//! detached, in a scratch folder; every other command gets the addresses through `OGEE_MDS`.
+//! A real Ogee cluster for one test, driven only through the `ogee` command as a user would:
+//! `ogee dev up` starts its daemons, detached, in a scratch folder; every other command gets the
+//! addresses through `OGEE_MDS`.
 //!
-//! The binary is `OGEE_BIN`, else `ogee` in the build folder of the running test. Without it every test fails and says so; none is skipped.
-//! Life: `start` -> commands, `kill`, `pause`, `resume`, `revive` -> `shut_down`. However the test ends, the
-//! [`Reaper`] kills the daemons and removes the folder. The daemons' logs are copied to the log folder first.
+//! The binary is `OGEE_BIN`, else `ogee` in the build folder of the running test. Without it every
+//! test fails and says so; none is skipped. Life: `start` -> commands, `kill`, `pause`, `resume`,
+//! `revive` -> `shut_down`. However the test ends, the [`Reaper`] kills the daemons and removes the
+//! folder. The daemons' logs are copied to the log folder first.
 
+use crate::deadline::wait_for;
 use crate::places;
 use crate::process::{is_alive, send, tied};
 use crate::reaper::Reaper;
 use crate::vhost::{Readiness, VhostBackend};
-use crate::deadline::wait_for;
 use anyhow::{Context, Result, bail, ensure};
 use rustix::process::Signal;
 use serde_json::Value;
@@ -66,7 +68,10 @@ pub fn binary() -> Result<PathBuf> {
         None => {
             // The test is <build folder>/deps/<name>-<hash>.
             let test = std::env::current_exe().context("find the running test")?;
-            test.parent().and_then(Path::parent).context("the running test has no build folder")?.join("ogee")
+            test.parent()
+                .and_then(Path::parent)
+                .context("the running test has no build folder")?
+                .join("ogee")
         }
     };
     std::fs::canonicalize(&path)
@@ -88,7 +93,8 @@ fn replace_program(from: &Path, to: &Path) -> Result<()> {
 }
 
 impl Cluster {
-    /// Starts a cluster and waits until it serves. `name` must be unique among the tests: it names the log folder.
+    /// Starts a cluster and waits until it serves. `name` must be unique among the tests: it names
+    /// the log folder.
     ///
     /// # Errors
     /// When there is no binary or `ogee dev up` fails.
@@ -132,7 +138,13 @@ impl Cluster {
         &self.binary
     }
 
-    fn start_in(folder: PathBuf, binary: PathBuf, name: &str, [chunkservers, mds]: [u32; 2], options: &[&str]) -> Result<Self> {
+    fn start_in(
+        folder: PathBuf,
+        binary: PathBuf,
+        name: &str,
+        [chunkservers, mds]: [u32; 2],
+        options: &[&str],
+    ) -> Result<Self> {
         let reaper = Some(Reaper::of_daemons(&folder, &binary)?);
         let mut cluster = Self {
             name: name.to_owned(),
@@ -147,7 +159,11 @@ impl Cluster {
         };
         cluster.up(options, &[])?;
         let expected = usize::try_from(chunkservers + mds).context("size of the cluster")?;
-        ensure!(cluster.daemons.len() == expected, "{expected} daemons expected, found {:?}", cluster.daemons);
+        ensure!(
+            cluster.daemons.len() == expected,
+            "{expected} daemons expected, found {:?}",
+            cluster.daemons
+        );
         Ok(cluster)
     }
 
@@ -173,7 +189,8 @@ impl Cluster {
         self.up(&["--new-disks"], &[])
     }
 
-    /// The same as [`Cluster::revive`], with these variables in the environment of the daemons that it starts.
+    /// The same as [`Cluster::revive`], with these variables in the environment of the daemons that
+    /// it starts.
     ///
     /// # Errors
     /// As [`Cluster::revive`].
@@ -184,12 +201,23 @@ impl Cluster {
     fn up(&mut self, options: &[&str], environment: &[(&str, &str)]) -> Result<()> {
         let data = self.data();
         let [chunkservers, mds] = self.size.clone();
-        let arguments = ["dev", "up", "--dir", &data, "--chunkservers", &chunkservers, "--mds", &mds, "--json"];
-        let output = self.command().args(arguments).args(options).envs(environment.iter().copied()).output().context("run ogee dev up")?;
+        let arguments =
+            ["dev", "up", "--dir", &data, "--chunkservers", &chunkservers, "--mds", &mds, "--json"];
+        let output = self
+            .command()
+            .args(arguments)
+            .args(options)
+            .envs(environment.iter().copied())
+            .output()
+            .context("run ogee dev up")?;
         let up = if output.status.success() {
             serde_json::from_slice::<Value>(&output.stdout).context("ogee dev up answered no JSON")
         } else {
-            Err(anyhow::anyhow!("ogee dev up ended with {}: {}", output.status, String::from_utf8_lossy(&output.stderr)))
+            Err(anyhow::anyhow!(
+                "ogee dev up ended with {}: {}",
+                output.status,
+                String::from_utf8_lossy(&output.stderr)
+            ))
         };
         // What was started before a failure must be known too, for the reaper.
         let state = match &up {
@@ -198,7 +226,8 @@ impl Cluster {
         };
         if let Ok(state) = state {
             self.daemons = parse_daemons(&state)?;
-            let addresses = state["mds"].as_array().context("no \"mds\" in the answer of dev up")?;
+            let addresses =
+                state["mds"].as_array().context("no \"mds\" in the answer of dev up")?;
             self.mds = addresses.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(",");
             if let Some(reaper) = &self.reaper {
                 reaper.register(self.daemons.iter().map(|daemon| daemon.pid))?;
@@ -212,7 +241,11 @@ impl Cluster {
     /// # Errors
     /// When it cannot be started. Its failure is no error here; see [`Cluster::ok`].
     pub fn ogee(&self, arguments: &[&str]) -> Result<Done> {
-        let output = self.command().args(arguments).output().with_context(|| format!("run ogee {arguments:?}"))?;
+        let output = self
+            .command()
+            .args(arguments)
+            .output()
+            .with_context(|| format!("run ogee {arguments:?}"))?;
         Ok(Done {
             code: output.status.code().unwrap_or(-1),
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
@@ -226,7 +259,14 @@ impl Cluster {
     /// When it fails.
     pub fn ok(&self, arguments: &[&str]) -> Result<String> {
         let done = self.ogee(arguments)?;
-        ensure!(done.code == 0, "ogee {} ended with {}: {}{}", arguments.join(" "), done.code, done.stderr, done.stdout);
+        ensure!(
+            done.code == 0,
+            "ogee {} ended with {}: {}{}",
+            arguments.join(" "),
+            done.code,
+            done.stderr,
+            done.stdout
+        );
         Ok(done.stdout)
     }
 
@@ -236,7 +276,8 @@ impl Cluster {
     /// When it fails or answers something else.
     pub fn json(&self, arguments: &[&str]) -> Result<Value> {
         let answer = self.ok(arguments)?;
-        serde_json::from_str(&answer).with_context(|| format!("ogee {} answered {answer:?}", arguments.join(" ")))
+        serde_json::from_str(&answer)
+            .with_context(|| format!("ogee {} answered {answer:?}", arguments.join(" ")))
     }
 
     /// Runs `ogee` with arguments that must be refused, and gives its one line of explanation.
@@ -247,17 +288,24 @@ impl Cluster {
         let done = self.ogee(arguments)?;
         let lines: Vec<&str> = done.stderr.lines().collect();
         ensure!(done.code > 0, "ogee {arguments:?} should fail with an exit code: {done:?}");
-        ensure!(lines.len() == 1 && !done.stderr.contains("panicked"), "ogee {arguments:?} should say one line: {done:?}");
+        ensure!(
+            lines.len() == 1 && !done.stderr.contains("panicked"),
+            "ogee {arguments:?} should say one line: {done:?}"
+        );
         Ok(lines.concat())
     }
 
-    /// SHA-256 of the contents of a volume or snapshot, in hexadecimal digits, as `ogee checksum` reads them.
+    /// SHA-256 of the contents of a volume or snapshot, in hexadecimal digits, as `ogee checksum`
+    /// reads them.
     ///
     /// # Errors
     /// When it cannot be read.
     pub fn checksum(&self, volume: &str) -> Result<String> {
         let answer = self.json(&["checksum", volume, "--json"])?;
-        Ok(answer["sha256"].as_str().with_context(|| format!("no \"sha256\" in {answer}"))?.to_owned())
+        Ok(answer["sha256"]
+            .as_str()
+            .with_context(|| format!("no \"sha256\" in {answer}"))?
+            .to_owned())
     }
 
     /// Serves `volume` on a new socket.
@@ -281,11 +329,20 @@ impl Cluster {
     ///
     /// # Errors
     /// When `ogee vhost-blk` does not become ready.
-    pub fn serve_with(&mut self, volume: &str, socket: &Path, options: &[&str]) -> Result<VhostBackend> {
+    pub fn serve_with(
+        &mut self,
+        volume: &str,
+        socket: &Path,
+        options: &[&str],
+    ) -> Result<VhostBackend> {
         self.sockets += 1;
         let log = format!("{}-vhost-{}", self.name, self.sockets);
         VhostBackend::start(&log, &self.binary, socket, Readiness::Says, |command| {
-            command.env("OGEE_MDS", &self.mds).args(["vhost-blk", volume, "--socket"]).arg(socket).args(options);
+            command
+                .env("OGEE_MDS", &self.mds)
+                .args(["vhost-blk", volume, "--socket"])
+                .arg(socket)
+                .args(options);
         })
     }
 
@@ -318,7 +375,9 @@ impl Cluster {
             send(daemon.pid, Signal::KILL).with_context(|| format!("kill {}", daemon.name))?;
         }
         for daemon in &self.daemons {
-            wait_for(&format!("death of {}", daemon.name), DEATH_LIMIT, || Ok((!is_alive(daemon.pid)).then_some(())))?;
+            wait_for(&format!("death of {}", daemon.name), DEATH_LIMIT, || {
+                Ok((!is_alive(daemon.pid)).then_some(()))
+            })?;
         }
         Ok(())
     }
@@ -344,7 +403,10 @@ impl Cluster {
     /// # Errors
     /// When there is none.
     pub fn daemon(&self, name: &str) -> Result<&Daemon> {
-        self.daemons.iter().find(|daemon| daemon.name == name).with_context(|| format!("no daemon {name} in {:?}", self.daemons))
+        self.daemons
+            .iter()
+            .find(|daemon| daemon.name == name)
+            .with_context(|| format!("no daemon {name} in {:?}", self.daemons))
     }
 
     /// All daemons, as last reported by `ogee dev up`.
@@ -398,7 +460,11 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         match self.save_logs() {
-            Ok(logs) if !self.over => eprintln!("---- cluster {} was not shut down; its logs: {}", self.name, logs.display()),
+            Ok(logs) if !self.over => eprintln!(
+                "---- cluster {} was not shut down; its logs: {}",
+                self.name,
+                logs.display()
+            ),
             Ok(_) => {}
             Err(error) => eprintln!("---- logs of cluster {} are lost: {error:#}", self.name),
         }
@@ -411,8 +477,12 @@ fn parse_daemons(state: &Value) -> Result<Vec<Daemon>> {
     let list = state["daemons"].as_array().with_context(|| format!("no \"daemons\" in {state}"))?;
     list.iter()
         .map(|entry| {
-            let text = |key: &str| entry[key].as_str().with_context(|| format!("no {key:?} in {entry}"));
-            let pid = entry["pid"].as_u64().and_then(|pid| u32::try_from(pid).ok()).with_context(|| format!("no \"pid\" in {entry}"))?;
+            let text =
+                |key: &str| entry[key].as_str().with_context(|| format!("no {key:?} in {entry}"));
+            let pid = entry["pid"]
+                .as_u64()
+                .and_then(|pid| u32::try_from(pid).ok())
+                .with_context(|| format!("no \"pid\" in {entry}"))?;
             Ok(Daemon { name: text("name")?.to_owned(), pid, log: text("log")?.into() })
         })
         .collect()
@@ -425,10 +495,16 @@ mod tests {
 
     #[test]
     fn the_answer_of_dev_up_is_read_and_a_wrong_one_is_named() {
-        let state = json!({"mds": ["127.0.0.1:1"], "daemons": [{"name": "cs-1", "pid": 7, "log": "/l"}]});
+        let state =
+            json!({"mds": ["127.0.0.1:1"], "daemons": [{"name": "cs-1", "pid": 7, "log": "/l"}]});
         let daemons = parse_daemons(&state).unwrap();
         assert_eq!(daemons, [Daemon { name: "cs-1".into(), pid: 7, log: "/l".into() }]);
-        assert!(parse_daemons(&json!({"daemons": [{"name": "cs-1", "log": "/l"}]})).unwrap_err().to_string().contains("pid"));
+        assert!(
+            parse_daemons(&json!({"daemons": [{"name": "cs-1", "log": "/l"}]}))
+                .unwrap_err()
+                .to_string()
+                .contains("pid")
+        );
         assert!(parse_daemons(&json!({})).unwrap_err().to_string().contains("daemons"));
     }
 }

@@ -1,8 +1,10 @@
-//! What a process says, as text that can be waited for. A thread collects the stream; the owner waits for a piece of text behind
-//! what it has already taken. Everything is also written to a log file at once, so that it is there after a crash.
+//! What a process says, as text that can be waited for. A thread collects the stream; the owner
+//! waits for a piece of text behind what it has already taken. Everything is also written to a log
+//! file at once, so that it is there after a crash.
 //!
-//! Invariants: text is never lost between two waits; the end of the stream ends every wait; memory is bounded by
-//! [`CONSOLE_BYTES_MAX`] (a stream that exceeds it counts as ended, and the error says so).
+//! Invariants: text is never lost between two waits; the end of the stream ends every wait; memory
+//! is bounded by [`CONSOLE_BYTES_MAX`] (a stream that exceeds it counts as ended, and the error
+//! says so).
 
 use crate::deadline::Deadline;
 use anyhow::{Context, Result, bail};
@@ -71,7 +73,8 @@ impl Console {
         Ok(Self { name: name.to_owned(), shared, taken: 0 })
     }
 
-    /// Waits for `text` behind what was taken so far, takes everything up to its end, and gives what came before it.
+    /// Waits for `text` behind what was taken so far, takes everything up to its end, and gives
+    /// what came before it.
     ///
     /// # Errors
     /// When the stream ends or `limit` passes first; the error shows the last that was heard.
@@ -81,18 +84,32 @@ impl Console {
         let mut heard = self.shared.lock();
         loop {
             if let Some(at) = find(&heard.bytes[searched..], text.as_bytes()) {
-                let before = String::from_utf8_lossy(&heard.bytes[self.taken..searched + at]).into_owned();
+                let before =
+                    String::from_utf8_lossy(&heard.bytes[self.taken..searched + at]).into_owned();
                 self.taken = searched + at + text.len();
                 return Ok(before);
             }
             // The text may begin in the last bytes heard so far.
             searched = self.taken.max((heard.bytes.len() + 1).saturating_sub(text.len()));
             if heard.ended || deadline.passed() {
-                let why = if heard.ended { "the stream ended".to_owned() } else { format!("nothing within {limit:?}") };
+                let why = if heard.ended {
+                    "the stream ended".to_owned()
+                } else {
+                    format!("nothing within {limit:?}")
+                };
                 drop(heard);
-                bail!("{}: waiting for {text:?}: {why}; the last it said:\n{}", self.name, self.tail());
+                bail!(
+                    "{}: waiting for {text:?}: {why}; the last it said:\n{}",
+                    self.name,
+                    self.tail()
+                );
             }
-            heard = self.shared.more.wait_timeout(heard, deadline.left()).unwrap_or_else(PoisonError::into_inner).0;
+            heard = self
+                .shared
+                .more
+                .wait_timeout(heard, deadline.left())
+                .unwrap_or_else(PoisonError::into_inner)
+                .0;
         }
     }
 
@@ -158,8 +175,15 @@ mod tests {
     #[test]
     fn a_stream_without_end_is_cut() {
         let dir = tempfile::tempdir().unwrap();
-        let mut console = Console::collect("zeros", std::io::repeat(0), &dir.path().join("log")).unwrap();
-        assert!(console.expect("never", Duration::from_secs(60)).unwrap_err().to_string().contains("ended"));
+        let mut console =
+            Console::collect("zeros", std::io::repeat(0), &dir.path().join("log")).unwrap();
+        assert!(
+            console
+                .expect("never", Duration::from_secs(60))
+                .unwrap_err()
+                .to_string()
+                .contains("ended")
+        );
         assert!(console.shared.lock().bytes.len() <= CONSOLE_BYTES_MAX + (16 << 10));
     }
 }

@@ -1,5 +1,5 @@
-//! Waiting with an end: every wait of the harness goes through here. A wait looks at a level (is it so now?), never at an edge,
-//! so that nothing is missed between two looks.
+//! Waiting with an end: every wait of the harness goes through here. A wait looks at a level (is it
+//! so now?), never at an edge, so that nothing is missed between two looks.
 
 use anyhow::{Result, bail};
 use ogee_common::clock::{self, Instant};
@@ -36,7 +36,11 @@ impl Deadline {
 ///
 /// # Errors
 /// What `look` fails with, at once; or, after `limit`, that `what` did not happen.
-pub fn wait_for<T>(what: &str, limit: Duration, mut look: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+pub fn wait_for<T>(
+    what: &str,
+    limit: Duration,
+    mut look: impl FnMut() -> Result<Option<T>>,
+) -> Result<T> {
     let deadline = Deadline::after(limit);
     loop {
         if let Some(found) = look()? {

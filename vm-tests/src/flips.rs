@@ -1,6 +1,7 @@
 //! Flipping single bytes on the disks of a cluster's chunkservers, and seeing what they make of it.
 //!
-//! Used by the tests of damage. Invariant: a flip changes one bit of one byte in place, so the same call takes it back.
+//! Used by the tests of damage. Invariant: a flip changes one bit of one byte in place, so the same
+//! call takes it back.
 
 use crate::cluster::Cluster;
 use crate::deadline::wait_for;
@@ -42,7 +43,8 @@ pub fn flip(path: &Path, at: u64, bit: u8) -> Result<()> {
     Ok(())
 }
 
-/// The id of a chunkserver that is up, by its number in `ogee dev up`. Those that were there before it on other disks are down.
+/// The id of a chunkserver that is up, by its number in `ogee dev up`. Those that were there before
+/// it on other disks are down.
 ///
 /// # Errors
 /// When it is not up.
@@ -50,10 +52,14 @@ pub fn id_of(cluster: &Cluster, number: u64) -> Result<u64> {
     let dir = cluster.folder().join("cluster").display().to_string();
     let state = cluster.json(&["dev", "status", "--dir", &dir, "--json"])?;
     let daemons = state["daemons"].as_array().context("daemons")?;
-    let addr = daemons.iter().find(|d| d["name"] == format!("cs-{number}")).context("known")?["addr"].clone();
+    let addr =
+        daemons.iter().find(|d| d["name"] == format!("cs-{number}")).context("known")?["addr"]
+            .clone();
     let list = cluster.json(&["cluster", "chunkservers", "--json"])?;
     let up = |c: &&Value| c["addr"] == addr && c["state"] == "up";
-    list.as_array().context("a list")?.iter().find(up).context("up")?["id"].as_u64().context("an id")
+    list.as_array().context("a list")?.iter().find(up).context("up")?["id"]
+        .as_u64()
+        .context("an id")
 }
 
 /// Scrubs one chunkserver and gives pages read, bad, mended.
@@ -63,7 +69,10 @@ pub fn id_of(cluster: &Cluster, number: u64) -> Result<u64> {
 pub fn scrub(cluster: &Cluster, id: u64) -> Result<[u64; 3]> {
     let views = cluster.json(&["scrub", "start", &id.to_string(), "--watch", "--json"])?;
     let view = &views[0];
-    ensure!(view["state"] == "done" && view["skipped_copysets"] == 0, "the scrub did not come to its end: {view}");
+    ensure!(
+        view["state"] == "done" && view["skipped_copysets"] == 0,
+        "the scrub did not come to its end: {view}"
+    );
     let number = |key: &str| view[key].as_u64().with_context(|| format!("no {key} in {view}"));
     Ok([number("pages")?, number("bad_pages")?, number("mended_pages")?])
 }
@@ -83,8 +92,8 @@ pub fn log_of(cluster: &Cluster, number: u64) -> Result<String> {
 pub fn wait_whole(cluster: &Cluster) -> Result<()> {
     wait_for("the rebuild", Duration::from_secs(120), || {
         let status = cluster.json(&["status", "--json"])?;
-        let left = status["moves"].as_u64().context("moves")? + status["moves_waiting"].as_u64().context("waiting")?;
+        let left = status["moves"].as_u64().context("moves")?
+            + status["moves_waiting"].as_u64().context("waiting")?;
         Ok((left == 0 && status["copysets_degraded"] == 0).then_some(()))
     })
 }
-

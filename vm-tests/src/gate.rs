@@ -1,6 +1,7 @@
 //! A proxy that can be shut: a client that is cut off from one server and reaches all others.
 //!
-//! Invariant: what a shut gate holds back is delivered, in order, when it opens again; no connection breaks.
+//! Invariant: what a shut gate holds back is delivered, in order, when it opens again; no
+//! connection breaks.
 
 use anyhow::Result;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -21,7 +22,10 @@ pub struct Gate {
 async fn pass(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut shut: watch::Receiver<bool>) {
     let mut buffer = vec![0; 16 << 10];
     while let Ok(n) = from.read(&mut buffer).await {
-        if n == 0 || shut.wait_for(|shut| !*shut).await.is_err() || to.write_all(&buffer[..n]).await.is_err() {
+        if n == 0
+            || shut.wait_for(|shut| !*shut).await.is_err()
+            || to.write_all(&buffer[..n]).await.is_err()
+        {
             return;
         }
     }
@@ -39,7 +43,8 @@ impl Gate {
         let task = tokio::spawn(async move {
             while let Ok((near, _)) = listener.accept().await {
                 let Ok(far) = TcpStream::connect(&target).await else { continue };
-                let ((from_near, to_near), (from_far, to_far)) = (near.into_split(), far.into_split());
+                let ((from_near, to_near), (from_far, to_far)) =
+                    (near.into_split(), far.into_split());
                 tokio::spawn(pass(from_near, to_far, state.subscribe()));
                 tokio::spawn(pass(from_far, to_near, state.subscribe()));
             }

@@ -1,14 +1,17 @@
-//! Verified load in a guest: it writes blocks of unique contents, flushes, reads back and compares, all past its own cache, and measures
-//! its longest round. The test strikes in between and asks whether the guest goes on.
+//! Verified load in a guest: it writes blocks of unique contents, flushes, reads back and compares,
+//! all past its own cache, and measures its longest round. The test strikes in between and asks
+//! whether the guest goes on.
 //!
-//! Invariant: a load that met an error or a difference never goes on; every question about it then fails with what it met.
+//! Invariant: a load that met an error or a difference never goes on; every question about it then
+//! fails with what it met.
 
-use crate::vm::Vm;
 use crate::deadline::wait_for;
+use crate::vm::Vm;
 use anyhow::{Context, Result, ensure};
 use std::time::Duration;
 
-/// How long the guest may pause at all. What a test allows is checked by itself, with [`Hammer::longest_round`].
+/// How long the guest may pause at all. What a test allows is checked by itself, with
+/// [`Hammer::longest_round`].
 const GO_ON_LIMIT: Duration = Duration::from_secs(180);
 /// Rounds until a pause is certainly over and counted.
 const ROUNDS: u64 = 4;
@@ -45,7 +48,9 @@ impl Hammer {
     /// When it met an error or a difference, or stands still for `limit`.
     pub fn goes_on_within(&self, vm: &mut Vm, limit: Duration) -> Result<()> {
         let from = self.rounds(vm)?;
-        wait_for("the guest's verified writes go on", limit, || Ok((self.rounds(vm)? >= from + ROUNDS).then_some(())))
+        wait_for("the guest's verified writes go on", limit, || {
+            Ok((self.rounds(vm)? >= from + ROUNDS).then_some(()))
+        })
     }
 
     /// Rounds completed.
@@ -56,7 +61,8 @@ impl Hammer {
         Self::number(vm, "/tmp/round")
     }
 
-    /// The longest round so far: one write with flush and the read back, including the guest's own work.
+    /// The longest round so far: one write with flush and the read back, including the guest's own
+    /// work.
     ///
     /// # Errors
     /// When the load met an error or a difference.
@@ -64,7 +70,8 @@ impl Hammer {
         Ok(Duration::from_millis(Self::number(vm, "/tmp/worst")? * 10))
     }
 
-    /// Ends the load, reads everything once more and checks that the guest's kernel saw no error; gives the longest round.
+    /// Ends the load, reads everything once more and checks that the guest's kernel saw no error;
+    /// gives the longest round.
     ///
     /// # Errors
     /// When anything differs or went wrong.
@@ -92,12 +99,19 @@ impl Hammer {
     /// When anything differs.
     pub fn verify(&self, vm: &mut Vm) -> Result<()> {
         let differences = vm.run_ok("sh /tmp/check.sh")?;
-        ensure!(differences.is_empty(), "the disk does not hold what the guest wrote: {differences}");
+        ensure!(
+            differences.is_empty(),
+            "the disk does not hold what the guest wrote: {differences}"
+        );
         Ok(())
     }
 
     fn number(vm: &mut Vm, path: &str) -> Result<u64> {
-        let said = vm.run(&format!("cat /tmp/bad 2>/dev/null || cat {path} 2>/dev/null || echo 0"))?.output;
-        said.trim().parse().with_context(|| format!("the guest's verified load met an error: {}", said.trim()))
+        let said = vm
+            .run(&format!("cat /tmp/bad 2>/dev/null || cat {path} 2>/dev/null || echo 0"))?
+            .output;
+        said.trim()
+            .parse()
+            .with_context(|| format!("the guest's verified load met an error: {}", said.trim()))
     }
 }

@@ -23,10 +23,11 @@
 //! | [`torture`] | real processes under faults, with the history checked |
 //! | [`vhost`] | a process that serves a disk on a vhost-user socket |
 //!
-//! Invariants of the whole crate: nothing started here outlives the test process, however that ends (children are tied to it by
-//! the kernel, detached daemons by [`reaper`]); every wait has a deadline and says in its error what it waited for and what it saw;
-//! nothing uses a fixed port or a path that two runs share, except the image cache, which has a lock.
-//! This is test support: it uses blocking IO and threads, and errors are `anyhow`.
+//! Invariants of the whole crate: nothing started here outlives the test process, however that ends
+//! (children are tied to it by the kernel, detached daemons by [`reaper`]); every wait has a
+//! deadline and says in its error what it waited for and what it saw; nothing uses a fixed port or
+//! a path that two runs share, except the image cache, which has a lock. This is test support: it
+//! uses blocking IO and threads, and errors are `anyhow`.
 
 pub mod appliance;
 pub mod cluster;

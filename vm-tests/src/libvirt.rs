@@ -1,11 +1,14 @@
-//! A libvirtd of the test's own, and guests that it runs; driven by `virsh`, as an administrator would.
+//! A libvirtd of the test's own, and guests that it runs; driven by `virsh`, as an administrator
+//! would.
 //!
-//! It runs in session mode with configuration, sockets and state in a scratch folder, so nothing of the machine's own libvirt is
-//! used or touched, and no systemd and no D-Bus are needed. A test that is root gives it (and so its QEMU) to the user `nobody`,
-//! who may use a daemon's socket only by its mode and group: what a packaged libvirt has to get right is needed here too.
+//! It runs in session mode with configuration, sockets and state in a scratch folder, so nothing of
+//! the machine's own libvirt is used or touched, and no systemd and no D-Bus are needed. A test
+//! that is root gives it (and so its QEMU) to the user `nobody`, who may use a daemon's socket only
+//! by its mode and group: what a packaged libvirt has to get right is needed here too.
 //!
-//! Invariants: as of the crate. libvirtd dies with the thread that started it; a QEMU, which libvirtd detaches, is found by the
-//! file with its process id that libvirt keeps in the folder, and killed by the [`Reaper`].
+//! Invariants: as of the crate. libvirtd dies with the thread that started it; a QEMU, which
+//! libvirtd detaches, is found by the file with its process id that libvirt keeps in the folder,
+//! and killed by the [`Reaper`].
 
 use crate::console::Console;
 use crate::deadline::wait_for;
@@ -24,7 +27,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// libvirtd asks QEMU what it can do when it is first connected to: some seconds, many on a busy machine.
+/// libvirtd asks QEMU what it can do when it is first connected to: some seconds, many on a busy
+/// machine.
 const START_LIMIT: Duration = Duration::from_secs(120);
 /// For one `virsh` command.
 const VIRSH_LIMIT: Duration = Duration::from_secs(120);
@@ -40,33 +44,46 @@ const SERIAL: &str = "<serial type='pty'/>";
 /// # Errors
 /// When it is missing on a system on which it can be installed.
 pub fn missing() -> Result<Option<String>> {
-    let lacking: Vec<_> = ["libvirtd", "virsh"].into_iter().filter(|name| find(name).is_none()).collect();
+    let lacking: Vec<_> =
+        ["libvirtd", "virsh"].into_iter().filter(|name| find(name).is_none()).collect();
     if lacking.is_empty() {
         return Ok(None);
     }
     let lacking = lacking.join(" and ");
     ensure!(find("apt-get").is_none(), "{lacking} not found: run .ci/install-deps.sh");
-    Ok(Some(format!("{lacking} not found, and this is no Debian system on which it could be installed")))
+    Ok(Some(format!(
+        "{lacking} not found, and this is no Debian system on which it could be installed"
+    )))
 }
 
 /// Where a program is, in `PATH` and the folders of administrators' programs.
 fn find(program: &str) -> Option<PathBuf> {
-    std::env::split_paths(&search_path()).map(|folder| folder.join(program)).find(|path| path.is_file())
+    std::env::split_paths(&search_path())
+        .map(|folder| folder.join(program))
+        .find(|path| path.is_file())
 }
 
 fn search_path() -> String {
     format!("{}:/usr/bin:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default())
 }
 
-/// A port that nobody uses, below those of outgoing connections. If one of these has the port, QEMU listens on it for IPv6 alone.
+/// A port that nobody uses, below those of outgoing connections. If one of these has the port, QEMU
+/// listens on it for IPv6 alone.
 fn quiet_port() -> Result<u16> {
     let first = u16::try_from(20_000 + std::process::id() % 10_000)?;
-    (first..32_768).find(|port| TcpListener::bind(("0.0.0.0", *port)).is_ok()).context("no free port")
+    (first..32_768)
+        .find(|port| TcpListener::bind(("0.0.0.0", *port)).is_ok())
+        .context("no free port")
 }
 
 /// One for each name, of the form that libvirt takes.
 fn uuid(name: &str) -> String {
-    let digits: String = name.bytes().chain(std::iter::repeat(0x5a)).take(16).map(|byte| format!("{byte:02x}")).collect();
+    let digits: String = name
+        .bytes()
+        .chain(std::iter::repeat(0x5a))
+        .take(16)
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
     [&digits[..8], &digits[8..12], &digits[12..16], &digits[16..20], &digits[20..]].join("-")
 }
 
@@ -80,7 +97,8 @@ pub struct Libvirt {
 }
 
 impl Libvirt {
-    /// Starts it and waits until it answers. `name` must be unique among the tests: it names the logs.
+    /// Starts it and waits until it answers. `name` must be unique among the tests: it names the
+    /// logs.
     ///
     /// # Errors
     /// When it does not answer in time; see [`missing`].
@@ -88,13 +106,16 @@ impl Libvirt {
         Self::start_with(name, None)
     }
 
-    /// The same with a hook for QEMU; `hook` gives its script when it is told the folder. Needs root.
+    /// The same with a hook for QEMU; `hook` gives its script when it is told the folder. Needs
+    /// root.
     ///
     /// # Errors
     /// As [`Libvirt::start`].
     pub fn start_with(name: &str, hook: Option<&dyn Fn(&Path) -> String>) -> Result<Self> {
-        let qemu = find("qemu-system-x86_64").context("no qemu-system-x86_64: run .ci/install-deps.sh")?;
-        let scratch = Reaper::of_daemons(&places::scratch_folder()?, &std::fs::canonicalize(qemu)?)?;
+        let qemu =
+            find("qemu-system-x86_64").context("no qemu-system-x86_64: run .ci/install-deps.sh")?;
+        let scratch =
+            Reaper::of_daemons(&places::scratch_folder()?, &std::fs::canonicalize(qemu)?)?;
         // Its user has to get through to the sockets in it.
         std::fs::set_permissions(scratch.path(), PermissionsExt::from_mode(0o755))?;
         let home = scratch.path().join("home");
@@ -105,11 +126,15 @@ impl Libvirt {
         )?;
         // Each is a host of its own, so that machines can migrate from one to another.
         let uuid = uuid(name);
-        let outputs = format!("host_uuid = \"{uuid}\"\nlog_outputs = \"3:file:{}\"\n", home.join("libvirtd.log").display());
+        let outputs = format!(
+            "host_uuid = \"{uuid}\"\nlog_outputs = \"3:file:{}\"\n",
+            home.join("libvirtd.log").display()
+        );
         std::fs::write(home.join("libvirtd.conf"), outputs)?;
         if getuid().is_root() {
             for folder in [&home, &home.join("libvirt")] {
-                chown(folder, Some(NOBODY), Some(NOBODY)).with_context(|| format!("give {} away", folder.display()))?;
+                chown(folder, Some(NOBODY), Some(NOBODY))
+                    .with_context(|| format!("give {} away", folder.display()))?;
             }
         }
         let said = std::fs::File::create(places::logs()?.join(format!("{name}.libvirtd")))?;
@@ -123,7 +148,12 @@ impl Libvirt {
             command = Self::with_system_folder(&command, &system);
         }
         command.arg("-f").arg(home.join("libvirtd.conf")).arg("-p").arg(home.join("libvirtd.pid"));
-        let child = command.stdin(Stdio::null()).stdout(said.try_clone()?).stderr(said).spawn().context("start libvirtd")?;
+        let child = command
+            .stdin(Stdio::null())
+            .stdout(said.try_clone()?)
+            .stderr(said)
+            .spawn()
+            .context("start libvirtd")?;
         let mut libvirt = Self { name: name.to_owned(), child, over: false, scratch };
         wait_for("an answer of libvirtd", START_LIMIT, || {
             ensure!(libvirt.child.try_wait()?.is_none(), "libvirtd ended");
@@ -132,19 +162,32 @@ impl Libvirt {
         Ok(libvirt)
     }
 
-    /// A program as libvirtd's user, tied to the calling thread, who finds everything of his in `home`.
+    /// A program as libvirtd's user, tied to the calling thread, who finds everything of his in
+    /// `home`.
     fn command(program: &str, home: &Path) -> Command {
         let mut command = if getuid().is_root() {
             let mut command = Command::new("setpriv");
             let id = NOBODY.to_string();
             // In one call: a change of the user undoes the tie.
-            command.args(["--reuid", &id, "--regid", &id, "--clear-groups", "--pdeathsig", "KILL", "--", program]);
+            command.args([
+                "--reuid",
+                &id,
+                "--regid",
+                &id,
+                "--clear-groups",
+                "--pdeathsig",
+                "KILL",
+                "--",
+                program,
+            ]);
             command.process_group(0);
             command
         } else {
             tied(program)
         };
-        for variable in ["HOME", "XDG_RUNTIME_DIR", "XDG_CONFIG_HOME", "XDG_CACHE_HOME", "XDG_DATA_HOME"] {
+        for variable in
+            ["HOME", "XDG_RUNTIME_DIR", "XDG_CONFIG_HOME", "XDG_CACHE_HOME", "XDG_DATA_HOME"]
+        {
             command.env(variable, home);
         }
         for variable in ["DBUS_SESSION_BUS_ADDRESS", "DISPLAY"] {
@@ -154,10 +197,20 @@ impl Libvirt {
         command
     }
 
-    /// The same command where `/etc/libvirt` is another folder: libvirt looks for hooks nowhere else.
+    /// The same command where `/etc/libvirt` is another folder: libvirt looks for hooks nowhere
+    /// else.
     fn with_system_folder(command: &Command, folder: &Path) -> Command {
         let mut apart = Command::new("unshare");
-        apart.args(["--mount", "--propagation", "private", "sh", "-c", "mount --bind \"$0\" /etc/libvirt && exec \"$@\""]).arg(folder);
+        apart
+            .args([
+                "--mount",
+                "--propagation",
+                "private",
+                "sh",
+                "-c",
+                "mount --bind \"$0\" /etc/libvirt && exec \"$@\"",
+            ])
+            .arg(folder);
         apart.arg(command.get_program()).args(command.get_args()).process_group(0).current_dir("/");
         for (name, value) in command.get_envs() {
             match value {
@@ -178,7 +231,12 @@ impl Libvirt {
     #[must_use]
     pub fn socket_access(&self) -> [String; 4] {
         let group = if getuid().is_root() { NOBODY } else { getgid().as_raw() };
-        ["--socket-mode".to_owned(), "660".to_owned(), "--socket-group".to_owned(), group.to_string()]
+        [
+            "--socket-mode".to_owned(),
+            "660".to_owned(),
+            "--socket-group".to_owned(),
+            group.to_string(),
+        ]
     }
 
     /// Runs `virsh` and gives what it printed.
@@ -209,29 +267,45 @@ impl Libvirt {
         path.into_os_string().into_string().ok().context("the folder's name is no UTF-8")
     }
 
-    /// Defines the domain `name` from what `ogee libvirt-xml --domain` printed, which libvirt's schema must allow. Its console is
-    /// changed to a socket, nothing else.
+    /// Defines the domain `name` from what `ogee libvirt-xml --domain` printed, which libvirt's
+    /// schema must allow. Its console is changed to a socket, nothing else.
     ///
     /// # Errors
     /// When libvirt refuses it.
     pub fn define(&self, name: &str, xml: &str) -> Result<()> {
         let socket = self.serial(name);
         ensure!(xml.matches(SERIAL).count() == 1, "no {SERIAL} in the domain: {xml}");
-        let serial = format!("<serial type='unix'><source mode='bind' path='{}'/></serial>", socket.display());
+        let serial = format!(
+            "<serial type='unix'><source mode='bind' path='{}'/></serial>",
+            socket.display()
+        );
         let file = self.file(&format!("{name}.xml"), &xml.replace(SERIAL, &serial))?;
         self.virsh(&["define", "--validate", &file]).map(drop)
     }
 
-    /// Migrates a running domain to another libvirtd, whose disks and console lie in that one's folder, and gives its shell there.
+    /// Migrates a running domain to another libvirtd, whose disks and console lie in that one's
+    /// folder, and gives its shell there.
     ///
     /// # Errors
     /// When libvirt or QEMU refuses.
     pub fn migrate(&self, name: &str, to: &Self) -> Result<Shell> {
-        let (from, there) = (self.folder().display().to_string(), to.folder().display().to_string());
+        let (from, there) =
+            (self.folder().display().to_string(), to.folder().display().to_string());
         let xml = self.virsh(&["dumpxml", "--migratable", name])?.replace(&from, &there);
         let file = self.file("migrate.xml", &xml)?;
         let (uri, by) = (to.uri(), format!("tcp://127.0.0.1:{}", quiet_port()?));
-        self.virsh(&["migrate", "--live", "--p2p", "--persistent", "--undefinesource", "--xml", &file, name, &uri, &by])?;
+        self.virsh(&[
+            "migrate",
+            "--live",
+            "--p2p",
+            "--persistent",
+            "--undefinesource",
+            "--xml",
+            &file,
+            name,
+            &uri,
+            &by,
+        ])?;
         to.shell(name)
     }
 
@@ -241,15 +315,20 @@ impl Libvirt {
     /// When its console cannot be connected to.
     pub fn shell(&self, name: &str) -> Result<Shell> {
         let socket = self.serial(name);
-        let line = UnixStream::connect(&socket).with_context(|| format!("connect to {}", socket.display()))?;
+        let line = UnixStream::connect(&socket)
+            .with_context(|| format!("connect to {}", socket.display()))?;
         let log = places::logs()?.join(format!("{}-{name}.console", self.name));
         let console = Console::collect(&format!("console of {name}"), line.try_clone()?, &log)?;
         Ok(Shell::new(name, line, console))
     }
 
-    /// Where `virsh` finds it. With the socket named it starts no libvirtd of its own when ours is not up yet.
+    /// Where `virsh` finds it. With the socket named it starts no libvirtd of its own when ours is
+    /// not up yet.
     fn uri(&self) -> String {
-        format!("qemu+unix:///session?socket={}", self.home().join("libvirt/libvirt-sock").display())
+        format!(
+            "qemu+unix:///session?socket={}",
+            self.home().join("libvirt/libvirt-sock").display()
+        )
     }
 
     /// Starts a defined domain and waits for the guest's shell.
@@ -265,7 +344,8 @@ impl Libvirt {
 
     /// Waits for the guest's shell after a start, a reset or a reboot.
     ///
-    /// A guest that hangs in its early kernel, as happens under TCG (see [`crate::vm::Vm::boot`]), is reset once, and said so.
+    /// A guest that hangs in its early kernel, as happens under TCG (see [`crate::vm::Vm::boot`]),
+    /// is reset once, and said so.
     ///
     /// # Errors
     /// When it does not come the second time either.
@@ -284,7 +364,8 @@ impl Libvirt {
     /// When libvirt has noted none.
     pub fn qemu_pid(&self, name: &str) -> Result<u32> {
         let path = self.home().join(format!("libvirt/qemu/run/{name}.pid"));
-        let text = std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
+        let text =
+            std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
         text.trim().parse().with_context(|| format!("{} has {text:?}", path.display()))
     }
 
@@ -295,7 +376,9 @@ impl Libvirt {
     pub fn destroy(&self, name: &str) -> Result<()> {
         let pid = self.qemu_pid(name)?;
         self.virsh(&["destroy", name])?;
-        wait_for(&format!("end of the QEMU of {name}"), STOP_LIMIT, || Ok((!is_alive(pid)).then_some(())))?;
+        wait_for(&format!("end of the QEMU of {name}"), STOP_LIMIT, || {
+            Ok((!is_alive(pid)).then_some(()))
+        })?;
         let state = self.virsh(&["domstate", name])?;
         ensure!(state.trim() == "shut off", "{name} is {state:?} after its end");
         Ok(())
@@ -330,7 +413,8 @@ impl Libvirt {
         let logs = places::logs()?.join(&self.name);
         std::fs::create_dir_all(&logs)?;
         let own = self.home().join("libvirtd.log");
-        let domains = std::fs::read_dir(self.home().join("libvirt/qemu/log")).into_iter().flatten().flatten();
+        let domains =
+            std::fs::read_dir(self.home().join("libvirt/qemu/log")).into_iter().flatten().flatten();
         for log in std::iter::once(own).chain(domains.map(|entry| entry.path())) {
             std::fs::copy(&log, logs.join(log.file_name().unwrap_or_default()))?;
         }
@@ -342,7 +426,11 @@ impl Drop for Libvirt {
     fn drop(&mut self) {
         if !self.over {
             match self.save_logs() {
-                Ok(logs) => eprintln!("---- libvirtd {} was not stopped; its logs: {}", self.name, logs.display()),
+                Ok(logs) => eprintln!(
+                    "---- libvirtd {} was not stopped; its logs: {}",
+                    self.name,
+                    logs.display()
+                ),
                 Err(error) => eprintln!("---- logs of libvirtd {} are lost: {error:#}", self.name),
             }
         }

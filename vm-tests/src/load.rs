@@ -1,9 +1,11 @@
 //! A verified load on one volume, through the SDK: every sector knows what it may hold.
 //!
-//! Used by the crash and stall tests. The volume is cut into one region per worker, so that no two writes under way overlap; each worker
-//! writes, zeroes, discards and reads at random and checks every read at once. Contents are unique: a sector holds its own number and the
-//! number of the write that filled it. Invariants of the record: before a write starts its content is noted as *possible*; when it is
-//! acknowledged it becomes the only one. So a write that was cut off by a crash may be there or not, an acknowledged one must be.
+//! Used by the crash and stall tests. The volume is cut into one region per worker, so that no two
+//! writes under way overlap; each worker writes, zeroes, discards and reads at random and checks
+//! every read at once. Contents are unique: a sector holds its own number and the number of the
+//! write that filled it. Invariants of the record: before a write starts its content is noted as
+//! *possible*; when it is acknowledged it becomes the only one. So a write that was cut off by a
+//! crash may be there or not, an acknowledged one must be.
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
@@ -97,13 +99,26 @@ impl Load {
     /// A record of a volume of zeros.
     #[must_use]
     pub fn new(size_bytes: u64, workers: usize, seed: u64) -> Self {
-        let sectors = usize::try_from(size_bytes).expect("test volumes are small") / SECTOR / workers;
-        let region = |w| Arc::new(Region { first: w * sectors, sectors: Mutex::new(vec![Sector::default(); sectors]) });
+        let sectors =
+            usize::try_from(size_bytes).expect("test volumes are small") / SECTOR / workers;
+        let region = |w| {
+            Arc::new(Region {
+                first: w * sectors,
+                sectors: Mutex::new(vec![Sector::default(); sectors]),
+            })
+        };
         let regions = (0..workers).map(region).collect();
-        Self { regions, seed, next_write: Arc::new(AtomicU64::new(1)), operations: Arc::default(), large: false }
+        Self {
+            regions,
+            seed,
+            next_write: Arc::new(AtomicU64::new(1)),
+            operations: Arc::default(),
+            large: false,
+        }
     }
 
-    /// The same with whole pages of up to [`LARGE_PAGES`] written at once now and then: with `large_write_kib` chunkservers write those once, on a way of their own.
+    /// The same with whole pages of up to [`LARGE_PAGES`] written at once now and then: with
+    /// `large_write_kib` chunkservers write those once, on a way of their own.
     #[must_use]
     pub fn with_large_writes(self) -> Self {
         Self { large: true, ..self }
@@ -143,8 +158,8 @@ impl Load {
         Ok(())
     }
 
-    /// Reads everything and compares; what is found becomes what must be there from now on. To be called when no write
-    /// of an earlier attach can land any more.
+    /// Reads everything and compares; what is found becomes what must be there from now on. To be
+    /// called when no write of an earlier attach can land any more.
     ///
     /// # Errors
     /// The first sector that holds what it may not.
@@ -293,8 +308,14 @@ impl<D: BlockDevice> Worker<D> {
     }
 
     async fn read(&self, from: usize, take: usize) -> Result<()> {
-        let data = self.device.read(self.offset(from), u32::try_from(take * SECTOR)?).await?.to_vec();
-        ensure!(data.len() == take * SECTOR, "a read of {} bytes gave {}", take * SECTOR, data.len());
+        let data =
+            self.device.read(self.offset(from), u32::try_from(take * SECTOR)?).await?.to_vec();
+        ensure!(
+            data.len() == take * SECTOR,
+            "a read of {} bytes gave {}",
+            take * SECTOR,
+            data.len()
+        );
         let mut sectors = self.region.lock();
         for (i, bytes) in data.chunks_exact(SECTOR).enumerate() {
             let state = &mut sectors[from + i];

@@ -1,7 +1,7 @@
 //! `ogee nbd serve` for one test, and the clients that talk to it.
 //!
-//! Invariants: as of the crate; a client that hangs is killed at its limit, and a client that fails fails the test with
-//! all that it said.
+//! Invariants: as of the crate; a client that hangs is killed at its limit, and a client that fails
+//! fails the test with all that it said.
 
 use crate::cluster::Cluster;
 use crate::console::Console;
@@ -33,11 +33,18 @@ impl NbdServer {
     /// When `ogee nbd serve` does not become ready.
     pub fn start(cluster: &Cluster, name: &str, arguments: &[&str]) -> Result<Self> {
         let socket = cluster.folder().join(format!("{name}.nbd"));
-        let process =
-            VhostBackend::start(name, &crate::cluster::binary()?, &socket, Readiness::Says, |command| {
-                command.env("OGEE_MDS", cluster.mds().join(",")).args(["nbd", "serve", "--json", "--listen"]);
+        let process = VhostBackend::start(
+            name,
+            &crate::cluster::binary()?,
+            &socket,
+            Readiness::Says,
+            |command| {
+                command
+                    .env("OGEE_MDS", cluster.mds().join(","))
+                    .args(["nbd", "serve", "--json", "--listen"]);
                 command.args(["127.0.0.1:0", "--socket"]).arg(&socket).args(arguments);
-            })?;
+            },
+        )?;
         let ready = first_line(process.output())?;
         Ok(Self { process, ready })
     }
@@ -71,8 +78,10 @@ impl NbdServer {
     /// When there is none.
     pub fn metrics(&self) -> Result<String> {
         use std::io::{Read as _, Write as _};
-        let addr = self.ready["metrics"].as_str().context("the server was started without --metrics")?;
-        let mut stream = std::net::TcpStream::connect(addr).with_context(|| format!("connect to {addr}"))?;
+        let addr =
+            self.ready["metrics"].as_str().context("the server was started without --metrics")?;
+        let mut stream =
+            std::net::TcpStream::connect(addr).with_context(|| format!("connect to {addr}"))?;
         stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n")?;
         let mut page = String::new();
         stream.read_to_string(&mut page)?;
@@ -117,7 +126,8 @@ fn first_line(output: &Console) -> Result<Value> {
 /// Runs a client to its end and gives what it printed.
 ///
 /// # Errors
-/// When it cannot be started (is its package installed? `.ci/install-deps.sh`), takes too long, or fails.
+/// When it cannot be started (is its package installed? `.ci/install-deps.sh`), takes too long, or
+/// fails.
 pub fn client<S: AsRef<OsStr> + std::fmt::Debug>(program: &str, arguments: &[S]) -> Result<String> {
     client_within(CLIENT_LIMIT, program, arguments)
 }
@@ -126,7 +136,11 @@ pub fn client<S: AsRef<OsStr> + std::fmt::Debug>(program: &str, arguments: &[S])
 ///
 /// # Errors
 /// The same.
-pub fn client_within<S: AsRef<OsStr> + std::fmt::Debug>(limit: Duration, program: &str, arguments: &[S]) -> Result<String> {
+pub fn client_within<S: AsRef<OsStr> + std::fmt::Debug>(
+    limit: Duration,
+    program: &str,
+    arguments: &[S],
+) -> Result<String> {
     let mut command = tied(program);
     // Debian's python3 has the module nbd; another one earlier in the path may not.
     let path = std::env::var("PATH").unwrap_or_default();

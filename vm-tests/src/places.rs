@@ -1,11 +1,12 @@
-//! Where the harness puts things. The cache survives runs (kernel package, golden image, logs of the last run); scratch folders
-//! belong to one test and are removed with it.
+//! Where the harness puts things. The cache survives runs (kernel package, golden image, logs of
+//! the last run); scratch folders belong to one test and are removed with it.
 
 use crate::reaper::Reaper;
 use anyhow::{Context, Result};
 use std::path::PathBuf;
 
-/// The cache: `OGEE_CACHE`, else `~/.cache/ogee-vm`, else a folder in the system's temporary directory.
+/// The cache: `OGEE_CACHE`, else `~/.cache/ogee-vm`, else a folder in the system's temporary
+/// directory.
 #[must_use]
 pub fn cache() -> PathBuf {
     if let Some(cache) = std::env::var_os("OGEE_CACHE") {
@@ -35,13 +36,15 @@ pub fn scratch() -> Result<Reaper> {
     Reaper::of_folder(&scratch_folder()?)
 }
 
-/// A new folder on a real disk (`OGEE_TEST_DIR`, else `/var/tmp`): chunkservers use direct IO, which a `tmpfs` may refuse.
-/// Its path is short, because UNIX socket paths are limited to 107 bytes. Nobody removes it but a [`Reaper`].
+/// A new folder on a real disk (`OGEE_TEST_DIR`, else `/var/tmp`): chunkservers use direct IO,
+/// which a `tmpfs` may refuse. Its path is short, because UNIX socket paths are limited to 107
+/// bytes. Nobody removes it but a [`Reaper`].
 ///
 /// # Errors
 /// When it cannot be made.
 pub fn scratch_folder() -> Result<PathBuf> {
-    let parent = std::env::var_os("OGEE_TEST_DIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
+    let parent =
+        std::env::var_os("OGEE_TEST_DIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
     let folder = tempfile::Builder::new().prefix("ogee-").tempdir_in(&parent);
     Ok(folder.with_context(|| format!("make a folder in {}", parent.display()))?.keep())
 }

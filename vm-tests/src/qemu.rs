@@ -1,8 +1,9 @@
 //! Which QEMU, which accelerator, and the command line of a guest.
 //!
-//! `OGEE_QEMU` names another binary (7.2 and 10.0 are tested); `OGEE_KVM=1` or `0` overrides the choice of the accelerator.
-//! Whether KVM works is found out by booting the guest's kernel with it: there are machines whose `/dev/kvm` opens and creates
-//! virtual machines but cannot run an ordinary kernel. The answer is kept in the cache for this QEMU, kernel and host boot.
+//! `OGEE_QEMU` names another binary (7.2 and 10.0 are tested); `OGEE_KVM=1` or `0` overrides the
+//! choice of the accelerator. Whether KVM works is found out by booting the guest's kernel with it:
+//! there are machines whose `/dev/kvm` opens and creates virtual machines but cannot run an
+//! ordinary kernel. The answer is kept in the cache for this QEMU, kernel and host boot.
 
 use crate::console::Console;
 use crate::image::{Image, PROBE_ARGUMENT, PROBE_MARKER};
@@ -14,17 +15,20 @@ use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-/// Guest memory. Small, because a vhost-user daemon maps all of it and two guests run beside a whole cluster.
+/// Guest memory. Small, because a vhost-user daemon maps all of it and two guests run beside a
+/// whole cluster.
 pub const MEMORY_MIB: u32 = 256;
 /// Guest CPUs, and queues of its disk.
 pub const CPUS: u32 = 2;
-/// How long the probe of KVM may take: a guest under real KVM needs a second; one that hangs must not hold up the tests.
+/// How long the probe of KVM may take: a guest under real KVM needs a second; one that hangs must
+/// not hold up the tests.
 const KVM_PROBE_LIMIT: Duration = Duration::from_secs(20);
 
 /// What a guest's disk is.
 #[derive(Debug, Clone)]
 pub enum QemuDisk {
-    /// Served by a daemon on this vhost-user socket. QEMU waits for the daemon, also when it goes away later.
+    /// Served by a daemon on this vhost-user socket. QEMU waits for the daemon, also when it goes
+    /// away later.
     VhostUser {
         /// The daemon's socket.
         socket: PathBuf,
@@ -82,13 +86,17 @@ impl Qemu {
     }
 
     fn probe() -> Result<Self> {
-        let binary = std::env::var_os("OGEE_QEMU").map_or_else(|| PathBuf::from("qemu-system-x86_64"), PathBuf::from);
-        let output = Command::new(&binary)
-            .arg("--version")
-            .output()
-            .with_context(|| format!("run {} (install it with .ci/install-deps.sh, or set OGEE_QEMU)", binary.display()))?;
+        let binary = std::env::var_os("OGEE_QEMU")
+            .map_or_else(|| PathBuf::from("qemu-system-x86_64"), PathBuf::from);
+        let output = Command::new(&binary).arg("--version").output().with_context(|| {
+            format!(
+                "run {} (install it with .ci/install-deps.sh, or set OGEE_QEMU)",
+                binary.display()
+            )
+        })?;
         let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        let version = parse_version(&said).with_context(|| format!("{} --version said {said:?}", binary.display()))?;
+        let version = parse_version(&said)
+            .with_context(|| format!("{} --version said {said:?}", binary.display()))?;
         let mut qemu = Self { binary, version, accelerator: Accelerator::Tcg };
         qemu.accelerator = qemu.choose_accelerator(said.lines().next().unwrap_or_default())?;
         Ok(qemu)
@@ -103,7 +111,10 @@ impl Qemu {
         if std::fs::File::options().read(true).write(true).open("/dev/kvm").is_err() {
             return Ok(Accelerator::Tcg);
         }
-        let asked = format!("{version_line} | {}", std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim());
+        let asked = format!(
+            "{version_line} | {}",
+            std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim()
+        );
         let memo = places::cache().join("kvm-probe");
         if let Ok(known) = std::fs::read_to_string(&memo)
             && let Some(answer) = known.strip_prefix(&format!("{asked}\n"))
@@ -121,7 +132,18 @@ impl Qemu {
         let image = Image::golden()?;
         let scratch = places::scratch()?;
         let mut child = process::tied(&self.binary)
-            .args(["-nodefaults", "-display", "none", "-no-reboot", "-M", "q35", "-m", "256", "-serial", "stdio"])
+            .args([
+                "-nodefaults",
+                "-display",
+                "none",
+                "-no-reboot",
+                "-M",
+                "q35",
+                "-m",
+                "256",
+                "-serial",
+                "stdio",
+            ])
             .args(["-accel", "kvm", "-cpu", "host", "-append"])
             .arg(format!("console=ttyS0 quiet panic=-1 {PROBE_ARGUMENT}"))
             .arg("-kernel")
@@ -141,7 +163,8 @@ impl Qemu {
         Ok(works)
     }
 
-    /// The arguments for a guest with `disk` that talks on standard input and output and is controlled through the socket `qmp`.
+    /// The arguments for a guest with `disk` that talks on standard input and output and is
+    /// controlled through the socket `qmp`.
     #[must_use]
     pub fn arguments(&self, disk: &QemuDisk, qmp: &std::path::Path) -> Vec<OsString> {
         let mut arguments: Vec<OsString> = Vec::new();
@@ -153,14 +176,21 @@ impl Qemu {
         }
         let memory_mib = disk.memory_mib();
         add(&["-smp", &CPUS.to_string(), "-m", &memory_mib.to_string()]);
-        // graphics=off lets SeaBIOS and the boot loader speak on the serial line. The daemon maps the guest's memory: a shared memfd.
+        // graphics=off lets SeaBIOS and the boot loader speak on the serial line. The daemon maps
+        // the guest's memory: a shared memfd.
         add(&["-M", "q35,graphics=off,memory-backend=mem"]);
         add(&["-object", &format!("memory-backend-memfd,id=mem,size={memory_mib}M,share=on")]);
         add(&["-qmp", &format!("unix:{},server=on,wait=off", escaped(qmp))]);
         match disk {
             QemuDisk::VhostUser { socket } => {
-                add(&["-chardev", &format!("socket,id=disk,path={},{}", escaped(socket), self.reconnect())]);
-                add(&["-device", &format!("vhost-user-blk-pci,chardev=disk,num-queues={CPUS},bootindex=0")]);
+                add(&[
+                    "-chardev",
+                    &format!("socket,id=disk,path={},{}", escaped(socket), self.reconnect()),
+                ]);
+                add(&[
+                    "-device",
+                    &format!("vhost-user-blk-pci,chardev=disk,num-queues={CPUS},bootindex=0"),
+                ]);
             }
             QemuDisk::Raw(path) => raw_disk(&mut add, "disk", path, 0),
             QemuDisk::Appliance { system, data, .. } => {
@@ -171,7 +201,8 @@ impl Qemu {
         arguments
     }
 
-    /// The option that makes QEMU connect again to a daemon that went away: milliseconds since 9.2, seconds before.
+    /// The option that makes QEMU connect again to a daemon that went away: milliseconds since 9.2,
+    /// seconds before.
     fn reconnect(&self) -> &'static str {
         if self.version >= (9, 2) { "reconnect-ms=200" } else { "reconnect=1" }
     }
@@ -202,13 +233,20 @@ mod tests {
 
     fn line(version: (u32, u32), disk: &QemuDisk) -> String {
         let qemu = Qemu { binary: "q".into(), version, accelerator: Accelerator::Tcg };
-        let words: Vec<String> = qemu.arguments(disk, Path::new("/s/qmp")).iter().map(|a| a.to_string_lossy().into_owned()).collect();
+        let words: Vec<String> = qemu
+            .arguments(disk, Path::new("/s/qmp"))
+            .iter()
+            .map(|a| a.to_string_lossy().into_owned())
+            .collect();
         words.join(" ")
     }
 
     #[test]
     fn versions_are_read_and_choose_the_reconnect_option() {
-        assert_eq!(parse_version("QEMU emulator version 10.0.2 (Debian 1:10.0.2+ds-2)\n"), Some((10, 0)));
+        assert_eq!(
+            parse_version("QEMU emulator version 10.0.2 (Debian 1:10.0.2+ds-2)\n"),
+            Some((10, 0))
+        );
         assert_eq!(parse_version("QEMU emulator version 7.2.22"), Some((7, 2)));
         assert_eq!(parse_version("nonsense"), None);
         let disk = QemuDisk::VhostUser { socket: "/s/a,b".into() };
@@ -216,9 +254,16 @@ mod tests {
         assert!(line((7, 2), &disk).contains("path=/s/a,,b,reconnect=1 "));
         assert!(line((7, 2), &disk).contains("memory-backend-memfd,id=mem,size=256M,share=on"));
         assert!(line((10, 0), &QemuDisk::Raw("/s/disk".into())).contains("filename=/s/disk"));
-        let appliance = QemuDisk::Appliance { system: "/s/a".into(), data: "/s/b".into(), memory_mib: 1024 };
+        let appliance =
+            QemuDisk::Appliance { system: "/s/a".into(), data: "/s/b".into(), memory_mib: 1024 };
         let appliance = line((10, 0), &appliance);
-        assert!(appliance.contains("-m 1024") && appliance.contains("id=mem,size=1024M"), "{appliance}");
-        assert!(appliance.contains("filename=/s/a") && appliance.contains("drive=data,bootindex=1"), "{appliance}");
+        assert!(
+            appliance.contains("-m 1024") && appliance.contains("id=mem,size=1024M"),
+            "{appliance}"
+        );
+        assert!(
+            appliance.contains("filename=/s/a") && appliance.contains("drive=data,bootindex=1"),
+            "{appliance}"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! A minimal QMP client: one command at a time, events skipped (QEMU's "QMP protocol specification").
+//! A minimal QMP client: one command at a time, events skipped (QEMU's "QMP protocol
+//! specification").
 
 use crate::deadline::wait_for;
 use anyhow::{Context, Result, bail};
@@ -23,7 +24,8 @@ impl Qmp {
     /// # Errors
     /// When QEMU does not listen on `socket` or answers nonsense.
     pub fn connect(socket: &Path) -> Result<Self> {
-        let stream = wait_for("QEMU's QMP socket", ANSWER_LIMIT, || Ok(UnixStream::connect(socket).ok()))?;
+        let stream =
+            wait_for("QEMU's QMP socket", ANSWER_LIMIT, || Ok(UnixStream::connect(socket).ok()))?;
         stream.set_read_timeout(Some(ANSWER_LIMIT)).context("set QMP timeout")?;
         let mut qmp = Self { reader: BufReader::new(stream) };
         let greeting = qmp.receive()?;
@@ -40,7 +42,10 @@ impl Qmp {
     /// When QEMU refuses it or is gone.
     pub fn execute(&mut self, command: &str, arguments: &Value) -> Result<Value> {
         let request = format!("{}\n", json!({ "execute": command, "arguments": arguments }));
-        self.reader.get_mut().write_all(request.as_bytes()).with_context(|| format!("send QMP {command}"))?;
+        self.reader
+            .get_mut()
+            .write_all(request.as_bytes())
+            .with_context(|| format!("send QMP {command}"))?;
         loop {
             let mut answer = self.receive().with_context(|| format!("QMP {command}"))?;
             if let Some(error) = answer.get("error") {

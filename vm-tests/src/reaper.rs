@@ -1,8 +1,10 @@
-//! Cleans up what is detached from the test process: scratch folders, and daemons that `ogee dev up` leaves running.
+//! Cleans up what is detached from the test process: scratch folders, and daemons that
+//! `ogee dev up` leaves running.
 //!
-//! The reaper is a small shell process that waits for the end of its standard input, whose other end only the test process holds.
-//! So it acts when the test drops it, fails, is interrupted or is killed with SIGKILL. It kills the processes that are registered
-//! at that time, if they still run the registered program (a process id may be someone else's by then), and removes the folder.
+//! The reaper is a small shell process that waits for the end of its standard input, whose other
+//! end only the test process holds. So it acts when the test drops it, fails, is interrupted or is
+//! killed with SIGKILL. It kills the processes that are registered at that time, if they still run
+//! the registered program (a process id may be someone else's by then), and removes the folder.
 
 use crate::process::wait_exit;
 use anyhow::{Context, Result};
@@ -14,8 +16,9 @@ use std::time::Duration;
 /// File in the folder that names the registered processes, one a line.
 const PIDS: &str = ".reaper-pids";
 
-/// `$1` = folder, `$2` = program, empty when there is none. Acts once its input has ended. Processes that others started and noted
-/// in a file `*.pid` in the folder, as libvirt does (without a line end), count as registered.
+/// `$1` = folder, `$2` = program, empty when there is none. Acts once its input has ended.
+/// Processes that others started and noted in a file `*.pid` in the folder, as libvirt does
+/// (without a line end), count as registered.
 const SCRIPT: &str = r#"
 trap '' HUP INT TERM
 while read -r line; do :; done
@@ -44,7 +47,8 @@ impl Reaper {
         Self::start(folder, Path::new(""))
     }
 
-    /// Takes over `folder` and the processes of `program` (an absolute path) that will be registered.
+    /// Takes over `folder` and the processes of `program` (an absolute path) that will be
+    /// registered.
     ///
     /// # Errors
     /// When the shell cannot be started.
@@ -79,7 +83,11 @@ impl Reaper {
     pub fn register(&self, pids: impl IntoIterator<Item = u32>) -> Result<()> {
         use std::io::Write;
         let path = self.folder.join(PIDS);
-        let mut file = std::fs::File::options().append(true).create(true).open(&path).context("register processes")?;
+        let mut file = std::fs::File::options()
+            .append(true)
+            .create(true)
+            .open(&path)
+            .context("register processes")?;
         for pid in pids {
             writeln!(file, "{pid}").context("register processes")?;
         }

@@ -1,7 +1,9 @@
-//! The guest's shell, over a serial line: whatever carries it, QEMU's own input and output or a socket that libvirt made.
+//! The guest's shell, over a serial line: whatever carries it, QEMU's own input and output or a
+//! socket that libvirt made.
 //!
-//! Each command is framed by a pair of tags that the echo of the typed line does not contain, so that output, exit code and end of a
-//! command are certain whatever the terminal does. Every wait has a limit; nothing here starts or ends a guest.
+//! Each command is framed by a pair of tags that the echo of the typed line does not contain, so
+//! that output, exit code and end of a command are certain whatever the terminal does. Every wait
+//! has a limit; nothing here starts or ends a guest.
 
 use crate::console::Console;
 use crate::deadline::wait_for;
@@ -35,7 +37,10 @@ pub struct Shell {
 
 impl fmt::Debug for Shell {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Shell").field("name", &self.name).field("commands", &self.commands).finish_non_exhaustive()
+        f.debug_struct("Shell")
+            .field("name", &self.name)
+            .field("commands", &self.commands)
+            .finish_non_exhaustive()
     }
 }
 
@@ -54,7 +59,9 @@ impl Shell {
         let uptime = self.expect("\r\n", limit)?;
         // The prompt: from now on a typed line is not lost.
         self.expect("/ # ", limit)?;
-        let seconds: f64 = uptime.parse().with_context(|| format!("{} says its uptime is {uptime:?}", self.name))?;
+        let seconds: f64 = uptime
+            .parse()
+            .with_context(|| format!("{} says its uptime is {uptime:?}", self.name))?;
         Ok(Duration::from_secs_f64(seconds))
     }
 
@@ -75,10 +82,16 @@ impl Shell {
         let tag = format!("{:04}", self.commands);
         // The typed line has a quote inside each tag, so its echo is no tag.
         let line = format!("echo B'EGIN-{tag}'; eval {}; echo E'ND-{tag}' $?\n", quoted(command));
-        ensure!(line.len() <= COMMAND_BYTES_MAX && !command.contains('\n'), "too long for one line, use put_file: {command:?}");
+        ensure!(
+            line.len() <= COMMAND_BYTES_MAX && !command.contains('\n'),
+            "too long for one line, use put_file: {command:?}"
+        );
         self.type_keys(&line)?;
-        self.expect(&format!("BEGIN-{tag}\r\n"), limit).with_context(|| format!("run {command:?}"))?;
-        let output = self.expect(&format!("END-{tag} "), limit).with_context(|| format!("run {command:?}"))?;
+        self.expect(&format!("BEGIN-{tag}\r\n"), limit)
+            .with_context(|| format!("run {command:?}"))?;
+        let output = self
+            .expect(&format!("END-{tag} "), limit)
+            .with_context(|| format!("run {command:?}"))?;
         let code = self.expect("\r\n", limit)?;
         let code = code.parse().with_context(|| format!("exit code of {command:?} is {code:?}"))?;
         Ok(Finished { code, output: output.replace('\r', "") })
@@ -90,7 +103,13 @@ impl Shell {
     /// When it fails or does not end within [`COMMAND_LIMIT`].
     pub fn run_ok(&mut self, command: &str) -> Result<String> {
         let done = self.run_within(command, COMMAND_LIMIT)?;
-        ensure!(done.code == 0, "guest {}: {command:?} ended with {}: {}", self.name, done.code, done.output.trim());
+        ensure!(
+            done.code == 0,
+            "guest {}: {command:?} ended with {}: {}",
+            self.name,
+            done.code,
+            done.output.trim()
+        );
         Ok(done.output.trim_end().to_owned())
     }
 
@@ -99,7 +118,8 @@ impl Shell {
     /// # Errors
     /// When the guest does not answer.
     pub fn spawn(&mut self, command: &str) -> Result<()> {
-        // In a shell of its own, so that the interactive one does not announce its end in the middle of other output.
+        // In a shell of its own, so that the interactive one does not announce its end in the
+        // middle of other output.
         self.run_ok(&format!("( ( {command} ) </dev/null >/dev/null 2>&1 & )")).map(drop)
     }
 
@@ -130,7 +150,10 @@ impl Shell {
     /// # Errors
     /// When there is nobody at the other end any more.
     pub fn type_keys(&mut self, keys: &str) -> Result<()> {
-        self.keyboard.write_all(keys.as_bytes()).and_then(|()| self.keyboard.flush()).with_context(|| format!("type into {}", self.name))
+        self.keyboard
+            .write_all(keys.as_bytes())
+            .and_then(|()| self.keyboard.flush())
+            .with_context(|| format!("type into {}", self.name))
     }
 
     /// Kernel messages that tell of trouble with a disk or a file system; empty when all is well.

@@ -1,6 +1,8 @@
-//! How long IO stands still when a chunkserver dies or hangs: one strike under a verified load, and the longest operation meanwhile.
+//! How long IO stands still when a chunkserver dies or hangs: one strike under a verified load, and
+//! the longest operation meanwhile.
 //!
-//! Used by the stall test and by the benchmark. Invariant: when a strike is over the chunkserver serves again and the load goes on.
+//! Used by the stall test and by the benchmark. Invariant: when a strike is over the chunkserver
+//! serves again and the load goes on.
 
 use crate::cluster::Cluster;
 use crate::load::{Load, Running};
@@ -19,12 +21,18 @@ pub enum Strike {
     Stopped(Duration),
 }
 
-/// Strikes `victim` under the load; gives the longest operation from then until the load went on without it, or, of one that hung,
-/// until it had gone on with it as well.
+/// Strikes `victim` under the load; gives the longest operation from then until the load went on
+/// without it, or, of one that hung, until it had gone on with it as well.
 ///
 /// # Errors
-/// An operation failed or read something wrong, the load does not go on, or the chunkserver does not come back.
-pub async fn longest(cluster: &mut Cluster, victim: &str, strike: Strike, (load, running): (&Load, &Running)) -> Result<Duration> {
+/// An operation failed or read something wrong, the load does not go on, or the chunkserver does
+/// not come back.
+pub async fn longest(
+    cluster: &mut Cluster,
+    victim: &str,
+    strike: Strike,
+    (load, running): (&Load, &Running),
+) -> Result<Duration> {
     let _ = running.take_longest();
     match strike {
         Strike::Killed => {

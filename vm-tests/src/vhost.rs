@@ -1,10 +1,10 @@
-//! A foreground process that serves a disk on a vhost-user socket: `ogee vhost-blk`, or a stand-in such as `qemu-storage-daemon`
-//! against which the harness itself is tested.
+//! A foreground process that serves a disk on a vhost-user socket: `ogee vhost-blk`, or a stand-in
+//! such as `qemu-storage-daemon` against which the harness itself is tested.
 
 use crate::console::Console;
 use crate::deadline::wait_for;
-use crate::process::{kill_now, send, tied, wait_exit};
 use crate::places;
+use crate::process::{kill_now, send, tied, wait_exit};
 use crate::qemu::QemuDisk;
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
@@ -37,11 +37,18 @@ pub struct VhostBackend {
 }
 
 impl VhostBackend {
-    /// Starts `program` with what `configure` adds, and waits until it serves `socket`. `name` names its log.
+    /// Starts `program` with what `configure` adds, and waits until it serves `socket`. `name`
+    /// names its log.
     ///
     /// # Errors
     /// When it ends or is not ready in time; what it said is in the error.
-    pub fn start(name: &str, program: &Path, socket: &Path, readiness: Readiness, configure: impl FnOnce(&mut Command)) -> Result<Self> {
+    pub fn start(
+        name: &str,
+        program: &Path,
+        socket: &Path,
+        readiness: Readiness,
+        configure: impl FnOnce(&mut Command),
+    ) -> Result<Self> {
         let mut command = tied(program);
         configure(&mut command);
         // Both streams in one pipe, so that an error message is seen in its place.
@@ -58,8 +65,14 @@ impl VhostBackend {
         match readiness {
             Readiness::Says => drop(backend.output.expect("ready", START_LIMIT)?),
             Readiness::Socket => wait_for(&format!("socket of {name}"), START_LIMIT, || {
-                ensure!(backend.child.try_wait()?.is_none(), "{name} ended: {}", backend.output.tail());
-                Ok(std::fs::metadata(socket).is_ok_and(|found| found.file_type().is_socket()).then_some(()))
+                ensure!(
+                    backend.child.try_wait()?.is_none(),
+                    "{name} ended: {}",
+                    backend.output.tail()
+                );
+                Ok(std::fs::metadata(socket)
+                    .is_ok_and(|found| found.file_type().is_socket())
+                    .then_some(()))
             })?,
         }
         Ok(backend)
@@ -77,7 +90,10 @@ impl VhostBackend {
         );
         Self::start(name, Path::new("qemu-storage-daemon"), socket, Readiness::Socket, |command| {
             command
-                .args(["--blockdev", &format!("driver=file,filename={},node-name=file", file.display())])
+                .args([
+                    "--blockdev",
+                    &format!("driver=file,filename={},node-name=file", file.display()),
+                ])
                 .args(["--blockdev", "driver=raw,node-name=disk,file=file", "--export", &export]);
         })
     }

@@ -2,16 +2,17 @@
 //!
 //! Commands go over the serial line to the shell that the guest's init gives (`shell.rs`).
 //!
-//! Life: `start` or `start_incoming` -> (`wait_ready` -> `run`* -> `reboot`)* -> `power_off` | `quit`. Dropping a guest at any point kills its QEMU; when it had
-//! not been ended in an orderly way, the end of its console is printed, because then a test is failing.
+//! Life: `start` or `start_incoming` -> (`wait_ready` -> `run`* -> `reboot`)* -> `power_off` |
+//! `quit`. Dropping a guest at any point kills its QEMU; when it had not been ended in an orderly
+//! way, the end of its console is printed, because then a test is failing.
 
 use crate::console::Console;
+use crate::places;
 use crate::process::{kill_now, tied, wait_exit};
 use crate::qemu::{Accelerator, Qemu, QemuDisk};
 use crate::qmp::Qmp;
 use crate::reaper::Reaper;
 use crate::shell::Shell;
-use crate::places;
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::json;
 use std::fs::File;
@@ -21,7 +22,8 @@ use std::time::Duration;
 
 pub use crate::shell::{COMMAND_LIMIT, Finished};
 
-/// From power-on to the shell. 3 to 4 s under TCG on a quiet machine; many times that on a loaded one.
+/// From power-on to the shell. 3 to 4 s under TCG on a quiet machine; many times that on a loaded
+/// one.
 pub const BOOT_LIMIT: Duration = Duration::from_secs(90);
 
 /// A running guest.
@@ -36,10 +38,12 @@ pub struct Vm {
 }
 
 impl Vm {
-    /// Starts a guest with `disk` and waits for its shell. `name` must be unique among the tests: it names the console's log.
+    /// Starts a guest with `disk` and waits for its shell. `name` must be unique among the tests:
+    /// it names the console's log.
     ///
-    /// Under translation (TCG) about one boot in fifty hangs in the guest's early kernel on a busy machine, also from a plain
-    /// file without any daemon of ours. Such a boot is tried once more, and said so; under KVM never.
+    /// Under translation (TCG) about one boot in fifty hangs in the guest's early kernel on a busy
+    /// machine, also from a plain file without any daemon of ours. Such a boot is tried once more,
+    /// and said so; under KVM never.
     ///
     /// # Errors
     /// When QEMU does not start or the guest's shell does not come up within [`BOOT_LIMIT`].
@@ -48,7 +52,9 @@ impl Vm {
         match (vm.wait_ready_within(BOOT_LIMIT / 2), &Qemu::find()?.accelerator) {
             (Ok(_), _) => return Ok(vm),
             (Err(error), Accelerator::Kvm) => return Err(error),
-            (Err(error), Accelerator::Tcg) => eprintln!("guest {name} did not boot under TCG; once more. {error:#}"),
+            (Err(error), Accelerator::Tcg) => {
+                eprintln!("guest {name} did not boot under TCG; once more. {error:#}")
+            }
         }
         drop(vm);
         let mut vm = Self::start(name, disk)?;
@@ -64,7 +70,8 @@ impl Vm {
         Self::start_with(name, disk, &[])
     }
 
-    /// Starts a QEMU that waits for a guest to be migrated to it (`migrate.rs`), and returns at once.
+    /// Starts a QEMU that waits for a guest to be migrated to it (`migrate.rs`), and returns at
+    /// once.
     ///
     /// # Errors
     /// When QEMU cannot be started.
@@ -88,10 +95,18 @@ impl Vm {
         let keyboard = child.stdin.take().context("QEMU's input is a pipe")?;
         let screen = child.stdout.take().context("QEMU's output is a pipe")?;
         let console = Console::collect(&format!("console of {name}"), screen, &log)?;
-        Ok(Self { name: name.to_owned(), child, shell: Shell::new(name, keyboard, console), log, scratch, over: false })
+        Ok(Self {
+            name: name.to_owned(),
+            child,
+            shell: Shell::new(name, keyboard, console),
+            log,
+            scratch,
+            over: false,
+        })
     }
 
-    /// Waits for the guest's shell, after a start or a reboot, and gives the guest's own uptime then.
+    /// Waits for the guest's shell, after a start or a reboot, and gives the guest's own uptime
+    /// then.
     ///
     /// # Errors
     /// When it does not come within [`BOOT_LIMIT`].
@@ -106,7 +121,8 @@ impl Vm {
     /// Waits until the console says `text`, takes it, and gives what came before it.
     ///
     /// # Errors
-    /// When QEMU ends or `limit` passes first; the error has the end of the console and what QEMU said.
+    /// When QEMU ends or `limit` passes first; the error has the end of the console and what QEMU
+    /// said.
     pub fn expect(&mut self, text: &str, limit: Duration) -> Result<String> {
         self.said(|shell| shell.expect(text, limit))
     }
@@ -114,7 +130,8 @@ impl Vm {
     /// Runs a shell command in the guest.
     ///
     /// # Errors
-    /// When it does not end within [`COMMAND_LIMIT`]. A non-zero exit code is no error here; see [`Vm::run_ok`].
+    /// When it does not end within [`COMMAND_LIMIT`]. A non-zero exit code is no error here; see
+    /// [`Vm::run_ok`].
     pub fn run(&mut self, command: &str) -> Result<Finished> {
         self.run_within(command, COMMAND_LIMIT)
     }
@@ -167,7 +184,8 @@ impl Vm {
         self.said(|shell| shell.type_keys(keys))
     }
 
-    /// Reboots the guest at once, as by a reset button: nothing is synced, and the BIOS boots from the disk again.
+    /// Reboots the guest at once, as by a reset button: nothing is synced, and the BIOS boots from
+    /// the disk again.
     ///
     /// # Errors
     /// When the guest does not start again.
@@ -217,7 +235,8 @@ impl Vm {
         Qmp::connect(&Self::qmp_path(&self.scratch))
     }
 
-    /// Kernel messages that tell of trouble with the disk or the file system; empty when all is well.
+    /// Kernel messages that tell of trouble with the disk or the file system; empty when all is
+    /// well.
     ///
     /// # Errors
     /// When the guest does not answer.
@@ -265,7 +284,11 @@ impl Drop for Vm {
     fn drop(&mut self) {
         kill_now(&mut self.child);
         if !self.over {
-            eprintln!("---- guest {} was not shut down; its console ends (all of it: {}):", self.name, self.log.display());
+            eprintln!(
+                "---- guest {} was not shut down; its console ends (all of it: {}):",
+                self.name,
+                self.log.display()
+            );
             eprintln!("{}\n----", self.shell.console().tail());
         }
     }

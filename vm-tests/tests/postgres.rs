@@ -1,7 +1,9 @@
-//! PostgreSQL on a mounted volume, under pgbench, through kill -9 of each chunkserver (each leads some of the volume's copysets) and of
-//! the NBD server: no transaction fails, the books balance, amcheck, page checksums and e2fsck find nothing.
+//! PostgreSQL on a mounted volume, under pgbench, through kill -9 of each chunkserver (each leads
+//! some of the volume's copysets) and of the NBD server: no transaction fails, the books balance,
+//! amcheck, page checksums and e2fsck find nothing.
 //!
-//! It needs root (loop device, mounts) and PostgreSQL's packages, so it is not part of the gate: `make test-postgres`.
+//! It needs root (loop device, mounts) and PostgreSQL's packages, so it is not part of the gate:
+//! `make test-postgres`.
 
 use anyhow::{Context, Result, ensure};
 use ogee_vm_tests::cluster::Cluster;
@@ -15,7 +17,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::time::Duration;
 
-/// For whatever must happen: a file system made and a cluster initialised on a busy machine, IO that goes on after a kill.
+/// For whatever must happen: a file system made and a cluster initialised on a busy machine, IO
+/// that goes on after a kill.
 const PATIENCE: Duration = Duration::from_secs(300);
 /// Transactions that must be committed after each fault: more than were under way.
 const MORE: u64 = 40;
@@ -24,7 +27,9 @@ const CLIENTS: &str = "4";
 /// Where PostgreSQL's programs are, the newest version's.
 fn programs() -> Result<PathBuf> {
     let mut found: Vec<PathBuf> = Vec::new();
-    for version in std::fs::read_dir("/usr/lib/postgresql").context("PostgreSQL is not installed: apt-get install postgresql")? {
+    for version in std::fs::read_dir("/usr/lib/postgresql")
+        .context("PostgreSQL is not installed: apt-get install postgresql")?
+    {
         found.push(version?.path().join("bin"));
     }
     found.retain(|folder| folder.join("pg_amcheck").is_file());
@@ -45,13 +50,23 @@ impl Postgres {
     fn start(socket: &Path, export: &str) -> Result<Self> {
         let folder = places::scratch()?;
         let mut command = tied("unshare");
-        command.args(["--mount", "--propagation", "private", "--pid", "--fork", "--kill-child", "--mount-proc", "bash"]);
+        command.args([
+            "--mount",
+            "--propagation",
+            "private",
+            "--pid",
+            "--fork",
+            "--kill-child",
+            "--mount-proc",
+            "bash",
+        ]);
         command.arg(script("postgres-on-nbd.sh")).arg(socket).arg(export).arg(folder.path());
         let (reader, writer) = std::io::pipe()?;
         command.stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer);
         let mut child = command.spawn().context("start PostgreSQL's namespaces")?;
         drop(command);
-        let mut output = Console::collect("PostgreSQL", reader, &places::logs()?.join("postgres.log"))?;
+        let mut output =
+            Console::collect("PostgreSQL", reader, &places::logs()?.join("postgres.log"))?;
         let input = child.stdin.take().context("its input is a pipe")?;
         output.expect("ready to accept connections", PATIENCE)?;
         Ok(Self { child, output, input, programs: programs()?, folder })
@@ -59,7 +74,11 @@ impl Postgres {
 
     fn client(&self, program: &str) -> Command {
         let mut command = tied(self.programs.join(program));
-        command.env("PGHOST", self.folder.path().join("run")).env("PGUSER", "postgres").env("PGDATABASE", "postgres").env("LC_ALL", "C");
+        command
+            .env("PGHOST", self.folder.path().join("run"))
+            .env("PGUSER", "postgres")
+            .env("PGDATABASE", "postgres")
+            .env("LC_ALL", "C");
         command
     }
 
@@ -70,13 +89,15 @@ impl Postgres {
     }
 
     fn ask(&self, query: &str) -> Result<String> {
-        let said = self.run("psql", &["--no-psqlrc", "--tuples-only", "--no-align", "--command", query])?;
+        let said =
+            self.run("psql", &["--no-psqlrc", "--tuples-only", "--no-align", "--command", query])?;
         Ok(said.trim().to_owned())
     }
 
     /// Waits until many more transactions are committed than now.
     fn goes_on(&self, bench: &mut Bench) -> Result<()> {
-        let committed = || -> Result<u64> { Ok(self.ask("select count(*) from pgbench_history")?.parse()?) };
+        let committed =
+            || -> Result<u64> { Ok(self.ask("select count(*) from pgbench_history")?.parse()?) };
         let before = committed()?;
         wait_for("further transactions", PATIENCE, || {
             bench.is_well()?;
@@ -111,7 +132,12 @@ impl Bench {
         let said = tempfile::NamedTempFile::new()?;
         let mut command = postgres.client("pgbench");
         command.args(["--client", CLIENTS, "--no-vacuum", "--time", "86400"]);
-        let child = command.stdin(Stdio::null()).stdout(said.reopen()?).stderr(said.reopen()?).spawn().context("start pgbench")?;
+        let child = command
+            .stdin(Stdio::null())
+            .stdout(said.reopen()?)
+            .stderr(said.reopen()?)
+            .spawn()
+            .context("start pgbench")?;
         Ok(Self { child, said })
     }
 
@@ -119,7 +145,10 @@ impl Bench {
     fn is_well(&mut self) -> Result<()> {
         let said = std::fs::read_to_string(self.said.path())?;
         let ended = self.child.try_wait()?;
-        ensure!(ended.is_none() && !said.contains("abort") && !said.contains("error"), "pgbench, ended {ended:?}: {said}");
+        ensure!(
+            ended.is_none() && !said.contains("abort") && !said.contains("error"),
+            "pgbench, ended {ended:?}: {said}"
+        );
         Ok(())
     }
 }
@@ -132,7 +161,10 @@ impl Drop for Bench {
 
 #[test]
 fn postgresql_goes_on_through_killed_chunkservers_and_a_killed_nbd_server() -> Result<()> {
-    ensure!(rustix::process::getuid().is_root(), "loop devices and mounts need root: make test-postgres");
+    ensure!(
+        rustix::process::getuid().is_root(),
+        "loop devices and mounts need root: make test-postgres"
+    );
     programs()?;
     let mut cluster = Cluster::start("postgres", 3, 1)?;
     cluster.ok(&["volume", "create", "db", "--size", "2G"])?;
@@ -144,9 +176,13 @@ fn postgresql_goes_on_through_killed_chunkservers_and_a_killed_nbd_server() -> R
 
     for chunkserver in ["cs-1", "cs-2", "cs-3"] {
         cluster.kill(chunkserver)?;
-        postgres.goes_on(&mut bench).with_context(|| format!("after the death of {chunkserver}"))?;
+        postgres
+            .goes_on(&mut bench)
+            .with_context(|| format!("after the death of {chunkserver}"))?;
         cluster.revive()?;
-        postgres.goes_on(&mut bench).with_context(|| format!("after the return of {chunkserver}"))?;
+        postgres
+            .goes_on(&mut bench)
+            .with_context(|| format!("after the return of {chunkserver}"))?;
     }
     server.kill();
     let server = NbdServer::start(&cluster, "postgres-nbd", &["db", "--steal"])?;
@@ -158,7 +194,10 @@ fn postgresql_goes_on_through_killed_chunkservers_and_a_killed_nbd_server() -> R
         (select sum(tbalance) from pgbench_tellers), (select sum(delta) from pgbench_history), (select count(*) from pgbench_history)";
     let sums = postgres.ask(sums)?;
     let books: Vec<&str> = sums.split('|').collect();
-    ensure!(books.len() == 5 && books[1..4].iter().all(|sum| *sum == books[0]), "the books do not balance: {sums}");
+    ensure!(
+        books.len() == 5 && books[1..4].iter().all(|sum| *sum == books[0]),
+        "the books do not balance: {sums}"
+    );
     postgres.run("pg_amcheck", &["--install-missing", "--heapallindexed", "--parent-check"])?;
     eprintln!("{} transactions on a volume through seven faults; amcheck found nothing", books[4]);
     postgres.finish()?;

@@ -1,5 +1,6 @@
-//! A short torture of real processes: `vm-tests/src/torture` says what happens. `OGEE_SEED` chooses the scenario, `OGEE_TORTURE_SECONDS` the
-//! length. It has a `main` of its own because clients and the administrator are this program too.
+//! A short torture of real processes: `vm-tests/src/torture` says what happens. `OGEE_SEED` chooses
+//! the scenario, `OGEE_TORTURE_SECONDS` the length. It has a `main` of its own because clients and
+//! the administrator are this program too.
 
 use anyhow::{Context, Result, ensure};
 use ogee_vm_tests::torture::{Options, play, run};
@@ -20,7 +21,10 @@ fn main() -> Result<()> {
         println!("torture: test");
         return Ok(());
     }
-    let options = Options { seed: variable("OGEE_SEED", 1)?, length: Duration::from_secs(variable("OGEE_TORTURE_SECONDS", 45)?) };
+    let options = Options {
+        seed: variable("OGEE_SEED", 1)?,
+        length: Duration::from_secs(variable("OGEE_TORTURE_SECONDS", 45)?),
+    };
     println!("torture with seed {} for {:?}", options.seed, options.length);
     let outcome = run(options)?;
     println!("{:?}\nfaults: {:?}\n{:?}", outcome.checked, outcome.faults, outcome.said);

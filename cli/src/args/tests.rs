@@ -158,7 +158,10 @@ fn wrong_arguments_are_named() {
 fn every_command_has_an_example_or_subcommands_and_exit_codes_are_documented() {
     let Ok(Parsed::Show(help)) = parse(["ogee", "--help"]) else { panic!("help is shown") };
     for kind in ErrorKind::ALL {
-        assert!(help.contains(&format!("\n  {}  ", kind.exit_code())), "{kind:?} is missing in:\n{help}");
+        assert!(
+            help.contains(&format!("\n  {}  ", kind.exit_code())),
+            "{kind:?} is missing in:\n{help}"
+        );
     }
     let command = Cli::command();
     for sub in command.get_subcommands() {
@@ -168,13 +171,17 @@ fn every_command_has_an_example_or_subcommands_and_exit_codes_are_documented() {
     }
 }
 
-/// Who takes a volume from another client checks everything first. `vm-tests/tests/process/taking.rs` has a table of these commands and of the reasons to refuse
+/// Who takes a volume from another client checks everything first.
+/// `vm-tests/tests/process/taking.rs` has a table of these commands and of the reasons to refuse
 /// them: a new one belongs there too.
 #[test]
 fn the_commands_that_take_volumes_are_known() {
     fn walk(command: &clap::Command, path: &str, found: &mut Vec<String>) {
         let words = ["steal", "force", "detach", "replace", "incoming"];
-        let arguments = command.get_arguments().filter_map(|argument| argument.get_long()).filter(|long| words.contains(long));
+        let arguments = command
+            .get_arguments()
+            .filter_map(|argument| argument.get_long())
+            .filter(|long| words.contains(long));
         found.extend(arguments.map(|long| format!("{path} --{long}")));
         for inner in command.get_subcommands() {
             walk(inner, &format!("{path} {}", inner.get_name()), found);

@@ -1,7 +1,9 @@
-//! Boots a volume in QEMU and waits for a text on its serial console: whether a restored disk is one that a machine starts from.
+//! Boots a volume in QEMU and waits for a text on its serial console: whether a restored disk is
+//! one that a machine starts from.
 //!
-//! The disk is served over NBD on a socket of this process: that needs no shared memory. Invariants: QEMU ends before this returns, and with this process if
-//! that is killed; the guest has no network. Deliberately absent: keys for the guest.
+//! The disk is served over NBD on a socket of this process: that needs no shared memory.
+//! Invariants: QEMU ends before this returns, and with this process if that is killed; the guest
+//! has no network. Deliberately absent: keys for the guest.
 
 use crate::error::{CliError, ErrorKind};
 use crate::output::elapsed_ms;
@@ -57,7 +59,10 @@ struct Scratch(PathBuf);
 impl Scratch {
     fn make() -> Result<Self, CliError> {
         let path = std::env::temp_dir().join(format!("ogee-drill-{:016x}", rng::nonzero_u64()));
-        std::fs::DirBuilder::new().mode(0o700).create(&path).map_err(|e| CliError::file("create", &path, e))?;
+        std::fs::DirBuilder::new()
+            .mode(0o700)
+            .create(&path)
+            .map_err(|e| CliError::file("create", &path, e))?;
         Ok(Self(path))
     }
 }
@@ -78,9 +83,14 @@ impl BootArgs {
         let name = self.qemu.display();
         match Command::new(&self.qemu).arg("--version").stdin(Stdio::null()).output().await {
             Ok(output) if output.status.success() => Ok(()),
-            Ok(output) => Err(CliError::new(ErrorKind::Usage, format!("{name} --version ended with {}", output.status))),
+            Ok(output) => Err(CliError::new(
+                ErrorKind::Usage,
+                format!("{name} --version ended with {}", output.status),
+            )),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-                let text = format!("there is no {name}: install QEMU (Debian: apt-get install qemu-system-x86), or name it: --qemu PROGRAM");
+                let text = format!(
+                    "there is no {name}: install QEMU (Debian: apt-get install qemu-system-x86), or name it: --qemu PROGRAM"
+                );
                 Err(CliError::new(ErrorKind::NotFound, text))
             }
             Err(e) => Err(CliError::caused(ErrorKind::Failure, format!("run {name}"), e)),
@@ -100,7 +110,12 @@ impl BootArgs {
         let scratch = Scratch::make()?;
         let socket = scratch.0.join("disk");
         let failed = |e| CliError::caused(ErrorKind::Failure, "serve the disk to QEMU", e);
-        let export = Export { name: EXPORT.to_owned(), description: String::new(), device: volume.clone(), changed_since: vec![] };
+        let export = Export {
+            name: EXPORT.to_owned(),
+            description: String::new(),
+            device: volume.clone(),
+            changed_since: vec![],
+        };
         let config = NbdConfig::new(vec![ListenOn::Unix { path: socket.clone(), mode: None }]);
         let server = NbdServer::bind(vec![export], config).map_err(failed)?;
         let (stop, stopped) = oneshot::channel::<()>();
@@ -119,18 +134,35 @@ impl BootArgs {
         drained.map(|()| took)
     }
 
-    async fn watch(&self, scratch: &Path, (socket, sector_bytes): (&Path, u32)) -> Result<f64, CliError> {
+    async fn watch(
+        &self,
+        scratch: &Path,
+        (socket, sector_bytes): (&Path, u32),
+    ) -> Result<f64, CliError> {
         let said = scratch.join("said");
         let log = File::create(&said).map_err(|e| CliError::file("create", &said, e))?;
-        let failed = |e| CliError::caused(ErrorKind::Failure, "start QEMU through setpriv (util-linux)", e);
+        let failed =
+            |e| CliError::caused(ErrorKind::Failure, "start QEMU through setpriv (util-linux)", e);
         let start = clock::now();
-        // The kernel kills it when the thread that starts it ends: also after kill -9 nothing is left.
+        // The kernel kills it when the thread that starts it ends: also after kill -9 nothing is
+        // left.
         let mut command = Command::new("setpriv");
-        command.args(["--pdeathsig", "KILL", "--"]).arg(&self.qemu).args(self.arguments(socket, sector_bytes));
+        command
+            .args(["--pdeathsig", "KILL", "--"])
+            .arg(&self.qemu)
+            .args(self.arguments(socket, sector_bytes));
         // Ctrl-C is for this process, which ends QEMU.
-        command.process_group(0).kill_on_drop(true).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
+        command
+            .process_group(0)
+            .kill_on_drop(true)
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(log);
         let mut child = command.spawn().map_err(failed)?;
-        let screen = child.stdout.take().ok_or_else(|| CliError::new(ErrorKind::Failure, "QEMU has no console"))?;
+        let screen = child
+            .stdout
+            .take()
+            .ok_or_else(|| CliError::new(ErrorKind::Failure, "QEMU has no console"))?;
         let mut heard = Heard::new(&self.expect);
         let limit = Duration::from_secs(self.boot_timeout);
         let ended = tokio::time::timeout(limit, listen(screen, &mut heard)).await;
@@ -144,17 +176,33 @@ impl BootArgs {
                 let complaint = std::fs::read_to_string(&said).unwrap_or_default();
                 format!("QEMU ended before the guest said {expected:?}: {}", last_line(&complaint))
             }
-            Ok(Err(e)) => return Err(CliError::caused(ErrorKind::Failure, "read the guest's console", e)),
+            Ok(Err(e)) => {
+                return Err(CliError::caused(ErrorKind::Failure, "read the guest's console", e));
+            }
             Err(_) => format!("the guest did not say {expected:?} within {} s", limit.as_secs()),
         };
-        Err(CliError::new(ErrorKind::Failure, format!("{why}; its console ends: {}", last_line(&heard.text()))))
+        Err(CliError::new(
+            ErrorKind::Failure,
+            format!("{why}; its console ends: {}", last_line(&heard.text())),
+        ))
     }
 
     fn arguments(&self, socket: &Path, sector_bytes: u32) -> Vec<OsString> {
         let mut words: Vec<OsString> = vec![];
         let mut add = |list: &[&str]| words.extend(list.iter().map(OsString::from));
         // graphics=off lets the firmware and the boot loader speak on the serial line.
-        add(&["-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio", "-M", "q35,graphics=off", "-cpu", "max"]);
+        add(&[
+            "-nodefaults",
+            "-display",
+            "none",
+            "-no-reboot",
+            "-serial",
+            "stdio",
+            "-M",
+            "q35,graphics=off",
+            "-cpu",
+            "max",
+        ]);
         match &self.accel {
             Some(name) => add(&["-accel", name]),
             None => add(&["-accel", "kvm", "-accel", "tcg"]),
@@ -162,7 +210,12 @@ impl BootArgs {
         add(&["-smp", "2", "-m", &self.memory.to_string()]);
         // A comma within an option is written twice.
         let path = socket.to_string_lossy().replace(',', ",,");
-        add(&["-blockdev", &format!("driver=nbd,node-name=disk,server.type=unix,server.path={path},export={EXPORT},discard=unmap")]);
+        add(&[
+            "-blockdev",
+            &format!(
+                "driver=nbd,node-name=disk,server.type=unix,server.path={path},export={EXPORT},discard=unmap"
+            ),
+        ]);
         let sectors = format!("logical_block_size={sector_bytes},physical_block_size=4096");
         add(&["-device", &format!("virtio-blk-pci,drive=disk,bootindex=0,{sectors}")]);
         words.extend(self.firmware.iter().flat_map(|file| [OsString::from("-bios"), file.into()]));
@@ -209,7 +262,8 @@ impl Heard {
 
 /// The last line that says anything, without what moves a cursor.
 fn last_line(text: &str) -> String {
-    let plain = |line: &str| line.chars().filter(|c| !c.is_control()).collect::<String>().trim().to_owned();
+    let plain =
+        |line: &str| line.chars().filter(|c| !c.is_control()).collect::<String>().trim().to_owned();
     text.lines().map(plain).rfind(|line| !line.is_empty()).unwrap_or_else(|| "(nothing)".to_owned())
 }
 
@@ -225,7 +279,9 @@ mod tests {
         assert!(heard.hears(b"gin: "));
         assert_eq!(last_line(&heard.text()), "vm login:");
         let mut heard = Heard::new("login:");
-        assert!(!listen(&b"Booting from Hard Disk...\r\n\x07\r\n"[..], &mut heard).await.expect("read"));
+        assert!(
+            !listen(&b"Booting from Hard Disk...\r\n\x07\r\n"[..], &mut heard).await.expect("read")
+        );
         assert_eq!(last_line(&heard.text()), "Booting from Hard Disk...");
         assert_eq!(last_line(""), "(nothing)");
     }

@@ -1,7 +1,8 @@
 //! `ogee backup create`.
 //!
-//! A volume without a snapshot gets one for the time of the copy: what is copied must not change. Several such volumes get theirs as one cut. After
-//! `kill -9` those snapshots stay (their name starts with `backup-`) until somebody deletes them.
+//! A volume without a snapshot gets one for the time of the copy: what is copied must not change.
+//! Several such volumes get theirs as one cut. After `kill -9` those snapshots stay (their name
+//! starts with `backup-`) until somebody deletes them.
 
 use super::place::{RepoArgs, transfer_failed};
 use crate::connect::Context;
@@ -86,7 +87,8 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), CliError> {
     };
     for name in taken {
         let (path, snapshot) = (name.path.to_string(), name.snapshot.clone().unwrap_or_default());
-        let gone = cluster.mds().delete_snapshot(m::DeleteSnapshotRequest { path, name: snapshot }).await;
+        let gone =
+            cluster.mds().delete_snapshot(m::DeleteSnapshotRequest { path, name: snapshot }).await;
         if let Err(e) = gone {
             context.out.warn(&call_failed(&format!("delete snapshot {name}"), &e).chain());
         }
@@ -94,12 +96,17 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), CliError> {
     let reports = done?;
     match &reports[..] {
         [report] => context.out.result(report, Created::text),
-        several => context.out.result(&several, |list| list.iter().map(Created::text).collect::<Vec<_>>().join("\n")),
+        several => context
+            .out
+            .result(&several, |list| list.iter().map(Created::text).collect::<Vec<_>>().join("\n")),
     }
 }
 
 impl Created {
-    fn new(ExportReport { index, new_blocks, read_bytes, kept_bytes }: ExportReport, seconds: f64) -> Self {
+    fn new(
+        ExportReport { index, new_blocks, read_bytes, kept_bytes }: ExportReport,
+        seconds: f64,
+    ) -> Self {
         Self {
             backup: index.id,
             volume: index.volume,
@@ -120,7 +127,10 @@ impl Created {
     fn text(&self) -> String {
         let [size, data, read] = [self.size_bytes, self.data_bytes, self.read_bytes].map(ByteLen);
         let [new, stored] = [self.new_bytes, self.stored_bytes].map(ByteLen);
-        let what = format!("{size}, {data} of data, {read} read, {new} new, {stored} stored, {:.1} s", self.seconds);
+        let what = format!(
+            "{size}, {data} of data, {read} read, {new} new, {stored} stored, {:.1} s",
+            self.seconds
+        );
         format!("backed up {}@{} as {}: {what}", self.volume, self.snapshot, self.backup)
     }
 }
@@ -130,17 +140,27 @@ async fn leave(context: &Context, cluster: &Cluster, args: CreateArgs) -> Result
     let repository = args.repo.name()?;
     for source in &args.sources {
         let volume = source.path.to_string();
-        let list = cluster.mds().list_snapshots(m::ListSnapshotsRequest { path: volume.clone() }).await;
+        let list =
+            cluster.mds().list_snapshots(m::ListSnapshotsRequest { path: volume.clone() }).await;
         let list = list.map_err(|e| call_failed("look for the volume", &e))?;
-        if let Some(name) = source.snapshot.as_ref().filter(|name| list.snapshots.iter().all(|s| s.name != **name)) {
-            return Err(CliError::new(ErrorKind::NotFound, format!("there is no snapshot {name:?} of volume {volume:?}")));
+        if let Some(name) =
+            source.snapshot.as_ref().filter(|name| list.snapshots.iter().all(|s| s.name != **name))
+        {
+            return Err(CliError::new(
+                ErrorKind::NotFound,
+                format!("there is no snapshot {name:?} of volume {volume:?}"),
+            ));
         }
     }
     let (throttle, full) = (args.throttle.unwrap_or(0), args.full);
     let work = match &args.sources[..] {
-        [VolumeRef { path, snapshot }] => {
-            Work::Backup(BackupTask { volume: path.to_string(), snapshot: snapshot.clone(), throttle, full, keep: None })
-        }
+        [VolumeRef { path, snapshot }] => Work::Backup(BackupTask {
+            volume: path.to_string(),
+            snapshot: snapshot.clone(),
+            throttle,
+            full,
+            keep: None,
+        }),
         several if several.iter().any(|source| source.snapshot.is_some()) => {
             let text = "with --detach several volumes are backed up as they are at one moment: name no snapshots, or one of them in each command";
             return Err(CliError::new(ErrorKind::Usage, text));
@@ -153,44 +173,69 @@ async fn leave(context: &Context, cluster: &Cluster, args: CreateArgs) -> Result
     task::leave(context, &work, repository).await
 }
 
-/// The snapshots to copy, and those of them that were taken for this: as one cut, if they are several.
-async fn snapshots_of(cluster: &Cluster, sources: &[VolumeRef]) -> Result<(Vec<VolumeRef>, Vec<VolumeRef>), CliError> {
+/// The snapshots to copy, and those of them that were taken for this: as one cut, if they are
+/// several.
+async fn snapshots_of(
+    cluster: &Cluster,
+    sources: &[VolumeRef],
+) -> Result<(Vec<VolumeRef>, Vec<VolumeRef>), CliError> {
     let name = format!("backup-{:016x}", rng::nonzero_u64());
-    let named = |source: &VolumeRef| VolumeRef { path: source.path.clone(), snapshot: Some(name.clone()) };
-    let taken: Vec<VolumeRef> = sources.iter().filter(|source| source.snapshot.is_none()).map(named).collect();
-    let request = |of: &VolumeRef| m::CreateSnapshotRequest { path: of.path.to_string(), name: name.clone() };
+    let named =
+        |source: &VolumeRef| VolumeRef { path: source.path.clone(), snapshot: Some(name.clone()) };
+    let taken: Vec<VolumeRef> =
+        sources.iter().filter(|source| source.snapshot.is_none()).map(named).collect();
+    let request =
+        |of: &VolumeRef| m::CreateSnapshotRequest { path: of.path.to_string(), name: name.clone() };
     let made = match &taken[..] {
         [] => Ok(()),
         [one] => cluster.mds().create_snapshot(request(one)).await.map(drop),
         several => {
             let members = several.iter().map(request).collect();
-            cluster.mds().create_snapshot_group(m::CreateSnapshotGroupRequest { members }).await.map(drop)
+            cluster
+                .mds()
+                .create_snapshot_group(m::CreateSnapshotGroupRequest { members })
+                .await
+                .map(drop)
         }
     };
     made.map_err(|e| call_failed(&format!("create snapshot {}", joined(&taken)), &e))?;
-    let all = sources.iter().map(|source| if source.snapshot.is_some() { source.clone() } else { named(source) });
+    let all = sources
+        .iter()
+        .map(|source| if source.snapshot.is_some() { source.clone() } else { named(source) });
     Ok((all.collect(), taken))
 }
 
 /// Copies one after the other.
 async fn copy_all(
-    context: &Context, cluster: &Cluster, repo: &Repository, names: &[VolumeRef], how: (&CreateArgs, &Throttle),
+    context: &Context,
+    cluster: &Cluster,
+    repo: &Repository,
+    names: &[VolumeRef],
+    how: (&CreateArgs, &Throttle),
 ) -> Result<Vec<Created>, CliError> {
     let mut reports = vec![];
     for name in names {
         let start = clock::now();
-        let report = copy(context, cluster, repo, name, how).await.map_err(|e| if names.len() > 1 { e.within(name.to_string()) } else { e })?;
+        let report = copy(context, cluster, repo, name, how)
+            .await
+            .map_err(|e| if names.len() > 1 { e.within(name.to_string()) } else { e })?;
         reports.push(Created::new(report, elapsed_ms(start) / 1000.0));
     }
     Ok(reports)
 }
 
 async fn copy(
-    context: &Context, cluster: &Cluster, repo: &Repository, name: &VolumeRef, (args, throttle): (&CreateArgs, &Throttle),
+    context: &Context,
+    cluster: &Cluster,
+    repo: &Repository,
+    name: &VolumeRef,
+    (args, throttle): (&CreateArgs, &Throttle),
 ) -> Result<ExportReport, CliError> {
-    let status = cluster.mds().cluster_status().await.map_err(|e| call_failed("ask for the cluster", &e))?;
+    let status =
+        cluster.mds().cluster_status().await.map_err(|e| call_failed("ask for the cluster", &e))?;
     let snapshot = name.snapshot.clone().unwrap_or_default();
-    let list = cluster.mds().list_snapshots(m::ListSnapshotsRequest { path: name.path.to_string() }).await;
+    let list =
+        cluster.mds().list_snapshots(m::ListSnapshotsRequest { path: name.path.to_string() }).await;
     let list = list.map_err(|e| call_failed(&format!("list snapshots of {}", name.path), &e))?;
     let found = list.snapshots.iter().find(|s| s.name == snapshot);
     let volume = open_volume(cluster, name, OpenMode::ReadOnly).await?;
@@ -204,7 +249,8 @@ async fn copy(
         full: args.full,
     };
     let progress = Progress::new("backup", volume.info().size_bytes, context.out.is_json());
-    let copied = Box::pin(export(repo, &volume, source, throttle, |bytes| progress.advance(bytes))).await;
+    let copied =
+        Box::pin(export(repo, &volume, source, throttle, |bytes| progress.advance(bytes))).await;
     progress.finish();
     if let Err(e) = close_volume(&volume).await {
         context.out.warn(&e.chain());

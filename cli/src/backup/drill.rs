@@ -1,7 +1,10 @@
-//! `ogee backup drill`: restores a backup lazily into a volume of its own, checks it as a guest would read it, boots it if wished, and removes it again.
+//! `ogee backup drill`: restores a backup lazily into a volume of its own, checks it as a guest
+//! would read it, boots it if wished, and removes it again.
 //!
-//! Invariants: the volume is removed whatever happens, but for `kill -9`, and then its name says what it was (`drill-...`); what is read goes through the
-//! cluster, and every block of it is held against the backup's Merkle root. The report says what was done and when; of a drill that failed it is in the file only.
+//! Invariants: the volume is removed whatever happens, but for `kill -9`, and then its name says
+//! what it was (`drill-...`); what is read goes through the cluster, and every block of it is held
+//! against the backup's Merkle root. The report says what was done and when; of a drill that failed
+//! it is in the file only.
 
 use super::boot::BootArgs;
 use super::place::{RepoArgs, repo_failed, transfer_failed};
@@ -26,7 +29,8 @@ use ogee_snapclone::{Index, Repositories, Repository, compare, parent_of};
 use serde::Serialize;
 use std::path::PathBuf;
 
-/// By what name the cluster knows a repository that was named by its place: nobody else reads the volume.
+/// By what name the cluster knows a repository that was named by its place: nobody else reads the
+/// volume.
 const UNNAMED: &str = "drill";
 
 /// Arguments of `backup drill`.
@@ -104,8 +108,11 @@ impl Report {
     }
 
     fn text(&self, expected: &str) -> String {
-        let [size, data, checked] = [self.size_bytes, self.data_bytes, self.checked_bytes].map(ByteLen);
-        let booted = self.boot_seconds.map(|s| format!("booted    {expected:?} on its console after {s:.1} s\n"));
+        let [size, data, checked] =
+            [self.size_bytes, self.data_bytes, self.checked_bytes].map(ByteLen);
+        let booted = self
+            .boot_seconds
+            .map(|s| format!("booted    {expected:?} on its console after {s:.1} s\n"));
         format!(
             "drill of {}: {} in {:.1} s\nbackup    {} of {}@{}, taken {}, in {}\nrestored  {size} with {data} of data, of use after {:.0} ms\n\
              checked   {checked} read through the cluster in {:.1} s: as backed up\n{}",
@@ -127,7 +134,8 @@ impl Report {
 /// Carries out `backup drill`.
 ///
 /// # Errors
-/// The backup cannot be restored, is not what was backed up, or does not boot; or the volume cannot be removed.
+/// The backup cannot be restored, is not what was backed up, or does not boot; or the volume cannot
+/// be removed.
 pub(crate) async fn run(context: &Context, args: DrillArgs) -> Result<(), CliError> {
     let doing = format!("drill of {}", args.backup);
     drill(context, args).await.map_err(|e| e.within(doing))
@@ -142,7 +150,8 @@ async fn drill(context: &Context, args: DrillArgs) -> Result<(), CliError> {
     let index = repo.find(&args.backup).await.map_err(repo_failed)?;
     let cluster = context.copying_cluster_with(repositories)?;
     let (start, mut report) = (clock::now(), Report::begin(&index, args.repo.shown()));
-    let path = VolumePath::parse(&format!("drill-{:016x}", rng::nonzero_u64())).map_err(|e| CliError::caused(ErrorKind::Failure, "name the volume", e))?;
+    let path = VolumePath::parse(&format!("drill-{:016x}", rng::nonzero_u64()))
+        .map_err(|e| CliError::caused(ErrorKind::Failure, "name the volume", e))?;
     let tried = tokio::select! {
         tried = Box::pin(try_out(context, &cluster, (&path, &name), (&repo, &index), (&args, &mut report))) => tried,
         () = signals.wait() => Err(CliError::new(ErrorKind::Failure, "interrupted")),
@@ -162,7 +171,8 @@ async fn drill(context: &Context, args: DrillArgs) -> Result<(), CliError> {
         Err(e) => report.error = Some(e.chain()),
     }
     if let Some(file) = &args.report {
-        let json = serde_json::to_string_pretty(&report).map_err(|e| CliError::caused(ErrorKind::Failure, "write the report as JSON", e))?;
+        let json = serde_json::to_string_pretty(&report)
+            .map_err(|e| CliError::caused(ErrorKind::Failure, "write the report as JSON", e))?;
         let written = dev::replace(file, &format!("{json}\n"));
         // Why the drill failed is worth more.
         if done.is_ok() {
@@ -174,17 +184,32 @@ async fn drill(context: &Context, args: DrillArgs) -> Result<(), CliError> {
 }
 
 /// The repository, by what name the cluster is to know it, and all that the volume's reader needs.
-async fn repository(context: &Context, args: &RepoArgs) -> Result<(String, Repositories, Repository), CliError> {
+async fn repository(
+    context: &Context,
+    args: &RepoArgs,
+) -> Result<(String, Repositories, Repository), CliError> {
     if args.is_place() {
         let repo = args.open().await?;
-        return Ok((UNNAMED.to_owned(), Repositories::new([(UNNAMED.to_owned(), args.place())]), repo));
+        return Ok((
+            UNNAMED.to_owned(),
+            Repositories::new([(UNNAMED.to_owned(), args.place())]),
+            repo,
+        ));
     }
     let name = args.name()?;
     let all = context.repositories()?;
-    let all = all.ok_or_else(|| CliError::new(ErrorKind::Usage, format!("--repo {name} is no place, and no --repo-config says where it is")))?;
+    let all = all.ok_or_else(|| {
+        CliError::new(
+            ErrorKind::Usage,
+            format!("--repo {name} is no place, and no --repo-config says where it is"),
+        )
+    })?;
     let place = all.place(&name).ok_or_else(|| {
         let names = all.names().collect::<Vec<_>>().join(", ");
-        CliError::new(ErrorKind::Usage, format!("there is no repository {name:?} in the configuration, which has: {names}"))
+        CliError::new(
+            ErrorKind::Usage,
+            format!("there is no repository {name:?} in the configuration, which has: {names}"),
+        )
     })?;
     let repo =
         place.open().await.map_err(|e| repo_failed(e).within(format!("open repository {name}")))?;
@@ -193,7 +218,10 @@ async fn repository(context: &Context, args: &RepoArgs) -> Result<(String, Repos
 
 /// Restores, checks and boots.
 async fn try_out(
-    context: &Context, cluster: &Cluster, (path, repository): (&VolumePath, &str), (repo, index): (&Repository, &Index),
+    context: &Context,
+    cluster: &Cluster,
+    (path, repository): (&VolumePath, &str),
+    (repo, index): (&Repository, &Index),
     (args, report): (&DrillArgs, &mut Report),
 ) -> Result<(), CliError> {
     let start = clock::now();
@@ -207,7 +235,8 @@ async fn try_out(
         limits: None,
     };
     create_on(cluster, &wish, parent_of(index, repository).map_err(repo_failed)?).await?;
-    // The removal of a backup asks what stands on it; one that asked before the volume was there has left a record or a mark.
+    // The removal of a backup asks what stands on it; one that asked before the volume was there
+    // has left a record or a mark.
     repo.refuse_removed(index.backup_id()).await.map_err(repo_failed)?;
     let name = VolumeRef { path: path.clone(), snapshot: None };
     let volume = open_volume(cluster, &name, OpenMode::ReadWrite { steal: false }).await?;
@@ -221,23 +250,37 @@ async fn try_out(
 
 /// Reads the volume and compares it with the backup.
 async fn check(
-    context: &Context, volume: &Volume, (repo, index): (&Repository, &Index), (sample, report): (u64, &mut Report),
+    context: &Context,
+    volume: &Volume,
+    (repo, index): (&Repository, &Index),
+    (sample, report): (u64, &mut Report),
 ) -> Result<(), CliError> {
     let start = clock::now();
     let progress = Progress::new("check", index.size_bytes, context.out.is_json());
-    let compared = Box::pin(compare(repo, index, volume, sample, |bytes| progress.advance(bytes))).await;
+    let compared =
+        Box::pin(compare(repo, index, volume, sample, |bytes| progress.advance(bytes))).await;
     progress.finish();
     let compared = compared.map_err(transfer_failed)?;
-    (report.checked_bytes, report.check_seconds) = (compared.data_bytes, elapsed_ms(start) / 1000.0);
+    (report.checked_bytes, report.check_seconds) =
+        (compared.data_bytes, elapsed_ms(start) / 1000.0);
     match compared.differs_at {
         None => Ok(()),
-        Some(at) => Err(CliError::new(ErrorKind::Failure, format!("the volume is not what was backed up: it differs in the block at byte {at}"))),
+        Some(at) => Err(CliError::new(
+            ErrorKind::Failure,
+            format!("the volume is not what was backed up: it differs in the block at byte {at}"),
+        )),
     }
 }
 
 /// Deletes the volume, if it is there, whoever of us has it attached still.
 async fn remove(cluster: &Cluster, path: &VolumePath) -> Result<(), CliError> {
-    let gone = cluster.mds().take_and_delete_volume(m::DeleteVolumeRequest { path: path.to_string(), owner: String::new() }).await;
+    let gone = cluster
+        .mds()
+        .take_and_delete_volume(m::DeleteVolumeRequest {
+            path: path.to_string(),
+            owner: String::new(),
+        })
+        .await;
     match gone {
         Err(e) if e.kind != ogee_proto::MdsErrorKind::NotFound => {
             let error = call_failed(&format!("delete volume {path}"), &e);

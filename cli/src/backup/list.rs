@@ -42,7 +42,8 @@ pub(crate) struct RmArgs {
     /// Leave it to snapclone as a task: --repo is the repository's name in its configuration
     #[arg(long)]
     detach: bool,
-    /// Do not ask the cluster whether a volume stands on the backup: such a volume loses what is not filled yet
+    /// Do not ask the cluster whether a volume stands on the backup: such a volume loses what is
+    /// not filled yet
     #[arg(long, conflicts_with = "detach")]
     force: bool,
 }
@@ -63,7 +64,8 @@ pub(crate) struct VerifyArgs {
 /// Arguments of `backup gc`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct GcArgs {
-    /// Give up backups that did not say for so long that they run; one that does run after all then fails, and harms nothing
+    /// Give up backups that did not say for so long that they run; one that does run after all then
+    /// fails, and harms nothing
     #[arg(long, default_value_t = ABANDON_AFTER_SECONDS, value_name = "SECONDS")]
     abandon_after: u64,
     /// Leave it to snapclone as a task: --repo is the repository's name in its configuration
@@ -124,11 +126,21 @@ pub(crate) async fn ls(context: &Context, args: &LsArgs) -> Result<(), CliError>
         }
     }
     context.out.result(&backups, |list| {
-        let mut table = Table::new(&["BACKUP", "VOLUME", "SNAPSHOT", "MADE", "SIZE", "DATA", "STORED"]);
+        let mut table =
+            Table::new(&["BACKUP", "VOLUME", "SNAPSHOT", "MADE", "SIZE", "DATA", "STORED"]);
         for b in list {
             let bytes = |n: u64| ByteLen(n).to_string();
-            let (size, data, stored) = (bytes(b.size_bytes), bytes(b.data_bytes), bytes(b.stored_bytes));
-            table.row([b.backup.clone(), b.volume.clone(), b.snapshot.clone(), date(b.made_unix_ms), size, data, stored]);
+            let (size, data, stored) =
+                (bytes(b.size_bytes), bytes(b.data_bytes), bytes(b.stored_bytes));
+            table.row([
+                b.backup.clone(),
+                b.volume.clone(),
+                b.snapshot.clone(),
+                date(b.made_unix_ms),
+                size,
+                data,
+                stored,
+            ]);
         }
         format!("{table}{}", counted(list.len(), "backup"))
     })
@@ -152,18 +164,24 @@ pub(crate) async fn show(context: &Context, args: &OneArgs) -> Result<(), CliErr
 /// Carries out `backup verify`.
 pub(crate) async fn verify(context: &Context, args: &VerifyArgs) -> Result<(), CliError> {
     if args.detach {
-        let work = Work::Verify(VerifyTask { backup: args.one.backup.clone(), sample: args.sample });
+        let work =
+            Work::Verify(VerifyTask { backup: args.one.backup.clone(), sample: args.sample });
         return task::leave(context, &work, args.one.repo.name()?).await;
     }
     let repo = args.one.repo.open().await?;
     let index = repo.find(&args.one.backup).await.map_err(repo_failed)?;
     let progress = Progress::new("verify", index.size_bytes, context.out.is_json());
     let start = clock::now();
-    let report = ogee_snapclone::verify(&repo, &index, args.sample, |bytes| progress.advance(bytes)).await;
+    let report =
+        ogee_snapclone::verify(&repo, &index, args.sample, |bytes| progress.advance(bytes)).await;
     progress.finish();
     let report = report.map_err(repo_failed)?;
     if report.damaged > 0 {
-        let text = format!("backup {} is damaged: {} missing or damaged", index.id, counted(usize::try_from(report.damaged).unwrap_or(usize::MAX), "object"));
+        let text = format!(
+            "backup {} is damaged: {} missing or damaged",
+            index.id,
+            counted(usize::try_from(report.damaged).unwrap_or(usize::MAX), "object")
+        );
         let first = report.damage.into_iter().next();
         return Err(match first {
             Some(first) => repo_failed(first).within(text),
@@ -174,11 +192,14 @@ pub(crate) async fn verify(context: &Context, args: &VerifyArgs) -> Result<(), C
         "backup": index.id, "damaged": 0, "blocks": report.blocks, "bytes": report.bytes, "seconds": elapsed_ms(start) / 1000.0,
     });
     let whole = if args.sample == 1 { "is whole" } else { "shows no damage" };
-    context.out.result(&result, |_| format!("backup {} {whole}: {} read", index.id, ByteLen(report.bytes)))
+    context
+        .out
+        .result(&result, |_| format!("backup {} {whole}: {} read", index.id, ByteLen(report.bytes)))
 }
 
-/// Carries out `backup rm`. A damaged backup is removed by its whole identity. The cluster that is named is asked whether a volume stands on the
-/// backup; without one the backup is removed with a warning, as from a host of a repository only.
+/// Carries out `backup rm`. A damaged backup is removed by its whole identity. The cluster that is
+/// named is asked whether a volume stands on the backup; without one the backup is removed with a
+/// warning, as from a host of a repository only.
 pub(crate) async fn rm(context: &Context, args: &RmArgs) -> Result<(), CliError> {
     let RmArgs { one: args, detach, force } = args;
     if *detach {
@@ -202,14 +223,20 @@ pub(crate) async fn rm(context: &Context, args: &RmArgs) -> Result<(), CliError>
         return Err(match removal.take_back().await {
             Ok(()) => refused,
             Err(e) => {
-                context.out.warn(&repo_failed(e).within("take the removal back; ogee backup gc does it after an hour").chain());
+                context.out.warn(
+                    &repo_failed(e)
+                        .within("take the removal back; ogee backup gc does it after an hour")
+                        .chain(),
+                );
                 refused
             }
         });
     }
     removal.carry_out().await.map_err(repo_failed)?;
     if cluster.is_none() && !*force {
-        context.out.warn("no cluster is named, so none was asked whether a volume stands on the backup (--mds)");
+        context.out.warn(
+            "no cluster is named, so none was asked whether a volume stands on the backup (--mds)",
+        );
     }
     context.out.result(&serde_json::json!({"removed": id.to_string()}), |_| format!("removed {id}"))
 }
@@ -220,7 +247,10 @@ async fn refusal(mds: &MdsClient, id: BackupId) -> Option<CliError> {
         Ok(None) => None,
         Ok(Some(what)) => {
             let text = format!("{what} stands on backup {id}");
-            Some(CliError::new(ErrorKind::Conflict, text).with_advice("wait until its hydrate task is done: ogee task ls --open"))
+            Some(
+                CliError::new(ErrorKind::Conflict, text)
+                    .with_advice("wait until its hydrate task is done: ogee task ls --open"),
+            )
         }
         Err(e) => {
             let error = call_failed("ask whether a volume stands on the backup", &e);
@@ -243,6 +273,9 @@ pub(crate) async fn gc(context: &Context, args: &GcArgs) -> Result<(), CliError>
         "runs_given_up": report.runs_given_up, "removals_given_up": report.removals_given_up, "temporary_deleted": report.temporary,
     });
     context.out.result(&result, |_| {
-        format!("{} blocks deleted, {} kept; {} interrupted backups given up", report.blocks, report.kept_blocks, report.runs_given_up)
+        format!(
+            "{} blocks deleted, {} kept; {} interrupted backups given up",
+            report.blocks, report.kept_blocks, report.runs_given_up
+        )
     })
 }

@@ -37,11 +37,13 @@ pub(crate) enum BackupCommand {
         No other command makes one: a backup to a disk that is not mounted fails.")]
     Init(init::InitArgs),
     /// Back a snapshot up, or a volume as it is now; only what the repository does not have is sent
-    #[command(after_help = "Examples:\n  ogee backup create vm1@nightly --repo file:///srv/backup\n  \
+    #[command(
+        after_help = "Examples:\n  ogee backup create vm1@nightly --repo file:///srv/backup\n  \
         ogee backup create db/data db/log --repo file:///srv/backup\n  \
         ogee backup create vm1 --repo s3://backup/cluster-a --endpoint http://10.0.0.9:9000 --key-file /etc/ogee/backup.key\n\n\
         A volume without a snapshot is backed up from a snapshot that is taken for it and deleted again. A backup that was\n\
-        interrupted is gone on with by the next one of the same volume.")]
+        interrupted is gone on with by the next one of the same volume."
+    )]
     Create(create::CreateArgs),
     /// List the backups
     #[command(after_help = "Example:\n  ogee backup ls --repo file:///srv/backup")]
@@ -52,11 +54,14 @@ pub(crate) enum BackupCommand {
     /// Read a backup as a restore would and check every byte of it
     #[command(after_help = "Example:\n  ogee backup verify vm1@nightly --repo file:///srv/backup")]
     Verify(list::VerifyArgs),
-    /// Restore a backup into a volume of its own, check it as a guest would read it, boot it if wished, and remove it again
-    #[command(after_help = "Examples:\n  ogee backup drill vm1 --repo file:///srv/backup --report /var/log/drills/vm1.json\n  \
+    /// Restore a backup into a volume of its own, check it as a guest would read it, boot it if
+    /// wished, and remove it again
+    #[command(
+        after_help = "Examples:\n  ogee backup drill vm1 --repo file:///srv/backup --report /var/log/drills/vm1.json\n  \
         ogee backup drill vm1 --repo main --repo-config /etc/ogee/snapclone.toml --boot --expect 'login:'\n\n\
         The volume is there at once and stands on the backup; all of it is read through the cluster and compared with what was\n\
-        backed up. It is removed whatever happens; only kill -9 leaves it, as drill-...: ogee volume rm --force.")]
+        backed up. It is removed whatever happens; only kill -9 leaves it, as drill-...: ogee volume rm --force."
+    )]
     Drill(Box<drill::DrillArgs>),
     /// Remove a backup; its space comes back with the next gc
     #[command(after_help = "Example:\n  ogee backup rm 5f3a09c2 --repo file:///srv/backup")]

@@ -28,7 +28,8 @@ pub(crate) struct RepoArgs {
     /// Certificates (PEM) that the S3 server is checked by, instead of the system's
     #[arg(long, env = "OGEE_S3_CA", value_name = "FILE", help_heading = "Repository")]
     ca: Option<PathBuf>,
-    /// Credentials file [default: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or ~/.aws/credentials]
+    /// Credentials file [default: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or
+    /// ~/.aws/credentials]
     #[arg(long, value_name = "FILE", help_heading = "Repository")]
     credentials: Option<PathBuf>,
     /// Profile in the credentials file
@@ -131,7 +132,9 @@ pub(crate) fn repo_failed(error: RepoError) -> CliError {
             ErrorKind::Usage
         }
         RepoErrorKind::Abandoned | RepoErrorKind::RepositoryExists => ErrorKind::Conflict,
-        RepoErrorKind::Corrupt | RepoErrorKind::Denied | RepoErrorKind::Failure => ErrorKind::Failure,
+        RepoErrorKind::Corrupt | RepoErrorKind::Denied | RepoErrorKind::Failure => {
+            ErrorKind::Failure
+        }
     };
     let what = error.to_string();
     match error.source {

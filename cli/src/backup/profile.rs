@@ -1,4 +1,5 @@
-//! `ogee backup profile`: the order in which a boot from a backup reads its pages, kept beside it for those who fill volumes.
+//! `ogee backup profile`: the order in which a boot from a backup reads its pages, kept beside it
+//! for those who fill volumes.
 
 use super::place::{RepoArgs, repo_failed};
 use crate::connect::Context;
@@ -12,8 +13,10 @@ use std::path::PathBuf;
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ProfileCommand {
     /// Keep what was recorded with a backup; one that it has is replaced
-    #[command(after_help = "Example:\n  ogee vhost-blk vm1 --socket /run/vm1.sock --record-profile vm1.profile\n  \
-        ogee backup profile record golden --from vm1.profile --repo file:///srv/backup")]
+    #[command(
+        after_help = "Example:\n  ogee vhost-blk vm1 --socket /run/vm1.sock --record-profile vm1.profile\n  \
+        ogee backup profile record golden --from vm1.profile --repo file:///srv/backup"
+    )]
     Record(RecordArgs),
     /// Show how much a backup's profile names
     #[command(after_help = "Example:\n  ogee backup profile show golden --repo file:///srv/backup")]
@@ -49,7 +52,8 @@ pub(crate) async fn run(context: &Context, command: ProfileCommand) -> Result<()
     match command {
         ProfileCommand::Record(args) => {
             let name = args.from.display().to_string();
-            let read = std::fs::read(&args.from).map_err(|e| CliError::caused(ErrorKind::Usage, format!("read {name}"), e))?;
+            let read = std::fs::read(&args.from)
+                .map_err(|e| CliError::caused(ErrorKind::Usage, format!("read {name}"), e))?;
             let profile = BootProfile::parse(&name, &read).map_err(repo_failed)?;
             let repo = args.repo.open().await?;
             let index = repo.find(&args.backup).await.map_err(repo_failed)?;

@@ -1,12 +1,16 @@
 //! `ogee restore`: a backup becomes a new volume, in the cluster it came from or another.
 //!
-//! The volume is filled as `VOLUME.restoring` and gets its name when everything was proved and flushed; with `--lazy` when it stands on a backup that is
-//! not being removed. With `--replace` it takes the place of a volume, which stays under another name: a rollback to a backup that can be taken back.
+//! The volume is filled as `VOLUME.restoring` and gets its name when everything was proved and
+//! flushed; with `--lazy` when it stands on a backup that is not being removed. With `--replace` it
+//! takes the place of a volume, which stays under another name: a rollback to a backup that can be
+//! taken back.
 
 use super::place::{RepoArgs, repo_failed, transfer_failed};
 use crate::connect::{COMMAND_IO_TIMEOUT, Context};
 use crate::error::{CliError, ErrorKind};
-use crate::half_made::{Replaced, Wish, create, create_on, refuse_taken, rename, take_back, take_place};
+use crate::half_made::{
+    Replaced, Wish, create, create_on, refuse_taken, rename, take_back, take_place,
+};
 use crate::names;
 use crate::open::{close_volume, look_up, open_volume};
 use crate::output::{Progress, elapsed_ms};
@@ -48,8 +52,9 @@ pub(crate) struct RestoreArgs {
     /// Bytes a second read from the repository, at most: 50MiB
     #[arg(long, value_parser = parse_bytes, value_name = "BYTES")]
     throttle: Option<u64>,
-    /// Make the volume at once, standing on the backup: what is read is fetched, and a task fills the rest. --repo is the repository's name in
-    /// --repo-config, and in that of all who open the volume until it is complete
+    /// Make the volume at once, standing on the backup: what is read is fetched, and a task fills
+    /// the rest. --repo is the repository's name in --repo-config, and in that of all who open the
+    /// volume until it is complete
     #[arg(long, conflicts_with = "detach")]
     lazy: bool,
     /// With --lazy: leave no task; see ogee volume hydrate
@@ -58,8 +63,8 @@ pub(crate) struct RestoreArgs {
     /// Leave it to snapclone as a task: --repo is the repository's name in its configuration
     #[arg(long)]
     detach: bool,
-    /// Roll a volume back: the new one takes its place, with its owner, sectors, limits and trash time. It must not be in use, and stays, with its snapshots, as
-    /// VOLUME.replaced-TIME
+    /// Roll a volume back: the new one takes its place, with its owner, sectors, limits and trash
+    /// time. It must not be in use, and stays, with its snapshots, as VOLUME.replaced-TIME
     #[arg(long, conflicts_with_all = ["detach", "sector_size"])]
     replace: bool,
     #[command(flatten)]
@@ -90,21 +95,33 @@ struct Traits {
 async fn look_first(cluster: &Cluster, args: &RestoreArgs) -> Result<Traits, CliError> {
     if !args.replace {
         refuse_taken(cluster, &args.volume).await?;
-        return Ok(Traits { owner: args.owner.clone(), sector_bytes: args.sector_size, limits: None });
+        return Ok(Traits {
+            owner: args.owner.clone(),
+            sector_bytes: args.sector_size,
+            limits: None,
+        });
     }
     let old = look_up(cluster, &VolumeRef { path: args.volume.clone(), snapshot: None }).await?;
     if old.attached {
-        let text = format!("{} is in use by {}; stop that client first", args.volume, old.attached_by);
-        return Err(CliError::new(ErrorKind::Conflict, text).with_reason(MdsErrorKind::Attached.as_str()));
+        let text =
+            format!("{} is in use by {}; stop that client first", args.volume, old.attached_by);
+        return Err(
+            CliError::new(ErrorKind::Conflict, text).with_reason(MdsErrorKind::Attached.as_str())
+        );
     }
     let owner = args.owner.clone().or(Some(old.owner).filter(|owner| !owner.is_empty()));
     Ok(Traits { owner, sector_bytes: old.sector_bytes.max(SECTOR_BYTES), limits: old.limits })
 }
 
 /// Gives the volume its name; what became of the one that had it.
-async fn name_it(cluster: &Cluster, temporary: &VolumePath, args: &RestoreArgs) -> Result<Option<Replaced>, CliError> {
+async fn name_it(
+    cluster: &Cluster,
+    temporary: &VolumePath,
+    args: &RestoreArgs,
+) -> Result<Option<Replaced>, CliError> {
     if args.replace {
-        let old = look_up(cluster, &VolumeRef { path: args.volume.clone(), snapshot: None }).await?;
+        let old =
+            look_up(cluster, &VolumeRef { path: args.volume.clone(), snapshot: None }).await?;
         if old.trash_hours.is_some() {
             crate::trash::keep(cluster.mds(), temporary, old.trash_hours).await?;
         }
@@ -120,8 +137,8 @@ fn and_replaced(replaced: Option<&Replaced>) -> String {
 /// Carries out `ogee restore`.
 ///
 /// # Errors
-/// The backup is damaged, the name is taken, or the cluster fails; nothing is left but, at worst, a volume whose name
-/// ends in `.restoring`, and the message says so.
+/// The backup is damaged, the name is taken, or the cluster fails; nothing is left but, at worst, a
+/// volume whose name ends in `.restoring`, and the message says so.
 pub(crate) async fn run(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
     let doing = format!("restore {} as {}", args.backup, args.volume);
     act(context, args).await.map_err(|e| e.within(doing))
@@ -176,7 +193,14 @@ async fn act(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
     };
     context.out.result(&report, |r| {
         let rest = and_replaced(r.replaced.as_ref());
-        format!("restored {} as {}: {}, {} read, {:.1} s{rest}", r.backup, r.volume, ByteLen(r.size_bytes), ByteLen(r.read_bytes), r.seconds)
+        format!(
+            "restored {} as {}: {}, {} read, {:.1} s{rest}",
+            r.backup,
+            r.volume,
+            ByteLen(r.size_bytes),
+            ByteLen(r.read_bytes),
+            r.seconds
+        )
     })
 }
 
@@ -198,7 +222,11 @@ async fn lazily(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
     let name = args.repo.name()?;
     let usage = |text: String| CliError::new(ErrorKind::Usage, text);
     let all = context.repositories()?;
-    let all = all.ok_or_else(|| usage("with --lazy name the configuration of the repositories: --repo-config FILE".to_owned()))?;
+    let all = all.ok_or_else(|| {
+        usage(
+            "with --lazy name the configuration of the repositories: --repo-config FILE".to_owned(),
+        )
+    })?;
     let place = all.place(&name).ok_or_else(|| {
         let names = all.names().collect::<Vec<_>>().join(", ");
         usage(format!("with --lazy --repo is the name of a repository in the configuration, which has: {names}"))
@@ -220,7 +248,8 @@ async fn lazily(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
     };
     let parent = parent_of(&index, &name).map_err(repo_failed)?;
     let (temporary, volume) = create_on(&cluster, &wish, parent).await?;
-    // The removal of a backup asks what stands on it; one that asked before the volume was there has left a record or a mark.
+    // The removal of a backup asks what stands on it; one that asked before the volume was there
+    // has left a record or a mark.
     let kept = repo.refuse_removed(index.backup_id()).await.map_err(repo_failed);
     let named = match kept {
         Ok(()) => name_it(&cluster, &temporary, &args).await,
@@ -232,16 +261,31 @@ async fn lazily(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
     };
     let path = args.volume.to_string();
     let task = match volume.backup.as_ref().filter(|_| !args.no_hydrate) {
-        Some(parent) => task::leave_hydrate(cluster.mds(), &path, parent, args.throttle.unwrap_or(0)).await.map_err(|e| {
-            e.with_advice(&format!("the volume is there; have it filled: ogee volume hydrate {path}"))
-        })?,
+        Some(parent) => {
+            task::leave_hydrate(cluster.mds(), &path, parent, args.throttle.unwrap_or(0))
+                .await
+                .map_err(|e| {
+                    e.with_advice(&format!(
+                        "the volume is there; have it filled: ogee volume hydrate {path}"
+                    ))
+                })?
+        }
         None => 0,
     };
     let report = Standing { volume: path, backup: index.id, size_bytes, task, replaced };
     context.out.result(&report, |r| {
-        let rest = if r.task == 0 { "nobody fills it".to_owned() } else { format!("task {} fills it", r.task) };
+        let rest = if r.task == 0 {
+            "nobody fills it".to_owned()
+        } else {
+            format!("task {} fills it", r.task)
+        };
         let before = and_replaced(r.replaced.as_ref());
-        format!("{} stands on backup {}: {}; {rest}{before}", r.volume, r.backup, ByteLen(r.size_bytes))
+        format!(
+            "{} stands on backup {}: {}; {rest}{before}",
+            r.volume,
+            r.backup,
+            ByteLen(r.size_bytes)
+        )
     })
 }
 
@@ -262,11 +306,16 @@ async fn leave(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
 
 /// Attaches, copies, flushes and detaches.
 async fn fill(
-    cluster: &Cluster, path: &VolumePath, (repo, index): (&Repository, &Index), throttle: &Throttle, progress: &Progress,
+    cluster: &Cluster,
+    path: &VolumePath,
+    (repo, index): (&Repository, &Index),
+    throttle: &Throttle,
+    progress: &Progress,
 ) -> Result<RestoreReport, CliError> {
     let name = VolumeRef { path: path.clone(), snapshot: None };
     let volume = open_volume(cluster, &name, OpenMode::ReadWrite { steal: false }).await?;
-    let copied = Box::pin(restore(repo, index, &volume, throttle, |bytes| progress.advance(bytes))).await;
+    let copied =
+        Box::pin(restore(repo, index, &volume, throttle, |bytes| progress.advance(bytes))).await;
     let closed = close_volume(&volume).await;
     let report = copied.map_err(transfer_failed)?;
     closed?;

@@ -19,12 +19,14 @@ use std::time::Duration;
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ScheduleCommand {
     /// Have a volume backed up every so often, or several as they are at one moment, or change that
-    #[command(after_help = "Examples:\n  ogee backup schedule set vm1 --repo main --every 6h --keep-last 4 --keep-daily 7 --keep-weekly 4\n  \
+    #[command(
+        after_help = "Examples:\n  ogee backup schedule set vm1 --repo main --every 6h --keep-last 4 --keep-daily 7 --keep-weekly 4\n  \
         ogee backup schedule set db/data db/log --group db --repo main --every 1h --keep-hourly 24\n\n\
         Backups are due at the multiples of the interval (6h: 0, 6, 12 and 18 o'clock UTC), one for each; none while the last one\n\
         runs. Those that are not to be kept are removed after each backup; ogee backup gc frees their space. Backups that were not\n\
         made by the schedule stay.\n\n\
-        The volumes of a group are backed up from one exact cut through all of them, and its backups stay or go together.")]
+        The volumes of a group are backed up from one exact cut through all of them, and its backups stay or go together."
+    )]
     Set(SetArgs),
     /// List the schedules
     #[command(after_help = "Example:\n  ogee backup schedule ls")]
@@ -143,11 +145,16 @@ impl From<m::Schedule> for ScheduleView {
     }
 }
 
-/// The name of a group, for clap: a plain one that leaves room for what is added to it in the names of snapshots.
+/// The name of a group, for clap: a plain one that leaves room for what is added to it in the names
+/// of snapshots.
 fn group_name(text: &str) -> Result<String, String> {
     const BYTES_MAX: usize = 200;
     let name = names::plain(text).map_err(|e| e.to_string())?;
-    if name.len() <= BYTES_MAX { Ok(name) } else { Err(format!("it has {} bytes, at most {BYTES_MAX} are possible", name.len())) }
+    if name.len() <= BYTES_MAX {
+        Ok(name)
+    } else {
+        Err(format!("it has {} bytes, at most {BYTES_MAX} are possible", name.len()))
+    }
 }
 
 /// `90s`, `30m`, `6h`, `1d`.
@@ -182,9 +189,12 @@ pub(crate) async fn run(context: &Context, command: ScheduleCommand) -> Result<(
         ScheduleCommand::Set(args) => set(context, &mds, args).await,
         ScheduleCommand::Ls => ls(context, &mds).await,
         ScheduleCommand::Rm(RmArgs { name }) => {
-            let gone = mds.delete_schedule(m::DeleteScheduleRequest { name: name.to_string() }).await;
+            let gone =
+                mds.delete_schedule(m::DeleteScheduleRequest { name: name.to_string() }).await;
             gone.map_err(|e| call_failed(&format!("end the schedule of {name}"), &e))?;
-            context.out.result(&serde_json::json!({"removed": name.to_string()}), |_| format!("{name} is not backed up by a schedule any more"))
+            context.out.result(&serde_json::json!({"removed": name.to_string()}), |_| {
+                format!("{name} is not backed up by a schedule any more")
+            })
         }
     }
 }
@@ -199,15 +209,40 @@ async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<(), CliError
         let found = mds.stat_volume(m::StatVolumeRequest { path: path.clone() }).await;
         found.map_err(|e| call_failed(&doing, &e))?;
     }
-    let keep = Keep { last: args.keep_last, hourly: args.keep_hourly, daily: args.keep_daily, weekly: args.keep_weekly };
+    let keep = Keep {
+        last: args.keep_last,
+        hourly: args.keep_hourly,
+        daily: args.keep_daily,
+        weekly: args.keep_weekly,
+    };
     if !keep.keeps_any() {
-        return Err(CliError::new(ErrorKind::Usage, format!("{doing}: at least one backup must stay: --keep-last 1")));
+        return Err(CliError::new(
+            ErrorKind::Usage,
+            format!("{doing}: at least one backup must stay: --keep-last 1"),
+        ));
     }
     let (throttle, full, keep) = (args.throttle.unwrap_or(0), false, Some(keep));
     let (name, work) = match (args.group, &volumes[..]) {
-        (Some(group), _) => (group.clone(), Work::Group(GroupTask { volumes: volumes.clone(), group, throttle, full, keep })),
-        (None, [volume]) => (volume.clone(), Work::Backup(BackupTask { volume: volume.clone(), snapshot: None, throttle, full, keep })),
-        (None, _) => return Err(CliError::new(ErrorKind::Usage, format!("{doing}: several volumes are a group, which needs a name: --group NAME"))),
+        (Some(group), _) => (
+            group.clone(),
+            Work::Group(GroupTask { volumes: volumes.clone(), group, throttle, full, keep }),
+        ),
+        (None, [volume]) => (
+            volume.clone(),
+            Work::Backup(BackupTask {
+                volume: volume.clone(),
+                snapshot: None,
+                throttle,
+                full,
+                keep,
+            }),
+        ),
+        (None, _) => {
+            return Err(CliError::new(
+                ErrorKind::Usage,
+                format!("{doing}: several volumes are a group, which needs a name: --group NAME"),
+            ));
+        }
     };
     let request = m::SetScheduleRequest {
         name,
@@ -216,9 +251,11 @@ async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<(), CliError
         arguments: work.arguments(),
         every_ms: u64::try_from(args.every.as_millis()).unwrap_or(u64::MAX),
     };
-    let view = ScheduleView::from(mds.set_schedule(request).await.map_err(|e| call_failed(&doing, &e))?);
+    let view =
+        ScheduleView::from(mds.set_schedule(request).await.map_err(|e| call_failed(&doing, &e))?);
     context.out.result(&view, |v| {
-        let (what, every, next) = (v.volumes.join(", "), interval(v.every_seconds), date(v.next_due_unix_ms));
+        let (what, every, next) =
+            (v.volumes.join(", "), interval(v.every_seconds), date(v.next_due_unix_ms));
         format!("{}: {what} backed up every {every} to {}, next {next}", v.volume, v.repository)
     })
 }
@@ -227,7 +264,10 @@ async fn ls(context: &Context, mds: &Mds) -> Result<(), CliError> {
     let mut list: Vec<ScheduleView> = vec![];
     loop {
         let start_after = list.last().map_or_else(String::new, |s| s.volume.clone());
-        let page = mds.list_schedules(m::ListSchedulesRequest { start_after }).await.map_err(|e| call_failed("list schedules", &e))?;
+        let page = mds
+            .list_schedules(m::ListSchedulesRequest { start_after })
+            .await
+            .map_err(|e| call_failed("list schedules", &e))?;
         let more = page.more && !page.schedules.is_empty();
         list.extend(page.schedules.into_iter().map(ScheduleView::from));
         if !more {
@@ -235,7 +275,18 @@ async fn ls(context: &Context, mds: &Mds) -> Result<(), CliError> {
         }
     }
     context.out.result(&list, |list| {
-        let mut table = Table::new(&["NAME", "VOLUMES", "REPOSITORY", "EVERY", "LAST", "HOURLY", "DAILY", "WEEKLY", "NEXT", "TASK"]);
+        let mut table = Table::new(&[
+            "NAME",
+            "VOLUMES",
+            "REPOSITORY",
+            "EVERY",
+            "LAST",
+            "HOURLY",
+            "DAILY",
+            "WEEKLY",
+            "NEXT",
+            "TASK",
+        ]);
         for s in list {
             table.row([
                 s.volume.clone(),

@@ -95,14 +95,22 @@ pub(crate) struct BenchArgs {
     /// The volumes; for loads that only read also snapshots
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse, required_unless_present_any = ["vhost_socket", "nbd_socket"])]
     pub(crate) volumes: Vec<VolumeRef>,
-    /// Load a vhost-user-blk device at this socket instead, of this or another program; needs no cluster
+    /// Load a vhost-user-blk device at this socket instead, of this or another program; needs no
+    /// cluster
     #[arg(long, value_name = "PATH", conflicts_with_all = ["volumes", "nbd_socket"])]
     pub(crate) vhost_socket: Option<PathBuf>,
-    /// Load an NBD export at this UNIX socket instead, of this or another program, over one connection for each job; needs no cluster
+    /// Load an NBD export at this UNIX socket instead, of this or another program, over one
+    /// connection for each job; needs no cluster
     #[arg(long, value_name = "PATH", conflicts_with = "volumes")]
     pub(crate) nbd_socket: Option<PathBuf>,
     /// Name of that export; by default the server's own choice
-    #[arg(long, value_name = "NAME", requires = "nbd_socket", default_value = "", hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "NAME",
+        requires = "nbd_socket",
+        default_value = "",
+        hide_default_value = true
+    )]
     pub(crate) nbd_export: String,
     /// Queues of the device; each job has one
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
@@ -119,7 +127,8 @@ pub(crate) struct BenchArgs {
     /// IOs in flight of each job
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) iodepth: u32,
-    /// Jobs of each volume, each with connections of its own; sequential jobs share the working set among them
+    /// Jobs of each volume, each with connections of its own; sequential jobs share the working set
+    /// among them
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) numjobs: u32,
     /// Threads that the jobs are spread over
@@ -152,8 +161,8 @@ pub(crate) struct BenchArgs {
     /// An IO that takes longer has failed, seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..))]
     io_timeout: u32,
-    /// Processes whose CPU, memory and written bytes are reported, with the address of their metrics; chunkservers are
-    /// those whose names begin with cs
+    /// Processes whose CPU, memory and written bytes are reported, with the address of their
+    /// metrics; chunkservers are those whose names begin with cs
     #[arg(long, value_name = "NAME=PID[@ADDR]", value_delimiter = ',', value_parser = Process::parse)]
     pub(crate) pids: Vec<Process>,
 }
@@ -167,7 +176,12 @@ impl BenchArgs {
             Load::Rw | Load::Randrw => self.rwmixread,
             Load::Write | Load::Randwrite | Load::Trim | Load::Randtrim => 0,
         };
-        Mix { order: self.rw.order(), change: self.rw.change(), read_percent, flush_every: self.fsync }
+        Mix {
+            order: self.rw.order(),
+            change: self.rw.change(),
+            read_percent,
+            flush_every: self.fsync,
+        }
     }
 
     /// How long the load is measured.
@@ -206,26 +220,38 @@ impl BenchArgs {
     /// [`ErrorKind::Usage`] with the first thing wrong.
     pub(crate) fn validate(&self) -> Result<(), CliError> {
         let sector = u64::from(SECTOR_BYTES);
-        let is_bad_size = self.bs == 0 || self.bs > u64::from(IO_BYTES_MAX) || !self.bs.is_multiple_of(sector);
+        let is_bad_size =
+            self.bs == 0 || self.bs > u64::from(IO_BYTES_MAX) || !self.bs.is_multiple_of(sector);
         let jobs = self.volumes.len().max(1) * self.numjobs as usize;
         let in_flight = jobs.saturating_mul(self.iodepth as usize);
         let buffers = self.bs.saturating_mul(in_flight as u64);
         let twice = self.volumes.iter().enumerate().find(|(i, v)| self.volumes[..*i].contains(v));
         let problem = if is_bad_size {
-            format!("--bs {}: a multiple of {sector} up to {} is needed", self.bs, ByteLen(IO_BYTES_MAX.into()))
+            format!(
+                "--bs {}: a multiple of {sector} up to {} is needed",
+                self.bs,
+                ByteLen(IO_BYTES_MAX.into())
+            )
         } else if !self.offset.is_multiple_of(sector) {
             format!("--offset {}: a multiple of {sector} is needed", self.offset)
         } else if in_flight > IN_FLIGHT_MAX {
             format!("{in_flight} IOs in flight; at most {IN_FLIGHT_MAX} are possible")
         } else if buffers > BUFFER_BYTES_MAX {
             let most = ByteLen(BUFFER_BYTES_MAX);
-            format!("{} of buffers for all IOs in flight; at most {most} are possible", ByteLen(buffers))
+            format!(
+                "{} of buffers for all IOs in flight; at most {most} are possible",
+                ByteLen(buffers)
+            )
         } else if let Some((_, volume)) = twice {
             format!("{volume} is named twice; for more load on it use --numjobs")
         } else if self.vhost_socket.is_none() && self.num_queues.is_some() {
             "--num-queues is for --vhost-socket".to_owned()
         } else if self.vhost_socket.is_some() && self.numjobs > self.num_queues().into() {
-            format!("{} jobs on {} queues; each job needs one: --num-queues", self.numjobs, self.num_queues())
+            format!(
+                "{} jobs on {} queues; each job needs one: --num-queues",
+                self.numjobs,
+                self.num_queues()
+            )
         } else if self.verify && self.mix().change == Verb::Discard {
             "--verify does not know what a discarded block holds; use a load that writes".to_owned()
         } else if self.verify && self.is_read_only() {

@@ -1,9 +1,9 @@
 //! The load loop: one job is a target, a plan and as many slots as it has IOs in flight.
 //!
-//! A slot is one future that does one IO after the other; all slots of a thread run side by side on its runtime.
-//! Invariants: nothing is allocated per IO here; the clock is read twice per IO, around the target's call and nothing
-//! else; once the window is over no IO begins, and those in flight are waited for; with verification no two IOs of a
-//! volume are on the same block at once.
+//! A slot is one future that does one IO after the other; all slots of a thread run side by side on
+//! its runtime. Invariants: nothing is allocated per IO here; the clock is read twice per IO,
+//! around the target's call and nothing else; once the window is over no IO begins, and those in
+//! flight are waited for; with verification no two IOs of a volume are on the same block at once.
 
 use super::ledger::Entry;
 use super::live::Live;
@@ -146,7 +146,11 @@ impl<T: Target> Job<T> {
 
     /// One IO on blocks that nobody else uses meanwhile; what is read is checked.
     async fn verified(
-        &self, verifier: &Verifier, op: Op, buffer: &mut T::Buffer, entries: &mut Vec<Entry>,
+        &self,
+        verifier: &Verifier,
+        op: Op,
+        buffer: &mut T::Buffer,
+        entries: &mut Vec<Entry>,
     ) -> Result<(), TargetError> {
         if op.verb == Verb::Flush {
             return self.io(op, buffer).await;
@@ -155,14 +159,17 @@ impl<T: Target> Job<T> {
         let size = self.region.block_bytes;
         let place = |i: usize| self.region.offset_of(op.block) + (i * size) as u64;
         if op.verb == Verb::Write {
-            for (i, (block, entry)) in buffer.fill().chunks_exact_mut(size).zip(&*entries).enumerate() {
+            for (i, (block, entry)) in
+                buffer.fill().chunks_exact_mut(size).zip(&*entries).enumerate()
+            {
                 verifier.fill(block, place(i), entry.next());
             }
         }
         let done = self.io(op, buffer).await;
         for entry in entries.iter_mut().filter(|_| op.verb == Verb::Write) {
             let generation = entry.next();
-            *entry = if done.is_ok() { entry.written(generation) } else { entry.uncertain(generation) };
+            *entry =
+                if done.is_ok() { entry.written(generation) } else { entry.uncertain(generation) };
         }
         if op.verb == Verb::Read && done.is_ok() {
             let blocks = buffer.contents().chunks_exact(size);
@@ -210,7 +217,8 @@ fn index(block: u64) -> usize {
     usize::try_from(block).expect("a ledger has an entry for every block")
 }
 
-/// Fills a buffer with what is written when nothing is verified: noise, so that nothing below can compress it.
+/// Fills a buffer with what is written when nothing is verified: noise, so that nothing below can
+/// compress it.
 pub(crate) fn noise(buffer: &mut impl IoBuffer, seed: u64) {
     let mut random = SplitMix64(seed);
     let (words, _) = buffer.fill().as_chunks_mut::<8>();

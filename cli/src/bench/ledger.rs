@@ -1,8 +1,9 @@
 //! What a verifying load knows of each block: which generations of it may be there.
 //!
-//! One ledger per volume, shared by all its jobs. Invariants: while somebody has a block nobody else gets it, so two
-//! IOs never meet on one block and every read has a defined answer; after a write that failed both its generation and
-//! the acknowledged one may be there, until a later write succeeds. Costs 8 bytes per block.
+//! One ledger per volume, shared by all its jobs. Invariants: while somebody has a block nobody
+//! else gets it, so two IOs never meet on one block and every read has a defined answer; after a
+//! write that failed both its generation and the acknowledged one may be there, until a later write
+//! succeeds. Costs 8 bytes per block.
 
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -67,7 +68,8 @@ impl Ledger {
     pub(crate) fn take(&self, block: usize) -> Option<Entry> {
         // Acquire: what the last holder did is seen.
         let before = self.blocks[block].fetch_or(BUSY, Ordering::Acquire);
-        (before & BUSY == 0).then_some(Entry { acknowledged: before & FIELD, tried: before >> FIELD_BITS & FIELD })
+        (before & BUSY == 0)
+            .then_some(Entry { acknowledged: before & FIELD, tried: before >> FIELD_BITS & FIELD })
     }
 
     /// Gives a block back.

@@ -1,6 +1,7 @@
 //! What is seen while the load runs: counters, a line on a terminal, and the wish to stop.
 //!
-//! Invariant: the load only adds to counters, with relaxed atomics; whoever looks at them never holds it up.
+//! Invariant: the load only adds to counters, with relaxed atomics; whoever looks at them never
+//! holds it up.
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use ogee_common::clock::{Instant, now};
@@ -57,7 +58,8 @@ impl Line {
     #[must_use]
     pub(crate) fn new(what: &'static str, quiet: bool) -> Self {
         let visible = !quiet && std::io::stderr().is_terminal();
-        let target = if visible { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
+        let target =
+            if visible { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
         let bar = ProgressBar::with_draw_target(None, target);
         if let Ok(style) = ProgressStyle::with_template("{spinner} {prefix} {elapsed} {msg}") {
             bar.set_style(style);

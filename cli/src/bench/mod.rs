@@ -14,8 +14,9 @@
 //! | `live.rs` | the line on the terminal |
 //! | `report.rs` | table and JSON |
 //!
-//! Invariants: what is measured lies between two samples that are taken while the load runs; the report is printed even
-//! if IO failed, and the exit code says so; volumes are given back at the end.
+//! Invariants: what is measured lies between two samples that are taken while the load runs; the
+//! report is printed even if IO failed, and the exit code says so; volumes are given back at the
+//! end.
 
 mod args;
 mod job;
@@ -68,7 +69,8 @@ const SWEEP_BYTES: u64 = 1 << 20;
 /// Carries out `ogee bench`.
 ///
 /// # Errors
-/// Wrong arguments, a volume that cannot be opened; after the report also IO that failed and data that was wrong.
+/// Wrong arguments, a volume that cannot be opened; after the report also IO that failed and data
+/// that was wrong.
 pub(crate) async fn run(context: &Context, args: BenchArgs) -> Result<(), CliError> {
     args.validate()?;
     let mut signals = StopSignals::listen()?;
@@ -82,7 +84,11 @@ pub(crate) async fn run(context: &Context, args: BenchArgs) -> Result<(), CliErr
     let mut volumes = Vec::with_capacity(args.volumes.len());
     let mut done = Ok(());
     for name in &args.volumes {
-        let mode = if args.is_read_only() { OpenMode::ReadOnly } else { OpenMode::ReadWrite { steal: false } };
+        let mode = if args.is_read_only() {
+            OpenMode::ReadOnly
+        } else {
+            OpenMode::ReadWrite { steal: false }
+        };
         match open_volume(&cluster, name, mode).await {
             Ok(volume) => volumes.push(volume),
             Err(error) => {
@@ -101,12 +107,20 @@ pub(crate) async fn run(context: &Context, args: BenchArgs) -> Result<(), CliErr
 }
 
 async fn measure(
-    context: &Context, args: &BenchArgs, cluster: &Cluster, volumes: &[Volume], signals: &mut StopSignals,
+    context: &Context,
+    args: &BenchArgs,
+    cluster: &Cluster,
+    volumes: &[Volume],
+    signals: &mut StopSignals,
 ) -> Result<(), CliError> {
     let processes = processes(context, args)?;
     let replicas = replicas(cluster, &args.volumes[0]).await?;
-    let sources: Vec<_> =
-        args.volumes.iter().zip(volumes).map(|(n, v)| SdkSource { name: n.to_string(), device: v.clone() }).collect();
+    let sources: Vec<_> = args
+        .volumes
+        .iter()
+        .zip(volumes)
+        .map(|(n, v)| SdkSource { name: n.to_string(), device: v.clone() })
+        .collect();
     let bench = Bench::new(args, sources, context.out.is_json())?;
     let report = bench.run(&processes, replicas, signals).await?;
     show(context, report)
@@ -114,7 +128,10 @@ async fn measure(
 
 /// The same on a device that somebody serves at a socket.
 async fn measure_vhost(
-    context: &Context, args: &BenchArgs, socket: &Path, signals: &mut StopSignals,
+    context: &Context,
+    args: &BenchArgs,
+    socket: &Path,
+    signals: &mut StopSignals,
 ) -> Result<(), CliError> {
     let processes = processes(context, args)?;
     let sweeps = args.prefill || args.verify;
@@ -133,7 +150,12 @@ async fn measure_vhost(
 }
 
 /// The same on an NBD export at a socket.
-async fn measure_nbd(context: &Context, args: &BenchArgs, socket: &Path, signals: &mut StopSignals) -> Result<(), CliError> {
+async fn measure_nbd(
+    context: &Context,
+    args: &BenchArgs,
+    socket: &Path,
+    signals: &mut StopSignals,
+) -> Result<(), CliError> {
     let processes = processes(context, args)?;
     let io_bytes = usize::try_from(args.bs).expect("an IO is bounded by IO_BYTES_MAX");
     let source = NbdSource::connect(socket, &args.nbd_export, io_bytes)?;
@@ -157,7 +179,8 @@ fn show(context: &Context, report: Report) -> Result<(), CliError> {
 
 /// Whose CPU is counted: this process, those named, and those of a dev cluster.
 fn processes(context: &Context, args: &BenchArgs) -> Result<Vec<Process>, CliError> {
-    let mut all = vec![Process { name: "bench".to_owned(), pid: std::process::id(), metrics: None }];
+    let mut all =
+        vec![Process { name: "bench".to_owned(), pid: std::process::id(), metrics: None }];
     all.extend(args.pids.iter().cloned());
     if let Some(dir) = context.dev_cluster() {
         for daemon in crate::dev::processes(&dir)? {
@@ -194,7 +217,8 @@ impl<'a, S: Source> Bench<'a, S> {
     /// # Errors
     /// The working set does not fit a device ([`ErrorKind::Usage`]).
     pub(crate) fn new(args: &'a BenchArgs, sources: Vec<S>, quiet: bool) -> Result<Self, CliError> {
-        let regions: Vec<Region> = sources.iter().map(|s| region(args, s)).collect::<Result<_, _>>()?;
+        let regions: Vec<Region> =
+            sources.iter().map(|s| region(args, s)).collect::<Result<_, _>>()?;
         let run = rng::nonzero_u64();
         let verifier = |(volume, region): (u64, &Region)| {
             let blocks = usize::try_from(region.blocks).unwrap_or(usize::MAX);
@@ -210,18 +234,30 @@ impl<'a, S: Source> Bench<'a, S> {
     /// A device cannot be opened, or somebody interrupted.
     #[allow(clippy::cast_precision_loss)] // figures for people
     pub(crate) async fn run(
-        &self, processes: &[Process], replicas: u32, signals: &mut StopSignals,
+        &self,
+        processes: &[Process],
+        replicas: u32,
+        signals: &mut StopSignals,
     ) -> Result<Report, CliError> {
         let nothing = || std::future::ready(());
         let look = || Observation::take(processes);
         let timing = Timing { ramp: self.args.ramp(), runtime: self.args.runtime() };
         let filled = match self.args.prefill {
-            true => Some(self.phase("prefill", Timing::SWEEP, signals).run(self.sweep(Verb::Write), nothing).await?),
+            true => Some(
+                self.phase("prefill", Timing::SWEEP, signals)
+                    .run(self.sweep(Verb::Write), nothing)
+                    .await?,
+            ),
             false => None,
         };
-        let load = self.phase(self.args.rw.as_str(), timing, signals).run(self.load(), look).await?;
+        let load =
+            self.phase(self.args.rw.as_str(), timing, signals).run(self.load(), look).await?;
         let read_back = match self.args.verify {
-            true => Some(self.phase("read back", Timing::SWEEP, signals).run(self.sweep(Verb::Read), nothing).await?),
+            true => Some(
+                self.phase("read back", Timing::SWEEP, signals)
+                    .run(self.sweep(Verb::Read), nothing)
+                    .await?,
+            ),
             false => None,
         };
         let mut report = self.report(&load, processes, replicas);
@@ -230,7 +266,9 @@ impl<'a, S: Source> Bench<'a, S> {
             report.first_error = report.first_error.or(sweep.tally.first_error);
         }
         for (source, verifier) in self.sources.iter().zip(&self.verifiers) {
-            let Some((checked, wrong, first)) = verifier.as_ref().map(|v| v.found()) else { continue };
+            let Some((checked, wrong, first)) = verifier.as_ref().map(|v| v.found()) else {
+                continue;
+            };
             *report.verified_blocks.get_or_insert(0) += checked;
             report.errors += wrong;
             let first = first.map(|mismatch| format!("{}: {mismatch}", source.name()));
@@ -239,7 +277,12 @@ impl<'a, S: Source> Bench<'a, S> {
         Ok(report)
     }
 
-    fn phase<'s>(&self, what: &'static str, timing: Timing, signals: &'s mut StopSignals) -> Phase<'s> {
+    fn phase<'s>(
+        &self,
+        what: &'static str,
+        timing: Timing,
+        signals: &'s mut StopSignals,
+    ) -> Phase<'s> {
         Phase { what, quiet: self.quiet, threads: self.args.threads.into(), timing, signals }
     }
 
@@ -319,7 +362,10 @@ fn region(args: &BenchArgs, source: &impl Source) -> Result<Region, CliError> {
     let blocks = used / args.bs;
     if used > room || blocks < u64::from(args.numjobs) {
         let (name, size, offset) = (source.name(), ByteLen(size), ByteLen(args.offset));
-        let text = format!("{name} has {size}; {} from {offset} on do not fit or hold no block for each job", ByteLen(used));
+        let text = format!(
+            "{name} has {size}; {} from {offset} on do not fit or hold no block for each job",
+            ByteLen(used)
+        );
         return Err(CliError::new(ErrorKind::Usage, text));
     }
     let block_bytes = usize::try_from(args.bs).expect("an IO is bounded by IO_BYTES_MAX");

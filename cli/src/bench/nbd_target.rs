@@ -1,9 +1,10 @@
 //! An NBD export at a UNIX socket as the target of a load.
 //!
-//! Any server will do: `ogee nbd serve`, or another program to compare it with; both see the same client. Each job has a
-//! connection of its own, with simple replies. Invariants: all requests of one turn of the job's loop go out together, as far
-//! as the socket takes them, and all answers that are there are taken at once; a server that is gone or breaks the protocol
-//! fails every IO for good, so no load waits for ever. Absent: TCP, TLS, structured replies.
+//! Any server will do: `ogee nbd serve`, or another program to compare it with; both see the same
+//! client. Each job has a connection of its own, with simple replies. Invariants: all requests of
+//! one turn of the job's loop go out together, as far as the socket takes them, and all answers
+//! that are there are taken at once; a server that is gone or breaks the protocol fails every IO
+//! for good, so no load waits for ever. Absent: TCP, TLS, structured replies.
 
 mod link;
 
@@ -23,8 +24,8 @@ use tokio::net::UnixStream;
 
 /// A server that is silent for this long while it is connected to is none.
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
-/// IOs from this size on are received where they belong; of the one whose head came behind another, the first
-/// [`INPUT_BYTES_LARGE`] are copied.
+/// IOs from this size on are received where they belong; of the one whose head came behind another,
+/// the first [`INPUT_BYTES_LARGE`] are copied.
 const LARGE_BYTES: usize = 32 << 10;
 /// What is received at once for large IOs besides the data.
 const INPUT_BYTES_LARGE: usize = 4 << 10;
@@ -51,7 +52,10 @@ impl NbdSource {
     }
 }
 
-fn connect(socket: &Path, export: &str) -> Result<(std::os::unix::net::UnixStream, Negotiated), CliError> {
+fn connect(
+    socket: &Path,
+    export: &str,
+) -> Result<(std::os::unix::net::UnixStream, Negotiated), CliError> {
     client::connect(socket, export, HANDSHAKE_LIMIT).map_err(|error| {
         let kind = match &error {
             ClientError::Io { .. } => ErrorKind::Unavailable,
@@ -75,9 +79,11 @@ impl Source for NbdSource {
 
     async fn open(&self) -> Result<NbdTarget, CliError> {
         let (stream, _) = connect(&self.socket, &self.export)?;
-        let input_bytes = if self.io_bytes < LARGE_BYTES { INPUT_BYTES_SMALL } else { INPUT_BYTES_LARGE };
-        NbdTarget::new(stream, input_bytes)
-            .map_err(|e| CliError::caused(ErrorKind::Failure, format!("watch {}", self.socket.display()), e))
+        let input_bytes =
+            if self.io_bytes < LARGE_BYTES { INPUT_BYTES_SMALL } else { INPUT_BYTES_LARGE };
+        NbdTarget::new(stream, input_bytes).map_err(|e| {
+            CliError::caused(ErrorKind::Failure, format!("watch {}", self.socket.display()), e)
+        })
     }
 }
 
@@ -102,10 +108,7 @@ enum Fault {
     #[error("the server closed the connection")]
     Gone,
     #[error("{verb}: {source}")]
-    Io {
-        verb: &'static str,
-        source: io::Error,
-    },
+    Io { verb: &'static str, source: io::Error },
     #[error(transparent)]
     Protocol(#[from] link::ProtocolError),
 }
@@ -142,7 +145,11 @@ impl NbdTarget {
     }
 
     /// Sends a request and waits for its answer. `data` is lent to the connection meanwhile.
-    async fn request(&self, request: Request, data: &mut Vec<u8>) -> Result<(), Box<dyn Error + Send + Sync>> {
+    async fn request(
+        &self,
+        request: Request,
+        data: &mut Vec<u8>,
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
         let place = {
             let mut state = self.state.borrow_mut();
             if let Some(broken) = &state.broken {
@@ -177,7 +184,8 @@ impl NbdTarget {
         let mut state = self.state.borrow_mut();
         state.driver = Some(cx.waker().clone());
         if state.broken.is_none()
-            && let Err(fault) = self.send(&mut state.link, cx).and_then(|()| self.receive(&mut state.link, cx))
+            && let Err(fault) =
+                self.send(&mut state.link, cx).and_then(|()| self.receive(&mut state.link, cx))
         {
             state.fail_all(&fault);
         }
@@ -189,10 +197,12 @@ impl NbdTarget {
             let sent = self.stream.try_write_vectored(&link.output());
             match sent {
                 Ok(bytes) => link.sent(bytes),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => match self.stream.poll_write_ready(cx) {
-                    Poll::Pending => return Ok(()),
-                    Poll::Ready(ready) => ready.map_err(fault("send requests"))?,
-                },
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    match self.stream.poll_write_ready(cx) {
+                        Poll::Pending => return Ok(()),
+                        Poll::Ready(ready) => ready.map_err(fault("send requests"))?,
+                    }
+                }
                 Err(error) => return Err(fault("send requests")(error)),
             }
         }
@@ -205,16 +215,24 @@ impl NbdTarget {
             match received {
                 Ok(0) => return Err(Fault::Gone),
                 Ok(bytes) => link.received(bytes)?,
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => match self.stream.poll_read_ready(cx) {
-                    Poll::Pending => return Ok(()),
-                    Poll::Ready(ready) => ready.map_err(fault("receive replies"))?,
-                },
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    match self.stream.poll_read_ready(cx) {
+                        Poll::Pending => return Ok(()),
+                        Poll::Ready(ready) => ready.map_err(fault("receive replies"))?,
+                    }
+                }
                 Err(error) => return Err(fault("receive replies")(error)),
             }
         }
     }
 
-    fn error(&self, verb: &'static str, offset: u64, len: u64, source: Box<dyn Error + Send + Sync>) -> TargetError {
+    fn error(
+        &self,
+        verb: &'static str,
+        offset: u64,
+        len: u64,
+        source: Box<dyn Error + Send + Sync>,
+    ) -> TargetError {
         let is_final = self.state.borrow().broken.is_some();
         TargetError { is_final, verb, offset, len, source }
     }
@@ -254,13 +272,23 @@ impl Target for NbdTarget {
         Ok(NbdBuffer(vec![0; len]))
     }
 
-    async fn read(&self, offset: u64, len: usize, buffer: &mut NbdBuffer) -> Result<(), TargetError> {
+    async fn read(
+        &self,
+        offset: u64,
+        len: usize,
+        buffer: &mut NbdBuffer,
+    ) -> Result<(), TargetError> {
         let request = Request { kind: command::READ, offset, len: length(len as u64) };
         let done = self.request(request, &mut buffer.0).await;
         done.map_err(|e| self.error("read", offset, len as u64, e))
     }
 
-    async fn write(&self, offset: u64, len: usize, buffer: &mut NbdBuffer) -> Result<(), TargetError> {
+    async fn write(
+        &self,
+        offset: u64,
+        len: usize,
+        buffer: &mut NbdBuffer,
+    ) -> Result<(), TargetError> {
         let request = Request { kind: command::WRITE, offset, len: length(len as u64) };
         let done = self.request(request, &mut buffer.0).await;
         done.map_err(|e| self.error("write", offset, len as u64, e))

@@ -1,7 +1,7 @@
 //! What is written, so that what is read back tells where it comes from.
 //!
-//! Each sector of 512 bytes is a head and filling, both a pure function of (run, volume, byte of the volume,
-//! generation):
+//! Each sector of 512 bytes is a head and filling, both a pure function of (run, volume, byte of
+//! the volume, generation):
 //!
 //! | bytes | what |
 //! | --- | --- |
@@ -12,8 +12,8 @@
 //! | 32..40 | generation: 1 for the first write to the block, and so on |
 //! | 40..512 | SplitMix64 of the above |
 //!
-//! All numbers are little-endian. Invariant: [`check`] accepts exactly what [`fill`] made, for one generation out of
-//! those that may be there.
+//! All numbers are little-endian. Invariant: [`check`] accepts exactly what [`fill`] made, for one
+//! generation out of those that may be there.
 
 use super::plan::SplitMix64;
 use std::ops::RangeInclusive;
@@ -100,7 +100,11 @@ pub(crate) fn fill(data: &mut [u8], place: Place, generation: u64) {
 ///
 /// # Errors
 /// The first thing that is wrong.
-pub(crate) fn check(data: &[u8], place: Place, generations: &RangeInclusive<u64>) -> Result<(), Mismatch> {
+pub(crate) fn check(
+    data: &[u8],
+    place: Place,
+    generations: &RangeInclusive<u64>,
+) -> Result<(), Mismatch> {
     let mut at = place;
     for sector in data.chunks_exact(SECTOR) {
         check_sector(sector, at, generations)?;
@@ -109,7 +113,11 @@ pub(crate) fn check(data: &[u8], place: Place, generations: &RangeInclusive<u64>
     Ok(())
 }
 
-fn check_sector(sector: &[u8], place: Place, generations: &RangeInclusive<u64>) -> Result<(), Mismatch> {
+fn check_sector(
+    sector: &[u8],
+    place: Place,
+    generations: &RangeInclusive<u64>,
+) -> Result<(), Mismatch> {
     let (words, _) = sector.as_chunks::<8>();
     let found: [u64; HEAD_WORDS] = std::array::from_fn(|i| u64::from_le_bytes(words[i]));
     let at = place.offset;
@@ -127,7 +135,9 @@ fn check_sector(sector: &[u8], place: Place, generations: &RangeInclusive<u64>) 
     for (i, word) in words.iter().enumerate().skip(HEAD_WORDS) {
         let wrong = u64::from_le_bytes(*word) ^ random.next_u64();
         if wrong != 0 {
-            return Err(Mismatch::Damaged { at: at + (i * 8) as u64 + u64::from(wrong.trailing_zeros() / 8) });
+            return Err(Mismatch::Damaged {
+                at: at + (i * 8) as u64 + u64::from(wrong.trailing_zeros() / 8),
+            });
         }
     }
     Ok(())
@@ -188,7 +198,13 @@ mod tests {
     #[test]
     fn generations_differ_in_every_part() {
         let (a, b) = (block(PLACE, 1), block(PLACE, 2));
-        let same = a.iter().zip(&b).skip(HEAD_WORDS * 8).take(SECTOR - HEAD_WORDS * 8).filter(|(a, b)| a == b).count();
+        let same = a
+            .iter()
+            .zip(&b)
+            .skip(HEAD_WORDS * 8)
+            .take(SECTOR - HEAD_WORDS * 8)
+            .filter(|(a, b)| a == b)
+            .count();
         assert!(same < 20, "{same} of 472 bytes are equal by chance");
     }
 }

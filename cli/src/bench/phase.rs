@@ -1,8 +1,8 @@
 //! Runs jobs on threads of their own and watches them.
 //!
-//! A phase is the filling, the load, or the reading back. Invariants: every thread has a current-thread runtime, as the
-//! SDK wants it; all targets are open and all buffers made before the first IO begins; when a phase has ended no IO is in
-//! flight.
+//! A phase is the filling, the load, or the reading back. Invariants: every thread has a
+//! current-thread runtime, as the SDK wants it; all targets are open and all buffers made before
+//! the first IO begins; when a phase has ended no IO is in flight.
 
 use super::job::{Job, JobSpec, noise};
 use super::live::{Line, Live, TICK};
@@ -42,7 +42,8 @@ pub(crate) struct Outcome<O> {
     pub(crate) tally: Tally,
     /// How long IOs counted, seconds.
     pub(crate) seconds: f64,
-    /// What was observed at the begin and at the end of the window; absent if the load ended before.
+    /// What was observed at the begin and at the end of the window; absent if the load ended
+    /// before.
     pub(crate) observed: Option<(O, O)>,
 }
 
@@ -64,8 +65,13 @@ impl Phase<'_> {
     /// Runs the jobs. `observe` is called when the window begins and when it ends.
     ///
     /// # Errors
-    /// A target or a thread could not be opened, or somebody interrupted. Failed IO is not an error here, it is counted.
-    pub(crate) async fn run<S, O, F>(self, jobs: Vec<JobSpec<S>>, observe: impl Fn() -> F) -> Result<Outcome<O>, CliError>
+    /// A target or a thread could not be opened, or somebody interrupted. Failed IO is not an error
+    /// here, it is counted.
+    pub(crate) async fn run<S, O, F>(
+        self,
+        jobs: Vec<JobSpec<S>>,
+        observe: impl Fn() -> F,
+    ) -> Result<Outcome<O>, CliError>
     where
         S: Source,
         F: Future<Output = O>,
@@ -125,10 +131,14 @@ struct Crew {
 
 impl Crew {
     fn start<S: Source>(
-        jobs: Vec<JobSpec<S>>, threads: usize, live: &Arc<Live>, started: &watch::Receiver<Option<Window>>,
+        jobs: Vec<JobSpec<S>>,
+        threads: usize,
+        live: &Arc<Live>,
+        started: &watch::Receiver<Option<Window>>,
     ) -> Result<Self, CliError> {
         let threads = threads.clamp(1, jobs.len().max(1));
-        let mut shares: Vec<Vec<JobSpec<S>>> = std::iter::repeat_with(Vec::new).take(threads).collect();
+        let mut shares: Vec<Vec<JobSpec<S>>> =
+            std::iter::repeat_with(Vec::new).take(threads).collect();
         for (i, job) in jobs.into_iter().enumerate() {
             shares[i % threads].push(job);
         }
@@ -136,7 +146,8 @@ impl Crew {
         let mut done = Vec::with_capacity(threads);
         for share in shares {
             let (finished, end) = oneshot::channel();
-            let worker = Worker { live: live.clone(), started: started.clone(), ready: say_ready.clone() };
+            let worker =
+                Worker { live: live.clone(), started: started.clone(), ready: say_ready.clone() };
             let run = move || {
                 // The receiver is gone only after a second signal; then nobody wants to know.
                 let _ = finished.send(worker.run(share));
@@ -152,7 +163,8 @@ impl Crew {
     async fn ready(&mut self) -> Result<(), CliError> {
         for _ in 0..self.threads {
             if self.ready.recv().await.is_none() {
-                // Every thread has ended or is ready, and one is missing: its error is in its result.
+                // Every thread has ended or is ready, and one is missing: its error is in its
+                // result.
                 break;
             }
         }
@@ -184,7 +196,8 @@ struct Worker {
 impl Worker {
     fn run<S: Source>(self, specs: Vec<JobSpec<S>>) -> Done {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(|e| CliError::caused(ErrorKind::Failure, "start the runtime", e))?;
+        let runtime =
+            runtime.map_err(|e| CliError::caused(ErrorKind::Failure, "start the runtime", e))?;
         runtime.block_on(self.load(specs))
     }
 
@@ -196,7 +209,8 @@ impl Worker {
             let buffers = buffers(&spec, &target)?;
             opened.push((spec, target, buffers));
         }
-        // Nobody listens any more after an error of another thread; the next line ends this one too.
+        // Nobody listens any more after an error of another thread; the next line ends this one
+        // too.
         let _ = ready.send(()).await;
         drop(ready);
         let window = started.wait_for(Option::is_some).await.map(|w| *w);
@@ -225,18 +239,24 @@ impl Worker {
 
 /// The memory of all IOs in flight of a job.
 fn buffers<S: Source>(
-    spec: &JobSpec<S>, target: &S::Target,
+    spec: &JobSpec<S>,
+    target: &S::Target,
 ) -> Result<Vec<<S::Target as Target>::Buffer>, CliError> {
-    let len = usize::try_from(spec.stride).expect("an IO is bounded by IO_BYTES_MAX") * spec.region.block_bytes;
+    let len = usize::try_from(spec.stride).expect("an IO is bounded by IO_BYTES_MAX")
+        * spec.region.block_bytes;
     let one = |slot: usize| {
         let mut buffer = target.buffer(len).map_err(|e| {
-            CliError::caused(ErrorKind::Failure, format!("make buffers for {}", spec.source.name()), e)
+            CliError::caused(
+                ErrorKind::Failure,
+                format!("make buffers for {}", spec.source.name()),
+                e,
+            )
         })?;
         noise(&mut buffer, spec.seed ^ slot as u64);
-        // A buffer is used from its start, and this checks that the target gave as much as was asked for.
+        // A buffer is used from its start, and this checks that the target gave as much as was
+        // asked for.
         assert!(buffer.fill().len() >= len, "a target gave a short buffer");
         Ok(buffer)
     };
     (0..spec.depth).map(one).collect()
 }
-

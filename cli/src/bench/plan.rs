@@ -1,7 +1,8 @@
 //! Which IO comes next. Pure: the same seed gives the same sequence.
 //!
-//! Invariants: every operation lies in the plan's blocks; a random plan draws each block with the same probability; a
-//! sequential plan begins anew at its end; a sweep visits each block once and then ends.
+//! Invariants: every operation lies in the plan's blocks; a random plan draws each block with the
+//! same probability; a sequential plan begins anew at its end; a sweep visits each block once and
+//! then ends.
 
 /// What an operation does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,7 +115,8 @@ impl Plan {
                     *unflushed = 0;
                     return Some(Op { verb: Verb::Flush, block: blocks.first, count: 0 });
                 }
-                let is_read = mix.read_percent >= 100 || random.below(100) < u64::from(mix.read_percent);
+                let is_read =
+                    mix.read_percent >= 100 || random.below(100) < u64::from(mix.read_percent);
                 let verb = if is_read { Verb::Read } else { mix.change };
                 let at = match mix.order {
                     Order::Random => random.below(blocks.count),
@@ -127,7 +129,8 @@ impl Plan {
     }
 }
 
-/// The generator SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number generators", 2014).
+/// The generator SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number generators",
+/// 2014).
 #[derive(Debug, Clone)]
 pub(crate) struct SplitMix64(pub(crate) u64);
 
@@ -140,7 +143,8 @@ impl SplitMix64 {
         z ^ (z >> 31)
     }
 
-    /// A number below `n`, by multiplication (Lemire 2019, without the rejection: off by at most n / 2^64).
+    /// A number below `n`, by multiplication (Lemire 2019, without the rejection: off by at most n
+    /// / 2^64).
     pub(crate) fn below(&mut self, n: u64) -> u64 {
         let wide = (u128::from(self.next_u64()) * u128::from(n)) >> 64;
         u64::try_from(wide).expect("the product of two 64-bit numbers, shifted by 64 bits")
@@ -194,14 +198,18 @@ mod tests {
             let ops = take(&mut Plan::load(mix(Order::Random, percent), BLOCKS, 3), 10_000);
             let reads = ops.iter().filter(|op| op.verb == Verb::Read).count();
             let want = percent as usize * 100;
-            assert!(reads.abs_diff(want) <= if percent == 70 { 200 } else { 0 }, "{percent}: {reads}");
+            assert!(
+                reads.abs_diff(want) <= if percent == 70 { 200 } else { 0 },
+                "{percent}: {reads}"
+            );
         }
     }
 
     #[test]
     fn flushes_come_after_so_many_writes() {
         let mix = Mix { flush_every: 2, ..mix(Order::Sequential, 0) };
-        let verbs: Vec<Verb> = take(&mut Plan::load(mix, BLOCKS, 1), 6).iter().map(|op| op.verb).collect();
+        let verbs: Vec<Verb> =
+            take(&mut Plan::load(mix, BLOCKS, 1), 6).iter().map(|op| op.verb).collect();
         use Verb::{Flush, Write};
         assert_eq!(verbs, vec![Write, Write, Flush, Write, Write, Flush]);
     }
@@ -209,7 +217,8 @@ mod tests {
     #[test]
     fn a_sweep_visits_every_block_once() {
         let mut plan = Plan::sweep(Verb::Read, BLOCKS, 3);
-        let ops: Vec<(u64, u64)> = std::iter::from_fn(|| plan.next()).map(|op| (op.block, op.count)).collect();
+        let ops: Vec<(u64, u64)> =
+            std::iter::from_fn(|| plan.next()).map(|op| (op.block, op.count)).collect();
         assert_eq!(ops, vec![(10, 3), (13, 3), (16, 1)]);
     }
 }

@@ -1,13 +1,16 @@
-//! What processes use, as the kernel counts it: CPU, memory, bytes written to disks. Linux, `/proc`; see proc(5).
+//! What processes use, as the kernel counts it: CPU, memory, bytes written to disks. Linux,
+//! `/proc`; see proc(5).
 //!
-//! Invariants: a process that is gone at the end has no figures rather than wrong ones; CPU that is neither ours nor
-//! idle is foreign. `write_bytes` counts pages when they become dirty and direct writes when they are submitted, so
-//! what is still in the page cache at the end is counted already.
+//! Invariants: a process that is gone at the end has no figures rather than wrong ones; CPU that is
+//! neither ours nor idle is foreign. `write_bytes` counts pages when they become dirty and direct
+//! writes when they are submitted, so what is still in the page cache at the end is counted
+//! already.
 
 use std::fs;
 use std::net::SocketAddr;
 
-/// Clock ticks per second in `/proc`: USER_HZ, 100 for user space on every architecture that we run on.
+/// Clock ticks per second in `/proc`: USER_HZ, 100 for user space on every architecture that we run
+/// on.
 const TICKS_PER_SECOND: u64 = 100;
 const US_PER_TICK: u64 = 1_000_000 / TICKS_PER_SECOND;
 
@@ -43,7 +46,9 @@ impl Process {
             let (name, pid) = (name.trim().to_owned(), pid.trim().parse().ok()?);
             (!name.is_empty()).then_some(Self { name, pid, metrics })
         };
-        parsed().ok_or_else(|| "write NAME=PID or NAME=PID@METRICS, for example cs-1=4711@127.0.0.1:9100".to_owned())
+        parsed().ok_or_else(|| {
+            "write NAME=PID or NAME=PID@METRICS, for example cs-1=4711@127.0.0.1:9100".to_owned()
+        })
     }
 }
 
@@ -105,7 +110,8 @@ impl Machine {
     fn parse(stat: &str) -> Option<Self> {
         let line = stat.lines().find_map(|line| line.strip_prefix("cpu "))?;
         // user nice system idle iowait irq softirq steal; guest time is part of user time.
-        let ticks: Vec<u64> = line.split_whitespace().take(8).map_while(|w| w.parse().ok()).collect();
+        let ticks: Vec<u64> =
+            line.split_whitespace().take(8).map_while(|w| w.parse().ok()).collect();
         let (idle, iowait) = (*ticks.get(3)?, *ticks.get(4)?);
         let total: u64 = ticks.iter().sum();
         Some(Self { busy_us: (total - idle - iowait) * US_PER_TICK, total_us: total * US_PER_TICK })
@@ -125,7 +131,10 @@ impl Sample {
     /// Takes a sample.
     #[must_use]
     pub(crate) fn take(processes: &[Process]) -> Self {
-        Self { usage: processes.iter().map(|p| Usage::of(p.pid)).collect(), machine: Machine::now() }
+        Self {
+            usage: processes.iter().map(|p| Usage::of(p.pid)).collect(),
+            machine: Machine::now(),
+        }
     }
 }
 
@@ -152,7 +161,8 @@ impl Used {
         let cpu_us = difference(|u| u.cpu_us);
         let ours: u64 = cpu_us.iter().flatten().sum();
         let foreign_cpu = first.machine.zip(last.machine).and_then(|(a, b)| {
-            let (busy, total) = (b.busy_us.saturating_sub(a.busy_us), b.total_us.saturating_sub(a.total_us));
+            let (busy, total) =
+                (b.busy_us.saturating_sub(a.busy_us), b.total_us.saturating_sub(a.total_us));
             (total > 0).then(|| busy.saturating_sub(ours) as f64 / total as f64)
         });
         Self { cpu_us, written_bytes: difference(|u| u.written_bytes), foreign_cpu }
@@ -189,7 +199,10 @@ mod tests {
     #[test]
     fn what_is_not_ours_is_foreign_and_the_dead_have_no_figures() {
         let usage = |cpu_us, written_bytes| Some(Usage { cpu_us, rss_bytes: 1, written_bytes });
-        let sample = |usage, busy_us, total_us| Sample { usage, machine: Some(Machine { busy_us, total_us }) };
+        let sample = |usage, busy_us, total_us| Sample {
+            usage,
+            machine: Some(Machine { busy_us, total_us }),
+        };
         let first = sample(vec![usage(100, 10), usage(5, 0)], 1000, 10_000);
         let last = sample(vec![usage(400, 4106), None], 1800, 11_000);
         let used = Used::between(&first, &last);
@@ -216,7 +229,10 @@ mod tests {
     fn processes_are_named() {
         let process = |metrics| Process { name: "cs-1".to_owned(), pid: 42, metrics };
         assert_eq!(Process::parse("cs-1=42"), Ok(process(None)));
-        assert_eq!(Process::parse("cs-1=42@127.0.0.1:1"), Ok(process(Some(([127, 0, 0, 1], 1).into()))));
+        assert_eq!(
+            Process::parse("cs-1=42@127.0.0.1:1"),
+            Ok(process(Some(([127, 0, 0, 1], 1).into())))
+        );
         for bad in ["cs-1=x", "=4", "4", "a=4@x"] {
             assert!(Process::parse(bad).is_err(), "{bad}");
         }

@@ -47,13 +47,15 @@ pub(crate) struct Report {
     pub(crate) flushes_per_1000: Option<f64>,
     /// The same by what was flushed.
     pub(crate) flushes_per_1000_of: Option<Flushes>,
-    /// Bytes that chunkservers write to log, data files and metadata store for each byte written, each replica. What is
-    /// overwritten before it reaches the disk counts each time. (`/proc` is no help: it counts whole folios of the page
-    /// cache, up to 2 MiB, when a page of them becomes dirty.)
+    /// Bytes that chunkservers write to log, data files and metadata store for each byte written,
+    /// each replica. What is overwritten before it reaches the disk counts each time. (`/proc` is
+    /// no help: it counts whole folios of the page cache, up to 2 MiB, when a page of them becomes
+    /// dirty.)
     pub(crate) write_amplification: Option<f64>,
     /// The same by what was written.
     pub(crate) write_amplification_of: Option<Amplification>,
-    /// Bytes each process wrote, as `/proc` has it: whole folios of the page cache when they become dirty.
+    /// Bytes each process wrote, as `/proc` has it: whole folios of the page cache when they become
+    /// dirty.
     pub(crate) written_bytes: BTreeMap<String, u64>,
     /// Memory of each process at the end.
     pub(crate) rss_bytes: BTreeMap<String, u64>,
@@ -74,7 +76,8 @@ pub(crate) struct ByProcess {
     pub(crate) cpu_us_per_io: BTreeMap<String, f64>,
     /// See [`Used::foreign_cpu`].
     pub(crate) foreign_cpu: Option<f64>,
-    /// Bytes each process wrote, as `/proc` has it: whole folios of the page cache when they become dirty.
+    /// Bytes each process wrote, as `/proc` has it: whole folios of the page cache when they become
+    /// dirty.
     pub(crate) written_bytes: BTreeMap<String, u64>,
     /// Memory of each process.
     pub(crate) rss_bytes: BTreeMap<String, u64>,
@@ -155,22 +158,43 @@ impl Report {
     pub(crate) fn text(&self) -> String {
         let head = format!(
             "{} of {}, depth {}, {} x {} jobs, {:.1} s, {}/s",
-            self.load, ByteLen(self.block_bytes), self.depth, self.volumes, self.jobs, self.seconds,
+            self.load,
+            ByteLen(self.block_bytes),
+            self.depth,
+            self.volumes,
+            self.jobs,
+            self.seconds,
             ByteLen(self.bytes_per_second as u64),
         );
-        let mut table =
-            crate::output::Table::new(&["", "IOPS", "MEAN us", "P50 us", "P99 us", "P99.9 us", "MAX us"]);
-        let kinds = [("all", Some(self.all)), ("read", self.read), ("write", self.write), ("discard", self.discard),
-            ("flush", self.flush)];
+        let mut table = crate::output::Table::new(&[
+            "", "IOPS", "MEAN us", "P50 us", "P99 us", "P99.9 us", "MAX us",
+        ]);
+        let kinds = [
+            ("all", Some(self.all)),
+            ("read", self.read),
+            ("write", self.write),
+            ("discard", self.discard),
+            ("flush", self.flush),
+        ];
         for (name, row) in kinds {
             let Some(r) = row else { continue };
             let us = |v: f64| format!("{v:.1}");
             let iops = format!("{:.0}", r.iops);
-            table.row([name.to_owned(), iops, us(r.mean_us), us(r.p50_us), us(r.p99_us), us(r.p999_us), us(r.max_us)]);
+            table.row([
+                name.to_owned(),
+                iops,
+                us(r.mean_us),
+                us(r.p50_us),
+                us(r.p99_us),
+                us(r.p999_us),
+                us(r.max_us),
+            ]);
         }
         let mut processes = crate::output::Table::new(&["PROCESS", "CPU us/IO", "MEMORY"]);
         for (name, cpu) in &self.cpu_us_per_io {
-            let bytes = |map: &BTreeMap<String, u64>| map.get(name).map_or("-".to_owned(), |b| ByteLen(*b).to_string());
+            let bytes = |map: &BTreeMap<String, u64>| {
+                map.get(name).map_or("-".to_owned(), |b| ByteLen(*b).to_string())
+            };
             processes.row([name.clone(), format!("{cpu:.2}"), bytes(&self.rss_bytes)]);
         }
         let ratio = |v: Option<f64>| v.map_or("-".to_owned(), |v| format!("{v:.2}"));
@@ -178,7 +202,10 @@ impl Report {
             format!(" (log {:.2}, data {:.2}, metadata {:.2})", f.log, f.data, f.meta)
         });
         let bytes = self.write_amplification_of.map_or(String::new(), |a| {
-            format!(" (log {:.2}, new log {:.2}, data {:.2}, metadata {:.2})", a.log, a.log_fill, a.data, a.meta)
+            format!(
+                " (log {:.2}, new log {:.2}, data {:.2}, metadata {:.2})",
+                a.log, a.log_fill, a.data, a.meta
+            )
         });
         let mut text = format!("{head}\n\n{table}\n{processes}\n");
         let figures = [
@@ -209,12 +236,15 @@ mod tests {
     #[test]
     fn figures_by_process_are_per_io_and_the_dead_are_left_out() {
         let names = ["bench", "cs-1", "cs-2"];
-        let processes: Vec<Process> =
-            (1u32..).zip(names).map(|(pid, name)| Process { name: name.to_owned(), pid, metrics: None }).collect();
+        let processes: Vec<Process> = (1u32..)
+            .zip(names)
+            .map(|(pid, name)| Process { name: name.to_owned(), pid, metrics: None })
+            .collect();
         let usage = |cpu_us, written_bytes| Some(Usage { cpu_us, rss_bytes: 7, written_bytes });
         let machine = Some(Machine { busy_us: 0, total_us: 0 });
         let first = Sample { usage: vec![usage(0, 0), usage(100, 1000), usage(50, 0)], machine };
-        let last = Sample { usage: vec![usage(500, 0), usage(400, 3000), usage(250, 500)], machine };
+        let last =
+            Sample { usage: vec![usage(500, 0), usage(400, 3000), usage(250, 500)], machine };
         let by = ByProcess::between(&processes, &first, &last, 100);
         assert_eq!(by.cpu_us_per_io.get("bench"), Some(&5.0));
         assert_eq!(by.cpu_us_per_io.get("total"), Some(&10.0));

@@ -1,6 +1,7 @@
 //! Reads the daemons' `/metrics`: flushes, and bytes by what they were written for.
 //!
-//! Invariant: a daemon that does not answer, or that restarted in between, has no figures rather than wrong ones.
+//! Invariant: a daemon that does not answer, or that restarted in between, has no figures rather
+//! than wrong ones.
 
 use super::procs::{Process, Sample};
 use serde::Serialize;
@@ -101,7 +102,8 @@ impl Observation {
         Self { sample, counters }
     }
 
-    /// What all chunkservers together did between two observations; `None` unless every one of them told. Pure.
+    /// What all chunkservers together did between two observations; `None` unless every one of them
+    /// told. Pure.
     #[must_use]
     pub(crate) fn between(processes: &[Process], first: &Self, last: &Self) -> Option<Counters> {
         let pairs = processes.iter().zip(first.counters.iter().zip(&last.counters));
@@ -126,12 +128,17 @@ pub(crate) struct Flushes {
 }
 
 impl Flushes {
-    /// From what the chunkservers did for so many writes, times the replicas; `None` without writes.
+    /// From what the chunkservers did for so many writes, times the replicas; `None` without
+    /// writes.
     #[must_use]
     #[allow(clippy::cast_precision_loss)] // figures for people
     pub(crate) fn of(did: &Counters, replica_writes: u64) -> Option<Self> {
         let per = |n: u64| n as f64 * 1000.0 / replica_writes as f64;
-        let each = Self { log: per(did.log_flushes), data: per(did.data_syncs), meta: per(did.meta_syncs) };
+        let each = Self {
+            log: per(did.log_flushes),
+            data: per(did.data_syncs),
+            meta: per(did.meta_syncs),
+        };
         (replica_writes > 0).then_some(each)
     }
 
@@ -208,7 +215,9 @@ mod tests {
         let c = |log_flushes| Some(Counters { log_flushes, ..Counters::default() });
         let processes = [process("bench"), process("cs-1"), process("cs-2")];
         let first = observation(vec![None, c(10), c(20)]);
-        let between = |last| Observation::between(&processes, &first, &observation(last)).map(|c| c.log_flushes);
+        let between = |last| {
+            Observation::between(&processes, &first, &observation(last)).map(|c| c.log_flushes)
+        };
         assert_eq!(between(vec![None, c(15), c(27)]), Some(12));
         assert_eq!(between(vec![None, c(15), None]), None, "one does not answer");
         assert_eq!(between(vec![None, c(15), c(3)]), None, "one restarted");
@@ -219,7 +228,10 @@ mod tests {
     fn figures_are_by_replica() {
         let did = Counters::parse(PAGE).expect("parsed");
         let flushes = Flushes::of(&did, 100).expect("some writes");
-        assert_eq!((flushes.log, flushes.data, flushes.meta, flushes.sum()), (70.0, 10.0, 20.0, 100.0));
+        assert_eq!(
+            (flushes.log, flushes.data, flushes.meta, flushes.sum()),
+            (70.0, 10.0, 20.0, 100.0)
+        );
         let bytes = Amplification::of(&did, 4096).expect("some bytes");
         assert_eq!((bytes.log, bytes.log_fill, bytes.data), (2.0, 3.0, 1.0));
         assert_eq!((Flushes::of(&did, 0), Amplification::of(&did, 0)), (None, None));

@@ -1,8 +1,9 @@
 //! A volume through the SDK as the target of a load.
 //!
-//! Invariant: on the steady path nothing is allocated here: a write hands the SDK a reference to the buffer's bytes, a
-//! read keeps the bytes as they came, and they are joined only if somebody looks at them. Filling a buffer anew takes
-//! the bytes back, which is free once the SDK has let go of them.
+//! Invariant: on the steady path nothing is allocated here: a write hands the SDK a reference to
+//! the buffer's bytes, a read keeps the bytes as they came, and they are joined only if somebody
+//! looks at them. Filling a buffer anew takes the bytes back, which is free once the SDK has let go
+//! of them.
 
 use super::target::{IoBuffer, Source, Target, TargetError};
 use crate::error::CliError;
@@ -93,13 +94,23 @@ impl<D: BlockDevice> Target for SdkTarget<D> {
         Ok(SdkBuffer { open: BytesMut::zeroed(len), ..SdkBuffer::default() })
     }
 
-    async fn read(&self, offset: u64, len: usize, buffer: &mut SdkBuffer) -> Result<(), TargetError> {
+    async fn read(
+        &self,
+        offset: u64,
+        len: usize,
+        buffer: &mut SdkBuffer,
+    ) -> Result<(), TargetError> {
         let asked = u32::try_from(len).expect("an IO is bounded by IO_BYTES_MAX");
         buffer.read = self.0.read(offset, asked).await.map_err(failed)?;
         Ok(())
     }
 
-    async fn write(&self, offset: u64, len: usize, buffer: &mut SdkBuffer) -> Result<(), TargetError> {
+    async fn write(
+        &self,
+        offset: u64,
+        len: usize,
+        buffer: &mut SdkBuffer,
+    ) -> Result<(), TargetError> {
         let data = buffer.payload(len);
         self.0.write(offset, data).await.map_err(failed)
     }
@@ -114,6 +125,15 @@ impl<D: BlockDevice> Target for SdkTarget<D> {
 }
 
 fn failed(error: IoError) -> TargetError {
-    let is_final = matches!(error.kind, IoErrorKind::Fenced | IoErrorKind::Closed | IoErrorKind::Gone | IoErrorKind::ReadOnly);
-    TargetError { is_final, verb: error.verb, offset: error.offset, len: error.len, source: Box::new(error) }
+    let is_final = matches!(
+        error.kind,
+        IoErrorKind::Fenced | IoErrorKind::Closed | IoErrorKind::Gone | IoErrorKind::ReadOnly
+    );
+    TargetError {
+        is_final,
+        verb: error.verb,
+        offset: error.offset,
+        len: error.len,
+        source: Box::new(error),
+    }
 }

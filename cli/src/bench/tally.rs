@@ -1,8 +1,8 @@
 //! What a load's IOs came to: counts and latencies.
 //!
-//! Invariants: a latency is counted to the nanosecond in sum and maximum and to 0.1 % in its percentiles; an IO counts
-//! for the rate if it ended inside the window, and for the latencies if it ended inside or behind it: one that hangs
-//! over the end of the window is not forgotten.
+//! Invariants: a latency is counted to the nanosecond in sum and maximum and to 0.1 % in its
+//! percentiles; an IO counts for the rate if it ended inside the window, and for the latencies if
+//! it ended inside or behind it: one that hangs over the end of the window is not forgotten.
 
 use super::plan::Verb;
 use hdrhistogram::Histogram;
@@ -38,7 +38,8 @@ impl Latencies {
     /// Nothing yet. Costs about 300 KiB.
     #[must_use]
     pub(crate) fn new() -> Self {
-        let histogram = Histogram::new_with_bounds(1, LONGEST_NS, DIGITS).expect("the bounds are constant and sound");
+        let histogram = Histogram::new_with_bounds(1, LONGEST_NS, DIGITS)
+            .expect("the bounds are constant and sound");
         Self { histogram, sum_ns: 0, max_ns: 0, in_window: 0 }
     }
 

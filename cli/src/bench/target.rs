@@ -1,9 +1,10 @@
 //! What is loaded: the seam between the load loop and the ways to reach a device.
 //!
-//! Implemented by `sdk_target.rs` (a volume through the SDK) and by any other way to do block IO, such as a vhost-user
-//! socket. Invariants: a [`Target`] lives on one thread and is driven by that thread's current-thread runtime; it has as
-//! many IOs in flight as there are buffers in use; a buffer belongs to one IO from the call until the future completes.
-//! The futures are not dropped before they complete, except at the end of the process.
+//! Implemented by `sdk_target.rs` (a volume through the SDK) and by any other way to do block IO,
+//! such as a vhost-user socket. Invariants: a [`Target`] lives on one thread and is driven by that
+//! thread's current-thread runtime; it has as many IOs in flight as there are buffers in use; a
+//! buffer belongs to one IO from the call until the future completes. The futures are not dropped
+//! before they complete, except at the end of the process.
 
 use crate::error::CliError;
 use std::error::Error;
@@ -26,10 +27,11 @@ pub(crate) struct TargetError {
     pub(crate) source: Box<dyn Error + Send + Sync>,
 }
 
-/// Memory of one IO, wherever the target needs it: a socket's buffer, or memory that is shared with a device. At least
-/// sector-aligned where the target does direct IO.
+/// Memory of one IO, wherever the target needs it: a socket's buffer, or memory that is shared with
+/// a device. At least sector-aligned where the target does direct IO.
 pub(crate) trait IoBuffer {
-    /// The whole buffer, to put in what is to be written. It holds what was put in last, or, after a read, anything.
+    /// The whole buffer, to put in what is to be written. It holds what was put in last, or, after
+    /// a read, anything.
     fn fill(&mut self) -> &mut [u8];
 
     /// What the last read brought, from its first byte.
@@ -41,7 +43,8 @@ pub(crate) trait Target: 'static {
     /// Memory of one IO.
     type Buffer: IoBuffer;
 
-    /// Makes the memory of one IO of at most `len` bytes. Called before the load begins, once for each IO in flight.
+    /// Makes the memory of one IO of at most `len` bytes. Called before the load begins, once for
+    /// each IO in flight.
     ///
     /// # Errors
     /// There is no more such memory.
@@ -51,13 +54,23 @@ pub(crate) trait Target: 'static {
     ///
     /// # Errors
     /// [`TargetError`].
-    fn read(&self, offset: u64, len: usize, buffer: &mut Self::Buffer) -> impl Future<Output = Result<(), TargetError>>;
+    fn read(
+        &self,
+        offset: u64,
+        len: usize,
+        buffer: &mut Self::Buffer,
+    ) -> impl Future<Output = Result<(), TargetError>>;
 
     /// Writes the first `len` bytes of the buffer at `offset`.
     ///
     /// # Errors
     /// [`TargetError`]; the outcome is unknown.
-    fn write(&self, offset: u64, len: usize, buffer: &mut Self::Buffer) -> impl Future<Output = Result<(), TargetError>>;
+    fn write(
+        &self,
+        offset: u64,
+        len: usize,
+        buffer: &mut Self::Buffer,
+    ) -> impl Future<Output = Result<(), TargetError>>;
 
     /// Waits until every write that completed is durable.
     ///
@@ -71,8 +84,9 @@ pub(crate) trait Target: 'static {
     /// [`TargetError`].
     fn discard(&self, offset: u64, len: u64) -> impl Future<Output = Result<(), TargetError>>;
 
-    /// Work beside the IO, on the same runtime, as long as there is load: for a target whose completions somebody must
-    /// reap. It is dropped when the load ends and must not end before; the default waits for ever.
+    /// Work beside the IO, on the same runtime, as long as there is load: for a target whose
+    /// completions somebody must reap. It is dropped when the load ends and must not end before;
+    /// the default waits for ever.
     fn drive(&self) -> impl Future<Output = ()> {
         std::future::pending()
     }

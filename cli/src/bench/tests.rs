@@ -1,9 +1,12 @@
-//! The whole benchmark on devices in memory, good ones and ones that lie: what is planted must be found.
+//! The whole benchmark on devices in memory, good ones and ones that lie: what is planted must be
+//! found.
 
 use super::*;
 use bytes::Bytes;
 use clap::Parser;
-use ogee_client::{BlockDevice, DeviceInfo, IoError, IoErrorKind, MemoryDevice, ReadData, ReadPiece};
+use ogee_client::{
+    BlockDevice, DeviceInfo, IoError, IoErrorKind, MemoryDevice, ReadData, ReadPiece,
+};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Bytes of the device.
@@ -29,7 +32,8 @@ async fn run<D: BlockDevice>(device: D, words: &[&str]) -> Report {
     bench.run(&[], 3, &mut signals).await.expect("ran")
 }
 
-/// What a device does wrong, from the IO of this number on. IO 0 is the filling of the whole device.
+/// What a device does wrong, from the IO of this number on. IO 0 is the filling of the whole
+/// device.
 #[derive(Debug, Clone, Copy)]
 enum Lie {
     /// Writes are acknowledged and forgotten.
@@ -80,11 +84,19 @@ impl BlockDevice for Liar {
         let number = self.ios.fetch_add(1, Ordering::Relaxed);
         match self.lie {
             Lie::LoseWrites(from) if number >= from => Ok(()),
-            Lie::Misplace(from) if number >= from => self.device.write((offset + 4096) % SIZE, data).await,
+            Lie::Misplace(from) if number >= from => {
+                self.device.write((offset + 4096) % SIZE, data).await
+            }
             Lie::FailOne(at) if at == number => {
                 let len = data.len() as u64;
                 self.device.write(offset, data).await?;
-                Err(IoError { kind: IoErrorKind::TimedOut, verb: "write", offset, len, source: None })
+                Err(IoError {
+                    kind: IoErrorKind::TimedOut,
+                    verb: "write",
+                    offset,
+                    len,
+                    source: None,
+                })
             }
             _ => self.device.write(offset, data).await,
         }
@@ -110,23 +122,44 @@ impl BlockDevice for Liar {
 #[tokio::test]
 async fn a_good_device_has_no_errors_and_every_io_is_counted() {
     let device = MemoryDevice::new(1 << 20);
-    let words = ["--rw", "randrw", "--rwmixread", "30", "--iodepth", "4", "--numjobs", "2", "--fsync", "8", "--verify"];
+    let words = [
+        "--rw",
+        "randrw",
+        "--rwmixread",
+        "30",
+        "--iodepth",
+        "4",
+        "--numjobs",
+        "2",
+        "--fsync",
+        "8",
+        "--verify",
+    ];
     let report = run(device.clone(), &words).await;
     assert_eq!((report.errors, report.first_error), (0, None));
     let (read, write) = (report.read.expect("reads"), report.write.expect("writes"));
     assert_eq!(report.all.ios, read.ios + write.ios);
-    assert!((report.seconds - 1.0).abs() < 0.01 && report.verified_blocks.is_some_and(|n| n >= 256), "{}", report.seconds);
+    assert!(
+        (report.seconds - 1.0).abs() < 0.01 && report.verified_blocks.is_some_and(|n| n >= 256),
+        "{}",
+        report.seconds
+    );
     let counters = device.counters();
     let get = |n: &AtomicU64| n.load(Ordering::Relaxed);
     assert!(get(&counters.writes) >= write.ios && get(&counters.writes) < write.ios + 8 + 1);
-    assert!(report.flush.is_some_and(|f| f.ios.abs_diff(get(&counters.flushes)) <= 8), "{:?}", report.flush);
+    assert!(
+        report.flush.is_some_and(|f| f.ios.abs_diff(get(&counters.flushes)) <= 8),
+        "{:?}",
+        report.flush
+    );
     assert_eq!((report.flushes_per_1000, report.write_amplification), (None, None), "nobody told");
 }
 
 #[tokio::test]
 async fn a_sequential_load_with_jobs_stays_in_its_working_set() {
     let device = MemoryDevice::new(1 << 20);
-    let words = ["--rw", "write", "--bs", "8k", "--numjobs", "3", "--offset", "64k", "--size", "512k"];
+    let words =
+        ["--rw", "write", "--bs", "8k", "--numjobs", "3", "--offset", "64k", "--size", "512k"];
     let report = run(device.clone(), &words).await;
     assert!(report.errors == 0 && report.all.ios > 0);
     let data = device.read(0, 1 << 20).await.expect("read").to_vec();
@@ -161,7 +194,8 @@ async fn writes_to_the_wrong_place_are_found() {
 
 #[tokio::test]
 async fn a_write_that_failed_and_was_done_all_the_same_is_one_error_and_no_wrong_data() {
-    let report = run(Liar::new(Lie::FailOne(3)), &["--rw", "randwrite", "--prefill", "--verify"]).await;
+    let report =
+        run(Liar::new(Lie::FailOne(3)), &["--rw", "randwrite", "--prefill", "--verify"]).await;
     assert_eq!(report.errors, 1, "{:?}", report.first_error);
     assert!(report.first_error.is_some_and(|e| e.contains("TimedOut")));
 }
@@ -179,7 +213,11 @@ fn what_cannot_be_is_refused_with_its_reason() {
         (&["--verify"], "--prefill"),
     ] {
         let error = args(words).validate().expect_err(word);
-        assert!(error.kind() == ErrorKind::Usage && error.chain().contains(word), "{}", error.chain());
+        assert!(
+            error.kind() == ErrorKind::Usage && error.chain().contains(word),
+            "{}",
+            error.chain()
+        );
     }
     let args = args(&["--size", "2M"]);
     let source = SdkSource { name: "v".to_owned(), device: MemoryDevice::new(1 << 20) };
@@ -189,5 +227,8 @@ fn what_cannot_be_is_refused_with_its_reason() {
 #[test]
 fn sequential_jobs_share_the_blocks_without_gaps() {
     let shares: Vec<Blocks> = (0..3).map(|job| share(10, job, 3)).collect();
-    assert_eq!(shares.iter().map(|s| (s.first, s.count)).collect::<Vec<_>>(), vec![(0, 3), (3, 3), (6, 4)]);
+    assert_eq!(
+        shares.iter().map(|s| (s.first, s.count)).collect::<Vec<_>>(),
+        vec![(0, 3), (3, 3), (6, 4)]
+    );
 }

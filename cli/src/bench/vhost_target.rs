@@ -1,11 +1,14 @@
-//! A vhost-user-blk device as the target of a load: a front end and driver without a virtual machine.
+//! A vhost-user-blk device as the target of a load: a front end and driver without a virtual
+//! machine.
 //!
-//! Any back end will do: `ogee vhost-blk`, or another program to compare it with; both see the same driver. One connection,
-//! and one queue per job. Invariants: a buffer is a slot of its queue, so the depth of a job is bounded by its buffers; all
-//! requests of one turn of the job's loop are made available before the device is kicked, and all answers that are there are
-//! reaped at once; a device that is gone or breaks the protocol fails every IO for good, so no load waits for ever.
+//! Any back end will do: `ogee vhost-blk`, or another program to compare it with; both see the same
+//! driver. One connection, and one queue per job. Invariants: a buffer is a slot of its queue, so
+//! the depth of a job is bounded by its buffers; all requests of one turn of the job's loop are
+//! made available before the device is kicked, and all answers that are there are reaped at once; a
+//! device that is gone or breaks the protocol fails every IO for good, so no load waits for ever.
 //!
-//! Data is copied between a buffer and guest memory only if somebody filled the buffer or looks at it.
+//! Data is copied between a buffer and guest memory only if somebody filled the buffer or looks at
+//! it.
 
 mod ring;
 
@@ -23,7 +26,9 @@ use std::task::{Context, Poll, Waker};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use vhost::VhostBackend;
-use vhost::vhost_user::message::{VhostUserConfigFlags, VhostUserHeaderFlag, VhostUserProtocolFeatures};
+use vhost::vhost_user::message::{
+    VhostUserConfigFlags, VhostUserHeaderFlag, VhostUserProtocolFeatures,
+};
 use vhost::vhost_user::{Frontend, VhostUserFrontend};
 use vmm_sys_util::eventfd::EventFd;
 
@@ -39,7 +44,8 @@ const PROTOCOL_FEATURES: u64 = 1 << 30;
 /// Flush (bit 9), several queues (12), discard (13).
 const WANTED: u64 = 1 << 9 | 1 << 12 | 1 << 13;
 const NEEDED: u64 = INDIRECT_DESC | EVENT_IDX | VERSION_1 | PROTOCOL_FEATURES;
-/// `struct virtio_blk_config` up to write-zeroes (virtio 1.2, 5.2.4); some back ends refuse to give more.
+/// `struct virtio_blk_config` up to write-zeroes (virtio 1.2, 5.2.4); some back ends refuse to give
+/// more.
 const CONFIG_BYTES: u32 = 60;
 
 /// What to connect to and how much to have in flight.
@@ -111,7 +117,12 @@ impl VhostSource {
         negotiate(&mut front, options.num_queues).map_err(failed)?;
         let size_bytes = capacity(&mut front).map_err(failed)? * SECTOR;
         let rings = start_queues(&mut front, options).map_err(failed)?;
-        let shared = Shared { socket: options.socket.clone(), size_bytes, connection, free: Mutex::new(rings) };
+        let shared = Shared {
+            socket: options.socket.clone(),
+            size_bytes,
+            connection,
+            free: Mutex::new(rings),
+        };
         Ok(Self(Arc::new(shared)))
     }
 }
@@ -125,8 +136,9 @@ fn negotiate(front: &mut Frontend, num_queues: u16) -> Result<(), VhostError> {
     }
     front.set_features(offered & (NEEDED | WANTED)).map_err(protocol("set features"))?;
     let known = front.get_protocol_features().map_err(protocol("get protocol features"))?;
-    let wanted =
-        VhostUserProtocolFeatures::CONFIG | VhostUserProtocolFeatures::MQ | VhostUserProtocolFeatures::REPLY_ACK;
+    let wanted = VhostUserProtocolFeatures::CONFIG
+        | VhostUserProtocolFeatures::MQ
+        | VhostUserProtocolFeatures::REPLY_ACK;
     front.set_protocol_features(known & wanted).map_err(protocol("set protocol features"))?;
     if known.contains(VhostUserProtocolFeatures::REPLY_ACK) {
         front.set_hdr_flags(VhostUserHeaderFlag::NEED_REPLY);
@@ -187,15 +199,22 @@ impl Source for VhostSource {
     async fn open(&self) -> Result<VhostTarget, CliError> {
         let ring = self.0.free.lock().unwrap_or_else(PoisonError::into_inner).pop();
         let Some(ring) = ring else {
-            let text = format!("{}: every queue has a job; use as many queues as jobs", self.0.socket.display());
+            let text = format!(
+                "{}: every queue has a job; use as many queues as jobs",
+                self.0.socket.display()
+            );
             return Err(CliError::new(ErrorKind::Usage, text));
         };
-        VhostTarget::new(Arc::clone(&self.0), ring)
-            .map_err(|e| CliError::caused(ErrorKind::Failure, format!("watch {}", self.0.socket.display()), e))
+        VhostTarget::new(Arc::clone(&self.0), ring).map_err(|e| {
+            CliError::caused(ErrorKind::Failure, format!("watch {}", self.0.socket.display()), e)
+        })
     }
 }
 
-#[expect(deprecated, reason = "the successor wants `AsFd`, which `EventFd` lacks; both own their descriptors, so the call is sound")]
+#[expect(
+    deprecated,
+    reason = "the successor wants `AsFd`, which `EventFd` lacks; both own their descriptors, so the call is sound"
+)]
 fn watch<T: AsRawFd>(what: T) -> std::io::Result<AsyncFd<T>> {
     AsyncFd::with_interest(what, Interest::READABLE)
 }
@@ -279,14 +298,21 @@ impl VhostTarget {
         let call = watch(ring.call.try_clone()?)?;
         // A descriptor of its own: jobs of one thread share an epoll, which takes each only once.
         let hangup = watch(shared.connection.try_clone()?)?;
-        let pending = std::iter::repeat_with(Pending::default).take(usize::from(ring.slots())).collect();
+        let pending =
+            std::iter::repeat_with(Pending::default).take(usize::from(ring.slots())).collect();
         let control = (ring.slots() / 2..ring.slots()).collect();
-        let queue = Queue { ring: Some(ring), pending, next_slot: 0, control, driver: None, broken: None };
+        let queue =
+            Queue { ring: Some(ring), pending, next_slot: 0, control, driver: None, broken: None };
         Ok(Self { shared, queue: RefCell::new(queue), call, hangup })
     }
 
     /// Submits a request and waits for its status.
-    async fn request(&self, slot: u16, request: Request, sector: u64) -> Result<(), Box<dyn Error + Send + Sync>> {
+    async fn request(
+        &self,
+        slot: u16,
+        request: Request,
+        sector: u64,
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
         {
             let mut queue = self.queue.borrow_mut();
             if let Some(broken) = &queue.broken {
@@ -336,7 +362,8 @@ impl VhostTarget {
                 return Poll::Pending;
             }
             match self.call.poll_read_ready(cx) {
-                // Only edges are of interest: the counter is never read, and the rings are looked at after it.
+                // Only edges are of interest: the counter is never read, and the rings are looked
+                // at after it.
                 Poll::Ready(Ok(mut guard)) => guard.clear_ready(),
                 Poll::Ready(Err(error)) => queue.fail_all(&error),
                 Poll::Pending => return Poll::Pending,
@@ -345,7 +372,11 @@ impl VhostTarget {
     }
 
     /// A request without a buffer.
-    async fn control(&self, request: Request, data: &[u8]) -> Result<(), Box<dyn Error + Send + Sync>> {
+    async fn control(
+        &self,
+        request: Request,
+        data: &[u8],
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
         let (slot, memory, at) = {
             let mut queue = self.queue.borrow_mut();
             let slot = queue.control.pop().ok_or("more requests in flight than the depth")?;
@@ -358,7 +389,13 @@ impl VhostTarget {
         done
     }
 
-    fn error(&self, verb: &'static str, offset: u64, len: u64, source: Box<dyn Error + Send + Sync>) -> TargetError {
+    fn error(
+        &self,
+        verb: &'static str,
+        offset: u64,
+        len: u64,
+        source: Box<dyn Error + Send + Sync>,
+    ) -> TargetError {
         let is_final = self.queue.borrow().broken.is_some();
         TargetError { is_final, verb, offset, len, source }
     }
@@ -374,7 +411,8 @@ impl Drop for VhostTarget {
     }
 }
 
-/// A slot of the queue; its data lies in guest memory, and a copy of it here once somebody asked for it.
+/// A slot of the queue; its data lies in guest memory, and a copy of it here once somebody asked
+/// for it.
 #[derive(Debug)]
 pub(crate) struct VhostBuffer {
     slot: u16,
@@ -400,7 +438,9 @@ impl IoBuffer for VhostBuffer {
 impl VhostBuffer {
     fn settle(&mut self, len: usize) {
         if std::mem::take(&mut self.filled) {
-            self.memory.put(self.at, &self.copy[..len]).expect("the buffer was cut out of this memory");
+            self.memory
+                .put(self.at, &self.copy[..len])
+                .expect("the buffer was cut out of this memory");
         }
     }
 }
@@ -431,19 +471,35 @@ impl Target for VhostTarget {
         let fits = slot < ring.slots() / 2 && len as u64 <= ring.data_bytes();
         if !fits {
             let source = NoSlot { slots: ring.slots() / 2, data_bytes: ring.data_bytes() };
-            return Err(TargetError { is_final: true, verb: "buffer", offset: 0, len: len as u64, source: Box::new(source) });
+            return Err(TargetError {
+                is_final: true,
+                verb: "buffer",
+                offset: 0,
+                len: len as u64,
+                source: Box::new(source),
+            });
         }
         let (memory, at) = ring.data(slot);
         queue.next_slot += 1;
         Ok(VhostBuffer { slot, memory, at, copy: vec![0; len], filled: true })
     }
 
-    async fn read(&self, offset: u64, len: usize, buffer: &mut VhostBuffer) -> Result<(), TargetError> {
+    async fn read(
+        &self,
+        offset: u64,
+        len: usize,
+        buffer: &mut VhostBuffer,
+    ) -> Result<(), TargetError> {
         let done = self.request(buffer.slot, Request::Read(length(len)), offset / SECTOR).await;
         done.map_err(|e| self.error("read", offset, len as u64, e))
     }
 
-    async fn write(&self, offset: u64, len: usize, buffer: &mut VhostBuffer) -> Result<(), TargetError> {
+    async fn write(
+        &self,
+        offset: u64,
+        len: usize,
+        buffer: &mut VhostBuffer,
+    ) -> Result<(), TargetError> {
         buffer.settle(len);
         let done = self.request(buffer.slot, Request::Write(length(len)), offset / SECTOR).await;
         done.map_err(|e| self.error("write", offset, len as u64, e))

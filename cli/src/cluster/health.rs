@@ -48,17 +48,26 @@ pub(super) fn judge(s: &m::ClusterStatusReply) -> (Health, Vec<String>) {
     add(
         Health::StandingStill,
         s.copysets_stopped > 0,
-        format!("{} have no leader or no majority of replicas, and IO on them waits (ogee cluster chunkservers)", copysets(s.copysets_stopped)),
+        format!(
+            "{} have no leader or no majority of replicas, and IO on them waits (ogee cluster chunkservers)",
+            copysets(s.copysets_stopped)
+        ),
     );
     add(
         Health::StandingStill,
         s.chunkservers_full > 0,
-        format!("{} FULL: no new data on their copysets (ogee cluster chunkservers)", verb(s.chunkservers_full, "chunkserver")),
+        format!(
+            "{} FULL: no new data on their copysets (ogee cluster chunkservers)",
+            verb(s.chunkservers_full, "chunkserver")
+        ),
     );
     add(
         Health::AtRisk,
         s.copysets_at_risk > 0,
-        format!("{} stop if they lose one more replica (ogee cluster moves)", copysets(s.copysets_at_risk)),
+        format!(
+            "{} stop if they lose one more replica (ogee cluster moves)",
+            copysets(s.copysets_at_risk)
+        ),
     );
     add(
         Health::AtRisk,
@@ -69,7 +78,10 @@ pub(super) fn judge(s: &m::ClusterStatusReply) -> (Health, Vec<String>) {
     add(
         Health::AtRisk,
         down > 0 && s.mds_may_fail == 0,
-        format!("{} down, and without one more nothing can be made or attached (ogee mds ls)", verb(u32::try_from(down).unwrap_or(u32::MAX), "MDS node")),
+        format!(
+            "{} down, and without one more nothing can be made or attached (ogee mds ls)",
+            verb(u32::try_from(down).unwrap_or(u32::MAX), "MDS node")
+        ),
     );
     add(
         Health::AtRisk,
@@ -79,10 +91,15 @@ pub(super) fn judge(s: &m::ClusterStatusReply) -> (Health, Vec<String>) {
     add(
         Health::Served,
         s.orphans > 0,
-        format!("{} unknown to the metadata and kept (ogee cluster orphans)", verb(s.orphans, "replica")),
+        format!(
+            "{} unknown to the metadata and kept (ogee cluster orphans)",
+            verb(s.orphans, "replica")
+        ),
     );
     let versions = match s.daemons_older {
-        0 => "all daemons are upgraded, which is not finalised yet (ogee cluster upgrade)".to_owned(),
+        0 => {
+            "all daemons are upgraded, which is not finalised yet (ogee cluster upgrade)".to_owned()
+        }
         n => format!("versions are mixed: {} older (ogee cluster upgrade)", verb(n, "daemon")),
     };
     add(Health::Served, s.upgrading, versions);
@@ -131,10 +148,22 @@ mod tests {
         assert_eq!(health, Health::AtRisk);
         assert!(text.contains("3 of 16 copysets stop"), "{text}");
         let node = |up| m::MdsPeer { role: "voter".into(), up, ..Default::default() };
-        let nodes = m::ClusterStatusReply { mds: vec![node(true), node(true), node(false)], ..good.clone() };
+        let nodes = m::ClusterStatusReply {
+            mds: vec![node(true), node(true), node(false)],
+            ..good.clone()
+        };
         let (health, text) = line(&nodes);
-        assert!(health == Health::AtRisk && text.contains("1 MDS node is down") && text.ends_with("(ogee mds ls)"), "{text}");
-        assert_eq!(line(&m::ClusterStatusReply { mds_may_fail: 1, ..nodes }).0, Health::Served, "four of five");
+        assert!(
+            health == Health::AtRisk
+                && text.contains("1 MDS node is down")
+                && text.ends_with("(ogee mds ls)"),
+            "{text}"
+        );
+        assert_eq!(
+            line(&m::ClusterStatusReply { mds_may_fail: 1, ..nodes }).0,
+            Health::Served,
+            "four of five"
+        );
         let (health, text) = line(&m::ClusterStatusReply { schedules_failing: 1, ..good.clone() });
         assert!(
             health == Health::AtRisk
@@ -143,14 +172,26 @@ mod tests {
         );
         let mixed = m::ClusterStatusReply { upgrading: true, daemons_older: 2, ..good.clone() };
         let (health, text) = line(&mixed);
-        assert!(health == Health::Served && text.ends_with("2 daemons are older (ogee cluster upgrade)"), "{text}");
+        assert!(
+            health == Health::Served
+                && text.ends_with("2 daemons are older (ogee cluster upgrade)"),
+            "{text}"
+        );
         let old = m::ClusterStatusReply { outdated_by: 2, copysets_stopped: 16, ..good.clone() };
         let (health, text) = line(&old);
         assert!(health == Health::AtRisk && text.ends_with("ogee mds recover"), "{text}");
         let dead = m::ClusterStatusReply { copysets_stopped: 8, orphans: 1, ..degraded };
         let (health, text) = line(&dead);
         assert_eq!(health, Health::StandingStill);
-        assert!(text.starts_with("STANDING STILL: some guests wait; 8 of 16 copysets have no leader or no majority"), "{text}");
-        assert!(text.ends_with("1 replica is unknown to the metadata and kept (ogee cluster orphans)"), "{text}");
+        assert!(
+            text.starts_with(
+                "STANDING STILL: some guests wait; 8 of 16 copysets have no leader or no majority"
+            ),
+            "{text}"
+        );
+        assert!(
+            text.ends_with("1 replica is unknown to the metadata and kept (ogee cluster orphans)"),
+            "{text}"
+        );
     }
 }

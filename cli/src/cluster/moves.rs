@@ -52,7 +52,8 @@ impl MovesView {
     }
 
     fn text(&self) -> String {
-        let mut table = Table::new(&["COPYSET", "FROM", "TO", "STATE", "SECONDS", "APPLIED", "LEADER"]);
+        let mut table =
+            Table::new(&["COPYSET", "FROM", "TO", "STATE", "SECONDS", "APPLIED", "LEADER"]);
         for v in &self.moves {
             table.row([
                 v.copyset.to_string(),

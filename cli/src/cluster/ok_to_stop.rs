@@ -29,7 +29,10 @@ fn objection(reply: &m::CheckStopReply) -> Option<String> {
     let copysets = |n: u32| format!("{n} of {}", counted(reply.copysets as usize, "copyset"));
     match (reply.stopped_then, reply.stopped_now) {
         (0, _) => None,
-        (then, 0) => Some(format!("{} would have no majority of their replicas, and IO on them would wait", copysets(then))),
+        (then, 0) => Some(format!(
+            "{} would have no majority of their replicas, and IO on them would wait",
+            copysets(then)
+        )),
         (then, _) => Some(format!(
             "{} would have no majority of replicas that are up to date; after a restart this takes {} seconds or more: ogee status",
             copysets(then),
@@ -46,10 +49,13 @@ fn mds_objection(status: &m::ClusterStatusReply, ids: &[u32]) -> Result<Option<S
     let mut voters = 0;
     for id in ids {
         let node = status.mds.iter().find(|n| n.id == *id);
-        let node = node.ok_or_else(|| CliError::new(ErrorKind::NotFound, format!("there is no MDS node {id}: ogee mds ls")))?;
+        let node = node.ok_or_else(|| {
+            CliError::new(ErrorKind::NotFound, format!("there is no MDS node {id}: ogee mds ls"))
+        })?;
         voters += u32::from(node.up && matches!(&node.role[..], "leader" | "voter"));
     }
-    let left = "the rest of the MDS would be no majority: nothing could be made, attached or changed";
+    let left =
+        "the rest of the MDS would be no majority: nothing could be made, attached or changed";
     Ok((voters > status.mds_may_fail).then(|| left.to_owned()))
 }
 
@@ -63,7 +69,8 @@ pub(super) async fn run(context: &Context, args: OkToStopArgs) -> Result<(), Cli
     let mut objections = vec![];
     if !view.chunkservers.is_empty() {
         let request = m::CheckStopRequest { chunkservers: view.chunkservers.clone() };
-        let reply = mds.check_stop(request).await.map_err(|e| call_failed("look at the copysets", &e))?;
+        let reply =
+            mds.check_stop(request).await.map_err(|e| call_failed("look at the copysets", &e))?;
         objections.extend(objection(&reply));
     }
     if !view.mds.is_empty() {
@@ -83,11 +90,22 @@ mod tests {
 
     #[test]
     fn an_mds_that_keeps_its_majority_may_lose_nodes() {
-        let node = |id, up, role: &str| m::MdsPeer { id, up, role: role.into(), ..m::MdsPeer::default() };
-        let mds = vec![node(1, true, "leader"), node(2, true, "voter"), node(3, true, "voter"), node(4, true, "standby")];
-        let status = m::ClusterStatusReply { mds, mds_may_fail: 1, ..m::ClusterStatusReply::default() };
+        let node =
+            |id, up, role: &str| m::MdsPeer { id, up, role: role.into(), ..m::MdsPeer::default() };
+        let mds = vec![
+            node(1, true, "leader"),
+            node(2, true, "voter"),
+            node(3, true, "voter"),
+            node(4, true, "standby"),
+        ];
+        let status =
+            m::ClusterStatusReply { mds, mds_may_fail: 1, ..m::ClusterStatusReply::default() };
         assert_eq!(mds_objection(&status, &[1]).expect("known"), None);
-        assert_eq!(mds_objection(&status, &[2, 4]).expect("known"), None, "a standby does not vote");
+        assert_eq!(
+            mds_objection(&status, &[2, 4]).expect("known"),
+            None,
+            "a standby does not vote"
+        );
         assert!(mds_objection(&status, &[1, 2]).expect("known").is_some());
         assert!(mds_objection(&status, &[9]).is_err());
     }

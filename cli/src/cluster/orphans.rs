@@ -29,19 +29,32 @@ pub(super) async fn run(context: &Context, args: &OrphansArgs) -> Result<(), Cli
     let mds = context.mds()?;
     let list = mds.list_orphans().await.map_err(|e| call_failed("list orphans", &e))?.orphans;
     let Some((chunkserver, replica)) = args.delete else {
-        let view = |o: &m::Orphan| OrphanView { chunkserver: o.chunkserver, replica: o.replica, copyset: o.copyset };
+        let view = |o: &m::Orphan| OrphanView {
+            chunkserver: o.chunkserver,
+            replica: o.replica,
+            copyset: o.copyset,
+        };
         let list: Vec<OrphanView> = list.iter().map(view).collect();
         return context.out.result(&list, |list| {
             let mut table = Table::new(&["CHUNKSERVER", "REPLICA", "COPYSET"]);
             for o in list {
-                table.row([o.chunkserver.to_string(), o.replica.to_string(), o.copyset.to_string()]);
+                table.row([
+                    o.chunkserver.to_string(),
+                    o.replica.to_string(),
+                    o.copyset.to_string(),
+                ]);
             }
             format!("{table}{}", counted(list.len(), "orphan"))
         });
     };
     let doing = format!("delete orphan {chunkserver}:{replica}");
-    let Some(orphan) = list.into_iter().find(|o| (o.chunkserver, o.replica) == (chunkserver, replica)) else {
-        return Err(CliError::new(ErrorKind::NotFound, format!("{doing}: there is none; see: ogee cluster orphans")));
+    let Some(orphan) =
+        list.into_iter().find(|o| (o.chunkserver, o.replica) == (chunkserver, replica))
+    else {
+        return Err(CliError::new(
+            ErrorKind::NotFound,
+            format!("{doing}: there is none; see: ogee cluster orphans"),
+        ));
     };
     mds.delete_orphan(orphan).await.map_err(|e| call_failed(&doing, &e))?;
     context.out.result(&OrphanView { chunkserver, replica, copyset: orphan.copyset }, |o| {

@@ -62,13 +62,21 @@ impl RebalanceView {
     }
 
     fn summary(&self) -> String {
-        let left = format!("{} to go, about {}", counted(self.moves as usize, "move"), ByteLen(self.bytes));
+        let left = format!(
+            "{} to go, about {}",
+            counted(self.moves as usize, "move"),
+            ByteLen(self.bytes)
+        );
         match (self.moves, self.paused, self.running) {
             (0, false, 0) => "balanced".to_owned(),
             (0, true, _) => "balanced; paused: ogee cluster rebalance --resume".to_owned(),
-            (0, false, running) => format!("{} running (ogee cluster moves)", counted(running as usize, "move")),
+            (0, false, running) => {
+                format!("{} running (ogee cluster moves)", counted(running as usize, "move"))
+            }
             (_, true, _) => format!("{left}; paused: ogee cluster rebalance --resume"),
-            (_, false, running) => format!("{left}, {running} running (ogee cluster moves --watch)"),
+            (_, false, running) => {
+                format!("{left}, {running} running (ogee cluster moves --watch)")
+            }
         }
     }
 }
@@ -81,8 +89,11 @@ pub(super) async fn run(context: &Context, args: RebalanceArgs) -> Result<(), Cl
     let mds = context.mds()?;
     if args.pause || args.resume {
         let request = m::PauseRebalanceRequest { paused: args.pause };
-        mds.pause_rebalance(request).await.map_err(|e| call_failed("change the balance of replicas", &e))?;
+        mds.pause_rebalance(request)
+            .await
+            .map_err(|e| call_failed("change the balance of replicas", &e))?;
     }
-    let view = mds.show_rebalance().await.map_err(|e| call_failed("show the balance of replicas", &e))?;
+    let view =
+        mds.show_rebalance().await.map_err(|e| call_failed("show the balance of replicas", &e))?;
     context.out.result(&RebalanceView::from(view), RebalanceView::text)
 }

@@ -23,7 +23,8 @@ pub(crate) struct ChunkserverArgs {
     accept_older_copy: bool,
 }
 
-/// Memory for page metadata of a dev chunkserver: enough for 64 GiB of data, and several run on one machine.
+/// Memory for page metadata of a dev chunkserver: enough for 64 GiB of data, and several run on one
+/// machine.
 const METADATA_CACHE_MIB: u32 = 64;
 
 /// Of each chunkserver of a dev cluster, as of others by default.
@@ -72,10 +73,12 @@ fn own_command(file: &str, unit_user: Option<String>) -> String {
     unit_user.map_or_else(|| command.clone(), |user| format!("runuser -u {user} -- {command}"))
 }
 
-/// Runs a chunkserver until SIGINT or SIGTERM, on one current-thread runtime (a request stays on its thread).
+/// Runs a chunkserver until SIGINT or SIGTERM, on one current-thread runtime (a request stays on
+/// its thread).
 ///
 /// # Errors
-/// The configuration is wrong ([`ErrorKind::Usage`]), or the chunkserver does not start or had to stop.
+/// The configuration is wrong ([`ErrorKind::Usage`]), or the chunkserver does not start or had to
+/// stop.
 pub(crate) fn run(args: &ChunkserverArgs) -> Result<(), CliError> {
     detach_if_asked();
     allow_many_files();
@@ -84,12 +87,17 @@ pub(crate) fn run(args: &ChunkserverArgs) -> Result<(), CliError> {
     let options = StartOptions {
         new_disk: args.new_disk || std::env::var_os(NEW_DISK_VARIABLE).is_some(),
         accept_older_copy: args.accept_older_copy,
-        command: own_command(&file.display().to_string(), std::env::var_os("NOTIFY_SOCKET").and(std::env::var("USER").ok())),
+        command: own_command(
+            &file.display().to_string(),
+            std::env::var_os("NOTIFY_SOCKET").and(std::env::var("USER").ok()),
+        ),
     };
-    let config = ChunkserverConfig::load(file).map_err(|e| CliError::caused(ErrorKind::Usage, doing(), e))?;
+    let config = ChunkserverConfig::load(file)
+        .map_err(|e| CliError::caused(ErrorKind::Usage, doing(), e))?;
     logging::start_for_daemon();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|e| CliError::caused(ErrorKind::Failure, "start the runtime", e))?;
+    let runtime =
+        runtime.map_err(|e| CliError::caused(ErrorKind::Failure, "start the runtime", e))?;
     runtime.block_on(async {
         let mut signals = StopSignals::listen()?;
         let shutdown = async move { signals.wait().await };
@@ -116,7 +124,15 @@ mod tests {
     fn the_dev_configuration_is_one_that_a_chunkserver_takes() {
         let addr = |port| SocketAddr::from(([127, 0, 0, 1], port));
         let tls = TlsConfig { dir: "/x/tls/daemon".into(), loopback: true };
-        let text = dev_config(&DevDaemon { number: 2, data: Path::new("/x/cs-2/data"), listen: addr(2), metrics: Some(addr(9)), mds: &[addr(1)], tls: Some(&tls) }).expect("written");
+        let text = dev_config(&DevDaemon {
+            number: 2,
+            data: Path::new("/x/cs-2/data"),
+            listen: addr(2),
+            metrics: Some(addr(9)),
+            mds: &[addr(1)],
+            tls: Some(&tls),
+        })
+        .expect("written");
         let config: ChunkserverConfig = toml::from_str(&text).expect("read");
         config.validate().expect("valid");
         assert_eq!((config.zone.as_str(), config.pool.as_str()), ("zone-2", "default"));

@@ -1,7 +1,8 @@
-//! `ogee mds`, `ogee chunkserver` and `ogee snapclone`: the daemons, in the foreground, until SIGINT or SIGTERM.
+//! `ogee mds`, `ogee chunkserver` and `ogee snapclone`: the daemons, in the foreground, until
+//! SIGINT or SIGTERM.
 //!
-//! Each is one file that holds all that the command knows of it: its configuration, the one for a dev cluster, and the
-//! call that runs it.
+//! Each is one file that holds all that the command knows of it: its configuration, the one for a
+//! dev cluster, and the call that runs it.
 
 pub(crate) mod chunkserver;
 pub(crate) mod mds;
@@ -38,8 +39,8 @@ pub(crate) struct DevDaemon<'a> {
     pub tls: Option<&'a TlsConfig>,
 }
 
-/// Leaves the terminal's session when `ogee dev up` asked for it, so that Ctrl-C and a hang-up there do not end the
-/// daemon.
+/// Leaves the terminal's session when `ogee dev up` asked for it, so that Ctrl-C and a hang-up
+/// there do not end the daemon.
 pub(crate) fn detach_if_asked() {
     if std::env::var_os(DETACH_VARIABLE).is_some() {
         // Fails only for a process that leads a group already; that one is detached enough.
@@ -47,8 +48,8 @@ pub(crate) fn detach_if_asked() {
     }
 }
 
-/// Lets the daemon open as many files as the system allows it: a chunkserver keeps thousands of chunk files open. The
-/// default of a login session is 1,024.
+/// Lets the daemon open as many files as the system allows it: a chunkserver keeps thousands of
+/// chunk files open. The default of a login session is 1,024.
 pub(crate) fn allow_many_files() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);

@@ -16,10 +16,15 @@ const WORKER_THREADS: usize = 2;
 pub(crate) fn run(args: &DaemonArgs) -> Result<(), CliError> {
     allow_many_files();
     let doing = || format!("snapclone {}", args.config.display());
-    let config = SnapcloneConfig::load(&args.config).map_err(|e| CliError::caused(ErrorKind::Usage, doing(), e))?;
+    let config = SnapcloneConfig::load(&args.config)
+        .map_err(|e| CliError::caused(ErrorKind::Usage, doing(), e))?;
     logging::start_for_daemon();
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(WORKER_THREADS).enable_all().build();
-    let runtime = runtime.map_err(|e| CliError::caused(ErrorKind::Failure, "start the runtime", e))?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(WORKER_THREADS)
+        .enable_all()
+        .build();
+    let runtime =
+        runtime.map_err(|e| CliError::caused(ErrorKind::Failure, "start the runtime", e))?;
     let done = runtime.block_on(async {
         let mut signals = StopSignals::listen()?;
         let shutdown = async move { signals.wait().await };

@@ -1,6 +1,7 @@
 //! Certificates of a dev cluster that was made with `--tls`: `DIR/tls/{authority,daemon,client}`.
 //!
-//! All daemons share one certificate, for loopback addresses, and TLS is on although everything is on loopback.
+//! All daemons share one certificate, for loopback addresses, and TLS is on although everything is
+//! on loopback.
 
 use super::record::Record;
 use crate::error::{CliError, ErrorKind};

@@ -57,8 +57,17 @@ pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
     let view = DownView { dir: root.display().to_string(), daemons };
     context.out.result(&view, |v| {
         let stopped = v.daemons.iter().filter(|d| d.outcome != Outcome::NotRunning).count();
-        let killed: Vec<&str> = v.daemons.iter().filter(|d| d.outcome == Outcome::Killed).map(|d| d.name.as_str()).collect();
-        let note = if killed.is_empty() { String::new() } else { format!(" (killed: {})", killed.join(", ")) };
+        let killed: Vec<&str> = v
+            .daemons
+            .iter()
+            .filter(|d| d.outcome == Outcome::Killed)
+            .map(|d| d.name.as_str())
+            .collect();
+        let note = if killed.is_empty() {
+            String::new()
+        } else {
+            format!(" (killed: {})", killed.join(", "))
+        };
         format!("stopped {}{note}; the data stays in {}", counted(stopped, "daemon"), v.dir)
     })
 }
@@ -73,11 +82,14 @@ pub(crate) async fn destroy(context: &Context, _confirmed: &DestroyArgs) -> Resu
     stop_all(&root, &record).await?;
     for place in layout::daemons(&root, &record) {
         match std::fs::remove_dir_all(&place.dir) {
-            Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(CliError::file("delete", &place.dir, e)),
+            Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
+                return Err(CliError::file("delete", &place.dir, e));
+            }
             _ => {}
         }
     }
-    // The record goes after the data: a crash in between leaves a folder that can be destroyed again.
+    // The record goes after the data: a crash in between leaves a folder that can be destroyed
+    // again.
     for name in ["dev.toml", ".lock"] {
         let path = root.join(name);
         std::fs::remove_file(&path).map_err(|e| CliError::file("delete", &path, e))?;
@@ -85,13 +97,17 @@ pub(crate) async fn destroy(context: &Context, _confirmed: &DestroyArgs) -> Resu
     // Somebody may keep things of his own in it.
     let _ = std::fs::remove_dir(&root);
     let dir = root.display().to_string();
-    context.out.result(&serde_json::json!({"destroyed": dir}), |_| format!("destroyed the cluster in {dir}"))
+    context.out.result(&serde_json::json!({"destroyed": dir}), |_| {
+        format!("destroyed the cluster in {dir}")
+    })
 }
 
 /// Asks all daemons at once to end, and kills those that do not.
 async fn stop_all(root: &Path, record: &Record) -> Result<Vec<DaemonView>, CliError> {
-    let found: Vec<(DaemonPlace, Option<Running>)> =
-        layout::daemons(root, record).into_iter().map(|place| (place.clone(), process::find(&place))).collect();
+    let found: Vec<(DaemonPlace, Option<Running>)> = layout::daemons(root, record)
+        .into_iter()
+        .map(|place| (place.clone(), process::find(&place)))
+        .collect();
     for running in found.iter().filter_map(|(_, running)| running.as_ref()) {
         running.terminate()?;
     }
@@ -108,7 +124,9 @@ async fn stop_all(root: &Path, record: &Record) -> Result<Vec<DaemonView>, CliEr
 }
 
 async fn stop_one(
-    place: &DaemonPlace, running: &Running, deadline: ogee_common::clock::Instant,
+    place: &DaemonPlace,
+    running: &Running,
+    deadline: ogee_common::clock::Instant,
 ) -> Result<Outcome, CliError> {
     let left = deadline.saturating_duration_since(ogee_common::clock::now());
     if running.wait_end(left).await? {
@@ -118,6 +136,7 @@ async fn stop_one(
     if running.wait_end(KILL_LIMIT).await? {
         return Ok(Outcome::Killed);
     }
-    let text = format!("{} (process {}) does not end, not even by SIGKILL", place.name, running.pid);
+    let text =
+        format!("{} (process {}) does not end, not even by SIGKILL", place.name, running.pid);
     Err(CliError::new(ErrorKind::Failure, text))
 }

@@ -81,11 +81,16 @@ impl DaemonPlace {
         self.dir.join("data")
     }
 
-    /// Makes the folder and the configuration, if they are not there. An edited configuration is left alone.
+    /// Makes the folder and the configuration, if they are not there. An edited configuration is
+    /// left alone.
     ///
     /// # Errors
     /// What the file system says.
-    pub(crate) fn prepare(&self, mds: &[SocketAddr], tls: Option<&TlsConfig>) -> Result<(), CliError> {
+    pub(crate) fn prepare(
+        &self,
+        mds: &[SocketAddr],
+        tls: Option<&TlsConfig>,
+    ) -> Result<(), CliError> {
         let data = self.data();
         std::fs::create_dir_all(&data).map_err(|e| CliError::file("create", &data, e))?;
         let config = self.config();
@@ -98,12 +103,14 @@ impl DaemonPlace {
             Role::Mds => daemon::mds::dev_config(&daemon),
             Role::Chunkserver => daemon::chunkserver::dev_config(&daemon),
         };
-        let text = text.map_err(|e| CliError::caused(ErrorKind::Failure, format!("write {}", config.display()), e))?;
+        let text = text.map_err(|e| {
+            CliError::caused(ErrorKind::Failure, format!("write {}", config.display()), e)
+        })?;
         record::replace(&config, &text)
     }
 
-    /// Called once the cluster has served: from now on an MDS that lost its data must not start as a new one. One that
-    /// has not become a member yet (three nodes, of which two serve) still may.
+    /// Called once the cluster has served: from now on an MDS that lost its data must not start as
+    /// a new one. One that has not become a member yet (three nodes, of which two serve) still may.
     ///
     /// # Errors
     /// What the file system says.
@@ -112,20 +119,33 @@ impl DaemonPlace {
             return Ok(());
         }
         let config = self.config();
-        let text = std::fs::read_to_string(&config).map_err(|e| CliError::file("read", &config, e))?;
-        daemon::mds::settled_config(&text).map_or(Ok(()), |settled| record::replace(&config, &settled))
+        let text =
+            std::fs::read_to_string(&config).map_err(|e| CliError::file("read", &config, e))?;
+        daemon::mds::settled_config(&text)
+            .map_or(Ok(()), |settled| record::replace(&config, &settled))
     }
 }
 
 /// The daemons of a cluster, the MDS first.
 #[must_use]
 pub(crate) fn daemons(root: &Path, record: &Record) -> Vec<DaemonPlace> {
-    let place = |role: Role, short: &str, list: &[SocketAddr], metrics: &[SocketAddr]| -> Vec<DaemonPlace> {
+    let place = |role: Role,
+                 short: &str,
+                 list: &[SocketAddr],
+                 metrics: &[SocketAddr]|
+     -> Vec<DaemonPlace> {
         let numbered = (1u32..).zip(list);
         let mut metrics = metrics.iter().copied();
         let place = |(number, addr): (u32, &SocketAddr)| {
             let name = format!("{short}-{number}");
-            DaemonPlace { dir: root.join(&name), name, role, number, addr: *addr, metrics: metrics.next() }
+            DaemonPlace {
+                dir: root.join(&name),
+                name,
+                role,
+                number,
+                addr: *addr,
+                metrics: metrics.next(),
+            }
         };
         numbered.map(place).collect()
     };
@@ -134,7 +154,8 @@ pub(crate) fn daemons(root: &Path, record: &Record) -> Vec<DaemonPlace> {
     all
 }
 
-/// The folder of an existing cluster, without symlinks, so that its daemons are found again by their command line.
+/// The folder of an existing cluster, without symlinks, so that its daemons are found again by
+/// their command line.
 ///
 /// # Errors
 /// It does not exist or is no dev cluster ([`ErrorKind::NotFound`]).

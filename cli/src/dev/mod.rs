@@ -1,4 +1,5 @@
-//! `ogee dev`: a whole cluster on this machine from one binary and one command, for trying things out and for tests.
+//! `ogee dev`: a whole cluster on this machine from one binary and one command, for trying things
+//! out and for tests.
 //!
 //! | file | what |
 //! | --- | --- |
@@ -10,9 +11,10 @@
 //! | `ready.rs` | when the cluster serves |
 //! | `up.rs`, `down.rs`, `status.rs` | the commands |
 //!
-//! Invariants: a folder belongs to one cluster, its data is never touched here except by `destroy`; every step may be
-//! repeated after a crash; two commands never work on one folder at once (a lock). The daemons are the ones that run in
-//! production, started as `ogee mds --config FILE` and `ogee chunkserver --config FILE`.
+//! Invariants: a folder belongs to one cluster, its data is never touched here except by `destroy`;
+//! every step may be repeated after a crash; two commands never work on one folder at once (a
+//! lock). The daemons are the ones that run in production, started as `ogee mds --config FILE` and
+//! `ogee chunkserver --config FILE`.
 
 mod certificates;
 mod down;
@@ -24,8 +26,8 @@ mod record;
 mod status;
 mod up;
 
-pub(crate) use process::{DETACH_VARIABLE, NEW_DISK_VARIABLE, Running, program};
 pub(crate) use certificates::client_tls;
+pub(crate) use process::{DETACH_VARIABLE, NEW_DISK_VARIABLE, Running, program};
 pub(crate) use record::{is_dev_dir, mds_addrs, replace};
 
 use crate::connect::Context;
@@ -37,10 +39,13 @@ use std::path::Path;
 /// The commands.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum DevCommand {
-    /// Start the cluster of the folder --dir, or what of it is not running, and wait until it serves
-    #[command(after_help = "Examples:\n  ogee dev up\n  ogee dev up --dir /var/tmp/try --chunkservers 5 --mds 3\n\n\
+    /// Start the cluster of the folder --dir, or what of it is not running, and wait until it
+    /// serves
+    #[command(
+        after_help = "Examples:\n  ogee dev up\n  ogee dev up --dir /var/tmp/try --chunkservers 5 --mds 3\n\n\
         The first run makes the folder and chooses ports; later runs keep data and ports and start only what is dead.\n\
-        More chunkservers than before are added; fewer, or another number of MDS, is refused.")]
+        More chunkservers than before are added; fewer, or another number of MDS, is refused."
+    )]
     Up(up::UpArgs),
     /// Show the daemons and whether the cluster serves
     #[command(after_help = "Example:\n  ogee dev status --dir /var/tmp/try --json")]
@@ -71,7 +76,11 @@ pub(crate) struct DaemonProcess {
 pub(crate) fn processes(dir: &Path) -> Result<Vec<DaemonProcess>, CliError> {
     let (root, record) = layout::existing_root(dir)?;
     let running = |place: layout::DaemonPlace| {
-        process::find(&place).map(|r| DaemonProcess { name: place.name, pid: r.pid, metrics: place.metrics })
+        process::find(&place).map(|r| DaemonProcess {
+            name: place.name,
+            pid: r.pid,
+            metrics: place.metrics,
+        })
     };
     Ok(layout::daemons(&root, &record).into_iter().filter_map(running).collect())
 }

@@ -1,8 +1,9 @@
 //! Processes of a dev cluster: start one detached, find it again, stop it.
 //!
-//! Invariant: a signal only ever goes to a process whose command line is exactly that of the daemon, and through a
-//! pidfd that was opened before the check, so a process id that was used again by a stranger is never hit. A daemon is
-//! found by its pid file or, should that have been lost in a crash, by looking through `/proc`.
+//! Invariant: a signal only ever goes to a process whose command line is exactly that of the
+//! daemon, and through a pidfd that was opened before the check, so a process id that was used
+//! again by a stranger is never hit. A daemon is found by its pid file or, should that have been
+//! lost in a crash, by looking through `/proc`.
 
 use super::layout::DaemonPlace;
 use super::record;
@@ -21,7 +22,8 @@ use std::time::Duration;
 
 /// Tells a daemon that it was started to go on alone: it makes a session of its own.
 pub(crate) const DETACH_VARIABLE: &str = "OGEE_DETACH";
-/// Tells a chunkserver that its empty folder is a new disk, as `--new-disk` does: a daemon is found again by its arguments.
+/// Tells a chunkserver that its empty folder is a new disk, as `--new-disk` does: a daemon is found
+/// again by its arguments.
 pub(crate) const NEW_DISK_VARIABLE: &str = "OGEE_NEW_DISK";
 /// Bytes of a log's end in which its last line is looked for.
 const LOG_TAIL_BYTES: u64 = 4096;
@@ -46,18 +48,26 @@ pub(crate) fn recorded_pid(daemon: &DaemonPlace) -> Option<u32> {
     std::fs::read_to_string(daemon.pid_file()).ok()?.trim().parse().ok()
 }
 
-/// Starts the daemon: this very program, in the background, with its output in its log. With `on_new_disk` a chunkserver
-/// takes an empty folder for a new disk.
+/// Starts the daemon: this very program, in the background, with its output in its log. With
+/// `on_new_disk` a chunkserver takes an empty folder for a new disk.
 ///
 /// # Errors
 /// The log cannot be opened or the process not started.
 pub(crate) fn start(daemon: &DaemonPlace, on_new_disk: bool) -> Result<Child, CliError> {
     let log = daemon.log();
-    let out = OpenOptions::new().create(true).append(true).open(&log).map_err(|e| CliError::file("open", &log, e))?;
+    let out = OpenOptions::new()
+        .create(true)
+        .append(true)
+        .open(&log)
+        .map_err(|e| CliError::file("open", &log, e))?;
     let err = out.try_clone().map_err(|e| CliError::file("open", &log, e))?;
     let spawned = Command::new(program())
         .arg0("ogee")
-        .args([OsStr::new(daemon.role.command()), OsStr::new("--config"), daemon.config().as_os_str()])
+        .args([
+            OsStr::new(daemon.role.command()),
+            OsStr::new("--config"),
+            daemon.config().as_os_str(),
+        ])
         .env(DETACH_VARIABLE, "1")
         .envs(on_new_disk.then_some((NEW_DISK_VARIABLE, "1")))
         .current_dir(&daemon.dir)
@@ -65,7 +75,8 @@ pub(crate) fn start(daemon: &DaemonPlace, on_new_disk: bool) -> Result<Child, Cl
         .stdout(out)
         .stderr(err)
         .spawn();
-    let child = spawned.map_err(|e| CliError::caused(ErrorKind::Failure, format!("start {}", daemon.name), e))?;
+    let child = spawned
+        .map_err(|e| CliError::caused(ErrorKind::Failure, format!("start {}", daemon.name), e))?;
     record::replace(&daemon.pid_file(), &format!("{}\n", child.id()))?;
     Ok(child)
 }
@@ -73,7 +84,10 @@ pub(crate) fn start(daemon: &DaemonPlace, on_new_disk: bool) -> Result<Child, Cl
 /// This very program, also when its file was replaced or removed meanwhile.
 #[must_use]
 pub(crate) fn program() -> PathBuf {
-    std::env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| PathBuf::from("/proc/self/exe"))
+    std::env::current_exe()
+        .ok()
+        .filter(|path| path.exists())
+        .unwrap_or_else(|| PathBuf::from("/proc/self/exe"))
 }
 
 /// The last line of the daemon's log, for an error message.
@@ -89,11 +103,17 @@ pub(crate) fn last_log_line(daemon: &DaemonPlace) -> String {
     };
     let bytes = tail().unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
-    text.lines().rev().map(str::trim).find(|line| !line.is_empty()).unwrap_or("(its log is empty)").to_owned()
+    text.lines()
+        .rev()
+        .map(str::trim)
+        .find(|line| !line.is_empty())
+        .unwrap_or("(its log is empty)")
+        .to_owned()
 }
 
 impl Running {
-    /// The process of this id, if it is alive and `is_wanted` knows its arguments (the program's name is not among them).
+    /// The process of this id, if it is alive and `is_wanted` knows its arguments (the program's
+    /// name is not among them).
     pub(crate) fn open(pid: u32, is_wanted: impl Fn(&[&[u8]]) -> bool) -> Option<Self> {
         let raw = i32::try_from(pid).ok().and_then(Pid::from_raw)?;
         // Opened before the look: what is looked at afterwards is this process or gone.
@@ -122,7 +142,8 @@ impl Running {
     pub(crate) fn end(&self, limit: Duration) -> Result<(), CliError> {
         self.terminate()?;
         let limit = Timespec::try_from(limit).unwrap_or(Timespec { tv_sec: i64::MAX, tv_nsec: 0 });
-        let failed = |e| CliError::caused(ErrorKind::Failure, format!("watch process {}", self.pid), e);
+        let failed =
+            |e| CliError::caused(ErrorKind::Failure, format!("watch process {}", self.pid), e);
         if poll(&mut [PollFd::new(&self.fd, PollFlags::IN)], Some(&limit)).map_err(failed)? > 0 {
             return Ok(());
         }
@@ -159,7 +180,9 @@ impl Running {
     fn signal(&self, signal: Signal) -> Result<(), CliError> {
         match pidfd_send_signal(&self.fd, signal) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
-            Err(e) => Err(CliError::caused(ErrorKind::Failure, format!("signal process {}", self.pid), e)),
+            Err(e) => {
+                Err(CliError::caused(ErrorKind::Failure, format!("signal process {}", self.pid), e))
+            }
         }
     }
 
@@ -168,7 +191,9 @@ impl Running {
     /// # Errors
     /// The process cannot be watched.
     pub(crate) async fn wait_end(&self, limit: Duration) -> Result<bool, CliError> {
-        let failed = |e: std::io::Error| CliError::caused(ErrorKind::Failure, format!("watch process {}", self.pid), e);
+        let failed = |e: std::io::Error| {
+            CliError::caused(ErrorKind::Failure, format!("watch process {}", self.pid), e)
+        };
         let fd = self.fd.try_clone().map_err(failed)?;
         let limit = Timespec::try_from(limit).unwrap_or(Timespec { tv_sec: i64::MAX, tv_nsec: 0 });
         // A pidfd is readable when its process has ended (pidfd_open(2)).
@@ -200,7 +225,8 @@ fn is_daemon(daemon: &DaemonPlace, arguments: &[&[u8]]) -> bool {
 /// Whether the process is more than a zombie.
 fn is_alive(pid: u32) -> bool {
     let Ok(stat) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else { return false };
-    // "pid (name) state ...": the name may contain anything, so look behind the last bracket (proc(5)).
+    // "pid (name) state ...": the name may contain anything, so look behind the last bracket
+    // (proc(5)).
     stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
 }
 
@@ -211,12 +237,25 @@ mod tests {
 
     fn place(dir: &std::path::Path) -> DaemonPlace {
         let addr = std::net::SocketAddr::from(([127, 0, 0, 1], 1));
-        DaemonPlace { name: "cs-1".to_owned(), role: Role::Chunkserver, number: 1, addr, metrics: None, dir: dir.to_owned() }
+        DaemonPlace {
+            name: "cs-1".to_owned(),
+            role: Role::Chunkserver,
+            number: 1,
+            addr,
+            metrics: None,
+            dir: dir.to_owned(),
+        }
     }
 
-    /// A shell that ignores its arguments and waits for input, with the command line of a daemon or a foreign one.
+    /// A shell that ignores its arguments and waits for input, with the command line of a daemon or
+    /// a foreign one.
     fn process(arguments: &[&OsStr]) -> Child {
-        let shell = Command::new("sh").arg0("ogee").args(["-c", "read line"]).args(arguments).stdin(Stdio::piped()).spawn();
+        let shell = Command::new("sh")
+            .arg0("ogee")
+            .args(["-c", "read line"])
+            .args(arguments)
+            .stdin(Stdio::piped())
+            .spawn();
         shell.expect("a shell")
     }
 
@@ -241,11 +280,18 @@ mod tests {
     async fn a_process_is_stopped_and_its_end_is_seen() {
         let mut child = process(&[]);
         let raw = i32::try_from(child.id()).ok().and_then(Pid::from_raw).expect("a process id");
-        let running = Running { pid: child.id(), fd: pidfd_open(raw, PidfdFlags::empty()).expect("a pidfd") };
-        assert!(!running.wait_end(Duration::from_millis(20)).await.expect("watched"), "still alive");
+        let running =
+            Running { pid: child.id(), fd: pidfd_open(raw, PidfdFlags::empty()).expect("a pidfd") };
+        assert!(
+            !running.wait_end(Duration::from_millis(20)).await.expect("watched"),
+            "still alive"
+        );
         assert!(!running.has_ended());
         running.terminate().expect("signalled");
-        assert!(running.wait_end(Duration::from_secs(10)).await.expect("watched") && running.has_ended());
+        assert!(
+            running.wait_end(Duration::from_secs(10)).await.expect("watched")
+                && running.has_ended()
+        );
         assert!(!is_alive(child.id()), "a zombie is not alive");
         assert!(child.wait().is_ok());
         running.kill().expect("an ended process is no error");
@@ -256,7 +302,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let daemon = place(dir.path());
         assert_eq!(last_log_line(&daemon), "(its log is empty)");
-        std::fs::write(daemon.log(), format!("{}\nthe end\n\n", "x".repeat(10_000))).expect("written");
+        std::fs::write(daemon.log(), format!("{}\nthe end\n\n", "x".repeat(10_000)))
+            .expect("written");
         assert_eq!(last_log_line(&daemon), "the end");
     }
 }

@@ -1,12 +1,12 @@
-//! Waiting until a dev cluster serves: a leader at the MDS, every chunkserver reporting, a pool, and a leader in every
-//! copyset.
+//! Waiting until a dev cluster serves: a leader at the MDS, every chunkserver reporting, a pool,
+//! and a leader in every copyset.
 //!
-//! Every condition is a level that is read again and again until a deadline. A daemon that ends meanwhile ends the
-//! waiting with the last line of its log.
+//! Every condition is a level that is read again and again until a deadline. A daemon that ends
+//! meanwhile ends the waiting with the last line of its log.
 
 use super::layout::{DaemonPlace, Role};
-use super::process::{self, Running, last_log_line};
 use super::ports;
+use super::process::{self, Running, last_log_line};
 use crate::error::{CliError, ErrorKind};
 use crate::output::Output;
 use crate::sdk_error::call_failed;
@@ -91,20 +91,28 @@ impl Member {
 /// Waits until the cluster serves.
 ///
 /// # Errors
-/// A daemon ended, or the deadline passed ([`ErrorKind::Unavailable`]); the message says what was waited for.
+/// A daemon ended, or the deadline passed ([`ErrorKind::Unavailable`]); the message says what was
+/// waited for.
 pub(crate) async fn wait(
-    mds: &MdsClient, members: &mut [Member], out: Output, Wanted { copysets, limit }: Wanted,
+    mds: &MdsClient,
+    members: &mut [Member],
+    out: Output,
+    Wanted { copysets, limit }: Wanted,
 ) -> Result<(), CliError> {
     let deadline = now() + limit;
     let mut missing = "an answer of the MDS".to_owned();
     loop {
-        let look = tokio::time::timeout_at(deadline, look_while_alive(mds, members, out, copysets)).await;
+        let look =
+            tokio::time::timeout_at(deadline, look_while_alive(mds, members, out, copysets)).await;
         match look {
             Ok(Ok(None)) => return Ok(()),
             Ok(Ok(Some(still))) => missing = still,
             Ok(Err(e)) => return Err(e),
             Err(_) => {
-                let logs = members.first().and_then(|m| m.place.dir.parent()).map(|d| d.display().to_string());
+                let logs = members
+                    .first()
+                    .and_then(|m| m.place.dir.parent())
+                    .map(|d| d.display().to_string());
                 let text = format!(
                     "the cluster does not serve after {} s: still waiting for {missing}; see the logs {}/*/log",
                     limit.as_secs(),
@@ -119,13 +127,17 @@ pub(crate) async fn wait(
 
 /// One look, given up when a daemon ends: a call to a dead MDS would take long to fail.
 async fn look_while_alive(
-    mds: &MdsClient, members: &mut [Member], out: Output, copysets: u32,
+    mds: &MdsClient,
+    members: &mut [Member],
+    out: Output,
+    copysets: u32,
 ) -> Result<Option<String>, CliError> {
     // A look may take less than a poll, time and again: so once in any case.
     if let Some(again) = revive(members).await? {
         return Ok(Some(again));
     }
-    // Only what the look needs is copied, because the members' processes are watched at the same time.
+    // Only what the look needs is copied, because the members' processes are watched at the same
+    // time.
     let chunkservers: Vec<Expected> = members.iter().filter_map(Expected::of).collect();
     let look = look(mds, &chunkservers, out, copysets);
     tokio::pin!(look);
@@ -155,8 +167,10 @@ async fn revive(members: &mut [Member]) -> Result<Option<String>, CliError> {
             Process::Found(_) => {}
             Process::Started(child, _) => {
                 if let Ok(Some(status)) = child.try_wait() {
-                    let (name, line, log) = (&member.place.name, last_log_line(&member.place), member.place.log());
-                    let text = format!("{name} ended with {status}: {line} (see {})", log.display());
+                    let (name, line, log) =
+                        (&member.place.name, last_log_line(&member.place), member.place.log());
+                    let text =
+                        format!("{name} ended with {status}: {line} (see {})", log.display());
                     return Err(CliError::new(ErrorKind::Failure, text));
                 }
             }
@@ -176,7 +190,11 @@ struct Expected {
 impl Expected {
     fn of(member: &Member) -> Option<Self> {
         let (place, started) = (&member.place, member.started());
-        (place.role == Role::Chunkserver).then(|| Self { name: place.name.clone(), addr: place.addr.to_string(), started })
+        (place.role == Role::Chunkserver).then(|| Self {
+            name: place.name.clone(),
+            addr: place.addr.to_string(),
+            started,
+        })
     }
 
     /// Whether the MDS heard of this process, not only of the one before it.
@@ -190,7 +208,12 @@ impl Expected {
 }
 
 /// What is still missing; `None` when the cluster serves.
-async fn look(mds: &MdsClient, chunkservers: &[Expected], out: Output, copysets: u32) -> Result<Option<String>, CliError> {
+async fn look(
+    mds: &MdsClient,
+    chunkservers: &[Expected],
+    out: Output,
+    copysets: u32,
+) -> Result<Option<String>, CliError> {
     match mds.cluster_status().await {
         Ok(status) if status.outdated_by != 0 => {
             let text = "the metadata is older than the cluster; guests that run go on, and everything else waits for: ogee mds recover";
@@ -200,7 +223,9 @@ async fn look(mds: &MdsClient, chunkservers: &[Expected], out: Output, copysets:
     }
     let known = match mds.list_chunkservers().await {
         Ok(list) => list.chunkservers,
-        Err(e) if e.kind == MdsErrorKind::Unavailable => return Ok(Some("a leader of the MDS".to_owned())),
+        Err(e) if e.kind == MdsErrorKind::Unavailable => {
+            return Ok(Some("a leader of the MDS".to_owned()));
+        }
         Err(e) => return Err(call_failed("list chunkservers", &e)),
     };
     if let Some(silent) = chunkservers.iter().find(|c| !c.is_up(&known)) {
@@ -211,7 +236,9 @@ async fn look(mds: &MdsClient, chunkservers: &[Expected], out: Output, copysets:
     }
     let status = match mds.cluster_status().await {
         Ok(status) => status,
-        Err(e) if e.kind == MdsErrorKind::Unavailable => return Ok(Some("a leader of the MDS".to_owned())),
+        Err(e) if e.kind == MdsErrorKind::Unavailable => {
+            return Ok(Some("a leader of the MDS".to_owned()));
+        }
         Err(e) => return Err(call_failed("cluster status", &e)),
     };
     let (led, all) = (status.copysets_with_leader, status.copysets);
@@ -219,15 +246,25 @@ async fn look(mds: &MdsClient, chunkservers: &[Expected], out: Output, copysets:
 }
 
 /// Makes the pool when there is none.
-async fn ensure_pool(mds: &MdsClient, chunkservers: usize, out: Output, copysets: u32) -> Result<Option<String>, CliError> {
+async fn ensure_pool(
+    mds: &MdsClient,
+    chunkservers: usize,
+    out: Output,
+    copysets: u32,
+) -> Result<Option<String>, CliError> {
     let pools = match mds.list_pools().await {
         Ok(list) => list.pools,
-        Err(e) if e.kind == MdsErrorKind::Unavailable => return Ok(Some("a leader of the MDS".to_owned())),
+        Err(e) if e.kind == MdsErrorKind::Unavailable => {
+            return Ok(Some("a leader of the MDS".to_owned()));
+        }
         Err(e) => return Err(call_failed("list pools", &e)),
     };
     if let Some(pool) = pools.iter().find(|p| p.name == POOL && p.copysets > 0) {
         if copysets != 0 && copysets != pool.copysets {
-            let text = format!("it has {} copysets, which cannot be changed; leave --copysets out", pool.copysets);
+            let text = format!(
+                "it has {} copysets, which cannot be changed; leave --copysets out",
+                pool.copysets
+            );
             return Err(CliError::new(ErrorKind::Conflict, text));
         }
         return Ok(None);

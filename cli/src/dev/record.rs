@@ -1,5 +1,5 @@
-//! `DIR/dev.toml`: which daemons a dev cluster has and where they listen. Chosen once, kept for ever: a cluster's
-//! members know each other by address.
+//! `DIR/dev.toml`: which daemons a dev cluster has and where they listen. Chosen once, kept for
+//! ever: a cluster's members know each other by address.
 //!
 //! ```toml
 //! mds = ["127.0.0.1:21001"]
@@ -8,7 +8,8 @@
 //! chunkserver_metrics = ["127.0.0.1:21006", "127.0.0.1:21007", "127.0.0.1:21008"]
 //! ```
 //!
-//! It is replaced by rename, so it is whole or absent; everything else in the folder can be made again from it.
+//! It is replaced by rename, so it is whole or absent; everything else in the folder can be made
+//! again from it.
 
 use crate::error::{CliError, ErrorKind};
 use serde::{Deserialize, Serialize};
@@ -19,7 +20,8 @@ use std::path::{Path, PathBuf};
 
 /// The file's name.
 const FILE: &str = "dev.toml";
-const HEADER: &str = "# Made by `ogee dev up`: where the daemons of this cluster listen. Kept between runs.\n";
+const HEADER: &str =
+    "# Made by `ogee dev up`: where the daemons of this cluster listen. Kept between runs.\n";
 
 /// The daemons' addresses, in the order of their numbers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,10 +54,15 @@ impl Record {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(e) => return Err(CliError::file("read", &path, e)),
         };
-        let bad = |e: toml::de::Error| CliError::caused(ErrorKind::Failure, format!("read {}", path.display()), e);
+        let bad = |e: toml::de::Error| {
+            CliError::caused(ErrorKind::Failure, format!("read {}", path.display()), e)
+        };
         let record: Self = toml::from_str(&text).map_err(bad)?;
         if record.mds.is_empty() {
-            return Err(CliError::new(ErrorKind::Failure, format!("{} names no mds", path.display())));
+            return Err(CliError::new(
+                ErrorKind::Failure,
+                format!("{} names no mds", path.display()),
+            ));
         }
         Ok(Some(record))
     }
@@ -67,7 +74,9 @@ impl Record {
     pub(crate) fn save(&self, dir: &Path) -> Result<(), CliError> {
         let path = file_of(dir);
         let body = toml::to_string(self);
-        let body = body.map_err(|e| CliError::caused(ErrorKind::Failure, format!("write {}", path.display()), e))?;
+        let body = body.map_err(|e| {
+            CliError::caused(ErrorKind::Failure, format!("write {}", path.display()), e)
+        })?;
         replace(&path, &format!("{HEADER}{body}"))
     }
 }
@@ -110,7 +119,8 @@ pub(crate) fn mds_addrs(dir: &Path) -> Result<Vec<String>, CliError> {
 /// There is none ([`ErrorKind::NotFound`]), or it is damaged.
 pub(crate) fn load_existing(dir: &Path) -> Result<Record, CliError> {
     let none = || {
-        let text = format!("{} holds no dev cluster; make one: ogee dev up --dir {0}", dir.display());
+        let text =
+            format!("{} holds no dev cluster; make one: ogee dev up --dir {0}", dir.display());
         CliError::new(ErrorKind::NotFound, text)
     };
     Record::load(dir)?.ok_or_else(none)
@@ -137,13 +147,21 @@ mod tests {
         record.save(dir.path()).expect("saved");
         assert_eq!(Record::load(dir.path()).expect("loaded"), Some(record));
         assert_eq!(mds_addrs(dir.path()).expect("known"), vec!["127.0.0.1:1"]);
-        assert_eq!(std::fs::read_dir(dir.path()).expect("list").count(), 1, "no temporary file stays");
+        assert_eq!(
+            std::fs::read_dir(dir.path()).expect("list").count(),
+            1,
+            "no temporary file stays"
+        );
     }
 
     #[test]
     fn a_record_from_before_there_were_metrics_is_read() {
         let dir = tempfile::tempdir().expect("a folder");
-        std::fs::write(file_of(dir.path()), "mds = [\"127.0.0.1:1\"]\nchunkservers = [\"127.0.0.1:2\"]").expect("written");
+        std::fs::write(
+            file_of(dir.path()),
+            "mds = [\"127.0.0.1:1\"]\nchunkservers = [\"127.0.0.1:2\"]",
+        )
+        .expect("written");
         let record = Record::load(dir.path()).expect("read").expect("a record");
         assert_eq!((record.chunkservers.len(), record.chunkserver_metrics.len()), (1, 0));
     }
@@ -151,7 +169,12 @@ mod tests {
     #[test]
     fn a_damaged_record_is_an_error_and_not_a_new_cluster() {
         let dir = tempfile::tempdir().expect("a folder");
-        for text in ["mds = [", "mds = []\nchunkservers = []", "mds = [\"x\"]\nchunkservers = []", "color = 1"] {
+        for text in [
+            "mds = [",
+            "mds = []\nchunkservers = []",
+            "mds = [\"x\"]\nchunkservers = []",
+            "color = 1",
+        ] {
             std::fs::write(file_of(dir.path()), text).expect("written");
             assert!(Record::load(dir.path()).is_err(), "{text}");
         }

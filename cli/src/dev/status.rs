@@ -54,7 +54,10 @@ pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
         }
         match &s.cluster {
             Some(cluster) => format!("{table}\n{}", cluster.text()),
-            None => format!("{table}\nthe MDS does not answer; start what is dead: ogee dev up --dir {}", s.dir),
+            None => format!(
+                "{table}\nthe MDS does not answer; start what is dead: ogee dev up --dir {}",
+                s.dir
+            ),
         }
     })
 }
@@ -72,7 +75,12 @@ fn view(place: &DaemonPlace) -> DaemonView {
 
 async fn ask(root: &Path, mds: Vec<String>) -> Option<StatusView> {
     let description = "ogee dev status".to_owned();
-    let config = ClusterConfig { mds, network: dev_network(root).ok()?, description, ..ClusterConfig::default() };
+    let config = ClusterConfig {
+        mds,
+        network: dev_network(root).ok()?,
+        description,
+        ..ClusterConfig::default()
+    };
     let cluster = Cluster::connect_lazy(config).ok()?;
     tokio::time::timeout(ANSWER_LIMIT, StatusView::ask(cluster.mds())).await.ok()?.ok()
 }

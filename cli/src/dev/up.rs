@@ -2,9 +2,9 @@
 
 use super::certificates::{self, dev_network};
 use super::layout;
+use super::ports;
 use super::ready::{self, Member, Wanted};
 use super::record::Record;
-use super::ports;
 use crate::connect::Context;
 use crate::error::{CliError, ErrorKind};
 use crate::output::{Table, elapsed_ms};
@@ -44,7 +44,11 @@ pub(crate) struct UpArgs {
 }
 
 fn mds_count(text: &str) -> Result<String, &'static str> {
-    if matches!(text, "1" | "3" | "5") { Ok(text.to_owned()) } else { Err("an MDS group has 1, 3 or 5 nodes") }
+    if matches!(text, "1" | "3" | "5") {
+        Ok(text.to_owned())
+    } else {
+        Err("an MDS group has 1, 3 or 5 nodes")
+    }
 }
 
 impl UpArgs {
@@ -80,7 +84,13 @@ impl UpView {
         let mut table = Table::new(&["NAME", "PID", "ADDRESS", "STATE", "LOG"]);
         for d in &self.daemons {
             let state = if d.started { "started" } else { "was running" };
-            table.row([d.name.clone(), d.pid.to_string(), d.addr.clone(), state.to_owned(), d.log.clone()]);
+            table.row([
+                d.name.clone(),
+                d.pid.to_string(),
+                d.addr.clone(),
+                state.to_owned(),
+                d.log.clone(),
+            ]);
         }
         let (seconds, mds) = (self.elapsed_ms / 1000.0, self.mds.join(","));
         format!("{table}ready in {seconds:.1} s; for other commands: export OGEE_MDS={mds}")
@@ -90,7 +100,8 @@ impl UpView {
 /// Carries out the command.
 ///
 /// # Errors
-/// The folder cannot be used, a port is taken, a daemon ends, or the cluster does not serve in time.
+/// The folder cannot be used, a port is taken, a daemon ends, or the cluster does not serve in
+/// time.
 pub(crate) async fn run(context: &Context, args: UpArgs) -> Result<(), CliError> {
     let dir = context.dev_dir();
     let doing = format!("start the cluster in {}", dir.display());
@@ -113,9 +124,11 @@ async fn up(context: &Context, dir: &Path, args: UpArgs) -> Result<(), CliError>
     let mds: Vec<String> = record.mds.iter().map(ToString::to_string).collect();
     let network = dev_network(&root)?;
     let description = "ogee dev up".to_owned();
-    let config = ClusterConfig { mds: mds.clone(), network, description, ..ClusterConfig::default() };
+    let config =
+        ClusterConfig { mds: mds.clone(), network, description, ..ClusterConfig::default() };
     let cluster = Cluster::connect_lazy(config).map_err(|e| call_failed("connect", &e))?;
-    let wanted = Wanted { copysets: args.copysets.unwrap_or(0), limit: Duration::from_secs(args.timeout) };
+    let wanted =
+        Wanted { copysets: args.copysets.unwrap_or(0), limit: Duration::from_secs(args.timeout) };
     ready::wait(cluster.mds(), &mut members, context.out, wanted).await?;
     for member in &members {
         member.place.settle()?;
@@ -128,7 +141,8 @@ async fn up(context: &Context, dir: &Path, args: UpArgs) -> Result<(), CliError>
         started: m.started().is_some(),
     };
     let daemons = members.iter().map(view).collect();
-    let up = UpView { mds, daemons, dir: root.display().to_string(), elapsed_ms: elapsed_ms(start) };
+    let up =
+        UpView { mds, daemons, dir: root.display().to_string(), elapsed_ms: elapsed_ms(start) };
     context.out.result(&up, UpView::text)
 }
 
@@ -155,7 +169,10 @@ fn record_for(root: &Path, args: &UpArgs) -> Result<Record, CliError> {
     if let Some(mds) = mds_wanted
         && mds != record.mds.len()
     {
-        let text = format!("it has {} MDS nodes, which cannot be changed; leave --mds out", record.mds.len());
+        let text = format!(
+            "it has {} MDS nodes, which cannot be changed; leave --mds out",
+            record.mds.len()
+        );
         return Err(CliError::new(ErrorKind::Conflict, text));
     }
     if args.tls && !record.tls {
@@ -165,7 +182,9 @@ fn record_for(root: &Path, args: &UpArgs) -> Result<Record, CliError> {
     let have = record.chunkservers.len();
     match wanted {
         Some(wanted) if wanted < have => {
-            let text = format!("it has {have} chunkservers, and none can be taken away; leave --chunkservers out");
+            let text = format!(
+                "it has {have} chunkservers, and none can be taken away; leave --chunkservers out"
+            );
             Err(CliError::new(ErrorKind::Conflict, text))
         }
         Some(wanted) if wanted > have => {
@@ -188,7 +207,8 @@ fn refuse_foreign(root: &Path) -> Result<(), CliError> {
     match ["mds-1", "cs-1"].iter().find(|name| root.join(name).exists()) {
         None => Ok(()),
         Some(name) => {
-            let text = format!("{} holds {name} but no dev.toml; choose another folder", root.display());
+            let text =
+                format!("{} holds {name} but no dev.toml; choose another folder", root.display());
             Err(CliError::new(ErrorKind::Conflict, text))
         }
     }
@@ -199,7 +219,14 @@ mod tests {
     use super::*;
 
     fn args(chunkservers: Option<u16>, mds: Option<usize>) -> UpArgs {
-        UpArgs { chunkservers, mds: mds.map(|n| n.to_string()), copysets: None, tls: false, new_disks: false, timeout: 1 }
+        UpArgs {
+            chunkservers,
+            mds: mds.map(|n| n.to_string()),
+            copysets: None,
+            tls: false,
+            new_disks: false,
+            timeout: 1,
+        }
     }
 
     #[test]
@@ -211,12 +238,21 @@ mod tests {
         assert_eq!(record_for(&root, &args(None, None)).expect("kept"), first);
         assert_eq!(record_for(&root, &args(Some(3), Some(1))).expect("kept"), first);
         let more = record_for(&root, &args(Some(5), None)).expect("extended");
-        assert_eq!((&more.mds, &more.chunkservers[..3], more.chunkservers.len()), (&first.mds, &first.chunkservers[..], 5));
-        assert_eq!((&more.mds_metrics, &more.chunkserver_metrics[..3]), (&first.mds_metrics, &first.chunkserver_metrics[..]));
+        assert_eq!(
+            (&more.mds, &more.chunkservers[..3], more.chunkservers.len()),
+            (&first.mds, &first.chunkservers[..], 5)
+        );
+        assert_eq!(
+            (&more.mds_metrics, &more.chunkserver_metrics[..3]),
+            (&first.mds_metrics, &first.chunkserver_metrics[..])
+        );
         assert_eq!((more.mds_metrics.len(), more.chunkserver_metrics.len()), (1, 5));
         let encrypted = UpArgs { tls: true, ..args(None, None) };
         for refused in [args(Some(4), None), args(None, Some(3)), encrypted] {
-            assert_eq!(record_for(&root, &refused).expect_err("refused").kind(), ErrorKind::Conflict);
+            assert_eq!(
+                record_for(&root, &refused).expect_err("refused").kind(),
+                ErrorKind::Conflict
+            );
         }
         assert_eq!(Record::load(&root).expect("read"), Some(more));
     }

@@ -70,7 +70,9 @@ pub(super) async fn check() -> Result<(), CliError> {
 /// # Errors
 /// What qemu-img says. A part of the image may be left.
 pub(super) async fn convert(
-    volume: &Volume, path: &Path, conversion: Conversion,
+    volume: &Volume,
+    path: &Path,
+    conversion: Conversion,
 ) -> Result<u64, CliError> {
     let folder = SocketFolder::make()?;
     let socket = folder.0.join("nbd");

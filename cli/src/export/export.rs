@@ -185,7 +185,9 @@ async fn export(context: &Context, args: ExportArgs) -> Result<(), CliError> {
         let (data, target) = (ByteLen(r.data_bytes), shown(&args.target));
         let source = &r.source;
         let seconds = r.seconds;
-        format!("exported {source} to {target}: {size} in {seconds:.1} s ({rate}/s), {data} of data")
+        format!(
+            "exported {source} to {target}: {size} in {seconds:.1} s ({rate}/s), {data} of data"
+        )
     };
     match is_stdout {
         true => context.out.result_beside_data(&report, text),
@@ -224,7 +226,10 @@ async fn find_target(args: &ExportArgs, signals: &mut StopSignals) -> Result<Tar
 
 /// Copies the volume and returns the bytes of data in the copy.
 async fn write(
-    (cluster, volume): (&Cluster, &Volume), target: Target, args: &ExportArgs, progress: &Progress,
+    (cluster, volume): (&Cluster, &Volume),
+    target: Target,
+    args: &ExportArgs,
+    progress: &Progress,
 ) -> Result<u64, CliError> {
     match target {
         Target::File(path) => write_file((cluster, volume), &path, args, progress).await,
@@ -245,7 +250,10 @@ async fn write(
 }
 
 async fn write_file(
-    (cluster, volume): (&Cluster, &Volume), path: &Path, args: &ExportArgs, progress: &Progress,
+    (cluster, volume): (&Cluster, &Volume),
+    path: &Path,
+    args: &ExportArgs,
+    progress: &Progress,
 ) -> Result<u64, CliError> {
     let mut partial = PartialFile::create(path, args.replace())?;
     let size_bytes = volume.info().size_bytes;
@@ -271,7 +279,10 @@ async fn write_file(
 }
 
 async fn write_difference(
-    (cluster, volume): (&Cluster, &Volume), file: File, args: &ExportArgs, progress: &Progress,
+    (cluster, volume): (&Cluster, &Volume),
+    file: File,
+    args: &ExportArgs,
+    progress: &Progress,
 ) -> Result<u64, CliError> {
     let (since, header) = difference(cluster, volume, args).await?;
     let sink = DiffSink::new(file, shown(&args.target), &header)?;
@@ -281,7 +292,9 @@ async fn write_difference(
 
 /// The moment that a difference starts from, and its header.
 async fn difference(
-    cluster: &Cluster, volume: &Volume, args: &ExportArgs,
+    cluster: &Cluster,
+    volume: &Volume,
+    args: &ExportArgs,
 ) -> Result<(Option<Moment>, DiffHeader), CliError> {
     let (path, to) = (&volume.attach_info().name.path, args.source.snapshot.clone());
     let header = DiffHeader { from: args.since.clone(), to, size_bytes: volume.info().size_bytes };

@@ -26,14 +26,17 @@ enum Layout {
 }
 
 impl ImageSink {
-    /// Starts an image of `size_bytes` in an empty file: the bytes of the disk, with holes. `path` is for messages.
+    /// Starts an image of `size_bytes` in an empty file: the bytes of the disk, with holes. `path`
+    /// is for messages.
     ///
     /// # Errors
     /// The file cannot have that length.
     pub(crate) fn raw(file: File, path: &Path, size_bytes: u64) -> Result<Self, CliError> {
         file.set_len(size_bytes).map_err(|e| {
             let failed = CliError::file("set the length of", path, e);
-            failed.followed_by("if the file system has no files of that size, --format qcow2 needs none")
+            failed.followed_by(
+                "if the file system has no files of that size, --format qcow2 needs none",
+            )
         })?;
         Ok(Self { path: path.to_owned(), data_bytes: 0, layout: Layout::Raw(file) })
     }
@@ -68,7 +71,8 @@ impl Sink for ImageSink {
                 for run in nonzero_runs(&bytes, PAGE_BYTES as usize) {
                     self.data_bytes += run.len() as u64;
                     let at = offset + run.start as u64;
-                    file.write_all_at(&bytes[run], at).map_err(|e| CliError::file("write", &self.path, e))?;
+                    file.write_all_at(&bytes[run], at)
+                        .map_err(|e| CliError::file("write", &self.path, e))?;
                 }
             }
             Layout::Qcow2(writer) => {

@@ -1,7 +1,8 @@
 //! A file that appears under its name only when it is complete and durable.
 //!
-//! It is written as `NAME.partial` beside its place. Invariants: a crash or an error leaves nothing under the name
-//! (at most a `.partial`, which the next try replaces); two processes never write the same `.partial` (it is locked).
+//! It is written as `NAME.partial` beside its place. Invariants: a crash or an error leaves nothing
+//! under the name (at most a `.partial`, which the next try replaces); two processes never write
+//! the same `.partial` (it is locked).
 
 use crate::error::{CliError, ErrorKind};
 use ogee_common::file_lock;
@@ -20,10 +21,12 @@ pub(crate) struct PartialFile {
 }
 
 impl PartialFile {
-    /// Starts `target`; an existing one is only replaced when `replace` says so, and not before the commit.
+    /// Starts `target`; an existing one is only replaced when `replace` says so, and not before the
+    /// commit.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`] when it exists or is being written by another process, or what the system says.
+    /// [`ErrorKind::Conflict`] when it exists or is being written by another process, or what the
+    /// system says.
     pub(crate) fn create(target: &Path, replace: Replace) -> Result<Self, CliError> {
         let exists = target.symlink_metadata().is_ok();
         if exists && replace == Replace::No {
@@ -37,7 +40,8 @@ impl PartialFile {
         let mut name = target.as_os_str().to_owned();
         name.push(".partial");
         let partial = PathBuf::from(name);
-        let open = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&partial);
+        let open =
+            OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&partial);
         let file = open.map_err(|e| CliError::file("create", &partial, e))?;
         match file_lock::take(&file, file_lock::BRIEF) {
             Ok(()) => {}
@@ -47,7 +51,8 @@ impl PartialFile {
             }
             Err(TryLockError::Error(e)) => return Err(CliError::file("lock", &partial, e)),
         }
-        let this = Self { file, partial, target: target.to_owned(), workshop: None, committed: false };
+        let this =
+            Self { file, partial, target: target.to_owned(), workshop: None, committed: false };
         // What an earlier try left must not show through the holes.
         this.file.set_len(0).map_err(|e| CliError::file("empty", &this.partial, e))?;
         Ok(this)
@@ -61,8 +66,8 @@ impl PartialFile {
         self.file.try_clone().map_err(|e| CliError::file("open", &self.partial, e))
     }
 
-    /// A place for another program to write the file: it has its final name there, because some formats have the name
-    /// inside. [`PartialFile::take_over`] follows.
+    /// A place for another program to write the file: it has its final name there, because some
+    /// formats have the name inside. [`PartialFile::take_over`] follows.
     ///
     /// # Errors
     /// The folder cannot be made.
@@ -86,7 +91,8 @@ impl PartialFile {
         let file = File::open(made).map_err(|e| CliError::file("open", made, e))?;
         // Before it has the name at which others look for the lock.
         file.lock().map_err(|e| CliError::file("lock", made, e))?;
-        std::fs::rename(made, &self.partial).map_err(|e| CliError::file("rename to", &self.partial, e))?;
+        std::fs::rename(made, &self.partial)
+            .map_err(|e| CliError::file("rename to", &self.partial, e))?;
         self.file = file;
         Ok(())
     }
@@ -97,7 +103,8 @@ impl PartialFile {
     /// The disk failed or is full; then nothing is left under the name.
     pub(crate) fn commit(mut self) -> Result<(), CliError> {
         self.file.sync_all().map_err(|e| CliError::file("sync", &self.partial, e))?;
-        std::fs::rename(&self.partial, &self.target).map_err(|e| CliError::file("rename to", &self.target, e))?;
+        std::fs::rename(&self.partial, &self.target)
+            .map_err(|e| CliError::file("rename to", &self.target, e))?;
         self.committed = true;
         let parent = match self.target.parent() {
             Some(p) if !p.as_os_str().is_empty() => p,
@@ -153,7 +160,10 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let target = dir.path().join("a.raw");
         std::fs::write(&target, b"old").expect("written");
-        assert_eq!(PartialFile::create(&target, Replace::No).expect_err("kept").kind(), ErrorKind::Conflict);
+        assert_eq!(
+            PartialFile::create(&target, Replace::No).expect_err("kept").kind(),
+            ErrorKind::Conflict
+        );
         let partial = PartialFile::create(&target, Replace::Yes).expect("created");
         partial.handle().expect("a handle").write_all_at(b"new", 0).expect("written");
         assert_eq!(std::fs::read(&target).expect("read"), b"old");
@@ -171,7 +181,10 @@ mod tests {
         assert_eq!(place.file_name(), target.file_name());
         std::fs::write(&place, b"made").expect("written");
         partial.take_over(&place).expect("taken over");
-        assert!(!target.exists() && PartialFile::create(&target, Replace::No).is_err(), "still locked");
+        assert!(
+            !target.exists() && PartialFile::create(&target, Replace::No).is_err(),
+            "still locked"
+        );
         partial.commit().expect("committed");
         assert_eq!(std::fs::read(&target).expect("read"), b"made");
         assert_eq!(std::fs::read_dir(dir.path()).expect("list").count(), 1);

@@ -64,7 +64,8 @@ impl Target {
 
     fn stream(file: File) -> Result<Self, CliError> {
         if file.is_terminal() {
-            let text = "it is a terminal; name a file, or use a pipe: ogee export VOLUME - | COMMAND";
+            let text =
+                "it is a terminal; name a file, or use a pipe: ogee export VOLUME - | COMMAND";
             return Err(CliError::new(ErrorKind::Usage, text));
         }
         Ok(Self::Stream(file))

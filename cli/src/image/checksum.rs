@@ -96,11 +96,11 @@ impl WantedChecksum {
             .into_iter()
             .find_map(|a| Some((a, text.strip_prefix(a.name())?.strip_prefix(':')?)));
         let checksum = match named {
-            Some((algorithm, digits)) => Some(
-                Checksum::of_digits(digits).filter(|c| c.algorithm == algorithm).ok_or_else(
+            Some((algorithm, digits)) => {
+                Some(Checksum::of_digits(digits).filter(|c| c.algorithm == algorithm).ok_or_else(
                     || format!("{}: needs {} hex digits", algorithm.name(), algorithm.digits()),
-                )?,
-            ),
+                )?)
+            }
             None => Checksum::of_digits(text),
         };
         Ok(match checksum {

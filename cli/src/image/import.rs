@@ -1,7 +1,8 @@
 //! `ogee image import`.
 //!
-//! The volume is filled under the name `VOLUME.importing` and gets its own name when all data is flushed. So a volume
-//! never looks complete when it is not, not even after `kill -9`. After an error or SIGINT the half-made one is deleted.
+//! The volume is filled under the name `VOLUME.importing` and gets its own name when all data is
+//! flushed. So a volume never looks complete when it is not, not even after `kill -9`. After an
+//! error or SIGINT the half-made one is deleted.
 
 use super::checksum::WantedChecksum;
 use super::kind::gpt_sector_bytes;
@@ -71,8 +72,8 @@ pub(crate) struct ImportArgs {
     /// The pool of chunkservers that holds it
     #[arg(long, value_parser = names::plain, default_value = "default")]
     pool: String,
-    /// Bytes of a logical sector, 512 or 4096, for good; default: as the image's partition table (GPT)
-    /// has it, else 512
+    /// Bytes of a logical sector, 512 or 4096, for good; default: as the image's partition table
+    /// (GPT) has it, else 512
     #[arg(long, value_name = "BYTES", value_parser = sector_size)]
     sector_size: Option<u32>,
     /// Also read the other files that the image names (backing file, extents): only for images that
@@ -115,8 +116,8 @@ impl Imported {
 /// Carries out a command of `ogee image`.
 ///
 /// # Errors
-/// The image cannot be read, the name is taken, or the cluster fails; nothing is left but, at worst, a volume whose
-/// name ends in `.importing`, and the message says so.
+/// The image cannot be read, the name is taken, or the cluster fails; nothing is left but, at
+/// worst, a volume whose name ends in `.importing`, and the message says so.
 pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<(), CliError> {
     let ImageCommand::Import(args) = command;
     let doing = format!("import {} as {}", args.file.display(), args.volume);
@@ -208,7 +209,11 @@ async fn open_image(context: &Context, args: &ImportArgs) -> Result<(Image, Prog
 fn target_size(image_bytes: u64, wanted: Option<u64>) -> Result<u64, CliError> {
     let least = image_bytes.next_multiple_of(u64::from(PAGE_BYTES)).max(VOLUME_BYTES_MIN);
     if least > VOLUME_BYTES_MAX {
-        let text = format!("the image has {}; a volume has at most {}", ByteLen(image_bytes), ByteLen(VOLUME_BYTES_MAX));
+        let text = format!(
+            "the image has {}; a volume has at most {}",
+            ByteLen(image_bytes),
+            ByteLen(VOLUME_BYTES_MAX)
+        );
         return Err(CliError::new(ErrorKind::Usage, text));
     }
     match wanted {
@@ -238,7 +243,9 @@ fn sector_bytes(image: &Image, wanted: Option<u32>) -> Result<u32, CliError> {
 
 /// What the user should know before the disk is used.
 fn warnings(
-    image: &Image, size_bytes: u64, wanted_bytes: Option<u64>,
+    image: &Image,
+    size_bytes: u64,
+    wanted_bytes: Option<u64>,
 ) -> Result<Vec<String>, CliError> {
     let mut all = vec![];
     let snapshots = image.snapshot_names()?;
@@ -287,7 +294,13 @@ mod tests {
         assert_eq!(target_size((5 << 30) + 1, None).expect("fits"), (5 << 30) + 4096);
         assert_eq!(target_size(0, None).expect("fits"), VOLUME_BYTES_MIN);
         assert_eq!(target_size(5 << 30, Some(6 << 30)).expect("fits"), 6 << 30);
-        assert_eq!(target_size(5 << 30, Some(4 << 30)).expect_err("too small").kind(), ErrorKind::Usage);
-        assert_eq!(target_size(VOLUME_BYTES_MAX + 1, None).expect_err("too large").kind(), ErrorKind::Usage);
+        assert_eq!(
+            target_size(5 << 30, Some(4 << 30)).expect_err("too small").kind(),
+            ErrorKind::Usage
+        );
+        assert_eq!(
+            target_size(VOLUME_BYTES_MAX + 1, None).expect_err("too large").kind(),
+            ErrorKind::Usage
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! The disk in a raw or qcow2 file, read by ourselves.
 //!
-//! All methods block and may be called by several threads at once. Invariants: exactly the bytes of the image are
-//! returned; a file that changes its length meanwhile gives an error, not zeros.
+//! All methods block and may be called by several threads at once. Invariants: exactly the bytes of
+//! the image are returned; a file that changes its length meanwhile gives an error, not zeros.
 
 use crate::error::{CliError, ErrorKind};
 use crate::qcow2::Reader;
@@ -39,7 +39,11 @@ impl ImageSource {
     /// The disk in a qcow2 image.
     #[must_use]
     pub(super) fn qcow2(reader: Reader, path: &Path) -> Self {
-        Self { path: path.to_owned(), size_bytes: reader.virtual_bytes(), content: Content::Qcow2(Box::new(reader)) }
+        Self {
+            path: path.to_owned(),
+            size_bytes: reader.virtual_bytes(),
+            content: Content::Qcow2(Box::new(reader)),
+        }
     }
 
     /// Bytes of the disk.
@@ -72,14 +76,20 @@ impl ImageSource {
     ///
     /// # Errors
     /// The file or a table in it cannot be read.
-    pub(crate) fn next_data(&self, from: u64, max_bytes: u64) -> Result<Option<Range<u64>>, CliError> {
+    pub(crate) fn next_data(
+        &self,
+        from: u64,
+        max_bytes: u64,
+    ) -> Result<Option<Range<u64>>, CliError> {
         match &self.content {
             Content::Raw(file) => {
                 let range = sparse::next_data(file, from, self.size_bytes);
                 let range = range.map_err(|e| CliError::file("find data in", &self.path, e))?;
                 Ok(range.map(|r| r.start..r.end.min(r.start.saturating_add(max_bytes))))
             }
-            Content::Qcow2(reader) => reader.next_data(from, max_bytes).map_err(|e| self.damaged(e)),
+            Content::Qcow2(reader) => {
+                reader.next_data(from, max_bytes).map_err(|e| self.damaged(e))
+            }
         }
     }
 
@@ -89,11 +99,13 @@ impl ImageSource {
     /// The file cannot be read, or became shorter.
     pub(crate) fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, CliError> {
         let mut buffer = vec![0; len];
-        let inside = usize::try_from(self.size_bytes.saturating_sub(offset)).unwrap_or(usize::MAX).min(len);
+        let inside =
+            usize::try_from(self.size_bytes.saturating_sub(offset)).unwrap_or(usize::MAX).min(len);
         let part = &mut buffer[..inside];
         match &self.content {
             Content::Raw(file) => {
-                file.read_exact_at(part, offset).map_err(|e| CliError::file("read", &self.path, e))?;
+                file.read_exact_at(part, offset)
+                    .map_err(|e| CliError::file("read", &self.path, e))?;
             }
             Content::Qcow2(reader) => reader.read_at(offset, part).map_err(|e| self.damaged(e))?,
         }
@@ -101,7 +113,11 @@ impl ImageSource {
     }
 
     fn damaged(&self, source: crate::qcow2::Qcow2Error) -> CliError {
-        CliError::caused(ErrorKind::Failure, format!("read qcow2 image {}", self.path.display()), source)
+        CliError::caused(
+            ErrorKind::Failure,
+            format!("read qcow2 image {}", self.path.display()),
+            source,
+        )
     }
 }
 
@@ -117,6 +133,9 @@ pub(super) fn raw_size(file: &File, path: &Path) -> Result<u64, CliError> {
     if meta.file_type().is_block_device() {
         return seek(file, SeekFrom::End(0)).map_err(|e| CliError::file("measure", path, e.into()));
     }
-    let text = format!("{} is neither a regular file nor a block device; a pipe is read as -", path.display());
+    let text = format!(
+        "{} is neither a regular file nor a block device; a pipe is read as -",
+        path.display()
+    );
     Err(CliError::new(ErrorKind::Usage, text))
 }

@@ -1,8 +1,8 @@
 //! What people have, made by the tools that they use, into a device in memory: every format and
 //! packing, files that are no disks, images of strangers, and images that somebody writes to.
 
-use super::open::{Image, ImageFormat, Opened, Wanted};
 use super::checksum::WantedChecksum;
+use super::open::{Image, ImageFormat, Opened, Wanted};
 use super::qemu::Allowed;
 use super::web::tests::{Server, whole};
 use crate::error::{CliError, ErrorKind};
@@ -150,7 +150,10 @@ async fn what_is_no_disk_is_refused() {
         ("head -c 1M /dev/zero > image", "--format raw"),
         ("head -c 1M /dev/zero | gzip > image", "--format raw"),
         ("echo a > a; tar cf image a", "no file in it"),
-        ("truncate -s 12M image; echo 'label: gpt' | sfdisk -q image; truncate -s 9M image", "cut short"),
+        (
+            "truncate -s 12M image; echo 'label: gpt' | sfdisk -q image; truncate -s 9M image",
+            "cut short",
+        ),
         ("cp disk.raw b.raw; tar cf image disk.raw b.raw", "several disks"),
         ("fallocate -d disk.raw; tar --format=posix -Scf image disk.raw", "newer kind of tar"),
         (

@@ -1,8 +1,9 @@
 //! Copies an image to a device: only what is not zeros, many blocks at once.
 //!
-//! The device must read as zeros where nothing is written, as a new volume does. Two filters: holes of the image are
-//! never read, and blocks that were read but are zeros are not written. Blocks are cut at multiples of [`BLOCK_BYTES`]
-//! and every page is planned at most once, so no two writes in flight touch the same page.
+//! The device must read as zeros where nothing is written, as a new volume does. Two filters: holes
+//! of the image are never read, and blocks that were read but are zeros are not written. Blocks are
+//! cut at multiples of [`BLOCK_BYTES`] and every page is planned at most once, so no two writes in
+//! flight touch the same page.
 
 use super::source::ImageSource;
 use crate::error::{CliError, ErrorKind};
@@ -22,7 +23,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(super) const BLOCK_BYTES: u64 = REQUEST_BYTES_MAX as u64;
 /// Blocks in flight: 16 MiB, enough to keep several chunkservers busy.
 pub(super) const BLOCKS_IN_FLIGHT: usize = 16;
-/// Zeros shorter than this are written with their neighbours: a request costs more than 64 KiB of zeros.
+/// Zeros shorter than this are written with their neighbours: a request costs more than 64 KiB of
+/// zeros.
 pub(super) const CELL_BYTES: usize = 64 << 10;
 /// Bytes that the image is asked for data at once.
 const PLAN_BYTES: u64 = 256 << 20;
@@ -43,7 +45,9 @@ pub(crate) struct Copied {
 /// # Errors
 /// The image cannot be read or the device not written. The device is then written in part.
 pub(crate) async fn upload<D: BlockDevice>(
-    source: &Arc<ImageSource>, device: &D, progress: &Progress,
+    source: &Arc<ImageSource>,
+    device: &D,
+    progress: &Progress,
 ) -> Result<Copied, CliError> {
     let (read, written) = (AtomicU64::new(0), AtomicU64::new(0));
     let copy = |block: Range<u64>| {
@@ -56,7 +60,9 @@ pub(crate) async fn upload<D: BlockDevice>(
             Ok(())
         }
     };
-    blocks(Arc::clone(source), progress.clone()).try_for_each_concurrent(BLOCKS_IN_FLIGHT, copy).await?;
+    blocks(Arc::clone(source), progress.clone())
+        .try_for_each_concurrent(BLOCKS_IN_FLIGHT, copy)
+        .await?;
     device.flush().await.map_err(io_failed)?;
     let (read_bytes, written_bytes) = (read.into_inner(), written.into_inner());
     Ok(Copied { image_bytes: source.size_bytes(), read_bytes, written_bytes })
@@ -64,7 +70,9 @@ pub(crate) async fn upload<D: BlockDevice>(
 
 /// Copies one block and returns the bytes written.
 async fn copy_block<D: BlockDevice>(
-    source: &Arc<ImageSource>, device: &D, block: Range<u64>,
+    source: &Arc<ImageSource>,
+    device: &D,
+    block: Range<u64>,
 ) -> Result<u64, CliError> {
     let from = Arc::clone(source);
     let len = usize::try_from(block.end - block.start).unwrap_or(usize::MAX);
@@ -88,8 +96,12 @@ struct Plan {
     ready: VecDeque<Range<u64>>,
 }
 
-/// The blocks of the image that may hold data, in order. Holes count as progress when they are passed.
-fn blocks(source: Arc<ImageSource>, progress: Progress) -> impl Stream<Item = Result<Range<u64>, CliError>> {
+/// The blocks of the image that may hold data, in order. Holes count as progress when they are
+/// passed.
+fn blocks(
+    source: Arc<ImageSource>,
+    progress: Progress,
+) -> impl Stream<Item = Result<Range<u64>, CliError>> {
     let plan = Plan { source, progress, position: 0, ready: VecDeque::new() };
     stream::try_unfold(plan, |mut plan| async move {
         if plan.ready.is_empty() {
@@ -108,7 +120,8 @@ fn blocks(source: Arc<ImageSource>, progress: Progress) -> impl Stream<Item = Re
     })
 }
 
-/// Widens a range to whole pages, but not before `floor`, which is a page bound that is planned already.
+/// Widens a range to whole pages, but not before `floor`, which is a page bound that is planned
+/// already.
 fn page_aligned(range: &Range<u64>, floor: u64) -> Range<u64> {
     let page = u64::from(PAGE_BYTES);
     (range.start / page * page).max(floor)..range.end.div_ceil(page) * page

@@ -134,11 +134,7 @@ impl Client {
     }
 
     /// Asks for a file, or for what follows byte `from` of its version `version`.
-    fn get(
-        &self,
-        address: &str,
-        rest: Option<(u64, &str)>,
-    ) -> Result<Response<Body>, WebError> {
+    fn get(&self, address: &str, rest: Option<(u64, &str)>) -> Result<Response<Body>, WebError> {
         if !self.has_roots && address.starts_with("https:") {
             return Err(WebError::NoRoots);
         }

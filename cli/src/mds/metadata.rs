@@ -55,7 +55,10 @@ impl RecoverArgs {
     fn command_without(&self, silent: &[u32]) -> String {
         let ids: Vec<String> = silent.iter().map(u32::to_string).collect();
         let dry_run = if self.dry_run { " --dry-run" } else { "" };
-        let from = self.from.as_ref().map_or_else(String::new, |file| format!(" --from '{}'", file.display()));
+        let from = self
+            .from
+            .as_ref()
+            .map_or_else(String::new, |file| format!(" --from '{}'", file.display()));
         let without_copy = if self.without_copy { " --without-copy" } else { "" };
         format!("ogee mds recover{dry_run}{from}{without_copy} --without {}", ids.join(","))
     }
@@ -76,21 +79,33 @@ pub(super) async fn backup(context: &Context, args: &BackupArgs) -> Result<(), C
     let file = &args.file;
     let failed = |e| call_failed("copy the metadata", &e);
     let mds = context.mds()?;
-    let first = mds.copy_metadata(m::CopyMetadataRequest { copy: 0, page: 0 }).await.map_err(failed)?;
+    let first =
+        mds.copy_metadata(m::CopyMetadataRequest { copy: 0, page: 0 }).await.map_err(failed)?;
     let mut pages = vec![first.page];
     for page in 1..first.pages {
         let request = m::CopyMetadataRequest { copy: first.copy, page };
         pages.push(mds.copy_metadata(request).await.map_err(failed)?.page);
     }
     let cluster = first.cluster[..].try_into().unwrap_or_default();
-    let copy = MetadataCopy { cluster, mark: first.mark.unwrap_or_default(), taken_unix_ms: first.taken_unix_ms, pages };
+    let copy = MetadataCopy {
+        cluster,
+        mark: first.mark.unwrap_or_default(),
+        taken_unix_ms: first.taken_unix_ms,
+        pages,
+    };
     may_replace(file, &copy)?;
     let bytes = copy.encode();
     let partial = PartialFile::create(file, Replace::Yes)?;
     partial.handle()?.write_all(&bytes).map_err(|e| CliError::file("write", file, e))?;
     partial.commit()?;
-    let view = BackupView { file: file.display().to_string(), bytes: bytes.len() as u64, taken_unix_ms: copy.taken_unix_ms };
-    context.out.result(&view, |v| format!("{}: the metadata of {}, {}", v.file, date(v.taken_unix_ms), ByteLen(v.bytes)))
+    let view = BackupView {
+        file: file.display().to_string(),
+        bytes: bytes.len() as u64,
+        taken_unix_ms: copy.taken_unix_ms,
+    };
+    context.out.result(&view, |v| {
+        format!("{}: the metadata of {}, {}", v.file, date(v.taken_unix_ms), ByteLen(v.bytes))
+    })
 }
 
 /// Only an older copy of the same cluster may be written over.
@@ -100,11 +115,18 @@ fn may_replace(file: &Path, copy: &MetadataCopy) -> Result<(), CliError> {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         Err(e) => return Err(CliError::file("read", file, e)),
     };
-    let refuse = |why| Err(CliError::new(ErrorKind::Conflict, format!("{} {why}; give another name", file.display())));
+    let refuse = |why| {
+        Err(CliError::new(
+            ErrorKind::Conflict,
+            format!("{} {why}; give another name", file.display()),
+        ))
+    };
     match MetadataCopy::decode_head(&old) {
         Err(_) => refuse("exists and is no copy of metadata"),
         Ok(old) if old.cluster != copy.cluster => refuse("is a copy of another cluster's metadata"),
-        Ok(old) if (old.mark.lead, old.mark.version) > (copy.mark.lead, copy.mark.version) => refuse("is a newer copy"),
+        Ok(old) if (old.mark.lead, old.mark.version) > (copy.mark.lead, copy.mark.version) => {
+            refuse("is a newer copy")
+        }
         Ok(_) => Ok(()),
     }
 }
@@ -137,7 +159,9 @@ impl RecoveryView {
             count(self.copysets, "copyset"),
             count(self.chunkservers, "chunkserver"),
         );
-        for (title, lines) in [("changed since that copy:", &self.changes), ("not put back:", &self.unknown)] {
+        for (title, lines) in
+            [("changed since that copy:", &self.changes), ("not put back:", &self.unknown)]
+        {
             if !lines.is_empty() {
                 text.push_str(&format!("\n{title}\n  {}", lines.join("\n  ")));
             }
@@ -158,16 +182,21 @@ struct CurrentView {
 pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), CliError> {
     let mds = context.mds()?;
     let failed = |e| call_failed("recover the metadata", &e);
-    let state = mds.gather_recovery(m::GatherRecoveryRequest { recovery: 0 }).await.map_err(failed)?;
+    let state =
+        mds.gather_recovery(m::GatherRecoveryRequest { recovery: 0 }).await.map_err(failed)?;
     if !state.outdated {
-        let text = |_: &CurrentView| "the metadata is as new as the cluster: there is nothing to recover".to_owned();
+        let text = |_: &CurrentView| {
+            "the metadata is as new as the cluster: there is nothing to recover".to_owned()
+        };
         return context.out.result(&CurrentView { outdated: false }, text);
     }
     if let Some(file) = &args.from {
         offer(&mds, state.recovery, file).await?;
     }
     let state = gather(context, &mds, state.recovery, &args).await?;
-    let finish = |dry_run| mds.finish_recovery(m::FinishRecoveryRequest { recovery: state.recovery, dry_run });
+    let finish = |dry_run| {
+        mds.finish_recovery(m::FinishRecoveryRequest { recovery: state.recovery, dry_run })
+    };
     if state.copy_unix_ms == 0 && !args.dry_run && !args.without_copy {
         // Once this is done, a copy that turns up later is of no use.
         let planned = finish(true).await.map_err(failed)?;
@@ -196,7 +225,13 @@ async fn offer(mds: &Mds, recovery: u64, file: &Path) -> Result<(), CliError> {
     for offset in (0..bytes.len()).step_by(PIECE_BYTES) {
         let end = (offset + PIECE_BYTES).min(bytes.len());
         let piece = bytes.slice(offset..end);
-        let piece = m::CopyPiece { recovery, chunkserver: 0, offset: offset as u64, bytes: piece, last: end == bytes.len() };
+        let piece = m::CopyPiece {
+            recovery,
+            chunkserver: 0,
+            offset: offset as u64,
+            bytes: piece,
+            last: end == bytes.len(),
+        };
         if !mds.offer_copy(piece).await.map_err(|e| call_failed(&doing(), &e))?.wanted {
             break;
         }
@@ -205,17 +240,26 @@ async fn offer(mds: &Mds, recovery: u64, file: &Path) -> Result<(), CliError> {
 }
 
 /// Waits until every chunkserver has reported that is not given up.
-async fn gather(context: &Context, mds: &Mds, recovery: u64, args: &RecoverArgs) -> Result<m::RecoveryState, CliError> {
+async fn gather(
+    context: &Context,
+    mds: &Mds,
+    recovery: u64,
+    args: &RecoverArgs,
+) -> Result<m::RecoveryState, CliError> {
     let began = clock::now();
     let mut progress: Option<(Progress, u64)> = None;
     loop {
         let state = mds.gather_recovery(m::GatherRecoveryRequest { recovery }).await;
         let state = state.map_err(|e| call_failed("recover the metadata", &e))?;
-        let silent: Vec<&m::RecoveryMember> =
-            state.members.iter().filter(|c| !c.reported && !args.without.contains(&c.chunkserver)).collect();
+        let silent: Vec<&m::RecoveryMember> = state
+            .members
+            .iter()
+            .filter(|c| !c.reported && !args.without.contains(&c.chunkserver))
+            .collect();
         let reported = (state.members.len() - silent.len()) as u64;
-        let (bar, shown) =
-            progress.get_or_insert_with(|| (Progress::items("chunkservers", state.members.len() as u64, context.global.json), 0));
+        let (bar, shown) = progress.get_or_insert_with(|| {
+            (Progress::items("chunkservers", state.members.len() as u64, context.global.json), 0)
+        });
         bar.advance(reported.saturating_sub(*shown));
         *shown = reported.max(*shown);
         if silent.is_empty() && !state.members.is_empty() {
@@ -230,14 +274,20 @@ async fn gather(context: &Context, mds: &Mds, recovery: u64, args: &RecoverArgs)
     }
 }
 
-fn no_report(silent: &[&m::RecoveryMember], state: &m::RecoveryState, args: &RecoverArgs) -> CliError {
+fn no_report(
+    silent: &[&m::RecoveryMember],
+    state: &m::RecoveryState,
+    args: &RecoverArgs,
+) -> CliError {
     if silent.is_empty() {
         let text = "no chunkserver reports; are they running, and do their configurations name these metadata servers?";
         return CliError::new(ErrorKind::Unavailable, text);
     }
-    let names: Vec<String> = silent.iter().map(|c| format!("{} ({})", c.chunkserver, c.addr)).collect();
+    let names: Vec<String> =
+        silent.iter().map(|c| format!("{} ({})", c.chunkserver, c.addr)).collect();
     // Of those that were typed only the ones that are really silent.
-    let ids: Vec<u32> = state.members.iter().filter(|c| !c.reported).map(|c| c.chunkserver).collect();
+    let ids: Vec<u32> =
+        state.members.iter().filter(|c| !c.reported).map(|c| c.chunkserver).collect();
     let text = format!(
         "nothing was changed: chunkservers {} do not report; start them and type the same command again. If they are lost for good: {}",
         names.join(", "),
@@ -252,11 +302,23 @@ mod tests {
 
     #[test]
     fn the_advice_keeps_what_was_typed() {
-        let args = RecoverArgs { dry_run: true, from: Some("/srv/a copy".into()), without: vec![4, 1, 77], without_copy: false };
-        let member = |chunkserver, reported| m::RecoveryMember { chunkserver, addr: "10.0.0.5:6700".to_owned(), reported };
+        let args = RecoverArgs {
+            dry_run: true,
+            from: Some("/srv/a copy".into()),
+            without: vec![4, 1, 77],
+            without_copy: false,
+        };
+        let member = |chunkserver, reported| m::RecoveryMember {
+            chunkserver,
+            addr: "10.0.0.5:6700".to_owned(),
+            reported,
+        };
         let members = vec![member(1, true), member(4, false), member(5, false)];
         let state = m::RecoveryState { members, ..Default::default() };
         let text = no_report(&[&state.members[2]], &state, &args).to_string();
-        assert!(text.ends_with("ogee mds recover --dry-run --from '/srv/a copy' --without 4,5"), "{text}");
+        assert!(
+            text.ends_with("ogee mds recover --dry-run --from '/srv/a copy' --without 4,5"),
+            "{text}"
+        );
     }
 }

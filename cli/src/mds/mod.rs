@@ -1,4 +1,5 @@
-//! `ogee mds`: with `--config` a node of the MDS itself, else commands about its nodes and their metadata.
+//! `ogee mds`: with `--config` a node of the MDS itself, else commands about its nodes and their
+//! metadata.
 
 mod metadata;
 
@@ -22,7 +23,11 @@ Examples:
 
 /// Arguments of `ogee mds`: the configuration of a node to run, or a command.
 #[derive(Debug, Clone, Args)]
-#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true, disable_help_subcommand = true)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
+    disable_help_subcommand = true
+)]
 pub(crate) struct MdsArgs {
     #[command(subcommand)]
     pub(crate) command: Option<MdsCommand>,
@@ -46,9 +51,11 @@ pub(crate) enum MdsCommand {
         Every chunkserver keeps a copy as well, at most seconds old; `ogee mds recover` finds them by itself.")]
     Backup(BackupArgs),
     /// Put the metadata together again from its newest copy and from what the chunkservers know
-    #[command(after_help = "Examples:\n  ogee mds recover --dry-run    # what would be put back, and what not\n  ogee mds recover\n\n\
+    #[command(
+        after_help = "Examples:\n  ogee mds recover --dry-run    # what would be put back, and what not\n  ogee mds recover\n\n\
         For metadata that is lost, or older than the cluster: `ogee status` says so. Guests go on meanwhile.\n\
-        If all metadata servers are lost, start new ones first, with `bootstrap = true` and at the old addresses.")]
+        If all metadata servers are lost, start new ones first, with `bootstrap = true` and at the old addresses."
+    )]
     Recover(RecoverArgs),
 }
 
@@ -65,7 +72,12 @@ pub(crate) struct NodeArg {
 /// # Errors
 /// As the daemon; neither a command nor a configuration was given.
 pub(crate) fn run_daemon(args: &MdsArgs) -> Result<(), CliError> {
-    let missing = || CliError::new(ErrorKind::Usage, "mds: give --config FILE to run a node, or a command; see: ogee mds --help");
+    let missing = || {
+        CliError::new(
+            ErrorKind::Usage,
+            "mds: give --config FILE to run a node, or a command; see: ogee mds --help",
+        )
+    };
     daemon::mds::run(args.daemon.as_ref().ok_or_else(missing)?)
 }
 
@@ -87,7 +99,15 @@ impl From<m::MdsPeer> for MdsNodeView {
     fn from(p: m::MdsPeer) -> Self {
         // An older MDS knows nothing of who is up.
         let up = p.up || p.role.is_empty();
-        Self { id: p.id, addr: p.addr, leader: p.leader, role: p.role, up, silent_ms: p.silent_ms, behind: p.behind }
+        Self {
+            id: p.id,
+            addr: p.addr,
+            leader: p.leader,
+            role: p.role,
+            up,
+            silent_ms: p.silent_ms,
+            behind: p.behind,
+        }
     }
 }
 
@@ -96,7 +116,10 @@ impl MdsNodeView {
     fn state(&self) -> String {
         match (self.role.as_str(), self.up) {
             ("removed", _) => "-".to_owned(),
-            ("older-copy", _) => format!("its disk is an older copy: ogee mds rm {}, then start it with an empty data_dir", self.id),
+            ("older-copy", _) => format!(
+                "its disk is an older copy: ogee mds rm {}, then start it with an empty data_dir",
+                self.id
+            ),
             (_, true) => "up".to_owned(),
             (_, false) => format!("down for {}", span(self.silent_ms)),
         }
@@ -147,15 +170,19 @@ pub(crate) async fn run(context: &Context, command: MdsCommand) -> Result<(), Cl
         MdsCommand::Backup(args) => metadata::backup(context, &args).await,
         MdsCommand::Recover(args) => metadata::recover(context, args).await,
         MdsCommand::Rm(NodeArg { node }) => {
-            let removed = context.mds()?.remove_mds_node(m::RemoveMdsNodeRequest { id: node }).await;
+            let removed =
+                context.mds()?.remove_mds_node(m::RemoveMdsNodeRequest { id: node }).await;
             removed.map_err(|e| call_failed(&format!("remove MDS node {node}"), &e))?;
-            context.out.result(&RemovedView { removed: node }, |_| format!("MDS node {node} is removed; its process ends by itself"))
+            context.out.result(&RemovedView { removed: node }, |_| {
+                format!("MDS node {node} is removed; its process ends by itself")
+            })
         }
     }
 }
 
 async fn list(context: &Context) -> Result<(), CliError> {
-    let reply = context.mds()?.list_mds_nodes().await.map_err(|e| call_failed("list MDS nodes", &e))?;
+    let reply =
+        context.mds()?.list_mds_nodes().await.map_err(|e| call_failed("list MDS nodes", &e))?;
     let margin = margin(reply.may_fail);
     let nodes: Vec<MdsNodeView> = reply.nodes.into_iter().map(MdsNodeView::from).collect();
     context.out.result(&nodes, |nodes| {
@@ -190,6 +217,9 @@ mod tests {
         assert_eq!(brief(peer("standby", true, 10)), "a:1 (standby)");
         assert_eq!(brief(peer("voter", false, 7000)), "a:1 (DOWN for 7 s)");
         assert_eq!(brief(peer("", false, 0)), "a:1", "an older MDS");
-        assert_eq!(["119 s", "2 min", "2 h", "2 days"], [119_000, 120_000, 7_200_000, 172_800_000].map(span));
+        assert_eq!(
+            ["119 s", "2 min", "2 h", "2 days"],
+            [119_000, 120_000, 7_200_000, 172_800_000].map(span)
+        );
     }
 }

@@ -1,8 +1,10 @@
-//! Processes of a mapping: the server (`ogee nbd serve`) and the keeper (`ogee nbd map --foreground`). Each is this very program, started
-//! with its output in the mapping's log; its first line on standard output is a JSON document that says it is ready.
+//! Processes of a mapping: the server (`ogee nbd serve`) and the keeper
+//! (`ogee nbd map --foreground`). Each is this very program, started with its output in the
+//! mapping's log; its first line on standard output is a JSON document that says it is ready.
 //!
-//! Invariants: a process that ends before it is ready is waited for, and what it said becomes the error; a process is
-//! found and signalled as in `dev/process.rs`, never a stranger. A child lives on when its parent ends.
+//! Invariants: a process that ends before it is ready is waited for, and what it said becomes the
+//! error; a process is found and signalled as in `dev/process.rs`, never a stranger. A child lives
+//! on when its parent ends.
 
 use super::place::Place;
 use crate::connect::GlobalArgs;
@@ -52,25 +54,38 @@ pub(crate) fn cluster_arguments(global: &GlobalArgs) -> Vec<OsString> {
     if !global.mds.is_empty() {
         words.extend([OsString::from("--mds"), global.mds.join(",").into()]);
     }
-    for (name, dir) in [("--dir", &global.dir), ("--tls-dir", &global.tls_dir), ("--repo-config", &global.repo_config)] {
+    for (name, dir) in [
+        ("--dir", &global.dir),
+        ("--tls-dir", &global.tls_dir),
+        ("--repo-config", &global.repo_config),
+    ] {
         words.extend(dir.iter().flat_map(|dir| [OsString::from(name), dir.into()]));
     }
     words.extend(global.tls_loopback.then(|| OsString::from("--tls-loopback")));
     words
 }
 
-/// Starts a process and waits until it is ready. `Ok(None)`: something came over `stop`, or its other end was closed; then the process
-/// is asked to end. Blocks.
+/// Starts a process and waits until it is ready. `Ok(None)`: something came over `stop`, or its
+/// other end was closed; then the process is asked to end. Blocks.
 ///
 /// # Errors
 /// The process ended first: its kind and what it said.
 pub(crate) fn start(
-    place: &Place, arguments: &[OsString], session: Session, stop: Option<&UnixStream>,
+    place: &Place,
+    arguments: &[OsString],
+    session: Session,
+    stop: Option<&UnixStream>,
 ) -> Result<Option<Ready>, CliError> {
     let log = place.open_log()?;
     let logged = log.metadata().map_or(0, |log| log.len());
     let mut command = Command::new(dev::program());
-    command.arg0("ogee").args(arguments).arg("--json").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
+    command
+        .arg0("ogee")
+        .args(arguments)
+        .arg("--json")
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(log);
     match session {
         // It makes the session itself, which the leader of a group could not.
         Session::Own => command.env(DETACH_VARIABLE, "1"),
@@ -78,10 +93,15 @@ pub(crate) fn start(
     };
     let failed = |e| CliError::caused(ErrorKind::Failure, "start a process of ogee", e);
     let mut child = command.spawn().map_err(failed)?;
-    let mut stdout = child.stdout.take().ok_or_else(|| CliError::new(ErrorKind::Failure, "no pipe to the new process"))?;
+    let mut stdout = child
+        .stdout
+        .take()
+        .ok_or_else(|| CliError::new(ErrorKind::Failure, "no pipe to the new process"))?;
     match first_line(&mut stdout, stop) {
         Ok(Some(line)) => {
-            let line = serde_json::from_str(&line).map_err(|e| CliError::caused(ErrorKind::Failure, "read what the new process says", e))?;
+            let line = serde_json::from_str(&line).map_err(|e| {
+                CliError::caused(ErrorKind::Failure, "read what the new process says", e)
+            })?;
             Ok(Some(Ready { child, _stdout: stdout, line }))
         }
         Ok(None) if stop.is_some_and(is_over) => {
@@ -94,7 +114,8 @@ pub(crate) fn start(
         Ok(None) => {
             let status = child.wait().map_err(failed)?;
             let kind = ErrorKind::of_exit_code(status.code());
-            let said = last_error(place, logged).unwrap_or_else(|| format!("it ended with {status}"));
+            let said =
+                last_error(place, logged).unwrap_or_else(|| format!("it ended with {status}"));
             Err(CliError::new(kind, said))
         }
         Err(e) => Err(failed(e)),
@@ -108,7 +129,10 @@ fn is_over(stop: &UnixStream) -> bool {
 }
 
 /// The first line; `None` if the output ends first or `stop` says so.
-fn first_line(stdout: &mut ChildStdout, stop: Option<&UnixStream>) -> std::io::Result<Option<String>> {
+fn first_line(
+    stdout: &mut ChildStdout,
+    stop: Option<&UnixStream>,
+) -> std::io::Result<Option<String>> {
     let (mut line, mut byte) = (vec![], [0]);
     while line.len() < READY_BYTES_MAX {
         let mut waits = vec![PollFd::new(&*stdout, PollFlags::IN)];
@@ -117,7 +141,9 @@ fn first_line(stdout: &mut ChildStdout, stop: Option<&UnixStream>) -> std::io::R
             Err(rustix::io::Errno::INTR) => continue,
             other => other?,
         };
-        if waits.get(1).is_some_and(|stop| !stop.revents().is_empty()) || stdout.read(&mut byte)? == 0 {
+        if waits.get(1).is_some_and(|stop| !stop.revents().is_empty())
+            || stdout.read(&mut byte)? == 0
+        {
             return Ok(None);
         }
         if byte == *b"\n" {
@@ -155,7 +181,8 @@ pub(crate) fn find_server(place: &Place) -> Option<Running> {
 }
 
 fn is_server(arguments: &[&[u8]], socket: &[u8]) -> bool {
-    arguments.starts_with(&[&b"nbd"[..], b"serve"]) && arguments.windows(2).any(|pair| *pair == [&b"--socket"[..], socket])
+    arguments.starts_with(&[&b"nbd"[..], b"serve"])
+        && arguments.windows(2).any(|pair| *pair == [&b"--socket"[..], socket])
 }
 
 /// The keeper of a volume's mapping, if this is still its process.
@@ -167,7 +194,9 @@ pub(crate) fn find_keeper(pid: u32, volume: &str) -> Option<Running> {
 fn is_keeper(arguments: &[&[u8]], volume: &str) -> bool {
     // A person may write options first, and the volume with a leading slash.
     let is_volume = |word: &&[u8]| word.strip_prefix(b"/").unwrap_or(word) == volume.as_bytes();
-    arguments.contains(&&b"map"[..]) && arguments.contains(&&b"nbd"[..]) && arguments.iter().any(is_volume)
+    arguments.contains(&&b"map"[..])
+        && arguments.contains(&&b"nbd"[..])
+        && arguments.iter().any(is_volume)
 }
 
 #[cfg(test)]
@@ -178,9 +207,15 @@ mod tests {
     fn processes_are_known_by_their_arguments() {
         let server: [&[u8]; 5] = [b"nbd", b"serve", b"vm1", b"--socket", b"/run/s"];
         assert!(is_server(&server, b"/run/s"));
-        assert!(!is_server(&server, b"/run/other") && !is_server(&server[..4], b"/run/s") && !is_server(&server[1..], b"/run/s"));
+        assert!(
+            !is_server(&server, b"/run/other")
+                && !is_server(&server[..4], b"/run/s")
+                && !is_server(&server[1..], b"/run/s")
+        );
         let keeper: [&[u8]; 4] = [b"nbd", b"map", b"vm1", b"--foreground"];
-        assert!(is_keeper(&keeper, "vm1") && !is_keeper(&keeper, "vm") && !is_keeper(&server, "vm1"));
+        assert!(
+            is_keeper(&keeper, "vm1") && !is_keeper(&keeper, "vm") && !is_keeper(&server, "vm1")
+        );
     }
 
     #[test]
@@ -202,7 +237,10 @@ mod tests {
         };
         let repositories = ["--repo-config", "/etc/ogee/snapclone.toml"];
         let tls = ["--tls-dir", "/etc/ogee/tls"];
-        assert_eq!(cluster_arguments(&global), [&["--mds", "a:1,b:2"][..], &tls, &repositories, &["--tls-loopback"]].concat());
+        assert_eq!(
+            cluster_arguments(&global),
+            [&["--mds", "a:1,b:2"][..], &tls, &repositories, &["--tls-loopback"]].concat()
+        );
         assert!(cluster_arguments(&GlobalArgs::default()).is_empty());
     }
 }

@@ -1,7 +1,9 @@
-//! What `/sys` and `/proc` say of an NBD device: attached or not, by whom it is served, who uses it.
+//! What `/sys` and `/proc` say of an NBD device: attached or not, by whom it is served, who uses
+//! it.
 //!
-//! Sources: sysfs-block, `drivers/block/nbd.c` (`pid`, `backend`), proc(5). Invariant: only reading. A use that begins after the look is
-//! not seen; who detaches a device also opens it exclusively, which a mount or a swap area does not share.
+//! Sources: sysfs-block, `drivers/block/nbd.c` (`pid`, `backend`), proc(5). Invariant: only
+//! reading. A use that begins after the look is not seen; who detaches a device also opens it
+//! exclusively, which a mount or a swap area does not share.
 
 use crate::error::CliError;
 use std::collections::BTreeSet;
@@ -49,19 +51,27 @@ impl System {
         let entries = std::fs::read_dir(self.sys.join("block")).ok()?;
         let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
         let mut indices = names.filter_map(|name| name.strip_prefix("nbd")?.parse().ok());
-        indices.find(|index| self.is_attached(*index) && self.backend(*index).as_deref() == Some(backend))
+        indices.find(|index| {
+            self.is_attached(*index) && self.backend(*index).as_deref() == Some(backend)
+        })
     }
 
     /// The block size that an attached device has.
     #[must_use]
     pub(crate) fn block_bytes(&self, index: u32) -> Option<u64> {
-        std::fs::read_to_string(self.block(index).join("queue/logical_block_size")).ok()?.trim().parse().ok()
+        std::fs::read_to_string(self.block(index).join("queue/logical_block_size"))
+            .ok()?
+            .trim()
+            .parse()
+            .ok()
     }
 
     /// Names and numbers (`major:minor`) of the device and its partitions.
     fn parts(&self, index: u32) -> Vec<(String, String)> {
         let (block, name) = (self.block(index), format!("nbd{index}"));
-        let number = |dir: &Path| std::fs::read_to_string(dir.join("dev")).unwrap_or_default().trim().to_owned();
+        let number = |dir: &Path| {
+            std::fs::read_to_string(dir.join("dev")).unwrap_or_default().trim().to_owned()
+        };
         let mut parts = vec![(name.clone(), number(&block))];
         for entry in std::fs::read_dir(&block).into_iter().flatten().flatten() {
             let part = entry.file_name().to_string_lossy().into_owned();
@@ -73,7 +83,8 @@ impl System {
         parts
     }
 
-    /// Who uses the device or one of its partitions, for people: a mount, another device on it, swap, or a process that has it open.
+    /// Who uses the device or one of its partitions, for people: a mount, another device on it,
+    /// swap, or a process that has it open.
     ///
     /// # Errors
     /// `/proc` cannot be read.
@@ -81,7 +92,8 @@ impl System {
         let parts = self.parts(index);
         let numbers: BTreeSet<&str> = parts.iter().map(|(_, number)| number.as_str()).collect();
         let mounts = self.proc.join("self/mountinfo");
-        let text = std::fs::read_to_string(&mounts).map_err(|e| CliError::file("read", &mounts, e))?;
+        let text =
+            std::fs::read_to_string(&mounts).map_err(|e| CliError::file("read", &mounts, e))?;
         for line in text.lines() {
             let mut fields = line.split(' ');
             if fields.nth(2).is_some_and(|number| numbers.contains(number)) {
@@ -89,14 +101,21 @@ impl System {
             }
         }
         for (part, _) in &parts {
-            let holders = if part == &parts[0].0 { self.block(index) } else { self.block(index).join(part) }.join("holders");
-            if let Some(holder) = std::fs::read_dir(holders).into_iter().flatten().flatten().next() {
+            let holders =
+                if part == &parts[0].0 { self.block(index) } else { self.block(index).join(part) }
+                    .join("holders");
+            if let Some(holder) = std::fs::read_dir(holders).into_iter().flatten().flatten().next()
+            {
                 return Ok(Some(format!("used by {}", holder.file_name().to_string_lossy())));
             }
         }
-        let paths: BTreeSet<PathBuf> = parts.iter().map(|(part, _)| Path::new("/dev").join(part)).collect();
+        let paths: BTreeSet<PathBuf> =
+            parts.iter().map(|(part, _)| Path::new("/dev").join(part)).collect();
         let swaps = std::fs::read_to_string(self.proc.join("swaps")).unwrap_or_default();
-        if swaps.lines().any(|line| line.split(' ').next().is_some_and(|path| paths.contains(Path::new(path)))) {
+        if swaps
+            .lines()
+            .any(|line| line.split(' ').next().is_some_and(|path| paths.contains(Path::new(path))))
+        {
             return Ok(Some("used for swap".to_owned()));
         }
         Ok(self.opened_by(&paths))
@@ -110,10 +129,12 @@ impl System {
                 continue;
             }
             // Processes end while we look, and then have no files.
-            let files = std::fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
+            let files =
+                std::fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
             let mut targets = files.filter_map(|file| std::fs::read_link(file.path()).ok());
             if targets.any(|target| paths.contains(&target)) {
-                let command = std::fs::read_to_string(process.path().join("comm")).unwrap_or_default();
+                let command =
+                    std::fs::read_to_string(process.path().join("comm")).unwrap_or_default();
                 return Some(format!("opened by process {name} ({})", command.trim()));
             }
         }
@@ -129,7 +150,9 @@ mod tests {
     fn tree() -> (System, tempfile::TempDir) {
         let dir = tempfile::tempdir().expect("a folder");
         let system = System { sys: dir.path().join("sys"), proc: dir.path().join("proc") };
-        for (name, number) in [("nbd0", "43:0"), ("nbd0/nbd0p1", "43:1"), ("nbd1", "43:32"), ("nbd10", "43:320")] {
+        for (name, number) in
+            [("nbd0", "43:0"), ("nbd0/nbd0p1", "43:1"), ("nbd1", "43:32"), ("nbd10", "43:320")]
+        {
             let block = system.sys.join("block").join(name);
             fs::create_dir_all(block.join("holders")).expect("made");
             fs::write(block.join("dev"), format!("{number}\n")).expect("written");
@@ -146,10 +169,18 @@ mod tests {
         assert!(!system.is_attached(1) && system.find("ogee:a").is_none());
         for (index, backend) in [(1, "ogee:a"), (10, "ogee:b")] {
             fs::write(system.block(index).join("pid"), "1\n").expect("written");
-            fs::write(system.block(index).join("backend"), format!("{backend}\n")).expect("written");
+            fs::write(system.block(index).join("backend"), format!("{backend}\n"))
+                .expect("written");
         }
-        assert_eq!((system.find("ogee:a"), system.find("ogee:b"), system.find("ogee:")), (Some(1), Some(10), None));
-        assert!(system.is_attached_to(1, "ogee:a") && !system.is_attached_to(1, "ogee:b") && !system.is_attached_to(0, "ogee:a"));
+        assert_eq!(
+            (system.find("ogee:a"), system.find("ogee:b"), system.find("ogee:")),
+            (Some(1), Some(10), None)
+        );
+        assert!(
+            system.is_attached_to(1, "ogee:a")
+                && !system.is_attached_to(1, "ogee:b")
+                && !system.is_attached_to(0, "ogee:a")
+        );
         fs::remove_file(system.block(1).join("backend")).expect("removed");
         assert!(system.is_attached_to(1, "ogee:a"), "an old kernel does not tell");
     }
@@ -175,11 +206,16 @@ mod tests {
         assert_eq!(used(), "", "another device");
         std::os::unix::fs::symlink("/dev/nbd0p1", process.join("fd/4")).expect("a link");
         assert_eq!(used(), "opened by process 77 (dd)");
-        fs::write(system.proc.join("swaps"), "Filename Type\n/dev/nbd0 partition 1 0 -2\n").expect("written");
+        fs::write(system.proc.join("swaps"), "Filename Type\n/dev/nbd0 partition 1 0 -2\n")
+            .expect("written");
         assert_eq!(used(), "used for swap");
         fs::create_dir(system.block(0).join("nbd0p1/holders/dm-3")).expect("made");
         assert_eq!(used(), "used by dm-3");
-        fs::write(system.proc.join("self/mountinfo"), "40 1 43:1 / /mnt/a rw - ext4 /dev/nbd0p1 rw\n").expect("written");
+        fs::write(
+            system.proc.join("self/mountinfo"),
+            "40 1 43:1 / /mnt/a rw - ext4 /dev/nbd0p1 rw\n",
+        )
+        .expect("written");
         assert_eq!(used(), "mounted on /mnt/a");
         assert_eq!(system.user(1).expect("looked"), None);
     }

@@ -1,4 +1,5 @@
-//! The keeper of one mapping: starts the server, hands connections to the kernel, and replaces what dies.
+//! The keeper of one mapping: starts the server, hands connections to the kernel, and replaces what
+//! dies.
 //!
 //! ```text
 //!            server ready, CONNECT                      all sockets live
@@ -8,13 +9,16 @@
 //! watching, mended ── the kernel has no such device any more: the server is ended ──> detached
 //! ```
 //!
-//! Requests in flight when a server dies: the kernel sends each again, on a new connection, when it is as old as `--timeout` says. The new
-//! server attached before it serves, with a higher attach epoch, so a late copy of the dead one's write is refused by the copysets;
-//! a copy that a live server has not finished goes first (`WriteOrder`), and what it has not begun is dropped with its connection
-//! (`nbd/src/transmission.rs`). So each write is in effect once, or twice with nothing newer between.
+//! Requests in flight when a server dies: the kernel sends each again, on a new connection, when it
+//! is as old as `--timeout` says. The new server attached before it serves, with a higher attach
+//! epoch, so a late copy of the dead one's write is refused by the copysets; a copy that a live
+//! server has not finished goes first (`WriteOrder`), and what it has not begun is dropped with its
+//! connection (`nbd/src/transmission.rs`). So each write is in effect once, or twice with nothing
+//! newer between.
 //!
-//! Invariants: one keeper for a mapping (a lock); a socket counts as live only if the kernel took it and it has not hung up; the keeper
-//! holds its own descriptors of them only to see that, and never reads. It runs on a thread of its own, which blocks.
+//! Invariants: one keeper for a mapping (a lock); a socket counts as live only if the kernel took
+//! it and it has not hung up; the keeper holds its own descriptors of them only to see that, and
+//! never reads. It runs on a thread of its own, which blocks.
 
 use super::child::{self, END_LIMIT, Ready, Session};
 use super::device::System;
@@ -39,7 +43,8 @@ const MEND_PAUSE: Duration = Duration::from_millis(100);
 /// Between two starts of a server that does not get ready.
 const START_PAUSE_MIN: Duration = Duration::from_millis(200);
 const START_PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Connections that the server lets in: those that the kernel gave up live on until their requests have ended.
+/// Connections that the server lets in: those that the kernel gave up live on until their requests
+/// have ended.
 const SERVER_CONNECTIONS: u16 = 1024;
 const EINVAL: i32 = 22;
 
@@ -97,28 +102,44 @@ struct Keeper<'a> {
     /// Sockets that the kernel took and that have not hung up.
     live: Vec<UnixStream>,
     saved: Option<Record>,
-    /// The volume's number, once a server said it: the next one serves the same volume, whatever has its name by then.
+    /// The volume's number, once a server said it: the next one serves the same volume, whatever
+    /// has its name by then.
     number: Option<u64>,
     _lock: File,
 }
 
-/// Maps and keeps, until `stop` or the end of the mapping. `ready` is called once, with the mapping. Blocks.
+/// Maps and keeps, until `stop` or the end of the mapping. `ready` is called once, with the
+/// mapping. Blocks.
 ///
 /// # Errors
-/// The volume cannot be served or the device not attached; afterwards nothing but what the files refuse.
+/// The volume cannot be served or the device not attached; afterwards nothing but what the files
+/// refuse.
 pub(crate) fn keep(
-    plan: &Plan, stop: &UnixStream, ready: impl FnOnce(&Record) -> Result<(), CliError>,
+    plan: &Plan,
+    stop: &UnixStream,
+    ready: impl FnOnce(&Record) -> Result<(), CliError>,
 ) -> Result<(), CliError> {
     let lock = plan.place.lock()?;
     let kernel = KernelNbd::open().map_err(kernel_failed)?;
-    // Left by a keeper that was killed: its sockets are not ours to watch. Its successor goes on with what was in flight.
+    // Left by a keeper that was killed: its sockets are not ours to watch. Its successor goes on
+    // with what was in flight.
     if let Some(before) = child::find_server(&plan.place) {
         before.end(END_LIMIT)?;
     }
     let system = System::default();
     let found = system.find(&plan.backend());
     let number = found.and_then(|_| plan.place.record()?.volume_id);
-    let mut keeper = Keeper { plan, kernel, system, stop, server: None, live: vec![], saved: None, number, _lock: lock };
+    let mut keeper = Keeper {
+        plan,
+        kernel,
+        system,
+        stop,
+        server: None,
+        live: vec![],
+        saved: None,
+        number,
+        _lock: lock,
+    };
     let (index, size_bytes) = match (found, plan.options.device) {
         (Some(index), Some(wanted)) if index != wanted => {
             let text = format!("it is mapped already, on {}", device_path(index).display());
@@ -152,7 +173,9 @@ impl Keeper<'_> {
     fn attach(&mut self) -> Result<Option<(u32, u64)>, CliError> {
         if self.plan.options.steal {
             // Nobody loses a volume to a device that the kernel then refuses.
-            if let Some(index) = self.plan.options.device.filter(|index| self.system.is_attached(*index)) {
+            if let Some(index) =
+                self.plan.options.device.filter(|index| self.system.is_attached(*index))
+            {
                 return Err(kernel_failed(KernelError::InUse { index }));
             }
             self.kernel.check_permission().map_err(kernel_failed)?;
@@ -177,7 +200,10 @@ impl Keeper<'_> {
         }
         let backend = self.plan.backend();
         let fds: Vec<_> = sockets.iter().map(AsFd::as_fd).collect();
-        let index = self.kernel.connect(&self.attach_options(size_and_flags, None, &backend), &fds).map_err(kernel_failed)?;
+        let index = self
+            .kernel
+            .connect(&self.attach_options(size_and_flags, None, &backend), &fds)
+            .map_err(kernel_failed)?;
         drop(fds);
         self.live = sockets;
         Ok((index, size_and_flags.size_bytes))
@@ -189,8 +215,14 @@ impl Keeper<'_> {
         connected.map_err(|e| CliError::caused(ErrorKind::Failure, "connect the kernel", e))
     }
 
-    /// `has`: the block size of a device that is attached. It stays, whatever is mapped so: a file system may be mounted.
-    fn attach_options<'b>(&self, server: Negotiated, has: Option<u64>, backend: &'b str) -> Attach<'b> {
+    /// `has`: the block size of a device that is attached. It stays, whatever is mapped so: a file
+    /// system may be mounted.
+    fn attach_options<'b>(
+        &self,
+        server: Negotiated,
+        has: Option<u64>,
+        backend: &'b str,
+    ) -> Attach<'b> {
         let options = &self.plan.options;
         Attach {
             index: options.device,
@@ -255,12 +287,21 @@ impl Keeper<'_> {
         let has = self.system.block_bytes(index);
         while self.missing() > 0 {
             let (socket, negotiated) = self.connect()?;
-            match self.kernel.reconnect(index, &self.attach_options(negotiated, has, &backend), socket.as_fd()) {
+            match self.kernel.reconnect(
+                index,
+                &self.attach_options(negotiated, has, &backend),
+                socket.as_fd(),
+            ) {
                 Ok(()) => size = Some(negotiated.size_bytes),
-                Err(KernelError::Refused { source, .. }) if source.raw_os_error() == Some(EINVAL) => return Ok(Mended::Detached),
+                Err(KernelError::Refused { source, .. })
+                    if source.raw_os_error() == Some(EINVAL) =>
+                {
+                    return Ok(Mended::Detached);
+                }
                 Err(error) => return Err(kernel_failed(error)),
             }
-            let taken = is_taken(&socket).map_err(|e| CliError::caused(ErrorKind::Failure, "look at a connection", e))?;
+            let taken = is_taken(&socket)
+                .map_err(|e| CliError::caused(ErrorKind::Failure, "look at a connection", e))?;
             if !taken {
                 // The kernel has not noticed yet that the old one is dead.
                 break;
@@ -280,7 +321,9 @@ impl Keeper<'_> {
         let mut waits = vec![PollFd::new(self.stop, PollFlags::IN)];
         // Nothing is asked for but the end: answers to the kernel do not wake us.
         waits.extend(self.live.iter().map(|socket| PollFd::new(socket, PollFlags::RDHUP)));
-        waits.extend(server.iter().map(|server| PollFd::from_borrowed_fd(server.pidfd(), PollFlags::IN)));
+        waits.extend(
+            server.iter().map(|server| PollFd::from_borrowed_fd(server.pidfd(), PollFlags::IN)),
+        );
         let limit = limit.and_then(|limit| Timespec::try_from(limit).ok());
         match poll(&mut waits, limit.as_ref()) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
@@ -306,15 +349,20 @@ impl Keeper<'_> {
         let Plan { volume, options, place, cluster } = self.plan;
         let socket = place.socket();
         let connections = SERVER_CONNECTIONS.to_string();
-        let mut arguments: Vec<OsString> = vec!["nbd".into(), "serve".into(), volume.to_string().into()];
+        let mut arguments: Vec<OsString> =
+            vec!["nbd".into(), "serve".into(), volume.to_string().into()];
         arguments.extend([OsString::from("--socket"), socket.into_os_string()]);
-        arguments.extend(["--socket-mode", "600", "--connections", &connections].map(OsString::from));
+        arguments
+            .extend(["--socket-mode", "600", "--connections", &connections].map(OsString::from));
         arguments.extend(options.read_only.then(|| OsString::from("--read-only")));
         arguments.extend(steal.then(|| OsString::from("--steal")));
         arguments.extend(self.number.map(|number| OsString::from(format!("--number={number}"))));
         arguments.extend(cluster.iter().cloned());
         let ready = child::start(place, &arguments, Session::Parents, Some(self.stop))?;
-        self.number = ready.as_ref().and_then(|ready| ready.line["exports"][0]["volume_id"].as_u64()).or(self.number);
+        self.number = ready
+            .as_ref()
+            .and_then(|ready| ready.line["exports"][0]["volume_id"].as_u64())
+            .or(self.number);
         Ok(ready)
     }
 
@@ -364,9 +412,13 @@ pub(crate) fn kernel_failed(error: KernelError) -> CliError {
     let (kind, advice) = match &error {
         KernelError::NoModule => (
             ErrorKind::Failure,
-            Some("load it: modprobe nbd; without the module use nbdfuse and a loop device (docs/guide/bare-host.md), or ogee vhost-blk for a virtual machine"),
+            Some(
+                "load it: modprobe nbd; without the module use nbdfuse and a loop device (docs/guide/bare-host.md), or ogee vhost-blk for a virtual machine",
+            ),
         ),
-        KernelError::InUse { .. } => (ErrorKind::Conflict, Some("choose another one, or leave --device out")),
+        KernelError::InUse { .. } => {
+            (ErrorKind::Conflict, Some("choose another one, or leave --device out"))
+        }
         KernelError::Refused { .. } => (ErrorKind::Failure, Some("dmesg may say why")),
         _ => (ErrorKind::Failure, None),
     };
@@ -383,7 +435,10 @@ mod tests {
         let error = kernel_failed(KernelError::NoModule);
         assert_eq!(error.kind(), ErrorKind::Failure);
         let line = error.render(false);
-        assert!(line.contains("modprobe nbd") && line.contains("nbdfuse") && !line.contains('\n'), "{line}");
+        assert!(
+            line.contains("modprobe nbd") && line.contains("nbdfuse") && !line.contains('\n'),
+            "{line}"
+        );
         assert_eq!(kernel_failed(KernelError::InUse { index: 3 }).kind(), ErrorKind::Conflict);
     }
 }

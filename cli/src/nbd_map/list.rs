@@ -71,7 +71,8 @@ struct Line {
 /// The folder of mappings cannot be read.
 pub(crate) fn run(context: &Context, args: &DirArgs) -> Result<(), CliError> {
     let system = System::default();
-    let lines: Vec<Line> = records(&args.socket_dir)?.into_iter().map(|record| line(&system, record)).collect();
+    let lines: Vec<Line> =
+        records(&args.socket_dir)?.into_iter().map(|record| line(&system, record)).collect();
     context.out.result(&lines, |lines| table(lines))
 }
 
@@ -93,7 +94,16 @@ fn line(system: &System, record: Record) -> Line {
 }
 
 fn table(lines: &[Line]) -> String {
-    let mut table = Table::new(&["DEVICE", "VOLUME", "SIZE", "MODE", "STATE", "CONNECTIONS", "SERVER", "KEEPER"]);
+    let mut table = Table::new(&[
+        "DEVICE",
+        "VOLUME",
+        "SIZE",
+        "MODE",
+        "STATE",
+        "CONNECTIONS",
+        "SERVER",
+        "KEEPER",
+    ]);
     let pid = |pid: Option<u32>| pid.map_or_else(|| "-".to_owned(), |pid| pid.to_string());
     for line in lines {
         table.row([
@@ -131,8 +141,13 @@ mod tests {
         assert_eq!(State::of(&record(3), true, true), State::Reconnecting);
         assert_eq!(State::of(&record(4), true, false), State::Unattended);
         assert_eq!(State::of(&record(4), false, true), State::Gone);
-        let words = [State::Mapped, State::Reconnecting, State::Unattended, State::Gone].map(State::word);
-        let json = [State::Mapped, State::Reconnecting, State::Unattended, State::Gone].map(|s| serde_json::json!(s));
-        assert_eq!(json.map(|word| word.as_str().unwrap_or_default().to_owned()), words.map(str::to_owned));
+        let words =
+            [State::Mapped, State::Reconnecting, State::Unattended, State::Gone].map(State::word);
+        let json = [State::Mapped, State::Reconnecting, State::Unattended, State::Gone]
+            .map(|s| serde_json::json!(s));
+        assert_eq!(
+            json.map(|word| word.as_str().unwrap_or_default().to_owned()),
+            words.map(str::to_owned)
+        );
     }
 }

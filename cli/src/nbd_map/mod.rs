@@ -1,4 +1,5 @@
-//! `ogee nbd map`, `unmap`, `ls`: volumes as `/dev/nbdN` of this host, through the kernel's NBD client.
+//! `ogee nbd map`, `unmap`, `ls`: volumes as `/dev/nbdN` of this host, through the kernel's NBD
+//! client.
 //!
 //! | file | what |
 //! | --- | --- |
@@ -9,9 +10,10 @@
 //! | `device.rs` | what `/sys` and `/proc` say of a device |
 //! | `unmap.rs`, `list.rs` | the other two commands |
 //!
-//! Three processes have a part: the *server* (`ogee nbd serve`) may die and is started again, the *keeper* may die and leaves
-//! device and server as they are, until `map` is said once more, and the kernel, which holds the IO meanwhile. Invariant: a device
-//! that anything uses is not detached unless `--force` says so.
+//! Three processes have a part: the *server* (`ogee nbd serve`) may die and is started again, the
+//! *keeper* may die and leaves device and server as they are, until `map` is said once more, and
+//! the kernel, which holds the IO meanwhile. Invariant: a device that anything uses is not detached
+//! unless `--force` says so.
 
 mod child;
 mod device;
@@ -106,14 +108,21 @@ struct Mapped {
 impl Mapped {
     fn of(record: &Record, was_mapped: bool) -> Self {
         let Record { volume, index, size_bytes, read_only, .. } = record;
-        Self { device: device_path(*index), volume: volume.clone(), size_bytes: *size_bytes, read_only: *read_only, was_mapped }
+        Self {
+            device: device_path(*index),
+            volume: volume.clone(),
+            size_bytes: *size_bytes,
+            read_only: *read_only,
+            was_mapped,
+        }
     }
 }
 
 /// Carries out `ogee nbd map`.
 ///
 /// # Errors
-/// The volume cannot be served or the device not attached; with `--all` the first that failed, after all were tried.
+/// The volume cannot be served or the device not attached; with `--all` the first that failed,
+/// after all were tried.
 pub(crate) async fn map(context: &Context, args: MapArgs) -> Result<(), CliError> {
     if args.all {
         return map_all(context, &args).await;
@@ -141,7 +150,10 @@ fn plan(context: &Context, dir: &DirArgs, Entry { volume, options }: Entry) -> P
 
 /// The mappings of the table, one after the other; what is mapped already stays.
 async fn map_all(context: &Context, args: &MapArgs) -> Result<(), CliError> {
-    if args.options != MapOptions::parse(std::iter::empty()).map_err(|e| CliError::caused(ErrorKind::Failure, "options", e))? {
+    if args.options
+        != MapOptions::parse(std::iter::empty())
+            .map_err(|e| CliError::caused(ErrorKind::Failure, "options", e))?
+    {
         return Err(CliError::new(ErrorKind::Usage, "with --all the options are in the table"));
     }
     let (mut mapped, mut failed) = (vec![], None);
@@ -163,7 +175,9 @@ async fn map_all(context: &Context, args: &MapArgs) -> Result<(), CliError> {
     match failed {
         Some(error) => Err(error),
         None => context.out.result(&mapped, |all| {
-            let line = |one: &Mapped| format!("{} {} ({})", one.device.display(), one.volume, ByteLen(one.size_bytes));
+            let line = |one: &Mapped| {
+                format!("{} {} ({})", one.device.display(), one.volume, ByteLen(one.size_bytes))
+            };
             all.iter().map(line).collect::<Vec<_>>().join("\n")
         }),
     }
@@ -173,7 +187,8 @@ async fn map_all(context: &Context, args: &MapArgs) -> Result<(), CliError> {
 async fn map_one(context: &Context, plan: Plan) -> Result<Mapped, CliError> {
     let (path, place) = (plan.volume.path.to_string(), plan.place.clone());
     let work = tokio::task::spawn_blocking(move || start_keeper(&plan));
-    let mapped = work.await.map_err(|e| CliError::caused(ErrorKind::Failure, "start the keeper", e))??;
+    let mapped =
+        work.await.map_err(|e| CliError::caused(ErrorKind::Failure, "start the keeper", e))??;
     if mapped.was_mapped
         && let Some(volume_id) = place.record().and_then(|record| record.volume_id)
         && let Ok(found) = context.mds()?.stat_volume(StatVolumeRequest { path }).await
@@ -189,8 +204,11 @@ fn check_same(device: &Path, mapped: u64, named: u64) -> Result<(), CliError> {
         return Ok(());
     }
     let device = device.display();
-    let text = format!("it is volume {named} now; {device} is volume {mapped}, which had this name before");
-    let advice = format!("when nobody uses that device any more: ogee nbd unmap {device}, then map again");
+    let text = format!(
+        "it is volume {named} now; {device} is volume {mapped}, which had this name before"
+    );
+    let advice =
+        format!("when nobody uses that device any more: ogee nbd unmap {device}, then map again");
     Err(CliError::new(ErrorKind::Conflict, text).with_advice(&advice))
 }
 
@@ -202,7 +220,8 @@ fn start_keeper(plan: &Plan) -> Result<Mapped, CliError> {
     {
         return match plan.options.device {
             Some(wanted) if wanted != record.index => {
-                let text = format!("it is mapped already, on {}", device_path(record.index).display());
+                let text =
+                    format!("it is mapped already, on {}", device_path(record.index).display());
                 Err(CliError::new(ErrorKind::Conflict, text))
             }
             _ => Ok(Mapped::of(&record, true)),
@@ -211,13 +230,15 @@ fn start_keeper(plan: &Plan) -> Result<Mapped, CliError> {
     // Said here and not in a log: the most frequent mistakes.
     KernelNbd::open().map_err(kernel_failed)?;
     plan.place.make_dir()?;
-    let mut arguments: Vec<OsString> = vec!["nbd".into(), "map".into(), volume.into(), "--foreground".into()];
+    let mut arguments: Vec<OsString> =
+        vec!["nbd".into(), "map".into(), volume.into(), "--foreground".into()];
     arguments.extend(plan.options.arguments().into_iter().map(OsString::from));
     arguments.extend([OsString::from("--socket-dir"), plan.place.dir().into()]);
     arguments.extend(plan.cluster.iter().cloned());
     let ready = child::start(&plan.place, &arguments, Session::Own, None)?;
     let ready = ready.ok_or_else(|| CliError::new(ErrorKind::Failure, "the keeper was stopped"))?;
-    serde_json::from_value(ready.line).map_err(|e| CliError::caused(ErrorKind::Failure, "read what the keeper says", e))
+    serde_json::from_value(ready.line)
+        .map_err(|e| CliError::caused(ErrorKind::Failure, "read what the keeper says", e))
 }
 
 /// Keeps a mapping in this process.
@@ -225,12 +246,15 @@ async fn keep(context: &Context, plan: Plan) -> Result<(), CliError> {
     detach_if_asked();
     let mut signals = StopSignals::listen()?;
     plan.place.make_dir()?;
-    let (stop, stopped) = UnixStream::pair().map_err(|e| CliError::caused(ErrorKind::Failure, "make a pair of sockets", e))?;
+    let (stop, stopped) = UnixStream::pair()
+        .map_err(|e| CliError::caused(ErrorKind::Failure, "make a pair of sockets", e))?;
     let out = context.out;
     let mut keeping = tokio::task::spawn_blocking(move || {
         keeper::keep(&plan, &stopped, |record| {
             let mapped = Mapped::of(record, false);
-            out.result(&mapped, |mapped| format!("ready: {} on {}", mapped.volume, mapped.device.display()))
+            out.result(&mapped, |mapped| {
+                format!("ready: {} on {}", mapped.volume, mapped.device.display())
+            })
         })
     });
     let ended = tokio::select! {

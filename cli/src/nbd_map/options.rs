@@ -27,8 +27,10 @@ pub(crate) struct MapOptions {
     /// Block size of the device, 512 or 4096; by default the volume's logical sector
     #[arg(long, value_name = "BYTES", value_parser = block_size)]
     pub block_size: Option<u64>,
-    /// The kernel sends a request again when it has no answer for so long; so long IO in flight waits when the server dies
-    // Far above what a slow cluster takes: what is sent again for nothing makes it slower still, up to a standstill.
+    /// The kernel sends a request again when it has no answer for so long; so long IO in flight
+    /// waits when the server dies
+    // Far above what a slow cluster takes: what is sent again for nothing makes it slower still, up
+    // to a standstill.
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub timeout: u64,
     /// Fail IO when there is no server for so long; by default it waits for ever
@@ -48,7 +50,8 @@ impl MapOptions {
     /// # Errors
     /// What clap says, in several lines.
     pub(crate) fn parse(words: impl Iterator<Item = String>) -> Result<Self, clap::Error> {
-        Alone::try_parse_from(std::iter::once("options".to_owned()).chain(words)).map(|alone| alone.options)
+        Alone::try_parse_from(std::iter::once("options".to_owned()).chain(words))
+            .map(|alone| alone.options)
     }
 
     /// The arguments that give these options again.
@@ -85,9 +88,13 @@ impl MapOptions {
 /// It is something else, said for people.
 pub(crate) fn device_index(text: &str) -> Result<u32, String> {
     let number = text.strip_prefix("/dev/").unwrap_or(text).strip_prefix("nbd");
-    let index = number.filter(|n| !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit())).and_then(|n| n.parse().ok());
+    let index = number
+        .filter(|n| !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit()))
+        .and_then(|n| n.parse().ok());
     // The kernel's limit: 2^20 minors, 16 of them a device at least.
-    index.filter(|index| *index < 1 << 16).ok_or_else(|| "write an NBD device, for example /dev/nbd0".to_owned())
+    index
+        .filter(|index| *index < 1 << 16)
+        .ok_or_else(|| "write an NBD device, for example /dev/nbd0".to_owned())
 }
 
 /// The path of a device.
@@ -114,7 +121,14 @@ mod tests {
 
     #[test]
     fn options_come_back_as_arguments() {
-        let all = ["--device=/dev/nbd7", "--connections=2", "--block-size=4096", "--timeout=30", "--dead-timeout=60", "--steal"];
+        let all = [
+            "--device=/dev/nbd7",
+            "--connections=2",
+            "--block-size=4096",
+            "--timeout=30",
+            "--dead-timeout=60",
+            "--steal",
+        ];
         let (none, one): (&[&str], &[&str]) = (&[], &["--read-only"]);
         for words in [none, one, &all] {
             let options = parse(words).expect("good");
@@ -125,9 +139,18 @@ mod tests {
 
     #[test]
     fn bad_options_are_refused() {
-        for bad in ["--device=sda", "--device=/dev/nbd", "--device=/dev/nbd99999999", "--device=nbd0p1", "--connections=0",
-            "--connections=65", "--block-size=1024", "--timeout=0", "--dead-timeout=0", "--colour"]
-        {
+        for bad in [
+            "--device=sda",
+            "--device=/dev/nbd",
+            "--device=/dev/nbd99999999",
+            "--device=nbd0p1",
+            "--connections=0",
+            "--connections=65",
+            "--block-size=1024",
+            "--timeout=0",
+            "--dead-timeout=0",
+            "--colour",
+        ] {
             assert!(parse(&[bad]).is_err(), "{bad}");
         }
         assert!(parse(&["--read-only", "--steal"]).is_err());

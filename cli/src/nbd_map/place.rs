@@ -6,14 +6,15 @@
 //! DIR/NAME.log          keeper and server        NAME: the volume's, and 16 digits of its SHA-256
 //! ```
 //!
-//! Invariants: a record is whole or absent; it is a hint about processes and devices, never a proof: whoever acts on it looks at the
-//! process or the device itself. The folder is for root alone: who opens a socket in it can write the volume.
+//! Invariants: a record is whole or absent; it is a hint about processes and devices, never a
+//! proof: whoever acts on it looks at the process or the device itself. The folder is for root
+//! alone: who opens a socket in it can write the volume.
 
 use crate::dev;
 use crate::error::{CliError, ErrorKind};
+use ogee_common::file_lock;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use ogee_common::file_lock;
 use std::fs::{DirBuilder, File, TryLockError};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -61,7 +62,11 @@ impl Place {
     pub(crate) fn of(dir: &Path, volume: &str) -> Self {
         let digest = Sha256::digest(volume.as_bytes());
         let hex: String = digest.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-        let readable: String = volume.chars().map(|c| if c == '/' { '-' } else { c }).take(READABLE_BYTES_MAX).collect();
+        let readable: String = volume
+            .chars()
+            .map(|c| if c == '/' { '-' } else { c })
+            .take(READABLE_BYTES_MAX)
+            .collect();
         // Another directory is the caller's; a server is started in this one.
         let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
         Self { dir, name: format!("{readable}.{hex}") }
@@ -104,7 +109,11 @@ impl Place {
     /// It cannot be opened.
     pub(crate) fn open_log(&self) -> Result<File, CliError> {
         let path = self.log();
-        let file = File::options().create(true).append(true).open(&path).map_err(|e| CliError::file("open", &path, e))?;
+        let file = File::options()
+            .create(true)
+            .append(true)
+            .open(&path)
+            .map_err(|e| CliError::file("open", &path, e))?;
         if file.metadata().is_ok_and(|log| log.len() > LOG_BYTES_MAX) {
             file.set_len(0).map_err(|e| CliError::file("shorten", &path, e))?;
         }
@@ -117,10 +126,16 @@ impl Place {
     /// There is another one ([`ErrorKind::Conflict`]), or the file system refuses.
     pub(crate) fn lock(&self) -> Result<File, CliError> {
         let path = self.file("lock");
-        let file = File::options().create(true).append(true).open(&path).map_err(|e| CliError::file("open", &path, e))?;
+        let file = File::options()
+            .create(true)
+            .append(true)
+            .open(&path)
+            .map_err(|e| CliError::file("open", &path, e))?;
         match file_lock::take(&file, file_lock::BRIEF) {
             Ok(()) => Ok(file),
-            Err(TryLockError::WouldBlock) => Err(CliError::new(ErrorKind::Conflict, "another process keeps this mapping")),
+            Err(TryLockError::WouldBlock) => {
+                Err(CliError::new(ErrorKind::Conflict, "another process keeps this mapping"))
+            }
             Err(TryLockError::Error(e)) => Err(CliError::file("lock", &path, e)),
         }
     }
@@ -137,7 +152,9 @@ impl Place {
     /// The file system refuses.
     pub(crate) fn save(&self, record: &Record) -> Result<(), CliError> {
         let text = serde_json::to_string(record);
-        let text = text.map_err(|e| CliError::caused(ErrorKind::Failure, "write the record of a mapping", e))?;
+        let text = text.map_err(|e| {
+            CliError::caused(ErrorKind::Failure, "write the record of a mapping", e)
+        })?;
         dev::replace(&self.file("json"), &text)
     }
 
@@ -163,8 +180,10 @@ pub(crate) fn records(dir: &Path) -> Result<Vec<Record>, CliError> {
         Err(e) => return Err(CliError::file("read", dir, e)),
     };
     let files = entries.filter_map(|entry| Some(entry.ok()?.path()));
-    let mut records: Vec<Record> =
-        files.filter(|path| path.extension().is_some_and(|e| e == "json")).filter_map(|path| read(&path)).collect();
+    let mut records: Vec<Record> = files
+        .filter(|path| path.extension().is_some_and(|e| e == "json"))
+        .filter_map(|path| read(&path))
+        .collect();
     records.sort_by(|a, b| (a.index, &a.volume).cmp(&(b.index, &b.volume)));
     Ok(records)
 }

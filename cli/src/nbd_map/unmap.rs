@@ -1,8 +1,9 @@
 //! `ogee nbd unmap`: flush, detach, end the server.
 //!
-//! Order: the device is opened exclusively, which fails while it is mounted and keeps it from being mounted; what the kernel has is
-//! flushed to the server; the keeper goes, so that it does not mend what is taken apart; the kernel lets the device go; the server answers
-//! what it has and gives the volume back. Every step may be repeated: a command that was killed is simply given again.
+//! Order: the device is opened exclusively, which fails while it is mounted and keeps it from being
+//! mounted; what the kernel has is flushed to the server; the keeper goes, so that it does not mend
+//! what is taken apart; the kernel lets the device go; the server answers what it has and gives the
+//! volume back. Every step may be repeated: a command that was killed is simply given again.
 
 use super::DirArgs;
 use super::child::{self, END_LIMIT};
@@ -50,7 +51,8 @@ struct Unmapped {
 /// Carries out `ogee nbd unmap`.
 ///
 /// # Errors
-/// Nothing of that name is mapped ([`ErrorKind::NotFound`]), it is in use ([`ErrorKind::Conflict`]), or it cannot be flushed.
+/// Nothing of that name is mapped ([`ErrorKind::NotFound`]), it is in use
+/// ([`ErrorKind::Conflict`]), or it cannot be flushed.
 pub(crate) async fn run(context: &Context, args: &UnmapArgs) -> Result<(), CliError> {
     let mapped = records(&args.dir.socket_dir)?;
     let Some(target) = &args.target else {
@@ -58,18 +60,29 @@ pub(crate) async fn run(context: &Context, args: &UnmapArgs) -> Result<(), CliEr
     };
     let name = target.strip_prefix('/').unwrap_or(target);
     let by_volume = mapped.iter().position(|record| record.volume == *name);
-    let by_device = || device_index(target).ok().and_then(|index| mapped.iter().position(|record| record.index == index));
+    let by_device = || {
+        device_index(target)
+            .ok()
+            .and_then(|index| mapped.iter().position(|record| record.index == index))
+    };
     let Some(found) = by_volume.or_else(by_device) else {
         let text = format!("{target}: not mapped by ogee; see: ogee nbd ls");
         return Err(CliError::new(ErrorKind::NotFound, text));
     };
-    let record = mapped.into_iter().nth(found).ok_or_else(|| CliError::new(ErrorKind::NotFound, "not mapped"))?;
+    let record = mapped
+        .into_iter()
+        .nth(found)
+        .ok_or_else(|| CliError::new(ErrorKind::NotFound, "not mapped"))?;
     let unmapped = unmap(args, record).await?;
     context.out.result(&unmapped, |one| format!("{} is unmapped", one.unmapped.display()))
 }
 
 /// All of them, the last device first; the first error counts after all were tried.
-async fn unmap_all(context: &Context, args: &UnmapArgs, mapped: Vec<Record>) -> Result<(), CliError> {
+async fn unmap_all(
+    context: &Context,
+    args: &UnmapArgs,
+    mapped: Vec<Record>,
+) -> Result<(), CliError> {
     let (mut unmapped, mut failed) = (vec![], None);
     for record in mapped.into_iter().rev() {
         match unmap(args, record).await {
@@ -81,7 +94,10 @@ async fn unmap_all(context: &Context, args: &UnmapArgs, mapped: Vec<Record>) -> 
     match failed {
         Some(error) => Err(error),
         None => context.out.result(&unmapped, |all| {
-            all.iter().map(|one| format!("{} is unmapped", one.unmapped.display())).collect::<Vec<_>>().join("\n")
+            all.iter()
+                .map(|one| format!("{} is unmapped", one.unmapped.display()))
+                .collect::<Vec<_>>()
+                .join("\n")
         }),
     }
 }
@@ -107,7 +123,9 @@ fn take_down(place: &Place, record: &Record, force: bool) -> Result<(), CliError
         keeper.end(END_LIMIT)?;
     }
     if is_ours {
-        KernelNbd::open().and_then(|mut kernel| kernel.disconnect(record.index)).map_err(kernel_failed)?;
+        KernelNbd::open()
+            .and_then(|mut kernel| kernel.disconnect(record.index))
+            .map_err(kernel_failed)?;
     }
     // The last close lets the kernel forget size and name.
     drop(held);
@@ -125,20 +143,30 @@ fn flushed(place: &Place, system: &System, record: &Record) -> Result<File, CliE
     while let Some(user) = system.user(record.index)? {
         looks += 1;
         if looks >= LOOKS || !user.starts_with("opened") {
-            return Err(CliError::new(ErrorKind::Conflict, format!("it is {user}")).with_advice(advice));
+            return Err(
+                CliError::new(ErrorKind::Conflict, format!("it is {user}")).with_advice(advice)
+            );
         }
         std::thread::sleep(LOOK_PAUSE);
     }
     if child::find_server(place).is_none() {
-        let text = format!("its server does not run; ogee nbd map {} starts it, --force loses what is not written", record.volume);
+        let text = format!(
+            "its server does not run; ogee nbd map {} starts it, --force loses what is not written",
+            record.volume
+        );
         return Err(CliError::new(ErrorKind::Conflict, text));
     }
     let path = device_path(record.index);
     let flags = i32::try_from(OFlags::EXCL.bits()).unwrap_or_default();
-    let device = File::options().read(true).custom_flags(flags).open(&path).map_err(|e| match e.kind() {
-        std::io::ErrorKind::ResourceBusy => CliError::new(ErrorKind::Conflict, "it is in use").with_advice(advice),
-        _ => CliError::file("open", &path, e),
+    let device =
+        File::options().read(true).custom_flags(flags).open(&path).map_err(|e| match e.kind() {
+            std::io::ErrorKind::ResourceBusy => {
+                CliError::new(ErrorKind::Conflict, "it is in use").with_advice(advice)
+            }
+            _ => CliError::file("open", &path, e),
+        })?;
+    device.sync_all().map_err(|e| {
+        CliError::file("flush", &path, e).with_advice("--force loses what is not written")
     })?;
-    device.sync_all().map_err(|e| CliError::file("flush", &path, e).with_advice("--force loses what is not written"))?;
     Ok(device)
 }

@@ -1,8 +1,9 @@
 //! Standard output: tables and sentences for people, JSON for programs, never both.
 //!
-//! Invariants: with `--json` every command prints exactly one JSON document on one line (listings print an array);
-//! without it nothing machine-readable is promised. A reader that went away (`ogee volume ls | head -1`) is not an
-//! error: the command has done its work, so it ends quietly. Progress goes to standard error and only to a terminal.
+//! Invariants: with `--json` every command prints exactly one JSON document on one line (listings
+//! print an array); without it nothing machine-readable is promised. A reader that went away
+//! (`ogee volume ls | head -1`) is not an error: the command has done its work, so it ends quietly.
+//! Progress goes to standard error and only to a terminal.
 
 mod progress;
 mod table;
@@ -39,16 +40,25 @@ impl Output {
     ///
     /// # Errors
     /// When standard output cannot be written, except when its reader went away.
-    pub(crate) fn result<T: Serialize>(self, value: &T, text: impl FnOnce(&T) -> String) -> Result<(), CliError> {
+    pub(crate) fn result<T: Serialize>(
+        self,
+        value: &T,
+        text: impl FnOnce(&T) -> String,
+    ) -> Result<(), CliError> {
         let line = if self.json { to_json(value)? } else { text(value) };
         print_line(&line)
     }
 
-    /// As [`Output::result`], of a command that writes data to standard output: the result goes to standard error.
+    /// As [`Output::result`], of a command that writes data to standard output: the result goes to
+    /// standard error.
     ///
     /// # Errors
     /// The value cannot be made JSON.
-    pub(crate) fn result_beside_data<T: Serialize>(self, value: &T, text: impl FnOnce(&T) -> String) -> Result<(), CliError> {
+    pub(crate) fn result_beside_data<T: Serialize>(
+        self,
+        value: &T,
+        text: impl FnOnce(&T) -> String,
+    ) -> Result<(), CliError> {
         let line = if self.json { to_json(value)? } else { text(value) };
         // Nobody reads standard error: the data and the exit code remain.
         let _ = writeln!(std::io::stderr(), "{line}");
@@ -73,7 +83,8 @@ impl Output {
 }
 
 fn to_json<T: Serialize>(value: &T) -> Result<String, CliError> {
-    serde_json::to_string(value).map_err(|e| CliError::caused(ErrorKind::Failure, "write the result as JSON", e))
+    serde_json::to_string(value)
+        .map_err(|e| CliError::caused(ErrorKind::Failure, "write the result as JSON", e))
 }
 
 /// One write and one flush, so that a program that reads a pipe gets the whole line at once.

@@ -3,7 +3,8 @@
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 use std::io::IsTerminal;
 
-/// A bar that counts bytes; invisible when standard error is no terminal or programs read the output. Clones share it.
+/// A bar that counts bytes; invisible when standard error is no terminal or programs read the
+/// output. Clones share it.
 #[derive(Debug, Clone)]
 pub(crate) struct Progress(ProgressBar);
 
@@ -17,7 +18,12 @@ impl Progress {
     /// A bar for `total_bytes`, named by a word such as `import`.
     #[must_use]
     pub(crate) fn new(name: &'static str, total_bytes: u64, quiet: bool) -> Self {
-        Self::with_template(name, total_bytes, quiet, "{msg} [{bar:32}] {bytes}/{total_bytes} {binary_bytes_per_sec} ETA {eta}")
+        Self::with_template(
+            name,
+            total_bytes,
+            quiet,
+            "{msg} [{bar:32}] {bytes}/{total_bytes} {binary_bytes_per_sec} ETA {eta}",
+        )
     }
 
     /// A count of bytes whose number nobody knows.
@@ -28,7 +34,8 @@ impl Progress {
 
     fn with_template(name: &'static str, total: u64, quiet: bool, template: &str) -> Self {
         let visible = !quiet && std::io::stderr().is_terminal();
-        let target = if visible { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
+        let target =
+            if visible { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
         let bar = ProgressBar::with_draw_target(Some(total), target);
         // An error that drops the bar is printed on an empty line.
         let bar = bar.with_finish(ProgressFinish::AndClear);

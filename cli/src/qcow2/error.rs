@@ -1,4 +1,5 @@
-//! What can be wrong with a qcow2 image. Each message says what was found, and what a person can do about it.
+//! What can be wrong with a qcow2 image. Each message says what was found, and what a person can do
+//! about it.
 
 /// Why an image was refused or could not be read.
 #[derive(Debug, thiserror::Error)]
@@ -9,7 +10,8 @@ pub enum Qcow2Error {
     /// A version other than 2 and 3.
     #[error("qcow2 version {0} is not understood (2 and 3 are)")]
     Version(u32),
-    /// The image needs another file below it. Who made the image chose which, so flattening it is no safe advice.
+    /// The image needs another file below it. Who made the image chose which, so flattening it is
+    /// no safe advice.
     #[error("the image wants the content of another file of this host, its backing file {name:?}")]
     BackingFile {
         /// The name as written in the image, shortened.
@@ -22,7 +24,9 @@ pub enum Qcow2Error {
     #[error("the image is encrypted (method {0}); decrypt it first with qemu-img convert")]
     Encrypted(u32),
     /// A feature that must be understood and is not.
-    #[error("the image uses {0}, which is not supported; convert it first: qemu-img convert -O qcow2 IMAGE PLAIN.qcow2")]
+    #[error(
+        "the image uses {0}, which is not supported; convert it first: qemu-img convert -O qcow2 IMAGE PLAIN.qcow2"
+    )]
     Unsupported(Feature),
     /// A field of the header or an entry of a table is outside its range.
     #[error("{field} is {value:#x}, which is out of range: the image is damaged")]
@@ -33,7 +37,9 @@ pub enum Qcow2Error {
         value: u64,
     },
     /// Something lies beyond the end of the file.
-    #[error("{what} at byte {offset} lies beyond the end of the file ({file_bytes} bytes): the image is cut short")]
+    #[error(
+        "{what} at byte {offset} lies beyond the end of the file ({file_bytes} bytes): the image is cut short"
+    )]
     Truncated {
         /// What was to be read.
         what: &'static str,

@@ -77,7 +77,12 @@ impl Header {
             return Err(Qcow2Error::Encrypted(crypt));
         }
         let cluster_bits = word(bytes, 20)?;
-        in_range("cluster_bits", u64::from(cluster_bits), CLUSTER_BITS_MIN.into(), CLUSTER_BITS_MAX.into())?;
+        in_range(
+            "cluster_bits",
+            u64::from(cluster_bits),
+            CLUSTER_BITS_MIN.into(),
+            CLUSTER_BITS_MAX.into(),
+        )?;
         let virtual_bytes = long(bytes, 24)?;
         in_range("size", virtual_bytes, 0, VOLUME_BYTES_MAX)?;
         let mut header = Self {
@@ -92,8 +97,13 @@ impl Header {
         header.l1_entries = virtual_bytes.div_ceil(header.l2_covers_bytes());
         let present = u64::from(word(bytes, 36)?);
         in_range("l1_size", present, header.l1_entries, L1_BYTES_MAX / 8)?;
-        if header.l1_entries > 0 && (header.l1_offset == 0 || !header.l1_offset.is_multiple_of(header.cluster_bytes())) {
-            return Err(Qcow2Error::OutOfRange { field: "l1_table_offset", value: header.l1_offset });
+        if header.l1_entries > 0
+            && (header.l1_offset == 0 || !header.l1_offset.is_multiple_of(header.cluster_bytes()))
+        {
+            return Err(Qcow2Error::OutOfRange {
+                field: "l1_table_offset",
+                value: header.l1_offset,
+            });
         }
         Ok(header)
     }
@@ -133,14 +143,17 @@ fn in_range(field: &'static str, value: u64, min: u64, max: u64) -> Result<(), Q
     if (min..=max).contains(&value) { Ok(()) } else { Err(Qcow2Error::OutOfRange { field, value }) }
 }
 
-/// Refuses what a version 3 image needs and this reader does not have. A dirty image only has stale refcounts, which
-/// are not read here; a corrupt one may point anywhere, so it is refused.
+/// Refuses what a version 3 image needs and this reader does not have. A dirty image only has stale
+/// refcounts, which are not read here; a corrupt one may point anywhere, so it is refused.
 fn check_features(bytes: &[u8]) -> Result<(), Qcow2Error> {
     let header_bytes = u64::from(word(bytes, 100)?);
     in_range("header_length", header_bytes, V3_BYTES as u64, 1 << CLUSTER_BITS_MAX)?;
     let bits = long(bytes, V2_BYTES)?;
     if bits & INCOMPATIBLE_CORRUPT != 0 {
-        return Err(Qcow2Error::OutOfRange { field: "the corrupt bit of the header (try qemu-img check -r all)", value: 1 });
+        return Err(Qcow2Error::OutOfRange {
+            field: "the corrupt bit of the header (try qemu-img check -r all)",
+            value: 1,
+        });
     }
     if bits & INCOMPATIBLE_EXTENDED_L2 != 0 {
         return Err(Qcow2Error::Unsupported(Feature::ExtendedL2));

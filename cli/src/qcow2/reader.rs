@@ -1,4 +1,5 @@
-//! Reads the disk in a qcow2 image. All IO is positional and blocking, so that several threads may read at once.
+//! Reads the disk in a qcow2 image. All IO is positional and blocking, so that several threads may
+//! read at once.
 
 use super::error::Qcow2Error;
 use super::header::Header;
@@ -10,7 +11,8 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Bytes of the file that the header may need: the fixed fields and a backing file's name in the usual place.
+/// Bytes of the file that the header may need: the fixed fields and a backing file's name in the
+/// usual place.
 const HEADER_READ_BYTES: u64 = 4096;
 /// Bits 1 to 8 of a standard L2 entry: reserved.
 const RESERVED_L2: u64 = 0x1fe;
@@ -46,12 +48,16 @@ impl Reader {
     /// # Errors
     /// [`Qcow2Error`] when the image is damaged, unsupported or unreadable.
     pub fn open(file: File) -> Result<Self, Qcow2Error> {
-        let io = |source| Qcow2Error::Io { verb: "read", what: "the file's length", offset: 0, source };
+        let io =
+            |source| Qcow2Error::Io { verb: "read", what: "the file's length", offset: 0, source };
         let file_bytes = file.metadata().map_err(io)?.len();
-        let head = read_exact(&file, file_bytes, "the header", 0, HEADER_READ_BYTES.min(file_bytes))?;
+        let head =
+            read_exact(&file, file_bytes, "the header", 0, HEADER_READ_BYTES.min(file_bytes))?;
         let header = Header::parse(&head)?;
-        // l1_entries is at most 4 Mi, and the bytes must be in the file before room is made for them.
-        let bytes = read_exact(&file, file_bytes, "the L1 table", header.l1_offset, header.l1_entries * 8)?;
+        // l1_entries is at most 4 Mi, and the bytes must be in the file before room is made for
+        // them.
+        let bytes =
+            read_exact(&file, file_bytes, "the L1 table", header.l1_offset, header.l1_entries * 8)?;
         let l1 = entries(&bytes).collect();
         Ok(Self { file, file_bytes, header, l1, l2: Mutex::default() })
     }
@@ -68,7 +74,8 @@ impl Reader {
         self.header.virtual_bytes
     }
 
-    /// The names of the image's internal snapshots, at most 16. They are other states of the disk, and not read here.
+    /// The names of the image's internal snapshots, at most 16. They are other states of the disk,
+    /// and not read here.
     ///
     /// # Errors
     /// [`Qcow2Error`] when their table is damaged or unreadable.
@@ -77,7 +84,8 @@ impl Reader {
         let mut at = self.header.snapshots_offset;
         let mut names = vec![];
         for _ in 0..self.header.snapshots.min(SNAPSHOTS_NAMED_MAX) {
-            // Bytes 12 and 14: lengths of the id and of the name; byte 36: of the extra data before them.
+            // Bytes 12 and 14: lengths of the id and of the name; byte 36: of the extra data before
+            // them.
             let entry = read(at, SNAPSHOT_BYTES)?;
             let lengths = u64::from(be32(&entry, 12).unwrap_or(0));
             let (id_len, name_len) = (lengths >> 16, lengths & 0xffff);
@@ -89,8 +97,8 @@ impl Reader {
         Ok(names)
     }
 
-    /// The first range at or after byte `from` of the disk that may hold data, at most `max_bytes` long; `None` when
-    /// only zeros follow.
+    /// The first range at or after byte `from` of the disk that may hold data, at most `max_bytes`
+    /// long; `None` when only zeros follow.
     ///
     /// # Errors
     /// [`Qcow2Error`] when a table is damaged or unreadable.
@@ -124,7 +132,10 @@ impl Reader {
     pub fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Qcow2Error> {
         let end = offset.checked_add(buffer.len() as u64);
         if end.is_none_or(|end| end > self.virtual_bytes()) {
-            return Err(Qcow2Error::OutOfRange { field: "the end of the read", value: end.unwrap_or(u64::MAX) });
+            return Err(Qcow2Error::OutOfRange {
+                field: "the end of the read",
+                value: end.unwrap_or(u64::MAX),
+            });
         }
         let cluster_bytes = self.header.cluster_bytes();
         let (mut at, mut rest) = (offset, buffer);
@@ -180,8 +191,8 @@ impl Reader {
         Ok(if zero || host == 0 { Mapping::Zeros } else { Mapping::Plain(host) })
     }
 
-    /// "Compressed Clusters Descriptor": with x = 62 - (cluster_bits - 8), bits 0 to x-1 are the host offset and bits
-    /// x to 61 the number of further 512-byte sectors.
+    /// "Compressed Clusters Descriptor": with x = 62 - (cluster_bits - 8), bits 0 to x-1 are the
+    /// host offset and bits x to 61 the number of further 512-byte sectors.
     fn compressed(&self, entry: u64) -> Mapping {
         let x = 62 - (self.header.cluster_bits - 8);
         let host = entry & ((1 << x) - 1);
@@ -193,7 +204,13 @@ impl Reader {
         if let Some(table) = self.l2.lock().unwrap_or_else(PoisonError::into_inner).get(offset) {
             return Ok(table);
         }
-        let bytes = read_exact(&self.file, self.file_bytes, "an L2 table", offset, self.header.cluster_bytes())?;
+        let bytes = read_exact(
+            &self.file,
+            self.file_bytes,
+            "an L2 table",
+            offset,
+            self.header.cluster_bytes(),
+        )?;
         let table: Arc<[u64]> = entries(&bytes).collect();
         self.l2.lock().unwrap_or_else(PoisonError::into_inner).put(offset, Arc::clone(&table));
         Ok(table)
@@ -225,14 +242,25 @@ impl Reader {
 }
 
 /// Reads `len` bytes at `offset`; makes room for them only when the file has them.
-fn read_exact(file: &File, file_bytes: u64, what: &'static str, offset: u64, len: u64) -> Result<Vec<u8>, Qcow2Error> {
+fn read_exact(
+    file: &File,
+    file_bytes: u64,
+    what: &'static str,
+    offset: u64,
+    len: u64,
+) -> Result<Vec<u8>, Qcow2Error> {
     let short = Qcow2Error::Truncated { what, offset, file_bytes };
     if offset.checked_add(len).is_none_or(|end| end > file_bytes) {
         return Err(short);
     }
     let Ok(len) = usize::try_from(len) else { return Err(short) };
     let mut bytes = vec![0; len];
-    file.read_exact_at(&mut bytes, offset).map_err(|source| Qcow2Error::Io { verb: "read", what, offset, source })?;
+    file.read_exact_at(&mut bytes, offset).map_err(|source| Qcow2Error::Io {
+        verb: "read",
+        what,
+        offset,
+        source,
+    })?;
     Ok(bytes)
 }
 

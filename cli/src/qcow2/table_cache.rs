@@ -1,5 +1,5 @@
-//! A few L2 tables in memory, the least recently used one dropped first. Import reads an image front to back, so a
-//! table is used many times in a row and then never again.
+//! A few L2 tables in memory, the least recently used one dropped first. Import reads an image
+//! front to back, so a table is used many times in a row and then never again.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

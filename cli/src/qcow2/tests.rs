@@ -1,5 +1,5 @@
-//! The reader against images that `qemu-img` and `qemu-io` made, the writer against `qemu-img check`, both against each
-//! other, and the reader against garbage.
+//! The reader against images that `qemu-img` and `qemu-io` made, the writer against
+//! `qemu-img check`, both against each other, and the reader against garbage.
 
 use super::error::Feature;
 use super::*;
@@ -20,7 +20,9 @@ fn noise(len: usize, seed: u64) -> Vec<u8> {
     let mut state = seed | 1;
     (0..len)
         .map(|_| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             (state >> 56) as u8
         })
         .collect()
@@ -45,7 +47,10 @@ fn read_all(reader: &Reader) -> Vec<u8> {
     let mut at = 0;
     while let Some(range) = reader.next_data(at, 999_936).expect("tables can be read") {
         assert!(range.start >= at && range.end > range.start, "{range:?} after {at}");
-        let (start, end) = (usize::try_from(range.start).expect("fits"), usize::try_from(range.end).expect("fits"));
+        let (start, end) = (
+            usize::try_from(range.start).expect("fits"),
+            usize::try_from(range.end).expect("fits"),
+        );
         for piece_start in (start..end).step_by(77_777) {
             let piece = piece_start..(piece_start + 77_777).min(end);
             reader.read_at(piece.start as u64, &mut bytes[piece]).expect("data can be read");
@@ -88,7 +93,10 @@ fn images_of_qemu_img_read_as_the_disk_they_were_made_from() {
             let dir = tempfile::tempdir_in("/var/tmp").expect("a folder");
             let reader = open(&convert(dir.path(), &expected, options)).expect("a good image");
             assert_eq!(reader.virtual_bytes(), size as u64);
-            assert!(read_all(&reader) == expected, "content differs with {options:?} and {size} bytes");
+            assert!(
+                read_all(&reader) == expected,
+                "content differs with {options:?} and {size} bytes"
+            );
         }
     }
 }
@@ -99,7 +107,10 @@ fn unallocated_clusters_are_not_offered() {
     let reader = open(&convert(dir.path(), &disk(64 << 20), &[])).expect("a good image");
     let first = reader.next_data(0, u64::MAX).expect("read").expect("data");
     assert_eq!(first, 0..5 * 65_536, "300,000 bytes of noise are five clusters");
-    assert_eq!(reader.next_data(2 << 20, u64::MAX).expect("read"), Some((64 << 20) - 65_536..64 << 20));
+    assert_eq!(
+        reader.next_data(2 << 20, u64::MAX).expect("read"),
+        Some((64 << 20) - 65_536..64 << 20)
+    );
     assert_eq!(reader.next_data(64 << 20, u64::MAX).expect("read"), None);
     // A sparse image of a huge disk is walked without reading what is not there.
     let huge = dir.path().join("huge.qcow2");
@@ -135,7 +146,12 @@ fn what_is_not_supported_is_refused_by_name() {
     let base = base.to_str().expect("UTF-8");
     let error = made("child", &["-b", base, "-F", "qcow2"]);
     assert!(matches!(&error, Qcow2Error::BackingFile { name } if name == base), "{error}");
-    let encrypted = ["--object", "secret,id=s,data=x", "-o", "encrypt.format=luks,encrypt.key-secret=s,encrypt.iter-time=10"];
+    let encrypted = [
+        "--object",
+        "secret,id=s,data=x",
+        "-o",
+        "encrypt.format=luks,encrypt.key-secret=s,encrypt.iter-time=10",
+    ];
     assert!(matches!(made("luks", &encrypted), Qcow2Error::Encrypted(2)));
     let unsupported = |e| match e {
         Qcow2Error::Unsupported(feature) => feature,
@@ -143,7 +159,10 @@ fn what_is_not_supported_is_refused_by_name() {
     };
     let data_file = format!("data_file={}", dir.path().join("data").display());
     let external = made("external", &["-o", &data_file, "-o", "extended_l2=on"]);
-    assert!(matches!(external, Qcow2Error::DataFile), "also when it has other features: {external}");
+    assert!(
+        matches!(external, Qcow2Error::DataFile),
+        "also when it has other features: {external}"
+    );
     assert_eq!(unsupported(made("subclusters", &["-o", "extended_l2=on"])), Feature::ExtendedL2);
     assert_eq!(unsupported(made("zstd", &["-o", "compression_type=zstd"])), Feature::Zstd);
 }
@@ -157,7 +176,10 @@ fn internal_snapshots_are_named() {
     for name in ["before the upgrade", "b"] {
         run("qemu-img", &["snapshot", "-c", name, path]);
     }
-    assert_eq!(open(&image).and_then(|r| r.snapshot_names()).expect("read"), ["before the upgrade", "b"]);
+    assert_eq!(
+        open(&image).and_then(|r| r.snapshot_names()).expect("read"),
+        ["before the upgrade", "b"]
+    );
 }
 
 #[test]
@@ -199,8 +221,15 @@ fn golden_header() {
     ];
     assert_eq!(&bytes[..112], &golden);
     assert_eq!(bytes.len(), 4 << 16, "header, L1 table, refcount table, refcount block");
-    let expected =
-        Header { version: 3, cluster_bits: 16, virtual_bytes: 1 << 30, l1_offset: 1 << 16, l1_entries: 2, snapshots: 0, snapshots_offset: 0 };
+    let expected = Header {
+        version: 3,
+        cluster_bits: 16,
+        virtual_bytes: 1 << 30,
+        l1_offset: 1 << 16,
+        l1_entries: 2,
+        snapshots: 0,
+        snapshots_offset: 0,
+    };
     assert_eq!(Header::parse(&bytes).expect("a good header"), expected);
     run("qemu-img", &["check", "-f", "qcow2", file.path().to_str().expect("UTF-8")]);
 }
@@ -208,12 +237,16 @@ fn golden_header() {
 #[test]
 fn written_images_pass_check_and_compare() {
     let dir = tempfile::tempdir_in("/var/tmp").expect("a folder");
-    // Data on both sides of the bound between two L2 tables (512 MiB), a gap of a whole table, and a ragged end.
+    // Data on both sides of the bound between two L2 tables (512 MiB), a gap of a whole table, and
+    // a ragged end.
     let size: u64 = (2 << 30) + 12_288;
     let pieces: Vec<(u64, Vec<u8>)> = vec![
         (0, noise(1 << 20, 1)),
         ((512 << 20) - (1 << 20), noise(2 << 20, 2)),
-        (1700 << 20, [vec![0; 65_536], noise(65_536, 3), vec![0; 131_072], noise(65_536, 4)].concat()),
+        (
+            1700 << 20,
+            [vec![0; 65_536], noise(65_536, 3), vec![0; 131_072], noise(65_536, 4)].concat(),
+        ),
         (2 << 30, noise(12_288, 5)),
     ];
     let (raw, image) = (dir.path().join("a.raw"), dir.path().join("a.qcow2"));
@@ -247,7 +280,9 @@ fn exercise(bytes: &[u8]) {
     for _ in 0..20 {
         match reader.next_data(at, 1 << 20) {
             Ok(Some(range)) => {
-                let len = usize::try_from(range.end - range.start).expect("bounded by 1 MiB").min(1 << 20);
+                let len = usize::try_from(range.end - range.start)
+                    .expect("bounded by 1 MiB")
+                    .min(1 << 20);
                 // An error is a fine answer.
                 let _ = reader.read_at(range.start, &mut vec![0; len]);
                 at = range.end;

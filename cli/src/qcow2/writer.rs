@@ -1,12 +1,13 @@
 //! Writes a qcow2 image (version 3, 64 KiB clusters, 16-bit refcounts) in one pass, front to back.
 //!
-//! Data clusters and L2 tables are appended in the order in which the data comes; the L1 table, the refcounts and at
-//! last the header follow in [`Writer::finish`], so an image that was not finished has no magic and is never taken for
-//! a good one. Memory: one L2 table and the L1 table (1 MiB for the largest volume). Clusters of zeros are left out.
+//! Data clusters and L2 tables are appended in the order in which the data comes; the L1 table, the
+//! refcounts and at last the header follow in [`Writer::finish`], so an image that was not finished
+//! has no magic and is never taken for a good one. Memory: one L2 table and the L1 table (1 MiB for
+//! the largest volume). Clusters of zeros are left out.
 
+use super::FLAG_COPIED;
 use super::error::Qcow2Error;
 use super::header::{MAGIC, V3_BYTES};
-use super::FLAG_COPIED;
 use crate::sparse::{is_zero, nonzero_runs};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -41,17 +42,26 @@ impl Writer {
     pub fn new(file: File, virtual_bytes: u64) -> Self {
         let l1_entries = virtual_bytes.div_ceil(CLUSTER * ENTRIES);
         let l1 = vec![0; usize::try_from(l1_entries).unwrap_or(usize::MAX)];
-        Self { file, virtual_bytes, l1, l2: vec![0; CLUSTER_LEN], l2_index: 0, next_cluster: 1, position: 0 }
+        Self {
+            file,
+            virtual_bytes,
+            l1,
+            l2: vec![0; CLUSTER_LEN],
+            l2_index: 0,
+            next_cluster: 1,
+            position: 0,
+        }
     }
 
-    /// Adds data at byte `offset` of the disk. Data comes in ascending order, starts at a multiple of 64 KiB and ends
-    /// at one or at the end of the disk.
+    /// Adds data at byte `offset` of the disk. Data comes in ascending order, starts at a multiple
+    /// of 64 KiB and ends at one or at the end of the disk.
     ///
     /// # Errors
     /// [`Qcow2Error::OutOfRange`] when the order or the bounds are not kept, [`Qcow2Error::Io`].
     pub fn put(&mut self, offset: u64, data: &[u8]) -> Result<(), Qcow2Error> {
         let end = offset.saturating_add(data.len() as u64);
-        let bounded = end <= self.virtual_bytes && (end.is_multiple_of(CLUSTER) || end == self.virtual_bytes);
+        let bounded =
+            end <= self.virtual_bytes && (end.is_multiple_of(CLUSTER) || end == self.virtual_bytes);
         if !bounded || !offset.is_multiple_of(CLUSTER) || offset < self.position {
             return Err(Qcow2Error::OutOfRange { field: "the offset of new data", value: offset });
         }
@@ -78,14 +88,16 @@ impl Writer {
         let (blocks, table_clusters) = refcount_sizes(self.next_cluster);
         let total = self.next_cluster + table_clusters + blocks;
         let first_block = self.next_cluster + table_clusters;
-        let table: Vec<u8> = (0..blocks).flat_map(|i| ((first_block + i) * CLUSTER).to_be_bytes()).collect();
+        let table: Vec<u8> =
+            (0..blocks).flat_map(|i| ((first_block + i) * CLUSTER).to_be_bytes()).collect();
         let table_at = self.append("the refcount table", &table)?;
         for block in 0..blocks {
             let used = (total - block * REFCOUNTS_PER_BLOCK).min(REFCOUNTS_PER_BLOCK);
             let bytes: Vec<u8> = (0..used).flat_map(|_| 1u16.to_be_bytes()).collect();
             self.append("a refcount block", &bytes)?;
         }
-        let io = |source| Qcow2Error::Io { verb: "write", what: "the file's length", offset: 0, source };
+        let io =
+            |source| Qcow2Error::Io { verb: "write", what: "the file's length", offset: 0, source };
         self.file.set_len(total * CLUSTER).map_err(io)?;
         let header = self.header(l1_at, table_at, table_clusters);
         self.write("the header", 0, &header)?;
@@ -104,7 +116,8 @@ impl Writer {
             let host = self.append("data", &data[run])?;
             for i in 0..clusters {
                 let slot = usize::try_from((at / CLUSTER + i) % ENTRIES * 8).unwrap_or(usize::MAX);
-                self.l2[slot..slot + 8].copy_from_slice(&((host + i * CLUSTER) | FLAG_COPIED).to_be_bytes());
+                self.l2[slot..slot + 8]
+                    .copy_from_slice(&((host + i * CLUSTER) | FLAG_COPIED).to_be_bytes());
             }
         }
         Ok(())
@@ -162,12 +175,16 @@ const fn until_next_l2(offset: u64) -> u64 {
     CLUSTER * ENTRIES - offset % (CLUSTER * ENTRIES)
 }
 
-/// Refcount blocks and clusters of the refcount table for a file of `clusters` clusters and these themselves.
+/// Refcount blocks and clusters of the refcount table for a file of `clusters` clusters and these
+/// themselves.
 fn refcount_sizes(clusters: u64) -> (u64, u64) {
     let (mut blocks, mut table) = (0, 0);
     loop {
         let total = clusters + blocks + table;
-        let next = (total.div_ceil(REFCOUNTS_PER_BLOCK), total.div_ceil(REFCOUNTS_PER_BLOCK).div_ceil(ENTRIES));
+        let next = (
+            total.div_ceil(REFCOUNTS_PER_BLOCK),
+            total.div_ceil(REFCOUNTS_PER_BLOCK).div_ceil(ENTRIES),
+        );
         if next == (blocks, table) {
             return next;
         }

@@ -190,7 +190,10 @@ fn owner(root: &Path) -> Result<(u32, u32), CliError> {
 
 /// Makes a folder of a daemon, and those above it that are missing. One that is there stays.
 fn make_folder(
-    root: &Path, folder: &Path, mode: u32, (user, group): (u32, u32),
+    root: &Path,
+    folder: &Path,
+    mode: u32,
+    (user, group): (u32, u32),
 ) -> Result<(), CliError> {
     let path = within(root, folder);
     if path.is_dir() {

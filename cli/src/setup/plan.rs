@@ -167,7 +167,8 @@ fn chunkserver_path(name: &str) -> String {
 
 /// The MDS's file if it is new or changes, and the addresses of all MDS nodes, this host's first.
 fn mds_file(
-    request: &Request, present: Option<&str>,
+    request: &Request,
+    present: Option<&str>,
 ) -> Result<(Option<String>, Vec<SocketAddr>), CliError> {
     let own = SocketAddr::new(request.address, MDS_PORT);
     let joined = request.join.iter().map(|ip| SocketAddr::new(*ip, MDS_PORT));
@@ -306,7 +307,10 @@ fn client_file(nodes: &[SocketAddr], present: Option<&str>) -> Result<Option<Str
 
 /// The file of a chunkserver that is there, if its list of MDS nodes grows.
 fn with_mds(
-    file: &str, present: &str, config: &ChunkserverConfig, nodes: &[SocketAddr],
+    file: &str,
+    present: &str,
+    config: &ChunkserverConfig,
+    nodes: &[SocketAddr],
 ) -> Result<Option<String>, CliError> {
     let all = adding(&config.mds, nodes.iter().copied());
     if all == config.mds {
@@ -320,7 +324,8 @@ fn with_mds(
 
 /// The disks that have no file yet.
 fn new_disks(
-    request: &Request, known: &BTreeMap<String, ChunkserverConfig>,
+    request: &Request,
+    known: &BTreeMap<String, ChunkserverConfig>,
 ) -> Result<Vec<Disk>, CliError> {
     if request.disks.is_empty() {
         let folders = if request.one_host { REPLICAS } else { 1 };
@@ -337,9 +342,8 @@ fn new_disks(
         }
         if known.contains_key(&disk.name) || new.iter().any(|other| other.name == disk.name) {
             let (name, dir) = (&disk.name, disk.data_dir.display());
-            let text = format!(
-                "{dir}: another disk is called {name}; mount this one under another name"
-            );
+            let text =
+                format!("{dir}: another disk is called {name}; mount this one under another name");
             return Err(CliError::new(ErrorKind::Conflict, text));
         }
         new.push(disk.clone());
@@ -348,7 +352,9 @@ fn new_disks(
 }
 
 fn chunkserver_file(
-    request: &Request, disk: &Disk, known: &BTreeMap<String, ChunkserverConfig>,
+    request: &Request,
+    disk: &Disk,
+    known: &BTreeMap<String, ChunkserverConfig>,
     nodes: &[SocketAddr],
 ) -> Result<String, CliError> {
     let zone = zone(request, disk, known)?;
@@ -367,7 +373,9 @@ fn chunkserver_file(
 
 /// All disks of a host fail together, unless the host is the whole cluster.
 fn zone(
-    request: &Request, disk: &Disk, known: &BTreeMap<String, ChunkserverConfig>,
+    request: &Request,
+    disk: &Disk,
+    known: &BTreeMap<String, ChunkserverConfig>,
 ) -> Result<String, CliError> {
     if request.one_host {
         return Ok(format!("{}-{}", request.host, disk.name));

@@ -1,11 +1,10 @@
 //! `ogee vhost-blk attach`, `detach`, `ls`, `stats`: one request to a daemon's control socket each.
 //!
-//! Invariants: paths go to the daemon absolute, because it has a working directory of its own; an answer takes at most
-//! [`VHOST_CONTROL_REPLY_BYTES_MAX`] bytes and [`VHOST_CONTROL_REPLY_LIMIT`] of time. A command that gives up has not undone
-//! anything: the daemon goes on with what it was asked.
+//! Invariants: paths go to the daemon absolute, because it has a working directory of its own; an
+//! answer takes at most [`VHOST_CONTROL_REPLY_BYTES_MAX`] bytes and [`VHOST_CONTROL_REPLY_LIMIT`]
+//! of time. A command that gives up has not undone anything: the daemon goes on with what it was
+//! asked.
 
-use ogee_host::vhost::protocol::{Attach, Detach, Figures, KindFigures, Listed, Reply, Request, Which, parse_reply, request_line};
-use ogee_host::vhost::spec::Spec;
 use super::{AttachArgs, ControlArgs, DetachArgs};
 use crate::connect::Context;
 use crate::error::{CliError, ErrorKind};
@@ -13,6 +12,10 @@ use crate::output::{Table, date};
 use ogee_common::limits::{VHOST_CONTROL_REPLY_BYTES_MAX, VHOST_CONTROL_REPLY_LIMIT};
 use ogee_common::name::VolumeRef;
 use ogee_common::size::ByteLen;
+use ogee_host::vhost::protocol::{
+    Attach, Detach, Figures, KindFigures, Listed, Reply, Request, Which, parse_reply, request_line,
+};
+use ogee_host::vhost::spec::Spec;
 use serde::Serialize;
 use std::io::{self, ErrorKind as IoKind};
 use std::path::{Path, PathBuf};
@@ -56,11 +59,20 @@ pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<(), Cl
         socket_mode: args.socket_mode,
         socket_group: args.socket_group,
     };
-    let attached = Attached { attached: true, volume: &spec.volume, socket: &spec.socket, read_only: spec.read_only, queues: spec.queues };
+    let attached = Attached {
+        attached: true,
+        volume: &spec.volume,
+        socket: &spec.socket,
+        read_only: spec.read_only,
+        queues: spec.queues,
+    };
     let doing = format!("attach {}", spec.volume);
-    let request = Request::Attach(Attach { spec: spec.clone(), steal: args.steal, guest: args.guest });
+    let request =
+        Request::Attach(Attach { spec: spec.clone(), steal: args.steal, guest: args.guest });
     expect_done(ask(&args.control.control, request).await).map_err(|e| e.within(doing))?;
-    context.out.result(&attached, |it| format!("attached: {} on {}", it.volume, it.socket.display()))
+    context
+        .out
+        .result(&attached, |it| format!("attached: {} on {}", it.volume, it.socket.display()))
 }
 
 /// Carries out `ogee vhost-blk detach`.
@@ -71,7 +83,9 @@ pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<(), Cl
     let (what, of) = match (&args.volume, &args.socket) {
         (Some(volume), _) => (volume.to_string(), Which::Volume(volume.to_string())),
         (None, Some(socket)) => (socket.display().to_string(), Which::Socket(absolute(socket)?)),
-        (None, None) => return Err(CliError::new(ErrorKind::Usage, "name a volume, or give --socket")),
+        (None, None) => {
+            return Err(CliError::new(ErrorKind::Usage, "name a volume, or give --socket"));
+        }
     };
     let request = Request::Detach(Detach { of, force: args.force, guest: None });
     let doing = format!("detach {what}");
@@ -128,8 +142,12 @@ pub(super) async fn ask(control: &Path, request: Request) -> Result<Reply, CliEr
     let line = request_line(request)?;
     let failed = |e: io::Error| {
         let (kind, hint) = match e.kind() {
-            IoKind::NotFound => (ErrorKind::NotFound, " (is it running? see: ogee vhost-blk serve --help)"),
-            IoKind::ConnectionRefused => (ErrorKind::Unavailable, " (nobody listens there any more)"),
+            IoKind::NotFound => {
+                (ErrorKind::NotFound, " (is it running? see: ogee vhost-blk serve --help)")
+            }
+            IoKind::ConnectionRefused => {
+                (ErrorKind::Unavailable, " (nobody listens there any more)")
+            }
             _ => (ErrorKind::Failure, ""),
         };
         CliError::caused(kind, format!("ask the daemon at {}{hint}", control.display()), e)
@@ -152,7 +170,10 @@ pub(super) async fn ask(control: &Path, request: Request) -> Result<Reply, CliEr
         Ok(answer) => parse_reply(&answer.map_err(failed)?),
         Err(_) => {
             let limit = VHOST_CONTROL_REPLY_LIMIT.as_secs();
-            let text = format!("the daemon at {} has not answered within {limit} s; it goes on with it", control.display());
+            let text = format!(
+                "the daemon at {} has not answered within {limit} s; it goes on with it",
+                control.display()
+            );
             Err(CliError::new(ErrorKind::Unavailable, text))
         }
     }
@@ -163,9 +184,20 @@ fn yes_no(is: bool) -> String {
 }
 
 fn list_table(volumes: &[Listed]) -> String {
-    let mut table = Table::new(&["VOLUME", "SIZE", "MODE", "STATE", "CONNECTED", "QUEUES", "SINCE", "SOCKET", "REASON"]);
+    let mut table = Table::new(&[
+        "VOLUME",
+        "SIZE",
+        "MODE",
+        "STATE",
+        "CONNECTED",
+        "QUEUES",
+        "SINCE",
+        "SOCKET",
+        "REASON",
+    ]);
     for it in volumes {
-        let size = if it.size_bytes == 0 { "-".to_owned() } else { ByteLen(it.size_bytes).to_string() };
+        let size =
+            if it.size_bytes == 0 { "-".to_owned() } else { ByteLen(it.size_bytes).to_string() };
         table.row([
             it.volume.clone(),
             size,
@@ -182,7 +214,8 @@ fn list_table(volumes: &[Listed]) -> String {
 }
 
 fn stats_table(volumes: &[Figures]) -> String {
-    let mut table = Table::new(&["VOLUME", "KIND", "IOS", "ERRORS", "BYTES", "P50", "P99", "SOCKET"]);
+    let mut table =
+        Table::new(&["VOLUME", "KIND", "IOS", "ERRORS", "BYTES", "P50", "P99", "SOCKET"]);
     for it in volumes {
         for of in it.kinds.iter().filter(|of| of.ios > 0) {
             table.row([
@@ -210,7 +243,10 @@ fn percentile(of: &KindFigures, percent: u64) -> String {
         let is_last = bucket + 1 == of.latency_us_log2.len();
         if total > 0 && below * 100 >= wanted {
             // A daemon of another build may have more buckets than a number has bits.
-            let end = u32::try_from(bucket + 1).ok().and_then(|bits| 1_u64.checked_shl(bits)).unwrap_or(u64::MAX);
+            let end = u32::try_from(bucket + 1)
+                .ok()
+                .and_then(|bits| 1_u64.checked_shl(bits))
+                .unwrap_or(u64::MAX);
             return if is_last { format!(">={} us", end / 2) } else { format!("<{end} us") };
         }
     }
@@ -222,7 +258,13 @@ mod tests {
     use super::*;
 
     fn kind(latency: &[u64]) -> KindFigures {
-        KindFigures { kind: "read".to_owned(), ios: 1, errors: 0, bytes: 512, latency_us_log2: latency.to_vec() }
+        KindFigures {
+            kind: "read".to_owned(),
+            ios: 1,
+            errors: 0,
+            bytes: 512,
+            latency_us_log2: latency.to_vec(),
+        }
     }
 
     #[test]
@@ -233,7 +275,10 @@ mod tests {
         assert_eq!(percentile(&figures, 50), "<4 us");
         assert_eq!(percentile(&figures, 99), "<8 us");
         assert_eq!(percentile(&figures, 100), ">=8 us");
-        assert_eq!(percentile(&kind(&[0; 70].map(|n: u64| n + 1)), 100), format!(">={} us", u64::MAX / 2));
+        assert_eq!(
+            percentile(&kind(&[0; 70].map(|n: u64| n + 1)), 100),
+            format!(">={} us", u64::MAX / 2)
+        );
     }
 
     #[test]
@@ -242,7 +287,7 @@ mod tests {
             volume: "vm1".to_owned(),
             socket: "/s".into(),
             read_only: true,
-            state: super::super::protocol::Phase::Waiting,
+            state: ogee_host::vhost::protocol::Phase::Waiting,
             connected: false,
             queues: 8,
             size_bytes: 0,
@@ -250,7 +295,12 @@ mod tests {
             reason: Some("open vm1: because".to_owned()),
         };
         let table = list_table(&[listed]);
-        assert!(table.contains("waiting") && table.contains("open vm1: because") && table.contains("  ro  "), "{table}");
+        assert!(
+            table.contains("waiting")
+                && table.contains("open vm1: because")
+                && table.contains("  ro  "),
+            "{table}"
+        );
         let figures = Figures {
             volume: "vm1".to_owned(),
             socket: "/s".into(),
@@ -258,7 +308,10 @@ mod tests {
             resubmitted: 0,
             in_flight: 0,
             throttled: 0,
-            kinds: vec![kind(&[0, 1]), KindFigures { kind: "flush".to_owned(), ios: 0, ..kind(&[]) }],
+            kinds: vec![
+                kind(&[0, 1]),
+                KindFigures { kind: "flush".to_owned(), ios: 0, ..kind(&[]) },
+            ],
         };
         let table = stats_table(&[figures]);
         assert!(table.contains("read") && !table.contains("flush"), "{table}");
@@ -268,7 +321,13 @@ mod tests {
     fn sockets_are_beside_the_control_socket() {
         let volume = |name| VolumeRef::parse(name).expect("a name");
         let control = Path::new("/run/ogee/vhost-blk.control");
-        assert_eq!(default_socket(control, &volume("vm1")).expect("a path"), Path::new("/run/ogee/vm1.sock"));
-        assert_eq!(default_socket(control, &volume("team/vm1@a")).expect("a path"), Path::new("/run/ogee/team/vm1@a.sock"));
+        assert_eq!(
+            default_socket(control, &volume("vm1")).expect("a path"),
+            Path::new("/run/ogee/vm1.sock")
+        );
+        assert_eq!(
+            default_socket(control, &volume("team/vm1@a")).expect("a path"),
+            Path::new("/run/ogee/team/vm1@a.sock")
+        );
     }
 }

@@ -1,15 +1,18 @@
-//! `ogee vhost-blk libvirt-hook`: libvirt tells that a virtual machine starts or is gone, and its volumes come and go with it.
+//! `ogee vhost-blk libvirt-hook`: libvirt tells that a virtual machine starts or is gone, and its
+//! volumes come and go with it.
 //!
-//! libvirt runs the hook with the machine's name, what happens, and its XML on standard input, and waits for it; what the hook prints
-//! would be taken for other XML. Invariants: a machine without volumes of ours is never held up, also when the daemon is down; one
-//! whose disk cannot be served does not start, and the reason is in libvirt's message; nothing that a running machine has is touched.
+//! libvirt runs the hook with the machine's name, what happens, and its XML on standard input, and
+//! waits for it; what the hook prints would be taken for other XML. Invariants: a machine without
+//! volumes of ours is never held up, also when the daemon is down; one whose disk cannot be served
+//! does not start, and the reason is in libvirt's message; nothing that a running machine has is
+//! touched.
 
 use super::client::ask;
-use ogee_host::vhost::protocol::{Attach, Detach, Reply, Request, Which};
-use ogee_host::vhost::spec::Spec;
 use super::{HookArgs, client};
 use crate::error::{CliError, ErrorKind};
 use ogee_common::limits::VHOST_QUEUES_MAX;
+use ogee_host::vhost::protocol::{Attach, Detach, Reply, Request, Which};
+use ogee_host::vhost::spec::Spec;
 use std::io::Read as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -31,7 +34,9 @@ pub(super) async fn run(args: &HookArgs) -> Result<(), CliError> {
     };
     let mut xml = String::new();
     let read = std::io::stdin().take(XML_BYTES_MAX).read_to_string(&mut xml);
-    read.map_err(|e| CliError::caused(ErrorKind::Usage, "read the machine's XML from standard input", e))?;
+    read.map_err(|e| {
+        CliError::caused(ErrorKind::Usage, "read the machine's XML from standard input", e)
+    })?;
     let control = client::absolute(&args.control.control)?;
     for mut disk in disks(&xml, control.parent().unwrap_or(Path::new("/")))? {
         disk.incoming = incoming && !disk.read_only;
@@ -39,7 +44,8 @@ pub(super) async fn run(args: &HookArgs) -> Result<(), CliError> {
         if starts {
             attach(&control, disk, &args.guest).await.map_err(|e| e.within(doing))?;
         } else if let Err(error) = detach(&control, disk.socket, &args.guest).await {
-            // The machine is gone whatever we say. The daemon notices by itself what it was not told.
+            // The machine is gone whatever we say. The daemon notices by itself what it was not
+            // told.
             eprintln!("ogee: {doing}: {}", error.chain());
         }
     }
@@ -63,23 +69,28 @@ async fn serves(control: &Path, socket: &Path) -> bool {
 }
 
 async fn detach(control: &Path, socket: PathBuf, domain: &str) -> Result<(), CliError> {
-    let request = Detach { of: Which::Socket(socket), force: false, guest: Some(domain.to_owned()) };
+    let request =
+        Detach { of: Which::Socket(socket), force: false, guest: Some(domain.to_owned()) };
     ask(control, Request::Detach(request)).await.map(drop)
 }
 
 /// The disks of a machine whose sockets lie in `folder`: there a socket has the name of its volume.
 fn disks(xml: &str, folder: &Path) -> Result<Vec<Spec>, CliError> {
-    let document = roxmltree::Document::parse(xml).map_err(|e| CliError::caused(ErrorKind::Usage, "the machine's XML", e))?;
+    let document = roxmltree::Document::parse(xml)
+        .map_err(|e| CliError::caused(ErrorKind::Usage, "the machine's XML", e))?;
     let disk = |disk: roxmltree::Node<'_, '_>| {
         let part = |name| disk.children().find(|child| child.has_tag_name(name));
         let socket = PathBuf::from(part("source")?.attribute("path")?);
         let volume = socket.strip_prefix(folder).ok()?.to_str()?.strip_suffix(".sock")?.to_owned();
         let queues = part("driver").and_then(|driver| driver.attribute("queues")?.parse().ok());
-        let queues = queues.unwrap_or(1).clamp(ogee_vhost_blk::NUM_QUEUES_DEFAULT, VHOST_QUEUES_MAX);
+        let queues =
+            queues.unwrap_or(1).clamp(ogee_vhost_blk::NUM_QUEUES_DEFAULT, VHOST_QUEUES_MAX);
         let read_only = volume.contains('@');
         Some(Spec { read_only, queues, ..Spec::new(volume, socket) })
     };
-    let all = document.descendants().filter(|node| node.has_tag_name("disk") && node.attribute("type") == Some("vhostuser"));
+    let all = document
+        .descendants()
+        .filter(|node| node.has_tag_name("disk") && node.attribute("type") == Some("vhostuser"));
     Ok(all.filter_map(disk).collect())
 }
 
@@ -99,7 +110,8 @@ mod tests {
         let queues = ogee_vhost_blk::NUM_QUEUES_DEFAULT;
         let spec = |volume: &str, socket: &str| Spec::new(volume.to_owned(), socket.into());
         let first = Spec { queues: 12.max(queues), ..spec("vm1", "/run/ogee/vm1.sock") };
-        let second = Spec { queues, read_only: true, ..spec("team/db@v1", "/run/ogee/team/db@v1.sock") };
+        let second =
+            Spec { queues, read_only: true, ..spec("team/db@v1", "/run/ogee/team/db@v1.sock") };
         assert_eq!(found, [first, second]);
         assert!(disks("<domain>", Path::new("/")).is_err());
     }

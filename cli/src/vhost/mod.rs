@@ -68,7 +68,11 @@ When it returns requests in flight were answered, the socket is gone and the vol
 
 /// Arguments of `ogee vhost-blk`: one volume, or a command of the daemon with many.
 #[derive(Debug, Args)]
-#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true, disable_help_subcommand = true)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
+    disable_help_subcommand = true
+)]
 pub(crate) struct VhostArgs {
     #[command(subcommand)]
     many: Option<ManyCommand>,
@@ -79,7 +83,8 @@ pub(crate) struct VhostArgs {
 /// Many volumes in one daemon.
 #[derive(Debug, Subcommand)]
 enum ManyCommand {
-    /// Serve any number of volumes in one daemon, in the foreground; which ones is said through a control socket
+    /// Serve any number of volumes in one daemon, in the foreground; which ones is said through a
+    /// control socket
     #[command(after_help = SERVE_EXAMPLES)]
     Serve(ServeArgs),
     /// Attach a volume to a running daemon and serve it
@@ -97,7 +102,8 @@ enum ManyCommand {
     /// What the volumes of a daemon did since they were attached: IOs, errors, bytes, latency
     #[command(after_help = "Example:\n  ogee vhost-blk stats --json")]
     Stats(ControlArgs),
-    /// For libvirt, which runs it when a virtual machine starts or is gone: its volumes are attached and given back
+    /// For libvirt, which runs it when a virtual machine starts or is gone: its volumes are
+    /// attached and given back
     #[command(after_help = HOOK_HELP)]
     LibvirtHook(HookArgs),
 }
@@ -134,10 +140,12 @@ struct ServeArgs {
     /// Let a group use the control socket too, a local name or a number
     #[arg(long, value_name = "GROUP", value_parser = socket_group)]
     control_group: Option<u32>,
-    /// Keep what is attached in this file, and attach it again at the next start; by default nothing is kept
+    /// Keep what is attached in this file, and attach it again at the next start; by default
+    /// nothing is kept
     #[arg(long, value_name = "FILE")]
     state: Option<PathBuf>,
-    /// Permissions of volumes' sockets that are attached without their own, octal; by default as the umask has it
+    /// Permissions of volumes' sockets that are attached without their own, octal; by default as
+    /// the umask has it
     #[arg(long, value_name = "MODE", value_parser = socket_mode)]
     socket_mode: Option<u32>,
     /// Group of volumes' sockets that are attached without their own: the one that QEMU runs in
@@ -159,7 +167,8 @@ struct AttachArgs {
     volume: VolumeRef,
     #[command(flatten)]
     control: ControlArgs,
-    /// The UNIX socket to serve, at most 107 bytes; by default VOLUME.sock beside the control socket
+    /// The UNIX socket to serve, at most 107 bytes; by default VOLUME.sock beside the control
+    /// socket
     #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
     /// Permissions of the socket, octal; by default the daemon's --socket-mode
@@ -174,13 +183,15 @@ struct AttachArgs {
     /// Refuse writes; a volume or a snapshot may be attached so on any number of sockets
     #[arg(long)]
     read_only: bool,
-    /// What the guest sees as the disk's serial, at most 20 characters; by default ogee and the volume's number
+    /// What the guest sees as the disk's serial, at most 20 characters; by default ogee and the
+    /// volume's number
     #[arg(long, value_name = "TEXT", value_parser = serial)]
     serial: Option<String>,
     /// Take the volume from the client that has it attached
     #[arg(long, conflicts_with = "read_only")]
     steal: bool,
-    /// For the destination of a live migration: attach the volume when the guest goes on here, taking it from the source
+    /// For the destination of a live migration: attach the volume when the guest goes on here,
+    /// taking it from the source
     #[arg(long, conflicts_with_all = ["read_only", "steal"])]
     incoming: bool,
     /// Give the volume back when this virtual machine of libvirt is gone
@@ -222,6 +233,9 @@ pub(crate) async fn run(context: &Context, args: VhostArgs) -> Result<(), CliErr
         (Some(ManyCommand::LibvirtHook(args)), _) => hook::run(&args).await,
         (None, Some(args)) => single::run(context, &args).await,
         // clap asks for the arguments of one volume first.
-        (None, None) => Err(CliError::new(crate::error::ErrorKind::Usage, "name a volume and --socket; see --help")),
+        (None, None) => Err(CliError::new(
+            crate::error::ErrorKind::Usage,
+            "name a volume and --socket; see --help",
+        )),
     }
 }

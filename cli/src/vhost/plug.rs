@@ -1,7 +1,7 @@
 //! `ogee vhost-blk plug`: attaches a volume and has libvirt add it to a running machine.
 //!
-//! libvirt runs no hook for a disk that is plugged in, so `virsh attach-device` alone is not enough.
-//! Invariant: if libvirt refuses the disk, the volume is given back.
+//! libvirt runs no hook for a disk that is plugged in, so `virsh attach-device` alone is not
+//! enough. Invariant: if libvirt refuses the disk, the volume is given back.
 
 use super::ControlArgs;
 use super::client::{ask, default_socket};
@@ -51,17 +51,29 @@ async fn plug(args: &PlugArgs) -> Result<String, CliError> {
     let socket = default_socket(control, &args.volume)?;
     let machine = Machine::read(&virsh(&["dumpxml", "--domain", &args.guest], "")?, &socket)?;
     let target = args.target.clone().or(machine.free_target);
-    let target = target.ok_or_else(|| CliError::new(ErrorKind::Usage, "vda to vdz are taken; give --target"))?;
-    let spec = Spec { read_only: args.volume.snapshot.is_some(), ..Spec::new(args.volume.to_string(), socket.clone()) };
+    let target = target
+        .ok_or_else(|| CliError::new(ErrorKind::Usage, "vda to vdz are taken; give --target"))?;
+    let spec = Spec {
+        read_only: args.volume.snapshot.is_some(),
+        ..Spec::new(args.volume.to_string(), socket.clone())
+    };
     let disk = LibvirtDisk::new(&socket, spec.queues).and_then(|disk| disk.with_target(&target));
     let disk = disk.map_err(|e| CliError::caused(ErrorKind::Usage, "describe the disk", e))?;
     if machine.runs {
-        ask(control, Request::Attach(Attach { spec, steal: false, guest: Some(machine.name) })).await?;
+        ask(control, Request::Attach(Attach { spec, steal: false, guest: Some(machine.name) }))
+            .await?;
     }
-    let added = virsh(&["attach-device", "--domain", &args.guest, "--file", "/dev/stdin", "--persistent"], &disk.xml());
+    let added = virsh(
+        &["attach-device", "--domain", &args.guest, "--file", "/dev/stdin", "--persistent"],
+        &disk.xml(),
+    );
     if added.is_err() && machine.runs {
         // Not by force: QEMU may have got the disk. What nobody uses is given back later anyway.
-        let _ = ask(control, Request::Detach(Detach { of: Which::Socket(socket), force: false, guest: None })).await;
+        let _ = ask(
+            control,
+            Request::Detach(Detach { of: Which::Socket(socket), force: false, guest: None }),
+        )
+        .await;
     }
     added.map(|_| target)
 }
@@ -78,17 +90,25 @@ struct Machine {
 impl Machine {
     /// Refuses a machine that has `socket` already: QEMU would wait for ever to connect twice.
     fn read(xml: &str, socket: &Path) -> Result<Self, CliError> {
-        let document = roxmltree::Document::parse(xml).map_err(|e| CliError::caused(ErrorKind::Failure, "the machine's XML", e))?;
+        let document = roxmltree::Document::parse(xml)
+            .map_err(|e| CliError::caused(ErrorKind::Failure, "the machine's XML", e))?;
         let domain = document.root_element();
-        let has = |tag, attribute, value: &str| domain.descendants().any(|node| node.has_tag_name(tag) && node.attribute(attribute) == Some(value));
+        let has = |tag, attribute, value: &str| {
+            domain
+                .descendants()
+                .any(|node| node.has_tag_name(tag) && node.attribute(attribute) == Some(value))
+        };
         if has("source", "path", &socket.to_string_lossy()) {
             return Err(CliError::new(ErrorKind::Conflict, "the machine has this disk already"));
         }
-        let name = domain.children().find(|node| node.has_tag_name("name")).and_then(|node| node.text());
+        let name =
+            domain.children().find(|node| node.has_tag_name("name")).and_then(|node| node.text());
         Ok(Self {
             name: name.unwrap_or_default().to_owned(),
             runs: domain.has_attribute("id"),
-            free_target: ('a'..='z').map(|c| format!("vd{c}")).find(|dev| !has("target", "dev", dev)),
+            free_target: ('a'..='z')
+                .map(|c| format!("vd{c}"))
+                .find(|dev| !has("target", "dev", dev)),
         })
     }
 }
@@ -104,7 +124,10 @@ fn virsh(words: &[&str], input: &str) -> Result<String, CliError> {
     let done = child.wait_with_output().map_err(failed)?;
     if !done.status.success() {
         let said = String::from_utf8_lossy(&done.stderr).replace("error: ", "");
-        return Err(CliError::new(ErrorKind::Failure, format!("virsh: {}", said.trim().replace('\n', ": "))));
+        return Err(CliError::new(
+            ErrorKind::Failure,
+            format!("virsh: {}", said.trim().replace('\n', ": ")),
+        ));
     }
     Ok(String::from_utf8_lossy(&done.stdout).into_owned())
 }
@@ -118,7 +141,8 @@ mod tests {
         let xml = "<domain id='3'><name>m</name><devices><disk><target dev='vdc'/></disk>
             <disk><source path='/a.sock'/><target dev='vda'/></disk></devices></domain>";
         let read = |xml: &str, socket| Machine::read(xml, Path::new(socket)).map_err(|e| e.kind());
-        let machine = |runs| Ok(Machine { name: "m".into(), runs, free_target: Some("vdb".into()) });
+        let machine =
+            |runs| Ok(Machine { name: "m".into(), runs, free_target: Some("vdb".into()) });
         assert_eq!(read(xml, "/b.sock"), machine(true));
         assert_eq!(read(&xml.replace(" id='3'", ""), "/b.sock"), machine(false));
         assert_eq!(read(xml, "/a.sock"), Err(ErrorKind::Conflict));

@@ -30,10 +30,20 @@ struct Ready<'a> {
 
 impl Ready<'_> {
     fn text(&self) -> String {
-        let mut text = format!("ready: {} on {}", counted(self.volumes.len(), "volume"), self.control.display());
+        let mut text = format!(
+            "ready: {} on {}",
+            counted(self.volumes.len(), "volume"),
+            self.control.display()
+        );
         for listed in &self.volumes {
-            let reason = listed.reason.as_ref().map_or(String::new(), |reason| format!(": {reason}"));
-            text += &format!("\n  {} on {} ({}{reason})", listed.volume, listed.socket.display(), listed.state.word());
+            let reason =
+                listed.reason.as_ref().map_or(String::new(), |reason| format!(": {reason}"));
+            text += &format!(
+                "\n  {} on {} ({}{reason})",
+                listed.volume,
+                listed.socket.display(),
+                listed.state.word()
+            );
         }
         if let Some(addr) = self.metrics {
             text += &format!("\nmetrics: http://{addr}/metrics");
@@ -45,7 +55,8 @@ impl Ready<'_> {
 pub(super) async fn run(context: &Context, args: &ServeArgs) -> Result<(), CliError> {
     // A volume in use has some descriptors for each queue.
     allow_many_files();
-    let ServeArgs { control, control_group, state, socket_mode, socket_group, metrics, .. } = args.clone();
+    let ServeArgs { control, control_group, state, socket_mode, socket_group, metrics, .. } =
+        args.clone();
     let config = ServeConfig { control, control_group, state, socket_mode, socket_group, metrics };
     serve::run(&Launch { context, args }, &config).await
 }

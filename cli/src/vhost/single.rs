@@ -14,7 +14,9 @@ use ogee_host::vhost::protocol::Listed;
 use ogee_host::vhost::single::{self, SingleConfig};
 use ogee_host::vhost::spec::{Spec, serial};
 use ogee_snapclone::BootProfile;
-use ogee_vhost_blk::{LIBVIRT_MEMORY_BACKING, LibvirtDisk, QUEUE_SIZE_DEFAULT, QemuOptions, QemuReconnect, qemu_args};
+use ogee_vhost_blk::{
+    LIBVIRT_MEMORY_BACKING, LibvirtDisk, QUEUE_SIZE_DEFAULT, QemuOptions, QemuReconnect, qemu_args,
+};
 use serde::Serialize;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
@@ -30,7 +32,8 @@ pub(crate) struct VhostBlkArgs {
     /// The volume, or with --read-only also a snapshot
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse, required_unless_present = "null")]
     volume: Option<VolumeRef>,
-    /// Serve a device of this size that answers everything at once and keeps nothing, for measurements; needs no cluster
+    /// Serve a device of this size that answers everything at once and keeps nothing, for
+    /// measurements; needs no cluster
     #[arg(long, value_name = "SIZE", value_parser = null_size, conflicts_with_all = ["volume", "steal", "read_only", "upgrade"])]
     null: Option<u64>,
     /// The UNIX socket to serve; at most 107 bytes
@@ -48,16 +51,19 @@ pub(crate) struct VhostBlkArgs {
     /// Refuse writes; any number of daemons may serve a volume or a snapshot so
     #[arg(long)]
     read_only: bool,
-    /// What the guest sees as the disk's serial, at most 20 characters; by default ogee and the volume's number
+    /// What the guest sees as the disk's serial, at most 20 characters; by default ogee and the
+    /// volume's number
     #[arg(long, value_name = "TEXT", value_parser = serial, conflicts_with = "null")]
     serial: Option<String>,
     /// Take the volume from the client that has it attached
     #[arg(long, conflicts_with = "read_only")]
     steal: bool,
-    /// Be the destination of a live migration: attach the volume when the guest starts here, taking it from the source
+    /// Be the destination of a live migration: attach the volume when the guest starts here, taking
+    /// it from the source
     #[arg(long, conflicts_with_all = ["null", "read_only", "steal"])]
     incoming: bool,
-    /// Take over from the daemon that serves the socket, without a reconnection of the guest; if there is none, start as ever
+    /// Take over from the daemon that serves the socket, without a reconnection of the guest; if
+    /// there is none, start as ever
     #[arg(long)]
     upgrade: bool,
     /// Fail an IO that takes longer, in seconds; by default the guest waits for ever
@@ -98,11 +104,17 @@ struct Ready<'a> {
 impl Ready<'_> {
     fn text(&self) -> String {
         let args = shell_words(&self.qemu_args);
-        let metrics = self.metrics.map_or(String::new(), |addr| format!("\n\nmetrics: http://{addr}/metrics"));
-        let (volume, size, socket) = (&self.volume, ByteLen(self.size_bytes), self.socket.display());
+        let metrics = self
+            .metrics
+            .map_or(String::new(), |addr| format!("\n\nmetrics: http://{addr}/metrics"));
+        let (volume, size, socket) =
+            (&self.volume, ByteLen(self.size_bytes), self.socket.display());
         let memory: String = LIBVIRT_MEMORY_BACKING.lines().map(str::trim).collect();
         let xml = self.libvirt_xml.as_ref().map_or(String::new(), |xml| {
-            format!("\n\nlibvirt (the domain also needs {memory}; see ogee libvirt-xml):\n{}", xml.trim_end())
+            format!(
+                "\n\nlibvirt (the domain also needs {memory}; see ogee libvirt-xml):\n{}",
+                xml.trim_end()
+            )
         });
         format!(
             "ready: {volume} ({size}) on {socket}\n\nQEMU (memory size as with -m {EXAMPLE_MEMORY_MIB}; \
@@ -114,7 +126,10 @@ impl Ready<'_> {
 /// Carries out `ogee vhost-blk VOLUME`.
 pub(super) async fn run(context: &Context, args: &VhostBlkArgs) -> Result<(), CliError> {
     let spec = Spec {
-        volume: args.volume.as_ref().map_or_else(|| "a null device".to_owned(), ToString::to_string),
+        volume: args
+            .volume
+            .as_ref()
+            .map_or_else(|| "a null device".to_owned(), ToString::to_string),
         socket: args.socket.clone(),
         read_only: args.read_only,
         incoming: args.incoming,
@@ -129,10 +144,17 @@ pub(super) async fn run(context: &Context, args: &VhostBlkArgs) -> Result<(), Cl
         return single::run_null(&launch, &spec, size_bytes).await.map_err(|e| e.within(doing));
     }
     let VhostBlkArgs { steal, upgrade, metrics, .. } = *args;
-    let config = SingleConfig { spec, steal, upgrade, metrics, records_reads: args.record_profile.is_some() };
+    let config = SingleConfig {
+        spec,
+        steal,
+        upgrade,
+        metrics,
+        records_reads: args.record_profile.is_some(),
+    };
     let served = single::run(&launch, &config).await.map_err(|e| e.within(doing))?;
     let Some((path, volume)) = args.record_profile.as_ref().zip(served) else { return Ok(()) };
-    std::fs::write(path, BootProfile::new(&volume.recorded()).json()).map_err(|e| CliError::file("write", path, e))
+    std::fs::write(path, BootProfile::new(&volume.recorded()).json())
+        .map_err(|e| CliError::file("write", path, e))
 }
 
 struct Launch<'a> {
@@ -146,10 +168,18 @@ impl Launcher for Launch<'_> {
     }
 
     fn ready(&self, mut volumes: Vec<Listed>, metrics: Option<SocketAddr>) -> Result<(), CliError> {
-        let Some(Listed { volume, socket, size_bytes, read_only, queues, .. }) = volumes.pop() else { return Ok(()) };
+        let Some(Listed { volume, socket, size_bytes, read_only, queues, .. }) = volumes.pop()
+        else {
+            return Ok(());
+        };
         // A guest finds the socket from its own working directory.
         let socket = std::path::absolute(&socket).unwrap_or(socket);
-        let options = QemuOptions { memory_mib: EXAMPLE_MEMORY_MIB, num_queues: queues, queue_size: QUEUE_SIZE_DEFAULT, reconnect: QemuReconnect::Milliseconds };
+        let options = QemuOptions {
+            memory_mib: EXAMPLE_MEMORY_MIB,
+            num_queues: queues,
+            queue_size: QUEUE_SIZE_DEFAULT,
+            reconnect: QemuReconnect::Milliseconds,
+        };
         let ready = Ready {
             ready: true,
             socket: &socket,

@@ -1,5 +1,5 @@
-//! The built `ogee` binary: what it says, where, and with which exit code. No cluster is needed: an MDS that answers as
-//! told stands in where one must.
+//! The built `ogee` binary: what it says, where, and with which exit code. No cluster is needed: an
+//! MDS that answers as told stands in where one must.
 
 use serde_json::Value;
 use std::net::TcpListener;
@@ -74,14 +74,21 @@ fn errors_are_json_when_asked_for() {
 fn help_and_version_are_on_standard_output() {
     for args in [&["--help"][..], &["--version"], &["dev", "up", "--help"], &["help", "clone"]] {
         let done = run(args);
-        assert!(done.status.success() && done.stderr.is_empty() && !done.stdout.is_empty(), "{args:?}: {done:?}");
+        assert!(
+            done.status.success() && done.stderr.is_empty() && !done.stdout.is_empty(),
+            "{args:?}: {done:?}"
+        );
     }
 }
 
 #[test]
 fn a_reader_that_goes_away_is_no_error() {
     let dir = tempfile::tempdir().expect("a folder");
-    let mut child = ogee(dir.path(), &["--help"]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("ogee runs");
+    let mut child = ogee(dir.path(), &["--help"])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("ogee runs");
     drop(child.stdout.take());
     let done = child.wait_with_output().expect("waited");
     assert!(done.status.success() && done.stderr.is_empty(), "{done:?}");

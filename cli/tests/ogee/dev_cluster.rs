@@ -1,7 +1,8 @@
-//! The built `ogee` binary against a real dev cluster of one MDS and three chunkservers: every command that needs one.
+//! The built `ogee` binary against a real dev cluster of one MDS and three chunkservers: every
+//! command that needs one.
 //!
-//! One test, because a cluster takes seconds to start; its steps are functions. The cluster is destroyed when the test
-//! ends, however it ends.
+//! One test, because a cluster takes seconds to start; its steps are functions. The cluster is
+//! destroyed when the test ends, however it ends.
 
 use ogee_common::clock::now;
 use serde_json::Value;
@@ -24,7 +25,12 @@ struct Cluster {
 impl Cluster {
     /// On a real disk: chunkservers use direct IO.
     fn new() -> Self {
-        Self { folder: tempfile::Builder::new().prefix("ogee-cli-").tempdir_in("/var/tmp").expect("a folder") }
+        Self {
+            folder: tempfile::Builder::new()
+                .prefix("ogee-cli-")
+                .tempdir_in("/var/tmp")
+                .expect("a folder"),
+        }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -33,7 +39,11 @@ impl Cluster {
 
     fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_ogee"));
-        command.args(args).current_dir(self.folder.path()).env("OGEE_DIR", self.path("cluster")).stdin(Stdio::null());
+        command
+            .args(args)
+            .current_dir(self.folder.path())
+            .env("OGEE_DIR", self.path("cluster"))
+            .stdin(Stdio::null());
         command.env_remove("OGEE_MDS").env_remove("OGEE_LOG");
         command
     }
@@ -73,7 +83,11 @@ impl Cluster {
 
     fn names(&self) -> Vec<String> {
         let list = self.json(&["volume", "ls", "-r"]);
-        list.as_array().expect("a list").iter().map(|v| v["path"].as_str().expect("a path").to_owned()).collect()
+        list.as_array()
+            .expect("a list")
+            .iter()
+            .map(|v| v["path"].as_str().expect("a path").to_owned())
+            .collect()
     }
 }
 
@@ -81,7 +95,8 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
             for log in ["mds-1", "cs-1", "cs-2", "cs-3"] {
-                let text = std::fs::read_to_string(self.path("cluster").join(log).join("log")).unwrap_or_default();
+                let text = std::fs::read_to_string(self.path("cluster").join(log).join("log"))
+                    .unwrap_or_default();
                 let tail: Vec<&str> = text.lines().rev().take(15).collect();
                 eprintln!("---- end of the log of {log}");
                 tail.iter().rev().for_each(|line| eprintln!("{line}"));
@@ -99,7 +114,12 @@ impl Drop for Cluster {
 
 fn signal(signal: &str, pids: &[String]) {
     // A process may have ended already; the test asks for effects, not for this.
-    let _ = Command::new("kill").arg(signal).args(pids).stderr(Stdio::null()).status().expect("kill runs");
+    let _ = Command::new("kill")
+        .arg(signal)
+        .args(pids)
+        .stderr(Stdio::null())
+        .status()
+        .expect("kill runs");
 }
 
 fn wait_for(what: &str, mut done: impl FnMut() -> bool) {
@@ -136,7 +156,9 @@ fn make_image(path: &Path) {
     let mut state = 1u64;
     let noise: Vec<u8> = (0..8u32 << 20)
         .map(|_| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             (state >> 56).to_le_bytes()[0]
         })
         .collect();
@@ -164,13 +186,22 @@ fn every_command_works_on_a_real_cluster() {
 fn start(cluster: &Cluster) {
     let up = cluster.json(&["dev", "up"]);
     let daemons = up["daemons"].as_array().expect("daemons");
-    assert_eq!(daemons.iter().map(|d| d["name"].as_str().expect("a name")).collect::<Vec<_>>(), ["mds-1", "cs-1", "cs-2", "cs-3"]);
+    assert_eq!(
+        daemons.iter().map(|d| d["name"].as_str().expect("a name")).collect::<Vec<_>>(),
+        ["mds-1", "cs-1", "cs-2", "cs-3"]
+    );
     assert!(daemons.iter().all(|d| d["started"] == true && d["pid"].as_u64() > Some(1)), "{up}");
     let again = cluster.json(&["dev", "up", "--chunkservers", "3", "--mds", "1"]);
-    assert!(again["daemons"].as_array().expect("daemons").iter().all(|d| d["started"] == false), "{again}");
+    assert!(
+        again["daemons"].as_array().expect("daemons").iter().all(|d| d["started"] == false),
+        "{again}"
+    );
     assert_eq!(again["mds"], up["mds"]);
     let status = cluster.json(&["status"]);
-    assert_eq!((&status["chunkservers_up"], &status["copysets"]), (&3.into(), &status["copysets_with_leader"]));
+    assert_eq!(
+        (&status["chunkservers_up"], &status["copysets"]),
+        (&3.into(), &status["copysets_with_leader"])
+    );
     assert_eq!(cluster.json(&["pool", "ls"])[0]["replicas"], 3);
     assert_eq!(cluster.json(&["cluster", "chunkservers"]).as_array().expect("a list").len(), 3);
 }
@@ -178,20 +209,48 @@ fn start(cluster: &Cluster) {
 fn import(cluster: &Cluster) -> String {
     let (raw, qcow2) = (cluster.path("disk.raw"), cluster.path("disk.qcow2"));
     make_image(&raw);
-    qemu_img(&["convert", "-c", "-O", "qcow2", raw.to_str().expect("UTF-8"), qcow2.to_str().expect("UTF-8")]);
+    qemu_img(&[
+        "convert",
+        "-c",
+        "-O",
+        "qcow2",
+        raw.to_str().expect("UTF-8"),
+        qcow2.to_str().expect("UTF-8"),
+    ]);
     let report = cluster.json(&["image", "import", "disk.raw", "golden", "--format", "raw"]);
     assert_eq!(report["size_bytes"], IMAGE_BYTES);
-    assert!(report["written_bytes"].as_u64().expect("bytes") < 9 << 20, "holes and zeros are not written: {report}");
+    assert!(
+        report["written_bytes"].as_u64().expect("bytes") < 9 << 20,
+        "holes and zeros are not written: {report}"
+    );
     let report = cluster.json(&["image", "import", "disk.qcow2", "folder/from-qcow2"]);
     assert_eq!(report["format"], "qcow2");
     let vmdk = cluster.path("disk.vmdk");
-    qemu_img(&["convert", "-O", "vmdk", raw.to_str().expect("UTF-8"), vmdk.to_str().expect("UTF-8")]);
+    qemu_img(&[
+        "convert",
+        "-O",
+        "vmdk",
+        raw.to_str().expect("UTF-8"),
+        vmdk.to_str().expect("UTF-8"),
+    ]);
     let report = cluster.json(&["image", "import", "disk.vmdk", "from-vmdk"]);
     assert_eq!(report["format"], "vmdk");
-    assert!(report["written_bytes"].as_u64().expect("bytes") < 9 << 20, "holes are not written: {report}");
-    let mut packed = Command::new("gzip").args(["-1c", "disk.qcow2"]).current_dir(cluster.folder.path()).stdout(Stdio::piped()).spawn().expect("gzip runs");
+    assert!(
+        report["written_bytes"].as_u64().expect("bytes") < 9 << 20,
+        "holes are not written: {report}"
+    );
+    let mut packed = Command::new("gzip")
+        .args(["-1c", "disk.qcow2"])
+        .current_dir(cluster.folder.path())
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("gzip runs");
     let pipe = packed.stdout.take().expect("a pipe");
-    let piped = cluster.command(&["image", "import", "-", "from-pipe"]).stdin(pipe).output().expect("ogee runs");
+    let piped = cluster
+        .command(&["image", "import", "-", "from-pipe"])
+        .stdin(pipe)
+        .output()
+        .expect("ogee runs");
     assert!(piped.status.success() && packed.wait().expect("gzip ends").success(), "{piped:?}");
     let sum = sha256(&raw);
     assert_eq!(cluster.checksum("golden"), sum);
@@ -244,11 +303,16 @@ fn the_web_gives_the_right_image_or_none(cluster: &Cluster) {
     assert!(!cluster.names().iter().any(|n| n.starts_with("wrong")), "{:?}", cluster.names());
 }
 
-/// With every chunkserver stopped an import stands still; SIGINT then takes the half-made volume back.
+/// With every chunkserver stopped an import stands still; SIGINT then takes the half-made volume
+/// back.
 fn interrupted_import_leaves_nothing(cluster: &Cluster) {
     let chunkservers = cluster.pids("cs-");
     signal("-STOP", &chunkservers);
-    let mut import = cluster.command(&["image", "import", "disk.raw", "half", "--format", "raw"]).stderr(Stdio::piped()).spawn().expect("ogee runs");
+    let mut import = cluster
+        .command(&["image", "import", "disk.raw", "half", "--format", "raw"])
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("ogee runs");
     wait_for("the half-made volume", || cluster.names().contains(&"half.importing".to_owned()));
     signal("-INT", &[import.id().to_string()]);
     let status = wait_end(&mut import, "the interrupted import");
@@ -260,13 +324,22 @@ fn interrupted_import_leaves_nothing(cluster: &Cluster) {
 }
 
 fn refusals(cluster: &Cluster) {
-    assert!(cluster.refused(&["image", "import", "disk.raw", "golden", "--format", "raw"], 4).contains("golden exists"));
+    assert!(
+        cluster
+            .refused(&["image", "import", "disk.raw", "golden", "--format", "raw"], 4)
+            .contains("golden exists")
+    );
     assert!(cluster.refused(&["volume", "info", "nobody"], 3).contains("nobody"));
     assert!(cluster.refused(&["checksum", "golden@none"], 3).contains("none"));
     assert!(cluster.refused(&["volume", "resize", "golden", "--size", "1M"], 2).contains("golden"));
-    let error: Value = serde_json::from_str(&cluster.refused(&["volume", "create", "golden", "--size", "1G", "--json"], 4))
-        .expect("a JSON error");
-    assert_eq!((&error["error"]["kind"], &error["error"]["reason"]), (&"conflict".into(), &"already-exists".into()));
+    let error: Value = serde_json::from_str(
+        &cluster.refused(&["volume", "create", "golden", "--size", "1G", "--json"], 4),
+    )
+    .expect("a JSON error");
+    assert_eq!(
+        (&error["error"]["kind"], &error["error"]["reason"]),
+        (&"conflict".into(), &"already-exists".into())
+    );
     cluster.refused(&["volume", "create", "x", "--size", "1G", "--pool", "nowhere"], 3);
 }
 
@@ -284,10 +357,17 @@ fn clone_and_rollback(cluster: &Cluster, sum: &str) {
     assert!(cluster.json(&["rollback", "vms/vm1@s"])["elapsed_ms"].is_number());
     assert_eq!(cluster.checksum("vms/vm1"), sum);
     cluster.json(&["volume", "rename", "vms/vm1", "vms/vm2"]);
-    assert_eq!(cluster.json(&["volume", "resize", "vms/vm2", "--size", "128M"])["size_bytes"], 128 << 20);
+    assert_eq!(
+        cluster.json(&["volume", "resize", "vms/vm2", "--size", "128M"])["size_bytes"],
+        128 << 20
+    );
     assert_eq!(cluster.json(&["snapshot", "ls", "vms/vm2"])[0]["name"], "s");
     let back = cluster.json(&["rollback", "vms/vm2@s"]);
-    assert_eq!((&back["size_bytes_before"], &back["size_bytes"]), (&(128 << 20).into(), &(96 << 20).into()), "{back}");
+    assert_eq!(
+        (&back["size_bytes_before"], &back["size_bytes"]),
+        (&(128 << 20).into(), &(96 << 20).into()),
+        "{back}"
+    );
     let back = cluster.json(&["rollback", "vms/vm2@s"]);
     assert_eq!(back.get("size_bytes_before"), None, "{back}");
     cluster.json(&["volume", "create", "empty", "--size", "2M"]);
@@ -296,7 +376,10 @@ fn clone_and_rollback(cluster: &Cluster, sum: &str) {
 
 fn exports_are_equal(cluster: &Cluster) {
     cluster.json(&["export", "golden@v1", "out.raw"]);
-    assert!(std::fs::read(cluster.path("out.raw")).expect("read") == std::fs::read(cluster.path("disk.raw")).expect("read"));
+    assert!(
+        std::fs::read(cluster.path("out.raw")).expect("read")
+            == std::fs::read(cluster.path("disk.raw")).expect("read")
+    );
     cluster.refused(&["export", "golden@v1", "out.raw"], 4);
     cluster.json(&["export", "golden", "out.qcow2", "--format", "qcow2"]);
     let (raw, qcow2) = (cluster.path("disk.raw"), cluster.path("out.qcow2"));
@@ -327,11 +410,16 @@ fn metric(page: &str, name: &str) -> u64 {
 fn alerts_have_figures(pages: &[String]) {
     let rules = std::fs::read_to_string("../packaging/prometheus/ogee.rules.yml").expect("read");
     let is_part = |c: char| c.is_ascii_lowercase() || c == '_';
-    let names = rules.lines().filter(|line| !line.contains("summary")).flat_map(|line| line.split(|c| !is_part(c)));
-    let names: Vec<&str> = names.filter(|n| n.starts_with("ogee_") && !n.starts_with("ogee_snapclone")).collect();
+    let names = rules
+        .lines()
+        .filter(|line| !line.contains("summary"))
+        .flat_map(|line| line.split(|c| !is_part(c)));
+    let names: Vec<&str> =
+        names.filter(|n| n.starts_with("ogee_") && !n.starts_with("ogee_snapclone")).collect();
     assert!(names.len() > 10, "{names:?}");
     for name in names {
-        let is_shown = |page: &String| page.lines().any(|line| line.split([' ', '{']).next() == Some(name));
+        let is_shown =
+            |page: &String| page.lines().any(|line| line.split([' ', '{']).next() == Some(name));
         assert!(pages.iter().any(is_shown), "an alert needs {name}, which nobody shows");
     }
 }
@@ -340,22 +428,44 @@ fn alerts_have_figures(pages: &[String]) {
 fn metrics_addrs(cluster: &Cluster, key: &str) -> Vec<String> {
     let record = std::fs::read_to_string(cluster.path("cluster/dev.toml")).expect("read");
     let record: toml::Table = toml::from_str(&record).expect("TOML");
-    record[key].as_array().expect("a list").iter().map(|a| a.as_str().expect("an address").to_owned()).collect()
+    record[key]
+        .as_array()
+        .expect("a list")
+        .iter()
+        .map(|a| a.as_str().expect("an address").to_owned())
+        .collect()
 }
 
 /// A load that verifies finds nothing wrong, says what it cost, and moves the daemons' metrics.
 fn bench(cluster: &Cluster) {
-    let (chunkservers, mds) = (metrics_addrs(cluster, "chunkserver_metrics"), metrics_addrs(cluster, "mds_metrics"));
+    let (chunkservers, mds) =
+        (metrics_addrs(cluster, "chunkserver_metrics"), metrics_addrs(cluster, "mds_metrics"));
     let volumes = metric(&scrape(&mds[0]), "ogee_mds_volumes");
     let commands = metric(&scrape(&mds[0]), "ogee_mds_commands_total");
     cluster.json(&["volume", "create", "bench", "--size", "16M"]);
     let page = scrape(&mds[0]);
-    assert_eq!((metric(&page, "ogee_mds_leader"), metric(&page, "ogee_mds_volumes")), (1, volumes + 1));
+    assert_eq!(
+        (metric(&page, "ogee_mds_leader"), metric(&page, "ogee_mds_volumes")),
+        (1, volumes + 1)
+    );
     assert_eq!(metric(&page, "ogee_mds_chunkservers_up"), 3);
     assert!(metric(&page, "ogee_mds_commands_total") > commands);
     let before: Vec<String> = chunkservers.iter().map(|addr| scrape(addr)).collect();
     alerts_have_figures(&[&before[..], std::slice::from_ref(&page)].concat());
-    let load = ["--rw", "randrw", "--rwmixread", "30", "--iodepth", "8", "--numjobs", "2", "--size", "8M", "--runtime", "2"];
+    let load = [
+        "--rw",
+        "randrw",
+        "--rwmixread",
+        "30",
+        "--iodepth",
+        "8",
+        "--numjobs",
+        "2",
+        "--size",
+        "8M",
+        "--runtime",
+        "2",
+    ];
     let words = [&["bench", "bench", "--verify", "--prefill", "--fsync", "16"], &load[..]].concat();
     let mut report = Value::Null;
     // A disk that stands still for seconds leaves figures out: then it is done again.
@@ -364,23 +474,38 @@ fn bench(cluster: &Cluster) {
         report["flushes_per_1000"].is_number()
     });
     let after: Vec<String> = chunkservers.iter().map(|addr| scrape(addr)).collect();
-    let number = |value: &Value| value.as_f64().unwrap_or_else(|| panic!("not a number in {report}"));
+    let number =
+        |value: &Value| value.as_f64().unwrap_or_else(|| panic!("not a number in {report}"));
     assert_eq!((&report["system"], &report["load"]), (&"ogee".into(), &"randrw".into()));
     assert_eq!((&report["block_bytes"], &report["depth"]), (&4096.into(), &8.into()));
-    assert_eq!((&report["jobs"], &report["volumes"], &report["errors"]), (&2.into(), &1.into(), &0.into()));
+    assert_eq!(
+        (&report["jobs"], &report["volumes"], &report["errors"]),
+        (&2.into(), &1.into(), &0.into())
+    );
     let at = |name: &str| number(&report[name]);
     assert!(at("iops") > 0.0 && (at("seconds") - 2.0).abs() < 0.1, "{report}");
-    assert!(at("p50_us") <= at("p99_us") && at("p99_us") <= at("p999_us") && at("p999_us") <= at("max_us"), "{report}");
+    assert!(
+        at("p50_us") <= at("p99_us")
+            && at("p99_us") <= at("p999_us")
+            && at("p999_us") <= at("max_us"),
+        "{report}"
+    );
     assert!(at("mean_us") > 0.0 && at("mean_us") <= at("max_us"), "{report}");
     let writes = number(&report["write"]["ios"]);
     let share = number(&report["read"]["ios"]) / at("ios");
     assert!(writes > 0.0 && (0.1..0.5).contains(&share), "{report}");
     assert!(number(&report["flush"]["ios"]) > 0.0, "{report}");
-    assert!(at("verified_blocks") >= 2048.0, "all blocks at the end, and those that were read: {report}");
+    assert!(
+        at("verified_blocks") >= 2048.0,
+        "all blocks at the end, and those that were read: {report}"
+    );
     assert!(at("flushes_per_1000") > 0.0 && at("write_amplification") > 0.5, "{report}");
     assert!((0.0..=1.0).contains(&at("foreign_cpu")), "{report}");
     for name in ["bench", "mds-1", "cs-1", "cs-2", "cs-3"] {
-        assert!(number(&report["rss_bytes"][name]) > 1e6 && report["cpu_us_per_io"][name].is_number(), "{name}: {report}");
+        assert!(
+            number(&report["rss_bytes"][name]) > 1e6 && report["cpu_us_per_io"][name].is_number(),
+            "{name}: {report}"
+        );
     }
     assert!(number(&report["cpu_us_per_io"]["total"]) > 0.0, "{report}");
     for (before, after) in before.iter().zip(&after) {
@@ -397,7 +522,11 @@ fn bench(cluster: &Cluster) {
     let led: u64 = after.iter().map(|page| metric(page, "ogee_raft_groups_led")).sum();
     assert_eq!(led, metric(&page, "ogee_mds_copysets"), "every copyset has one leader");
     let info = cluster.json(&["volume", "info", "bench"]);
-    assert_eq!((&info["attached"], &info["data_bytes"], &info["own_bytes"]), (&false.into(), &(8 << 20).into(), &(8 << 20).into()), "{info}");
+    assert_eq!(
+        (&info["attached"], &info["data_bytes"], &info["own_bytes"]),
+        (&false.into(), &(8 << 20).into(), &(8 << 20).into()),
+        "{info}"
+    );
     let info = cluster.json(&["volume", "info", "bench", "--space-timeout", "0"]);
     assert!(info["data_bytes"].is_null() && info["space_error"].is_string(), "{info}");
     assert!(cluster.refused(&["bench", "nobody"], 3).contains("nobody"));
@@ -411,10 +540,21 @@ fn serve(cluster: &Cluster) {
     let path = socket.to_str().expect("UTF-8");
     cluster.refused(&["vhost-blk", "nobody", "--socket", path], 3);
     cluster.refused(&["vhost-blk", "golden@v1", "--socket", path], 2);
-    let line = cluster.refused(&["vhost-blk", "vms/vm2", "--socket", "/var/tmp/no/such/folder/s"], 3);
+    let line =
+        cluster.refused(&["vhost-blk", "vms/vm2", "--socket", "/var/tmp/no/such/folder/s"], 3);
     assert!(line.contains("there is no such directory"), "{line}");
     let mut server = cluster
-        .command(&["vhost-blk", "vms/vm2", "--socket", path, "--queues", "2", "--metrics", "127.0.0.1:0", "--json"])
+        .command(&[
+            "vhost-blk",
+            "vms/vm2",
+            "--socket",
+            path,
+            "--queues",
+            "2",
+            "--metrics",
+            "127.0.0.1:0",
+            "--json",
+        ])
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
@@ -423,15 +563,39 @@ fn serve(cluster: &Cluster) {
     BufReader::new(server.stdout.take().expect("a pipe")).read_line(&mut first).expect("a line");
     let ready: Value = serde_json::from_str(&first).expect("one JSON document");
     assert_eq!((&ready["ready"], &ready["socket"]), (&true.into(), &path.into()));
-    assert!(ready["qemu_args"].as_array().is_some_and(|a| a.iter().any(|w| w.as_str().is_some_and(|w| w.contains(path)))));
+    assert!(
+        ready["qemu_args"]
+            .as_array()
+            .is_some_and(|a| a.iter().any(|w| w.as_str().is_some_and(|w| w.contains(path))))
+    );
     assert!(ready["libvirt_xml"].as_str().is_some_and(|x| x.starts_with("<disk")));
     assert_eq!(cluster.json(&["volume", "info", "vms/vm2"])["attached"], true);
-    let report = cluster.json(&["bench", "--vhost-socket", path, "--size", "4M", "--runtime", "1", "--ramp", "0"]);
+    let report = cluster.json(&[
+        "bench",
+        "--vhost-socket",
+        path,
+        "--size",
+        "4M",
+        "--runtime",
+        "1",
+        "--ramp",
+        "0",
+    ]);
     let page = scrape(ready["metrics"].as_str().expect("an address"));
     let reads = report["ios"].as_u64().expect("a count");
-    assert!(reads > 0 && metric(&page, "ogee_volume_ios_total{volume=\"vms/vm2\",kind=\"read\"}") >= reads, "{report} {page}");
-    assert!(metric(&page, "ogee_volume_io_bytes_total{volume=\"vms/vm2\",kind=\"read\"}") >= reads * 4096, "{page}");
-    assert!(cluster.refused(&["vhost-blk", "vms/vm2", "--socket", "other.sock"], 4).contains("--steal"));
+    assert!(
+        reads > 0
+            && metric(&page, "ogee_volume_ios_total{volume=\"vms/vm2\",kind=\"read\"}") >= reads,
+        "{report} {page}"
+    );
+    assert!(
+        metric(&page, "ogee_volume_io_bytes_total{volume=\"vms/vm2\",kind=\"read\"}")
+            >= reads * 4096,
+        "{page}"
+    );
+    assert!(
+        cluster.refused(&["vhost-blk", "vms/vm2", "--socket", "other.sock"], 4).contains("--steal")
+    );
     assert!(cluster.refused(&["volume", "rm", "vms/vm2"], 4).contains("vms/vm2"));
     signal("-TERM", &[server.id().to_string()]);
     assert_eq!(wait_end(&mut server, "the end of vhost-blk").code(), Some(0));
@@ -442,7 +606,10 @@ fn serve(cluster: &Cluster) {
 fn survives_kill(cluster: &Cluster, sum: &str) {
     signal("-KILL", &cluster.pids(""));
     let up = cluster.json(&["dev", "up"]);
-    assert!(up["daemons"].as_array().expect("daemons").iter().all(|d| d["started"] == true), "{up}");
+    assert!(
+        up["daemons"].as_array().expect("daemons").iter().all(|d| d["started"] == true),
+        "{up}"
+    );
     assert_eq!(cluster.checksum("golden@v1"), sum);
     // One that hangs is killed in the end; a dead one is no error.
     signal("-KILL", &cluster.pids("cs-2"));
@@ -454,12 +621,26 @@ fn stop(cluster: &Cluster) {
     let down = cluster.json(&["dev", "down"]);
     let outcome = |name: &str| {
         let daemons = down["daemons"].as_array().expect("daemons");
-        daemons.iter().find(|d| d["name"] == name).expect(name)["outcome"].as_str().expect("a word").to_owned()
+        daemons.iter().find(|d| d["name"] == name).expect(name)["outcome"]
+            .as_str()
+            .expect("a word")
+            .to_owned()
     };
-    assert_eq!((outcome("mds-1"), outcome("cs-3")), ("stopped".to_owned(), "killed".to_owned()), "{down}");
-    assert!(pids.iter().all(|pid| std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|c| c.is_empty()) || !Path::new(&format!("/proc/{pid}")).exists()));
+    assert_eq!(
+        (outcome("mds-1"), outcome("cs-3")),
+        ("stopped".to_owned(), "killed".to_owned()),
+        "{down}"
+    );
+    assert!(
+        pids.iter()
+            .all(|pid| std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|c| c.is_empty())
+                || !Path::new(&format!("/proc/{pid}")).exists())
+    );
     let status = cluster.json(&["dev", "status"]);
-    assert!(status["daemons"].as_array().expect("daemons").iter().all(|d| d["alive"] == false), "{status}");
+    assert!(
+        status["daemons"].as_array().expect("daemons").iter().all(|d| d["alive"] == false),
+        "{status}"
+    );
     assert!(status["cluster"].is_null());
     cluster.refused(&["volume", "ls"], 5);
     cluster.json(&["dev", "destroy", "--yes"]);

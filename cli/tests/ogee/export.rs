@@ -10,8 +10,14 @@ use std::process::{Command, Stdio};
 
 const SIZE: u64 = 48 << 20;
 
-/// A difference in the format that Ceph documents, byte by byte: `(offset, length, byte)`, 0 for zeros.
-fn ceph_diff(from: Option<&str>, to: Option<&str>, size: u64, ranges: &[(u64, u64, u8)]) -> Vec<u8> {
+/// A difference in the format that Ceph documents, byte by byte: `(offset, length, byte)`, 0 for
+/// zeros.
+fn ceph_diff(
+    from: Option<&str>,
+    to: Option<&str>,
+    size: u64,
+    ranges: &[(u64, u64, u8)],
+) -> Vec<u8> {
     let mut out = b"rbd diff v1\n".to_vec();
     for (tag, name) in [(b'f', from), (b't', to)] {
         if let Some(name) = name {
@@ -36,7 +42,11 @@ fn ceph_diff(from: Option<&str>, to: Option<&str>, size: u64, ranges: &[(u64, u6
 
 fn sha256(bytes: &[u8]) -> String {
     use std::io::Write;
-    let mut child = Command::new("sha256sum").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("sha256sum runs");
+    let mut child = Command::new("sha256sum")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("sha256sum runs");
     child.stdin.take().expect("a pipe").write_all(bytes).expect("written");
     let out = child.wait_with_output().expect("ended").stdout;
     String::from_utf8_lossy(&out).split_whitespace().next().expect("a sum").to_owned()
@@ -71,10 +81,19 @@ fn a_disk_goes_wherever_it_is_sent() {
 
 fn pipes_get_the_disk_and_nothing_else(cluster: &Cluster, raw: &[u8]) {
     for (target, force) in [("-", false), ("/dev/stdout", true), ("/dev/fd/1", true)] {
-        let args = [&["export", "vm@s1", target][..], if force { &["--force"] } else { &[] }].concat();
+        let args =
+            [&["export", "vm@s1", target][..], if force { &["--force"] } else { &[] }].concat();
         let done = cluster.run(&args);
-        assert!(done.status.success() && done.stdout == raw, "{target}: {} bytes", done.stdout.len());
-        assert_eq!(String::from_utf8_lossy(&done.stderr).lines().count(), 1, "the result is said elsewhere");
+        assert!(
+            done.status.success() && done.stdout == raw,
+            "{target}: {} bytes",
+            done.stdout.len()
+        );
+        assert_eq!(
+            String::from_utf8_lossy(&done.stderr).lines().count(),
+            1,
+            "the result is said elsewhere"
+        );
     }
     let done = cluster.run(&["export", "vm@s1", "-", "--json"]);
     let said: Value = serde_json::from_slice(&done.stderr).expect("one JSON document");
@@ -87,7 +106,8 @@ fn pipes_get_the_disk_and_nothing_else(cluster: &Cluster, raw: &[u8]) {
 
 fn a_reader_that_leaves_is_told_in_one_line(cluster: &Cluster) {
     let mut command = cluster.command(&["export", "vm@s1", "-"]);
-    let mut export = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("ogee runs");
+    let mut export =
+        command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("ogee runs");
     let mut head = [1; 100];
     export.stdout.take().expect("a pipe").read_exact(&mut head).expect("read");
     let done = export.wait_with_output().expect("ended");
@@ -103,9 +123,13 @@ impl Loop {
     fn over(file: &Path) -> Option<Self> {
         let done = Command::new("losetup").args(["--find", "--show"]).arg(file).output();
         match done {
-            Ok(done) if done.status.success() => Some(Self(String::from_utf8_lossy(&done.stdout).trim().to_owned())),
+            Ok(done) if done.status.success() => {
+                Some(Self(String::from_utf8_lossy(&done.stdout).trim().to_owned()))
+            }
             other => {
-                eprintln!("skipped: block devices are not tested, because losetup does not work here: {other:?}");
+                eprintln!(
+                    "skipped: block devices are not tested, because losetup does not work here: {other:?}"
+                );
                 None
             }
         }
@@ -126,17 +150,25 @@ fn block_devices_are_overwritten_only_when_forced(cluster: &Cluster, raw: &[u8])
     std::fs::write(&small, [9; 1 << 20]).expect("written");
     let (Some(device), Some(small_device)) = (Loop::over(&old), Loop::over(&small)) else { return };
     assert!(cluster.refused(&["export", "vm@s1", &device.0], 4).contains("--force"));
-    assert!(cluster.refused(&["export", "vm@s1", &small_device.0, "--force"], 6).contains("larger"));
-    assert!(std::fs::read(&old).expect("read") == noise && std::fs::read(&small).expect("read") == [9; 1 << 20]);
+    assert!(
+        cluster.refused(&["export", "vm@s1", &small_device.0, "--force"], 6).contains("larger")
+    );
+    assert!(
+        std::fs::read(&old).expect("read") == noise
+            && std::fs::read(&small).expect("read") == [9; 1 << 20]
+    );
     cluster.json(&["export", "vm@s1", &device.0, "--force"]);
     let now = std::fs::read(&old).expect("read");
     assert!(now[..raw.len()] == *raw && now[raw.len()..] == [9; 8192]);
     let made = Command::new("mkfs.ext4").args(["-q", "-F", &device.0]).status();
     let mount = cluster.path("mount");
     std::fs::create_dir(&mount).expect("a folder");
-    let mounted = made.is_ok_and(|s| s.success()) && Command::new("mount").arg(&device.0).arg(&mount).status().is_ok_and(|s| s.success());
+    let mounted = made.is_ok_and(|s| s.success())
+        && Command::new("mount").arg(&device.0).arg(&mount).status().is_ok_and(|s| s.success());
     if !mounted {
-        eprintln!("skipped: a mounted device is not tested, because mkfs.ext4 or mount does not work here");
+        eprintln!(
+            "skipped: a mounted device is not tested, because mkfs.ext4 or mount does not work here"
+        );
         return;
     }
     let refused = cluster.run(&["export", "vm@s1", &device.0, "--force"]);
@@ -148,12 +180,26 @@ fn other_formats_hold_the_same_disk(cluster: &Cluster) {
     for (format, compress) in [("qcow2", true), ("vmdk", false), ("vmdk", true), ("vhdx", false)] {
         let name = format!("vm-{compress}.{format}");
         let args = ["export", "vm@s1", &name, "--format", format];
-        let said = cluster.json(&[&args[..], if compress { &["--compress"] } else { &[] }].concat());
+        let said =
+            cluster.json(&[&args[..], if compress { &["--compress"] } else { &[] }].concat());
         assert_eq!(said["size_bytes"], SIZE, "{said}");
-        qemu_img(&["compare", "-f", "raw", "-F", format, text(&cluster.path("a.raw")), text(&cluster.path(&name))]);
-        assert!(std::fs::metadata(cluster.path(&name)).expect("stat").len() < SIZE, "{name} is sparse");
+        qemu_img(&[
+            "compare",
+            "-f",
+            "raw",
+            "-F",
+            format,
+            text(&cluster.path("a.raw")),
+            text(&cluster.path(&name)),
+        ]);
+        assert!(
+            std::fs::metadata(cluster.path(&name)).expect("stat").len() < SIZE,
+            "{name} is sparse"
+        );
     }
-    let list = std::fs::read_dir(cluster.path("")).expect("list").map(|entry| entry.expect("an entry").file_name());
+    let list = std::fs::read_dir(cluster.path(""))
+        .expect("list")
+        .map(|entry| entry.expect("an entry").file_name());
     assert_eq!(list.filter(|name| name.to_string_lossy().contains(".partial")).count(), 0);
     assert!(cluster.refused(&["export", "vm@s1", "x", "--compress"], 2).contains("zstd"));
 }
@@ -163,11 +209,15 @@ fn a_copy_follows_by_differences(cluster: &Cluster, mut raw: Vec<u8>) {
     cluster.json(&["export", "vm@s1", "s1.diff", "--format", "rbd-diff"]);
     cluster.json(&["volume", "create", "copy", "--size", "1M"]);
     assert_eq!(cluster.json(&["import-diff", "copy", "s1.diff"])["to"], "s1");
-    assert_eq!((cluster.checksum("copy"), cluster.checksum("copy@s1")), (sha256(&raw), sha256(&raw)));
+    assert_eq!(
+        (cluster.checksum("copy"), cluster.checksum("copy@s1")),
+        (sha256(&raw), sha256(&raw))
+    );
     // The original changes by what Ceph might have written, and grows.
     let grown = SIZE + (8 << 20);
     let changes = [(0, 4096, 1), (17 << 20, 8192, 0), (grown - 4096, 4096, 3)];
-    std::fs::write(cluster.path("ceph.diff"), ceph_diff(Some("s1"), Some("s2"), grown, &changes)).expect("written");
+    std::fs::write(cluster.path("ceph.diff"), ceph_diff(Some("s1"), Some("s2"), grown, &changes))
+        .expect("written");
     cluster.json(&["import-diff", "vm", "ceph.diff"]);
     raw.resize(usize::try_from(grown).expect("fits"), 0);
     for (offset, len, byte) in changes {
@@ -175,14 +225,19 @@ fn a_copy_follows_by_differences(cluster: &Cluster, mut raw: Vec<u8>) {
         raw[at..at + usize::try_from(len).expect("fits")].fill(byte);
     }
     assert_eq!(cluster.checksum("vm@s2"), sha256(&raw));
-    assert!(cluster.refused(&["export", "vm", "x", "--since", "s1"], 2).contains("snapshot create"));
+    assert!(
+        cluster.refused(&["export", "vm", "x", "--since", "s1"], 2).contains("snapshot create")
+    );
     cluster.refused(&["export", "vm@s2", "x", "--since", "none"], 3);
     cluster.json(&["export", "vm@s2", "s2.diff", "--since", "s1"]);
     let diff = std::fs::read(cluster.path("s2.diff")).expect("read");
     assert!(diff.len() < 64 << 10, "{} bytes for 8 KiB of changes", diff.len());
     what_does_not_fit_changes_nothing(cluster, &diff);
     assert_eq!(cluster.json(&["import-diff", "copy", "s2.diff"])["data_bytes"], 8192);
-    assert_eq!((cluster.checksum("copy@s2"), cluster.checksum("copy")), (sha256(&raw), sha256(&raw)));
+    assert_eq!(
+        (cluster.checksum("copy@s2"), cluster.checksum("copy")),
+        (sha256(&raw), sha256(&raw))
+    );
     assert!(cluster.refused(&["import-diff", "copy", "s2.diff"], 4).contains("copy@s2 exists"));
 }
 
@@ -194,10 +249,18 @@ fn what_does_not_fit_changes_nothing(cluster: &Cluster, diff: &[u8]) {
     assert_eq!(cluster.checksum("copy"), sum, "what was written is taken back");
     cluster.refused(&["import-diff", "copy", "a.raw"], 1);
     // As if the command had died half way: changes that nobody knows of.
-    std::fs::write(cluster.path("half.diff"), ceph_diff(Some("s1"), None, SIZE, &[(4096, 4096, 5)])).expect("written");
+    std::fs::write(
+        cluster.path("half.diff"),
+        ceph_diff(Some("s1"), None, SIZE, &[(4096, 4096, 5)]),
+    )
+    .expect("written");
     cluster.json(&["import-diff", "copy", "half.diff"]);
     assert!(cluster.refused(&["import-diff", "copy", "s2.diff"], 4).contains("--rollback"));
-    assert_ne!(cluster.checksum("copy"), sum, "nothing is taken back that was not written by the command");
+    assert_ne!(
+        cluster.checksum("copy"),
+        sum,
+        "nothing is taken back that was not written by the command"
+    );
     cluster.json(&["import-diff", "copy", "s2.diff", "--rollback"]);
     cluster.json(&["rollback", "copy@s1"]);
     cluster.json(&["snapshot", "rm", "copy@s2", "--now"]);
@@ -210,9 +273,15 @@ fn empty_tebibytes_cost_nothing(cluster: &Cluster) {
     let sum = cluster.json(&["checksum", "big@s", "--tree"])["sha256_tree"].clone();
     // The tree hash of 2^24 parts of zeros, by the definition.
     assert_eq!(sum, "c4956bd82f66f03f3ff22f8a96d60c5be8f735df97063332bd28a539d84ca39d");
-    assert_eq!(cluster.json(&["export", "big@s", "big.qcow2", "--format", "qcow2"])["data_bytes"], 0);
+    assert_eq!(
+        cluster.json(&["export", "big@s", "big.qcow2", "--format", "qcow2"])["data_bytes"],
+        0
+    );
     let url = cluster.url();
     cluster.json(&["backup", "init", "--repo", &url]);
     cluster.json(&["backup", "create", "big@s", "--repo", &url]);
-    assert_eq!(cluster.json(&["restore", "big@s", "big2", "--repo", &url])["size_bytes"], 16u64 << 40);
+    assert_eq!(
+        cluster.json(&["restore", "big@s", "big2", "--repo", &url])["size_bytes"],
+        16u64 << 40
+    );
 }

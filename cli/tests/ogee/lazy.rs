@@ -1,7 +1,9 @@
-//! Lazy restore with real processes: an image is backed up, its cluster destroyed, and a volume of a new cluster stands on the backup at once.
+//! Lazy restore with real processes: an image is backed up, its cluster destroyed, and a volume of
+//! a new cluster stands on the backup at once.
 //!
-//! One life for a folder and one for an S3 server (moto's), because a cluster takes seconds to start; their steps are functions. The volume is
-//! read and written by the SDK in this process, as a guest's daemon would, and compared with a model.
+//! One life for a folder and one for an S3 server (moto's), because a cluster takes seconds to
+//! start; their steps are functions. The volume is read and written by the SDK in this process, as
+//! a guest's daemon would, and compared with a model.
 
 use ogee_client::{BlockDevice, Cluster as Client, ClusterConfig, ExtentKind, OpenMode, Volume};
 use ogee_common::clock::now;
@@ -37,7 +39,8 @@ struct Moto {
 
 impl Moto {
     fn start() -> Self {
-        let cache = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache/ogee-moto"));
+        let cache =
+            std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache/ogee-moto"));
         let venv = std::env::var_os("OGEE_MOTO").map(PathBuf::from).or(cache).expect("a home");
         let program = venv.join("bin/moto_server");
         assert!(program.exists(), "{} is missing: make moto", program.display());
@@ -55,7 +58,10 @@ impl Moto {
         // It goes on logging; nobody may leave it with a full pipe.
         std::thread::spawn(move || std::io::copy(&mut lines, &mut std::io::sink()));
         let moto = Self { child, addr };
-        let request = format!("PUT /bucket HTTP/1.1\r\nHost: {}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n", moto.addr);
+        let request = format!(
+            "PUT /bucket HTTP/1.1\r\nHost: {}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n",
+            moto.addr
+        );
         let mut stream = std::net::TcpStream::connect(&moto.addr).expect("connected");
         std::io::Write::write_all(&mut stream, request.as_bytes()).expect("sent");
         let mut answer = String::new();
@@ -88,7 +94,8 @@ struct Cluster {
 impl Cluster {
     /// On a real disk: chunkservers use direct IO.
     fn up(place: Place) -> Self {
-        let folder = tempfile::Builder::new().prefix("ogee-lazy-").tempdir_in("/var/tmp").expect("a folder");
+        let folder =
+            tempfile::Builder::new().prefix("ogee-lazy-").tempdir_in("/var/tmp").expect("a folder");
         let cluster = Self { folder, place };
         cluster.begin();
         cluster
@@ -102,12 +109,22 @@ impl Cluster {
             Place::Folder => (format!("file://{}", self.path("repo").display()), String::new()),
             Place::S3(moto) => {
                 let file = self.path("credentials");
-                std::fs::write(&file, "[default]\naws_access_key_id = key\naws_secret_access_key = secret\n").expect("written");
-                let more = format!("endpoint = \"http://{}\"\ncredentials = \"{}\"\n", moto.addr, file.display());
+                std::fs::write(
+                    &file,
+                    "[default]\naws_access_key_id = key\naws_secret_access_key = secret\n",
+                )
+                .expect("written");
+                let more = format!(
+                    "endpoint = \"http://{}\"\ncredentials = \"{}\"\n",
+                    moto.addr,
+                    file.display()
+                );
                 ("s3://bucket/lazy".to_owned(), more)
             }
         };
-        let config = format!("mds = [\"{mds}\"]\ntasks = 4\n[[repository]]\nname = \"main\"\nurl = \"{url}\"\n{more}");
+        let config = format!(
+            "mds = [\"{mds}\"]\ntasks = 4\n[[repository]]\nname = \"main\"\nurl = \"{url}\"\n{more}"
+        );
         std::fs::write(self.path("snapclone.toml"), config).expect("written");
     }
 
@@ -148,13 +165,28 @@ impl Cluster {
     /// Options of a command by hand, which takes no names.
     fn repo(&self) -> Vec<String> {
         match &self.place {
-            Place::Folder => vec!["--repo".into(), format!("file://{}", self.path("repo").display())],
-            Place::S3(moto) => ["--repo", "s3://bucket/lazy", "--endpoint", &format!("http://{}", moto.addr)].map(str::to_owned).to_vec(),
+            Place::Folder => {
+                vec!["--repo".into(), format!("file://{}", self.path("repo").display())]
+            }
+            Place::S3(moto) => {
+                ["--repo", "s3://bucket/lazy", "--endpoint", &format!("http://{}", moto.addr)]
+                    .map(str::to_owned)
+                    .to_vec()
+            }
         }
     }
 
     fn lazily(&self, volume: &str, more: &[&str]) -> Value {
-        let args = ["restore", "golden", volume, "--lazy", "--repo", "main", "--repo-config", "snapclone.toml"];
+        let args = [
+            "restore",
+            "golden",
+            volume,
+            "--lazy",
+            "--repo",
+            "main",
+            "--repo-config",
+            "snapclone.toml",
+        ];
         self.json(&[&args, more].concat())
     }
 
@@ -165,7 +197,11 @@ impl Cluster {
     }
 
     fn snapclone(&self, die_at: &str) -> Process {
-        let log = std::fs::OpenOptions::new().create(true).append(true).open(self.path("snapclone.log")).expect("a log");
+        let log = std::fs::OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(self.path("snapclone.log"))
+            .expect("a log");
         let mut command = self.command(&["snapclone", "--config", "snapclone.toml"]);
         command.env("OGEE_SNAPCLONE_DIE_AT", die_at).stdout(Stdio::null()).stderr(log);
         Process(command.spawn().expect("ogee runs"))
@@ -196,11 +232,22 @@ impl Cluster {
 
     /// A client with access to the repository, as a guest's daemon has.
     fn client(&self) -> Client {
-        let places = SnapcloneConfig::load_repositories(&self.path("snapclone.toml")).expect("a configuration");
+        let places = SnapcloneConfig::load_repositories(&self.path("snapclone.toml"))
+            .expect("a configuration");
         let status = self.json(&["dev", "status"]);
-        let mds = status["mds"].as_array().expect("addresses").iter().map(|a| a.as_str().expect("text").to_owned()).collect();
+        let mds = status["mds"]
+            .as_array()
+            .expect("addresses")
+            .iter()
+            .map(|a| a.as_str().expect("text").to_owned())
+            .collect();
         let all = Repositories::new(places.into_iter().map(|r| (r.name, r.place)));
-        Client::connect_lazy(ClusterConfig { mds, backups: Some(Arc::new(all)), ..ClusterConfig::default() }).expect("a client")
+        Client::connect_lazy(ClusterConfig {
+            mds,
+            backups: Some(Arc::new(all)),
+            ..ClusterConfig::default()
+        })
+        .expect("a client")
     }
 }
 
@@ -288,7 +335,11 @@ fn life(place: Place) {
     cluster.json(&[&["backup", "create", "golden"], &repo[..]].concat());
     cluster.json(&["dev", "destroy", "--yes"]);
     cluster.begin();
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .expect("a runtime");
     runtime.block_on(Box::pin(lived(&cluster)));
 }
 
@@ -296,11 +347,17 @@ async fn lived(cluster: &Cluster) {
     let made = cluster.lazily("vm/a", &["--no-hydrate"]);
     assert_eq!((made["task"].as_u64(), made["size_bytes"].as_u64()), (Some(0), Some(IMAGE as u64)));
     let info = cluster.json(&["volume", "info", "vm/a"]);
-    assert_eq!((&info["backup"], &info["backup_repository"]), (&made["backup"], &Value::from("main")));
+    assert_eq!(
+        (&info["backup"], &info["backup_repository"]),
+        (&made["backup"], &Value::from("main"))
+    );
     without_access(cluster);
     not_removed(cluster, made["backup"].as_str().expect("an identity"));
     let client = cluster.client();
-    let mut a = Written { volume: open(&client, "vm/a", OpenMode::ReadWrite { steal: false }).await, model: image() };
+    let mut a = Written {
+        volume: open(&client, "vm/a", OpenMode::ReadWrite { steal: false }).await,
+        model: image(),
+    };
     neighbours_are_filled(&a.volume).await;
     writes_to_missing_pages(&mut a).await;
     let (snapshot, mut c) = copies(cluster, &client, &mut a).await;
@@ -316,17 +373,41 @@ async fn lived(cluster: &Cluster) {
 fn without_access(cluster: &Cluster) {
     let error = cluster.refused(&["checksum", "vm/a"]);
     assert!(error.contains("--repo-config") && error.contains("\"main\""), "{error}");
-    std::fs::write(cluster.path("other.toml"), "[[repository]]\nname = \"other\"\nurl = \"file:///nowhere\"\n").expect("written");
+    std::fs::write(
+        cluster.path("other.toml"),
+        "[[repository]]\nname = \"other\"\nurl = \"file:///nowhere\"\n",
+    )
+    .expect("written");
     let error = cluster.refused(&["checksum", "vm/a", "--repo-config", "other.toml"]);
     assert!(error.contains("\"main\""), "{error}");
-    cluster.refused(&["restore", "golden", "vm/b", "--lazy", "--repo", "main", "--repo-config", "other.toml"]);
-    cluster.refused(&["restore", "golden", "vm/a", "--lazy", "--repo", "main", "--repo-config", "snapclone.toml"]);
+    cluster.refused(&[
+        "restore",
+        "golden",
+        "vm/b",
+        "--lazy",
+        "--repo",
+        "main",
+        "--repo-config",
+        "other.toml",
+    ]);
+    cluster.refused(&[
+        "restore",
+        "golden",
+        "vm/a",
+        "--lazy",
+        "--repo",
+        "main",
+        "--repo-config",
+        "snapclone.toml",
+    ]);
 }
 
-/// The backup is not removed under the volume, by hand either; and none is made on a backup that is being removed.
+/// The backup is not removed under the volume, by hand either; and none is made on a backup that is
+/// being removed.
 fn not_removed(cluster: &Cluster, backup: &str) {
     let repo = cluster.repo();
-    let rm: Vec<&str> = ["backup", "rm", backup].into_iter().chain(repo.iter().map(String::as_str)).collect();
+    let rm: Vec<&str> =
+        ["backup", "rm", backup].into_iter().chain(repo.iter().map(String::as_str)).collect();
     let error = cluster.refused(&rm);
     assert!(error.contains("vm/a") && error.contains("hydrate"), "{error}");
     // What a remover leaves that was killed before it asked.
@@ -336,21 +417,34 @@ fn not_removed(cluster: &Cluster, backup: &str) {
     }
     std::fs::create_dir_all(record.parent().expect("a folder")).expect("made");
     std::fs::write(&record, b"{\"began_unix_ms\":1}").expect("written");
-    let error = cluster.refused(&["restore", "golden", "vm/z", "--lazy", "--repo", "main", "--repo-config", "snapclone.toml"]);
+    let error = cluster.refused(&[
+        "restore",
+        "golden",
+        "vm/z",
+        "--lazy",
+        "--repo",
+        "main",
+        "--repo-config",
+        "snapclone.toml",
+    ]);
     assert!(error.contains("is being removed"), "{error}");
     let volumes = cluster.json(&["volume", "ls", "-r"]).to_string();
     assert!(!volumes.contains("vm/z"), "{volumes}");
-    let gc: Vec<&str> = ["backup", "gc"].into_iter().chain(repo.iter().map(String::as_str)).collect();
+    let gc: Vec<&str> =
+        ["backup", "gc"].into_iter().chain(repo.iter().map(String::as_str)).collect();
     assert_eq!(cluster.json(&gc)["removals_given_up"], 1);
     cluster.lazily("vm/z", &["--no-hydrate"]);
     cluster.json(&["volume", "rm", "vm/z", "--now"]);
 }
 
-/// Of a block that was read in part all is filled, and the next one too, although nobody asked for that.
+/// Of a block that was read in part all is filled, and the next one too, although nobody asked for
+/// that.
 async fn neighbours_are_filled(volume: &Volume) {
     volume.read(28 << 20, 4096).await.expect("read");
     let deadline = now() + LIMIT;
-    while volume.space(|_, _| ()).await.expect("counted").data_bytes < 2 * u64::from(BACKUP_BLOCK_BYTES_MIN) {
+    while volume.space(|_, _| ()).await.expect("counted").data_bytes
+        < 2 * u64::from(BACKUP_BLOCK_BYTES_MIN)
+    {
         assert!(now() < deadline, "the neighbour is not filled");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -366,13 +460,27 @@ async fn writes_to_missing_pages(a: &mut Written) {
     a.zero(5 * 4096 + 512, 2 * 4096).await;
     a.zero(24 << 20, 1 << 20).await;
     a.write(IMAGE - 1536, 6, 1024).await;
-    let parts = [(0, 8192), (9 * (1 << 20) - 4096, 8192), ((16 << 20) - 4096, 8192), (24 << 20, 4096), (IMAGE - 4096, 4096)];
+    let parts = [
+        (0, 8192),
+        (9 * (1 << 20) - 4096, 8192),
+        ((16 << 20) - 4096, 8192),
+        (24 << 20, 4096),
+        (IMAGE - 4096, 4096),
+    ];
     for (offset, len) in parts {
-        let read = a.volume.read(offset as u64, u32::try_from(len).expect("small")).await.expect("read").to_vec();
+        let read = a
+            .volume
+            .read(offset as u64, u32::try_from(len).expect("small"))
+            .await
+            .expect("read")
+            .to_vec();
         assert!(read == a.model[offset..offset + len], "{len} bytes at {offset}");
     }
     let extents = a.volume.extents(32 << 20, 4 << 20, None).await.expect("extents");
-    assert!(extents.iter().all(|e| e.kind == ExtentKind::Data), "what the backup holds is data: {extents:?}");
+    assert!(
+        extents.iter().all(|e| e.kind == ExtentKind::Data),
+        "what the backup holds is data: {extents:?}"
+    );
     let extents = a.volume.extents(12 << 20, 1 << 20, None).await.expect("extents");
     assert!(extents.iter().all(|e| e.kind == ExtentKind::Hole), "{extents:?}");
 }
@@ -397,13 +505,15 @@ async fn copies(cluster: &Cluster, client: &Client, a: &mut Written) -> (Vec<u8>
     (taken, c)
 }
 
-/// The repository goes away: IO that needs it waits, other IO does not, and everything goes on when it is back.
+/// The repository goes away: IO that needs it waits, other IO does not, and everything goes on when
+/// it is back.
 async fn outage(cluster: &Cluster, a: &mut Written) {
     cluster.repository_is(false);
     let start = now();
     let (volume, model) = (a.volume.clone(), a.model.clone());
     let waiting = tokio::spawn(async move {
-        let read = volume.read(36 << 20, 1 << 20).await.expect("no error, whatever happens").to_vec();
+        let read =
+            volume.read(36 << 20, 1 << 20).await.expect("no error, whatever happens").to_vec();
         assert!(read == model[36 << 20..37 << 20]);
     });
     a.write(35 << 20, 11, 4096).await;
@@ -427,7 +537,11 @@ async fn hydrated(cluster: &Cluster, a: &mut Written, c: &mut Written) {
         if step == "hydrate-proved" {
             let status = cluster.json(&["dev", "status"]);
             let daemons = status["daemons"].as_array().expect("a list");
-            let pid = daemons.iter().find(|d| d["name"] == "cs-1").and_then(|d| d["pid"].as_u64()).expect("a chunkserver");
+            let pid = daemons
+                .iter()
+                .find(|d| d["name"] == "cs-1")
+                .and_then(|d| d["pid"].as_u64())
+                .expect("a chunkserver");
             signal("-KILL", &[u32::try_from(pid).expect("a pid")]);
             a.write(offset + (1 << 20) + 512, 14, 512).await;
             cluster.json(&["dev", "up"]);
@@ -435,14 +549,21 @@ async fn hydrated(cluster: &Cluster, a: &mut Written, c: &mut Written) {
     }
     let _last = cluster.snapclone("");
     for task in [task, second] {
-        cluster.until("the hydrate task", || cluster.json(&["task", "show", &task])["ended_unix_ms"] != 0);
+        cluster.until("the hydrate task", || {
+            cluster.json(&["task", "show", &task])["ended_unix_ms"] != 0
+        });
         let done = cluster.json(&["task", "show", &task]);
         assert_eq!(done["state"], "done", "{done}");
     }
 }
 
-/// The backup is needed no more: the repository may go, and whoever knows of none opens the volumes.
-async fn complete(cluster: &Cluster, (a, c): (Written, Written), (reader, snapshot): (&Volume, &[u8])) {
+/// The backup is needed no more: the repository may go, and whoever knows of none opens the
+/// volumes.
+async fn complete(
+    cluster: &Cluster,
+    (a, c): (Written, Written),
+    (reader, snapshot): (&Volume, &[u8]),
+) {
     assert_eq!(cluster.json(&["volume", "info", "vm/a"])["backup"], "");
     cluster.repository_is(false);
     // Whoever opened it before needs it no more either, also for what was never written.

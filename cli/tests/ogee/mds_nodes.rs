@@ -1,4 +1,5 @@
-//! Nodes of the MDS are added, listed and removed with the commands of `docs/guide/operations.md`, under a cluster that serves.
+//! Nodes of the MDS are added, listed and removed with the commands of `docs/guide/operations.md`,
+//! under a cluster that serves.
 
 use super::cluster::{Cluster, LIMIT};
 use ogee_common::clock::now;
@@ -18,7 +19,9 @@ impl Node {
         let addr = free.local_addr().expect("an address").to_string();
         drop(free);
         let (data, known) = (cluster.path(name), &cluster.mds[0]);
-        let config = format!("cluster = \"dev\"\ndata_dir = {data:?}\nlisten = {addr:?}\nbootstrap = true\npeers = [{{ addr = {known:?} }}]\n");
+        let config = format!(
+            "cluster = \"dev\"\ndata_dir = {data:?}\nlisten = {addr:?}\nbootstrap = true\npeers = [{{ addr = {known:?} }}]\n"
+        );
         let file = cluster.path(&format!("{name}.toml"));
         std::fs::write(&file, config).expect("written");
         let log = std::fs::File::create(cluster.path(&format!("{name}.log"))).expect("a log");
@@ -46,7 +49,8 @@ fn until(what: &str, mut ask: impl FnMut() -> bool) {
 
 fn votes(list: &Value) -> Vec<u64> {
     let nodes = list.as_array().expect("a list").iter();
-    let voters = nodes.filter(|n| (n["role"] == "leader" || n["role"] == "voter") && n["up"] == true);
+    let voters =
+        nodes.filter(|n| (n["role"] == "leader" || n["role"] == "voter") && n["up"] == true);
     voters.map(|n| n["id"].as_u64().expect("a number")).collect()
 }
 
@@ -59,18 +63,33 @@ fn a_cluster_outlives_the_node_that_it_began_with() {
     let all = format!("{},{},{}", cluster.mds[0], nodes[0].addr, nodes[1].addr);
     until("three voters", || votes(&cluster.json(&["mds", "ls", "--mds", &all])).len() == 3);
     // A voter counts once it has caught up.
-    until("1 more may fail", || String::from_utf8_lossy(&cluster.run(&["status", "--mds", &all]).stdout).contains("; 1 more may fail"));
+    until("1 more may fail", || {
+        String::from_utf8_lossy(&cluster.run(&["status", "--mds", &all]).stdout)
+            .contains("; 1 more may fail")
+    });
     assert!(cluster.refused(&["mds", "rm", "9", "--mds", &all], 3).contains("ogee mds ls"));
     assert_eq!(cluster.json(&["mds", "rm", "1", "--mds", &all])["removed"], 1);
-    assert_eq!(cluster.json(&["mds", "rm", "1", "--mds", &all])["removed"], 1, "it may be repeated");
+    assert_eq!(
+        cluster.json(&["mds", "rm", "1", "--mds", &all])["removed"],
+        1,
+        "it may be repeated"
+    );
     let new = format!("{},{}", nodes[0].addr, nodes[1].addr);
-    until("one voter and a standby", || votes(&cluster.json(&["mds", "ls", "--mds", &new])).len() == 1);
+    until("one voter and a standby", || {
+        votes(&cluster.json(&["mds", "ls", "--mds", &new])).len() == 1
+    });
     until("the first node to end", || {
         let daemons = cluster.json(&["dev", "status"])["daemons"].clone();
-        daemons.as_array().expect("a list").iter().any(|d| d["name"] == "mds-1" && d["alive"] == false)
+        daemons
+            .as_array()
+            .expect("a list")
+            .iter()
+            .any(|d| d["name"] == "mds-1" && d["alive"] == false)
     });
     // The chunkservers have found the others.
-    until("all chunkservers to report", || cluster.json(&["status", "--mds", &new])["chunkservers_up"] == 3);
+    until("all chunkservers to report", || {
+        cluster.json(&["status", "--mds", &new])["chunkservers_up"] == 3
+    });
     assert_eq!(cluster.json(&["checksum", "a", "--mds", &new])["sha256"], sum);
     cluster.json(&["volume", "create", "b", "--size", "64M", "--mds", &new]);
 }

@@ -1,5 +1,6 @@
-//! The systemd units, their user and the folder of sockets, as `make install-units` puts them in place: systemd's own tools take them, and
-//! the command line in each unit is one that the built `ogee` takes. No systemd runs and nothing outside of a scratch folder is touched.
+//! The systemd units, their user and the folder of sockets, as `make install-units` puts them in
+//! place: systemd's own tools take them, and the command line in each unit is one that the built
+//! `ogee` takes. No systemd runs and nothing outside of a scratch folder is touched.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -23,7 +24,10 @@ fn install(root: &Path, distro: &str) -> Output {
     make.args(["-s", "install-units", "PREFIX=/usr", &format!("DISTRO={distro}")]);
     // The flags of a `make test` around this test are not for this one.
     make.env_remove("MAKEFLAGS").env_remove("MAKELEVEL").env_remove("MFLAGS");
-    make.arg(format!("DESTDIR={}", root.display())).current_dir(workspace).output().expect("make runs")
+    make.arg(format!("DESTDIR={}", root.display()))
+        .current_dir(workspace)
+        .output()
+        .expect("make runs")
 }
 
 fn installed(root: &Path, distro: &str) {
@@ -38,7 +42,8 @@ fn read(path: impl AsRef<Path>) -> String {
 
 /// Whether a tool of systemd is there; said, if not.
 fn has(tool: &str) -> bool {
-    let there = Command::new(tool).arg("--version").output().is_ok_and(|done| done.status.success());
+    let there =
+        Command::new(tool).arg("--version").output().is_ok_and(|done| done.status.success());
     if !there {
         eprintln!("SKIPPED: {tool} is not installed");
     }
@@ -49,25 +54,43 @@ fn has(tool: &str) -> bool {
 fn the_command_in_each_unit_is_one_that_ogee_takes() {
     let root = tempfile::tempdir().expect("a folder");
     installed(root.path(), "debian");
-    for (unit, path) in UNITS.into_iter().zip(["/run/ogee/vm1.sock", "/run/ogee/vhost-blk.control"]) {
+    for (unit, path) in UNITS.into_iter().zip(["/run/ogee/vm1.sock", "/run/ogee/vhost-blk.control"])
+    {
         ogee_takes(root.path(), &read(root.path().join(FOLDER).join(unit)), path);
     }
 }
 
 fn ogee_takes(root: &Path, unit: &str, path: &str) {
-    let mut line = unit.lines().find_map(|line| line.strip_prefix("ExecStart=/usr/bin/ogee ")).expect("an ExecStart of PREFIX").to_owned();
+    let mut line = unit
+        .lines()
+        .find_map(|line| line.strip_prefix("ExecStart=/usr/bin/ogee "))
+        .expect("an ExecStart of PREFIX")
+        .to_owned();
     // As systemd would expand it, but for a group that is here and a folder that is not.
     let missing = root.join("missing");
-    if let Some(socket) = unit.split_whitespace().find_map(|word| word.strip_prefix("OGEE_SOCKET=/run/ogee/%i")) {
+    if let Some(socket) =
+        unit.split_whitespace().find_map(|word| word.strip_prefix("OGEE_SOCKET=/run/ogee/%i"))
+    {
         line = line.replace("${OGEE_SOCKET}", &format!("/run/ogee/%i{socket}"));
     }
-    let line = line.replace("${OGEE_VOLUME}", "vm1").replace("${OGEE_SOCKET_GROUP}", "root").replace("%i", "vm1");
-    let more = if line.contains(" serve ") { "--control-group root --metrics 127.0.0.1:0" } else { "--queues 16 --metrics 127.0.0.1:0" };
+    let line = line
+        .replace("${OGEE_VOLUME}", "vm1")
+        .replace("${OGEE_SOCKET_GROUP}", "root")
+        .replace("%i", "vm1");
+    let more = if line.contains(" serve ") {
+        "--control-group root --metrics 127.0.0.1:0"
+    } else {
+        "--queues 16 --metrics 127.0.0.1:0"
+    };
     let line = line.replace("$OGEE_VHOST_OPTIONS", more);
     assert!(line.contains(path) && !line.contains('$') && !line.contains('%'), "{line}");
     let line = line.replace("/run/ogee", missing.to_str().expect("UTF-8"));
     let mut ogee = Command::new(env!("CARGO_BIN_EXE_ogee"));
-    let done = ogee.args(line.split_whitespace()).env("OGEE_MDS", "127.0.0.1:1").output().expect("ogee runs");
+    let done = ogee
+        .args(line.split_whitespace())
+        .env("OGEE_MDS", "127.0.0.1:1")
+        .output()
+        .expect("ogee runs");
     let said = String::from_utf8_lossy(&done.stderr);
     assert_eq!(done.status.code(), Some(3), "{said}");
     assert!(said.contains("no such directory"), "{said}");
@@ -83,10 +106,16 @@ fn a_daemon_without_its_configuration_says_which_one() {
         let line = line.expect("an ExecStart of PREFIX").replace("%i", "disk1");
         let missing = root.path().join("missing").display().to_string();
         let line = line.replace("/etc/ogee", &missing);
-        let done = Command::new(env!("CARGO_BIN_EXE_ogee")).args(line.split(' ')).output().expect("ogee runs");
+        let done = Command::new(env!("CARGO_BIN_EXE_ogee"))
+            .args(line.split(' '))
+            .output()
+            .expect("ogee runs");
         let said = String::from_utf8_lossy(&done.stderr);
         // The unit is not started again then.
-        assert!(done.status.code() == Some(2) && text.contains("\nRestartPreventExitStatus=2\n"), "{said}");
+        assert!(
+            done.status.code() == Some(2) && text.contains("\nRestartPreventExitStatus=2\n"),
+            "{said}"
+        );
         assert!(said.lines().count() == 1 && said.contains(&format!("{missing}/{file}")), "{said}");
     }
 }
@@ -98,10 +127,17 @@ fn libvirt_finds_a_hook_that_it_can_run() {
     let path = root.path().join("etc/libvirt/hooks/qemu.d/ogee");
     assert_eq!(fs::metadata(&path).expect("the hook").mode() & 0o777, 0o755);
     let hook = read(&path);
-    let line = hook.lines().find_map(|line| line.split_once("| /usr/bin/ogee ").map(|(_, words)| words)).expect("a command of PREFIX");
+    let line = hook
+        .lines()
+        .find_map(|line| line.split_once("| /usr/bin/ogee ").map(|(_, words)| words))
+        .expect("a command of PREFIX");
     let words = line.split_whitespace().filter(|word| *word != "\"$@\"");
     // Another machine's end is none of its business.
-    let done = Command::new(env!("CARGO_BIN_EXE_ogee")).args(words).args(["vm1", "stopped", "end", "-"]).output().expect("ogee runs");
+    let done = Command::new(env!("CARGO_BIN_EXE_ogee"))
+        .args(words)
+        .args(["vm1", "stopped", "end", "-"])
+        .output()
+        .expect("ogee runs");
     assert!(done.status.success() && done.stdout.is_empty() && done.stderr.is_empty(), "{done:?}");
 }
 
@@ -111,7 +147,8 @@ fn systemd_takes_the_units() {
         return;
     }
     let daemons = DAEMONS.map(|(unit, _)| ("debian", unit));
-    let served = [("debian", UNITS[0]), ("debian", UNITS[1]), ("fedora", UNITS[0]), ("fedora", UNITS[1])];
+    let served =
+        [("debian", UNITS[0]), ("debian", UNITS[1]), ("fedora", UNITS[0]), ("fedora", UNITS[1])];
     for (distro, unit) in daemons.into_iter().chain(served) {
         let root = tempfile::tempdir().expect("a folder");
         installed(root.path(), distro);
@@ -123,22 +160,33 @@ fn systemd_takes_the_units() {
             fs::write(&path, text).expect("written");
             let mut command = Command::new("systemd-analyze");
             command.env("SYSTEMD_UNIT_PATH", format!("{}:", folder.display()));
-            let done = command.args(["verify", "--man=no"]).arg(&path).output().expect("systemd-analyze runs");
+            let done = command
+                .args(["verify", "--man=no"])
+                .arg(&path)
+                .output()
+                .expect("systemd-analyze runs");
             // It succeeds whatever it complains of, and complains of other units too.
             let said = String::from_utf8_lossy(&done.stderr).into_owned();
             said.lines().filter(|line| line.contains("ogee")).collect::<Vec<_>>().join("\n")
         };
         assert_eq!(verify(&text), "", "{distro} {unit}");
-        assert!(verify(&text.replace("Restart=", "Restart=sometimes-")).contains("sometimes"), "it reads the unit");
+        assert!(
+            verify(&text.replace("Restart=", "Restart=sometimes-")).contains("sometimes"),
+            "it reads the unit"
+        );
         if UNITS.contains(&unit) {
             let group = if distro == "fedora" { "qemu" } else { "libvirt-qemu" };
             let text = read(folder.join(format!("{unit}.d/{distro}.conf")));
-            let said = format!("\nEnvironment=OGEE_SOCKET_GROUP={group}\nSupplementaryGroups={group}\n");
+            let said =
+                format!("\nEnvironment=OGEE_SOCKET_GROUP={group}\nSupplementaryGroups={group}\n");
             assert!(text.ends_with(&said), "{text}");
         }
     }
     let refused = install(tempfile::tempdir().expect("a folder").path(), "beos");
-    assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("debian or fedora"));
+    assert!(
+        !refused.status.success()
+            && String::from_utf8_lossy(&refused.stderr).contains("debian or fedora")
+    );
 }
 
 #[test]
@@ -158,15 +206,26 @@ fn the_user_owns_the_folder_of_sockets() {
         fs::write(etc.join("passwd"), "root:x:0:0::/root:/bin/sh\n").expect("written");
         fs::write(etc.join("group"), "root:x:0:\n").expect("written");
         let of_root = format!("--root={}", root.path().display());
-        let done = Command::new("systemd-sysusers").arg(&of_root).output().expect("systemd-sysusers runs");
+        let done =
+            Command::new("systemd-sysusers").arg(&of_root).output().expect("systemd-sysusers runs");
         assert!(done.status.success(), "{done:?}");
         // Without the group the service would not start on a host that has no libvirt.
-        assert!(read(etc.join("group")).contains(&format!("\n{group}:")), "{}", read(etc.join("group")));
-        let done = Command::new("systemd-tmpfiles").args(["--create", &of_root]).output().expect("systemd-tmpfiles runs");
+        assert!(
+            read(etc.join("group")).contains(&format!("\n{group}:")),
+            "{}",
+            read(etc.join("group"))
+        );
+        let done = Command::new("systemd-tmpfiles")
+            .args(["--create", &of_root])
+            .output()
+            .expect("systemd-tmpfiles runs");
         assert!(done.status.success(), "{done:?}");
         let folder = fs::metadata(root.path().join("run/ogee")).expect("the folder");
         let users = read(etc.join("passwd"));
-        let owner = users.lines().find_map(|line| line.strip_prefix("ogee:")?.split(':').nth(1)).expect("a user");
+        let owner = users
+            .lines()
+            .find_map(|line| line.strip_prefix("ogee:")?.split(':').nth(1))
+            .expect("a user");
         assert_eq!((folder.uid().to_string().as_str(), folder.mode() & 0o777), (owner, 0o755));
     }
 }
@@ -195,11 +254,15 @@ fn a_host_is_set_up_once_whatever_is_repeated() {
     let units = "systemctl enable --now ogee-mds ogee-chunkserver@disk1 ogee-chunkserver@disk2 ogee-chunkserver@disk3\n";
     assert!(String::from_utf8_lossy(&first.stdout).ends_with(units), "{first:?}");
     for disk in ["disk1", "disk2", "disk3"] {
-        let data = fs::metadata(root.path().join("var/lib/ogee").join(disk)).expect("a folder for the data");
+        let data = fs::metadata(root.path().join("var/lib/ogee").join(disk))
+            .expect("a folder for the data");
         assert_eq!(data.mode() & 0o777, 0o700);
     }
     let again = setup(root.path(), &args);
-    assert!(String::from_utf8_lossy(&again.stdout).starts_with("the configuration is complete\n"), "{again:?}");
+    assert!(
+        String::from_utf8_lossy(&again.stdout).starts_with("the configuration is complete\n"),
+        "{again:?}"
+    );
 }
 
 #[test]
@@ -208,6 +271,9 @@ fn a_disk_that_is_not_mounted_gets_no_chunkserver() {
     fs::create_dir_all(root.path().join("srv/disk1")).expect("made");
     let refused = setup(root.path(), &["10.0.0.1", "--disk", "/srv/disk1"]);
     let said = String::from_utf8_lossy(&refused.stderr);
-    assert!(refused.status.code() == Some(2) && said.contains("no disk is mounted there"), "{said}");
+    assert!(
+        refused.status.code() == Some(2) && said.contains("no disk is mounted there"),
+        "{said}"
+    );
     assert!(!root.path().join("etc/ogee").exists() && !root.path().join("srv/disk1/ogee").exists());
 }

@@ -1,12 +1,13 @@
-//! The REST API of real `ogee snapclone` processes: every route, who is let in, what is refused and how, pages, filters, idempotency keys over two instances.
+//! The REST API of real `ogee snapclone` processes: every route, who is let in, what is refused and
+//! how, pages, filters, idempotency keys over two instances.
 //!
 //! One test, because a cluster takes seconds to start; its steps are functions.
 
 use crate::served;
 use ogee_common::clock::now;
 use ogee_common::limits::API_BODY_BYTES_MAX;
-use served::{Answer, LIMIT, Served, free_addr, http};
 use serde_json::{Value, json};
+use served::{Answer, LIMIT, Served, free_addr, http};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -25,7 +26,13 @@ struct Api {
 impl Api {
     fn send(&self, method: &str, target: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
         let bearer = format!("Bearer {}", self.token);
-        http(self.addr, method, target, &[headers, &[("Authorization", bearer.as_str())]].concat(), body)
+        http(
+            self.addr,
+            method,
+            target,
+            &[headers, &[("Authorization", bearer.as_str())]].concat(),
+            body,
+        )
     }
 
     fn get(&self, target: &str) -> Value {
@@ -35,7 +42,12 @@ impl Api {
     }
 
     fn put(&self, method: &str, target: &str, status: u16, body: &Value) -> Value {
-        let answer = self.send(method, target, &[("Content-Type", "application/json")], body.to_string().as_bytes());
+        let answer = self.send(
+            method,
+            target,
+            &[("Content-Type", "application/json")],
+            body.to_string().as_bytes(),
+        );
         assert_eq!(answer.status, status, "{method} {target} {body}: {answer:?}");
         if answer.body.is_empty() { Value::Null } else { answer.json() }
     }
@@ -46,7 +58,12 @@ impl Api {
 
     /// A task that is made with a key.
     fn keyed(&self, target: &str, key: &str, body: &Value) -> Answer {
-        self.send("POST", target, &[("Content-Type", "application/json"), ("Idempotency-Key", key)], body.to_string().as_bytes())
+        self.send(
+            "POST",
+            target,
+            &[("Content-Type", "application/json"), ("Idempotency-Key", key)],
+            body.to_string().as_bytes(),
+        )
     }
 
     fn ended(&self, task: &Value, state: &str) -> Value {
@@ -81,10 +98,16 @@ impl Api {
 
 fn is_problem(answer: &Answer, status: u16, word: &str) {
     assert_eq!(answer.status, status, "{answer:?}");
-    assert!(answer.head.to_ascii_lowercase().contains("content-type: application/problem+json"), "{answer:?}");
+    assert!(
+        answer.head.to_ascii_lowercase().contains("content-type: application/problem+json"),
+        "{answer:?}"
+    );
     let problem = answer.json();
     assert_eq!(problem["type"], format!("urn:ogee:problem:{word}"), "{problem}");
-    assert_eq!((problem["status"].as_u64(), problem["title"].is_string(), problem["detail"].is_string()), (Some(status.into()), true, true));
+    assert_eq!(
+        (problem["status"].as_u64(), problem["title"].is_string(), problem["detail"].is_string()),
+        (Some(status.into()), true, true)
+    );
 }
 
 /// Bytes that no block repeats and zstd cannot shorten.
@@ -101,7 +124,8 @@ fn noise(len: usize) -> Vec<u8> {
 
 fn tokens_file(served: &Served, name: &str, mode: u32) -> String {
     let path = served.path(name);
-    std::fs::write(&path, format!("ops read-write {WRITER}\nmonitor read-only {READER}\n")).expect("written");
+    std::fs::write(&path, format!("ops read-write {WRITER}\nmonitor read-only {READER}\n"))
+        .expect("written");
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).expect("set");
     path.display().to_string()
 }
@@ -116,7 +140,10 @@ fn the_rest_api_does_what_its_document_says() {
     let (addrs, metrics) = ([free_addr(), free_addr()], free_addr());
     for (i, addr) in addrs.iter().enumerate() {
         let metrics = if i == 0 { format!("metrics = \"{metrics}\"\n") } else { String::new() };
-        served.configure(&format!("{i}.toml"), &format!("{metrics}[api]\nlisten = \"{addr}\"\ntokens = \"{tokens}\"\n"));
+        served.configure(
+            &format!("{i}.toml"),
+            &format!("{metrics}[api]\nlisten = \"{addr}\"\ntokens = \"{tokens}\"\n"),
+        );
     }
     let mut first = served.snapclone("0.toml", addrs[0]);
     let _second = served.snapclone("1.toml", addrs[1]);
@@ -145,7 +172,10 @@ fn will_not_start(served: &Served) {
     assert!(stderr.contains("api.tokens"), "{stderr}");
     let readable = tokens_file(served, "readable", 0o644);
     for path in ["/nowhere/tokens", &readable] {
-        served.configure("tokens.toml", &format!("[api]\nlisten = \"127.0.0.1:0\"\ntokens = \"{path}\"\n"));
+        served.configure(
+            "tokens.toml",
+            &format!("[api]\nlisten = \"127.0.0.1:0\"\ntokens = \"{path}\"\n"),
+        );
         let done = served.run(&["snapclone", "--config", "tokens.toml"]);
         let stderr = String::from_utf8_lossy(&done.stderr);
         assert!(!done.status.success() && stderr.contains("tokens file"), "{stderr}");
@@ -154,10 +184,18 @@ fn will_not_start(served: &Served) {
 
 fn let_in(api: Api) {
     assert_eq!(http(api.addr, "GET", "/healthz", &[], b"").json()["status"], "ok");
-    for bad in [&[][..], &[("Authorization", "Bearer x")], &[("Authorization", "Basic eDp5")], &[("Authorization", "Bearer ")]] {
+    for bad in [
+        &[][..],
+        &[("Authorization", "Bearer x")],
+        &[("Authorization", "Basic eDp5")],
+        &[("Authorization", "Bearer ")],
+    ] {
         let answer = http(api.addr, "GET", "/v1/tasks", bad, b"");
         is_problem(&answer, 401, "unauthorized");
-        assert!(answer.head.to_ascii_lowercase().contains("www-authenticate: bearer"), "{answer:?}");
+        assert!(
+            answer.head.to_ascii_lowercase().contains("www-authenticate: bearer"),
+            "{answer:?}"
+        );
     }
     is_problem(&http(api.addr, "GET", "/v1/nothing", &[], b""), 401, "unauthorized");
     let reader = Api { token: READER, ..api };
@@ -171,12 +209,33 @@ fn malformed(api: Api) {
     is_problem(&api.send("GET", "/v1/nothing", &[], b""), 404, "no-such-route");
     is_problem(&api.send("PUT", "/v1/tasks", &[], b""), 405, "method-not-allowed");
     is_problem(&api.send("POST", "/v1/clones", &[json], b"{"), 400, "malformed");
-    is_problem(&api.send("POST", "/v1/clones", &[json], b"{\"volume\":\"a\",\"clone\":\"b\",\"colour\":1}"), 400, "malformed");
+    is_problem(
+        &api.send(
+            "POST",
+            "/v1/clones",
+            &[json],
+            b"{\"volume\":\"a\",\"clone\":\"b\",\"colour\":1}",
+        ),
+        400,
+        "malformed",
+    );
     is_problem(&api.send("POST", "/v1/clones", &[], b""), 400, "malformed");
-    is_problem(&api.send("POST", "/v1/clones", &[("Content-Type", "text/plain")], b"{}"), 415, "unsupported-media-type");
-    is_problem(&api.send("POST", "/v1/clones", &[json], &vec![b' '; API_BODY_BYTES_MAX + 1]), 413, "body-too-large");
+    is_problem(
+        &api.send("POST", "/v1/clones", &[("Content-Type", "text/plain")], b"{}"),
+        415,
+        "unsupported-media-type",
+    );
+    is_problem(
+        &api.send("POST", "/v1/clones", &[json], &vec![b' '; API_BODY_BYTES_MAX + 1]),
+        413,
+        "body-too-large",
+    );
     for query in ["limit=0", "limit=257", "state=asleep", "kind=paint"] {
-        is_problem(&api.send("GET", &format!("/v1/tasks?{query}"), &[], b""), 400, "invalid-argument");
+        is_problem(
+            &api.send("GET", &format!("/v1/tasks?{query}"), &[], b""),
+            400,
+            "invalid-argument",
+        );
     }
     for query in ["limit=x", "colour=red", "cursor=77", "cursor=zz", "limit=1&limit=2"] {
         is_problem(&api.send("GET", &format!("/v1/tasks?{query}"), &[], b""), 400, "malformed");
@@ -186,24 +245,46 @@ fn malformed(api: Api) {
     is_problem(&api.send("GET", "/v1/tasks/777", &[], b""), 404, "not-found");
     is_problem(&api.send("GET", "/v1/volumes/nobody", &[], b""), 404, "not-found");
     is_problem(&api.send("GET", "/v1/volumes/no%20body", &[], b""), 400, "invalid-argument");
-    is_problem(&api.send("GET", "/v1/repositories/other/backups", &[], b""), 404, "unknown-repository");
+    is_problem(
+        &api.send("GET", "/v1/repositories/other/backups", &[], b""),
+        404,
+        "unknown-repository",
+    );
     let body = json!({"volume": "team/golden"});
-    is_problem(&api.keyed("/v1/repositories/main/backups", &"k".repeat(257), &body), 400, "malformed");
+    is_problem(
+        &api.keyed("/v1/repositories/main/backups", &"k".repeat(257), &body),
+        400,
+        "malformed",
+    );
 }
 
 /// Every path and method of the document leads to a handler.
 fn every_documented_route(api: Api) {
     let document = http(api.addr, "GET", "/openapi.json", &[], b"").json();
-    assert_eq!(document, serde_json::from_str::<Value>(&ogee_snapclone::service::openapi_json()).expect("JSON"));
+    assert_eq!(
+        document,
+        serde_json::from_str::<Value>(&ogee_snapclone::service::openapi_json()).expect("JSON")
+    );
     let paths = document["paths"].as_object().expect("paths");
     assert!(paths.len() == 18, "{}", paths.len());
     for (path, methods) in paths {
-        let target = path.replace("{task}", "999").replace("{repository}", "nowhere").replace("{volume}", "nobody");
+        let target = path
+            .replace("{task}", "999")
+            .replace("{repository}", "nowhere")
+            .replace("{volume}", "nobody");
         let target = target.replace("{snapshot}", "none").replace("{backup}", "none");
         for method in methods.as_object().expect("methods").keys() {
-            let answer = api.send(&method.to_ascii_uppercase(), &target, &[("Content-Type", "application/json")], b"{}");
+            let answer = api.send(
+                &method.to_ascii_uppercase(),
+                &target,
+                &[("Content-Type", "application/json")],
+                b"{}",
+            );
             let kind = answer.json()["type"].as_str().unwrap_or_default().to_owned();
-            assert!(!kind.ends_with("no-such-route") && !kind.ends_with("method-not-allowed"), "{method} {path}: {answer:?}");
+            assert!(
+                !kind.ends_with("no-such-route") && !kind.ends_with("method-not-allowed"),
+                "{method} {path}: {answer:?}"
+            );
             assert!(answer.status < 500, "{method} {path}: {answer:?}");
         }
     }
@@ -213,15 +294,40 @@ fn snapshots_and_clones(served: &Served, api: Api) {
     let snapshots = "/v1/volumes/team%2Fgolden/snapshots";
     for name in ["a", "b", "c"] {
         let made = api.post(snapshots, 201, &json!({"name": name}));
-        assert_eq!((made["name"].as_str(), made["volume"].as_str()), (Some(name), Some("team/golden")));
+        assert_eq!(
+            (made["name"].as_str(), made["volume"].as_str()),
+            (Some(name), Some("team/golden"))
+        );
     }
-    is_problem(&api.send("POST", snapshots, &[("Content-Type", "application/json")], b"{\"name\":\"a\"}"), 409, "already-exists");
-    is_problem(&api.send("POST", snapshots, &[("Content-Type", "application/json")], b"{\"name\":\"a b\"}"), 400, "invalid-argument");
-    let names = |list: &[Value]| list.iter().map(|s| s["name"].as_str().expect("a name").to_owned()).collect::<Vec<_>>();
+    is_problem(
+        &api.send("POST", snapshots, &[("Content-Type", "application/json")], b"{\"name\":\"a\"}"),
+        409,
+        "already-exists",
+    );
+    is_problem(
+        &api.send(
+            "POST",
+            snapshots,
+            &[("Content-Type", "application/json")],
+            b"{\"name\":\"a b\"}",
+        ),
+        400,
+        "invalid-argument",
+    );
+    let names = |list: &[Value]| {
+        list.iter().map(|s| s["name"].as_str().expect("a name").to_owned()).collect::<Vec<_>>()
+    };
     assert_eq!(names(&api.pages(snapshots, 2)), ["a", "b", "c"]);
     assert_eq!(names(&api.pages(snapshots, 1)), ["a", "b", "c"]);
-    let clone = api.post("/v1/clones", 201, &json!({"volume": "team/golden", "snapshot": "a", "clone": "team/vm1", "owner": "alice"}));
-    assert_eq!((clone["parent"].as_str(), clone["depth"].as_u64(), clone["owner"].as_str()), (Some("team/golden@a"), Some(1), Some("alice")));
+    let clone = api.post(
+        "/v1/clones",
+        201,
+        &json!({"volume": "team/golden", "snapshot": "a", "clone": "team/vm1", "owner": "alice"}),
+    );
+    assert_eq!(
+        (clone["parent"].as_str(), clone["depth"].as_u64(), clone["owner"].as_str()),
+        (Some("team/golden@a"), Some(1), Some("alice"))
+    );
     api.post("/v1/clones", 201, &json!({"volume": "team/golden", "clone": "team/vm2"}));
     is_problem(&api.send("DELETE", &format!("{snapshots}/a"), &[], b""), 409, "in-use");
     api.post("/v1/volumes/team%2Fvm1/flatten", 202, &json!({}));
@@ -234,7 +340,16 @@ fn snapshots_and_clones(served: &Served, api: Api) {
     api.put("DELETE", &format!("{snapshots}/a"), 204, &json!({}));
     is_problem(&api.send("DELETE", &format!("{snapshots}/a"), &[], b""), 404, "not-found");
     api.post("/v1/volumes/team%2Fgolden/rollback", 200, &json!({"snapshot": "b"}));
-    is_problem(&api.send("POST", "/v1/volumes/team%2Fgolden/rollback", &[("Content-Type", "application/json")], b"{\"snapshot\":\"a\"}"), 404, "not-found");
+    is_problem(
+        &api.send(
+            "POST",
+            "/v1/volumes/team%2Fgolden/rollback",
+            &[("Content-Type", "application/json")],
+            b"{\"snapshot\":\"a\"}",
+        ),
+        404,
+        "not-found",
+    );
     let sum = |volume: &str| served.json(&["checksum", volume])["sha256"].clone();
     assert_eq!(sum("team/vm1"), sum("team/golden"));
 }
@@ -248,17 +363,33 @@ fn backups(api: Api, other: Api) -> String {
     assert_eq!(made.status, 202, "{made:?}");
     let task = made.json();
     for again in [other.keyed(target, "one", &body), api.keyed(target, "one", &body)] {
-        assert_eq!((again.status, again.json()["task"].clone()), (202, task["task"].clone()), "the same key makes one task");
+        assert_eq!(
+            (again.status, again.json()["task"].clone()),
+            (202, task["task"].clone()),
+            "the same key makes one task"
+        );
     }
-    is_problem(&other.keyed(target, "one", &json!({"volume": "team/golden"})), 422, "idempotency-key-reused");
+    is_problem(
+        &other.keyed(target, "one", &json!({"volume": "team/golden"})),
+        422,
+        "idempotency-key-reused",
+    );
     let done = api.ended(&task, "done");
     let second = api.post(target, 202, &json!({"volume": "team/golden", "full": true}));
     assert_ne!(second["task"], task["task"]);
     let second = other.ended(&second, "done");
     is_problem(&api.keyed(target, "x", &json!({"volume": "nobody"})), 404, "not-found");
-    is_problem(&api.keyed(target, "x", &json!({"volume": "team/golden", "snapshot": "nobody"})), 404, "not-found");
+    is_problem(
+        &api.keyed(target, "x", &json!({"volume": "team/golden", "snapshot": "nobody"})),
+        404,
+        "not-found",
+    );
     let id = |task: &Value| task["result"]["backup"].as_str().expect("an identity").to_owned();
-    let listed: BTreeSet<String> = api.pages(target, 1).iter().map(|b| b["backup"].as_str().expect("an identity").to_owned()).collect();
+    let listed: BTreeSet<String> = api
+        .pages(target, 1)
+        .iter()
+        .map(|b| b["backup"].as_str().expect("an identity").to_owned())
+        .collect();
     assert_eq!(listed, [id(&done), id(&second)].into());
     assert_eq!(api.pages(&format!("{target}?volume=team/golden"), 64).len(), 2);
     assert_eq!(api.pages(&format!("{target}?volume=team/other"), 64).len(), 0);
@@ -278,50 +409,110 @@ fn restores(served: &Served, api: Api, backup: &str) {
     let target = "/v1/repositories/main/restores";
     let lazy = json!({"backup": backup, "volume": "back", "lazy": true});
     is_problem(&api.keyed(target, "lazy", &lazy), 501, "lazy-restore-not-supported");
-    is_problem(&api.keyed(target, "x", &json!({"backup": backup, "volume": "back", "sector_bytes": 7})), 400, "invalid-argument");
+    is_problem(
+        &api.keyed(target, "x", &json!({"backup": backup, "volume": "back", "sector_bytes": 7})),
+        400,
+        "invalid-argument",
+    );
     let task = api.post(target, 202, &json!({"backup": backup, "volume": "back"}));
     api.ended(&task, "done");
-    assert_eq!(served.json(&["checksum", "back"])["sha256"], served.json(&["checksum", "team/golden@b"])["sha256"]);
+    assert_eq!(
+        served.json(&["checksum", "back"])["sha256"],
+        served.json(&["checksum", "team/golden@b"])["sha256"]
+    );
     // The name is taken now.
     let task = api.post(target, 202, &json!({"backup": backup, "volume": "back"}));
     assert!(api.ended(&task, "failed")["result"].is_string());
 }
 
 fn tasks(api: Api, other: Api) {
-    let slow = api.post("/v1/repositories/main/restores", 202, &json!({"backup": "team/golden", "volume": "slow", "throttle": 262_144}));
+    let slow = api.post(
+        "/v1/repositories/main/restores",
+        202,
+        &json!({"backup": "team/golden", "volume": "slow", "throttle": 262_144}),
+    );
     let open = api.get("/v1/tasks?state=open");
-    assert!(open["items"].as_array().expect("items").iter().any(|t| t["task"] == slow["task"]), "{open}");
+    assert!(
+        open["items"].as_array().expect("items").iter().any(|t| t["task"] == slow["task"]),
+        "{open}"
+    );
     other.post(&format!("/v1/tasks/{}/cancel", slow["task"]), 202, &json!({}));
     api.ended(&slow, "cancelled");
     assert_eq!(api.get("/v1/tasks?state=open")["items"], json!([]));
-    let ids = |list: Vec<Value>| list.iter().map(|t| t["task"].as_u64().expect("a number")).collect::<Vec<_>>();
+    let ids = |list: Vec<Value>| {
+        list.iter().map(|t| t["task"].as_u64().expect("a number")).collect::<Vec<_>>()
+    };
     let all = api.pages("/v1/tasks", 64);
     assert!(all.len() > 5 && all.is_sorted_by_key(|t| t["task"].as_u64()), "{all:?}");
     assert_eq!(ids(api.pages("/v1/tasks", 1)), ids(all.clone()));
     assert_eq!(ids(api.pages("/v1/tasks", 2)), ids(all.clone()));
-    let done_backups: Vec<Value> = all.iter().filter(|t| t["state"] == "done" && t["kind"] == "backup").cloned().collect();
+    let done_backups: Vec<Value> =
+        all.iter().filter(|t| t["state"] == "done" && t["kind"] == "backup").cloned().collect();
     assert_eq!(done_backups.len(), 2);
     assert_eq!(ids(other.pages("/v1/tasks?state=done&kind=backup", 1)), ids(done_backups));
     is_problem(&api.send("GET", "/v1/schedules?cursor=7461736b730a31", &[], b""), 400, "malformed");
 }
 
 fn schedules(api: Api) {
-    let body = json!({"repository": "main", "every_seconds": 86_400, "keep_last": 2, "throttle": 1000});
+    let body =
+        json!({"repository": "main", "every_seconds": 86_400, "keep_last": 2, "throttle": 1000});
     for volume in ["team%2Fgolden", "team%2Fvm1", "team%2Fvm2"] {
         let set = api.put("PUT", &format!("/v1/schedules/{volume}"), 200, &body);
-        assert_eq!((set["every_seconds"].as_u64(), set["keep_last"].as_u64(), set["throttle"].as_u64()), (Some(86_400), Some(2), Some(1000)));
+        assert_eq!(
+            (set["every_seconds"].as_u64(), set["keep_last"].as_u64(), set["throttle"].as_u64()),
+            (Some(86_400), Some(2), Some(1000))
+        );
     }
     let json = ("Content-Type", "application/json");
     for (volume, body, status, word) in [
-        ("team%2Fgolden", json!({"repository": "main", "every_seconds": 86_400}), 400, "invalid-argument"),
-        ("team%2Fgolden", json!({"repository": "main", "every_seconds": 1, "keep_last": 1}), 400, "invalid-argument"),
-        ("team%2Fgolden", json!({"repository": "main", "every_seconds": u64::MAX, "keep_last": 1}), 400, "invalid-argument"),
-        ("team%2Fgolden", json!({"repository": "other", "every_seconds": 3600, "keep_last": 1}), 404, "unknown-repository"),
-        ("nobody", json!({"repository": "main", "every_seconds": 3600, "keep_last": 1}), 404, "not-found"),
+        (
+            "team%2Fgolden",
+            json!({"repository": "main", "every_seconds": 86_400}),
+            400,
+            "invalid-argument",
+        ),
+        (
+            "team%2Fgolden",
+            json!({"repository": "main", "every_seconds": 1, "keep_last": 1}),
+            400,
+            "invalid-argument",
+        ),
+        (
+            "team%2Fgolden",
+            json!({"repository": "main", "every_seconds": u64::MAX, "keep_last": 1}),
+            400,
+            "invalid-argument",
+        ),
+        (
+            "team%2Fgolden",
+            json!({"repository": "other", "every_seconds": 3600, "keep_last": 1}),
+            404,
+            "unknown-repository",
+        ),
+        (
+            "nobody",
+            json!({"repository": "main", "every_seconds": 3600, "keep_last": 1}),
+            404,
+            "not-found",
+        ),
     ] {
-        is_problem(&api.send("PUT", &format!("/v1/schedules/{volume}"), &[json], body.to_string().as_bytes()), status, word);
+        is_problem(
+            &api.send(
+                "PUT",
+                &format!("/v1/schedules/{volume}"),
+                &[json],
+                body.to_string().as_bytes(),
+            ),
+            status,
+            word,
+        );
     }
-    let volumes = |limit| api.pages("/v1/schedules", limit).iter().map(|s| s["volume"].as_str().expect("a path").to_owned()).collect::<Vec<_>>();
+    let volumes = |limit| {
+        api.pages("/v1/schedules", limit)
+            .iter()
+            .map(|s| s["volume"].as_str().expect("a path").to_owned())
+            .collect::<Vec<_>>()
+    };
     assert_eq!(volumes(2), ["team/golden", "team/vm1", "team/vm2"]);
     for volume in ["team%2Fgolden", "team%2Fvm1", "team%2Fvm2"] {
         api.put("DELETE", &format!("/v1/schedules/{volume}"), 204, &json!({}));
@@ -332,8 +523,17 @@ fn schedules(api: Api) {
 
 fn figures(addr: SocketAddr) {
     let page = http(addr, "GET", "/metrics", &[], b"").body;
-    assert!(page.contains("ogee_snapclone_requests_total{route=\"POST /v1/clones\",status=\"201\"} 2\n"), "{page}");
+    assert!(
+        page.contains(
+            "ogee_snapclone_requests_total{route=\"POST /v1/clones\",status=\"201\"} 2\n"
+        ),
+        "{page}"
+    );
     assert!(page.contains("route=\"GET other\",status=\"401\""), "{page}");
-    assert!(page.contains("ogee_snapclone_tasks_ended_total{") || page.contains("ogee_snapclone_tasks_running{"), "{page}");
+    assert!(
+        page.contains("ogee_snapclone_tasks_ended_total{")
+            || page.contains("ogee_snapclone_tasks_running{"),
+        "{page}"
+    );
     assert!(!page.contains("golden") && !page.contains("writer"), "no names, no tokens: {page}");
 }

@@ -1,7 +1,9 @@
-//! Tasks that survive: real `ogee snapclone` processes of a real cluster are killed at every step of their work, and others come to the same end.
+//! Tasks that survive: real `ogee snapclone` processes of a real cluster are killed at every step
+//! of their work, and others come to the same end.
 //!
-//! One test, because a cluster takes seconds to start; its steps are functions. A snapclone dies by itself at a step that the environment
-//! names (`OGEE_SNAPCLONE_DIE_AT`), as `kill -9` would end it, or is killed from here in the middle of a copy. The death of others is in `kills`.
+//! One test, because a cluster takes seconds to start; its steps are functions. A snapclone dies by
+//! itself at a step that the environment names (`OGEE_SNAPCLONE_DIE_AT`), as `kill -9` would end
+//! it, or is killed from here in the middle of a copy. The death of others is in `kills`.
 
 use crate::cluster::{Cluster, LIMIT, Snapclone, count_files, noise};
 use ogee_common::clock::now;
@@ -28,14 +30,20 @@ fn tasks_come_to_the_same_end_whoever_dies() {
 
 fn wrong_wishes(cluster: &Cluster) {
     cluster.refused(&["backup", "create", "golden", "--repo", &cluster.url(), "--detach"], 2);
-    cluster.refused(&["backup", "create", "golden", "--repo", "main", "--key-file", "k", "--detach"], 2);
+    cluster.refused(
+        &["backup", "create", "golden", "--repo", "main", "--key-file", "k", "--detach"],
+        2,
+    );
     cluster.refused(&["backup", "create", "nobody", "--repo", "main", "--detach"], 3);
     cluster.refused(&["backup", "create", "golden@nobody", "--repo", "main", "--detach"], 3);
     cluster.refused(&["restore", "x", "golden", "--repo", "main", "--detach"], 4);
     cluster.refused(&["task", "show", "77"], 3);
     std::fs::write(cluster.path("bad.toml"), "mds = []\ntasks = 0\n").expect("written");
     let error = cluster.refused(&["snapclone", "--config", "bad.toml"], 2);
-    assert!(error.contains("mds") && error.contains("tasks") && error.contains("repository"), "{error}");
+    assert!(
+        error.contains("mds") && error.contains("tasks") && error.contains("repository"),
+        "{error}"
+    );
     cluster.refused(&["snapclone", "--config", "missing.toml"], 2);
 }
 
@@ -72,7 +80,12 @@ fn killed_in_the_middle(cluster: &Cluster) {
     let mut first = cluster.snapclone("");
     let deadline = now() + LIMIT;
     while count_files(&blocks) < 20 {
-        assert!(now() < deadline, "the backup stores nothing: {}\n{}", cluster.task(&task), cluster.log());
+        assert!(
+            now() < deadline,
+            "the backup stores nothing: {}\n{}",
+            cluster.task(&task),
+            cluster.log()
+        );
         std::thread::sleep(Duration::from_millis(10));
     }
     let before = cluster.task(&task);
@@ -80,7 +93,9 @@ fn killed_in_the_middle(cluster: &Cluster) {
     let _second = cluster.snapclone("");
     first.kill();
     let (stored, killed) = (count_files(&blocks), now());
-    cluster.until("another to take the task over", &task, |t| t["takes"].as_u64() > before["takes"].as_u64());
+    cluster.until("another to take the task over", &task, |t| {
+        t["takes"].as_u64() > before["takes"].as_u64()
+    });
     println!("taken over after {:?}", now() - killed);
     let done = cluster.json(&["task", "watch", &task]);
     assert_eq!(done["state"], "done");
@@ -89,8 +104,15 @@ fn killed_in_the_middle(cluster: &Cluster) {
     assert_eq!(backups[0]["backup"], done["result"]["backup"]);
     let new = usize::try_from(backups[0]["new_bytes"].as_u64().expect("a number")).expect("small");
     // Blocks that were being stored when it died may be there or not.
-    assert!(new <= VOLUME + (256 << 10) + 16 * (256 << 10) - stored * (256 << 10), "{stored} blocks were there: {backups:?}");
-    assert_eq!(cluster.json(&["snapshot", "ls", "golden"]), Value::Array(vec![]), "the one that was taken is gone");
+    assert!(
+        new <= VOLUME + (256 << 10) + 16 * (256 << 10) - stored * (256 << 10),
+        "{stored} blocks were there: {backups:?}"
+    );
+    assert_eq!(
+        cluster.json(&["snapshot", "ls", "golden"]),
+        Value::Array(vec![]),
+        "the one that was taken is gone"
+    );
     assert_eq!(count_files(&cluster.path("repo/runs")), 0, "no run is open");
     cluster.json(&["backup", "gc", "--repo", &cluster.url(), "--abandon-after", "0"]);
     assert_eq!(count_files(&blocks), BLOCKS);
@@ -98,7 +120,8 @@ fn killed_in_the_middle(cluster: &Cluster) {
 
 /// A snapclone dies at each step of each task; what comes of it is the same.
 fn killed_at_every_step(cluster: &Cluster) {
-    let backup = ["snapshot", "run", "noted", "stored", "buried", "published", "forgotten", "tidied"];
+    let backup =
+        ["snapshot", "run", "noted", "stored", "buried", "published", "forgotten", "tidied"];
     let restore = ["resolved", "created", "noted", "filled", "renamed"];
     let old = cluster.backups()[0]["backup"].as_str().expect("an identity").to_owned();
     let sum = cluster.checksum("golden");
@@ -133,7 +156,8 @@ fn killed_at_every_step(cluster: &Cluster) {
     removed_at_every_step(cluster, last, &made);
 }
 
-/// Backups are removed, and garbage collected, by snapclones that die; then nothing is left of them.
+/// Backups are removed, and garbage collected, by snapclones that die; then nothing is left of
+/// them.
 fn removed_at_every_step(cluster: &Cluster, mut last: Snapclone, made: &[Value]) {
     last.kill();
     let id = |i: usize| made[i]["backup"].as_str().expect("an identity").to_owned();
@@ -151,7 +175,11 @@ fn removed_at_every_step(cluster: &Cluster, mut last: Snapclone, made: &[Value])
     assert_eq!(cluster.backups().len(), 1);
     let gc = cluster.leave(&["backup", "gc", "--abandon-after", "0"]);
     assert_eq!(cluster.json(&["task", "watch", &gc])["state"], "done");
-    assert_eq!(count_files(&cluster.path("repo/blocks")), BLOCKS, "nothing is left of what was removed or interrupted");
+    assert_eq!(
+        count_files(&cluster.path("repo/blocks")),
+        BLOCKS,
+        "nothing is left of what was removed or interrupted"
+    );
     assert_eq!(count_files(&cluster.path("repo/runs")), 0);
     assert_eq!(count_files(&cluster.path("repo/removals")), 0);
     let check = cluster.leave(&["backup", "verify", "golden"]);
@@ -166,10 +194,14 @@ fn cancelled(cluster: &Cluster) {
     let mut snapclone = cluster.snapclone("");
     std::fs::write(cluster.path("other.raw"), noise(VOLUME, 2)).expect("written");
     cluster.json(&["image", "import", "other.raw", "other", "--format", "raw"]);
-    let slow: [&[&str]; 2] = [&["backup", "create", "other", "--throttle", "512KiB"], &["restore", "golden", "slow", "--throttle", "512KiB"]];
+    let slow: [&[&str]; 2] = [
+        &["backup", "create", "other", "--throttle", "512KiB"],
+        &["restore", "golden", "slow", "--throttle", "512KiB"],
+    ];
     for words in slow {
         let task = &cluster.leave(words);
-        cluster.until("it to be under way", task, |t| t["done_bytes"].as_u64().is_some_and(|n| n > 0));
+        cluster
+            .until("it to be under way", task, |t| t["done_bytes"].as_u64().is_some_and(|n| n > 0));
         cluster.json(&["task", "cancel", task]);
         cluster.until("it to be undone", task, |t| t["state"] == "cancelled");
         assert!(cluster.refused(&["task", "watch", task], 4).contains("cancelled"));
@@ -178,7 +210,11 @@ fn cancelled(cluster: &Cluster) {
     cluster.refused(&["volume", "info", "slow"], 3);
     assert!(cluster.volumes().iter().all(|v| !v.contains(".restoring")));
     cluster.json(&["backup", "gc", "--repo", &cluster.url()]);
-    assert_eq!(count_files(&cluster.path("repo/blocks")), BLOCKS, "a cancelled run needs no time to count as dead");
+    assert_eq!(
+        count_files(&cluster.path("repo/blocks")),
+        BLOCKS,
+        "a cancelled run needs no time to count as dead"
+    );
     snapclone.kill();
     // Nobody is there: what was never taken is cancelled at once.
     let queued = cluster.leave(&["backup", "create", "other"]);
@@ -186,7 +222,8 @@ fn cancelled(cluster: &Cluster) {
     assert_eq!(cluster.json(&["task", "ls", "--open"]), Value::Array(vec![]));
 }
 
-/// Of the schedules' backups one of the volume and one cut are left, and everything that there was `before`.
+/// Of the schedules' backups one of the volume and one cut are left, and everything that there was
+/// `before`.
 fn only_the_last_are_kept(cluster: &Cluster, before: &[Value]) {
     let begins = |backup: &Value, with: &str| {
         backup["snapshot"].as_str().is_some_and(|s| s.starts_with(with))
@@ -208,22 +245,47 @@ fn only_the_last_are_kept(cluster: &Cluster, before: &[Value]) {
     );
 }
 
-/// Scheduled backups are made once for each due time, and the schedule's own are removed as it says: of a volume, and of two as they are at one moment.
+/// Scheduled backups are made once for each due time, and the schedule's own are removed as it
+/// says: of a volume, and of two as they are at one moment.
 fn scheduled(cluster: &Cluster) {
     let set = ["backup", "schedule", "set", "golden", "--repo", "main"];
     let often = ["--every", "10s", "--keep-last", "1"];
     cluster.refused(&[&set[..], &["--every", "1h"]].concat(), 2);
     cluster.refused(&[&set[..], &["--every", "1s", "--keep-last", "1"]].concat(), 2);
     cluster.refused(&[&set[..], &["--every", "soon", "--keep-last", "1"]].concat(), 2);
-    cluster.refused(&["backup", "schedule", "set", "nobody", "--repo", "main", "--every", "1h", "--keep-last", "1"], 3);
+    cluster.refused(
+        &[
+            "backup",
+            "schedule",
+            "set",
+            "nobody",
+            "--repo",
+            "main",
+            "--every",
+            "1h",
+            "--keep-last",
+            "1",
+        ],
+        3,
+    );
     cluster.refused(&["backup", "schedule", "rm", "golden"], 3);
     assert!(cluster.refused(&[&set[..], &["other"], &often].concat(), 2).contains("--group"));
     let before = cluster.backups();
     let made = cluster.json(&[&set[..], &often].concat());
-    assert_eq!((made["every_seconds"].as_u64(), made["keep_last"].as_u64(), made["last_task"].as_u64()), (Some(10), Some(1), Some(0)));
-    assert!(cluster.refused(&[&set[..], &["--group", "golden"], &often].concat(), 2).contains("another kind"));
+    assert_eq!(
+        (made["every_seconds"].as_u64(), made["keep_last"].as_u64(), made["last_task"].as_u64()),
+        (Some(10), Some(1), Some(0))
+    );
+    assert!(
+        cluster
+            .refused(&[&set[..], &["--group", "golden"], &often].concat(), 2)
+            .contains("another kind")
+    );
     let made = cluster.json(&[&set[..], &["other", "--group", "pair"], &often].concat());
-    assert_eq!((&made["volume"], &made["volumes"]), (&"pair".into(), &serde_json::json!(["golden", "other"])));
+    assert_eq!(
+        (&made["volume"], &made["volumes"]),
+        (&"pair".into(), &serde_json::json!(["golden", "other"]))
+    );
     let _both = [cluster.snapclone(""), cluster.snapclone("")];
     let of_schedule = |kind: &str| {
         let tasks = cluster.json(&["task", "ls"]);
@@ -243,7 +305,12 @@ fn scheduled(cluster: &Cluster) {
     let schedules = cluster.json(&["backup", "schedule", "ls"]);
     assert_eq!(schedules.as_array().map(Vec::len), Some(2));
     cluster.json(&["volume", "rename", "golden", "aside"]);
-    assert!(cluster.json(&["backup", "schedule", "ls"]).to_string().contains(r#""volume":"aside","volumes":["aside"]"#));
+    assert!(
+        cluster
+            .json(&["backup", "schedule", "ls"])
+            .to_string()
+            .contains(r#""volume":"aside","volumes":["aside"]"#)
+    );
     cluster.json(&["volume", "rename", "aside", "golden"]);
     assert_eq!(cluster.json(&["backup", "schedule", "ls"])[0]["volumes"], schedules[0]["volumes"]);
     for name in ["golden", "pair"] {
@@ -252,7 +319,8 @@ fn scheduled(cluster: &Cluster) {
     assert_eq!(cluster.json(&["backup", "schedule", "ls"]), Value::Array(vec![]));
     wait("a task does not end", &|tasks| tasks.iter().all(|t| t["ended_unix_ms"] != 0));
     for tasks in kinds.map(of_schedule) {
-        let slots: std::collections::BTreeSet<u64> = tasks.iter().map(|t| t["created_unix_ms"].as_u64().expect("a time") / 10_000).collect();
+        let slots: std::collections::BTreeSet<u64> =
+            tasks.iter().map(|t| t["created_unix_ms"].as_u64().expect("a time") / 10_000).collect();
         assert_eq!(slots.len(), tasks.len(), "one task for each due time: {tasks:?}");
     }
     let mut collections = cluster.json(&["task", "ls"]).as_array().expect("a list").clone();

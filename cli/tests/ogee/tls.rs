@@ -1,4 +1,5 @@
-//! A dev cluster made with `--tls`: the built binary, three MDS nodes and three chunkservers, every connection encrypted.
+//! A dev cluster made with `--tls`: the built binary, three MDS nodes and three chunkservers, every
+//! connection encrypted.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -26,7 +27,8 @@ impl Cluster {
 
     fn json(&self, args: &[&str]) -> serde_json::Value {
         let dir = self.path("cluster");
-        let done = self.run_with(&[args, &["--json"]].concat(), &[("OGEE_DIR", dir.to_str().expect("text"))]);
+        let done = self
+            .run_with(&[args, &["--json"]].concat(), &[("OGEE_DIR", dir.to_str().expect("text"))]);
         assert!(done.status.success(), "ogee {args:?}: {}", String::from_utf8_lossy(&done.stderr));
         serde_json::from_slice(&done.stdout).unwrap_or_default()
     }
@@ -35,7 +37,8 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         let dir = self.path("cluster");
-        let done = self.run_with(&["dev", "destroy", "--yes"], &[("OGEE_DIR", dir.to_str().expect("text"))]);
+        let done = self
+            .run_with(&["dev", "destroy", "--yes"], &[("OGEE_DIR", dir.to_str().expect("text"))]);
         if !done.status.success() {
             eprintln!("---- {}", String::from_utf8_lossy(&done.stderr));
         }
@@ -44,14 +47,27 @@ impl Drop for Cluster {
 
 #[test]
 fn a_cluster_with_certificates_serves_its_clients_and_nobody_else() {
-    let folder = tempfile::Builder::new().prefix("ogee-tls-").tempdir_in("/var/tmp").expect("a folder");
+    let folder =
+        tempfile::Builder::new().prefix("ogee-tls-").tempdir_in("/var/tmp").expect("a folder");
     let cluster = Cluster { folder };
     let up = cluster.json(&["dev", "up", "--tls", "--mds", "3"]);
-    let mds: Vec<&str> = up["mds"].as_array().expect("addresses").iter().filter_map(|a| a.as_str()).collect();
+    let mds: Vec<&str> =
+        up["mds"].as_array().expect("addresses").iter().filter_map(|a| a.as_str()).collect();
     let mds = mds.join(",");
     cluster.json(&["volume", "create", "b", "--size", "256M"]);
-    // Raft among the MDS and among the chunkservers, gRPC and data all had to work for this; and the data is verified.
-    let row = cluster.json(&["bench", "b", "--rw", "randwrite", "--iodepth", "8", "--runtime", "2", "--verify"]);
+    // Raft among the MDS and among the chunkservers, gRPC and data all had to work for this; and
+    // the data is verified.
+    let row = cluster.json(&[
+        "bench",
+        "b",
+        "--rw",
+        "randwrite",
+        "--iodepth",
+        "8",
+        "--runtime",
+        "2",
+        "--verify",
+    ]);
     let row = row.as_array().and_then(|rows| rows.first().cloned()).unwrap_or(row);
     assert!(row["iops"].as_f64().expect("a rate") > 1.0, "{row}");
     cluster.json(&["dev", "up"]);
@@ -68,7 +84,10 @@ fn a_cluster_with_certificates_serves_its_clients_and_nobody_else() {
         assert!(done.status.code() == Some(5) && stderr.lines().count() == 1, "{stderr}");
         stderr
     };
-    for (command, args) in [("authority", vec!["other-ca"]), ("client", vec!["me", "--authority", "other-ca", "--out", "other"])] {
+    for (command, args) in [
+        ("authority", vec!["other-ca"]),
+        ("client", vec!["me", "--authority", "other-ca", "--out", "other"]),
+    ] {
         let done = cluster.run_with(&[&["tls", command], &args[..]].concat(), &[]);
         assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
     }
@@ -87,7 +106,8 @@ fn a_cluster_with_certificates_serves_its_clients_and_nobody_else() {
 /// The start of a plain hello gets no frame back from any daemon.
 fn speak_plainly(daemons: &[serde_json::Value]) {
     for daemon in daemons {
-        let mut stream = TcpStream::connect(daemon["addr"].as_str().expect("an address")).expect("connect");
+        let mut stream =
+            TcpStream::connect(daemon["addr"].as_str().expect("an address")).expect("connect");
         stream.set_read_timeout(Some(Duration::from_secs(20))).expect("set");
         stream.write_all(&[b'O'; 64]).expect("sent");
         let mut answer = vec![];

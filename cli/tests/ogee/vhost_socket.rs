@@ -1,4 +1,5 @@
-//! The built `ogee` binary: what it tells libvirt, and whom it lets connect to a socket. No cluster is needed.
+//! The built `ogee` binary: what it tells libvirt, and whom it lets connect to a socket. No cluster
+//! is needed.
 
 use serde_json::Value;
 use std::ffi::OsStr;
@@ -34,7 +35,8 @@ fn refused(done: &Output) -> String {
     stderr
 }
 
-const MEMORY: &str = "<memoryBacking>\n  <source type='memfd'/>\n  <access mode='shared'/>\n</memoryBacking>\n";
+const MEMORY: &str =
+    "<memoryBacking>\n  <source type='memfd'/>\n  <access mode='shared'/>\n</memoryBacking>\n";
 const DISK: &str = "\
 <disk type='vhostuser' device='disk' snapshot='no'>
   <driver name='qemu' type='raw' queues='8'/>
@@ -50,14 +52,30 @@ fn libvirt_is_told_without_a_cluster() {
     let both = printed(&["vm1"]);
     assert!(both.contains(MEMORY) && both.ends_with(DISK) && both.lines().count() == 13, "{both}");
     assert_eq!(printed(&["vm1", "--device"]), DISK);
-    let second = printed(&["a/b@s", "--socket", "/x/y", "--device", "--target", "vdb", "--queues", "2", "--boot", "3"]);
+    let second = printed(&[
+        "a/b@s", "--socket", "/x/y", "--device", "--target", "vdb", "--queues", "2", "--boot", "3",
+    ]);
     for part in ["queues='2'", "path='/x/y'", "dev='vdb'", "  <boot order='3'/>\n</disk>"] {
         assert!(second.contains(part), "{part}: {second}");
     }
 
-    let domain = printed(&["golden@v1", "--domain", "--memory", "512M", "--vcpus", "4", "--virt-type", "qemu"]);
+    let domain = printed(&[
+        "golden@v1",
+        "--domain",
+        "--memory",
+        "512M",
+        "--vcpus",
+        "4",
+        "--virt-type",
+        "qemu",
+    ]);
     assert!(domain.starts_with("<domain type='qemu'>\n  <name>golden-v1</name>\n"), "{domain}");
-    for part in ["<memory unit='KiB'>524288</memory>", "<vcpu>4</vcpu>", "<boot order='1'/>", "/run/ogee/golden@v1.sock"] {
+    for part in [
+        "<memory unit='KiB'>524288</memory>",
+        "<vcpu>4</vcpu>",
+        "<boot order='1'/>",
+        "/run/ogee/golden@v1.sock",
+    ] {
         assert!(domain.contains(part), "{part}: {domain}");
     }
     let json: Value = serde_json::from_str(&printed(&["vm1", "--json"])).expect("JSON");
@@ -69,11 +87,20 @@ fn libvirt_is_told_without_a_cluster() {
 #[test]
 fn hostile_names_are_escaped_or_refused_in_one_line() {
     let hostile = printed(&["a", "--device", "--socket", "/x/'/><evil a=\"&\n--><b"]);
-    assert!(hostile.contains("path='/x/&apos;/&gt;&lt;evil a=&quot;&amp;&#10;--&gt;&lt;b'>"), "{hostile}");
+    assert!(
+        hostile.contains("path='/x/&apos;/&gt;&lt;evil a=&quot;&amp;&#10;--&gt;&lt;b'>"),
+        "{hostile}"
+    );
     let named = printed(&["a", "--domain", "--name", "<x>&'"]);
     assert!(named.contains("<name>&lt;x&gt;&amp;&apos;</name>"), "{named}");
-    assert!(printed(&["a", "--device", "--socket", "s"]).contains("path='/"), "libvirt has another working directory");
-    assert!(printed(&["team/db", "--device"]).contains("path='/run/ogee/team/db.sock'"), "as the hook reads it");
+    assert!(
+        printed(&["a", "--device", "--socket", "s"]).contains("path='/"),
+        "libvirt has another working directory"
+    );
+    assert!(
+        printed(&["team/db", "--device"]).contains("path='/run/ogee/team/db.sock'"),
+        "as the hook reads it"
+    );
 
     for (args, word) in [
         (&["a", "--socket", "/x/\u{1}"][..], "XML"),
@@ -86,7 +113,11 @@ fn hostile_names_are_escaped_or_refused_in_one_line() {
     }
     let long = format!("/{}", "x".repeat(107));
     assert!(refused(&xml(&["a", "--socket", &long])).contains("at most 107"));
-    let bytes = ogee().args(["libvirt-xml", "a", "--socket"]).arg(OsStr::from_bytes(b"/x/\xff")).output().expect("ogee runs");
+    let bytes = ogee()
+        .args(["libvirt-xml", "a", "--socket"])
+        .arg(OsStr::from_bytes(b"/x/\xff"))
+        .output()
+        .expect("ogee runs");
     assert!(refused(&bytes).contains("XML"));
 }
 
@@ -103,11 +134,21 @@ impl Drop for Served {
 #[test]
 fn a_socket_has_the_mode_and_the_group_it_was_given() {
     let dir = tempfile::tempdir().expect("a folder");
-    let (socket, own) = (dir.path().join("it's.sock"), std::fs::metadata(dir.path()).expect("metadata"));
+    let (socket, own) =
+        (dir.path().join("it's.sock"), std::fs::metadata(dir.path()).expect("metadata"));
     // Only root may give a socket to a group that it is not in.
     let group = if own.uid() == 0 { 65_534 } else { own.gid() };
     let mut command = ogee();
-    command.args(["vhost-blk", "--null", "64M", "--json", "--socket-mode", "660", "--socket-group", &group.to_string()]);
+    command.args([
+        "vhost-blk",
+        "--null",
+        "64M",
+        "--json",
+        "--socket-mode",
+        "660",
+        "--socket-group",
+        &group.to_string(),
+    ]);
     command.arg("--socket").arg(&socket).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut served = Served(command.spawn().expect("ogee runs"));
     let mut line = String::new();

@@ -1,4 +1,5 @@
-//! Tests of the buckets and lines, by example and against what the module promises, with time that is made up.
+//! Tests of the buckets and lines, by example and against what the module promises, with time that
+//! is made up.
 
 use super::*;
 use proptest::prelude::*;
@@ -42,7 +43,10 @@ fn a_rate_without_a_burst_is_kept_to_its_slack() {
     assert_eq!(at_once, 10, "what 100 ms give");
     let (tags, due) = passed(&mut lines, SECOND / 10);
     assert_eq!(tags.len(), 10);
-    assert!(due.is_some_and(|due| due.abs_diff(SECOND / 100) < Duration::from_micros(1)), "{due:?}");
+    assert!(
+        due.is_some_and(|due| due.abs_diff(SECOND / 100) < Duration::from_micros(1)),
+        "{due:?}"
+    );
     assert_eq!(passed(&mut lines, SECOND).0.len(), 10, "no more is saved up");
 }
 
@@ -77,7 +81,10 @@ fn a_rested_volume_bursts_for_as_long_as_it_may() {
     lines.lines[0].queue.clear();
     passed(&mut lines, SECOND * 25);
     let saved = (0..2000).filter(|_| ask(&mut lines, SECOND * 25, Lane::Write, 0)).count();
-    assert_eq!(saved, 40, "five seconds of rest saved up 500, of which the burst gives 100 ms at once");
+    assert_eq!(
+        saved, 40,
+        "five seconds of rest saved up 500, of which the burst gives 100 ms at once"
+    );
 }
 
 #[test]
@@ -92,17 +99,24 @@ fn an_io_above_the_capacity_passes_and_leaves_a_debt() {
 
 #[test]
 fn a_discard_costs_an_io_and_no_bytes() {
-    let limits = VolumeLimits::NONE.with(LimitKind::Bytes, at_rate(1 << 20)).with(LimitKind::WriteIops, at_rate(20));
+    let limits = VolumeLimits::NONE
+        .with(LimitKind::Bytes, at_rate(1 << 20))
+        .with(LimitKind::WriteIops, at_rate(20));
     let mut lines: Lines<u32> = Lines::new();
     lines.set(Duration::ZERO, limits);
     assert!(ask(&mut lines, Duration::ZERO, Lane::Write, 1 << 30), "a debt of bytes");
     assert!(ask(&mut lines, Duration::ZERO, Lane::Write, 0));
-    assert!(!ask(&mut lines, Duration::ZERO, Lane::Write, 0), "two IOs are what 100 ms of 20 a second give");
+    assert!(
+        !ask(&mut lines, Duration::ZERO, Lane::Write, 0),
+        "two IOs are what 100 ms of 20 a second give"
+    );
 }
 
 #[test]
 fn reads_do_not_wait_behind_writes_that_only_writes_are_limited_for() {
-    let limits = VolumeLimits::NONE.with(LimitKind::WriteIops, at_rate(1)).with(LimitKind::Iops, at_rate(1000));
+    let limits = VolumeLimits::NONE
+        .with(LimitKind::WriteIops, at_rate(1))
+        .with(LimitKind::Iops, at_rate(1000));
     let mut lines: Lines<u32> = Lines::new();
     lines.set(Duration::ZERO, limits);
     assert!(ask(&mut lines, Duration::ZERO, Lane::Write, 512));
@@ -117,7 +131,10 @@ fn the_older_of_two_heads_comes_first_where_both_want_the_same() {
     tagged(&mut lines, Lane::Write, 1 << 20, 1);
     tagged(&mut lines, Lane::Read, 512, 2);
     tagged(&mut lines, Lane::Write, 512, 3);
-    assert!(passed(&mut lines, SECOND / 20).0.is_empty(), "the small read does not take what the large write waits for");
+    assert!(
+        passed(&mut lines, SECOND / 20).0.is_empty(),
+        "the small read does not take what the large write waits for"
+    );
     assert_eq!(passed(&mut lines, SECOND / 5).0, [1]);
     assert_eq!(passed(&mut lines, SECOND / 4).0, [2, 3]);
 }
@@ -145,7 +162,11 @@ fn other_limits_do_not_reset_what_was_saved_up() {
     lines.set(SECOND, lines.limits().with(LimitKind::Iops, RateLimit { burst: 2000, ..limit }));
     assert_eq!(lines.meters[LimitKind::Iops as usize].expect("limited").sustained.level, before);
     lines.set(SECOND, lines.limits().with(LimitKind::Iops, at_rate(20)));
-    assert_eq!(lines.meters[LimitKind::Iops as usize].expect("limited").sustained.level, parts(2), "as far as it fits");
+    assert_eq!(
+        lines.meters[LimitKind::Iops as usize].expect("limited").sustained.level,
+        parts(2),
+        "as far as it fits"
+    );
 }
 
 #[test]
@@ -184,7 +205,8 @@ struct Io {
 }
 
 fn io() -> impl Strategy<Value = Io> {
-    let bytes = prop_oneof![3 => 1..=16_u64, 2 => 16..=512_u64, 1 => Just(8192)].prop_map(|sectors| sectors * 512);
+    let bytes = prop_oneof![3 => 1..=16_u64, 2 => 16..=512_u64, 1 => Just(8192)]
+        .prop_map(|sectors| sectors * 512);
     let bytes = prop_oneof![8 => bytes, 1 => Just(0)];
     let after_us = prop_oneof![3 => Just(0), 2 => 0..2_000_u64, 1 => 0..200_000_u64];
     let lane = prop_oneof![Just(Lane::Read), Just(Lane::Write)];
@@ -204,7 +226,10 @@ fn limit(kind: LimitKind) -> impl Strategy<Value = RateLimit> {
 
 fn limits() -> impl Strategy<Value = VolumeLimits> {
     LimitKind::ALL.map(limit).prop_map(|limits| {
-        LimitKind::ALL.into_iter().zip(limits).fold(VolumeLimits::NONE, |all, (kind, limit)| all.with(kind, limit))
+        LimitKind::ALL
+            .into_iter()
+            .zip(limits)
+            .fold(VolumeLimits::NONE, |all, (kind, limit)| all.with(kind, limit))
     })
 }
 
@@ -245,7 +270,8 @@ fn concerns(kind: LimitKind, lane: Lane) -> bool {
 }
 
 proptest! {
-    /// In any window no more passes than the rate and what was saved up give; one large IO may exceed it, by debt.
+    /// In any window no more passes than the rate and what was saved up give; one large IO may
+    /// exceed it, by debt.
     #[test]
     fn no_window_has_more_than_it_may(limits in limits(), ios in prop::collection::vec(io(), 1..120)) {
         let times = drive(limits, &ios);
@@ -280,7 +306,8 @@ proptest! {
         }
     }
 
-    /// One limit is used up while anybody waits: the last of IOs that come together passes when the rate gives it.
+    /// One limit is used up while anybody waits: the last of IOs that come together passes when the
+    /// rate gives it.
     #[test]
     fn nothing_is_held_back(rate in 1..10_000_u64, kind in 0..6_usize, sizes in prop::collection::vec(1..300_u64, 1..100)) {
         let kind = LimitKind::ALL[kind];

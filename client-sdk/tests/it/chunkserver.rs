@@ -1,15 +1,18 @@
-//! Fake chunkservers on real sockets: one in-memory state machine for all of them, and scripted misbehaviour.
+//! Fake chunkservers on real sockets: one in-memory state machine for all of them, and scripted
+//! misbehaviour.
 //!
-//! The rules of the state machine are those of the real one: fence, minimum seq, term, ancestry, checksums. What a
-//! connection has not executed is dropped when its session says hello again with a newer generation.
+//! The rules of the state machine are those of the real one: fence, minimum seq, term, ancestry,
+//! checksums. What a connection has not executed is dropped when its session says hello again with
+//! a newer generation.
 
 use bytes::Bytes;
 use ogee_common::checksum::{PAGE, fragment_crcs};
 use ogee_common::geometry::page_fragments;
 use ogee_common::id::Term;
 use ogee_proto::data::{
-    Ancestor, ChunkPages, Command, Frame, HelloHead, LayerHead, OpenLayerHead, Opcode, PROTOCOL_MAX, PageMapHead, PageMapReply, ReadHead,
-    ReadReply, Redirect, Status, StatusHead, StatusReply, ThinReply, WriteHead, ZeroHead,
+    Ancestor, ChunkPages, Command, Frame, HelloHead, LayerHead, Opcode, OpenLayerHead,
+    PROTOCOL_MAX, PageMapHead, PageMapReply, ReadHead, ReadReply, Redirect, Status, StatusHead,
+    StatusReply, ThinReply, WriteHead, ZeroHead,
 };
 use ogee_proto::link::{Handler, Responder, serve_up_to};
 use ogee_proto::net;
@@ -46,11 +49,26 @@ struct Rule {
 /// Something a chunkserver saw.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Seen {
-    Hello { chunkserver: u32, session: u64, generation: u64 },
+    Hello {
+        chunkserver: u32,
+        session: u64,
+        generation: u64,
+    },
     /// A request arrived, whatever became of it.
-    Arrived { chunkserver: u32, opcode: Opcode, copyset: u32, seq: u64, term: u64 },
+    Arrived {
+        chunkserver: u32,
+        opcode: Opcode,
+        copyset: u32,
+        seq: u64,
+        term: u64,
+    },
     /// A request was executed.
-    Executed { chunkserver: u32, opcode: Opcode, status: Status, seq: u64 },
+    Executed {
+        chunkserver: u32,
+        opcode: Opcode,
+        status: Status,
+        seq: u64,
+    },
     Mark(&'static str),
 }
 
@@ -123,22 +141,32 @@ impl Chunkservers {
     /// Listens for chunkserver `id` on a new address.
     pub(crate) async fn listen(self: &Arc<Self>, id: u32) {
         let listener = net::listen(([127, 0, 0, 1], 0).into()).await.expect("listen");
-        self.addrs.lock().expect("no test panics under the lock").insert(id, listener.local_addr().expect("an address"));
+        self.addrs
+            .lock()
+            .expect("no test panics under the lock")
+            .insert(id, listener.local_addr().expect("an address"));
         let all = self.clone();
         tokio::spawn(async move {
             while let Ok(accepted) = net::accept(&listener).await {
                 let all = all.clone();
                 tokio::spawn(async move {
                     let socket = accepted.second_descriptor().expect("a second descriptor");
-                    let stream = net::Network::default().admit(accepted).await.expect("a plain connection");
+                    let stream =
+                        net::Network::default().admit(accepted).await.expect("a plain connection");
                     let version = all.state().version.unwrap_or(PROTOCOL_MAX);
-                    let _ = serve_up_to(version, stream, id, |hello| all.accept(id, hello, socket)).await;
+                    let _ = serve_up_to(version, stream, id, |hello| all.accept(id, hello, socket))
+                        .await;
                 });
             }
         });
     }
 
-    fn accept(self: &Arc<Self>, id: u32, hello: &HelloHead, socket: std::net::TcpStream) -> Result<ConnHandler, Status> {
+    fn accept(
+        self: &Arc<Self>,
+        id: u32,
+        hello: &HelloHead,
+        socket: std::net::TcpStream,
+    ) -> Result<ConnHandler, Status> {
         let mut state = self.state();
         let (session, generation) = (hello.session.0, hello.generation.0);
         state.log.push(Seen::Hello { chunkserver: id, session, generation });
@@ -153,7 +181,9 @@ impl Chunkservers {
         let keep = state.ignores_generations;
         let older = state.connections.iter().filter(|_| !keep);
         for conn in older.filter(|c| (c.session, c.chunkserver) == (session, id)) {
-            if let Some(queue) = conn.stalled.lock().expect("no test panics under the lock").as_mut() {
+            if let Some(queue) =
+                conn.stalled.lock().expect("no test panics under the lock").as_mut()
+            {
                 queue.clear();
             }
         }
@@ -211,7 +241,13 @@ impl Chunkservers {
     pub(crate) fn release_stalls(&self) {
         let conns: Vec<_> = self.state().connections.clone();
         for conn in conns {
-            for (frame, responder) in conn.stalled.lock().expect("no test panics under the lock").take().unwrap_or_default() {
+            for (frame, responder) in conn
+                .stalled
+                .lock()
+                .expect("no test panics under the lock")
+                .take()
+                .unwrap_or_default()
+            {
                 conn.execute_and_reply(&frame, Some(responder), false);
             }
         }
@@ -234,7 +270,11 @@ impl Chunkservers {
 
     /// The copysets forget that the layer was opened.
     pub(crate) fn forget_fences(&self) {
-        self.state().copysets.values_mut().flat_map(|c| c.layers.values_mut()).for_each(|l| l.fence = 0);
+        self.state()
+            .copysets
+            .values_mut()
+            .flat_map(|c| c.layers.values_mut())
+            .for_each(|l| l.fence = 0);
     }
 
     pub(crate) fn drop_layer(&self, layer: u64) {
@@ -251,7 +291,9 @@ impl Conn {
             let (copyset, seq, term) = summary(&frame);
             let (chunkserver, opcode) = (self.chunkserver, frame.header.opcode);
             state.log.push(Seen::Arrived { chunkserver, opcode, copyset, seq, term });
-            if let Some(queue) = self.stalled.lock().expect("no test panics under the lock").as_mut() {
+            if let Some(queue) =
+                self.stalled.lock().expect("no test panics under the lock").as_mut()
+            {
                 queue.push_back((frame, responder));
                 return;
             }
@@ -272,7 +314,8 @@ impl Conn {
             }
             Some(Reaction::SilentAfter) => self.execute_and_reply(&frame, None, false),
             Some(Reaction::Stall) => {
-                *self.stalled.lock().expect("no test panics under the lock") = Some(VecDeque::from([(frame, responder)]));
+                *self.stalled.lock().expect("no test panics under the lock") =
+                    Some(VecDeque::from([(frame, responder)]));
             }
             Some(Reaction::Wait(notify)) => {
                 let this = self.clone();
@@ -334,7 +377,9 @@ fn bare(status: Status) -> Reply {
 fn execute(state: &mut State, me: u32, frame: &Frame) -> Reply {
     if frame.header.opcode == Opcode::Status {
         let head = StatusHead::decode(frame.head()).expect("a status head");
-        let Some(c) = state.copysets.get(&head.copyset.0) else { return bare(Status::UnknownCopyset) };
+        let Some(c) = state.copysets.get(&head.copyset.0) else {
+            return bare(Status::UnknownCopyset);
+        };
         let at = Redirect { leader: c.leader, term: Term(c.term) };
         return (Status::Ok, StatusReply { at, applied: 0 }.encode(), Vec::new());
     }
@@ -355,14 +400,17 @@ fn execute(state: &mut State, me: u32, frame: &Frame) -> Reply {
             if head.epoch.0 < layer.fence {
                 return bare(Status::Fenced);
             }
-            (layer.fence, layer.min_seq, layer.chain) = (head.epoch.0, layer.min_seq.max(seq), head.chain);
+            (layer.fence, layer.min_seq, layer.chain) =
+                (head.epoch.0, layer.min_seq.max(seq), head.chain);
             bare(Status::Ok)
         }
         Opcode::Read => {
             let head = ReadHead::decode(frame.head()).expect("a read head");
             read(c, &head)
         }
-        Opcode::PageMap => page_map(c, &PageMapHead::decode(frame.head()).expect("a page map head")),
+        Opcode::PageMap => {
+            page_map(c, &PageMapHead::decode(frame.head()).expect("a page map head"))
+        }
         Opcode::Paste => paste(c, frame),
         _ => change(c, frame),
     }
@@ -379,7 +427,9 @@ fn check(c: &Copyset, at: &LayerHead) -> Result<(), Reply> {
 
 /// Fills what no version with seq 0 has.
 fn paste(c: &mut Copyset, frame: &Frame) -> Reply {
-    let Ok(Command::Paste(head, data)) = Command::decode(&frame.body) else { return bare(Status::BadRequest) };
+    let Ok(Command::Paste(head, data)) = Command::decode(&frame.body) else {
+        return bare(Status::BadRequest);
+    };
     if !head.pages.matches(&data) {
         return bare(Status::PayloadChecksum);
     }
@@ -392,7 +442,8 @@ fn paste(c: &mut Copyset, frame: &Frame) -> Reply {
         let is_in = |set: &[u8; 32]| set[page as usize / 8] >> (page % 8) & 1 == 1;
         let key = (head.chunk.0, u32::from(head.pages.row) * 256 + page);
         if is_in(&head.pages.data) {
-            let content = carried.next().expect("a page for each").try_into().expect("a whole page");
+            let content =
+                carried.next().expect("a page for each").try_into().expect("a whole page");
             layer.pages.entry(key).or_default().entry(0).or_insert(Some(Box::new(content)));
         } else if is_in(&head.pages.zero) {
             layer.pages.entry(key).or_default().entry(0).or_insert(None);
@@ -404,10 +455,21 @@ fn paste(c: &mut Copyset, frame: &Frame) -> Reply {
 /// Whether no version has a page.
 fn is_missing(c: &Copyset, layer: u64, seq: u64, chain: &[Ancestor], at: (u32, u32)) -> bool {
     let mut own = std::iter::once((layer, seq)).chain(chain.iter().map(|a| (a.layer.0, a.seq.0)));
-    !own.any(|(layer, seq)| c.layers.get(&layer).and_then(|l| l.pages.get(&at)).is_some_and(|p| p.range(..=seq).next().is_some()))
+    !own.any(|(layer, seq)| {
+        c.layers
+            .get(&layer)
+            .and_then(|l| l.pages.get(&at))
+            .is_some_and(|p| p.range(..=seq).next().is_some())
+    })
 }
 
-fn page_at(c: &Copyset, layer: u64, seq: u64, chain: &[Ancestor], at: (u32, u32)) -> Option<[u8; PAGE]> {
+fn page_at(
+    c: &Copyset,
+    layer: u64,
+    seq: u64,
+    chain: &[Ancestor],
+    at: (u32, u32),
+) -> Option<[u8; PAGE]> {
     let own = std::iter::once((layer, seq)).chain(chain.iter().map(|a| (a.layer.0, a.seq.0)));
     own.filter_map(|(layer, seq)| c.layers.get(&layer)?.pages.get(&at)?.range(..=seq).next_back())
         .next()
@@ -446,8 +508,8 @@ fn read(c: &Copyset, head: &ReadHead) -> Reply {
     (Status::Ok, ThinReply { read, missing }.encode(), data)
 }
 
-/// Page by page: the first version from above says what it is; a version of the moment's layer above it, or of a layer in
-/// front of that one, says that it changed.
+/// Page by page: the first version from above says what it is; a version of the moment's layer
+/// above it, or of a layer in front of that one, says that it changed.
 fn page_map(c: &Copyset, head: &PageMapHead) -> Reply {
     let at = &head.at;
     let mut chain = head.chain.clone();
@@ -459,17 +521,24 @@ fn page_map(c: &Copyset, head: &PageMapHead) -> Reply {
     } else if c.layers.get(&at.layer.0).is_some_and(|layer| layer.gone) {
         return bare(Status::LayerGone);
     }
-    let levels: Vec<(u64, u64)> =
-        std::iter::once((at.layer.0, at.seq.0)).chain(chain.iter().map(|a| (a.layer.0, a.seq.0))).collect();
+    let levels: Vec<(u64, u64)> = std::iter::once((at.layer.0, at.seq.0))
+        .chain(chain.iter().map(|a| (a.layer.0, a.seq.0)))
+        .collect();
     let mut rows = [[[0u8; 32]; 3]; 16];
     for page in 0..4096u32 {
         let held = levels.iter().enumerate().flat_map(|(depth, (layer, seq))| {
             let pages = c.layers.get(layer).and_then(|l| l.pages.get(&(at.chunk.0, page)));
-            pages.into_iter().flat_map(move |p| p.range(..=*seq).rev().map(move |(s, page)| (depth, *s, page.is_some())))
+            pages.into_iter().flat_map(move |p| {
+                p.range(..=*seq).rev().map(move |(s, page)| (depth, *s, page.is_some()))
+            })
         });
         let held: Vec<_> = held.collect();
-        let moment = head.since.and_then(|m| Some((levels.iter().position(|(l, _)| *l == m.layer.0)?, m.seq.0)));
-        let is_newer = |(depth, seq, _): &(usize, u64, bool)| moment.is_none_or(|(d, s)| *depth < d || (*depth == d && *seq > s));
+        let moment = head
+            .since
+            .and_then(|m| Some((levels.iter().position(|(l, _)| *l == m.layer.0)?, m.seq.0)));
+        let is_newer = |(depth, seq, _): &(usize, u64, bool)| {
+            moment.is_none_or(|(d, s)| *depth < d || (*depth == d && *seq > s))
+        };
         let bits = [
             held.first().is_some_and(|(_, _, data)| *data),
             held.first().is_some_and(|(_, _, data)| !*data),
@@ -484,7 +553,11 @@ fn page_map(c: &Copyset, head: &PageMapHead) -> Reply {
         sets.iter_mut().zip(of_row).for_each(|(set, pages)| set.set_row(row, pages));
     }
     let [data, zero, changed] = sets;
-    (Status::Ok, PageMapReply { data, zero, changed: head.since.map(|_| changed) }.encode(), Vec::new())
+    (
+        Status::Ok,
+        PageMapReply { data, zero, changed: head.since.map(|_| changed) }.encode(),
+        Vec::new(),
+    )
 }
 
 fn change(c: &mut Copyset, frame: &Frame) -> Reply {
@@ -510,7 +583,9 @@ fn change(c: &mut Copyset, frame: &Frame) -> Reply {
         return (Status::StaleSeq, Bytes::copy_from_slice(&min_seq.to_le_bytes()), Vec::new());
     }
     let chain = c.layers[&at.layer.0].chain.clone();
-    let masks = masks || !chain.is_empty() || c.layers[&at.layer.0].pages.keys().any(|(chunk, _)| *chunk == at.chunk.0);
+    let masks = masks
+        || !chain.is_empty()
+        || c.layers[&at.layer.0].pages.keys().any(|(chunk, _)| *chunk == at.chunk.0);
     for f in page_fragments(at.offset, at.len as usize).filter(|_| masks) {
         let key = (at.chunk.0, f.page);
         let page = if f.is_whole_page() && data.is_none() {

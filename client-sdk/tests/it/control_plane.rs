@@ -6,7 +6,10 @@ use crate::{Fixture, eventually, pattern, within, write};
 use ogee_client::{BlockDevice, Cluster, ClusterConfig, OpenError, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_proto::MdsErrorKind;
-use ogee_proto::mds::{CreateSnapshotGroupRequest, CreateSnapshotRequest, CreateVolumeRequest, DeleteVolumeRequest, StatVolumeRequest};
+use ogee_proto::mds::{
+    CreateSnapshotGroupRequest, CreateSnapshotRequest, CreateVolumeRequest, DeleteVolumeRequest,
+    StatVolumeRequest,
+};
 
 fn create(path: &str) -> CreateVolumeRequest {
     CreateVolumeRequest { path: path.into(), size_bytes: 1 << 20, ..Default::default() }
@@ -37,12 +40,17 @@ async fn a_dead_node_is_skipped() {
     let mds = FakeMds::start(data, 1).await;
     let mut config = mds.config();
     // Bound and closed again: nobody listens there.
-    let dead = std::net::TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("an address");
+    let dead = std::net::TcpListener::bind("127.0.0.1:0")
+        .and_then(|l| l.local_addr())
+        .expect("an address");
     config.mds.insert(0, dead.to_string());
     let cluster = within(Cluster::connect(config)).await.expect("the other node answers");
     // Whatever became of the first attempt, what never was is not called deleted.
     let delete = DeleteVolumeRequest { path: "nothing".into(), owner: String::new() };
-    assert_eq!(within(cluster.mds().delete_volume(delete)).await.expect_err("never there").kind, MdsErrorKind::NotFound);
+    assert_eq!(
+        within(cluster.mds().delete_volume(delete)).await.expect_err("never there").kind,
+        MdsErrorKind::NotFound
+    );
     within(cluster.mds().stat_volume(stat("vol"))).await.expect("there");
 }
 
@@ -56,7 +64,10 @@ async fn lost_replies_do_not_become_errors() {
     f.mds.inner().lose.insert("delete_volume", 1);
     let delete = DeleteVolumeRequest { path: "a".into(), owner: String::new() };
     mds.delete_volume(delete.clone()).await.expect("gone");
-    assert_eq!(mds.delete_volume(delete).await.expect_err("it is gone").kind, MdsErrorKind::NotFound);
+    assert_eq!(
+        mds.delete_volume(delete).await.expect_err("it is gone").kind,
+        MdsErrorKind::NotFound
+    );
     f.mds.inner().lose.insert("attach_volume", 1);
     let v = f.open().await;
     assert_eq!(v.attach_info().epoch.0, 2, "the second attempt's attach counts");
@@ -67,11 +78,17 @@ async fn lost_replies_do_not_become_errors() {
 async fn a_group_whose_reply_was_lost_is_recognised_and_only_that_one() {
     let f = Fixture::new().await;
     let mds = f.cluster.mds();
-    let member = |path: &str, name: &str| CreateSnapshotRequest { path: path.into(), name: name.into() };
-    let group = |name: &str| CreateSnapshotGroupRequest { members: vec![member("a", name), member("b", name)] };
+    let member =
+        |path: &str, name: &str| CreateSnapshotRequest { path: path.into(), name: name.into() };
+    let group = |name: &str| CreateSnapshotGroupRequest {
+        members: vec![member("a", name), member("b", name)],
+    };
     f.mds.inner().lose.insert("create_snapshot_group", 1);
     let made = mds.create_snapshot_group(group("s")).await.expect("made by the first attempt");
-    assert_eq!(made.snapshots.iter().map(|s| (&s.volume_path[..], &s.name[..])).collect::<Vec<_>>(), [("a", "s"), ("b", "s")]);
+    assert_eq!(
+        made.snapshots.iter().map(|s| (&s.volume_path[..], &s.name[..])).collect::<Vec<_>>(),
+        [("a", "s"), ("b", "s")]
+    );
     assert!(made.group != 0 && made.snapshots.iter().all(|s| s.group == made.group));
     assert_eq!(f.mds.calls("create_snapshot_group"), 2);
     let again = mds.create_snapshot_group(group("s")).await.expect_err("the names are taken");
@@ -84,7 +101,10 @@ async fn a_group_whose_reply_was_lost_is_recognised_and_only_that_one() {
     let call = tokio::spawn(async move { mds.create_snapshot_group(request).await });
     eventually("an attempt that failed", || fake.calls("create_snapshot_group") > 3).await;
     fake.inner().fail.clear();
-    assert_eq!(call.await.expect("task").expect_err("another group's").kind, MdsErrorKind::AlreadyExists);
+    assert_eq!(
+        call.await.expect("task").expect_err("another group's").kind,
+        MdsErrorKind::AlreadyExists
+    );
 }
 
 #[tokio::test]
@@ -107,15 +127,20 @@ async fn opening_says_why_it_failed() {
     };
     let write = OpenMode::ReadWrite { steal: false };
     let error = open("nobody", write).await.expect_err("no such volume");
-    assert!(matches!(error, OpenError::Attach { source, .. } if source.kind == MdsErrorKind::NotFound));
+    assert!(
+        matches!(error, OpenError::Attach { source, .. } if source.kind == MdsErrorKind::NotFound)
+    );
     let error = open("vol@s1", write).await.expect_err("a snapshot");
     assert!(matches!(error, OpenError::SnapshotIsReadOnly { .. }));
     let first = open("vol", write).await.expect("opens");
     let other = Cluster::connect(f.mds.config()).await.expect("connects");
     let name = VolumeRef::parse("vol").expect("valid");
     let error = Volume::open(&other, &name, write).await.expect_err("attached");
-    assert!(matches!(error, OpenError::Attach { source, .. } if source.kind == MdsErrorKind::Attached));
-    let thief = Volume::open(&other, &name, OpenMode::ReadWrite { steal: true }).await.expect("stolen");
+    assert!(
+        matches!(error, OpenError::Attach { source, .. } if source.kind == MdsErrorKind::Attached)
+    );
+    let thief =
+        Volume::open(&other, &name, OpenMode::ReadWrite { steal: true }).await.expect("stolen");
     crate::write(&thief, 0, pattern(1, 512)).await;
     let error = within(first.write(0, pattern(2, 512))).await.expect_err("fenced");
     assert_eq!(error.kind, ogee_client::IoErrorKind::Fenced);

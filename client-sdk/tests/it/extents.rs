@@ -24,7 +24,10 @@ pub(crate) async fn map(v: &Volume, since: Option<Moment>) -> Vec<(u64, ExtentKi
         assert!(!part.is_empty() && part.iter().all(|e| e.len > 0));
         at += part.iter().map(|e| e.len).sum::<u64>();
         for e in part {
-            match all.last_mut().filter(|(_, kind, changed)| (*kind, *changed) == (e.kind, e.changed)) {
+            match all
+                .last_mut()
+                .filter(|(_, kind, changed)| (*kind, *changed) == (e.kind, e.changed))
+            {
                 Some((len, ..)) => *len += e.len,
                 None => all.push((e.len, e.kind, e.changed)),
             }
@@ -47,11 +50,22 @@ async fn pages_are_data_zeros_or_never_written() {
     let v = f.open().await;
     assert_eq!(map(&v, None).await, [(SIZE, Hole, true)]);
     assert_eq!(map(&v, Some(FIRST)).await, [(SIZE, Hole, false)]);
-    assert_eq!(f.data.arrived(Opcode::PageMap), 0, "nobody is asked for a segment without placement");
+    assert_eq!(
+        f.data.arrived(Opcode::PageMap),
+        0,
+        "nobody is asked for a segment without placement"
+    );
     write(&v, PAGE, pattern(1, 4096)).await;
     within(v.discard(3 * PAGE, PAGE)).await.expect("discarded");
     write(&v, CHUNK + 512, pattern(1, 512)).await;
-    let pages = [(PAGE, Hole), (PAGE, Data), (PAGE, Hole), (PAGE, Zero), (CHUNK - 4 * PAGE, Hole), (PAGE, Data)];
+    let pages = [
+        (PAGE, Hole),
+        (PAGE, Data),
+        (PAGE, Hole),
+        (PAGE, Zero),
+        (CHUNK - 4 * PAGE, Hole),
+        (PAGE, Data),
+    ];
     let mut expected: Vec<_> = pages.iter().map(|(len, kind)| (*len, *kind, true)).collect();
     expected.push((SIZE - CHUNK - PAGE, Hole, true));
     assert_eq!(map(&v, None).await, expected);
@@ -73,7 +87,11 @@ async fn space_is_what_is_written_and_comes_back_with_a_discard() {
         (space.data_bytes, space.own_bytes)
     };
     assert_eq!(space(&v).await, (0, 0));
-    assert_eq!(f.data.arrived(Opcode::PageMap), 0, "nobody is asked for a segment without placement");
+    assert_eq!(
+        f.data.arrived(Opcode::PageMap),
+        0,
+        "nobody is asked for a segment without placement"
+    );
     write(&v, PAGE, pattern(1, 8192)).await;
     write(&v, CHUNK + 512, pattern(1, 512)).await;
     assert_eq!(space(&v).await, (3 * PAGE, 3 * PAGE));
@@ -92,7 +110,11 @@ async fn the_first_extent_costs_one_question() {
     let v = f.open().await;
     write(&v, 0, pattern(1, 4096)).await;
     let extents = within(v.extents(0, SIZE, None)).await.expect("extents");
-    assert_eq!((extents.len(), f.data.arrived(Opcode::PageMap)), (2, 1), "it ends with the second extent");
+    assert_eq!(
+        (extents.len(), f.data.arrived(Opcode::PageMap)),
+        (2, 1),
+        "it ends with the second extent"
+    );
     within(v.extents(PAGE, SIZE - PAGE, None)).await.expect("extents");
     assert_eq!(f.data.arrived(Opcode::PageMap), 1 + 64, "a whole segment of one kind");
 }
@@ -108,14 +130,21 @@ async fn changes_since_a_snapshot() {
     write(&v, PAGE, pattern(2, 4096)).await;
     write(&v, 5 * PAGE, pattern(3, 512)).await;
     let changed = [
-        (PAGE, Data, false), (PAGE, Data, true), (3 * PAGE, Hole, false), (PAGE, Data, true), (SIZE - 6 * PAGE, Hole, false),
+        (PAGE, Data, false),
+        (PAGE, Data, true),
+        (3 * PAGE, Hole, false),
+        (PAGE, Data, true),
+        (SIZE - 6 * PAGE, Hole, false),
     ];
     assert_eq!(map(&v, Some(FIRST)).await, changed);
     snapshot(&f, &v).await;
     write(&v, 0, pattern(4, 4096)).await;
     let s2 = f.open_as("vol@s2", OpenMode::ReadOnly).await;
     assert_eq!(map(&s2, Some(FIRST)).await, changed, "what came later is not seen");
-    assert_eq!(map(&s1, Some(FIRST)).await, [(2 * PAGE, Data, false), (SIZE - 2 * PAGE, Hole, false)]);
+    assert_eq!(
+        map(&s1, Some(FIRST)).await,
+        [(2 * PAGE, Data, false), (SIZE - 2 * PAGE, Hole, false)]
+    );
     let asked = f.data.arrived(Opcode::PageMap);
     // A later moment, and one of a foreign layer.
     for foreign in [s2.moments()[0], Moment { layer: LayerId(999), ..FIRST }] {
@@ -132,14 +161,18 @@ async fn a_clone_is_seen_through_to_its_parent() {
     snapshot(&f, &v).await;
     {
         let mut inner = f.mds.inner();
-        let mut clone = FakeVolume { volume: inner.volumes["vol"].volume.clone(), ..Default::default() };
+        let mut clone =
+            FakeVolume { volume: inner.volumes["vol"].volume.clone(), ..Default::default() };
         (clone.volume.id, clone.volume.layer, clone.volume.seq) = (77, 78, 1);
         clone.ancestry = vec![m::Ancestor { layer: LAYER, seq: 1 }];
         inner.volumes.insert("clone".into(), clone);
     }
     f.mds.place(78, 0);
     let clone = f.open_as("clone", OpenMode::ReadWrite { steal: false }).await;
-    assert_eq!(map(&clone, Some(FIRST)).await, [(2 * PAGE, Data, false), (SIZE - 2 * PAGE, Hole, false)]);
+    assert_eq!(
+        map(&clone, Some(FIRST)).await,
+        [(2 * PAGE, Data, false), (SIZE - 2 * PAGE, Hole, false)]
+    );
     let space = within(clone.space(|_, _| ())).await.expect("counted");
     assert_eq!((space.data_bytes, space.own_bytes), (2 * PAGE, 0), "all is its parent's");
     write(&clone, PAGE, pattern(2, 4096)).await;
@@ -150,7 +183,11 @@ async fn a_clone_is_seen_through_to_its_parent() {
         assert_eq!(map(device, Some(FIRST)).await, expected);
         assert_eq!(device.moments()[1], FIRST);
         let space = within(device.space(|_, _| ())).await.expect("counted");
-        assert_eq!((space.data_bytes, space.own_bytes), (PAGE, PAGE), "one is masked, one is its own");
+        assert_eq!(
+            (space.data_bytes, space.own_bytes),
+            (PAGE, PAGE),
+            "one is masked, one is its own"
+        );
     }
 }
 
@@ -173,8 +210,15 @@ async fn trouble_is_not_felt_and_what_makes_no_sense_is_an_error() {
     write(&v, PAGE, pattern(1, 4096)).await;
     let expected = map(&v, None).await;
     let refuse = |status| Reaction::Reply(status, Bytes::new());
-    let trouble = [Status::NotReady, Status::NotLeader, Status::LayerNotOpen, Status::Overloaded, Status::UnknownCopyset];
-    for reaction in trouble.into_iter().map(refuse).chain([Reaction::Close, Reaction::SilentAfter]) {
+    let trouble = [
+        Status::NotReady,
+        Status::NotLeader,
+        Status::LayerNotOpen,
+        Status::Overloaded,
+        Status::UnknownCopyset,
+    ];
+    for reaction in trouble.into_iter().map(refuse).chain([Reaction::Close, Reaction::SilentAfter])
+    {
         f.data.script(Opcode::PageMap, 2, reaction);
         assert_eq!(map(&v, None).await, expected);
     }

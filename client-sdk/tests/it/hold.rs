@@ -12,13 +12,16 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
-/// Writes without end through a handle of its own; the task returns how many writes succeeded when `stop` comes.
+/// Writes without end through a handle of its own; the task returns how many writes succeeded when
+/// `stop` comes.
 fn writer(volume: &Volume, lane: u64, stop: Arc<std::sync::atomic::AtomicBool>) -> JoinHandle<u64> {
     let v = volume.for_thread();
     tokio::spawn(async move {
         let mut count = 0;
         while !stop.load(std::sync::atomic::Ordering::Relaxed) {
-            v.write(lane * 4096, pattern(u8::try_from(count % 256).expect("small"), 4096)).await.expect("writes");
+            v.write(lane * 4096, pattern(u8::try_from(count % 256).expect("small"), 4096))
+                .await
+                .expect("writes");
             count += 1;
         }
         count
@@ -90,7 +93,8 @@ async fn a_hold_waits_for_the_write_in_flight_and_reads_go_on() {
     write(&v, 0, pattern(2, 4096)).await;
 }
 
-/// The MDS bypassed a client that did not drain; it lets go by itself and learns the new seq from the copysets.
+/// The MDS bypassed a client that did not drain; it lets go by itself and learns the new seq from
+/// the copysets.
 #[tokio::test]
 async fn an_unacknowledged_hold_ends_by_itself_and_the_stale_seq_is_refreshed() {
     let f = Fixture::new().await;
@@ -121,12 +125,17 @@ async fn an_unacknowledged_hold_ends_by_itself_and_the_stale_seq_is_refreshed() 
     let stale = |s: &&Seen| matches!(s, Seen::Executed { status: Status::StaleSeq, .. });
     assert!(log.iter().filter(stale).count() >= 1);
     let ok_old = |s: &Seen| matches!(s, Seen::Executed { opcode: Opcode::Write, status: Status::Ok, seq: s, .. } if *s < seq);
-    assert_eq!(log.iter().filter(|s| ok_old(s)).count(), 1, "only the first write of all got the old seq");
+    assert_eq!(
+        log.iter().filter(|s| ok_old(s)).count(),
+        1,
+        "only the first write of all got the old seq"
+    );
     assert_eq!(f.mds.inner().subscriptions, 1, "the seq came with the refusal");
 }
 
-/// The MDS went round this client while a write was on its way to a copyset that is not sealed yet. What the client sees of that copyset after
-/// a write with the new seq elsewhere is the last word on what belongs to the snapshot (torture, seed 5006).
+/// The MDS went round this client while a write was on its way to a copyset that is not sealed yet.
+/// What the client sees of that copyset after a write with the new seq elsewhere is the last word
+/// on what belongs to the snapshot (torture, seed 5006).
 #[tokio::test]
 async fn an_old_write_does_not_land_in_the_snapshot_after_it_was_seen_to_be_missing() {
     let f = Fixture::new().await;
@@ -144,10 +153,14 @@ async fn an_old_write_does_not_land_in_the_snapshot_after_it_was_seen_to_be_miss
     eventually("the slow write", || f.data.arrived(Opcode::Write) > before).await;
     let seq = f.mds.commit_snapshot();
     f.mds.send_state();
-    let new = |s: &Seen| matches!(s, Seen::Executed { opcode: Opcode::Write, seq: s, .. } if *s == seq);
+    let new =
+        |s: &Seen| matches!(s, Seen::Executed { opcode: Opcode::Write, seq: s, .. } if *s == seq);
     let began = ogee_common::clock::now();
     while !f.data.log().iter().any(new) {
-        assert!(began.elapsed() < Duration::from_secs(10), "the client does not hear of the new seq");
+        assert!(
+            began.elapsed() < Duration::from_secs(10),
+            "the client does not hear of the new seq"
+        );
         write(&v, here, pattern(2, 4096)).await;
     }
     assert_eq!(read(&v, there, 4096).await, pattern(0, 4096), "the slow write is not there yet");
@@ -209,8 +222,8 @@ async fn a_refused_acknowledgement_lets_go() {
     assert_eq!(f.mds.inner().subscriptions, 1);
 }
 
-/// A write whose outcome will never be known forbids the acknowledgement until the seq has moved on: given up in the
-/// middle of an attempt, or between attempts.
+/// A write whose outcome will never be known forbids the acknowledgement until the seq has moved
+/// on: given up in the middle of an attempt, or between attempts.
 #[tokio::test]
 async fn an_abandoned_write_is_not_acknowledged_away() {
     for io_timeout_ms in [100, 600] {

@@ -1,8 +1,11 @@
-//! Volumes that are attached when their guest starts: who is taken from, who is refused, what waits and what ends.
+//! Volumes that are attached when their guest starts: who is taken from, who is refused, what waits
+//! and what ends.
 
 use crate::mds::{FakeVolume, SIZE};
 use crate::{Fixture, eventually, pattern, read, within, write};
-use ogee_client::{Arrival, BlockDevice, Cluster, IncomingEnd, IncomingVolume, IoErrorKind, OpenError};
+use ogee_client::{
+    Arrival, BlockDevice, Cluster, IncomingEnd, IncomingVolume, IoErrorKind, OpenError,
+};
 use ogee_common::name::VolumePath;
 use ogee_proto::MdsErrorKind;
 use std::time::Duration;
@@ -15,7 +18,9 @@ async fn destination(f: &Fixture) -> (Cluster, IncomingVolume) {
 }
 
 async fn look_up(cluster: &Cluster) -> IncomingVolume {
-    IncomingVolume::look_up(cluster, &VolumePath::parse("vol").expect("valid"), None).await.expect("there")
+    IncomingVolume::look_up(cluster, &VolumePath::parse("vol").expect("valid"), None)
+        .await
+        .expect("there")
 }
 
 async fn kind_of_write(device: &IncomingVolume) -> Result<(), IoErrorKind> {
@@ -41,7 +46,9 @@ async fn the_source_keeps_the_volume_until_the_guest_starts_and_loses_it_then() 
     within(sizes.changed()).await.expect("the device lives");
     assert_eq!(incoming.info().size_bytes, SIZE + 4096, "resized meanwhile");
     within(queue.write(0, pattern(3, 512))).await.expect("ours now");
-    let late = within(ogee_client::BlockDevice::write(&source, 0, pattern(4, 512))).await.expect_err("fenced");
+    let late = within(ogee_client::BlockDevice::write(&source, 0, pattern(4, 512)))
+        .await
+        .expect_err("fenced");
     assert_eq!(late.kind, IoErrorKind::Fenced);
     assert_eq!(within(queue.read(0, 512)).await.expect("ours").to_vec(), pattern(3, 512));
     incoming.guest_left();
@@ -62,7 +69,12 @@ async fn a_guest_that_arrives_gets_its_volume_and_not_the_one_that_has_the_name_
         let mut renamed = inner.volumes.remove("vol").expect("there");
         renamed.volume.path = "old".to_owned();
         let mut other = FakeVolume { client: 99, ..FakeVolume::default() };
-        other.volume = ogee_proto::mds::Volume { id: 12, path: "vol".to_owned(), attach_epoch: 5, ..renamed.volume.clone() };
+        other.volume = ogee_proto::mds::Volume {
+            id: 12,
+            path: "vol".to_owned(),
+            attach_epoch: 5,
+            ..renamed.volume.clone()
+        };
         inner.volumes.insert("old".to_owned(), renamed);
         inner.volumes.insert("vol".to_owned(), other);
     }
@@ -70,11 +82,16 @@ async fn a_guest_that_arrives_gets_its_volume_and_not_the_one_that_has_the_name_
     let queue = incoming.for_thread();
     assert_eq!(within(queue.read(0, 512)).await.expect("attached").to_vec(), pattern(1, 512));
     let inner = f.mds.inner();
-    assert_eq!((inner.volumes["vol"].client, inner.volumes["vol"].volume.attach_epoch), (99, 5), "the other guest has its disk still");
+    assert_eq!(
+        (inner.volumes["vol"].client, inner.volumes["vol"].volume.attach_epoch),
+        (99, 5),
+        "the other guest has its disk still"
+    );
     assert_ne!(inner.volumes["old"].volume.attach_epoch, source.attach_info().epoch.0);
 }
 
-/// Started by mistake, while the guest runs elsewhere: `virsh migrate` leaves the domain defined at the source.
+/// Started by mistake, while the guest runs elsewhere: `virsh migrate` leaves the domain defined at
+/// the source.
 #[tokio::test]
 async fn a_guest_that_boots_waits_until_nobody_else_has_the_volume() {
     let f = Fixture::new().await;
@@ -160,9 +177,17 @@ async fn io_waits_for_an_mds_and_an_attempt_ends_with_its_guest() {
     assert_eq!(ended.kind, IoErrorKind::Closed);
     f.mds.come_back();
     write(&source, 0, pattern(2, 512)).await;
-    assert_eq!(within(incoming.detach()).await.expect("ended"), IncomingEnd::Unknown, "an attempt may have been carried out");
+    assert_eq!(
+        within(incoming.detach()).await.expect("ended"),
+        IncomingEnd::Unknown,
+        "an attempt may have been carried out"
+    );
     let epoch = f.mds.inner().volumes["vol"].volume.attach_epoch;
-    assert_eq!(epoch, source.attach_info().epoch.0, "the volume is not taken for a guest that is gone");
+    assert_eq!(
+        epoch,
+        source.attach_info().epoch.0,
+        "the volume is not taken for a guest that is gone"
+    );
 
     // With an MDS in time the guest sees a pause and no error.
     f.mds.go_away();
@@ -178,8 +203,13 @@ async fn io_waits_for_an_mds_and_an_attempt_ends_with_its_guest() {
 #[tokio::test]
 async fn what_cannot_be_served_is_said_at_once_or_in_time() {
     let f = Fixture::with(|config| config.io_timeout = Some(Duration::from_millis(50))).await;
-    let error = IncomingVolume::look_up(&f.cluster, &VolumePath::parse("nobody").expect("valid"), None).await.expect_err("unknown");
-    assert!(matches!(error, OpenError::Attach { source, .. } if source.kind == MdsErrorKind::NotFound));
+    let error =
+        IncomingVolume::look_up(&f.cluster, &VolumePath::parse("nobody").expect("valid"), None)
+            .await
+            .expect_err("unknown");
+    assert!(
+        matches!(error, OpenError::Attach { source, .. } if source.kind == MdsErrorKind::NotFound)
+    );
     let incoming = look_up(&f.cluster).await;
     assert_eq!(within(incoming.detach()).await.expect("ended"), IncomingEnd::NeverAttached);
     f.mds.inner().fail.insert("attach_volume", MdsErrorKind::Unavailable);
@@ -199,6 +229,9 @@ async fn what_cannot_be_served_is_said_at_once_or_in_time() {
     };
     assert_eq!(within(refused).await, Err(IoErrorKind::Fenced), "deleted meanwhile");
     f.mds.inner().volumes.get_mut("vol").expect("there").volume.size_bytes = 1000;
-    let error = IncomingVolume::look_up(&f.cluster, &VolumePath::parse("vol").expect("valid"), None).await.expect_err("an odd size");
+    let error =
+        IncomingVolume::look_up(&f.cluster, &VolumePath::parse("vol").expect("valid"), None)
+            .await
+            .expect_err("an odd size");
     assert!(matches!(error, OpenError::BadGrant { field: "size", .. }));
 }

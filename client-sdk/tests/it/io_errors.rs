@@ -7,8 +7,8 @@ use bytes::Bytes;
 use ogee_client::{BlockDevice, IoError, IoErrorKind, NoSpacePolicy, OpenMode};
 use ogee_proto::MdsErrorKind;
 use ogee_proto::data::{Opcode, Status};
-use ogee_proto::mds::attach_event::Event;
 use ogee_proto::mds::Empty;
+use ogee_proto::mds::attach_event::Event;
 use std::time::Duration;
 
 fn kind<T: std::fmt::Debug>(result: Result<T, IoError>) -> IoErrorKind {
@@ -31,7 +31,9 @@ async fn invalid_input() {
     f.data.script(Opcode::Write, 1, status(Status::BadRequest));
     let error = within(v.write(0, pattern(0, 512))).await.expect_err("refused");
     assert_eq!(error.kind, IoErrorKind::InvalidInput);
-    assert!(std::error::Error::source(&error).is_some_and(|s| s.to_string().contains("BadRequest")));
+    assert!(
+        std::error::Error::source(&error).is_some_and(|s| s.to_string().contains("BadRequest"))
+    );
 }
 
 #[tokio::test]
@@ -60,7 +62,8 @@ async fn fenced_by_a_copyset_is_sticky_for_all_handles() {
     assert_eq!(f.mds.calls("detach_volume"), 0, "there is nothing to give back");
 }
 
-/// Nobody but the MDS can say so where no copyset is asked; what the client knows of the layout is older.
+/// Nobody but the MDS can say so where no copyset is asked; what the client knows of the layout is
+/// older.
 #[tokio::test]
 async fn a_client_that_was_taken_over_zeroes_nothing_where_nothing_is_placed() {
     let f = Fixture::new().await;
@@ -76,7 +79,8 @@ async fn a_client_that_was_taken_over_zeroes_nothing_where_nothing_is_placed() {
     assert_eq!(kind(v.read(0, 512).await), IoErrorKind::Fenced, "it knows now");
 }
 
-/// Another writer had it placed meanwhile, and was given up again: what the MDS says counts, not what was known.
+/// Another writer had it placed meanwhile, and was given up again: what the MDS says counts, not
+/// what was known.
 #[tokio::test]
 async fn zeroes_go_where_the_mds_says_that_something_is() {
     let f = Fixture::new().await;
@@ -92,7 +96,11 @@ async fn fenced_by_the_mds() {
     let f = Fixture::new().await;
     let v = f.open_watched().await;
     f.mds.send(Event::Detached(Empty {}));
-    eventually("the fence", || f.mds.inner().subscriptions == 1 && futures_util::FutureExt::now_or_never(v.flush()).is_some_and(|r| r.is_err())).await;
+    eventually("the fence", || {
+        f.mds.inner().subscriptions == 1
+            && futures_util::FutureExt::now_or_never(v.flush()).is_some_and(|r| r.is_err())
+    })
+    .await;
     assert_eq!(kind(v.write(0, pattern(1, 512)).await), IoErrorKind::Fenced);
     assert_eq!(kind(v.read(0, 512).await), IoErrorKind::Fenced);
 }
@@ -183,18 +191,27 @@ async fn a_reader_is_told_that_what_it_reads_is_gone() {
 
 /// Segments that the old layer lacks read as zeros without a question to a chunkserver.
 #[tokio::test]
-async fn after_a_rollback_a_live_reader_takes_nothing_for_unplaced_and_new_clients_see_the_new_layer() {
+async fn after_a_rollback_a_live_reader_takes_nothing_for_unplaced_and_new_clients_see_the_new_layer()
+ {
     let f = Fixture::new().await;
     let writer = f.open().await;
     write(&writer, 0, pattern(1, 4096)).await;
-    let (live, snapshot) = (f.open_as("vol", OpenMode::ReadOnly).await, f.open_as("vol@s1", OpenMode::ReadOnly).await);
+    let (live, snapshot) =
+        (f.open_as("vol", OpenMode::ReadOnly).await, f.open_as("vol@s1", OpenMode::ReadOnly).await);
     assert_eq!(read(&live, GIB, 4096).await, vec![0; 4096]);
-    assert!(live.renewed().await.is_none() && writer.renewed().await.is_none(), "nothing has changed");
+    assert!(
+        live.renewed().await.is_none() && writer.renewed().await.is_none(),
+        "nothing has changed"
+    );
     f.mds.inner().volumes.get_mut("vol").expect("the volume").volume.layer = LAYER + 1;
     let gone = async {
         loop {
             match live.read(GIB, 4096).await {
-                Ok(data) => assert_eq!(data.to_vec(), vec![0; 4096], "what is known is believed for a moment"),
+                Ok(data) => assert_eq!(
+                    data.to_vec(),
+                    vec![0; 4096],
+                    "what is known is believed for a moment"
+                ),
                 Err(error) => return error.kind,
             }
             tokio::task::yield_now().await;
@@ -202,7 +219,10 @@ async fn after_a_rollback_a_live_reader_takes_nothing_for_unplaced_and_new_clien
     };
     assert_eq!(within(gone).await, IoErrorKind::Gone);
     let renewed = live.renewed().await.expect("the volume has another layer");
-    assert_eq!((renewed.attach_info().layer.0, renewed.info().serial), (LAYER + 1, live.info().serial));
+    assert_eq!(
+        (renewed.attach_info().layer.0, renewed.info().serial),
+        (LAYER + 1, live.info().serial)
+    );
     assert_eq!(read(&renewed, 0, 4096).await, vec![0; 4096]);
     assert!(snapshot.renewed().await.is_none(), "a snapshot is what it was");
     f.mds.go_away();

@@ -1,4 +1,5 @@
-//! Volumes that stand on a backup: missing pages, partial writes, zeroings, pastes, and repositories that fail.
+//! Volumes that stand on a backup: missing pages, partial writes, zeroings, pastes, and
+//! repositories that fail.
 
 use crate::chunkserver::{Reaction, Seen};
 use crate::extents::map;
@@ -8,12 +9,13 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use ogee_client::{
-    BackupError, BackupErrorKind, BackupLayer, BackupOpener, BackupParent, BackupSource, BlockDevice, BlockDigest, Cluster, ClusterConfig, ExtentKind, IoErrorKind,
-    OpenError, OpenMode, UnknownRepository, Volume,
+    BackupError, BackupErrorKind, BackupLayer, BackupOpener, BackupParent, BackupSource,
+    BlockDevice, BlockDigest, Cluster, ClusterConfig, ExtentKind, IoErrorKind, OpenError, OpenMode,
+    UnknownRepository, Volume,
 };
 use ogee_common::name::VolumeRef;
-use ogee_proto::data::{Opcode, PAGE_MAP_SINCE, Status};
 use ogee_proto::MdsErrorKind;
+use ogee_proto::data::{Opcode, PAGE_MAP_SINCE, Status};
 use ogee_proto::mds as m;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -66,10 +68,16 @@ impl Repo {
         *store.fetched.entry(block).or_default() += 1;
         if store.away > 0 {
             store.away -= 1;
-            return Err(BackupError { kind: BackupErrorKind::Unavailable, source: "nobody answers".into() });
+            return Err(BackupError {
+                kind: BackupErrorKind::Unavailable,
+                source: "nobody answers".into(),
+            });
         }
         if store.damaged {
-            return Err(BackupError { kind: BackupErrorKind::Damaged, source: "another content".into() });
+            return Err(BackupError {
+                kind: BackupErrorKind::Damaged,
+                source: "another content".into(),
+            });
         }
         Ok(())
     }
@@ -115,7 +123,11 @@ fn digest(block: u64) -> BlockDigest {
 impl BackupOpener for Repo {
     fn open(&self, parent: &BackupParent) -> Result<Arc<dyn BackupSource>, UnknownRepository> {
         assert_eq!((parent.size_bytes, parent.layer.0), (HELD, LAYER));
-        if parent.repository == "main" { Ok(Arc::new(self.clone())) } else { Err(UnknownRepository(parent.repository.clone())) }
+        if parent.repository == "main" {
+            Ok(Arc::new(self.clone()))
+        } else {
+            Err(UnknownRepository(parent.repository.clone()))
+        }
     }
 }
 
@@ -154,12 +166,19 @@ fn expected(offset: u64, len: usize) -> Vec<u8> {
 }
 
 async fn is_read(v: &Volume, offset: u64, len: u32) {
-    assert!(read(v, offset, len).await == expected(offset, len as usize), "{len} bytes at {offset}");
+    assert!(
+        read(v, offset, len).await == expected(offset, len as usize),
+        "{len} bytes at {offset}"
+    );
 }
 
 /// Requests of a kind that were carried out.
 fn executed(f: &Fixture, wanted: Opcode) -> usize {
-    f.data.log().iter().filter(|seen| matches!(seen, Seen::Executed { opcode, .. } if *opcode == wanted)).count()
+    f.data
+        .log()
+        .iter()
+        .filter(|seen| matches!(seen, Seen::Executed { opcode, .. } if *opcode == wanted))
+        .count()
 }
 
 /// Pastes that were carried out.
@@ -173,7 +192,8 @@ async fn other(f: &Fixture) -> (Volume, Repo, Cluster) {
     let config = ClusterConfig { backups: Some(Arc::new(repo.clone())), ..f.mds.config() };
     let cluster = Cluster::connect(config).await.expect("the MDS answers");
     let name = VolumeRef::parse("vol").expect("a valid name");
-    let v = Volume::open(&cluster, &name, OpenMode::ReadWrite { steal: true }).await.expect("opens");
+    let v =
+        Volume::open(&cluster, &name, OpenMode::ReadWrite { steal: true }).await.expect("opens");
     (v, repo, cluster)
 }
 
@@ -210,7 +230,11 @@ async fn volumes_of_a_process_share_what_was_fetched() {
     is_read(&second, 2 * BLOCK, 8192).await;
     drop(v);
     is_read(&second, 65536, 65536).await;
-    assert_eq!([0, 2].map(|block| repo.store().fetched[&block]), [1, 1], "the second volume reads what the first one fetched");
+    assert_eq!(
+        [0, 2].map(|block| repo.store().fetched[&block]),
+        [1, 1],
+        "the second volume reads what the first one fetched"
+    );
 }
 
 #[tokio::test]
@@ -237,12 +261,19 @@ async fn what_a_guest_wrote_wins_and_the_rest_of_its_pages_is_the_backups() {
     let (f, repo) = lazy(|_| ()).await;
     let v = f.open().await;
     let mut model = expected(0, usize::try_from(3 * BLOCK).expect("small"));
-    let mut put = |offset: usize, data: &[u8]| model[offset..offset + data.len()].copy_from_slice(data);
-    // A whole page needs no fetch; parts of pages, of a page of zeros, of two pages at once, of a block of zeros.
+    let mut put =
+        |offset: usize, data: &[u8]| model[offset..offset + data.len()].copy_from_slice(data);
+    // A whole page needs no fetch; parts of pages, of a page of zeros, of two pages at once, of a
+    // block of zeros.
     write(&v, 8192, pattern(7, 4096)).await;
     put(8192, &pattern(7, 4096));
     assert_eq!(repo.fetched(), 0);
-    for (tag, offset, len) in [(8u8, 512usize, 512usize), (9, 4 * 4096 + 1024, 512), (10, 6 * 4096 + 3584, 1024), (11, 300 << 10, 1536)] {
+    for (tag, offset, len) in [
+        (8u8, 512usize, 512usize),
+        (9, 4 * 4096 + 1024, 512),
+        (10, 6 * 4096 + 3584, 1024),
+        (11, 300 << 10, 1536),
+    ] {
         write(&v, offset as u64, pattern(tag, len)).await;
         put(offset, &pattern(tag, len));
     }
@@ -256,7 +287,11 @@ async fn what_a_guest_wrote_wins_and_the_rest_of_its_pages_is_the_backups() {
     eventually("the two blocks that were read to be pasted", || pasted(&f) == before + 2).await;
     let (v, repo, _cluster) = other(&f).await;
     assert!(read(&v, 0, len).await == model, "and when it was pasted");
-    assert_eq!(repo.store().fetched, [(LEAF + 1, 1)].into(), "a block of zeros is neither fetched nor pasted by readers");
+    assert_eq!(
+        repo.store().fetched,
+        [(LEAF + 1, 1)].into(),
+        "a block of zeros is neither fetched nor pasted by readers"
+    );
 }
 
 #[tokio::test]
@@ -299,7 +334,10 @@ async fn a_damaged_block_is_an_error_of_its_read_and_never_data() {
     write(&v, 8192, pattern(7, 4096)).await;
     repo.store().damaged = true;
     assert_eq!(within(v.read(0, 4096)).await.expect_err("damaged").kind, IoErrorKind::Corrupt);
-    assert_eq!(within(v.write(512, pattern(1, 512))).await.expect_err("the rest of the page").kind, IoErrorKind::Corrupt);
+    assert_eq!(
+        within(v.write(512, pattern(1, 512))).await.expect_err("the rest of the page").kind,
+        IoErrorKind::Corrupt
+    );
     assert_eq!(read(&v, 8192, 4096).await, pattern(7, 4096), "what was written is there");
     repo.store().damaged = false;
     is_read(&v, 0, 4096).await;
@@ -314,15 +352,24 @@ async fn only_who_reads_backups_opens_the_volume() {
     let refused = Volume::open(&f.cluster, &name, mode).await.expect_err("no access at all");
     assert!(matches!(refused, OpenError::Attach { .. }), "{refused}");
     let (f, _repo) = lazy(|_| ()).await;
-    f.mds.inner().volumes.get_mut("vol").expect("the volume").backup = Some(m::BackupParent { repository: "other".into(), ..parent() });
+    f.mds.inner().volumes.get_mut("vol").expect("the volume").backup =
+        Some(m::BackupParent { repository: "other".into(), ..parent() });
     for hides in [false, true] {
         f.mds.inner().stat_hides_backups = hides;
         let refused = Volume::open(&f.cluster, &name, mode).await.expect_err("another repository");
-        assert!(matches!(&refused, OpenError::NoRepository { source, .. } if source.0 == "other"), "{refused}");
-        assert_eq!(f.mds.calls("attach_volume"), usize::from(hides), "nobody is fenced if it is known before");
+        assert!(
+            matches!(&refused, OpenError::NoRepository { source, .. } if source.0 == "other"),
+            "{refused}"
+        );
+        assert_eq!(
+            f.mds.calls("attach_volume"),
+            usize::from(hides),
+            "nobody is fenced if it is known before"
+        );
     }
     assert_eq!(f.mds.inner().detaches, [false], "the attach was given back");
-    f.mds.inner().volumes.get_mut("vol").expect("the volume").backup = Some(m::BackupParent { layer: LAYER + 1, ..parent() });
+    f.mds.inner().volumes.get_mut("vol").expect("the volume").backup =
+        Some(m::BackupParent { layer: LAYER + 1, ..parent() });
     let refused = Volume::open(&f.cluster, &name, mode).await.expect_err("not the layer below");
     assert!(matches!(refused, OpenError::BadGrant { field: "backup layer", .. }), "{refused}");
 }
@@ -333,11 +380,14 @@ async fn a_writer_is_not_taken_from_by_who_cannot_read_the_backup() {
     let writer = f.open().await;
     write(&writer, 0, pattern(1, 4096)).await;
     // A host with repositories, but not this one.
-    f.mds.inner().volumes.get_mut("vol").expect("the volume").backup = Some(m::BackupParent { repository: "other".into(), ..parent() });
+    f.mds.inner().volumes.get_mut("vol").expect("the volume").backup =
+        Some(m::BackupParent { repository: "other".into(), ..parent() });
     let config = ClusterConfig { backups: Some(Arc::new(Repo::default())), ..f.mds.config() };
     let cluster = Cluster::connect(config).await.expect("the MDS answers");
     let name = VolumeRef::parse("vol").expect("a valid name");
-    let refused = Volume::open(&cluster, &name, OpenMode::ReadWrite { steal: true }).await.expect_err("no access");
+    let refused = Volume::open(&cluster, &name, OpenMode::ReadWrite { steal: true })
+        .await
+        .expect_err("no access");
     assert!(matches!(&refused, OpenError::NoRepository { .. }), "{refused}");
     assert_eq!(f.mds.calls("attach_volume"), 1, "the writer's own");
     write(&writer, 4096, pattern(2, 4096)).await;
@@ -350,7 +400,8 @@ async fn extents_tell_what_the_backup_holds() {
     let v = f.open().await;
     within(v.discard(0, PAGE)).await.expect("discarded");
     let rest = HELD - 2 * BLOCK;
-    let all = [(PAGE, Zero), (BLOCK - PAGE, Data), (BLOCK, Hole), (rest, Data), (SIZE - HELD, Hole)];
+    let all =
+        [(PAGE, Zero), (BLOCK - PAGE, Data), (BLOCK, Hole), (rest, Data), (SIZE - HELD, Hole)];
     let all: Vec<_> = all.iter().map(|(len, kind)| (*len, *kind, true)).collect();
     assert_eq!(map(&v, None).await, all);
 }
@@ -372,13 +423,18 @@ async fn chunkservers_that_cannot_tell_missing_pages_are_waited_for() {
     f.data.state().version = Some(PAGE_MAP_SINCE);
     let v = f.open().await;
     assert_eq!(within(v.read(0, 4096)).await.expect_err("never zeros").kind, IoErrorKind::TimedOut);
-    assert_eq!(within(v.discard(0, 4096)).await.expect_err("it would not mask").kind, IoErrorKind::TimedOut);
+    assert_eq!(
+        within(v.discard(0, 4096)).await.expect_err("it would not mask").kind,
+        IoErrorKind::TimedOut
+    );
     assert_eq!(f.data.arrived(Opcode::Read), 0);
 }
 
-/// What a hydrator does: all blocks with data are pasted, and the MDS drops the row. Nobody is told.
+/// What a hydrator does: all blocks with data are pasted, and the MDS drops the row. Nobody is
+/// told.
 async fn fill(f: &Fixture) {
-    let layer = BackupLayer::new(&f.cluster, CLUSTER, BackupParent::of(&parent()).expect("a good parent"));
+    let layer =
+        BackupLayer::new(&f.cluster, CLUSTER, BackupParent::of(&parent()).expect("a good parent"));
     for block in [0, 2] {
         let content = Repo::default().block(block).await.expect("read").expect("data");
         within(layer.paste(block, &content)).await.expect("pasted");
@@ -392,7 +448,8 @@ async fn fill(f: &Fixture) {
 async fn a_hydrator_goes_on_when_the_first_snapshot_is_deleted_and_ends_with_the_layer() {
     let (f, _repo) = lazy(|_| ()).await;
     write(&f.open().await, 0, pattern(7, 4096)).await;
-    let layer = BackupLayer::new(&f.cluster, CLUSTER, BackupParent::of(&parent()).expect("a good parent"));
+    let layer =
+        BackupLayer::new(&f.cluster, CLUSTER, BackupParent::of(&parent()).expect("a good parent"));
     f.data.script(Opcode::PageMap, 1, Reaction::Reply(Status::LayerGone, Bytes::new()));
     let lacking = within(layer.lacking(0)).await.expect("the layer is there");
     assert!(lacking.contains(&0), "what a guest wrote is not what was pasted: {lacking:?}");
@@ -402,8 +459,10 @@ async fn a_hydrator_goes_on_when_the_first_snapshot_is_deleted_and_ends_with_the
 
 #[tokio::test]
 async fn a_client_from_before_the_layer_was_complete_needs_no_backup() {
-    // Objects that are gone are damage, a backup whose index is gone does not answer; a server may also just hang.
-    let ways: [fn(&mut Store); 3] = [|s| s.damaged = true, |s| s.away = usize::MAX, |s| s.hangs = true];
+    // Objects that are gone are damage, a backup whose index is gone does not answer; a server may
+    // also just hang.
+    let ways: [fn(&mut Store); 3] =
+        [|s| s.damaged = true, |s| s.away = usize::MAX, |s| s.hangs = true];
     for how in ways {
         let (f, repo) = lazy(|_| ()).await;
         // Its first state is of before, so it hears nothing of the end.
@@ -428,7 +487,8 @@ async fn what_was_missing_before_the_layer_was_complete_is_read_again() {
     let (f, repo) = lazy(|_| ()).await;
     let v = f.open().await;
     repo.store().hangs = true;
-    // The copyset says that the pages are missing; then they are filled, and the backup goes before it has answered.
+    // The copyset says that the pages are missing; then they are filled, and the backup goes before
+    // it has answered.
     let filled = async {
         eventually("the copyset's answer", || executed(&f, Opcode::Read) == 1).await;
         fill(&f).await;
@@ -458,7 +518,14 @@ async fn extents_need_no_backup_when_the_layer_is_complete() {
     let v = f.open().await;
     fill(&f).await;
     repo.store().damaged = true;
-    let all = [(4 * PAGE, Data), (PAGE, Zero), (BLOCK - 5 * PAGE, Data), (BLOCK, Hole), (HELD - 2 * BLOCK, Data), (SIZE - HELD, Hole)];
+    let all = [
+        (4 * PAGE, Data),
+        (PAGE, Zero),
+        (BLOCK - 5 * PAGE, Data),
+        (BLOCK, Hole),
+        (HELD - 2 * BLOCK, Data),
+        (SIZE - HELD, Hole),
+    ];
     let all: Vec<_> = all.iter().map(|(len, kind)| (*len, *kind, true)).collect();
     assert_eq!(map(&v, None).await, all, "what was pasted");
 }

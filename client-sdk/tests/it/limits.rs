@@ -1,5 +1,5 @@
-//! Limits and sector sizes of a volume, as the MDS says them. Rates are asserted from above only: how slow the machine is
-//! makes no difference.
+//! Limits and sector sizes of a volume, as the MDS says them. Rates are asserted from above only:
+//! how slow the machine is makes no difference.
 
 use crate::chunkserver::Seen;
 use crate::{Fixture, eventually, pattern, read, within, write};
@@ -12,7 +12,10 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 
 fn writes(rate: u64) -> Option<VolumeLimits> {
-    Some(VolumeLimits { write_iops: Some(RateLimit { rate, ..Default::default() }), ..Default::default() })
+    Some(VolumeLimits {
+        write_iops: Some(RateLimit { rate, ..Default::default() }),
+        ..Default::default()
+    })
 }
 
 /// The volume has these limits from now on; clients are told with the next state.
@@ -46,7 +49,10 @@ async fn a_limit_holds_from_the_attach_on_and_is_lifted_live() {
     eventually("four writes", || v.stats().write.ops >= 4).await;
     for _ in 0..20 {
         let (done, elapsed) = (v.stats().write.ops, began.elapsed());
-        assert!(u128::from(done) <= elapsed.as_millis() / 100 + 2, "{done} writes in {elapsed:?} at 10 a second");
+        assert!(
+            u128::from(done) <= elapsed.as_millis() / 100 + 2,
+            "{done} writes in {elapsed:?} at 10 a second"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(read(&v, 800 * 4096, 4096).await, vec![0; 4096], "reads are not limited");
@@ -68,8 +74,9 @@ async fn a_limit_holds_from_the_attach_on_and_is_lifted_live() {
     eventually("the end of all writes", || v.stats().inflight == 0).await;
 }
 
-/// What waits for limits has not begun: a hold is acknowledged at once, and none of it is sent with the old seq.
-/// A new file system discards the whole disk first. At one request a second that took minutes.
+/// What waits for limits has not begun: a hold is acknowledged at once, and none of it is sent with
+/// the old seq. A new file system discards the whole disk first. At one request a second that took
+/// minutes.
 #[tokio::test]
 async fn what_was_never_written_is_discarded_without_a_limit() {
     let f = Fixture::new().await;
@@ -106,11 +113,16 @@ async fn a_hold_and_a_flush_do_not_wait_for_throttled_writes() {
     all_succeed(started).await;
     let log = f.data.log();
     let ack = log.iter().rposition(|s| *s == Seen::Mark("ack")).expect("the mark of the ack");
-    let is_old = |s: &Seen| matches!(s, Seen::Arrived { opcode: Opcode::Write, seq: s, .. } if *s < seq);
-    assert!(!log[ack..].iter().any(is_old), "no write with the old seq is sent after the acknowledgement");
+    let is_old =
+        |s: &Seen| matches!(s, Seen::Arrived { opcode: Opcode::Write, seq: s, .. } if *s < seq);
+    assert!(
+        !log[ack..].iter().any(is_old),
+        "no write with the old seq is sent after the acknowledgement"
+    );
 }
 
-/// Two writers to the same pages under limits: each sees what it wrote, while snapshots are taken and limits change.
+/// Two writers to the same pages under limits: each sees what it wrote, while snapshots are taken
+/// and limits change.
 #[tokio::test]
 async fn writers_under_changing_limits_keep_their_order() {
     let f = Fixture::new().await;
@@ -121,7 +133,9 @@ async fn writers_under_changing_limits_keep_their_order() {
         tokio::spawn(async move {
             for round in 1..=40_u8 {
                 // Two pages of the lane, overlapping the write before.
-                v.write(lane * 16384 + u64::from(round % 2) * 4096, pattern(round, 8192)).await.expect("writes");
+                v.write(lane * 16384 + u64::from(round % 2) * 4096, pattern(round, 8192))
+                    .await
+                    .expect("writes");
                 let at = lane * 16384 + u64::from(round % 2) * 4096;
                 assert_eq!(v.read(at, 8192).await.expect("reads").to_vec(), pattern(round, 8192));
             }
@@ -188,7 +202,9 @@ async fn a_client_that_copies_for_an_administrator_is_not_limited() {
 #[tokio::test]
 async fn large_sectors_are_enforced_and_odd_ones_refused() {
     let f = Fixture::new().await;
-    let sectors = |bytes| f.mds.inner().volumes.get_mut("vol").expect("the volume").volume.sector_bytes = bytes;
+    let sectors = |bytes| {
+        f.mds.inner().volumes.get_mut("vol").expect("the volume").volume.sector_bytes = bytes
+    };
     sectors(4096);
     let v = f.open().await;
     assert_eq!((v.info().sector_bytes, v.attach_info().sector_bytes), (4096, 4096));
@@ -196,11 +212,23 @@ async fn large_sectors_are_enforced_and_odd_ones_refused() {
     assert_eq!(read(&v, 4096, 8192).await, pattern(3, 8192));
     for (offset, len) in [(512, 4096), (4096, 512), (4096, 4608)] {
         let bytes = usize::try_from(len).expect("small");
-        assert_eq!(v.read(offset, len).await.expect_err("unaligned").kind, IoErrorKind::InvalidInput);
-        assert_eq!(v.write(offset, pattern(1, bytes)).await.expect_err("unaligned").kind, IoErrorKind::InvalidInput);
+        assert_eq!(
+            v.read(offset, len).await.expect_err("unaligned").kind,
+            IoErrorKind::InvalidInput
+        );
+        assert_eq!(
+            v.write(offset, pattern(1, bytes)).await.expect_err("unaligned").kind,
+            IoErrorKind::InvalidInput
+        );
         let len = u64::from(len);
-        assert_eq!(v.discard(offset, len).await.expect_err("unaligned").kind, IoErrorKind::InvalidInput);
-        assert_eq!(v.write_zeroes(offset, len).await.expect_err("unaligned").kind, IoErrorKind::InvalidInput);
+        assert_eq!(
+            v.discard(offset, len).await.expect_err("unaligned").kind,
+            IoErrorKind::InvalidInput
+        );
+        assert_eq!(
+            v.write_zeroes(offset, len).await.expect_err("unaligned").kind,
+            IoErrorKind::InvalidInput
+        );
     }
     assert_eq!(v.clone().with_serial("SN-1").for_thread().info().serial, "SN-1");
     assert_eq!(v.info().serial, "ogee000000000000000b");

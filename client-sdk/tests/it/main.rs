@@ -9,8 +9,8 @@ mod io_errors;
 mod lazy;
 mod limits;
 mod mds;
-mod order;
 mod oracle;
+mod order;
 mod routing;
 mod standby;
 
@@ -79,7 +79,9 @@ impl Fixture {
 
 /// A pattern that differs in every 512 bytes.
 fn pattern(tag: u8, len: usize) -> Bytes {
-    let byte = |i: usize| u8::try_from((usize::from(tag) * 31 + i / 512 + i % 7) % 251).expect("below 251");
+    let byte = |i: usize| {
+        u8::try_from((usize::from(tag) * 31 + i / 512 + i % 7) % 251).expect("below 251")
+    };
     (0..len).map(byte).collect()
 }
 

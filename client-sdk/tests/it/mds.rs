@@ -1,4 +1,5 @@
-//! A fake MDS: one or two gRPC nodes over one shared state, with scripted unavailability and lost replies.
+//! A fake MDS: one or two gRPC nodes over one shared state, with scripted unavailability and lost
+//! replies.
 
 use crate::chunkserver::Chunkservers;
 use bytes::Bytes;
@@ -69,7 +70,8 @@ pub(crate) fn refuse(kind: MdsErrorKind) -> Status {
 }
 
 impl FakeMds {
-    /// Starts `nodes` nodes, the last of which leads, with a volume `vol` of [`SIZE`] bytes and layer [`LAYER`].
+    /// Starts `nodes` nodes, the last of which leads, with a volume `vol` of [`SIZE`] bytes and
+    /// layer [`LAYER`].
     pub(crate) async fn start(data: Arc<Chunkservers>, nodes: usize) -> Arc<Self> {
         let shared = Arc::new(Self { inner: Mutex::default(), data });
         for number in 0..nodes {
@@ -81,8 +83,14 @@ impl FakeMds {
             tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
         }
         shared.inner().leader = nodes - 1;
-        let volume =
-            Volume { id: 11, path: "vol".into(), size_bytes: SIZE, layer: LAYER, seq: 1, ..Default::default() };
+        let volume = Volume {
+            id: 11,
+            path: "vol".into(),
+            size_bytes: SIZE,
+            layer: LAYER,
+            seq: 1,
+            ..Default::default()
+        };
         shared.inner().volumes.insert("vol".into(), FakeVolume { volume, ..Default::default() });
         shared
     }
@@ -93,7 +101,12 @@ impl FakeMds {
 
     pub(crate) fn config(&self) -> ClusterConfig {
         let first = self.inner().nodes[0].clone();
-        ClusterConfig { mds: vec![first], description: "test".into(), timing: crate::timing(), ..Default::default() }
+        ClusterConfig {
+            mds: vec![first],
+            description: "test".into(),
+            timing: crate::timing(),
+            ..Default::default()
+        }
     }
 
     pub(crate) fn calls(&self, rpc: &str) -> usize {
@@ -144,7 +157,13 @@ impl Inner {
     fn state(&self) -> AttachState {
         let volume = &self.volumes["vol"].volume;
         let complete = self.volumes["vol"].backup.is_none();
-        AttachState { seq: volume.seq, size_bytes: volume.size_bytes, limits: volume.limits, complete, mds: vec![] }
+        AttachState {
+            seq: volume.seq,
+            size_bytes: volume.size_bytes,
+            limits: volume.limits,
+            complete,
+            mds: vec![],
+        }
     }
 
     fn place(&mut self, layer: u64, segment: u32) -> Layout {
@@ -175,7 +194,11 @@ impl Node {
     }
 }
 
-fn reply<T>(mut inner: MutexGuard<'_, Inner>, rpc: &'static str, value: T) -> Result<Response<T>, Status> {
+fn reply<T>(
+    mut inner: MutexGuard<'_, Inner>,
+    rpc: &'static str,
+    value: T,
+) -> Result<Response<T>, Status> {
     match inner.lose.get_mut(rpc) {
         Some(left) if *left > 0 => {
             *left -= 1;
@@ -187,7 +210,12 @@ fn reply<T>(mut inner: MutexGuard<'_, Inner>, rpc: &'static str, value: T) -> Re
 
 /// What the client calls its request.
 fn number<T>(request: &Request<T>) -> String {
-    request.metadata().get(REQUEST_METADATA).and_then(|value| value.to_str().ok()).expect("a mutation has a number").to_owned()
+    request
+        .metadata()
+        .get(REQUEST_METADATA)
+        .and_then(|value| value.to_str().ok())
+        .expect("a mutation has a number")
+        .to_owned()
 }
 
 type Answer<T> = Result<Response<T>, Status>;
@@ -209,7 +237,8 @@ impl Mds for Node {
             return Err(refuse(MdsErrorKind::AlreadyExists));
         }
         let id = 100 + inner.volumes.len() as u64;
-        let volume = Volume { id, path: r.path.clone(), size_bytes: r.size_bytes, ..Default::default() };
+        let volume =
+            Volume { id, path: r.path.clone(), size_bytes: r.size_bytes, ..Default::default() };
         inner.volumes.insert(r.path, FakeVolume { volume: volume.clone(), ..Default::default() });
         inner.answered.insert(number, volume.clone());
         reply(inner, "create_volume", volume)
@@ -233,7 +262,10 @@ impl Mds for Node {
     async fn stat_volume(&self, r: Request<StatVolumeRequest>) -> Answer<Volume> {
         let inner = self.enter("stat_volume")?;
         let backup = |v: &FakeVolume| v.backup.clone().filter(|_| !inner.stat_hides_backups);
-        let found = inner.volumes.get(&r.into_inner().path).map(|v| Volume { backup: backup(v), ..v.volume.clone() });
+        let found = inner
+            .volumes
+            .get(&r.into_inner().path)
+            .map(|v| Volume { backup: backup(v), ..v.volume.clone() });
         found.map(Response::new).ok_or_else(|| refuse(MdsErrorKind::NotFound))
     }
 
@@ -252,7 +284,11 @@ impl Mds for Node {
         let mut inner = self.enter("attach_volume")?;
         let r = r.into_inner();
         let by_number = |v: &&mut FakeVolume| v.volume.id == r.volume;
-        let found = if r.volume == 0 { inner.volumes.get_mut(&r.path) } else { inner.volumes.values_mut().find(by_number) };
+        let found = if r.volume == 0 {
+            inner.volumes.get_mut(&r.path)
+        } else {
+            inner.volumes.values_mut().find(by_number)
+        };
         let Some(v) = found else { return Err(refuse(MdsErrorKind::NotFound)) };
         if v.backup.is_some() && !r.reads_backups {
             return Err(refuse(MdsErrorKind::InvalidArgument));
@@ -292,7 +328,10 @@ impl Mds for Node {
 
     type WatchAttachStream = ReceiverStream<Result<AttachEvent, Status>>;
 
-    async fn watch_attach(&self, _r: Request<WatchAttachRequest>) -> Answer<Self::WatchAttachStream> {
+    async fn watch_attach(
+        &self,
+        _r: Request<WatchAttachRequest>,
+    ) -> Answer<Self::WatchAttachStream> {
         let mut inner = self.enter("watch_attach")?;
         let (tx, rx) = mpsc::channel(16);
         let state = AttachEvent { event: Some(Event::State(inner.state())) };
@@ -312,10 +351,17 @@ impl Mds for Node {
     async fn get_layout(&self, r: Request<GetLayoutRequest>) -> Answer<Layout> {
         let inner = self.enter("get_layout")?;
         let r = r.into_inner();
-        if r.epoch != 0 && inner.volumes.values().any(|v| v.volume.id == r.volume && v.volume.attach_epoch != r.epoch) {
+        if r.epoch != 0
+            && inner
+                .volumes
+                .values()
+                .any(|v| v.volume.id == r.volume && v.volume.attach_epoch != r.epoch)
+        {
             return Err(refuse(MdsErrorKind::Fenced));
         }
-        if r.live && !inner.volumes.values().any(|v| (v.volume.id, v.volume.layer) == (r.volume, r.layer)) {
+        if r.live
+            && !inner.volumes.values().any(|v| (v.volume.id, v.volume.layer) == (r.volume, r.layer))
+        {
             return Err(refuse(MdsErrorKind::NotFound));
         }
         let range = (r.layer, r.first)..(r.layer, r.first + r.count);
@@ -359,14 +405,29 @@ impl Mds for Node {
     async fn create_lazy_volume(&self, _: Request<CreateLazyVolumeRequest>) -> Answer<Volume> {
         absent()
     }
-    async fn complete_backup_parent(&self, _: Request<CompleteBackupParentRequest>) -> Answer<Empty> {
+    async fn complete_backup_parent(
+        &self,
+        _: Request<CompleteBackupParentRequest>,
+    ) -> Answer<Empty> {
         absent()
     }
-    async fn list_backup_parents(&self, r: Request<ListBackupParentsRequest>) -> Answer<BackupParentList> {
+    async fn list_backup_parents(
+        &self,
+        r: Request<ListBackupParentsRequest>,
+    ) -> Answer<BackupParentList> {
         let inner = self.enter("list_backup_parents")?;
         let after = r.into_inner().after;
-        let parents = inner.volumes.values().filter_map(|v| v.backup.clone()).filter(|parent| parent.layer > after).collect();
-        reply(inner, "list_backup_parents", BackupParentList { parents, more: false, cluster: Bytes::copy_from_slice(&CLUSTER) })
+        let parents = inner
+            .volumes
+            .values()
+            .filter_map(|v| v.backup.clone())
+            .filter(|parent| parent.layer > after)
+            .collect();
+        reply(
+            inner,
+            "list_backup_parents",
+            BackupParentList { parents, more: false, cluster: Bytes::copy_from_slice(&CLUSTER) },
+        )
     }
     async fn list_volumes(&self, _: Request<ListVolumesRequest>) -> Answer<ListVolumesReply> {
         absent()
@@ -380,14 +441,25 @@ impl Mds for Node {
     async fn create_snapshot(&self, _: Request<CreateSnapshotRequest>) -> Answer<Snapshot> {
         absent()
     }
-    async fn create_snapshot_group(&self, r: Request<CreateSnapshotGroupRequest>) -> Answer<SnapshotGroup> {
+    async fn create_snapshot_group(
+        &self,
+        r: Request<CreateSnapshotGroupRequest>,
+    ) -> Answer<SnapshotGroup> {
         let mut inner = self.enter("create_snapshot_group")?;
         let members = r.into_inner().members;
-        if members.iter().any(|m| inner.snapshots.iter().any(|s| s.volume_path == m.path && s.name == m.name)) {
+        if members
+            .iter()
+            .any(|m| inner.snapshots.iter().any(|s| s.volume_path == m.path && s.name == m.name))
+        {
             return Err(refuse(MdsErrorKind::AlreadyExists));
         }
         let group = inner.snapshots.len() as u64 + 1;
-        let made = members.into_iter().map(|m| Snapshot { name: m.name, volume_path: m.path, group, ..Default::default() });
+        let made = members.into_iter().map(|m| Snapshot {
+            name: m.name,
+            volume_path: m.path,
+            group,
+            ..Default::default()
+        });
         let snapshots: Vec<Snapshot> = made.collect();
         inner.snapshots.extend(snapshots.clone());
         reply(inner, "create_snapshot_group", SnapshotGroup { group, snapshots })
@@ -410,7 +482,10 @@ impl Mds for Node {
     async fn rollback_volume(&self, _: Request<RollbackVolumeRequest>) -> Answer<Volume> {
         absent()
     }
-    async fn register_chunkserver(&self, _: Request<RegisterChunkserverRequest>) -> Answer<RegisterChunkserverReply> {
+    async fn register_chunkserver(
+        &self,
+        _: Request<RegisterChunkserverRequest>,
+    ) -> Answer<RegisterChunkserverReply> {
         absent()
     }
     async fn heartbeat(&self, _: Request<HeartbeatRequest>) -> Answer<HeartbeatReply> {
@@ -485,19 +560,28 @@ impl Mds for Node {
     async fn list_scrubs(&self, _: Request<Empty>) -> Answer<ScrubList> {
         absent()
     }
-    async fn create_service_task(&self, _: Request<CreateServiceTaskRequest>) -> Answer<ServiceTask> {
+    async fn create_service_task(
+        &self,
+        _: Request<CreateServiceTaskRequest>,
+    ) -> Answer<ServiceTask> {
         absent()
     }
     async fn stat_service_task(&self, _: Request<ServiceTaskRequest>) -> Answer<ServiceTask> {
         absent()
     }
-    async fn list_service_tasks(&self, _: Request<ListServiceTasksRequest>) -> Answer<ServiceTaskList> {
+    async fn list_service_tasks(
+        &self,
+        _: Request<ListServiceTasksRequest>,
+    ) -> Answer<ServiceTaskList> {
         absent()
     }
     async fn cancel_service_task(&self, _: Request<ServiceTaskRequest>) -> Answer<ServiceTask> {
         absent()
     }
-    async fn take_service_task(&self, _: Request<TakeServiceTaskRequest>) -> Answer<TakeServiceTaskReply> {
+    async fn take_service_task(
+        &self,
+        _: Request<TakeServiceTaskRequest>,
+    ) -> Answer<TakeServiceTaskReply> {
         absent()
     }
     async fn renew_service_task(&self, _: Request<RenewServiceTaskRequest>) -> Answer<ServiceTask> {

@@ -11,14 +11,34 @@ use proptest::test_runner::Config;
 
 #[derive(Debug, Clone)]
 enum Step {
-    Read { offset: u64, len: u32 },
-    Write { offset: u64, len: u32, tag: u8 },
-    Discard { offset: u64, len: u64 },
-    WriteZeroes { offset: u64, len: u64 },
+    Read {
+        offset: u64,
+        len: u32,
+    },
+    Write {
+        offset: u64,
+        len: u32,
+        tag: u8,
+    },
+    Discard {
+        offset: u64,
+        len: u64,
+    },
+    WriteZeroes {
+        offset: u64,
+        len: u64,
+    },
     Flush,
-    Extents { offset: u64, len: u64 },
+    Extents {
+        offset: u64,
+        len: u64,
+    },
     /// The next requests of a kind meet trouble.
-    Trouble { opcode: Opcode, times: usize, which: u8 },
+    Trouble {
+        opcode: Opcode,
+        times: usize,
+        which: u8,
+    },
     MoveLeaders,
 }
 
@@ -26,7 +46,13 @@ const SECTOR: u64 = 512;
 
 /// Places near chunk and segment bounds and at the ends.
 fn place(len_max: u64) -> impl Strategy<Value = (u64, u64)> {
-    let base = prop_oneof![Just(0), Just(16 << 20), Just(GIB - (1 << 20)), Just(GIB), Just(SIZE - (3 << 20))];
+    let base = prop_oneof![
+        Just(0),
+        Just(16 << 20),
+        Just(GIB - (1 << 20)),
+        Just(GIB),
+        Just(SIZE - (3 << 20))
+    ];
     (base, 0u64..4096, 1..len_max / SECTOR).prop_map(|(base, sectors, len)| {
         let offset = (base + sectors * SECTOR).saturating_sub(1024 * SECTOR);
         (offset, (len * SECTOR).min(SIZE - offset))
@@ -91,8 +117,17 @@ async fn run(steps: Vec<(Step, usize)>) {
             Step::Extents { offset, len } => {
                 let mut at = offset;
                 for extent in within(v.extents(offset, len, None)).await.expect("in range") {
-                    let zeros = oracle.read(at, small(extent.len)).await.expect("in range").to_vec().iter().all(|b| *b == 0);
-                    assert!(extent.kind == ExtentKind::Data || zeros, "{step:?}: {extent:?} at {at}");
+                    let zeros = oracle
+                        .read(at, small(extent.len))
+                        .await
+                        .expect("in range")
+                        .to_vec()
+                        .iter()
+                        .all(|b| *b == 0);
+                    assert!(
+                        extent.kind == ExtentKind::Data || zeros,
+                        "{step:?}: {extent:?} at {at}"
+                    );
                     at += extent.len;
                 }
                 assert!((offset + 1..=offset + len).contains(&at), "{step:?}");
@@ -122,7 +157,11 @@ async fn payload_is_not_copied_and_unwritten_ranges_are_zeros() {
     assert_eq!(v.info().size_bytes, SIZE);
     let hole = within(v.read(0, 8192)).await.expect("reads");
     assert_eq!(hole.pieces.as_slice(), [ReadPiece::Zeros(8192)]);
-    assert_eq!(f.data.arrived(Opcode::Read), 0, "no chunkserver is asked for a segment without placement");
+    assert_eq!(
+        f.data.arrived(Opcode::Read),
+        0,
+        "no chunkserver is asked for a segment without placement"
+    );
     write(&v, 4096, pattern(1, 4096)).await;
     let hole = within(v.read(1 << 20, 4096)).await.expect("reads");
     assert_eq!(hole.pieces.as_slice(), [ReadPiece::Zeros(4096)]);

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The first attempt stalls on its connection, the retry goes over a new one with a newer generation to the same
-/// leader in the same term; the stalled attempt must not come back.
+/// The first attempt stalls on its connection, the retry goes over a new one with a newer
+/// generation to the same leader in the same term; the stalled attempt must not come back.
 #[tokio::test]
 async fn a_stalled_attempt_is_dropped_by_the_next_generation() {
     let f = Fixture::new().await;
@@ -34,8 +34,9 @@ async fn a_stalled_attempt_is_dropped_by_the_next_generation() {
     assert!(newest.values().any(|g| *g >= 2));
 }
 
-/// The answer of the first write is lost, so it is sent again; a write to the same place that was begun meanwhile must not land between
-/// the two, where the repetition would undo it after it was acknowledged. One to another place does not wait.
+/// The answer of the first write is lost, so it is sent again; a write to the same place that was
+/// begun meanwhile must not land between the two, where the repetition would undo it after it was
+/// acknowledged. One to another place does not wait.
 #[tokio::test]
 async fn a_write_waits_for_an_overlapping_one_that_is_being_repeated() {
     let f = Fixture::new().await;
@@ -56,8 +57,9 @@ async fn a_write_waits_for_an_overlapping_one_that_is_being_repeated() {
     }
 }
 
-/// The first attempt stalls at a leader that is deposed meanwhile; its term is over when it is executed. Here the
-/// chunkserver does not look at generations, so that nothing but the term protects.
+/// The first attempt stalls at a leader that is deposed meanwhile; its term is over when it is
+/// executed. Here the chunkserver does not look at generations, so that nothing but the term
+/// protects.
 #[tokio::test]
 async fn a_stalled_attempt_is_refused_for_its_term() {
     let f = Fixture::new().await;
@@ -79,7 +81,9 @@ async fn a_stalled_attempt_is_refused_for_its_term() {
     f.data.move_leaders();
     f.data.release_stalls();
     assert_eq!(read(&v, 0, 4096).await, pattern(2, 4096));
-    let refused = |s: &&Seen| matches!(s, Seen::Executed { opcode: Opcode::Write, status: Status::NotLeader, .. });
+    let refused = |s: &&Seen| {
+        matches!(s, Seen::Executed { opcode: Opcode::Write, status: Status::NotLeader, .. })
+    };
     assert!(f.data.log().iter().filter(refused).count() >= 1);
 }
 
@@ -113,7 +117,8 @@ async fn handles_have_their_own_sessions_and_share_the_data() {
     let other = v.for_thread();
     // On a thread and runtime of its own, as a front end uses it.
     let seen = std::thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         runtime.block_on(async {
             let data = other.read(0, 4096).await.expect("reads").to_vec();
             other.write(4096, pattern(2, 4096)).await.expect("writes");
@@ -124,8 +129,10 @@ async fn handles_have_their_own_sessions_and_share_the_data() {
     assert_eq!(seen.join().expect("no panic"), pattern(1, 4096));
     assert_eq!(read(&v, 4096, 4096).await, pattern(2, 4096));
     let log = f.data.log();
-    let sessions: std::collections::HashSet<u64> =
-        log.iter().filter_map(|s| if let Seen::Hello { session, .. } = s { Some(*session) } else { None }).collect();
+    let sessions: std::collections::HashSet<u64> = log
+        .iter()
+        .filter_map(|s| if let Seen::Hello { session, .. } = s { Some(*session) } else { None })
+        .collect();
     assert_eq!(sessions.len(), 2);
 }
 
@@ -166,7 +173,8 @@ async fn detach_waits_for_io_in_flight_and_then_tells_the_mds() {
     assert_eq!(f.mds.inner().detaches, [false, false], "nothing was given up");
 }
 
-/// A write that was given up may still land after the detach: the MDS is told, so that it seals later snapshots.
+/// A write that was given up may still land after the detach: the MDS is told, so that it seals
+/// later snapshots.
 #[tokio::test]
 async fn a_detach_after_an_abandoned_write_says_so() {
     let f = Fixture::with(|c| c.io_timeout = Some(Duration::from_millis(100))).await;
@@ -185,11 +193,23 @@ async fn a_resize_is_noticed() {
     let v = f.open_watched().await;
     let mut size = v.for_thread().resized();
     assert_eq!(*size.borrow_and_update(), SIZE);
-    f.mds.send(Event::State(AttachState { seq: 1, size_bytes: SIZE + 4096, limits: None, complete: false, mds: vec![] }));
+    f.mds.send(Event::State(AttachState {
+        seq: 1,
+        size_bytes: SIZE + 4096,
+        limits: None,
+        complete: false,
+        mds: vec![],
+    }));
     within(size.changed()).await.expect("the volume is open");
     assert_eq!((*size.borrow_and_update(), v.info().size_bytes), (SIZE + 4096, SIZE + 4096));
     write(&v, SIZE, pattern(1, 4096)).await;
-    f.mds.send(Event::State(AttachState { seq: 2, size_bytes: SIZE, limits: None, complete: false, mds: vec![] }));
+    f.mds.send(Event::State(AttachState {
+        seq: 2,
+        size_bytes: SIZE,
+        limits: None,
+        complete: false,
+        mds: vec![],
+    }));
     write(&v, 0, pattern(1, 4096)).await;
     assert_eq!(v.info().size_bytes, SIZE + 4096, "a volume never shrinks");
 }

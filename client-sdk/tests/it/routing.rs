@@ -1,4 +1,5 @@
-//! Leaders that move, connections that break, answers that do not come; the layout cache and the fence.
+//! Leaders that move, connections that break, answers that do not come; the layout cache and the
+//! fence.
 
 use crate::chunkserver::{Reaction, Seen};
 use crate::mds::{GIB, LAYER};
@@ -39,7 +40,9 @@ async fn a_leader_unknown_to_the_redirect_is_found_by_asking() {
 async fn broken_connections_and_lost_answers_are_not_felt() {
     let f = Fixture::new().await;
     let v = f.open().await;
-    for (i, reaction) in [Reaction::Close, Reaction::CloseAfter, Reaction::SilentAfter].into_iter().enumerate() {
+    for (i, reaction) in
+        [Reaction::Close, Reaction::CloseAfter, Reaction::SilentAfter].into_iter().enumerate()
+    {
         let tag = u8::try_from(i).expect("small") + 1;
         f.data.script(Opcode::Write, 1, reaction.clone());
         write(&v, 0, pattern(tag, 8192)).await;
@@ -95,7 +98,8 @@ async fn replicas_that_moved_while_nobody_wrote_are_found_without_the_mds() {
         f.data.listen(id).await;
     }
     let asked = f.mds.calls("get_copysets");
-    eventually("the client to ask where replicas are", || f.mds.calls("get_copysets") > asked + 1).await;
+    eventually("the client to ask where replicas are", || f.mds.calls("get_copysets") > asked + 1)
+        .await;
     f.mds.go_away();
     // The old sockets still accept, but know nobody.
     f.data.script(Opcode::Write, 1, Reaction::Close);
@@ -115,7 +119,9 @@ async fn the_fence_is_raised_once_per_copyset_and_again_when_forgotten() {
     assert_eq!(f.data.arrived(Opcode::OpenLayer), 1);
     let log = f.data.log();
     let first = |wanted: Opcode| {
-        log.iter().position(|s| matches!(s, Seen::Executed { opcode, .. } if *opcode == wanted)).expect("executed")
+        log.iter()
+            .position(|s| matches!(s, Seen::Executed { opcode, .. } if *opcode == wanted))
+            .expect("executed")
     };
     assert!(first(Opcode::OpenLayer) < first(Opcode::Write));
     f.data.forget_fences();
@@ -136,7 +142,11 @@ async fn zeroing_what_was_never_written_asks_nobody() {
     within(v.discard(0, v.info().size_bytes)).await.expect("discards");
     assert_eq!(read(&v, 0, 16384).await, vec![0; 16384]);
     let zeroed = |s: &&Seen| matches!(s, Seen::Executed { opcode: Opcode::Zero, .. });
-    assert_eq!(f.data.log().iter().filter(zeroed).count(), 64, "the placed segment's chunks and no others");
+    assert_eq!(
+        f.data.log().iter().filter(zeroed).count(),
+        64,
+        "the placed segment's chunks and no others"
+    );
 }
 
 #[tokio::test]
@@ -164,7 +174,8 @@ async fn snapshots_and_clones_are_read_through_their_ancestry() {
     write(&v, 0, pattern(1, 8192)).await;
     let seq = f.mds.commit_snapshot();
     f.mds.send_state();
-    // The MDS tells the client; until then the client writes with the old seq, so the copysets are sealed as well.
+    // The MDS tells the client; until then the client writes with the old seq, so the copysets are
+    // sealed as well.
     f.data.seal(LAYER, seq);
     write(&v, 0, pattern(2, 4096)).await;
     let snapshot = f.open_as("vol@s1", OpenMode::ReadOnly).await;

@@ -1,7 +1,10 @@
-//! A volume that is made ready beside the process that writes it, and attached when that one has left.
+//! A volume that is made ready beside the process that writes it, and attached when that one has
+//! left.
 
 use crate::{Fixture, eventually, pattern, within, write};
-use ogee_client::{BlockDevice, Cluster, ClusterConfig, IoErrorKind, OpenError, OpenMode, StandbyVolume, Volume};
+use ogee_client::{
+    BlockDevice, Cluster, ClusterConfig, IoErrorKind, OpenError, OpenMode, StandbyVolume, Volume,
+};
 use ogee_common::name::VolumeRef;
 use ogee_proto::MdsErrorKind;
 use std::num::NonZeroU64;
@@ -17,7 +20,9 @@ async fn process(f: &Fixture) -> Cluster {
 }
 
 async fn writer(cluster: &Cluster) -> Volume {
-    Volume::open(cluster, &name(), OpenMode::ReadWrite { steal: false }).await.expect("the volume opens")
+    Volume::open(cluster, &name(), OpenMode::ReadWrite { steal: false })
+        .await
+        .expect("the volume opens")
 }
 
 async fn standby(cluster: &Cluster) -> StandbyVolume {
@@ -36,7 +41,10 @@ async fn it_takes_nothing_until_it_is_attached_and_then_goes_on() {
     within(queue.warm_up()).await;
     assert_eq!(f.mds.inner().volumes["vol"].volume.attach_epoch, epoch, "nothing is attached");
     let info = new.info();
-    assert_eq!((info.size_bytes, info.read_only, info.serial.as_str()), (old.info().size_bytes, false, "disk7"));
+    assert_eq!(
+        (info.size_bytes, info.read_only, info.serial.as_str()),
+        (old.info().size_bytes, false, "disk7")
+    );
     let early = within(queue.write(0, pattern(9, 512))).await.expect_err("not attached");
     assert_eq!(early.kind, IoErrorKind::Closed);
     write(&old, 512, pattern(2, 512)).await;
@@ -80,7 +88,9 @@ async fn it_is_refused_what_somebody_else_has_and_waits_for_an_mds() {
     let next_process = process(&f).await;
     let next = standby(&next_process).await;
     new.leave();
-    let thief = Volume::open(&f.cluster, &name(), OpenMode::ReadWrite { steal: true }).await.expect("stolen");
+    let thief = Volume::open(&f.cluster, &name(), OpenMode::ReadWrite { steal: true })
+        .await
+        .expect("stolen");
     let refused = within(next.attach()).await.expect_err("another client has it");
     let OpenError::Attach { source, .. } = refused else { panic!("{refused:?}") };
     assert!(matches!(source.kind, MdsErrorKind::Attached | MdsErrorKind::Fenced), "{source:?}");

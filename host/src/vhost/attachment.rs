@@ -11,10 +11,11 @@
 //!      └── refused, and asked for by a client: its error ──────────────────────┘
 //! ```
 //!
-//! Serving turns to Waiting when the server ends by itself (a system call failed, it panicked). Invariants: nothing that happens here
-//! touches another volume: the task shares with others the connection to the cluster and the state file, and nothing else; the volume is never
-//! stolen but at the first attempt of a client that asked for it, and attached again only as `known.rs` has it; whoever waits for the end is told, also if
-//! the task panics.
+//! Serving turns to Waiting when the server ends by itself (a system call failed, it panicked).
+//! Invariants: nothing that happens here touches another volume: the task shares with others the
+//! connection to the cluster and the state file, and nothing else; the volume is never stolen but
+//! at the first attempt of a client that asked for it, and attached again only as `known.rs` has
+//! it; whoever waits for the end is told, also if the task panics.
 
 use super::daemon::{Entrance, Site};
 use super::guests::Guest;
@@ -64,7 +65,8 @@ pub(super) enum Until {
 pub(super) enum Ended {
     /// The volume was given back.
     GivenBack,
-    /// It was not attached by this daemon when it was told to end; a predecessor of the daemon may still have it.
+    /// It was not attached by this daemon when it was told to end; a predecessor of the daemon may
+    /// still have it.
     NotAttached,
     /// Another daemon goes on with it.
     HandedOver,
@@ -99,7 +101,12 @@ struct TellEnd<'a>(&'a Attachment);
 
 impl Drop for TellEnd<'_> {
     fn drop(&mut self) {
-        let panicked = || Ended::Failed(Refusal::new(ErrorKind::Failure, "its keeper panicked; see the daemon's log"));
+        let panicked = || {
+            Ended::Failed(Refusal::new(
+                ErrorKind::Failure,
+                "its keeper panicked; see the daemon's log",
+            ))
+        };
         self.0.ended.send_if_modified(|ended| {
             let was_told = ended.is_some();
             ended.get_or_insert_with(panicked);
@@ -111,8 +118,17 @@ impl Drop for TellEnd<'_> {
 impl Attachment {
     /// One that nobody keeps yet. `name` is the parsed name of its spec.
     pub(super) fn new(Kept { spec, attach, guest }: Kept, name: VolumeRef) -> Self {
-        let (known, name, view) = (Mutex::new(attach), Mutex::new(name), Mutex::new(View::Starting));
-        Self { spec, name, known, guest: Mutex::new((guest, clock::now())), view, end: watch::Sender::new(None), ended: watch::Sender::new(None) }
+        let (known, name, view) =
+            (Mutex::new(attach), Mutex::new(name), Mutex::new(View::Starting));
+        Self {
+            spec,
+            name,
+            known,
+            guest: Mutex::new((guest, clock::now())),
+            view,
+            end: watch::Sender::new(None),
+            ended: watch::Sender::new(None),
+        }
     }
 
     /// What the volume, or its snapshot, was called when the MDS was asked last.
@@ -134,7 +150,11 @@ impl Attachment {
 
     /// What the state file has to have of it.
     pub(super) fn kept(&self) -> Kept {
-        Kept { spec: Spec { volume: self.name().to_string(), ..self.spec.clone() }, attach: self.known(), guest: self.guest() }
+        Kept {
+            spec: Spec { volume: self.name().to_string(), ..self.spec.clone() },
+            attach: self.known(),
+            guest: self.guest(),
+        }
     }
 
     /// What is known of it beyond its name.
@@ -207,14 +227,24 @@ impl Attachment {
     }
 
     /// Attaches and serves until told to end. The outcome of the first attempt goes to `first`.
-    pub(super) async fn keep(self: Arc<Self>, site: Arc<Site>, begin: Begin, first: oneshot::Sender<Result<(), CliError>>) {
+    pub(super) async fn keep(
+        self: Arc<Self>,
+        site: Arc<Site>,
+        begin: Begin,
+        first: oneshot::Sender<Result<(), CliError>>,
+    ) {
         let tell = TellEnd(&self);
         let ended = self.live(&site, begin, first).await;
         self.ended.send_replace(Some(ended));
         drop(tell);
     }
 
-    async fn live(&self, site: &Site, mut begin: Begin, first: oneshot::Sender<Result<(), CliError>>) -> Ended {
+    async fn live(
+        &self,
+        site: &Site,
+        mut begin: Begin,
+        first: oneshot::Sender<Result<(), CliError>>,
+    ) -> Ended {
         let (mut end, mut first) = (self.end.subscribe(), Some(first));
         let mut tell = |outcome| {
             // If nobody waits for it, it is served all the same.
@@ -300,7 +330,9 @@ impl Attachment {
     async fn find(&self, site: &Site) -> Result<(Known, mds::Volume), CliError> {
         let (known, name) = (self.known(), self.name());
         let found = match known {
-            Some(known) => look_up_known(&site.cluster, &name, known.volume_id).await.map_err(|e| self.if_gone(site, known, e))?,
+            Some(known) => look_up_known(&site.cluster, &name, known.volume_id)
+                .await
+                .map_err(|e| self.if_gone(site, known, e))?,
             None => look_up(&site.cluster, &name).await?,
         };
         self.is_called(&found.path);
@@ -315,20 +347,31 @@ impl Attachment {
         let name = self.name();
         let volume = look_up_incoming(&site.cluster, &name, self.spec.serial.as_deref()).await?;
         if volume.id() != volume_id {
-            return Err(CliError::new(ErrorKind::Unavailable, format!("{name} was renamed just now")));
+            return Err(CliError::new(
+                ErrorKind::Unavailable,
+                format!("{name} was renamed just now"),
+            ));
         }
         Ok(volume)
     }
 
     /// Opens the volume. If another client had it since we did, only when somebody `asked` for it.
-    async fn open(&self, site: &Site, asked: Option<OpenMode>, known: Known, found: &mds::Volume) -> Result<Volume, CliError> {
+    async fn open(
+        &self,
+        site: &Site,
+        asked: Option<OpenMode>,
+        known: Known,
+        found: &mds::Volume,
+    ) -> Result<Volume, CliError> {
         let name = self.name();
         let open = |mode| open_same(&site.cluster, &name, mode, known.volume_id);
         if self.spec.read_only {
             return open(OpenMode::ReadOnly).await;
         }
         match known.since(found) {
-            Since::Nobody => return open(asked.unwrap_or(OpenMode::ReadWrite { steal: false })).await,
+            Since::Nobody => {
+                return open(asked.unwrap_or(OpenMode::ReadWrite { steal: false })).await;
+            }
             Since::PerhapsUs => match open(OpenMode::Resume).await {
                 Err(error) if error.kind() == ErrorKind::Conflict => {}
                 opened => return opened,
@@ -336,10 +379,13 @@ impl Attachment {
             Since::Somebody => {}
         }
         let Some(mode) = asked else {
-            let text = format!("{name} was attached by another client, or rolled back, since it was served here");
+            let text = format!(
+                "{name} was attached by another client, or rolled back, since it was served here"
+            );
             return Err(self.guest_ends_first(site, CliError::new(ErrorKind::Conflict, text)));
         };
-        // Before the attach: if we die right after it, the next daemon takes it for an unbroken range.
+        // Before the attach: if we die right after it, the next daemon takes it for an unbroken
+        // range.
         self.learn(known.interrupted());
         site.book.save().await?;
         open(mode).await
@@ -348,12 +394,14 @@ impl Attachment {
     /// Writes an attach down; `before` as for [`Known::attached`].
     async fn note_attach(&self, site: &Site, before: u64, volume: &Volume) -> Known {
         let info = volume.attach_info();
-        let known = self.known().unwrap_or(Known::unattached(info.volume)).attached(before, info.epoch);
+        let known =
+            self.known().unwrap_or(Known::unattached(info.volume)).attached(before, info.epoch);
         self.learn(known);
         // One that is not kept yet is written when its request is answered.
         let is_kept = site.book.table().is_kept(self);
         if is_kept && let Err(error) = site.book.save().await {
-            // It is served all the same: the next daemon is the same client, and resumes the attach.
+            // It is served all the same: the next daemon is the same client, and resumes the
+            // attach.
             tracing::warn!(target: "controlpath", volume = %self.name(), error = error.message,
                 "the attach is not written down");
         }
@@ -365,24 +413,37 @@ impl Attachment {
         if error.kind() != ErrorKind::NotFound || known.epoch.0 == 0 {
             return error;
         }
-        self.guest_ends_first(site, CliError::new(ErrorKind::NotFound, format!("{} (volume {}) was deleted", self.name(), known.volume_id.0)))
+        self.guest_ends_first(
+            site,
+            CliError::new(
+                ErrorKind::NotFound,
+                format!("{} (volume {}) was deleted", self.name(), known.volume_id.0),
+            ),
+        )
     }
 
-    /// Says what to do with a volume that must not be served any more. A guest may wait for the socket: whatever is attached there next would be its
-    /// disk, so it has to end first.
+    /// Says what to do with a volume that must not be served any more. A guest may wait for the
+    /// socket: whatever is attached there next would be its disk, so it has to end first.
     fn guest_ends_first(&self, site: &Site, error: CliError) -> CliError {
         let Entrance::Control { path, .. } = &site.entrance else {
-            return error.with_advice("end the virtual machine that has this socket, then this daemon");
+            return error
+                .with_advice("end the virtual machine that has this socket, then this daemon");
         };
         let words = ["ogee", "vhost-blk", "detach", "--socket"].map(str::to_owned);
         let socket = self.spec.socket.display().to_string();
         let control = path.display().to_string();
-        let command = shell_words(&[&words[..], &[socket, "--control".to_owned(), control]].concat());
+        let command =
+            shell_words(&[&words[..], &[socket, "--control".to_owned(), control]].concat());
         error.with_advice(&format!("end the virtual machine that has this socket, then: {command}"))
     }
 
     /// Serves until told to end, or until the server ends by itself, which is the error.
-    async fn serve(&self, site: &Site, running: Running, end: &mut watch::Receiver<Option<Until>>) -> Result<Ended, Refusal> {
+    async fn serve(
+        &self,
+        site: &Site,
+        running: Running,
+        end: &mut watch::Receiver<Option<Until>>,
+    ) -> Result<Ended, Refusal> {
         let Running { disk, mut server } = running;
         tracing::info!(target: "controlpath", volume = %self.name(),
             socket = %self.spec.socket.display(), "volume is served");
@@ -401,7 +462,8 @@ impl Attachment {
         if served == Ok(ServeEnd::HandedOver) {
             return Ok(Ended::HandedOver);
         }
-        let closed = disk.close(&self.name(), until != Some(Until::Asked)).await.map_err(Refusal::from);
+        let closed =
+            disk.close(&self.name(), until != Some(Until::Asked)).await.map_err(Refusal::from);
         if !was_told {
             if let Err(refusal) = closed {
                 tracing::warn!(target: "controlpath", volume = %self.name(), error = refusal.message,
@@ -464,9 +526,15 @@ impl Attachment {
         match &*self.view() {
             View::Starting => {}
             View::Leaving => listed.state = Phase::Leaving,
-            View::Waiting { reason } => (listed.state, listed.reason) = (Phase::Waiting, Some(reason.clone())),
+            View::Waiting { reason } => {
+                (listed.state, listed.reason) = (Phase::Waiting, Some(reason.clone()))
+            }
             View::Serving { disk, stats, since_unix_ms } => {
-                listed.state = if disk.volume().is_some_and(|volume| volume.is_fenced()) { Phase::Fenced } else { Phase::Serving };
+                listed.state = if disk.volume().is_some_and(|volume| volume.is_fenced()) {
+                    Phase::Fenced
+                } else {
+                    Phase::Serving
+                };
                 (listed.connected, listed.since_unix_ms) = (stats.is_connected(), *since_unix_ms);
                 listed.size_bytes = disk.size_bytes();
             }

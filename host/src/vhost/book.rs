@@ -1,7 +1,9 @@
 //! The table of what is attached, and the state file that follows it.
 //!
-//! Used by the daemon and by the volumes' keepers. Invariants: writes of the file are one after another, each with the table as it is then, so
-//! that the last one is the truth; whoever is told that it is saved finds his change in it; no lock is held while anything but the file is waited for.
+//! Used by the daemon and by the volumes' keepers. Invariants: writes of the file are one after
+//! another, each with the table as it is then, so that the last one is the truth; whoever is told
+//! that it is saved finds his change in it; no lock is held while anything but the file is waited
+//! for.
 
 use super::protocol::Refusal;
 use super::single::Alone;
@@ -23,7 +25,9 @@ impl Store {
     fn save(&self, volumes: Vec<Kept>) -> Result<(), CliError> {
         match self {
             Self::State(file) => file.save(volumes),
-            Self::Claim(alone) => alone.claim().attached(volumes.first().and_then(|kept| kept.attach?.attaches())),
+            Self::Claim(alone) => {
+                alone.claim().attached(volumes.first().and_then(|kept| kept.attach?.attaches()))
+            }
         }
     }
 }
@@ -46,7 +50,9 @@ pub(super) struct Book {
 impl Book {
     /// One without volumes.
     pub(super) fn new(state: Option<Store>) -> Self {
-        let record = state.map(|file| Arc::new(Record { file, asked: AtomicU64::new(0), written: Mutex::new(0) }));
+        let record = state.map(|file| {
+            Arc::new(Record { file, asked: AtomicU64::new(0), written: Mutex::new(0) })
+        });
         Self { table: Arc::default(), record }
     }
 
@@ -63,7 +69,8 @@ impl Book {
         }
     }
 
-    /// Writes the table to the state file, if there is one. Those who ask while it is written are served by one write together.
+    /// Writes the table to the state file, if there is one. Those who ask while it is written are
+    /// served by one write together.
     ///
     /// # Errors
     /// As [`StateFile::save`].
@@ -85,7 +92,10 @@ impl Book {
         };
         match tokio::task::spawn_blocking(write).await {
             Ok(written) => written.map_err(Refusal::from),
-            Err(_) => Err(Refusal::new(ErrorKind::Failure, "the state was not written; see the daemon's log")),
+            Err(_) => Err(Refusal::new(
+                ErrorKind::Failure,
+                "the state was not written; see the daemon's log",
+            )),
         }
     }
 }

@@ -1,16 +1,19 @@
 //! The control socket of the daemon: connections, lines, answers.
 //!
-//! Who may connect is said by the socket's mode and group alone: 0600, or 0660 with `--control-group`; the
-//! daemon makes it under a umask, so that it is never open to more, not for a moment. Who may, may do with volumes all that the daemon may. Invariants: at most
-//! [`VHOST_CONTROL_CONNECTIONS_MAX`] connections, one that is silent ends after [`VHOST_CONTROL_IDLE`]; a line takes at most
-//! [`VHOST_CONTROL_LINE_BYTES_MAX`] bytes of memory; whatever a line holds is answered with one line. A line that is too long ends
-//! its connection, because nobody knows where the next one would begin; anything else that makes no sense does not.
+//! Who may connect is said by the socket's mode and group alone: 0600, or 0660 with
+//! `--control-group`; the daemon makes it under a umask, so that it is never open to more, not for
+//! a moment. Who may, may do with volumes all that the daemon may. Invariants: at most
+//! [`VHOST_CONTROL_CONNECTIONS_MAX`] connections, one that is silent ends after
+//! [`VHOST_CONTROL_IDLE`]; a line takes at most [`VHOST_CONTROL_LINE_BYTES_MAX`] bytes of memory;
+//! whatever a line holds is answered with one line. A line that is too long ends its connection,
+//! because nobody knows where the next one would begin; anything else that makes no sense does not.
 
 use super::daemon::Daemon;
 use super::protocol::{Refusal, Reply, parse_request, reply_line};
 use crate::error::{CliError, ErrorKind};
 use ogee_common::limits::{
-    VHOST_CONTROL_ACCEPT_PAUSE, VHOST_CONTROL_CONNECTIONS_MAX, VHOST_CONTROL_IDLE, VHOST_CONTROL_LINE_BYTES_MAX,
+    VHOST_CONTROL_ACCEPT_PAUSE, VHOST_CONTROL_CONNECTIONS_MAX, VHOST_CONTROL_IDLE,
+    VHOST_CONTROL_LINE_BYTES_MAX,
 };
 use ogee_proto::unix_socket::{BoundSocket, SocketError};
 use std::fs::Permissions;
@@ -50,9 +53,11 @@ impl Control {
         if group.is_some() {
             lchown(path, None, group).map_err(|e| CliError::file("set the group of", path, e))?;
             let mode = Permissions::from_mode(0o660);
-            std::fs::set_permissions(path, mode).map_err(|e| CliError::file("set the mode of", path, e))?;
+            std::fs::set_permissions(path, mode)
+                .map_err(|e| CliError::file("set the mode of", path, e))?;
         }
-        let listener = listener.set_nonblocking(true).and_then(|()| UnixListener::from_std(listener));
+        let listener =
+            listener.set_nonblocking(true).and_then(|()| UnixListener::from_std(listener));
         let listener = listener.map_err(|e| CliError::file("listen on", path, e))?;
         Ok(Self { listener, _socket: socket })
     }
@@ -96,7 +101,8 @@ fn socket_failed(error: SocketError) -> CliError {
 
 /// Says why, if the peer takes it at once, and closes.
 fn turn_away(stream: UnixStream) {
-    let text = format!("{VHOST_CONTROL_CONNECTIONS_MAX} control connections are open, which is the limit");
+    let text =
+        format!("{VHOST_CONTROL_CONNECTIONS_MAX} control connections are open, which is the limit");
     let line = reply_line(Reply::Error(Refusal::new(ErrorKind::Unavailable, text)));
     let said = stream.into_std().and_then(|mut stream| stream.write_all(line.as_bytes()));
     if let Err(error) = said {
@@ -111,8 +117,12 @@ async fn converse(stream: UnixStream, daemon: Arc<Daemon>) {
     loop {
         let line = match timeout(VHOST_CONTROL_IDLE, next_line(&mut read)).await {
             Ok(Ok(line)) => line,
-            Ok(Err(error)) => return tracing::debug!(target: "controlpath", %error, "control connection failed"),
-            Err(_) => return tracing::debug!(target: "controlpath", "silent control connection closed"),
+            Ok(Err(error)) => {
+                return tracing::debug!(target: "controlpath", %error, "control connection failed");
+            }
+            Err(_) => {
+                return tracing::debug!(target: "controlpath", "silent control connection closed");
+            }
         };
         let (reply, is_last) = match line {
             Line::End => return,
@@ -166,7 +176,10 @@ mod tests {
     async fn lines_are_cut_where_they_end_and_bounded() {
         let whole = |text: &str| Line::Whole(text.as_bytes().to_vec());
         assert_eq!(lines(b"").await, [Line::End]);
-        assert_eq!(lines(b"a\n\nlonger than the buffer\nrest").await, [whole("a"), whole(""), whole("longer than the buffer"), Line::End]);
+        assert_eq!(
+            lines(b"a\n\nlonger than the buffer\nrest").await,
+            [whole("a"), whole(""), whole("longer than the buffer"), Line::End]
+        );
         let longest = "x".repeat(VHOST_CONTROL_LINE_BYTES_MAX);
         assert_eq!(lines(format!("{longest}\n").as_bytes()).await, [whole(&longest), Line::End]);
         assert_eq!(lines(format!("{longest}y\nz\n").as_bytes()).await, [Line::TooLong]);
@@ -186,7 +199,8 @@ mod tests {
         let group = rustix::process::getgid().as_raw();
         let _control = Control::bind(&path, Some(group)).expect("bound");
         assert_eq!(mode(), 0o660);
-        let missing = Control::bind(&dir.path().join("none/control"), None).err().expect("no folder");
+        let missing =
+            Control::bind(&dir.path().join("none/control"), None).err().expect("no folder");
         assert_eq!(missing.kind(), ErrorKind::NotFound);
     }
 }

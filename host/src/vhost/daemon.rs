@@ -1,7 +1,9 @@
-//! What the daemon does when it is asked: attach, detach, tell; and its start and end with all volumes.
+//! What the daemon does when it is asked: attach, detach, tell; and its start and end with all
+//! volumes.
 //!
-//! Called by the control socket and by `serve.rs` and `single.rs`. Invariants: an attach or detach is answered after the state file has it, so that
-//! what a client was told survives a kill; no lock is held while anything is waited for.
+//! Called by the control socket and by `serve.rs` and `single.rs`. Invariants: an attach or detach
+//! is answered after the state file has it, so that what a client was told survives a kill; no lock
+//! is held while anything is waited for.
 
 use super::attachment::{Attachment, Begin, Ended, Until};
 use super::book::Book;
@@ -85,11 +87,12 @@ impl Daemon {
         done.map_or_else(Reply::Error, |()| Reply::Done)
     }
 
-    /// Begins to attach what the state file had; to be called before anybody can ask. What fails is tried again until it is
-    /// detached. Gives where each first attempt is told.
+    /// Begins to attach what the state file had; to be called before anybody can ask. What fails is
+    /// tried again until it is detached. Gives where each first attempt is told.
     pub(super) fn resume(&self, volumes: Vec<Kept>) -> Vec<FirstAttempt> {
         let mut added = vec![];
-        let (gone, volumes): (Vec<Kept>, Vec<Kept>) = volumes.into_iter().partition(|kept| kept.guest.as_ref().is_some_and(Guest::is_gone));
+        let (gone, volumes): (Vec<Kept>, Vec<Kept>) =
+            volumes.into_iter().partition(|kept| kept.guest.as_ref().is_some_and(Guest::is_gone));
         for kept in gone {
             self.table().leave(kept.clone());
             drop(tokio::spawn(guests::give_back(Arc::clone(&self.site), kept)));
@@ -101,7 +104,9 @@ impl Daemon {
                     added.push(attachment);
                 }
                 // Its numbers and conflicts were checked when the file was read.
-                Err(refusal) => tracing::error!(target: "controlpath", reason = refusal.message, "volume of the state file left out"),
+                Err(refusal) => {
+                    tracing::error!(target: "controlpath", reason = refusal.message, "volume of the state file left out")
+                }
             }
         }
         // Not before all are in the table: the first that is attached writes the state file.
@@ -113,12 +118,19 @@ impl Daemon {
         let mut idle: HashMap<PathBuf, Instant> = HashMap::new();
         loop {
             tokio::time::sleep(guests::LOOK).await;
-            let all: Vec<_> = self.attachments().into_iter().filter(|one| one.guest().is_some() && one.is_idle()).collect();
+            let all: Vec<_> = self
+                .attachments()
+                .into_iter()
+                .filter(|one| one.guest().is_some() && one.is_idle())
+                .collect();
             idle.retain(|socket, _| all.iter().any(|one| one.spec().socket == *socket));
             for attachment in all {
-                let since = *idle.entry(attachment.spec().socket.clone()).or_insert_with(clock::now);
+                let since =
+                    *idle.entry(attachment.spec().socket.clone()).or_insert_with(clock::now);
                 // Also under the lock: its machine may start again at this moment.
-                let is_gone = |one: &Attachment| one.is_idle() && since.max(one.guest_since()).elapsed() >= guests::PATIENCE;
+                let is_gone = |one: &Attachment| {
+                    one.is_idle() && since.max(one.guest_since()).elapsed() >= guests::PATIENCE
+                };
                 if !self.let_go(&attachment, is_gone) {
                     continue;
                 }
@@ -130,29 +142,50 @@ impl Daemon {
         }
     }
 
-    /// Whether what is on a socket becomes a starting machine's. What is left of an earlier one, and cannot be, is detached.
-    async fn adopt(&self, attachment: &Arc<Attachment>, spec: &Spec, guest: &Guest, volume_id: VolumeId) -> Result<bool, Refusal> {
+    /// Whether what is on a socket becomes a starting machine's. What is left of an earlier one,
+    /// and cannot be, is detached.
+    async fn adopt(
+        &self,
+        attachment: &Arc<Attachment>,
+        spec: &Spec,
+        guest: &Guest,
+        volume_id: VolumeId,
+    ) -> Result<bool, Refusal> {
         let (listed, owner) = (attachment.listed(), attachment.guest());
         if let Some(other) = owner.as_ref().filter(|owner| owner.domain != guest.domain) {
-            let text = format!("{} is the disk of the virtual machine {}; end that first", listed.volume, other.domain);
+            let text = format!(
+                "{} is the disk of the virtual machine {}; end that first",
+                listed.volume, other.domain
+            );
             return Err(Refusal::new(ErrorKind::Conflict, text));
         }
-        let is_it = attachment.known().is_some_and(|known| known.volume_id == volume_id) && listed.state == Phase::Serving;
-        // What comes by migration is not attached yet; it is prepared a second time when its machine is.
-        if is_it && (attachment.spec().incoming || !spec.incoming) && (owner.is_some() || !listed.connected) {
+        let is_it = attachment.known().is_some_and(|known| known.volume_id == volume_id)
+            && listed.state == Phase::Serving;
+        // What comes by migration is not attached yet; it is prepared a second time when its
+        // machine is.
+        if is_it
+            && (attachment.spec().incoming || !spec.incoming)
+            && (owner.is_some() || !listed.connected)
+        {
             let is_kept = {
                 let table = self.table();
                 attachment.is_for(guest.clone());
                 table.is_kept(attachment)
             };
             if !is_kept {
-                return Err(Refusal::new(ErrorKind::Conflict, format!("{} is being attached or detached; try again", listed.volume)));
+                return Err(Refusal::new(
+                    ErrorKind::Conflict,
+                    format!("{} is being attached or detached; try again", listed.volume),
+                ));
             }
             self.save().await?;
             return Ok(true);
         }
         if !self.let_go(attachment, |one| !one.is_connected()) {
-            return Err(Refusal::new(ErrorKind::Conflict, format!("a virtual machine that runs uses {}", listed.volume)));
+            return Err(Refusal::new(
+                ErrorKind::Conflict,
+                format!("a virtual machine that runs uses {}", listed.volume),
+            ));
         }
         self.end_one(attachment).await.map(|()| false)
     }
@@ -160,7 +193,8 @@ impl Daemon {
     async fn attach(&self, Attach { spec, steal, guest }: Attach) -> Result<(), Refusal> {
         let name = spec.check()?;
         let guest = guest.map(Guest::now);
-        // It may be attached here under another name: whoever attached it once more would take it from that guest.
+        // It may be attached here under another name: whoever attached it once more would take it
+        // from that guest.
         let found = look_up(&self.site.cluster, &name).await.map_err(Refusal::from)?;
         let known = Known::unattached(VolumeId(found.id));
         let there = self.table().on_socket(&spec.socket);
@@ -190,7 +224,11 @@ impl Daemon {
     }
 
     /// Serves the volume of a daemon without a control socket.
-    pub(super) async fn start_only(&self, attachment: &Arc<Attachment>, begin: Begin) -> Result<(), CliError> {
+    pub(super) async fn start_only(
+        &self,
+        attachment: &Arc<Attachment>,
+        begin: Begin,
+    ) -> Result<(), CliError> {
         self.table().add(attachment)?;
         self.table().keep(attachment, true);
         self.start(attachment, begin).await
@@ -208,10 +246,13 @@ impl Daemon {
         started
     }
 
-    /// A volume that is served here had this name, and another one has it now: asks what the first is called.
+    /// A volume that is served here had this name, and another one has it now: asks what the first
+    /// is called.
     async fn learn_who_had_the_name(&self, name: &VolumeRef, has_it: VolumeId) {
         for attachment in self.attachments() {
-            let before = attachment.known().filter(|known| known.volume_id != has_it && attachment.name().path == name.path);
+            let before = attachment
+                .known()
+                .filter(|known| known.volume_id != has_it && attachment.name().path == name.path);
             let Some(before) = before else { continue };
             if let Ok(found) = look_up_known(&self.site.cluster, name, before.volume_id).await {
                 attachment.is_called(&found.path);
@@ -225,9 +266,11 @@ impl Daemon {
         let Ok(name) = VolumeRef::parse(text) else { return Ok(None) };
         match look_up(&self.site.cluster, &name).await {
             Ok(found) => Ok(Some(VolumeId(found.id))),
-            Err(error) if error.kind() == ErrorKind::Unavailable => {
-                Err(error.with_advice("which volume has this name now is not known; name the socket: --socket PATH").into())
-            }
+            Err(error) if error.kind() == ErrorKind::Unavailable => Err(error
+                .with_advice(
+                    "which volume has this name now is not known; name the socket: --socket PATH",
+                )
+                .into()),
             Err(_) => Ok(None),
         }
     }
@@ -251,7 +294,10 @@ impl Daemon {
 
     async fn detach(&self, Detach { of, force, guest }: Detach) -> Result<(), Refusal> {
         if let (Some(guest), Which::Socket(socket)) = (&guest, &of) {
-            let there = self.table().on_socket(socket).filter(|one| one.guest().is_some_and(|owner| owner.domain == *guest));
+            let there = self
+                .table()
+                .on_socket(socket)
+                .filter(|one| one.guest().is_some_and(|owner| owner.domain == *guest));
             // Its connection may be about to close.
             return match there.filter(|there| self.let_go(there, |_| true)) {
                 Some(there) => self.end_one(&there).await,
@@ -272,7 +318,8 @@ impl Daemon {
         self.end_one(&attachment).await
     }
 
-    /// From now on nobody keeps it, if `may` still holds; `false`: somebody else ends it, or it does not hold.
+    /// From now on nobody keeps it, if `may` still holds; `false`: somebody else ends it, or it
+    /// does not hold.
     fn let_go(&self, attachment: &Arc<Attachment>, may: impl FnOnce(&Attachment) -> bool) -> bool {
         let mut table = self.table();
         let goes = table.is_kept(attachment) && may(attachment);
@@ -282,7 +329,8 @@ impl Daemon {
         goes
     }
 
-    /// Ends what is not kept any more. If the MDS cannot be told now, it is told later, by the next daemon if need be.
+    /// Ends what is not kept any more. If the MDS cannot be told now, it is told later, by the next
+    /// daemon if need be.
     async fn end_one(&self, attachment: &Arc<Attachment>) -> Result<(), Refusal> {
         let left = Kept { guest: Some(Guest::ended()), ..attachment.kept() };
         self.table().leave(left.clone());
@@ -320,7 +368,8 @@ impl Daemon {
         self.attachments().iter().filter_map(|attachment| attachment.figures()).collect()
     }
 
-    /// Gives every volume back, all at once; the state file keeps them. True if the MDS knows that none is attached by us any more.
+    /// Gives every volume back, all at once; the state file keeps them. True if the MDS knows that
+    /// none is attached by us any more.
     ///
     /// # Errors
     /// The first volume that may still be attached; each is logged.
@@ -335,7 +384,9 @@ impl Daemon {
                 let volume = attachment.name();
                 tracing::warn!(target: "controlpath", %volume, error = refusal.message, "volume may still be attached");
                 let text = refusal.message.clone();
-                result = result.and_then(|()| Err(CliError::new(refusal.kind, format!("end {volume}: {text}"))));
+                result = result.and_then(|()| {
+                    Err(CliError::new(refusal.kind, format!("end {volume}: {text}")))
+                });
             }
         }
         result.map(|()| is_given_back)

@@ -1,7 +1,8 @@
 //! `/metrics` of a daemon with many volumes: what each of them did, in the label `volume`.
 //!
-//! Invariant: nothing of the IO path is touched; counters are read as they are. What is attached on several sockets under one name is
-//! added up. A volume that was attached anew counts from 0, which Prometheus takes for a restart.
+//! Invariant: nothing of the IO path is touched; counters are read as they are. What is attached on
+//! several sockets under one name is added up. A volume that was attached anew counts from 0, which
+//! Prometheus takes for a restart.
 
 use super::daemon::Daemon;
 use super::protocol::Phase;
@@ -20,7 +21,8 @@ impl fmt::Debug for DaemonFigures {
     }
 }
 
-const PHASES: [Phase; 5] = [Phase::Starting, Phase::Serving, Phase::Fenced, Phase::Waiting, Phase::Leaving];
+const PHASES: [Phase; 5] =
+    [Phase::Starting, Phase::Serving, Phase::Fenced, Phase::Waiting, Phase::Leaving];
 
 impl Figures for DaemonFigures {
     fn fill(&self, page: &mut Page<'_>) -> fmt::Result {
@@ -31,16 +33,28 @@ impl Figures for DaemonFigures {
             let listed = attachment.listed();
             *in_phase.entry(listed.state.word()).or_insert(0) += 1;
             if let Some((io, front_ends)) = attachment.volume_stats() {
-                *connected.entry(listed.volume.clone()).or_insert(0) += u64::from(front_ends.is_connected());
+                *connected.entry(listed.volume.clone()).or_insert(0) +=
+                    u64::from(front_ends.is_connected());
                 *connections.entry(listed.volume.clone()).or_insert(0) += front_ends.connections();
                 *resubmitted.entry(listed.volume.clone()).or_insert(0) += front_ends.resubmitted();
                 volumes.push((listed.volume, io));
             }
         }
-        let by_phase = PHASES.map(|phase| (phase.word(), in_phase.get(phase.word()).copied().unwrap_or(0)));
+        let by_phase =
+            PHASES.map(|phase| (phase.word(), in_phase.get(phase.word()).copied().unwrap_or(0)));
         page.gauges("vhost_volumes", "Volumes of this daemon", "state", by_phase)?;
-        page.gauges("vhost_front_ends", "Front ends that are connected", "volume", each(&connected))?;
-        page.counters("vhost_connections", "Front ends that connected", "volume", each(&connections))?;
+        page.gauges(
+            "vhost_front_ends",
+            "Front ends that are connected",
+            "volume",
+            each(&connected),
+        )?;
+        page.counters(
+            "vhost_connections",
+            "Front ends that connected",
+            "volume",
+            each(&connections),
+        )?;
         let meaning = "Requests that a dead daemon left in flight and that were run again";
         page.counters("vhost_resubmitted_requests", meaning, "volume", each(&resubmitted))?;
         fill_by_volume(&volumes, page)

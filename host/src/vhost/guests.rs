@@ -1,10 +1,10 @@
 //! Volumes that are attached for a virtual machine, and go when it goes.
 //!
-//! libvirt's hook (`cli/src/vhost/hook.rs`) names the machine when it starts and when it is gone. A daemon that is not told, because
-//! the host crashed or it was down itself, finds out: no machine outlives its host's boot, and one that lives is
-//! connected to the socket of its disk.
-//! Invariants: what a machine has is never given back under it; what no machine can have any more is given back to the MDS,
-//! so that it can be attached elsewhere, and stays in the state file until then.
+//! libvirt's hook (`cli/src/vhost/hook.rs`) names the machine when it starts and when it is gone. A
+//! daemon that is not told, because the host crashed or it was down itself, finds out: no machine
+//! outlives its host's boot, and one that lives is connected to the socket of its disk. Invariants:
+//! what a machine has is never given back under it; what no machine can have any more is given back
+//! to the MDS, so that it can be attached elsewhere, and stays in the state file until then.
 
 use super::daemon::Site;
 use super::known::Known;
@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A machine whose disk is served and that is not connected for so long is gone. QEMU tries every second; before its first
-/// connection it may have to fill a lot of memory.
+/// A machine whose disk is served and that is not connected for so long is gone. QEMU tries every
+/// second; before its first connection it may have to fill a lot of memory.
 pub(super) const PATIENCE: Duration = Duration::from_secs(300);
 /// Between two looks at who is connected.
 pub(super) const LOOK: Duration = Duration::from_secs(5);
@@ -56,7 +56,8 @@ impl Guest {
     }
 }
 
-/// Gives a volume back that no machine has any more and no daemon serves. Ends when the MDS has it, or somebody else has the volume.
+/// Gives a volume back that no machine has any more and no daemon serves. Ends when the MDS has it,
+/// or somebody else has the volume.
 pub(super) async fn give_back(site: Arc<Site>, kept: Kept) {
     let (Some(known), Ok(name)) = (kept.attach, VolumeRef::parse(&kept.spec.volume)) else {
         return site.book.forget(&kept).await;
@@ -69,16 +70,24 @@ pub(super) async fn give_back(site: Arc<Site>, kept: Kept) {
     site.book.forget(&kept).await;
 }
 
-async fn given_back(site: &Site, name: &VolumeRef, Known { volume_id, epoch, .. }: Known) -> Result<(), String> {
+async fn given_back(
+    site: &Site,
+    name: &VolumeRef,
+    Known { volume_id, epoch, .. }: Known,
+) -> Result<(), String> {
     match look_up_known(&site.cluster, name, volume_id).await {
         Ok(found) if found.attached && found.attach_epoch == epoch.0 => {}
-        Err(error) if error.kind() != crate::error::ErrorKind::NotFound => return Err(error.chain()),
+        Err(error) if error.kind() != crate::error::ErrorKind::NotFound => {
+            return Err(error.chain());
+        }
         _ => return Ok(()),
     }
     // What was under way when the host died may still reach a chunkserver.
     let request = mds::DetachVolumeRequest { volume: volume_id.0, epoch: epoch.0, unclean: true };
     match site.cluster.mds().detach_volume(request).await {
-        Err(error) if !matches!(error.kind, MdsErrorKind::Fenced | MdsErrorKind::NotFound) => Err(error.to_string()),
+        Err(error) if !matches!(error.kind, MdsErrorKind::Fenced | MdsErrorKind::NotFound) => {
+            Err(error.to_string())
+        }
         _ => Ok(()),
     }
 }

@@ -66,7 +66,8 @@ impl Known {
         Self { first: u64::MAX, ..self }
     }
 
-    /// We have attached it under `epoch`. If this is our first attach, the range begins at `before`.
+    /// We have attached it under `epoch`. If this is our first attach, the range begins at
+    /// `before`.
     pub(super) fn attached(self, before: u64, epoch: AttachEpoch) -> Self {
         let first = self.attaches().map_or(before, |(first, _)| first);
         Self { first: first.min(epoch.0), epoch, ..self }
@@ -79,7 +80,8 @@ mod tests {
 
     #[test]
     fn the_range_grows_until_another_writer_comes() {
-        let found = |attach_epoch, attached| mds::Volume { attach_epoch, attached, ..Default::default() };
+        let found =
+            |attach_epoch, attached| mds::Volume { attach_epoch, attached, ..Default::default() };
         let new = Known::unattached(VolumeId(7));
         assert_eq!((new.attaches(), new.since(&found(2, true))), (None, Since::Nobody));
         let known = new.attached(2, AttachEpoch(3));

@@ -17,8 +17,8 @@
 //! | `take_over.rs` | an upgrade without a reconnection |
 //! | `figures.rs`, `null_device.rs` | `/metrics`; a device for measurements |
 //!
-//! The process is one client to the MDS. Invariants: trouble with one volume changes nothing for the
-//! others. A volume is followed by its number, never by its name.
+//! The process is one client to the MDS. Invariants: trouble with one volume changes nothing for
+//! the others. A volume is followed by its number, never by its name.
 
 mod attachment;
 mod book;

@@ -1,7 +1,8 @@
-//! A device that answers everything at once and keeps nothing: what is left is the cost of the path to it.
+//! A device that answers everything at once and keeps nothing: what is left is the cost of the path
+//! to it.
 //!
-//! Served by `ogee vhost-blk --null SIZE` for measurements. Reads are zeros. Invariant: no IO waits, fails (inside the
-//! device) or allocates here.
+//! Served by `ogee vhost-blk --null SIZE` for measurements. Reads are zeros. Invariant: no IO
+//! waits, fails (inside the device) or allocates here.
 
 use bytes::Bytes;
 use ogee_client::{BlockDevice, DeviceInfo, IoError, ReadData, ReadPiece};

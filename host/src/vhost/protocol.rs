@@ -9,9 +9,9 @@
 //! < {"version":1,"reply":{"error":{"kind":"usage","message":"request: expected ident at line 1 column 2"}}}
 //! ```
 //!
-//! Invariants: no bytes make the parser panic or take more memory than a few times their own; an unknown field, command or version is
-//! an error and is never passed over. Both sides are one program, so there is one version; the number is for the day on which
-//! they are not.
+//! Invariants: no bytes make the parser panic or take more memory than a few times their own; an
+//! unknown field, command or version is an error and is never passed over. Both sides are one
+//! program, so there is one version; the number is for the day on which they are not.
 
 use super::spec::Spec;
 use crate::error::{CliError, ErrorKind};
@@ -45,7 +45,8 @@ pub struct Attach {
     /// Take it from the client that has it attached.
     #[serde(default)]
     pub steal: bool,
-    /// The virtual machine that it is for, until that is gone. What nobody has on the socket becomes its.
+    /// The virtual machine that it is for, until that is gone. What nobody has on the socket
+    /// becomes its.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guest: Option<String>,
 }
@@ -243,9 +244,12 @@ pub fn parse_request(line: &[u8]) -> Result<Request, Refusal> {
     if line.len() > VHOST_CONTROL_LINE_BYTES_MAX {
         return Err(wrong(format!("request: longer than {VHOST_CONTROL_LINE_BYTES_MAX} bytes")));
     }
-    let Spoken { version } = serde_json::from_slice(line).map_err(|e| wrong(format!("request: {e}")))?;
+    let Spoken { version } =
+        serde_json::from_slice(line).map_err(|e| wrong(format!("request: {e}")))?;
     if version != VERSION {
-        return Err(wrong(format!("request: version {version}; this daemon speaks version {VERSION}")));
+        return Err(wrong(format!(
+            "request: version {version}; this daemon speaks version {VERSION}"
+        )));
     }
     let asked: Asked = serde_json::from_slice(line).map_err(|e| wrong(format!("request: {e}")))?;
     Ok(asked.request)
@@ -258,7 +262,8 @@ pub fn parse_request(line: &[u8]) -> Result<Request, Refusal> {
 pub fn request_line(request: Request) -> Result<String, CliError> {
     let asked = Asked { version: VERSION, request };
     let line = serde_json::to_string(&asked);
-    line.map(|line| line + "\n").map_err(|e| CliError::caused(ErrorKind::Usage, "write the request as JSON", e))
+    line.map(|line| line + "\n")
+        .map_err(|e| CliError::caused(ErrorKind::Usage, "write the request as JSON", e))
 }
 
 /// A reply as a line with its end.
@@ -279,7 +284,9 @@ pub fn parse_reply(line: &[u8]) -> Result<Reply, CliError> {
         (VERSION, Reply::Error(refusal)) => Err(refusal.into()),
         (VERSION, reply) => Ok(reply),
         (version, _) => {
-            let text = format!("the daemon speaks version {version} on its control socket, this command version {VERSION}");
+            let text = format!(
+                "the daemon speaks version {version} on its control socket, this command version {VERSION}"
+            );
             Err(CliError::new(ErrorKind::Failure, text))
         }
     }

@@ -1,8 +1,9 @@
 //! An open volume and the thread that serves it.
 //!
-//! Made and ended by the volume's keeper (`attachment.rs`). Invariants: the volume is attached before anybody can connect to its socket, and given back
-//! after the server has let it go (ADR 0011 needs the first, the second keeps a late IO from being refused); an open volume that
-//! cannot be served is given back.
+//! Made and ended by the volume's keeper (`attachment.rs`). Invariants: the volume is attached
+//! before anybody can connect to its socket, and given back after the server has let it go (ADR
+//! 0011 needs the first, the second keeps a late IO from being refused); an open volume that cannot
+//! be served is given back.
 
 use super::daemon::{Entrance, Site};
 use super::spec::Spec;
@@ -11,7 +12,9 @@ use crate::logging;
 use crate::open::{close_incoming, close_volume};
 use ogee_client::{BlockDevice, IncomingEnd, IncomingVolume, Volume};
 use ogee_common::name::VolumeRef;
-use ogee_vhost_blk::{Identity, ServeEnd, ServeError, StopHandle, VhostBlkServer, VhostBlkSocket, VhostBlkStats};
+use ogee_vhost_blk::{
+    Identity, ServeEnd, ServeError, StopHandle, VhostBlkServer, VhostBlkSocket, VhostBlkStats,
+};
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -22,7 +25,9 @@ pub(super) fn serve_failed(error: ServeError) -> CliError {
     use ogee_vhost_blk::SocketError;
     let kind = match &error {
         ServeError::NumQueues { .. } | ServeError::QueueSize { .. } => ErrorKind::Usage,
-        ServeError::Socket(SocketError::PathTooLong { .. } | SocketError::NotASocket { .. }) => ErrorKind::Usage,
+        ServeError::Socket(SocketError::PathTooLong { .. } | SocketError::NotASocket { .. }) => {
+            ErrorKind::Usage
+        }
         ServeError::Socket(SocketError::NoDirectory { .. }) => ErrorKind::NotFound,
         ServeError::Socket(SocketError::InUse { .. }) => ErrorKind::Conflict,
         _ => ErrorKind::Failure,
@@ -33,8 +38,9 @@ pub(super) fn serve_failed(error: ServeError) -> CliError {
 /// Makes the socket of a volume that is not attached yet; nobody can connect to it.
 ///
 /// # Errors
-/// There is no such folder ([`ErrorKind::NotFound`]), something that is not a socket is there ([`ErrorKind::Usage`]), somebody listens
-/// there ([`ErrorKind::Conflict`]), or group and mode cannot be had.
+/// There is no such folder ([`ErrorKind::NotFound`]), something that is not a socket is there
+/// ([`ErrorKind::Usage`]), somebody listens there ([`ErrorKind::Conflict`]), or group and mode
+/// cannot be had.
 pub(super) async fn reserve(site: &Site, spec: &Spec) -> Result<VhostBlkSocket, CliError> {
     let (mut config, mut folder) = (spec.config(), None);
     if let Entrance::Control { path, socket_mode, socket_group } = &site.entrance {
@@ -55,7 +61,8 @@ pub(super) async fn reserve(site: &Site, spec: &Spec) -> Result<VhostBlkSocket, 
         VhostBlkSocket::reserve(config)
     })
     .await;
-    let reserved = reserved.map_err(|e| CliError::caused(ErrorKind::Failure, "make the socket", e))?;
+    let reserved =
+        reserved.map_err(|e| CliError::caused(ErrorKind::Failure, "make the socket", e))?;
     reserved.map_err(serve_failed)
 }
 
@@ -93,14 +100,23 @@ impl Disk {
         }
     }
 
-    /// Gives it back. One that a guest brought along, and still uses, stays attached for the next daemon if `stays`.
-    pub(super) async fn close(&self, name: &VolumeRef, stays: bool) -> Result<IncomingEnd, CliError> {
+    /// Gives it back. One that a guest brought along, and still uses, stays attached for the next
+    /// daemon if `stays`.
+    pub(super) async fn close(
+        &self,
+        name: &VolumeRef,
+        stays: bool,
+    ) -> Result<IncomingEnd, CliError> {
         match self {
             Self::Attached(volume) => close_volume(volume).await.map(|()| IncomingEnd::GivenBack),
-            Self::Incoming(incoming) => match (close_incoming(incoming, name).await?, incoming.attached()) {
-                (IncomingEnd::Kept, Some(volume)) if !stays => close_volume(&volume).await.map(|()| IncomingEnd::GivenBack),
-                (end, _) => Ok(end),
-            },
+            Self::Incoming(incoming) => {
+                match (close_incoming(incoming, name).await?, incoming.attached()) {
+                    (IncomingEnd::Kept, Some(volume)) if !stays => {
+                        close_volume(&volume).await.map(|()| IncomingEnd::GivenBack)
+                    }
+                    (end, _) => Ok(end),
+                }
+            }
         }
     }
 }
@@ -122,9 +138,16 @@ pub(super) struct ServerThread {
 
 impl ServerThread {
     /// Listens on a reserved socket and serves `device` there.
-    pub(super) fn listen(site: &Site, socket: VhostBlkSocket, device: impl BlockDevice, identity: Identity, name: &VolumeRef) -> Result<Self, CliError> {
+    pub(super) fn listen(
+        site: &Site,
+        socket: VhostBlkSocket,
+        device: impl BlockDevice,
+        identity: Identity,
+        name: &VolumeRef,
+    ) -> Result<Self, CliError> {
         let stop = StopHandle::new().map_err(serve_failed)?;
-        let mut server = VhostBlkServer::on(socket, device, identity, stop.clone()).map_err(serve_failed)?;
+        let mut server =
+            VhostBlkServer::on(socket, device, identity, stop.clone()).map_err(serve_failed)?;
         if let Some(alone) = site.alone()
             && let Err(error) = server.allow_upgrade(alone.terms()?)
         {
@@ -136,7 +159,11 @@ impl ServerThread {
     }
 
     /// Runs a server that listens already; `stop` is its handle.
-    pub(super) fn spawn(server: VhostBlkServer<impl BlockDevice>, stop: StopHandle, volume: &str) -> Result<Self, CliError> {
+    pub(super) fn spawn(
+        server: VhostBlkServer<impl BlockDevice>,
+        stop: StopHandle,
+        volume: &str,
+    ) -> Result<Self, CliError> {
         // From here on a person reads the log; before, an error is one line.
         logging::start_for_daemon();
         let stats = server.stats();
@@ -146,7 +173,8 @@ impl ServerThread {
             let _until_the_end = (span.entered(), running);
             server.run()
         });
-        let thread = thread.map_err(|e| CliError::caused(ErrorKind::Failure, "start the server's thread", e))?;
+        let thread = thread
+            .map_err(|e| CliError::caused(ErrorKind::Failure, "start the server's thread", e))?;
         Ok(Self { stats, stop, runs, thread })
     }
 
@@ -167,7 +195,10 @@ impl ServerThread {
         self.ended().await;
         match self.thread.join() {
             Ok(end) => end.map_err(serve_failed),
-            Err(_) => Err(CliError::new(ErrorKind::Failure, "the server's thread panicked; see the daemon's log")),
+            Err(_) => Err(CliError::new(
+                ErrorKind::Failure,
+                "the server's thread panicked; see the daemon's log",
+            )),
         }
     }
 }

@@ -1,9 +1,11 @@
 //! `ogee vhost-blk serve`: the daemon from its start to its end.
 //!
-//! Life: claim the control socket, read the state file, bind, begin to attach what it had, answer, say `ready` when each was tried once;
-//! on SIGINT or SIGTERM close the control socket, stop, drain and give back all volumes at once, and end with 0. A second signal ends
-//! it at once; nothing acknowledged is lost then either. The claim (`claim.rs`) names the one client of the daemon: a daemon
-//! that follows a killed one on the control socket attaches as the same client, so the MDS lets it have each volume at once.
+//! Life: claim the control socket, read the state file, bind, begin to attach what it had, answer,
+//! say `ready` when each was tried once; on SIGINT or SIGTERM close the control socket, stop, drain
+//! and give back all volumes at once, and end with 0. A second signal ends it at once; nothing
+//! acknowledged is lost then either. The claim (`claim.rs`) names the one client of the daemon: a
+//! daemon that follows a killed one on the control socket attaches as the same client, so the MDS
+//! lets it have each volume at once.
 
 use super::Launcher;
 use super::book::{Book, Store};
@@ -47,7 +49,8 @@ pub struct ServeConfig {
 /// Carries out `ogee vhost-blk serve`.
 ///
 /// # Errors
-/// The control socket or the metrics cannot be served, the state file makes no sense, or a volume was not given back.
+/// The control socket or the metrics cannot be served, the state file makes no sense, or a volume
+/// was not given back.
 pub async fn run(launcher: &dyn Launcher, config: &ServeConfig) -> Result<(), CliError> {
     let mut signals = StopSignals::listen()?;
     let claim = Claim::take(&config.control, CLAIMED)?;
@@ -105,7 +108,11 @@ struct Prepared {
     volumes: Vec<Kept>,
 }
 
-fn prepare(launcher: &dyn Launcher, config: &ServeConfig, client: u64) -> Result<Prepared, CliError> {
+fn prepare(
+    launcher: &dyn Launcher,
+    config: &ServeConfig,
+    client: u64,
+) -> Result<Prepared, CliError> {
     // No other thread makes files yet.
     let before = umask(Mode::from_raw_mode(0o177));
     let control = Control::bind(&config.control, config.control_group);
@@ -121,7 +128,8 @@ fn prepare(launcher: &dyn Launcher, config: &ServeConfig, client: u64) -> Result
         socket_mode: config.socket_mode,
         socket_group: config.socket_group,
     };
-    let daemon = Arc::new(Daemon::new(Site::new(entrance, cluster, Book::new(state.map(Store::State)))));
+    let daemon =
+        Arc::new(Daemon::new(Site::new(entrance, cluster, Book::new(state.map(Store::State)))));
     let serve_metrics = |addr| serve_figures(addr, Arc::new(DaemonFigures(Arc::clone(&daemon))));
     let metrics = config.metrics.map(serve_metrics).transpose()?;
     Ok(Prepared { daemon, control, metrics, volumes })

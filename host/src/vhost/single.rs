@@ -68,7 +68,12 @@ impl Alone {
     pub(super) fn terms(&self) -> Result<HandOverTerms, CliError> {
         let claim = self.claim();
         let volume = claim.served_before().map_or(0, |id| id.0);
-        Ok(HandOverTerms { subject: self.subject.clone(), client: claim.client(), volume, claim: Some(claim.file()?) })
+        Ok(HandOverTerms {
+            subject: self.subject.clone(),
+            client: claim.client(),
+            volume,
+            claim: Some(claim.file()?),
+        })
     }
 
     /// Writes each front end that connects into the claim.
@@ -98,7 +103,10 @@ pub(super) struct Claimed {
 ///
 /// # Errors
 /// The volume cannot be opened or given back, or the socket cannot be served.
-pub async fn run(launcher: &dyn Launcher, config: &SingleConfig) -> Result<Option<Volume>, CliError> {
+pub async fn run(
+    launcher: &dyn Launcher,
+    config: &SingleConfig,
+) -> Result<Option<Volume>, CliError> {
     let mut signals = StopSignals::listen()?;
     let (spec, name) = (&config.spec, config.spec.name()?);
     let upgrade = if config.upgrade { take_over::ask(spec, &mut signals).await? } else { None };
@@ -108,11 +116,19 @@ pub async fn run(launcher: &dyn Launcher, config: &SingleConfig) -> Result<Optio
         None => claim(launcher, config, &name).await?,
     };
     let known = Known::new(volume_id, claim.attaches());
-    let alone = Arc::new(Alone { claim: Mutex::new(claim), subject: take_over::subject(spec), records_reads: config.records_reads });
+    let alone = Arc::new(Alone {
+        claim: Mutex::new(claim),
+        subject: take_over::subject(spec),
+        records_reads: config.records_reads,
+    });
     let book = Book::new(Some(Store::Claim(Arc::clone(&alone))));
-    let daemon = Arc::new(Daemon::new(Site::new(Entrance::Alone(Arc::clone(&alone)), cluster, book)));
+    let daemon =
+        Arc::new(Daemon::new(Site::new(Entrance::Alone(Arc::clone(&alone)), cluster, book)));
     let figures = Arc::new(DaemonFigures(Arc::clone(&daemon)));
-    let attachment = Arc::new(Attachment::new(Kept { spec: spec.clone(), attach: Some(known), guest: None }, name));
+    let attachment = Arc::new(Attachment::new(
+        Kept { spec: spec.clone(), attach: Some(known), guest: None },
+        name,
+    ));
     // The attach comes last: it may take the volume from a guest elsewhere.
     let start = async {
         let addr = config.metrics.filter(|_| late_metrics.is_none());
@@ -121,7 +137,8 @@ pub async fn run(launcher: &dyn Launcher, config: &SingleConfig) -> Result<Optio
     };
     let metrics = start.await.inspect_err(|_| alone.claim().not_attached())?;
     let volume = attachment.volume();
-    let said = launcher.ready(daemon.list(), metrics.as_ref().map(MetricsServer::addr).or(late_metrics));
+    let said =
+        launcher.ready(daemon.list(), metrics.as_ref().map(MetricsServer::addr).or(late_metrics));
     if said.is_ok() {
         tokio::select! {
             _ = attachment.wait_ended() => {}
@@ -146,7 +163,11 @@ pub async fn run(launcher: &dyn Launcher, config: &SingleConfig) -> Result<Optio
     }
 }
 
-async fn claim(launcher: &dyn Launcher, config: &SingleConfig, name: &VolumeRef) -> Result<Claimed, CliError> {
+async fn claim(
+    launcher: &dyn Launcher,
+    config: &SingleConfig,
+    name: &VolumeRef,
+) -> Result<Claimed, CliError> {
     let mut claim = Claim::take(&config.spec.socket, &config.spec.volume)?;
     let identify = async {
         let mut cluster = launcher.connect(NonZeroU64::new(claim.client()))?;
@@ -190,10 +211,15 @@ async fn metrics_when_free(addr: Option<SocketAddr>, figures: Arc<DaemonFigures>
 }
 
 /// Serves a device that keeps nothing, until a signal comes. It needs no cluster.
-pub async fn run_null(launcher: &dyn Launcher, spec: &Spec, size_bytes: u64) -> Result<(), CliError> {
+pub async fn run_null(
+    launcher: &dyn Launcher,
+    spec: &Spec,
+    size_bytes: u64,
+) -> Result<(), CliError> {
     let mut signals = StopSignals::listen()?;
     let stop = StopHandle::new().map_err(serve_failed)?;
-    let server = VhostBlkServer::bind(NullDevice::new(size_bytes), spec.config(), stop.clone()).map_err(serve_failed)?;
+    let server = VhostBlkServer::bind(NullDevice::new(size_bytes), spec.config(), stop.clone())
+        .map_err(serve_failed)?;
     launcher.ready(vec![Listed { state: Phase::Serving, size_bytes, ..spec.listed() }], None)?;
     let mut thread = ServerThread::spawn(server, stop, &spec.volume)?;
     tokio::select! {

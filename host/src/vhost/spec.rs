@@ -1,8 +1,11 @@
-//! What one volume of the daemon is attached as: what `attach` asks for, the state file keeps and `ls` shows. Pure.
+//! What one volume of the daemon is attached as: what `attach` asks for, the state file keeps and
+//! `ls` shows. Pure.
 //!
-//! Invariants: a [`Spec`] that passed [`Spec::check`] has a name that parses, an absolute socket path that fits into an address, and
-//! numbers that the server takes. That nobody else has the socket or the volume is not known here, nor which volume the name means. Absent: `steal`, which is
-//! said once and never kept: a daemon that starts again must not take a volume from who took it meanwhile.
+//! Invariants: a [`Spec`] that passed [`Spec::check`] has a name that parses, an absolute socket
+//! path that fits into an address, and numbers that the server takes. That nobody else has the
+//! socket or the volume is not known here, nor which volume the name means. Absent: `steal`, which
+//! is said once and never kept: a daemon that starts again must not take a volume from who took it
+//! meanwhile.
 
 use super::protocol::{Listed, Phase, Refusal};
 use crate::error::ErrorKind;
@@ -24,13 +27,15 @@ pub struct Spec {
     /// Whether writes are refused.
     #[serde(default)]
     pub read_only: bool,
-    /// Whether a virtual machine brings it along by live migration: it is attached when that goes on here.
+    /// Whether a virtual machine brings it along by live migration: it is attached when that goes
+    /// on here.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub incoming: bool,
     /// Queues offered, 1 to 64.
     #[serde(default = "queues_default")]
     pub queues: u16,
-    /// What the guest sees as the disk's serial, 1 to 20 printable characters; none: the volume's own.
+    /// What the guest sees as the disk's serial, 1 to 20 printable characters; none: the volume's
+    /// own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub serial: Option<String>,
     /// Permission bits of the socket; none: the daemon's.
@@ -50,24 +55,44 @@ const fn queues_default() -> u16 {
 /// # Errors
 /// A sentence that says what is understood.
 pub fn serial(text: &str) -> Result<String, String> {
-    let is_serial = (1..=ogee_vhost_blk::ID_BYTES).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_graphic());
-    if is_serial { Ok(text.to_owned()) } else { Err("a serial has 1 to 20 printable ASCII characters, no spaces".to_owned()) }
+    let is_serial = (1..=ogee_vhost_blk::ID_BYTES).contains(&text.len())
+        && text.bytes().all(|b| b.is_ascii_graphic());
+    if is_serial {
+        Ok(text.to_owned())
+    } else {
+        Err("a serial has 1 to 20 printable ASCII characters, no spaces".to_owned())
+    }
 }
 
 impl Spec {
     /// A volume that is written, with all defaults.
     pub fn new(volume: String, socket: PathBuf) -> Self {
-        Self { volume, socket, read_only: false, incoming: false, queues: queues_default(), serial: None, socket_mode: None, socket_group: None }
+        Self {
+            volume,
+            socket,
+            read_only: false,
+            incoming: false,
+            queues: queues_default(),
+            serial: None,
+            socket_mode: None,
+            socket_group: None,
+        }
     }
 
     pub(super) fn name(&self) -> Result<VolumeRef, Refusal> {
-        VolumeRef::parse(&self.volume).map_err(|e| Refusal::new(ErrorKind::Usage, format!("volume {:?}: {e}", self.volume)))
+        VolumeRef::parse(&self.volume)
+            .map_err(|e| Refusal::new(ErrorKind::Usage, format!("volume {:?}: {e}", self.volume)))
     }
 
     /// The configuration of its server.
     pub(super) fn config(&self) -> VhostBlkConfig {
         let Self { queues, socket_mode, socket_group, .. } = *self;
-        VhostBlkConfig { num_queues: queues, socket_mode, socket_group, ..VhostBlkConfig::new(&self.socket) }
+        VhostBlkConfig {
+            num_queues: queues,
+            socket_mode,
+            socket_group,
+            ..VhostBlkConfig::new(&self.socket)
+        }
     }
 
     /// The volume with the serial that was asked for.
@@ -81,7 +106,17 @@ impl Spec {
     /// How it is listed before it is served.
     pub(super) fn listed(&self) -> Listed {
         let Self { volume, socket, read_only, queues, .. } = self.clone();
-        Listed { volume, socket, read_only, state: Phase::Starting, connected: false, queues, size_bytes: 0, since_unix_ms: 0, reason: None }
+        Listed {
+            volume,
+            socket,
+            read_only,
+            state: Phase::Starting,
+            connected: false,
+            queues,
+            size_bytes: 0,
+            since_unix_ms: 0,
+            reason: None,
+        }
     }
 
     /// Checks what can be checked without looking at anything; gives the volume's name.
@@ -98,21 +133,30 @@ impl Spec {
             return Err(wrong(format!("{name}: only what is written comes by migration")));
         }
         let path = self.socket.as_os_str();
-        let is_path = self.socket.is_absolute() && self.socket.file_name().is_some() && !path.as_encoded_bytes().contains(&0);
+        let is_path = self.socket.is_absolute()
+            && self.socket.file_name().is_some()
+            && !path.as_encoded_bytes().contains(&0);
         if !is_path {
             return Err(wrong(format!("socket {path:?}: must be an absolute path of a file")));
         }
         if path.len() > SOCKET_PATH_BYTES_MAX {
-            let text = format!("socket {path:?}: {} bytes, a socket path has at most {SOCKET_PATH_BYTES_MAX}", path.len());
+            let text = format!(
+                "socket {path:?}: {} bytes, a socket path has at most {SOCKET_PATH_BYTES_MAX}",
+                path.len()
+            );
             return Err(wrong(text));
         }
         if !(1..=VHOST_QUEUES_MAX).contains(&self.queues) {
-            return Err(wrong(format!("{} queues: 1 to {VHOST_QUEUES_MAX} can be served", self.queues)));
+            return Err(wrong(format!(
+                "{} queues: 1 to {VHOST_QUEUES_MAX} can be served",
+                self.queues
+            )));
         }
         if let Some(text) = &self.serial {
             serial(text).map_err(wrong)?;
         }
-        if self.socket_mode.is_some_and(|mode| mode > 0o777) || self.socket_group == Some(u32::MAX) {
+        if self.socket_mode.is_some_and(|mode| mode > 0o777) || self.socket_group == Some(u32::MAX)
+        {
             return Err(wrong("socket mode or group: out of range".to_owned()));
         }
         Ok(name)

@@ -5,10 +5,12 @@
 //! STATE.lock   locked by the daemon that uses it          STATE.new   the next one in the making; means nothing
 //! ```
 //!
-//! Invariants: the file under the name is whole: the next one is written beside it, made durable, given the name, and the name made
-//! durable before anybody is told; a file that makes no sense is never written over, and no daemon starts on it. It names no
-//! client: who may write is the MDS's to say, at each start anew. Of each volume it has the number and the epoch of the last attach (`known.rs`), so that
-//! a guest does not go on with another volume, or with one that another client had; older files have neither. Without `--state` nothing is kept.
+//! Invariants: the file under the name is whole: the next one is written beside it, made durable,
+//! given the name, and the name made durable before anybody is told; a file that makes no sense is
+//! never written over, and no daemon starts on it. It names no client: who may write is the MDS's
+//! to say, at each start anew. Of each volume it has the number and the epoch of the last attach
+//! (`known.rs`), so that a guest does not go on with another volume, or with one that another
+//! client had; older files have neither. Without `--state` nothing is kept.
 
 use super::guests::Guest;
 use super::known::Known;
@@ -34,7 +36,8 @@ struct Contents {
 }
 
 /// What is kept of a volume.
-// serde does not promise that unknown fields are denied beside a flattened struct; a test holds it to that.
+// serde does not promise that unknown fields are denied beside a flattened struct; a test holds it
+// to that.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Kept {
@@ -50,8 +53,8 @@ pub(crate) struct Kept {
 }
 
 impl Kept {
-    /// Whether both cannot be there at once: one socket, or two that write one volume. Of which a number is known the name does not count: it may
-    /// have moved to another volume.
+    /// Whether both cannot be there at once: one socket, or two that write one volume. Of which a
+    /// number is known the name does not count: it may have moved to another volume.
     pub(super) fn conflicts_with(&self, other: &Self) -> bool {
         // A leading slash names the same volume.
         let name = |kept: &Self| kept.spec.volume.trim_start_matches('/').to_owned();
@@ -59,7 +62,8 @@ impl Kept {
             (Some(mine), Some(theirs)) => mine.volume_id == theirs.volume_id,
             _ => name(self) == name(other),
         };
-        self.spec.socket == other.spec.socket || (!self.spec.read_only && !other.spec.read_only && is_same_volume())
+        self.spec.socket == other.spec.socket
+            || (!self.spec.read_only && !other.spec.read_only && is_same_volume())
     }
 }
 
@@ -75,7 +79,8 @@ impl StateFile {
     /// Takes the file, and reads what is in it; nothing if there is none yet. Blocks.
     ///
     /// # Errors
-    /// Another daemon uses it ([`ErrorKind::Conflict`]), it makes no sense ([`ErrorKind::Failure`]), or the file system refuses.
+    /// Another daemon uses it ([`ErrorKind::Conflict`]), it makes no sense
+    /// ([`ErrorKind::Failure`]), or the file system refuses.
     pub(crate) fn open(path: &Path) -> Result<(Self, Vec<Kept>), CliError> {
         let lock_path = beside(path, ".lock");
         let lock = File::options().create(true).append(true).mode(0o600).open(&lock_path);
@@ -83,7 +88,10 @@ impl StateFile {
         match file_lock::take(&lock, file_lock::BRIEF) {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                return Err(CliError::new(ErrorKind::Conflict, format!("{}: another daemon uses it", path.display())));
+                return Err(CliError::new(
+                    ErrorKind::Conflict,
+                    format!("{}: another daemon uses it", path.display()),
+                ));
             }
             Err(TryLockError::Error(e)) => return Err(CliError::file("lock", &lock_path, e)),
         }
@@ -110,7 +118,11 @@ impl StateFile {
         });
         written.map_err(|e| CliError::file("write", &new, e))?;
         std::fs::rename(&new, &self.path).map_err(|e| CliError::file("replace", &self.path, e))?;
-        let folder = self.path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let folder = self
+            .path
+            .parent()
+            .filter(|parent| !parent.as_os_str().is_empty())
+            .unwrap_or(Path::new("."));
         let synced = File::open(folder).and_then(|folder| folder.sync_all());
         synced.map_err(|e| CliError::file("sync", folder, e))
     }
@@ -125,7 +137,8 @@ fn beside(path: &Path, ending: &str) -> PathBuf {
 fn text_of(volumes: Vec<Kept>) -> Result<String, CliError> {
     let contents = Contents { format: FORMAT.to_owned(), version: VERSION, volumes };
     let text = serde_json::to_string_pretty(&contents);
-    text.map(|text| text + "\n").map_err(|e| CliError::caused(ErrorKind::Failure, "write the state as JSON", e))
+    text.map(|text| text + "\n")
+        .map_err(|e| CliError::caused(ErrorKind::Failure, "write the state as JSON", e))
 }
 
 fn read(file: File, path: &Path) -> Result<Vec<Kept>, CliError> {
@@ -145,17 +158,26 @@ fn parse(text: &[u8]) -> Result<Vec<Kept>, String> {
     }
     let contents: Contents = serde_json::from_slice(text).map_err(|e| e.to_string())?;
     if contents.format != FORMAT || contents.version != VERSION {
-        return Err(format!("format {:?} version {}, not {FORMAT} version {VERSION}", contents.format, contents.version));
+        return Err(format!(
+            "format {:?} version {}, not {FORMAT} version {VERSION}",
+            contents.format, contents.version
+        ));
     }
     let volumes = contents.volumes;
     if volumes.len() > VHOST_VOLUMES_MAX {
-        return Err(format!("{} volumes, at most {VHOST_VOLUMES_MAX} can be attached", volumes.len()));
+        return Err(format!(
+            "{} volumes, at most {VHOST_VOLUMES_MAX} can be attached",
+            volumes.len()
+        ));
     }
     for (i, kept) in volumes.iter().enumerate() {
         kept.spec.check().map_err(|refusal| refusal.message)?;
         if let Some(other) = volumes[..i].iter().find(|other| other.conflicts_with(kept)) {
             let (a, b) = (other.spec.socket.display(), kept.spec.socket.display());
-            return Err(format!("{} on {a} and {} on {b} cannot be attached both", other.spec.volume, kept.spec.volume));
+            return Err(format!(
+                "{} on {a} and {} on {b} cannot be attached both",
+                other.spec.volume, kept.spec.volume
+            ));
         }
     }
     Ok(volumes)
@@ -213,21 +235,41 @@ mod tests {
     fn both() -> Vec<Kept> {
         let (mode, group) = (Some(0o660), Some(64_055));
         let golden = spec("golden@v1", "/run/ogee/g.sock");
-        let golden = Spec { read_only: true, serial: Some("SN1".to_owned()), socket_mode: mode, socket_group: group, ..golden };
+        let golden = Spec {
+            read_only: true,
+            serial: Some("SN1".to_owned()),
+            socket_mode: mode,
+            socket_group: group,
+            ..golden
+        };
         let known = Known { volume_id: VolumeId(7), epoch: AttachEpoch(3), first: 2 };
-        vec![Kept { spec: spec("team/a", "/run/ogee/a.sock"), attach: Some(known), guest: None }, Kept { spec: golden, attach: None, guest: None }]
+        vec![
+            Kept { spec: spec("team/a", "/run/ogee/a.sock"), attach: Some(known), guest: None },
+            Kept { spec: golden, attach: None, guest: None },
+        ]
     }
 
     #[test]
     fn a_socket_and_a_writer_are_there_once() {
-        let writer = |volume, socket| Kept { spec: spec(volume, socket), attach: None, guest: None };
-        let reader = |volume, socket| Kept { spec: Spec { read_only: true, ..spec(volume, socket) }, attach: None, guest: None };
-        let known = |volume, socket, number| Kept { attach: Some(Known::unattached(VolumeId(number))), ..writer(volume, socket) };
+        let writer =
+            |volume, socket| Kept { spec: spec(volume, socket), attach: None, guest: None };
+        let reader = |volume, socket| Kept {
+            spec: Spec { read_only: true, ..spec(volume, socket) },
+            attach: None,
+            guest: None,
+        };
+        let known = |volume, socket, number| Kept {
+            attach: Some(Known::unattached(VolumeId(number))),
+            ..writer(volume, socket)
+        };
         assert!(writer("a", "/s").conflicts_with(&writer("b", "/s")));
         assert!(writer("a", "/s").conflicts_with(&writer("/a", "/t")));
         assert!(writer("a", "/s").conflicts_with(&known("a", "/t", 7)));
         assert!(known("a", "/s", 7).conflicts_with(&known("b", "/t", 7)), "it was renamed");
-        assert!(!known("a", "/s", 7).conflicts_with(&known("a", "/t", 8)), "another one got its name");
+        assert!(
+            !known("a", "/s", 7).conflicts_with(&known("a", "/t", 8)),
+            "another one got its name"
+        );
         assert!(!writer("a", "/s").conflicts_with(&reader("a", "/t")));
         assert!(!reader("a", "/s").conflicts_with(&reader("a", "/t")));
         assert!(reader("a", "/s").conflicts_with(&reader("b", "/s")));
@@ -237,9 +279,11 @@ mod tests {
     fn the_file_is_this() {
         assert_eq!(text_of(both()).expect("text"), GOLDEN);
         assert_eq!(parse(GOLDEN.as_bytes()).expect("read again"), both());
-        let without_range = parse(GOLDEN.replace(",\n        \"first\": 2", "").as_bytes()).expect("an older one");
+        let without_range =
+            parse(GOLDEN.replace(",\n        \"first\": 2", "").as_bytes()).expect("an older one");
         assert_eq!(without_range[0].attach.and_then(Known::attaches), Some((0, 3)));
-        let old = vec![Kept { spec: spec("team/a", "/run/ogee/a.sock"), attach: None, guest: None }];
+        let old =
+            vec![Kept { spec: spec("team/a", "/run/ogee/a.sock"), attach: None, guest: None }];
         assert_eq!(parse(OLD.as_bytes()).expect("an older one"), old);
         assert_eq!(text_of(old).expect("text"), OLD);
     }
@@ -269,7 +313,12 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("state");
         let twice = GOLDEN.replace("/run/ogee/g.sock", "/run/ogee/a.sock");
-        let writers = text_of(["a", "b"].map(|name| Kept { spec: spec(name, &format!("/{name}")), ..both().remove(0) }).to_vec()).expect("text");
+        let writers = text_of(
+            ["a", "b"]
+                .map(|name| Kept { spec: spec(name, &format!("/{name}")), ..both().remove(0) })
+                .to_vec(),
+        )
+        .expect("text");
         for (damaged, word) in [
             (String::new(), "EOF"),
             (GOLDEN[..GOLDEN.len() / 2].to_owned(), "EOF"),

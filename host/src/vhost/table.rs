@@ -1,8 +1,9 @@
 //! What is attached, by socket. Pure: whoever holds the table decides, others do.
 //!
-//! Invariants: a socket is there once, and a volume once for writing, under whatever names, from before it is attached until after it was given back; an
-//! entry that is *kept* is one whose attach was answered or stood in the state file, and that nobody detaches. Only kept
-//! entries go into the state file and can be detached.
+//! Invariants: a socket is there once, and a volume once for writing, under whatever names, from
+//! before it is attached until after it was given back; an entry that is *kept* is one whose attach
+//! was answered or stood in the state file, and that nobody detaches. Only kept entries go into the
+//! state file and can be detached.
 
 use super::attachment::Attachment;
 use super::known::Known;
@@ -33,28 +34,37 @@ impl Table {
     /// Adds one that is not kept yet.
     ///
     /// # Errors
-    /// The daemon ends ([`ErrorKind::Unavailable`]), the socket or the volume is there already ([`ErrorKind::Conflict`]), or there are
-    /// too many ([`ErrorKind::NoSpace`]).
+    /// The daemon ends ([`ErrorKind::Unavailable`]), the socket or the volume is there already
+    /// ([`ErrorKind::Conflict`]), or there are too many ([`ErrorKind::NoSpace`]).
     pub(super) fn add(&mut self, attachment: &Arc<Attachment>) -> Result<(), Refusal> {
         if self.is_closed {
             return Err(Refusal::new(ErrorKind::Unavailable, "the daemon is ending"));
         }
         if self.entries.len() >= VHOST_VOLUMES_MAX {
-            return Err(Refusal::new(ErrorKind::NoSpace, format!("{VHOST_VOLUMES_MAX} volumes are attached, which is the limit")));
+            return Err(Refusal::new(
+                ErrorKind::NoSpace,
+                format!("{VHOST_VOLUMES_MAX} volumes are attached, which is the limit"),
+            ));
         }
         let mine = attachment.kept();
         let mut others = self.entries.values().map(|entry| entry.attachment.kept());
         if let Some(Kept { spec, .. }) = others.find(|other| other.conflicts_with(&mine)) {
             let at = format!("{} on {}", spec.volume, spec.socket.display());
             let text = match mine.attach {
-                Some(Known { volume_id, .. }) if spec.volume != mine.spec.volume && spec.socket != mine.spec.socket => {
-                    format!("{} is volume {}, which is attached as {at}", mine.spec.volume, volume_id.0)
+                Some(Known { volume_id, .. })
+                    if spec.volume != mine.spec.volume && spec.socket != mine.spec.socket =>
+                {
+                    format!(
+                        "{} is volume {}, which is attached as {at}",
+                        mine.spec.volume, volume_id.0
+                    )
                 }
                 _ => format!("attached already: {at}"),
             };
             return Err(Refusal::new(ErrorKind::Conflict, text));
         }
-        self.entries.insert(mine.spec.socket, Entry { attachment: Arc::clone(attachment), is_kept: false });
+        self.entries
+            .insert(mine.spec.socket, Entry { attachment: Arc::clone(attachment), is_kept: false });
         Ok(())
     }
 
@@ -62,20 +72,29 @@ impl Table {
     ///
     /// # Errors
     /// Another one writes that volume ([`ErrorKind::Conflict`]).
-    pub(super) fn identify(&self, attachment: &Attachment, volume_id: VolumeId) -> Result<(), Refusal> {
+    pub(super) fn identify(
+        &self,
+        attachment: &Attachment,
+        volume_id: VolumeId,
+    ) -> Result<(), Refusal> {
         self.check_writers(attachment, volume_id)?;
         attachment.learn(Known::unattached(volume_id));
         Ok(())
     }
 
-    /// To the MDS all of a daemon is one client, which may take a volume from itself: it must not come to that.
+    /// To the MDS all of a daemon is one client, which may take a volume from itself: it must not
+    /// come to that.
     fn check_writers(&self, attachment: &Attachment, volume_id: VolumeId) -> Result<(), Refusal> {
         let spec = attachment.spec();
         let mut others = self.entries.values().map(|entry| &entry.attachment);
         match others.find(|other| other.spec().socket != spec.socket && other.writes(volume_id)) {
             Some(other) if !spec.read_only => {
                 let (name, socket) = (other.name(), other.spec().socket.display());
-                let text = format!("{} is volume {}, which is attached as {name} on {socket}", attachment.name(), volume_id.0);
+                let text = format!(
+                    "{} is volume {}, which is attached as {name} on {socket}",
+                    attachment.name(),
+                    volume_id.0
+                );
                 Err(Refusal::new(ErrorKind::Conflict, text))
             }
             _ => Ok(()),
@@ -94,22 +113,32 @@ impl Table {
     /// Removes it; not another one on the same socket.
     pub(super) fn remove(&mut self, attachment: &Arc<Attachment>) {
         let socket = &attachment.spec().socket;
-        if self.entries.get(socket).is_some_and(|entry| Arc::ptr_eq(&entry.attachment, attachment)) {
+        if self.entries.get(socket).is_some_and(|entry| Arc::ptr_eq(&entry.attachment, attachment))
+        {
             self.entries.remove(socket);
         }
     }
 
-    /// The kept one that is meant. `number` is that of the volume which has the name now, if there is one: what is served keeps its place here when
-    /// it is renamed, and another volume may have got its name.
+    /// The kept one that is meant. `number` is that of the volume which has the name now, if there
+    /// is one: what is served keeps its place here when it is renamed, and another volume may have
+    /// got its name.
     ///
     /// # Errors
-    /// There is none ([`ErrorKind::NotFound`]), there are several ([`ErrorKind::Usage`]), or it is not kept: it is being attached or
-    /// detached ([`ErrorKind::Conflict`]).
-    pub(super) fn find(&self, which: &Which, number: Option<VolumeId>) -> Result<Arc<Attachment>, Refusal> {
-        let has_name = |attachment: &Attachment, volume: &str| attachment.name().to_string() == volume.trim_start_matches('/');
+    /// There is none ([`ErrorKind::NotFound`]), there are several ([`ErrorKind::Usage`]), or it is
+    /// not kept: it is being attached or detached ([`ErrorKind::Conflict`]).
+    pub(super) fn find(
+        &self,
+        which: &Which,
+        number: Option<VolumeId>,
+    ) -> Result<Arc<Attachment>, Refusal> {
+        let has_name = |attachment: &Attachment, volume: &str| {
+            attachment.name().to_string() == volume.trim_start_matches('/')
+        };
         let is_meant = |attachment: &Attachment| match which {
             Which::Volume(volume) => match (number, attachment.known()) {
-                (Some(number), Some(known)) => known.volume_id == number && attachment.name().snapshot == snapshot_of(volume),
+                (Some(number), Some(known)) => {
+                    known.volume_id == number && attachment.name().snapshot == snapshot_of(volume)
+                }
                 _ => has_name(attachment, volume),
             },
             Which::Socket(socket) => attachment.spec().socket == *socket,
@@ -121,18 +150,23 @@ impl Table {
         };
         match (found.next(), found.next()) {
             (None, _) => {
-                let had_name = self.entries.values().find(|entry| has_name(&entry.attachment, &what));
+                let had_name =
+                    self.entries.values().find(|entry| has_name(&entry.attachment, &what));
                 let hint = had_name.map_or(String::new(), |entry| {
                     let socket = entry.attachment.spec().socket.display();
                     format!("; it is not the volume on {socket}, which had this name before")
                 });
                 Err(Refusal::new(ErrorKind::NotFound, format!("{what} is not attached here{hint}")))
             }
-            (Some(_), Some(_)) => {
-                Err(Refusal::new(ErrorKind::Usage, format!("{what} is attached on several sockets; say which one with --socket")))
-            }
+            (Some(_), Some(_)) => Err(Refusal::new(
+                ErrorKind::Usage,
+                format!("{what} is attached on several sockets; say which one with --socket"),
+            )),
             (Some(entry), None) if entry.is_kept => Ok(Arc::clone(&entry.attachment)),
-            (Some(_), None) => Err(Refusal::new(ErrorKind::Conflict, format!("{what} is being attached or detached"))),
+            (Some(_), None) => Err(Refusal::new(
+                ErrorKind::Conflict,
+                format!("{what} is being attached or detached"),
+            )),
         }
     }
 
@@ -169,8 +203,18 @@ impl Table {
 
     /// What the state file has to have, by socket. Whoever attached again what was left has it now.
     pub(super) fn kept(&self) -> Vec<Kept> {
-        let mut all: Vec<Kept> = self.entries.values().filter(|entry| entry.is_kept).map(|entry| entry.attachment.kept()).collect();
-        let left: Vec<Kept> = self.left.iter().filter(|left| !all.iter().any(|kept| kept.conflicts_with(left))).cloned().collect();
+        let mut all: Vec<Kept> = self
+            .entries
+            .values()
+            .filter(|entry| entry.is_kept)
+            .map(|entry| entry.attachment.kept())
+            .collect();
+        let left: Vec<Kept> = self
+            .left
+            .iter()
+            .filter(|left| !all.iter().any(|kept| kept.conflicts_with(left)))
+            .cloned()
+            .collect();
         all.extend(left);
         all
     }
@@ -216,9 +260,19 @@ mod tests {
         let (a, b) = (attachment(spec("a", "/a")), attachment(spec("team/b", "/b")));
         table.add(&a).expect("room");
         table.add(&b).expect("room");
-        assert_eq!(table.add(&attachment(spec("c", "/a"))).expect_err("the socket").kind, ErrorKind::Conflict);
-        assert_eq!(table.add(&attachment(spec("a", "/c"))).expect_err("the volume").kind, ErrorKind::Conflict);
-        assert_eq!(kind(table.find(&volume("a"), None)), ErrorKind::Conflict, "its attach is not answered");
+        assert_eq!(
+            table.add(&attachment(spec("c", "/a"))).expect_err("the socket").kind,
+            ErrorKind::Conflict
+        );
+        assert_eq!(
+            table.add(&attachment(spec("a", "/c"))).expect_err("the volume").kind,
+            ErrorKind::Conflict
+        );
+        assert_eq!(
+            kind(table.find(&volume("a"), None)),
+            ErrorKind::Conflict,
+            "its attach is not answered"
+        );
         assert!(table.kept().is_empty());
         table.keep(&a, true);
         table.keep(&b, true);
@@ -228,7 +282,10 @@ mod tests {
         assert_eq!(kind(table.find(&volume("c"), None)), ErrorKind::NotFound);
         let known = Known { volume_id: VolumeId(7), epoch: AttachEpoch(3), first: 2 };
         b.learn(known);
-        let (kept_a, kept_b) = (Kept { spec: spec("a", "/a"), attach: None, guest: None }, Kept { spec: spec("team/b", "/b"), attach: Some(known), guest: None });
+        let (kept_a, kept_b) = (
+            Kept { spec: spec("a", "/a"), attach: None, guest: None },
+            Kept { spec: spec("team/b", "/b"), attach: Some(known), guest: None },
+        );
         assert_eq!(table.kept(), [kept_a, kept_b.clone()]);
         table.keep(&a, false);
         assert_eq!(table.kept(), [kept_b]);
@@ -237,7 +294,10 @@ mod tests {
         table.remove(&a);
         table.add(&attachment(spec("a", "/c"))).expect("it is gone");
         assert_eq!(table.close().len(), 2);
-        assert_eq!(table.add(&attachment(spec("d", "/d"))).expect_err("closed").kind, ErrorKind::Unavailable);
+        assert_eq!(
+            table.add(&attachment(spec("d", "/d"))).expect_err("closed").kind,
+            ErrorKind::Unavailable
+        );
     }
 
     #[test]
@@ -247,12 +307,19 @@ mod tests {
         table.add(&identified(spec("old", "/a"), 1)).expect("room");
         let refused = table.add(&identified(spec("new", "/b"), 1)).expect_err("it was renamed");
         assert_eq!(refused.kind, ErrorKind::Conflict);
-        assert!(refused.message.contains("volume 1") && refused.message.contains("old on /a"), "{}", refused.message);
+        assert!(
+            refused.message.contains("volume 1") && refused.message.contains("old on /a"),
+            "{}",
+            refused.message
+        );
         table.add(&identified(reader("new", "/b"), 1)).expect("it is only read");
         table.add(&identified(spec("other", "/c"), 2)).expect("another volume");
         let unknown = attachment(spec("new", "/d"));
         table.add(&unknown).expect("nothing is known of it");
-        assert_eq!(table.identify(&unknown, VolumeId(1)).expect_err("now it is").kind, ErrorKind::Conflict);
+        assert_eq!(
+            table.identify(&unknown, VolumeId(1)).expect_err("now it is").kind,
+            ErrorKind::Conflict
+        );
         assert_eq!(unknown.known(), None);
         table.identify(&unknown, VolumeId(3)).expect("nobody else has it");
         assert_eq!(unknown.known(), Some(Known::unattached(VolumeId(3))));
@@ -266,10 +333,17 @@ mod tests {
         table.keep(&renamed, true);
         let vm1 = Which::Volume("vm1".to_owned());
         let refused = table.find(&vm1, Some(VolumeId(8))).err().expect("another volume");
-        assert!(refused.kind == ErrorKind::NotFound && refused.message.contains("on /a"), "{}", refused.message);
+        assert!(
+            refused.kind == ErrorKind::NotFound && refused.message.contains("on /a"),
+            "{}",
+            refused.message
+        );
         assert!(table.find(&vm1, Some(VolumeId(7))).is_ok());
         assert!(table.find(&vm1, None).is_ok(), "nobody else has the name");
-        assert!(table.find(&Which::Volume("old".to_owned()), Some(VolumeId(7))).is_ok(), "its new name");
+        assert!(
+            table.find(&Which::Volume("old".to_owned()), Some(VolumeId(7))).is_ok(),
+            "its new name"
+        );
         let next = identified(spec("vm1", "/b"), 8);
         table.add(&next).expect("another volume");
         table.keep(&next, true);
@@ -284,7 +358,10 @@ mod tests {
             table.add(&reader).expect("room");
             table.keep(&reader, true);
         }
-        assert_eq!(kind(table.find(&Which::Volume("golden@v1".to_owned()), None)), ErrorKind::Usage);
+        assert_eq!(
+            kind(table.find(&Which::Volume("golden@v1".to_owned()), None)),
+            ErrorKind::Usage
+        );
         assert!(table.find(&Which::Socket("/b".into()), None).is_ok());
     }
 
@@ -294,6 +371,9 @@ mod tests {
         for i in 0..VHOST_VOLUMES_MAX {
             table.add(&attachment(spec(&format!("v{i}"), &format!("/{i}")))).expect("room");
         }
-        assert_eq!(table.add(&attachment(spec("last", "/last"))).expect_err("full").kind, ErrorKind::NoSpace);
+        assert_eq!(
+            table.add(&attachment(spec("last", "/last"))).expect_err("full").kind,
+            ErrorKind::NoSpace
+        );
     }
 }

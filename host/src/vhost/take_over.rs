@@ -17,7 +17,10 @@ use crate::signals::StopSignals;
 use ogee_client::{BlockDevice, OpenError, OpenMode, StandbyVolume};
 use ogee_common::id::{LayerId, VolumeId};
 use ogee_common::name::{VolumePath, VolumeRef};
-use ogee_vhost_blk::{HandOverError, Identity, StopHandle, TakenOver, Upgrade, VhostBlkConfig, VhostBlkServer, WireError};
+use ogee_vhost_blk::{
+    HandOverError, Identity, StopHandle, TakenOver, Upgrade, VhostBlkConfig, VhostBlkServer,
+    WireError,
+};
 use std::num::NonZeroU64;
 
 /// What a daemon must serve, and how, to take over. Older builds compare these very words.
@@ -29,13 +32,19 @@ pub(super) fn subject(spec: &Spec) -> String {
 }
 
 /// Asks the daemon that serves the socket whether this one may take over; `None`: there is none.
-pub(super) async fn ask(spec: &Spec, signals: &mut StopSignals) -> Result<Option<Upgrade>, CliError> {
+pub(super) async fn ask(
+    spec: &Spec,
+    signals: &mut StopSignals,
+) -> Result<Option<Upgrade>, CliError> {
     let (config, terms) = (spec.config(), subject(spec));
     or_stopped(signals, blocking(move || Upgrade::begin(&config, &terms).map_err(failed))).await
 }
 
 /// What has taken nothing from the running daemon yet, unless a signal comes first.
-async fn or_stopped<T>(signals: &mut StopSignals, work: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
+async fn or_stopped<T>(
+    signals: &mut StopSignals,
+    work: impl Future<Output = Result<T, CliError>>,
+) -> Result<T, CliError> {
     tokio::select! {
         done = work => done,
         () = signals.wait() => Err(failed(HandOverError::Stopped)),
@@ -43,9 +52,15 @@ async fn or_stopped<T>(signals: &mut StopSignals, work: impl Future<Output = Res
 }
 
 /// Takes over and starts the server.
-pub(super) async fn run(launcher: &dyn Launcher, spec: &Spec, upgrade: Upgrade, signals: &mut StopSignals) -> Result<Claimed, CliError> {
+pub(super) async fn run(
+    launcher: &dyn Launcher,
+    spec: &Spec,
+    upgrade: Upgrade,
+    signals: &mut StopSignals,
+) -> Result<Claimed, CliError> {
     let cluster = launcher.connect(NonZeroU64::new(upgrade.client()))?;
-    let (name, volume_id, serial) = (spec.name()?, VolumeId(upgrade.volume()), spec.serial.as_deref());
+    let (name, volume_id, serial) =
+        (spec.name()?, VolumeId(upgrade.volume()), spec.serial.as_deref());
     // The guest goes on with the volume that it has, whatever that is called by now.
     let found = or_stopped(signals, look_up_known(&cluster, &name, volume_id)).await?;
     let path = VolumePath::parse(&found.path).unwrap_or(name.path);
@@ -58,10 +73,13 @@ pub(super) async fn run(launcher: &dyn Launcher, spec: &Spec, upgrade: Upgrade, 
     } else if spec.read_only {
         let open = open_same(&cluster, name, OpenMode::ReadOnly, volume_id);
         let volume = spec.with_serial(or_stopped(signals, open).await?);
-        let taken = take(spec, upgrade, volume.clone(), volume.attach_info().layer, signals).await?;
+        let taken =
+            take(spec, upgrade, volume.clone(), volume.attach_info().layer, signals).await?;
         taken.run(Disk::Attached(volume), name)?
     } else {
-        let prepare = async { StandbyVolume::prepare(&cluster, name, serial).await.map_err(|e| not_attached(name, e)) };
+        let prepare = async {
+            StandbyVolume::prepare(&cluster, name, serial).await.map_err(|e| not_attached(name, e))
+        };
         let standby = or_stopped(signals, prepare).await?;
         check_volume(name, standby.id(), &upgrade)?;
         let taken = take(spec, upgrade, standby.clone(), standby.layer(), signals).await?;
@@ -92,12 +110,16 @@ impl<D: BlockDevice> Taken<D> {
     }
 }
 
-/// Whether the name still means what the running daemon serves: it may have moved to another volume since it was looked up.
+/// Whether the name still means what the running daemon serves: it may have moved to another volume
+/// since it was looked up.
 fn check_volume(name: &VolumeRef, found: VolumeId, upgrade: &Upgrade) -> Result<(), CliError> {
     if found.0 == upgrade.volume() {
         return Ok(());
     }
-    let text = format!("{name} is volume {found} now, and the running daemon serves volume {}: it goes on", upgrade.volume());
+    let text = format!(
+        "{name} is volume {found} now, and the running daemon serves volume {}: it goes on",
+        upgrade.volume()
+    );
     Err(CliError::new(ErrorKind::NotTakenOver, text))
 }
 
@@ -115,7 +137,12 @@ async fn take<D: BlockDevice>(
     let client = upgrade.client();
     let stop = StopHandle::new().map_err(serve_failed)?;
     let stops = stop.clone();
-    let take = move || upgrade.prepare(device, config, stops).and_then(ogee_vhost_blk::Prepared::take).map_err(failed);
+    let take = move || {
+        upgrade
+            .prepare(device, config, stops)
+            .and_then(ogee_vhost_blk::Prepared::take)
+            .map_err(failed)
+    };
     let mut taking = std::pin::pin!(blocking(take));
     let taken = tokio::select! {
         taken = &mut taking => taken,
@@ -131,14 +158,18 @@ async fn take<D: BlockDevice>(
 }
 
 /// Runs what blocks its thread.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, CliError> + Send + 'static) -> Result<T, CliError> {
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, CliError> + Send + 'static,
+) -> Result<T, CliError> {
     let done = tokio::task::spawn_blocking(work).await;
     done.unwrap_or_else(|e| Err(CliError::caused(ErrorKind::Failure, "take over", e)))
 }
 
 fn not_attached(name: &VolumeRef, error: OpenError) -> CliError {
     match error {
-        OpenError::Attach { source, .. } => call_failed(&format!("attach {name} for the running daemon's guest"), &source),
+        OpenError::Attach { source, .. } => {
+            call_failed(&format!("attach {name} for the running daemon's guest"), &source)
+        }
         other => CliError::caused(ErrorKind::Failure, format!("attach {name}"), other),
     }
 }
@@ -146,7 +177,9 @@ fn not_attached(name: &VolumeRef, error: OpenError) -> CliError {
 fn failed(error: HandOverError) -> CliError {
     use ogee_vhost_blk::SocketError;
     let kind = match &error {
-        HandOverError::Refused(_) | HandOverError::Version { .. } | HandOverError::OtherUser { .. } => ErrorKind::NotTakenOver,
+        HandOverError::Refused(_)
+        | HandOverError::Version { .. }
+        | HandOverError::OtherUser { .. } => ErrorKind::NotTakenOver,
         HandOverError::Wire(WireError::TimedOut { .. }) => ErrorKind::Unavailable,
         HandOverError::Stopped => ErrorKind::Failure,
         HandOverError::Socket(SocketError::PathTooLong { .. }) => ErrorKind::Usage,

@@ -6,9 +6,10 @@
 //! nlattr      len u16 | type u16 | payload, padded to 4 bytes               any number of them; a nest's payload is nlattrs
 //! ```
 //!
-//! Source: `linux/netlink.h`, `linux/genetlink.h`. Numbers are in the machine's own order. Written here because the crates for it bring more
-//! than these four messages need, and the attributes of NBD would have to be written anyway. Invariants: decoding never reads
-//! behind the end and never panics; a message that lies about its length is refused whole.
+//! Source: `linux/netlink.h`, `linux/genetlink.h`. Numbers are in the machine's own order. Written
+//! here because the crates for it bring more than these four messages need, and the attributes of
+//! NBD would have to be written anyway. Invariants: decoding never reads behind the end and never
+//! panics; a message that lies about its length is refused whole.
 
 /// Flags of a request: it is one, and its end is to be said (`NLM_F_REQUEST`, `NLM_F_ACK`).
 const REQUEST_WITH_ACK: u16 = 1 | 4;
@@ -68,7 +69,8 @@ impl Request {
         self.0.extend([0; 2]);
         self.0.extend(kind.to_ne_bytes());
         fill(self);
-        let len = u16::try_from(self.0.len() - start).expect("attributes are short: names and at most 64 sockets");
+        let len = u16::try_from(self.0.len() - start)
+            .expect("attributes are short: names and at most 64 sockets");
         self.0[start..start + 2].copy_from_slice(&len.to_ne_bytes());
         self.0.resize(self.0.len().next_multiple_of(ALIGN), 0);
     }

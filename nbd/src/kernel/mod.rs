@@ -1,6 +1,8 @@
-//! The kernel's NBD client: `/dev/nbdN` attached, given new sockets and detached through generic netlink.
+//! The kernel's NBD client: `/dev/nbdN` attached, given new sockets and detached through generic
+//! netlink.
 //!
-//! Called by the CLI's `nbd map`. Sources: `linux/nbd-netlink.h`, `linux/genetlink.h`, `drivers/block/nbd.c` of Linux 6.1.
+//! Called by the CLI's `nbd map`. Sources: `linux/nbd-netlink.h`, `linux/genetlink.h`,
+//! `drivers/block/nbd.c` of Linux 6.1.
 //!
 //! ```text
 //!            CONNECT                     sockets die                       DISCONNECT, or dead for longer than allowed
@@ -8,13 +10,14 @@
 //!                            ^────── RECONFIGURE ───────────┘
 //! ```
 //!
-//! What the kernel does that a caller must know: a request that was on a socket when that died is sent again when it is
-//! [`Attach::resend_after`] old, not at once; a socket given by RECONFIGURE takes the place of a dead one, and is let go *without an error*
-//! if none is dead ([`is_taken`] tells); the sockets stay the kernel's own when the caller ends.
+//! What the kernel does that a caller must know: a request that was on a socket when that died is
+//! sent again when it is [`Attach::resend_after`] old, not at once; a socket given by RECONFIGURE
+//! takes the place of a dead one, and is let go *without an error* if none is dead ([`is_taken`]
+//! tells); the sockets stay the kernel's own when the caller ends.
 //!
-//! Invariants: nothing here is read from anybody but the kernel (netlink lets nobody but root send to us); answers to older questions
-//! are skipped; every answer is bounded. Calls block: CONNECT and DISCONNECT as long as the kernel takes. Absent: the ioctl interface,
-//! multicast messages.
+//! Invariants: nothing here is read from anybody but the kernel (netlink lets nobody but root send
+//! to us); answers to older questions are skipped; every answer is bounded. Calls block: CONNECT
+//! and DISCONNECT as long as the kernel takes. Absent: the ioctl interface, multicast messages.
 
 mod message;
 
@@ -123,13 +126,16 @@ pub struct Attach<'a> {
     pub size_bytes: u64,
     /// Logical and physical block size: 512 to the page size, a power of two.
     pub block_bytes: u64,
-    /// A request without an answer for so long costs its connection and is sent again on another one. Whole seconds, at least one.
+    /// A request without an answer for so long costs its connection and is sent again on another
+    /// one. Whole seconds, at least one.
     pub resend_after: Duration,
-    /// IO waits so long for a new socket when all are dead; then it fails and the device is given up. Whole seconds.
+    /// IO waits so long for a new socket when all are dead; then it fails and the device is given
+    /// up. Whole seconds.
     pub dead_limit: Duration,
     /// Transmission flags of the server.
     pub server_flags: u16,
-    /// Who serves it: shown in `/sys/block/nbdN/backend`, and asked for when sockets are replaced (Linux 5.14).
+    /// Who serves it: shown in `/sys/block/nbdN/backend`, and asked for when sockets are replaced
+    /// (Linux 5.14).
     pub backend: &'a str,
 }
 
@@ -148,7 +154,11 @@ impl KernelNbd {
     /// [`KernelError::NoModule`] if it is not there.
     pub fn open() -> Result<Self, KernelError> {
         let failed = |verb| move |source| KernelError::Socket { verb, source };
-        let socket = Socket::new(Domain::from(FAMILY_NETLINK), Type::RAW, Some(Protocol::from(PROTOCOL_GENERIC)));
+        let socket = Socket::new(
+            Domain::from(FAMILY_NETLINK),
+            Type::RAW,
+            Some(Protocol::from(PROTOCOL_GENERIC)),
+        );
         let socket = socket.map_err(failed("open"))?;
         socket.set_read_timeout(Some(ANSWER_LIMIT)).map_err(failed("set up"))?;
         let mut kernel = Self { socket, family: CONTROLLER, sequence: 0 };
@@ -156,7 +166,9 @@ impl KernelNbd {
         ask.string(FAMILY_NAME, NBD_FAMILY);
         let verb = "look for the NBD client";
         let answers = kernel.call(verb, ask).map_err(|error| match error {
-            KernelError::Refused { source, .. } if source.raw_os_error() == Some(ENOENT) => KernelError::NoModule,
+            KernelError::Refused { source, .. } if source.raw_os_error() == Some(ENOENT) => {
+                KernelError::NoModule
+            }
             other => other,
         })?;
         let id = answers.iter().find_map(|answer| Attributes(answer).find(FAMILY_ID)?.u16());
@@ -164,27 +176,44 @@ impl KernelNbd {
         Ok(kernel)
     }
 
-    /// Attaches a device to sockets that are through with the handshake, and gives its number. The kernel keeps its own hold of them.
+    /// Attaches a device to sockets that are through with the handshake, and gives its number. The
+    /// kernel keeps its own hold of them.
     ///
     /// # Errors
-    /// [`KernelError::InUse`], [`KernelError::NotPermitted`], and what the kernel says of the arguments.
-    pub fn connect(&mut self, attach: &Attach<'_>, sockets: &[BorrowedFd<'_>]) -> Result<u32, KernelError> {
+    /// [`KernelError::InUse`], [`KernelError::NotPermitted`], and what the kernel says of the
+    /// arguments.
+    pub fn connect(
+        &mut self,
+        attach: &Attach<'_>,
+        sockets: &[BorrowedFd<'_>],
+    ) -> Result<u32, KernelError> {
         let verb = "attach NBD device";
-        let answers = self.call(verb, connect_request(self.family, attach, sockets)).map_err(|error| match (&error, attach.index) {
-            (KernelError::Refused { source, .. }, Some(index)) if source.raw_os_error() == Some(EBUSY) => {
-                KernelError::InUse { index }
-            }
-            _ => error,
-        })?;
+        let answers = self.call(verb, connect_request(self.family, attach, sockets)).map_err(
+            |error| match (&error, attach.index) {
+                (KernelError::Refused { source, .. }, Some(index))
+                    if source.raw_os_error() == Some(EBUSY) =>
+                {
+                    KernelError::InUse { index }
+                }
+                _ => error,
+            },
+        )?;
         let index = answers.iter().find_map(|answer| Attributes(answer).find(INDEX)?.u32());
         index.ok_or(KernelError::Malformed { verb })
     }
 
-    /// Gives an attached device a socket in place of a dead one, and the size that its server says. Whether the socket was taken: [`is_taken`].
+    /// Gives an attached device a socket in place of a dead one, and the size that its server says.
+    /// Whether the socket was taken: [`is_taken`].
     ///
     /// # Errors
-    /// [`KernelError::Refused`] with EINVAL if the device is not attached, was given up, or belongs to another backend.
-    pub fn reconnect(&mut self, index: u32, attach: &Attach<'_>, socket: BorrowedFd<'_>) -> Result<(), KernelError> {
+    /// [`KernelError::Refused`] with EINVAL if the device is not attached, was given up, or belongs
+    /// to another backend.
+    pub fn reconnect(
+        &mut self,
+        index: u32,
+        attach: &Attach<'_>,
+        socket: BorrowedFd<'_>,
+    ) -> Result<(), KernelError> {
         let request = reconnect_request(self.family, index, attach, socket);
         self.call("give NBD device a new connection", request).map(drop)
     }
@@ -199,7 +228,8 @@ impl KernelNbd {
         self.call("detach NBD device", request).map(drop)
     }
 
-    /// Whether this process may attach and detach devices. Changes nothing: it asks to detach one that cannot exist.
+    /// Whether this process may attach and detach devices. Changes nothing: it asks to detach one
+    /// that cannot exist.
     ///
     /// # Errors
     /// [`KernelError::NotPermitted`], or no answer.
@@ -231,14 +261,18 @@ impl KernelNbd {
         let (mut buffer, mut answers) = (vec![0; ANSWER_BYTES_MAX], vec![]);
         for _ in 0..ANSWERS_MAX {
             let len = (&self.socket).read(&mut buffer).map_err(failed("read from"))?;
-            let responses = Response::decode_all(&buffer[..len]).ok_or(KernelError::Malformed { verb })?;
+            let responses =
+                Response::decode_all(&buffer[..len]).ok_or(KernelError::Malformed { verb })?;
             for response in responses.into_iter().filter(|response| response.sequence == sequence) {
                 match response.outcome {
                     Ok(Some(answer)) => answers.push(answer),
                     Ok(None) => return Ok(answers),
                     Err(EPERM) => return Err(KernelError::NotPermitted { verb }),
                     Err(errno) => {
-                        return Err(KernelError::Refused { verb, source: io::Error::from_raw_os_error(errno) });
+                        return Err(KernelError::Refused {
+                            verb,
+                            source: io::Error::from_raw_os_error(errno),
+                        });
                     }
                 }
             }
@@ -247,8 +281,8 @@ impl KernelNbd {
     }
 }
 
-/// Whether the kernel took a socket over: it then has the time limit of the device for sending, and had none before. Once a socket was
-/// taken this stays so, whatever becomes of it.
+/// Whether the kernel took a socket over: it then has the time limit of the device for sending, and
+/// had none before. Once a socket was taken this stays so, whatever becomes of it.
 ///
 /// # Errors
 /// The socket cannot be asked.
@@ -273,7 +307,12 @@ fn connect_request(family: u16, attach: &Attach<'_>, sockets: &[BorrowedFd<'_>])
     request
 }
 
-fn reconnect_request(family: u16, index: u32, attach: &Attach<'_>, socket: BorrowedFd<'_>) -> Request {
+fn reconnect_request(
+    family: u16,
+    index: u32,
+    attach: &Attach<'_>,
+    socket: BorrowedFd<'_>,
+) -> Request {
     let mut request = Request::new(family, COMMAND_RECONFIGURE, NBD_VERSION);
     request.u32(INDEX, index);
     request.u64(SIZE_BYTES, attach.size_bytes);

@@ -1,4 +1,5 @@
-//! Golden bytes of every message, as `linux/nbd-netlink.h` has them (little-endian machines), and hostile answers.
+//! Golden bytes of every message, as `linux/nbd-netlink.h` has them (little-endian machines), and
+//! hostile answers.
 
 use super::message::Attribute;
 use super::*;
@@ -8,7 +9,9 @@ use std::os::fd::AsFd;
 /// Bytes written as words for people: hexadecimal digits, spaces ignored.
 fn bytes(hex: &str) -> Vec<u8> {
     let digits: Vec<char> = hex.chars().filter(|c| !c.is_whitespace()).collect();
-    let byte = |pair: &[char]| u8::from_str_radix(&pair.iter().collect::<String>(), 16).expect("hexadecimal");
+    let byte = |pair: &[char]| {
+        u8::from_str_radix(&pair.iter().collect::<String>(), 16).expect("hexadecimal")
+    };
     digits.chunks(2).map(byte).collect()
 }
 
@@ -82,7 +85,10 @@ fn reconfigure_is_golden() {
 fn disconnect_and_status_are_golden() {
     let mut request = Request::new(0x1c, COMMAND_DISCONNECT, NBD_VERSION);
     request.u32(INDEX, 15);
-    assert_eq!(request.finish(1), bytes("1c000000 1c00 0500 01000000 00000000  02 01 0000  0800 0100 0f000000"));
+    assert_eq!(
+        request.finish(1),
+        bytes("1c000000 1c00 0500 01000000 00000000  02 01 0000  0800 0100 0f000000")
+    );
     let request = Request::new(0x1c, COMMAND_STATUS, NBD_VERSION);
     assert_eq!(request.finish(1), bytes("14000000 1c00 0500 01000000 00000000  05 01 0000"));
 }
@@ -99,7 +105,8 @@ fn answers_are_read() {
     let Ok(Some(answer)) = &responses[0].outcome else { panic!("{responses:?}") };
     assert_eq!(Attributes(answer).find(INDEX).and_then(Attribute::u32), Some(4));
     assert_eq!(responses[1], Response { sequence: 9, outcome: Ok(None) });
-    let busy = bytes("24000000 0200 0000 09000000 11220000  f0ffffff b0000000 1c000500 09000000 00000000");
+    let busy =
+        bytes("24000000 0200 0000 09000000 11220000  f0ffffff b0000000 1c000500 09000000 00000000");
     let responses = Response::decode_all(&busy).expect("well-formed");
     assert_eq!(responses, [Response { sequence: 9, outcome: Err(EBUSY) }]);
 }
@@ -132,7 +139,10 @@ fn a_kernel_without_the_module_is_told_apart() {
     // Here or there: the question itself works on every kernel.
     match KernelNbd::open() {
         Ok(mut kernel) => assert!(kernel.status().is_ok()),
-        Err(error) => assert!(matches!(error, KernelError::NoModule | KernelError::Socket { verb: "open", .. }), "{error:?}"),
+        Err(error) => assert!(
+            matches!(error, KernelError::NoModule | KernelError::Socket { verb: "open", .. }),
+            "{error:?}"
+        ),
     }
 }
 

@@ -4,15 +4,20 @@ use bytes::{BufMut, Bytes, BytesMut};
 use ogee_client::{ReadData, ReadPiece};
 use ogee_nbd::wire::{Errno, option};
 use ogee_nbd::{
-    Agreement, Command, ContextExtents, Contexts, ExportInfo, Framing, Handshake, HandshakeError, Outcome, Progress, Refusal, Replies, ReplyTo,
-    RequestError, RequestHead, StatusExtent, TlsOffer, check,
+    Agreement, Command, ContextExtents, Contexts, ExportInfo, Framing, Handshake, HandshakeError,
+    Outcome, Progress, Refusal, Replies, ReplyTo, RequestError, RequestHead, StatusExtent,
+    TlsOffer, check,
 };
 use proptest::prelude::*;
 
 const MIB: u64 = 1 << 20;
 
 fn export(name: &str, read_only: bool) -> ExportInfo {
-    let contexts = if read_only { vec!["ogee:changed:a".to_owned(), "ogee:changed:b".to_owned()] } else { vec![] };
+    let contexts = if read_only {
+        vec!["ogee:changed:a".to_owned(), "ogee:changed:b".to_owned()]
+    } else {
+        vec![]
+    };
     let (name, description) = (name.to_owned(), "d".to_owned());
     ExportInfo { name, description, size_bytes: 64 * MIB, read_only, contexts, sector_bytes: 512 }
 }
@@ -38,7 +43,10 @@ fn hex(text: &str) -> BytesMut {
 }
 
 /// Runs the input to its end: the output and how it ended.
-fn talk(exports: &[ExportInfo], mut input: BytesMut) -> (BytesMut, Result<Progress, HandshakeError>, BytesMut) {
+fn talk(
+    exports: &[ExportInfo],
+    mut input: BytesMut,
+) -> (BytesMut, Result<Progress, HandshakeError>, BytesMut) {
     let mut handshake = Handshake::new(TlsOffer::Absent);
     let (out, end) = go_on(&mut handshake, exports, &mut input);
     (out, end, input)
@@ -46,7 +54,9 @@ fn talk(exports: &[ExportInfo], mut input: BytesMut) -> (BytesMut, Result<Progre
 
 /// Feeds a handshake until it ends, wants more or begins TLS.
 fn go_on(
-    handshake: &mut Handshake, exports: &[ExportInfo], input: &mut BytesMut,
+    handshake: &mut Handshake,
+    exports: &[ExportInfo],
+    input: &mut BytesMut,
 ) -> (BytesMut, Result<Progress, HandshakeError>) {
     let mut out = BytesMut::new();
     loop {
@@ -112,14 +122,21 @@ fn list_and_abort() {
 
 #[test]
 fn export_name_with_and_without_zeroes() {
-    let (out, end, rest) = talk(&exports(), hex(&format!("00000001 {OPT} 00000001 00000005 'vm1@s' 2560")));
+    let (out, end, rest) =
+        talk(&exports(), hex(&format!("00000001 {OPT} 00000001 00000005 'vm1@s' 2560")));
     let mut expected = hex("0000000004000000 050f");
     expected.put_bytes(0, 124);
     assert_eq!(out, expected);
-    assert!(matches!(end, Ok(Progress::Transmission(Agreement { export: 1, read_only: true, .. }))), "{end:?}");
+    assert!(
+        matches!(end, Ok(Progress::Transmission(Agreement { export: 1, read_only: true, .. }))),
+        "{end:?}"
+    );
     assert_eq!(rest, hex("2560"), "what follows are requests");
     let end = transcript(&format!("{OPT} 00000001 00000003 'vm1'"), "0000000004000000 0d6d");
-    assert!(matches!(end, Ok(Progress::Transmission(Agreement { framing: Framing::Simple, .. }))), "{end:?}");
+    assert!(
+        matches!(end, Ok(Progress::Transmission(Agreement { framing: Framing::Simple, .. }))),
+        "{end:?}"
+    );
 }
 
 #[test]
@@ -134,7 +151,8 @@ fn the_empty_name_is_the_only_export() {
 
 /// The type of the last reply to `options`, after structured replies were agreed on.
 fn last_reply(options: &str) -> u32 {
-    let (out, end, _) = talk(&exports(), hex(&format!("00000003 {OPT} 00000008 00000000 {options}")));
+    let (out, end, _) =
+        talk(&exports(), hex(&format!("00000003 {OPT} 00000008 00000000 {options}")));
     assert!(matches!(end, Ok(Progress::NeedBytes(16))), "{end:?}");
     let mut at = 0;
     let word = |at: usize| u32::from_be_bytes(out[at..at + 4].try_into().unwrap());
@@ -163,7 +181,8 @@ fn options_are_refused_one_by_one() {
         ("00000005 00000001 00", INVALID),
         ("00000008 00000001 00", INVALID),
         ("0000000b 00000001 00", INVALID),
-        // GO: too short, a name longer than the data, too few requests, something behind them, no UTF-8, NUL
+        // GO: too short, a name longer than the data, too few requests, something behind them, no
+        // UTF-8, NUL
         ("00000007 00000003 000000", INVALID),
         ("00000007 00000006 ffffffff 0000", INVALID),
         ("00000007 00000008 00000000 0002 0003", INVALID),
@@ -193,19 +212,29 @@ fn options_are_refused_one_by_one() {
 
 #[test]
 fn a_context_is_forgotten_by_a_choice_that_fails_and_holds_for_its_export() {
-    let set = |name: &str| format!("{OPT} 0000000a 000000{:02x} 000000{:02x} '{name}' 00000001 0000000f 'base:allocation'", 27 + name.len(), name.len());
+    let set = |name: &str| {
+        format!(
+            "{OPT} 0000000a 000000{:02x} 000000{:02x} '{name}' 00000001 0000000f 'base:allocation'",
+            27 + name.len(),
+            name.len()
+        )
+    };
     let go = format!("{OPT} 00000007 00000009 00000003 'vm1' 0000");
     let structured = format!("00000003 {OPT} 00000008 00000000");
-    let allocation = |options: &str| match talk(&exports(), hex(&format!("{structured} {options} {go}"))).1 {
-        Ok(Progress::Transmission(agreed)) => !agreed.contexts.is_empty(),
-        other => panic!("{other:?}"),
-    };
+    let allocation =
+        |options: &str| match talk(&exports(), hex(&format!("{structured} {options} {go}"))).1 {
+            Ok(Progress::Transmission(agreed)) => !agreed.contexts.is_empty(),
+            other => panic!("{other:?}"),
+        };
     assert!(allocation(&set("vm1")));
     assert!(!allocation(&set("vm1@s")));
     assert!(!allocation(&format!("{} {}", set("vm1"), set("none"))));
     assert!(!allocation(&format!("{} {OPT} 0000000a 00000001 00", set("vm1"))));
     let (out, _, _) = talk(&exports(), hex(&format!("00000003 {}", set("vm1"))));
-    assert!(out.starts_with(&hex(&format!("{REP} 0000000a 80000003"))), "contexts need structured replies");
+    assert!(
+        out.starts_with(&hex(&format!("{REP} 0000000a 80000003"))),
+        "contexts need structured replies"
+    );
 }
 
 #[test]
@@ -239,14 +268,20 @@ fn contexts_are_listed_by_namespace_and_chosen_by_name() {
         }
         (found, agreed.contexts)
     };
-    let names = |code, queries: &[&str]| told(code, queries).0.into_iter().map(|(_, name)| name).collect::<Vec<_>>();
+    let names = |code, queries: &[&str]| {
+        told(code, queries).0.into_iter().map(|(_, name)| name).collect::<Vec<_>>()
+    };
     let (list, set) = (9, 10);
     assert_eq!(names(list, &[]), ["base:allocation", "ogee:changed:a", "ogee:changed:b"]);
     for query in ["ogee:", "ogee:changed:"] {
         assert_eq!(names(list, &[query]), ["ogee:changed:a", "ogee:changed:b"]);
     }
-    assert_eq!(names(list, &["base:", "ogee:changed:b", "qemu:"]), ["base:allocation", "ogee:changed:b"]);
-    let (chosen, contexts) = told(set, &["ogee:changed:b", "ogee:changed:b", "base:allocation", "ogee:changed:none"]);
+    assert_eq!(
+        names(list, &["base:", "ogee:changed:b", "qemu:"]),
+        ["base:allocation", "ogee:changed:b"]
+    );
+    let (chosen, contexts) =
+        told(set, &["ogee:changed:b", "ogee:changed:b", "base:allocation", "ogee:changed:none"]);
     assert_eq!(chosen, [(1, "base:allocation".to_owned()), (3, "ogee:changed:b".to_owned())]);
     assert_eq!(contexts, Contexts::ALLOCATION.with(2));
     assert_eq!(contexts.iter().collect::<Vec<_>>(), [0, 2]);
@@ -257,7 +292,10 @@ fn contexts_are_listed_by_namespace_and_chosen_by_name() {
 fn every_end_of_a_handshake() {
     let end = |input: &str| talk(&exports(), hex(input)).1;
     assert_eq!(end("00000004"), Err(HandshakeError::ClientFlags { flags: 4 }));
-    assert_eq!(end("00000003 4e42444d41474943 0000000100000000"), Err(HandshakeError::Magic { magic: 0x4e42_444d_4147_4943 }));
+    assert_eq!(
+        end("00000003 4e42444d41474943 0000000100000000"),
+        Err(HandshakeError::Magic { magic: 0x4e42_444d_4147_4943 })
+    );
     let long = end(&format!("00000003 {OPT} 00000003 00010001"));
     assert_eq!(long, Err(HandshakeError::OptionTooLong { option: 3, len: 65537 }));
     let unknown = end(&format!("00000003 {OPT} 00000001 00000001 'x'"));
@@ -290,7 +328,8 @@ fn what_wants_tls_is_refused_before_it_and_answered_under_it() {
         TlsOffer::Demanded,
         &[
             (FLAGS, ""),
-            // LIST, PEEK_EXPORT, INFO, GO, STRUCTURED_REPLY, contexts, EXTENDED_HEADERS, one of the future
+            // LIST, PEEK_EXPORT, INFO, GO, STRUCTURED_REPLY, contexts, EXTENDED_HEADERS, one of the
+            // future
             (
                 &format!(
                     "{OPT} 00000003 00000000
@@ -303,10 +342,15 @@ fn what_wants_tls_is_refused_before_it_and_answered_under_it() {
                      {OPT} 0000000b 00000000
                      {OPT} 000000ff 00000003 'abc'"
                 ),
-                &[3, 4, 6, 7, 8, 9, 10, 11, 255].map(|code| format!("{REP} {code:08x} {REFUSED_WITHOUT_TLS}")).concat(),
+                &[3, 4, 6, 7, 8, 9, 10, 11, 255]
+                    .map(|code| format!("{REP} {code:08x} {REFUSED_WITHOUT_TLS}"))
+                    .concat(),
             ),
             // Malformed ones, too: nothing is looked at.
-            (&format!("{OPT} 00000007 00000001 00"), &format!("{REP} 00000007 {REFUSED_WITHOUT_TLS}")),
+            (
+                &format!("{OPT} 00000007 00000001 00"),
+                &format!("{REP} 00000007 {REFUSED_WITHOUT_TLS}"),
+            ),
             (
                 &format!("{OPT} 00000005 00000001 00"),
                 &format!("{REP} 00000005 80000003 00000019 'this option takes no data'"),
@@ -331,7 +375,8 @@ fn what_wants_tls_is_refused_before_it_and_answered_under_it() {
 
 #[test]
 fn before_tls_a_client_may_leave_and_cannot_name_an_export() {
-    let (abort, name) = (format!("{OPT} 00000002 00000000"), format!("{OPT} 00000001 00000003 'vm1'"));
+    let (abort, name) =
+        (format!("{OPT} 00000002 00000000"), format!("{OPT} 00000001 00000003 'vm1'"));
     let left = tls_transcript(
         TlsOffer::Demanded,
         &[(FLAGS, ""), (&abort, &format!("{REP} 00000002 00000001 00000000"))],
@@ -359,11 +404,22 @@ fn what_was_agreed_on_in_the_clear_is_forgotten_under_tls() {
         let mut under_tls = hex(&format!("{set} {go}"));
         go_on(&mut handshake, &exports(), &mut under_tls)
     };
-    for before in [String::new(), format!("{OPT} 00000008 00000000 {set}"), format!("{OPT} 0000000b 00000000 {set}")] {
+    for before in [
+        String::new(),
+        format!("{OPT} 00000008 00000000 {set}"),
+        format!("{OPT} 0000000b 00000000 {set}"),
+    ] {
         let (out, end) = parts(&before);
-        assert!(out.starts_with(&hex(&format!("{REP} 0000000a 80000003"))), "contexts need structured replies: {out:02x?}");
+        assert!(
+            out.starts_with(&hex(&format!("{REP} 0000000a 80000003"))),
+            "contexts need structured replies: {out:02x?}"
+        );
         let Ok(Progress::Transmission(agreed)) = end else { panic!("{end:?}") };
-        assert_eq!((agreed.framing, agreed.contexts), (Framing::Simple, Contexts::default()), "{before}");
+        assert_eq!(
+            (agreed.framing, agreed.contexts),
+            (Framing::Simple, Contexts::default()),
+            "{before}"
+        );
     }
     // Without STARTTLS it goes on in the clear: nobody has to.
     let end = tls_transcript(
@@ -378,23 +434,40 @@ fn nothing_sent_in_the_clear_is_taken_as_if_it_had_come_under_tls() {
     for offer in [TlsOffer::Optional, TlsOffer::Demanded] {
         for behind in ["00".to_owned(), format!("{OPT} 00000007 00000009 00000003 'vm1' 0000")] {
             let bytes = hex(&behind).len();
-            let injected = tls_transcript(offer, &[(FLAGS, ""), (&format!("{OPT} 00000005 00000000 {behind}"), "")]);
+            let injected = tls_transcript(
+                offer,
+                &[(FLAGS, ""), (&format!("{OPT} 00000005 00000000 {behind}"), "")],
+            );
             assert_eq!(injected, Err(HandshakeError::ClearBehindStartTls { bytes }), "{offer:?}");
         }
     }
 }
 
 fn agreed(framing: Framing) -> Agreement {
-    let contexts = if framing == Framing::Simple { Contexts::default() } else { Contexts::ALLOCATION };
-    Agreement { export: 0, framing, contexts, size_bytes: 64 * MIB, read_only: false, sector_bytes: 512 }
+    let contexts =
+        if framing == Framing::Simple { Contexts::default() } else { Contexts::ALLOCATION };
+    Agreement {
+        export: 0,
+        framing,
+        contexts,
+        size_bytes: 64 * MIB,
+        read_only: false,
+        sector_bytes: 512,
+    }
 }
 
 #[test]
 fn heads_of_requests() {
     let compact = hex("25609513 0001 0001 0102030405060708 0000000000001000 00000200");
     let head = RequestHead::decode(Framing::Structured, &compact).unwrap().unwrap();
-    let expected =
-        RequestHead { flags: 1, kind: 1, cookie: 0x0102_0304_0506_0708, offset: 4096, len: 512, payload_len: 512 };
+    let expected = RequestHead {
+        flags: 1,
+        kind: 1,
+        cookie: 0x0102_0304_0506_0708,
+        offset: 4096,
+        len: 512,
+        payload_len: 512,
+    };
     assert_eq!(head, expected);
     assert_eq!(RequestHead::decode(Framing::Structured, &compact[..27]), Ok(None));
     let wrong = RequestError::Magic { magic: 0x2560_9513, expected: 0x21e4_1c71 };
@@ -409,7 +482,10 @@ fn heads_of_requests() {
     let head = RequestHead::decode(Framing::Extended, &trim).unwrap().unwrap();
     assert_eq!((head.payload_len, head.len), (0, 1 << 40));
     let long = hex("25609513 0000 0001 0000000000000001 0000000000000000 02000001");
-    assert_eq!(RequestHead::decode(Framing::Simple, &long), Err(RequestError::PayloadTooLong { len: 0x0200_0001 }));
+    assert_eq!(
+        RequestHead::decode(Framing::Simple, &long),
+        Err(RequestError::PayloadTooLong { len: 0x0200_0001 })
+    );
 }
 
 /// What a request of this type comes to.
@@ -422,13 +498,23 @@ fn asked(framing: Framing, kind: u16, flags: u16, offset: u64, len: u64) -> Resu
 fn requests_are_checked_before_anything_is_done() {
     use Framing::{Extended, Simple, Structured};
     let end = 64 * MIB;
-    assert_eq!(asked(Simple, 0, 0, 512, 512), Ok(Command::Read { offset: 512, len: 512, one_chunk: false }));
-    assert_eq!(asked(Structured, 0, 4, 0, 512), Ok(Command::Read { offset: 0, len: 512, one_chunk: true }));
+    assert_eq!(
+        asked(Simple, 0, 0, 512, 512),
+        Ok(Command::Read { offset: 512, len: 512, one_chunk: false })
+    );
+    assert_eq!(
+        asked(Structured, 0, 4, 0, 512),
+        Ok(Command::Read { offset: 0, len: 512, one_chunk: true })
+    );
     assert_eq!(asked(Simple, 0, 4, 0, 512), Err(Errno::Inval), "DF needs structured replies");
     assert_eq!(asked(Simple, 0, 0, 0, 33 * MIB), Err(Errno::Overflow));
     assert_eq!(asked(Simple, 0, 0, end, 512), Err(Errno::Inval));
     assert_eq!(asked(Simple, 0, 0, u64::MAX - 511, 1024), Err(Errno::Inval));
-    assert_eq!(asked(Simple, 0, 0, 1, 511), Ok(Command::Read { offset: 1, len: 511, one_chunk: false }), "any range");
+    assert_eq!(
+        asked(Simple, 0, 0, 1, 511),
+        Ok(Command::Read { offset: 1, len: 511, one_chunk: false }),
+        "any range"
+    );
     assert_eq!(asked(Simple, 0, 0, end - 1, 2), Err(Errno::Inval));
     assert_eq!(asked(Simple, 0, 0, 0, 0), Err(Errno::Inval));
     assert_eq!(asked(Simple, 1, 1, 0, 512), Ok(Command::Write { offset: 0 }));
@@ -450,7 +536,10 @@ fn requests_are_checked_before_anything_is_done() {
     assert_eq!(asked(Simple, 6, 16, 0, end), zeroes(false));
     assert_eq!(asked(Simple, 6, 18, 0, end), Err(Errno::NotSup));
     assert_eq!(asked(Simple, 6, 0, 0, end + 512), Err(Errno::NoSpc));
-    assert_eq!(asked(Structured, 7, 8, 0, end), Ok(Command::BlockStatus { offset: 0, len: end, one: true, contexts: Contexts::ALLOCATION }));
+    assert_eq!(
+        asked(Structured, 7, 8, 0, end),
+        Ok(Command::BlockStatus { offset: 0, len: end, one: true, contexts: Contexts::ALLOCATION })
+    );
     assert_eq!(asked(Simple, 7, 0, 0, end), Err(Errno::Inval), "no context");
     assert_eq!(asked(Simple, 8, 0, 0, 512), Err(Errno::Inval));
     let read_only = Agreement { read_only: true, ..agreed(Simple) };
@@ -463,7 +552,8 @@ fn requests_are_checked_before_anything_is_done() {
 #[test]
 fn large_sectors_are_said_and_asked_for() {
     let large = [ExportInfo { sector_bytes: 4096, ..export("vm1", false) }];
-    let (out, end, _) = talk(&large, hex(&format!("00000003 {OPT} 00000007 0000000b 00000003 'vm1' 0001 0003")));
+    let (out, end, _) =
+        talk(&large, hex(&format!("00000003 {OPT} 00000007 0000000b 00000003 'vm1' 0001 0003")));
     let replies = format!(
         "{REP} 00000007 00000003 0000000c 0000 0000000004000000 0d6d
          {REP} 00000007 00000003 0000000e 0003 00001000 00001000 02000000
@@ -472,7 +562,8 @@ fn large_sectors_are_said_and_asked_for() {
     assert_eq!(out, hex(&replies), "got {out:02x?}");
     let Ok(Progress::Transmission(agreed)) = end else { panic!("{end:?}") };
     for kind in [0, 1, 4, 5, 6] {
-        let head = |offset, len| RequestHead { flags: 0, kind, cookie: 1, offset, len, payload_len: 0 };
+        let head =
+            |offset, len| RequestHead { flags: 0, kind, cookie: 1, offset, len, payload_len: 0 };
         assert!(check(&head(4096, 8192), &agreed).is_ok());
         // The kernel's client does not ask for block sizes, and sends 512 bytes.
         for (offset, len) in [(512, 4096), (0, 512), (4096, 4608)] {
@@ -487,7 +578,8 @@ fn reply(framing: Framing, outcome: Outcome) -> Vec<u8> {
     let mut out = vec![];
     while replies.bytes() > 0 {
         // Sent in odd parts, as a slow socket would take it.
-        let part: Vec<u8> = replies.slices().iter().flat_map(|slice| slice.to_vec()).take(5).collect();
+        let part: Vec<u8> =
+            replies.slices().iter().flat_map(|slice| slice.to_vec()).take(5).collect();
         replies.sent(part.len());
         out.extend(part);
     }
@@ -502,7 +594,10 @@ fn pieces(pieces: &[ReadPiece]) -> ReadData {
 fn replies_as_they_go_over_the_wire() {
     use Framing::{Extended, Simple, Structured};
     let data = |text: &'static str| ReadPiece::Data(Bytes::from_static(text.as_bytes()));
-    let mixed = |one_chunk| Outcome::Read { data: pieces(&[data("ab"), data("cd"), ReadPiece::Zeros(3), data("e")]), one_chunk };
+    let mixed = |one_chunk| Outcome::Read {
+        data: pieces(&[data("ab"), data("cd"), ReadPiece::Zeros(3), data("e")]),
+        one_chunk,
+    };
     let refused = || Outcome::Failed(Refusal { errno: Errno::NoSpc, reason: "no" });
     let is = |framing, outcome, expected: &str| {
         let got = reply(framing, outcome);
@@ -510,7 +605,11 @@ fn replies_as_they_go_over_the_wire() {
     };
     is(Simple, Outcome::Done, "67446698 00000000 000000000000c00c");
     is(Structured, Outcome::Done, "67446698 00000000 000000000000c00c");
-    is(Extended, Outcome::Done, "6e8a278c 0001 0000 000000000000c00c 0000000000000200 0000000000000000");
+    is(
+        Extended,
+        Outcome::Done,
+        "6e8a278c 0001 0000 000000000000c00c 0000000000000200 0000000000000000",
+    );
     is(Simple, refused(), "67446698 0000001c 000000000000c00c");
     is(Structured, refused(), "668e33ef 0001 8001 000000000000c00c 00000008 0000001c 0002 'no'");
     is(
@@ -526,14 +625,22 @@ fn replies_as_they_go_over_the_wire() {
          668e33ef 0000 0002 000000000000c00c 0000000c 0000000000000204 00000003
          668e33ef 0001 0001 000000000000c00c 00000009 0000000000000207 'e'",
     );
-    is(Structured, mixed(true), "668e33ef 0001 0001 000000000000c00c 00000010 0000000000000200 'abcd' 000000 'e'");
-    let zeros = Outcome::Read { data: pieces(&[ReadPiece::Zeros(2), ReadPiece::Zeros(3)]), one_chunk: true };
+    is(
+        Structured,
+        mixed(true),
+        "668e33ef 0001 0001 000000000000c00c 00000010 0000000000000200 'abcd' 000000 'e'",
+    );
+    let zeros = Outcome::Read {
+        data: pieces(&[ReadPiece::Zeros(2), ReadPiece::Zeros(3)]),
+        one_chunk: true,
+    };
     is(
         Extended,
         zeros,
         "6e8a278c 0001 0002 000000000000c00c 0000000000000200 000000000000000c 0000000000000200 00000005",
     );
-    let allocation = vec![StatusExtent { len: 4096, flags: 3 }, StatusExtent { len: 1 << 33, flags: 0 }];
+    let allocation =
+        vec![StatusExtent { len: 4096, flags: 3 }, StatusExtent { len: 1 << 33, flags: 0 }];
     let extents = || Outcome::Extents(vec![ContextExtents { id: 1, extents: allocation.clone() }]);
     is(
         Structured,
@@ -570,7 +677,13 @@ fn option_bytes() -> impl Strategy<Value = Vec<u8>> {
         Just(hex("00000003 'vm1' 00000001 0000000f 'base:allocation'").to_vec()),
         Just(vec![]),
     ];
-    let code = prop_oneof![Just(option::LIST), Just(option::INFO), Just(option::STARTTLS), 3_u32..12, any::<u32>()];
+    let code = prop_oneof![
+        Just(option::LIST),
+        Just(option::INFO),
+        Just(option::STARTTLS),
+        3_u32..12,
+        any::<u32>()
+    ];
     let framed = (code, data).prop_map(|(code, data)| {
         let mut out = BytesMut::new();
         out.put_slice(&hex(OPT));

@@ -1,4 +1,5 @@
-//! The server over real sockets and a device in memory: one client of our own that speaks all three framings.
+//! The server over real sockets and a device in memory: one client of our own that speaks all three
+//! framings.
 
 use crate::certificates;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -9,8 +10,8 @@ use ogee_common::limits::NBD_CONNECTION_REQUESTS_MAX;
 use ogee_nbd::client::ClientError;
 use ogee_nbd::wire::transmission_flag;
 use ogee_nbd::{
-    CommandFigures, CommandKind, Export, ListenError, ListenOn, NbdConfig, NbdServer, NbdStats, NbdTls, ServeError, Stage,
-    TlsMode,
+    CommandFigures, CommandKind, Export, ListenError, ListenOn, NbdConfig, NbdServer, NbdStats,
+    NbdTls, ServeError, Stage, TlsMode,
 };
 use ogee_proto::net::ClientProof;
 use std::path::PathBuf;
@@ -24,7 +25,8 @@ use tokio::task::JoinHandle;
 
 const SIZE: usize = 4 << 20;
 
-/// A device whose writes of sector 8 wait until the gate is opened, and that counts how many run at once.
+/// A device whose writes of sector 8 wait until the gate is opened, and that counts how many run at
+/// once.
 #[derive(Debug, Clone)]
 struct Gated {
     inner: MemoryDevice,
@@ -86,8 +88,14 @@ struct Running {
 fn start<D: BlockDevice>(devices: Vec<(&str, D)>, change: impl FnOnce(&mut NbdConfig)) -> Running {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("s");
-    let export = |(name, device): (&str, D)| Export { name: name.to_owned(), description: String::new(), device, changed_since: vec![] };
-    let mut config = NbdConfig::new(vec![ListenOn::Unix { path: socket.clone(), mode: Some(0o600) }]);
+    let export = |(name, device): (&str, D)| Export {
+        name: name.to_owned(),
+        description: String::new(),
+        device,
+        changed_since: vec![],
+    };
+    let mut config =
+        NbdConfig::new(vec![ListenOn::Unix { path: socket.clone(), mode: Some(0o600) }]);
     config.threads = 2;
     change(&mut config);
     let server = NbdServer::bind(devices.into_iter().map(export).collect(), config).unwrap();
@@ -182,7 +190,14 @@ impl Client {
         }
     }
 
-    async fn send(&mut self, cookie: u64, kind: u16, flags: u16, (offset, len): (u64, u64), payload: &[u8]) {
+    async fn send(
+        &mut self,
+        cookie: u64,
+        kind: u16,
+        flags: u16,
+        (offset, len): (u64, u64),
+        payload: &[u8],
+    ) {
         let mut out = BytesMut::new();
         let extended = self.form == Form::Extended;
         out.put_u32(if extended { 0x21e4_1c71 } else { 0x2560_9513 });
@@ -200,7 +215,8 @@ impl Client {
         self.stream.flush().await.unwrap();
     }
 
-    /// One whole reply: cookie, errno, body. `read_len`: bytes that a simple reply to a read carries.
+    /// One whole reply: cookie, errno, body. `read_len`: bytes that a simple reply to a read
+    /// carries.
     async fn reply(&mut self, read_len: usize) -> (u64, u32, Vec<u8>) {
         let mut body = vec![];
         loop {
@@ -231,9 +247,19 @@ impl Client {
                     match kind {
                         0 => {}
                         1 => body.extend_from_slice(&chunk[8..]),
-                        2 => body.resize(body.len() + u32::from_be_bytes(chunk[8..12].try_into().unwrap()) as usize, 0),
+                        2 => body.resize(
+                            body.len()
+                                + u32::from_be_bytes(chunk[8..12].try_into().unwrap()) as usize,
+                            0,
+                        ),
                         5 | 6 => body = chunk,
-                        0x8001 => return (cookie, u32::from_be_bytes(chunk[..4].try_into().unwrap()), vec![]),
+                        0x8001 => {
+                            return (
+                                cookie,
+                                u32::from_be_bytes(chunk[..4].try_into().unwrap()),
+                                vec![],
+                            );
+                        }
                         other => panic!("chunk of type {other}"),
                     }
                     if flags & 1 == 1 {
@@ -244,7 +270,14 @@ impl Client {
         }
     }
 
-    async fn ask(&mut self, kind: u16, flags: u16, offset: u64, len: u64, payload: &[u8]) -> (u32, Vec<u8>) {
+    async fn ask(
+        &mut self,
+        kind: u16,
+        flags: u16,
+        offset: u64,
+        len: u64,
+        payload: &[u8],
+    ) -> (u32, Vec<u8>) {
         self.send(0x77, kind, flags, (offset, len), payload).await;
         let read_len = if kind == READ { usize::try_from(len).unwrap() } else { 0 };
         let (cookie, errno, body) = self.reply(read_len).await;
@@ -296,8 +329,13 @@ async fn every_command_in_every_framing() {
         let status = client.ask(STATUS, 0, 0, SIZE as u64, &[]).await;
         match form {
             Form::Simple => assert_eq!(status.0, 22),
-            Form::Structured => assert_eq!(status.1, [&[0, 0, 0, 1, 0, 0x40, 0, 0][..], &[0; 4]].concat()),
-            Form::Extended => assert_eq!(status.1, [&[0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0x40, 0, 0][..], &[0; 8]].concat()),
+            Form::Structured => {
+                assert_eq!(status.1, [&[0, 0, 0, 1, 0, 0x40, 0, 0][..], &[0; 4]].concat())
+            }
+            Form::Extended => assert_eq!(
+                status.1,
+                [&[0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0x40, 0, 0][..], &[0; 8]].concat()
+            ),
         }
         // Refused, and the connection goes on.
         assert_eq!(client.ask(READ, 0, SIZE as u64, 512, &[]).await.0, 22);
@@ -367,9 +405,10 @@ async fn a_repeated_write_waits_for_the_first_one_even_when_its_client_is_gone()
     running.end().await;
 }
 
-/// The kernel's client does this when an answer takes too long: it shuts the socket in both directions, which looks the same as a close,
-/// repeats on another one, and then
-/// writes something newer to the same place. The server has not read the old request yet: as many as it takes are in flight.
+/// The kernel's client does this when an answer takes too long: it shuts the socket in both
+/// directions, which looks the same as a close, repeats on another one, and then writes something
+/// newer to the same place. The server has not read the old request yet: as many as it takes are in
+/// flight.
 #[tokio::test]
 async fn what_a_cut_connection_left_unread_is_never_carried_out() {
     let device = Gated::new(MemoryDevice::new(SIZE));
@@ -384,8 +423,8 @@ async fn what_a_cut_connection_left_unread_is_never_carried_out() {
     let mut second = Client::connect(&running, "disk", Form::Simple).await;
     assert_eq!(second.ask(WRITE, 0, 8192, 512, &[0xbb; 512]).await.0, 0);
     assert_eq!(second.ask(WRITE, 0, 8192, 512, &[0xcc; 512]).await.0, 0);
-    // Now the old connection's requests end one after the other, and the server would read on. It is done with it when a third client
-    // is let in.
+    // Now the old connection's requests end one after the other, and the server would read on. It
+    // is done with it when a third client is let in.
     device.gate.add_permits(NBD_CONNECTION_REQUESTS_MAX);
     loop {
         let mut third = UnixStream::connect(&running.socket).await.unwrap();
@@ -395,7 +434,11 @@ async fn what_a_cut_connection_left_unread_is_never_carried_out() {
     }
     running.end().await;
     assert_eq!(device.inner.read(8192, 512).await.unwrap().to_vec(), vec![0xcc; 512]);
-    assert_eq!(device.inner.read(4096, 512).await.unwrap().to_vec(), vec![1; 512], "what was taken is carried out");
+    assert_eq!(
+        device.inner.read(4096, 512).await.unwrap().to_vec(),
+        vec![1; 512],
+        "what was taken is carried out"
+    );
 }
 
 /// What the kernel gets: our own handshake with our own server, and a socket that is as it was.
@@ -410,14 +453,28 @@ async fn the_kernels_connections_are_negotiated() {
         assert!(matches!(refused, ClientError::Refused { reply: 0x8000_0006, .. }), "{refused:?}");
         let (mut stream, negotiated) = ogee_nbd::client::connect(&socket, "disk", limit).unwrap();
         assert_eq!(negotiated.size_bytes, SIZE as u64);
-        let wanted = transmission_flag::CAN_MULTI_CONN | transmission_flag::SEND_FLUSH | transmission_flag::SEND_TRIM;
+        let wanted = transmission_flag::CAN_MULTI_CONN
+            | transmission_flag::SEND_FLUSH
+            | transmission_flag::SEND_TRIM;
         assert_eq!(negotiated.flags & wanted, wanted);
-        assert_eq!((stream.read_timeout().unwrap(), ogee_nbd::kernel::is_taken(&stream).unwrap()), (None, false));
-        let request = [&0x2560_9513_u32.to_be_bytes()[..], &[0; 4], &7_u64.to_be_bytes(), &[0; 8], &512_u32.to_be_bytes()];
+        assert_eq!(
+            (stream.read_timeout().unwrap(), ogee_nbd::kernel::is_taken(&stream).unwrap()),
+            (None, false)
+        );
+        let request = [
+            &0x2560_9513_u32.to_be_bytes()[..],
+            &[0; 4],
+            &7_u64.to_be_bytes(),
+            &[0; 8],
+            &512_u32.to_be_bytes(),
+        ];
         stream.write_all(&request.concat()).unwrap();
         let mut reply = [0xff; 16 + 512];
         stream.read_exact(&mut reply).unwrap();
-        assert_eq!(reply[..16], [&0x6744_6698_u32.to_be_bytes()[..], &[0; 4], &7_u64.to_be_bytes()].concat());
+        assert_eq!(
+            reply[..16],
+            [&0x6744_6698_u32.to_be_bytes()[..], &[0; 4], &7_u64.to_be_bytes()].concat()
+        );
         assert_eq!(reply[16..], [0; 512]);
     });
     talk.await.unwrap();
@@ -462,7 +519,8 @@ async fn a_stop_answers_what_was_taken() {
 #[tokio::test]
 async fn a_stop_has_an_end() {
     let device = Gated::new(MemoryDevice::new(SIZE));
-    let running = start(vec![("disk", device.clone())], |c| c.drain_timeout = Duration::from_millis(50));
+    let running =
+        start(vec![("disk", device.clone())], |c| c.drain_timeout = Duration::from_millis(50));
     let mut client = Client::connect(&running, "disk", Form::Simple).await;
     client.send(1, WRITE, 0, (4096, 512), &[5; 512]).await;
     device.until_waiting(1).await;
@@ -473,7 +531,9 @@ async fn a_stop_has_an_end() {
 
 #[tokio::test]
 async fn broken_clients_end_alone() {
-    let running = start(vec![("disk", MemoryDevice::new(SIZE))], |c| c.handshake_timeout = Duration::from_millis(200));
+    let running = start(vec![("disk", MemoryDevice::new(SIZE))], |c| {
+        c.handshake_timeout = Duration::from_millis(200)
+    });
     let mut good = Client::connect(&running, "disk", Form::Structured).await;
     // Silent: ended by the handshake's limit.
     let silent = UnixStream::connect(&running.socket).await.unwrap();
@@ -514,34 +574,65 @@ async fn connections_are_bounded() {
 
 #[tokio::test]
 async fn bad_configurations_are_named() {
-    let device = || Export { name: "x".to_owned(), description: String::new(), device: MemoryDevice::new(SIZE), changed_since: vec![] };
+    let device = || Export {
+        name: "x".to_owned(),
+        description: String::new(),
+        device: MemoryDevice::new(SIZE),
+        changed_since: vec![],
+    };
     let bind = |exports, config| NbdServer::<MemoryDevice>::bind(exports, config).map(drop);
     let tcp = || NbdConfig::new(vec![ListenOn::Tcp("127.0.0.1:0".parse().unwrap())]);
     assert!(matches!(bind(vec![], tcp()), Err(ServeError::ExportCount { count: 0 })));
     assert!(matches!(bind(vec![device(), device()], tcp()), Err(ServeError::ExportTwice { .. })));
     let long = Export { name: "x".repeat(4097), ..device() };
     assert!(matches!(bind(vec![long], tcp()), Err(ServeError::ExportName { len: 4097 })));
-    assert!(matches!(bind(vec![device()], NbdConfig { threads: 0, ..tcp() }), Err(ServeError::Threads { .. })));
+    assert!(matches!(
+        bind(vec![device()], NbdConfig { threads: 0, ..tcp() }),
+        Err(ServeError::Threads { .. })
+    ));
     let moment = Moment { layer: LayerId(1), seq: VolumeSeq(1) };
-    let of = |names: &[String]| Export { changed_since: names.iter().map(|n| (n.clone(), moment)).collect(), ..device() };
+    let of = |names: &[String]| Export {
+        changed_since: names.iter().map(|n| (n.clone(), moment)).collect(),
+        ..device()
+    };
     let many: Vec<String> = (0..64).map(|i| format!("ogee:changed:{i}")).collect();
     let twice = vec![many[0].clone(), many[0].clone()];
-    for bad in [many.clone(), twice, vec!["base:allocation".to_owned()], vec![format!("ogee:{}", "x".repeat(4092))]] {
-        assert!(matches!(bind(vec![of(&bad)], tcp()), Err(ServeError::Contexts { .. })), "{}", bad.len());
+    for bad in [
+        many.clone(),
+        twice,
+        vec!["base:allocation".to_owned()],
+        vec![format!("ogee:{}", "x".repeat(4092))],
+    ] {
+        assert!(
+            matches!(bind(vec![of(&bad)], tcp()), Err(ServeError::Contexts { .. })),
+            "{}",
+            bad.len()
+        );
     }
     assert!(bind(vec![of(&many[..63])], tcp()).is_ok());
     let none = NbdConfig { connections_max: 0, ..tcp() };
     assert!(matches!(bind(vec![device()], none), Err(ServeError::Connections { .. })));
     let inherited = bind(vec![device()], NbdConfig::new(vec![ListenOn::Inherited]));
-    assert!(matches!(inherited, Err(ServeError::Listen(ListenError::NothingInherited))), "{inherited:?}");
+    assert!(
+        matches!(inherited, Err(ServeError::Listen(ListenError::NothingInherited))),
+        "{inherited:?}"
+    );
     let taken = NbdServer::bind(vec![device()], tcp()).unwrap();
     let again = NbdConfig::new(vec![ListenOn::Tcp(taken.tcp_addrs()[0])]);
-    assert!(matches!(bind(vec![device()], again), Err(ServeError::Listen(ListenError::Tcp { .. }))));
+    assert!(matches!(
+        bind(vec![device()], again),
+        Err(ServeError::Listen(ListenError::Tcp { .. }))
+    ));
 }
 
 #[tokio::test]
 async fn tcp_clients_are_served_with_keepalive() {
-    let export = Export { name: "x".to_owned(), description: String::new(), device: MemoryDevice::new(SIZE), changed_since: vec![] };
+    let export = Export {
+        name: "x".to_owned(),
+        description: String::new(),
+        device: MemoryDevice::new(SIZE),
+        changed_since: vec![],
+    };
     let config = NbdConfig::new(vec![ListenOn::Tcp("127.0.0.1:0".parse().unwrap())]);
     let server = NbdServer::bind(vec![export], config).unwrap();
     let addr = server.tcp_addrs()[0];
@@ -554,10 +645,15 @@ async fn tcp_clients_are_served_with_keepalive() {
     client.read_exact(&mut greeting).await.unwrap();
     assert_eq!(&greeting[..16], b"NBDMAGICIHAVEOPT");
     // The kernel shows the timer of the server's side: 02 is keepalive (proc_net_tcp).
-    let ports = format!(":{:04X} 0100007F:{:04X} 01 ", addr.port(), client.local_addr().unwrap().port());
+    let ports =
+        format!(":{:04X} 0100007F:{:04X} 01 ", addr.port(), client.local_addr().unwrap().port());
     let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
     let line = table.lines().find(|line| line.contains(&ports)).unwrap();
-    assert_eq!(line.split_whitespace().nth(5).and_then(|timer| timer.split(':').next()), Some("02"), "{line}");
+    assert_eq!(
+        line.split_whitespace().nth(5).and_then(|timer| timer.split(':').next()),
+        Some("02"),
+        "{line}"
+    );
     stop.send(()).unwrap();
     server.await.unwrap().unwrap();
 }
@@ -567,7 +663,8 @@ impl Client {
     async fn start_tls(mut self, client: &Arc<rustls::ClientConfig>) -> std::io::Result<Self> {
         self.option(5, &[]).await;
         let name = rustls::pki_types::ServerName::try_from("localhost").unwrap();
-        let stream = tokio_rustls::TlsConnector::from(client.clone()).connect(name, self.stream).await?;
+        let stream =
+            tokio_rustls::TlsConnector::from(client.clone()).connect(name, self.stream).await?;
         Ok(Self { stream: Box::new(stream), form: self.form })
     }
 }
@@ -590,11 +687,23 @@ async fn under_tls_every_framing_works_and_long_requests_are_whole() {
         let long = 32 << 20;
         let data: Vec<u8> = (0..long).map(|i: u32| (i % 249) as u8).collect();
         assert_eq!(client.ask(WRITE, 1, 4096, u64::from(long), &data).await.0, 0);
-        assert_eq!(client.ask(READ, 0, 4096, u64::from(long), &[]).await, (0, data.clone()), "{form:?}");
+        assert_eq!(
+            client.ask(READ, 0, 4096, u64::from(long), &[]).await,
+            (0, data.clone()),
+            "{form:?}"
+        );
         assert_eq!(device.read(4096, long).await.unwrap().to_vec(), data);
         // Many at once, in both directions.
         for cookie in 0..100 {
-            client.send(cookie, WRITE, 0, (4096 * cookie, 4096), &[u8::try_from(cookie).unwrap(); 4096]).await;
+            client
+                .send(
+                    cookie,
+                    WRITE,
+                    0,
+                    (4096 * cookie, 4096),
+                    &[u8::try_from(cookie).unwrap(); 4096],
+                )
+                .await;
         }
         for _ in 0..100 {
             assert_eq!(client.reply(0).await.1, 0);
@@ -603,7 +712,11 @@ async fn under_tls_every_framing_works_and_long_requests_are_whole() {
         assert_eq!(client.ask(FLUSH, 0, 0, 0, &[]).await.0, 0);
         client.send(1, DISC, 0, (0, 0), &[]).await;
         let mut rest = vec![];
-        assert_eq!(client.stream.read_to_end(&mut rest).await.unwrap(), 0, "closed with the alert that says so");
+        assert_eq!(
+            client.stream.read_to_end(&mut rest).await.unwrap(),
+            0,
+            "closed with the alert that says so"
+        );
         running.end().await;
     }
 }
@@ -612,16 +725,27 @@ async fn under_tls_every_framing_works_and_long_requests_are_whole() {
 async fn who_has_no_certificate_of_the_authority_is_refused_alone() {
     let authority = Authority::new();
     let running = start_tls_server(MemoryDevice::new(SIZE), &authority, TlsMode::Required);
-    let good = Client::greeted(&running, Form::Structured).await.start_tls(&authority.client()).await.unwrap();
+    let good = Client::greeted(&running, Form::Structured)
+        .await
+        .start_tls(&authority.client())
+        .await
+        .unwrap();
     let mut good = good.go("disk").await;
-    for stranger in [authority.client_without_certificate(), Authority::new().client_of(&authority)] {
+    for stranger in [authority.client_without_certificate(), Authority::new().client_of(&authority)]
+    {
         // TLS 1.3: the client is done before the server has looked at its certificate.
-        let refused = match Client::greeted(&running, Form::Simple).await.start_tls(&stranger).await {
+        let refused = match Client::greeted(&running, Form::Simple).await.start_tls(&stranger).await
+        {
             Ok(mut client) => client.stream.read_u8().await.unwrap_err(),
             Err(error) => error,
         };
         let text = refused.to_string();
-        assert!(text.contains("CertificateRequired") || text.contains("UnknownCA") || text.contains("DecryptError"), "{text}");
+        assert!(
+            text.contains("CertificateRequired")
+                || text.contains("UnknownCA")
+                || text.contains("DecryptError"),
+            "{text}"
+        );
         assert_eq!(good.ask(READ, 0, 0, 512, &[]).await, (0, vec![0; 512]));
     }
     // In the clear instead of TLS, and in the clear behind STARTTLS.
@@ -633,9 +757,14 @@ async fn who_has_no_certificate_of_the_authority_is_refused_alone() {
     let _ = clear.stream.read_to_end(&mut rest).await;
     assert!(!rest.windows(4).any(|window| window == b"disk"), "{rest:02x?}");
     let mut injected = Client::greeted(&running, Form::Simple).await;
-    injected.stream.write_all(b"IHAVEOPT\0\0\0\x05\0\0\0\0IHAVEOPT\0\0\0\x03\0\0\0\0").await.unwrap();
+    injected
+        .stream
+        .write_all(b"IHAVEOPT\0\0\0\x05\0\0\0\0IHAVEOPT\0\0\0\x03\0\0\0\0")
+        .await
+        .unwrap();
     let mut rest = vec![];
-    // The option behind STARTTLS breaks the protocol or, if it was read later, the TLS handshake; it is never answered.
+    // The option behind STARTTLS breaks the protocol or, if it was read later, the TLS handshake;
+    // it is never answered.
     let _ = injected.stream.read_to_end(&mut rest).await;
     assert!(!rest.windows(4).any(|window| window == b"disk"), "{rest:02x?}");
     assert_eq!(good.ask(READ, 0, 0, 512, &[]).await, (0, vec![0; 512]));
@@ -647,7 +776,9 @@ async fn tls_is_demanded_where_the_mode_says_so() {
     let authority = Authority::new();
     let tls = authority.client();
     // The socket is a UNIX socket.
-    for (mode, is_demanded) in [(TlsMode::Required, true), (TlsMode::RequiredOnTcp, false), (TlsMode::Allowed, false)] {
+    for (mode, is_demanded) in
+        [(TlsMode::Required, true), (TlsMode::RequiredOnTcp, false), (TlsMode::Allowed, false)]
+    {
         let running = start_tls_server(MemoryDevice::new(SIZE), &authority, mode);
         let mut client = Client::greeted(&running, Form::Simple).await;
         client.stream.write_all(b"IHAVEOPT\0\0\0\x03\0\0\0\0").await.unwrap();
@@ -695,7 +826,8 @@ async fn a_stop_under_tls_answers_what_was_taken() {
     let authority = Authority::new();
     let device = Gated::new(MemoryDevice::new(SIZE));
     let running = start_tls_server(device.clone(), &authority, TlsMode::Required);
-    let client = Client::greeted(&running, Form::Simple).await.start_tls(&authority.client()).await.unwrap();
+    let client =
+        Client::greeted(&running, Form::Simple).await.start_tls(&authority.client()).await.unwrap();
     let mut client = client.go("disk").await;
     client.send(1, WRITE, 0, (4096, 512), &[5; 512]).await;
     device.until_waiting(1).await;
@@ -716,9 +848,13 @@ async fn what_is_done_is_counted() {
     let running = start_tls_server(device.clone(), &authority, TlsMode::Allowed);
     let stats = running.stats.clone();
     let mut client = Client::connect(&running, "disk", Form::Structured).await;
-    for (kind, len, payload) in
-        [(READ, 4096, vec![]), (WRITE, 8192, vec![1; 8192]), (FLUSH, 0, vec![]), (TRIM, 512, vec![]), (ZEROES, 1024, vec![])]
-    {
+    for (kind, len, payload) in [
+        (READ, 4096, vec![]),
+        (WRITE, 8192, vec![1; 8192]),
+        (FLUSH, 0, vec![]),
+        (TRIM, 512, vec![]),
+        (ZEROES, 1024, vec![]),
+    ] {
         assert_eq!(client.ask(kind, 0, 0, len, &payload).await.0, 0);
     }
     assert_eq!(client.ask(CACHE, 0, 0, 2048, &[]).await.0, 0);
@@ -744,14 +880,20 @@ async fn what_is_done_is_counted() {
         (CommandKind::Other, 1, 1, 0),
     ] {
         let figures = now.of(kind);
-        assert_eq!(figures, CommandFigures { requests, errors, bytes, microseconds: figures.microseconds }, "{kind:?}");
+        assert_eq!(
+            figures,
+            CommandFigures { requests, errors, bytes, microseconds: figures.microseconds },
+            "{kind:?}"
+        );
     }
     assert!(now.of(CommandKind::Write).microseconds > 0, "one has waited");
 
     // Failed, each at another stage; the first is still there.
     let mut flags = UnixStream::connect(&running.socket).await.unwrap();
     flags.write_u32(4).await.unwrap();
-    assert!(Client { stream: Box::new(flags), form: Form::Simple }.closes_after_the_greeting().await);
+    assert!(
+        Client { stream: Box::new(flags), form: Form::Simple }.closes_after_the_greeting().await
+    );
     let mut clear = Client::greeted(&running, Form::Simple).await;
     clear.option(5, &[]).await;
     clear.stream.write_all(&[0x77; 64]).await.unwrap();
@@ -759,13 +901,17 @@ async fn what_is_done_is_counted() {
     let mut wrong = Client::connect(&running, "disk", Form::Simple).await;
     wrong.stream.write_all(&[0xee; 64]).await.unwrap();
     assert!(wrong.closes().await);
-    let tls = Client::greeted(&running, Form::Simple).await.start_tls(&authority.client()).await.unwrap();
+    let tls =
+        Client::greeted(&running, Form::Simple).await.start_tls(&authority.client()).await.unwrap();
     drop(tls.go("disk").await);
     while stats.now().connections_open > 1 {
         tokio::task::yield_now().await;
     }
     let now = stats.now();
-    assert_eq!((now.connections, now.connections_open, now.connections_refused, now.tls_connections), (5, 1, 0, 1));
+    assert_eq!(
+        (now.connections, now.connections_open, now.connections_refused, now.tls_connections),
+        (5, 1, 0, 1)
+    );
     for stage in Stage::ALL {
         assert_eq!(now.failed(stage), 1, "{}", stage.name());
     }

@@ -1,8 +1,9 @@
 //! Memory of large frames, used again and again.
 //!
-//! An allocator gives so much memory back to the system and then gets it anew, page by page and zeroed; and what was in use a
-//! moment ago is still in the CPU's cache, so the one that was given back last is taken first. One store for the process, as
-//! frames often end on another thread than they began on. Invariant: it keeps at most [`FRAME_MEMORY_KEPT_BYTES`].
+//! An allocator gives so much memory back to the system and then gets it anew, page by page and
+//! zeroed; and what was in use a moment ago is still in the CPU's cache, so the one that was given
+//! back last is taken first. One store for the process, as frames often end on another thread than
+//! they began on. Invariant: it keeps at most [`FRAME_MEMORY_KEPT_BYTES`].
 
 use ogee_common::limits::FRAME_MEMORY_KEPT_BYTES;
 use std::ops::{Deref, DerefMut};
@@ -37,10 +38,15 @@ impl Buffer {
     pub(super) fn take(len: usize) -> Self {
         let fits = len..=len.next_multiple_of(UNIT_BYTES) * EXCESS_MAX;
         let mut kept = kept();
-        let found = kept.memory.iter().rposition(|memory| fits.contains(&memory.len())).map(|at| kept.memory.remove(at));
+        let found = kept
+            .memory
+            .iter()
+            .rposition(|memory| fits.contains(&memory.len()))
+            .map(|at| kept.memory.remove(at));
         kept.bytes -= found.as_ref().map_or(0, |memory| memory.len());
         drop(kept);
-        let memory = found.unwrap_or_else(|| vec![0; len.next_multiple_of(UNIT_BYTES)].into_boxed_slice());
+        let memory =
+            found.unwrap_or_else(|| vec![0; len.next_multiple_of(UNIT_BYTES)].into_boxed_slice());
         Self { memory, len }
     }
 }

@@ -1,4 +1,5 @@
-//! Little-endian reading with bounds checks. Pure; never panics, never allocates by an unchecked length.
+//! Little-endian reading with bounds checks. Pure; never panics, never allocates by an unchecked
+//! length.
 
 use bytes::BufMut;
 
@@ -38,7 +39,10 @@ impl<'a> Reader<'a> {
         Ok(now)
     }
 
-    pub(super) fn array<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], DecodeError> {
+    pub(super) fn array<const N: usize>(
+        &mut self,
+        field: &'static str,
+    ) -> Result<[u8; N], DecodeError> {
         self.take(N, field)?.try_into().map_err(|_| DecodeError::Short(field))
     }
 

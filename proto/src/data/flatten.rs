@@ -1,7 +1,7 @@
 //! [`FlattenHead`]: the log entry by which a layer gets pages of its ancestors as its own.
 //!
-//! Invariant: it names everything that its effect depends on besides immutable versions: the pages, and the chain they are
-//! read through. So it is the same on every replica and when it is replayed.
+//! Invariant: it names everything that its effect depends on besides immutable versions: the pages,
+//! and the chain they are read through. So it is the same on every replica and when it is replayed.
 
 use super::codec::{DecodeError, Reader, put_count};
 use super::frame::Opcode;
@@ -13,7 +13,8 @@ use ogee_common::limits::{PAGES_PER_ROW, ROWS_PER_CHUNK};
 /// Bytes of a set of the pages of one row.
 const PAGE_SET_BYTES: usize = PAGES_PER_ROW as usize / 8;
 
-/// Copy pages of one row of a chunk from the ancestors of a layer into the layer, below everything it has. In the Raft log only.
+/// Copy pages of one row of a chunk from the ancestors of a layer into the layer, below everything
+/// it has. In the Raft log only.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FlattenHead {
     /// The layer.
@@ -22,7 +23,8 @@ pub struct FlattenHead {
     pub chunk: ChunkIndex,
     /// The row of 256 pages in it.
     pub row: u8,
-    /// The pages of the row: bit 0 of the first byte is its first page. May be none; then only the ancestors are sealed.
+    /// The pages of the row: bit 0 of the first byte is its first page. May be none; then only the
+    /// ancestors are sealed.
     pub pages: [u8; PAGE_SET_BYTES],
     /// The ancestors, nearest first; at least one.
     pub chain: Vec<Ancestor>,

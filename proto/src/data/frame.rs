@@ -1,8 +1,8 @@
 //! Frame header, received and outgoing frames. A stream is cut into them by `reader.rs`.
 //!
 //! Invariants: a header is believed only after its CRC; a body length is compared with
-//! [`FRAME_BODY_BYTES_MAX`] before anything is allocated. The payload is **not** checked here: its checksums travel in the head and
-//! are checked where the data is used.
+//! [`FRAME_BODY_BYTES_MAX`] before anything is allocated. The payload is **not** checked here: its
+//! checksums travel in the head and are checked where the data is used.
 
 use super::codec::{DecodeError, Reader};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -19,8 +19,8 @@ pub const PROTOCOL_MIN: u16 = 1;
 pub const PROTOCOL_MAX: u16 = 5;
 /// The version that has [`Opcode::PageMap`]: an older process ends a connection on which it comes.
 pub const PAGE_MAP_SINCE: u16 = 2;
-/// The version that has [`Opcode::Paste`], reads that tell missing pages, and zeroings that always mask: an older process would
-/// take the latter two for plain ones.
+/// The version that has [`Opcode::Paste`], reads that tell missing pages, and zeroings that always
+/// mask: an older process would take the latter two for plain ones.
 pub const PASTE_SINCE: u16 = 3;
 /// The version whose chunkservers know [`Opcode::Merge`] in a Raft log.
 pub const MERGE_SINCE: u16 = 4;
@@ -176,7 +176,8 @@ impl Header {
     }
 }
 
-/// A received frame: the body lies in one buffer, so that `head ++ payload` can go to the log as it is.
+/// A received frame: the body lies in one buffer, so that `head ++ payload` can go to the log as it
+/// is.
 #[derive(Debug, Clone)]
 pub struct Frame {
     /// The fixed part.
@@ -217,13 +218,24 @@ impl OutFrame {
 
     /// A request whose payload lies in several buffers.
     #[must_use]
-    pub fn request_vectored(opcode: Opcode, request: u64, head: &[u8], payload: smallvec::SmallVec<[Bytes; 2]>) -> Self {
+    pub fn request_vectored(
+        opcode: Opcode,
+        request: u64,
+        head: &[u8],
+        payload: smallvec::SmallVec<[Bytes; 2]>,
+    ) -> Self {
         Self::build(opcode, false, 0, request, head, payload)
     }
 
     /// A reply.
     #[must_use]
-    pub fn reply(opcode: Opcode, status: super::Status, request: u64, head: &[u8], payload: Bytes) -> Self {
+    pub fn reply(
+        opcode: Opcode,
+        status: super::Status,
+        request: u64,
+        head: &[u8],
+        payload: Bytes,
+    ) -> Self {
         Self::build(opcode, true, status.code(), request, head, smallvec::smallvec![payload])
     }
 
@@ -236,7 +248,8 @@ impl OutFrame {
         payload: smallvec::SmallVec<[Bytes; 2]>,
     ) -> Self {
         let payload_bytes: usize = payload.iter().map(Bytes::len).sum();
-        let fits = |n: usize| u32::try_from(n).expect("frame parts are bounded by FRAME_BODY_BYTES_MAX");
+        let fits =
+            |n: usize| u32::try_from(n).expect("frame parts are bounded by FRAME_BODY_BYTES_MAX");
         let header = Header {
             opcode,
             is_reply,
@@ -247,7 +260,10 @@ impl OutFrame {
             payload_len: fits(payload_bytes),
             head_crc: crc32c(head),
         };
-        assert!(header.body_len() <= FRAME_BODY_BYTES_MAX as usize, "an outgoing frame exceeds the frame limit");
+        assert!(
+            header.body_len() <= FRAME_BODY_BYTES_MAX as usize,
+            "an outgoing frame exceeds the frame limit"
+        );
         let mut prefix = BytesMut::with_capacity(HEADER_BYTES + head.len());
         prefix.put_slice(&header.encode());
         prefix.put_slice(head);

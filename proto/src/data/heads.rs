@@ -1,7 +1,8 @@
 //! Heads of requests. Each is `encode` into bytes and a total `decode`.
 //!
-//! Invariant: the head of a Write starts with its opcode and tells its own length, so that `head ++ payload` is a
-//! self-describing [`Command`] that goes into the Raft log and to the followers byte for byte as the client sent it.
+//! Invariant: the head of a Write starts with its opcode and tells its own length, so that
+//! `head ++ payload` is a self-describing [`Command`] that goes into the Raft log and to the
+//! followers byte for byte as the client sent it.
 
 use super::codec::{DecodeError, Reader, put_count};
 use super::flatten::FlattenHead;
@@ -11,7 +12,9 @@ use super::paste::PasteHead;
 use super::reclaim::ReclaimHead;
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::geometry::page_fragments;
-use ogee_common::id::{AttachEpoch, ChunkIndex, ConnectionGeneration, CopysetId, LayerId, SessionId, Term, VolumeSeq};
+use ogee_common::id::{
+    AttachEpoch, ChunkIndex, ConnectionGeneration, CopysetId, LayerId, SessionId, Term, VolumeSeq,
+};
 use ogee_common::limits::{ANCESTRY_DEPTH_MAX, CHUNK_BYTES, REQUEST_BYTES_MAX, SECTOR_BYTES};
 
 /// Who opens a connection.
@@ -142,7 +145,8 @@ pub struct LayerHead {
     pub seq: VolumeSeq,
     /// The fence; 0 for a read-only attach.
     pub epoch: AttachEpoch,
-    /// The Raft term of the leader the request is meant for; a leader of any other term refuses a write.
+    /// The Raft term of the leader the request is meant for; a leader of any other term refuses a
+    /// write.
     pub term: Term,
     /// First byte in the chunk; a multiple of 512.
     pub offset: u32,
@@ -168,7 +172,11 @@ impl LayerHead {
     }
 
     /// Returns the fields, the byte after the opcode, and the count of list items that follow.
-    pub(super) fn take(opcode: Opcode, len_max: u32, r: &mut Reader<'_>) -> Result<(Self, u8, usize), DecodeError> {
+    pub(super) fn take(
+        opcode: Opcode,
+        len_max: u32,
+        r: &mut Reader<'_>,
+    ) -> Result<(Self, u8, usize), DecodeError> {
         if r.u8("opcode")? != opcode as u8 {
             return Err(DecodeError::OutOfRange("opcode"));
         }
@@ -197,7 +205,8 @@ impl LayerHead {
     }
 }
 
-/// Write `len` bytes of payload. One CRC32C for each page that is touched: of the fragment inside that page.
+/// Write `len` bytes of payload. One CRC32C for each page that is touched: of the fragment inside
+/// that page.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WriteHead {
     /// Where and by what right.
@@ -252,7 +261,8 @@ impl WriteHead {
 pub struct ZeroHead {
     /// Where and by what right.
     pub at: LayerHead,
-    /// Record zero pages also where nothing lies below: a backup may (since [`super::PASTE_SINCE`]).
+    /// Record zero pages also where nothing lies below: a backup may (since
+    /// [`super::PASTE_SINCE`]).
     pub masks: bool,
 }
 
@@ -297,17 +307,23 @@ pub(super) fn take_chain(count: usize, r: &mut Reader<'_>) -> Result<Vec<Ancesto
         return Err(DecodeError::OutOfRange("ancestry depth"));
     }
     (0..count)
-        .map(|_| Ok(Ancestor { layer: LayerId(r.u64("ancestor")?), seq: VolumeSeq(r.u64("ancestor seq")?) }))
+        .map(|_| {
+            Ok(Ancestor {
+                layer: LayerId(r.u64("ancestor")?),
+                seq: VolumeSeq(r.u64("ancestor seq")?),
+            })
+        })
         .collect()
 }
 
-/// Read a range. A write-attached client leaves `chain` empty: the copyset knows it from OpenLayer. A read-only one
-/// (epoch 0) sends it.
+/// Read a range. A write-attached client leaves `chain` empty: the copyset knows it from OpenLayer.
+/// A read-only one (epoch 0) sends it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadHead {
     /// Where and by what right.
     pub at: LayerHead,
-    /// Answer with a [`super::ThinReply`], which tells the pages that no version has from zeros (since [`super::PASTE_SINCE`]).
+    /// Answer with a [`super::ThinReply`], which tells the pages that no version has from zeros
+    /// (since [`super::PASTE_SINCE`]).
     pub tells_missing: bool,
     /// Parents to read through to, nearest first.
     pub chain: Vec<Ancestor>,
@@ -337,7 +353,8 @@ impl ReadHead {
     }
 }
 
-/// Raise the fence of a layer in a copyset to `epoch`, its minimum seq to `seq`, and teach it the ancestry.
+/// Raise the fence of a layer in a copyset to `epoch`, its minimum seq to `seq`, and teach it the
+/// ancestry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenLayerHead {
     /// The copyset.
@@ -424,7 +441,8 @@ impl StatusHead {
     }
 }
 
-/// The seq of a seal that ends a layer's time as head: every attach of it is fenced from then on. No write has it.
+/// The seq of a seal that ends a layer's time as head: every attach of it is fenced from then on.
+/// No write has it.
 pub const SEALED_FOR_GOOD: VolumeSeq = VolumeSeq(u64::MAX);
 
 /// The seq at which a client reads a live volume that others write: newer than every write. Half of
@@ -483,8 +501,8 @@ pub enum Command {
 }
 
 impl Command {
-    /// Encodes the command as it goes into the Raft log. A Write or Paste from a frame is not encoded again: the frame's body
-    /// is already this.
+    /// Encodes the command as it goes into the Raft log. A Write or Paste from a frame is not
+    /// encoded again: the frame's body is already this.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::new();
@@ -544,7 +562,10 @@ impl Command {
             Opcode::Reclaim => return Ok(Self::Reclaim(ReclaimHead::decode(bytes)?)),
             Opcode::Seal => {
                 r.u8("opcode")?;
-                Self::Seal(SealHead { layer: LayerId(r.u64("layer")?), seq: VolumeSeq(r.u64("seq")?) })
+                Self::Seal(SealHead {
+                    layer: LayerId(r.u64("layer")?),
+                    seq: VolumeSeq(r.u64("seq")?),
+                })
             }
             Opcode::DropLayer => {
                 r.u8("opcode")?;
@@ -571,7 +592,8 @@ fn put_u64s(b: &mut BytesMut, opcode: Opcode, fields: &[u64]) {
     fields.iter().for_each(|f| b.put_u64_le(*f));
 }
 
-/// Head of every Raft frame: which group and replica, then the message, whose form belongs to the Raft layer.
+/// Head of every Raft frame: which group and replica, then the message, whose form belongs to the
+/// Raft layer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftHead {
     /// The group: the copyset id, or 0 for the MDS.

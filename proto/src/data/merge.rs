@@ -1,5 +1,6 @@
-//! [`MergeHead`]: the log entry that merges versions of one chunk, a row at a time. So a merge that copies gigabytes holds up
-//! nobody's writes for longer than a row takes, which [`DropVersionHead`] alone does.
+//! [`MergeHead`]: the log entry that merges versions of one chunk, a row at a time. So a merge that
+//! copies gigabytes holds up nobody's writes for longer than a row takes, which [`DropVersionHead`]
+//! alone does.
 
 use super::codec::{DecodeError, Reader};
 use super::frame::Opcode;
@@ -15,7 +16,8 @@ pub struct MergeHead {
     pub order: DropVersionHead,
     /// The chunk.
     pub chunk: ChunkIndex,
-    /// The row of 256 pages that is copied; `None`: whatever is left of the chunk is, and the versions that are not needed go.
+    /// The row of 256 pages that is copied; `None`: whatever is left of the chunk is, and the
+    /// versions that are not needed go.
     pub row: Option<u8>,
 }
 

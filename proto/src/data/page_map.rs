@@ -1,7 +1,9 @@
-//! [`PageMapHead`] and [`PageMapReply`]: what a chunk holds, page by page, and what changed in it since an earlier moment.
+//! [`PageMapHead`] and [`PageMapReply`]: what a chunk holds, page by page, and what changed in it
+//! since an earlier moment.
 //!
-//! Part of version 2 of the protocol; who agreed on version 1 is not asked. Invariants: the answer is about the whole
-//! chunk and has one of two sizes, so it is bounded whatever the chunk holds; no page is both data and zero.
+//! Part of version 2 of the protocol; who agreed on version 1 is not asked. Invariants: the answer
+//! is about the whole chunk and has one of two sizes, so it is bounded whatever the chunk holds; no
+//! page is both data and zero.
 
 use super::codec::{DecodeError, Reader};
 use super::frame::Opcode;
@@ -72,12 +74,14 @@ impl ChunkPages {
     }
 }
 
-/// Ask what a chunk holds, as seen at a seq of a layer through its ancestors, and which of its pages may have changed.
+/// Ask what a chunk holds, as seen at a seq of a layer through its ancestors, and which of its
+/// pages may have changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageMapHead {
     /// Where and by what right, as in a Read; always a whole chunk.
     pub at: LayerHead,
-    /// The moment to compare with: a seq of the layer itself or of one of its ancestors. `None`: nothing is compared.
+    /// The moment to compare with: a seq of the layer itself or of one of its ancestors. `None`:
+    /// nothing is compared.
     pub since: Option<Ancestor>,
     /// Parents, as in a Read.
     pub chain: Vec<Ancestor>,
@@ -107,7 +111,10 @@ impl PageMapHead {
         }
         let since = match modifier {
             0 => None,
-            1 => Some(Ancestor { layer: LayerId(r.u64("since")?), seq: VolumeSeq(r.u64("since seq")?) }),
+            1 => Some(Ancestor {
+                layer: LayerId(r.u64("since")?),
+                seq: VolumeSeq(r.u64("since seq")?),
+            }),
             _ => return Err(DecodeError::OutOfRange("modifier")),
         };
         if since.is_some_and(|s| s.layer.0 == 0) {
@@ -119,15 +126,16 @@ impl PageMapHead {
     }
 }
 
-/// What a chunk holds. A page that is neither data nor zero was never written, also not in an ancestor.
+/// What a chunk holds. A page that is neither data nor zero was never written, also not in an
+/// ancestor.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageMapReply {
     /// Pages with data.
     pub data: ChunkPages,
     /// Pages that were made zeros and take no space.
     pub zero: ChunkPages,
-    /// Pages that may differ from the moment to compare with: all that do, and some that were written with what they
-    /// had. There if it was asked for.
+    /// Pages that may differ from the moment to compare with: all that do, and some that were
+    /// written with what they had. There if it was asked for.
     pub changed: Option<ChunkPages>,
 }
 
@@ -143,7 +151,10 @@ impl PageMapReply {
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(1 + 3 * ChunkPages::BYTES);
         b.put_u8(u8::from(self.changed.is_some()));
-        [Some(&self.data), Some(&self.zero), self.changed.as_ref()].into_iter().flatten().for_each(|p| b.put_slice(&p.0[..]));
+        [Some(&self.data), Some(&self.zero), self.changed.as_ref()]
+            .into_iter()
+            .flatten()
+            .for_each(|p| b.put_slice(&p.0[..]));
         b.freeze()
     }
 
@@ -157,8 +168,10 @@ impl PageMapReply {
         if flags > 1 {
             return Err(DecodeError::OutOfRange("flags"));
         }
-        let (data, zero) = (ChunkPages::take(&mut r, "data pages")?, ChunkPages::take(&mut r, "zero pages")?);
-        let changed = if flags == 1 { Some(ChunkPages::take(&mut r, "changed pages")?) } else { None };
+        let (data, zero) =
+            (ChunkPages::take(&mut r, "data pages")?, ChunkPages::take(&mut r, "zero pages")?);
+        let changed =
+            if flags == 1 { Some(ChunkPages::take(&mut r, "changed pages")?) } else { None };
         r.finish()?;
         if data.0.iter().zip(zero.0.iter()).any(|(d, z)| d & z != 0) {
             return Err(DecodeError::OutOfRange("pages"));

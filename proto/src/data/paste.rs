@@ -1,8 +1,9 @@
 //! [`PasteHead`]: pages of the backup that a layer stands on, for the layer's base version.
 //!
-//! Part of version 3 of the protocol. Invariants: the head tells its own length and that of the data behind it, so that
-//! `head ++ payload` is a self-describing [`super::Command`], as that of a Write; it names no seq, epoch or term, because its effect is
-//! the same whoever sends it and when (`ogee_chunkserver::store::paste`). A page is data or zeros, never both.
+//! Part of version 3 of the protocol. Invariants: the head tells its own length and that of the
+//! data behind it, so that `head ++ payload` is a self-describing [`super::Command`], as that of a
+//! Write; it names no seq, epoch or term, because its effect is the same whoever sends it and when
+//! (`ogee_chunkserver::store::paste`). A page is data or zeros, never both.
 
 use super::codec::{DecodeError, Reader, put_count};
 use super::frame::Opcode;
@@ -28,13 +29,22 @@ pub struct PastePages {
 }
 
 impl PastePages {
-    /// Content that starts at a page of a row and stays in it, as sets, and the data of those pages that are not zeros. `content` is whole
-    /// pages; `wanted` says which of them are meant.
+    /// Content that starts at a page of a row and stays in it, as sets, and the data of those pages
+    /// that are not zeros. `content` is whole pages; `wanted` says which of them are meant.
     #[must_use]
-    pub fn of(row: u8, first_page: u32, content: &[u8], wanted: impl Fn(u32) -> bool) -> (Self, Bytes) {
-        let mut pages = Self { row, data: [0; PAGE_SET_BYTES], zero: [0; PAGE_SET_BYTES], crcs: vec![] };
+    pub fn of(
+        row: u8,
+        first_page: u32,
+        content: &[u8],
+        wanted: impl Fn(u32) -> bool,
+    ) -> (Self, Bytes) {
+        let mut pages =
+            Self { row, data: [0; PAGE_SET_BYTES], zero: [0; PAGE_SET_BYTES], crcs: vec![] };
         let mut data = BytesMut::new();
-        for (page, bytes) in (first_page..PAGES_PER_ROW).zip(content.chunks_exact(PAGE)).filter(|(page, _)| wanted(*page)) {
+        for (page, bytes) in (first_page..PAGES_PER_ROW)
+            .zip(content.chunks_exact(PAGE))
+            .filter(|(page, _)| wanted(*page))
+        {
             let crc = crc32c(bytes);
             let is_zero = crc == ZERO_PAGE_CRC && bytes.iter().all(|b| *b == 0);
             let set = if is_zero { &mut pages.zero } else { &mut pages.data };
@@ -62,11 +72,13 @@ impl PastePages {
     /// Whether `data` has the checksums.
     #[must_use]
     pub fn matches(&self, data: &[u8]) -> bool {
-        data.len() == self.data_bytes() && data.chunks_exact(PAGE).zip(&self.crcs).all(|(page, crc)| crc32c(page) == *crc)
+        data.len() == self.data_bytes()
+            && data.chunks_exact(PAGE).zip(&self.crcs).all(|(page, crc)| crc32c(page) == *crc)
     }
 }
 
-/// Fill pages of a layer that its base version lacks. Carried by the client that read them from the backup, and in the Raft log.
+/// Fill pages of a layer that its base version lacks. Carried by the client that read them from the
+/// backup, and in the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PasteHead {
     /// The copyset the chunk lies in.
@@ -116,7 +128,8 @@ impl PasteHead {
         let count = usize::from(r.u16("count")?);
         let (copyset, chunk) = (CopysetId(r.u32("copyset")?), ChunkIndex(r.u32("chunk")?));
         let layer = LayerId(r.u64("layer")?);
-        let (data, zero): ([u8; PAGE_SET_BYTES], [u8; PAGE_SET_BYTES]) = (r.array("data")?, r.array("zero")?);
+        let (data, zero): ([u8; PAGE_SET_BYTES], [u8; PAGE_SET_BYTES]) =
+            (r.array("data")?, r.array("zero")?);
         if layer.0 == 0 || copyset.0 == 0 || u32::from(row) >= ROWS_PER_CHUNK {
             return Err(DecodeError::OutOfRange("paste"));
         }

@@ -1,9 +1,11 @@
 //! [`FrameReader`]: cuts a byte stream into frames.
 //!
-//! Many small frames come with one read and share its buffer. A large one is read into memory of its own, right where it stays:
-//! otherwise the part that came with the frame before it would have to be copied out of that one's buffer, half of it on average.
-//! So behind a large frame little is asked for, a header and what small frames may follow. Invariants: a header is believed, and its
-//! length allocated, only after its CRC; the head's CRC is checked before the frame is handed on; the payload is **not** checked here.
+//! Many small frames come with one read and share its buffer. A large one is read into memory of
+//! its own, right where it stays: otherwise the part that came with the frame before it would have
+//! to be copied out of that one's buffer, half of it on average. So behind a large frame little is
+//! asked for, a header and what small frames may follow. Invariants: a header is believed, and its
+//! length allocated, only after its CRC; the head's CRC is checked before the frame is handed on;
+//! the payload is **not** checked here.
 
 use super::buffers::Buffer;
 use super::codec::DecodeError;
@@ -58,11 +60,12 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Self { stream, buffer: BytesMut::new(), large: None, read_bytes: READ_BYTES }
     }
 
-    /// The next frame, or `None` when the peer closed between two frames. A call that is dropped loses nothing.
+    /// The next frame, or `None` when the peer closed between two frames. A call that is dropped
+    /// loses nothing.
     ///
     /// # Errors
-    /// Errors of the socket; `InvalidData` with a [`DecodeError`] inside for bytes that are no frame. The connection is
-    /// of no use afterwards.
+    /// Errors of the socket; `InvalidData` with a [`DecodeError`] inside for bytes that are no
+    /// frame. The connection is of no use afterwards.
     pub async fn next(&mut self) -> io::Result<Option<Frame>> {
         loop {
             if let Some(large) = &mut self.large {
@@ -75,7 +78,9 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             }
             if let Some(Large { header, body, .. }) = self.large.take() {
                 self.read_bytes = READ_BYTES_BEHIND_LARGE;
-                return checked(Frame { header, body: Bytes::from_owner(body) }).map(Some).map_err(invalid);
+                return checked(Frame { header, body: Bytes::from_owner(body) })
+                    .map(Some)
+                    .map_err(invalid);
             }
             match self.cut().map_err(invalid)? {
                 Next::Frame(frame) => {
@@ -85,10 +90,15 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 Next::Large(large) => self.large = Some(large),
                 Next::Missing(missing) => {
                     let wanted = self.read_bytes.max(missing);
-                    // A buffer that is nearly used up serves one more read; a new one costs a copy of what is left in it.
+                    // A buffer that is nearly used up serves one more read; a new one costs a copy
+                    // of what is left in it.
                     self.buffer.reserve(missing.max(wanted / 4));
                     if self.stream.read_buf(&mut (&mut self.buffer).limit(wanted)).await? == 0 {
-                        return if self.buffer.is_empty() { Ok(None) } else { Err(io::ErrorKind::UnexpectedEof.into()) };
+                        return if self.buffer.is_empty() {
+                            Ok(None)
+                        } else {
+                            Err(io::ErrorKind::UnexpectedEof.into())
+                        };
                     }
                 }
             }
@@ -118,5 +128,9 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 }
 
 fn checked(frame: Frame) -> Result<Frame, DecodeError> {
-    if crc32c(frame.head()) == frame.header.head_crc { Ok(frame) } else { Err(DecodeError::Checksum("head")) }
+    if crc32c(frame.head()) == frame.header.head_crc {
+        Ok(frame)
+    } else {
+        Err(DecodeError::Checksum("head"))
+    }
 }

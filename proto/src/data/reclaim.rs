@@ -30,8 +30,8 @@ pub struct ReclaimHead {
 pub enum ReclaimPages {
     /// All of it.
     Version,
-    /// Of some rows the data of these pages, which read as zeros from then on: bit 0 of the first byte
-    /// is the row's first page. At least one row.
+    /// Of some rows the data of these pages, which read as zeros from then on: bit 0 of the first
+    /// byte is the row's first page. At least one row.
     Rows(Vec<(u8, [u8; PAGE_SET_BYTES])>),
 }
 

@@ -38,8 +38,8 @@ statuses! {
     UnknownCopyset = 2,
     /// The attach epoch is lower than the fence. Final.
     Fenced = 3,
-    /// The seq is lower than the copyset's minimum: a snapshot was made. Refresh and send again. Head: 8 bytes, the
-    /// minimum seq.
+    /// The seq is lower than the copyset's minimum: a snapshot was made. Refresh and send again.
+    /// Head: 8 bytes, the minimum seq.
     StaleSeq = 4,
     /// The layer is not open here with this epoch; send OpenLayer first.
     LayerNotOpen = 5,
@@ -134,8 +134,8 @@ impl StatusReply {
     }
 }
 
-/// Head of a Read reply: one CRC32C per touched page, of the fragment in that page; none when all is zero, and then
-/// there is no payload either.
+/// Head of a Read reply: one CRC32C per touched page, of the fragment in that page; none when all
+/// is zero, and then there is no payload either.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadReply {
     /// Fragment checksums in page order; empty: everything reads as zero.

@@ -1,7 +1,7 @@
 //! [`ThinReply`]: the answer to a Read that asked which pages no version has.
 //!
-//! Part of version 3 of the protocol. Invariant: a missing page reads as zeros in the payload (or there is no payload), and only the asker
-//! knows what belongs there: what a backup has.
+//! Part of version 3 of the protocol. Invariant: a missing page reads as zeros in the payload (or
+//! there is no payload), and only the asker knows what belongs there: what a backup has.
 
 use super::codec::{DecodeError, Reader};
 use super::reply::ReadReply;
@@ -25,7 +25,12 @@ impl ThinReply {
         let mut b = BytesMut::with_capacity(read.len() + self.missing.len() / 8 + 3);
         b.put_u16_le(u16::try_from(self.missing.len()).expect("a request touches few pages"));
         for eight in self.missing.chunks(8) {
-            b.put_u8(eight.iter().enumerate().fold(0, |byte, (bit, is_missing)| byte | u8::from(*is_missing) << bit));
+            b.put_u8(
+                eight
+                    .iter()
+                    .enumerate()
+                    .fold(0, |byte, (bit, is_missing)| byte | u8::from(*is_missing) << bit),
+            );
         }
         b.put_slice(&read);
         b.freeze()
@@ -42,7 +47,8 @@ impl ThinReply {
             return Err(DecodeError::OutOfRange("pages"));
         }
         let bits = r.take(count.div_ceil(8), "missing pages")?;
-        let missing: Vec<bool> = (0..count).map(|page| bits[page / 8] >> (page % 8) & 1 == 1).collect();
+        let missing: Vec<bool> =
+            (0..count).map(|page| bits[page / 8] >> (page % 8) & 1 == 1).collect();
         if !count.is_multiple_of(8) && bits.last().is_some_and(|last| last >> (count % 8) != 0) {
             return Err(DecodeError::OutOfRange("missing pages"));
         }

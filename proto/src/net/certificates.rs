@@ -1,8 +1,9 @@
 //! The files of a process's certificates: read, checked, and read anew when they change.
 //!
-//! Used by `tls.rs` (connections of the cluster) and `serve.rs` (servers of other protocols). Invariants: what is in use
-//! was read whole and goes together; changed files are used for new connections within [`RELOAD_INTERVAL`], and files
-//! that went bad leave the old ones in use, with a warning. Absent: who is let in.
+//! Used by `tls.rs` (connections of the cluster) and `serve.rs` (servers of other protocols).
+//! Invariants: what is in use was read whole and goes together; changed files are used for new
+//! connections within [`RELOAD_INTERVAL`], and files that went bad leave the old ones in use, with
+//! a warning. Absent: who is let in.
 
 use ogee_common::clock::{self, Instant};
 use rustls::RootCertStore;
@@ -54,7 +55,10 @@ pub enum TlsError {
 }
 
 impl TlsError {
-    pub(super) fn unusable(dir: &Path, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
+    pub(super) fn unusable(
+        dir: &Path,
+        source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
+    ) -> Self {
         Self::Unusable { dir: dir.to_owned(), source: source.into() }
     }
 }
@@ -78,15 +82,21 @@ impl Identity {
         let chain = certificates(dir, CERTIFICATE_FILE, "the certificate")?;
         let path = dir.join(KEY_FILE);
         let key = PrivateKeyDer::from_pem_file(&path);
-        let key = key.map_err(|e| TlsError::File { what: "the private key", path, why: e.to_string() })?;
+        let key =
+            key.map_err(|e| TlsError::File { what: "the private key", path, why: e.to_string() })?;
         Ok(Self { roots: Arc::new(roots), chain, key })
     }
 }
 
-fn certificates(dir: &Path, file: &str, what: &'static str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+fn certificates(
+    dir: &Path,
+    file: &str,
+    what: &'static str,
+) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let path = dir.join(file);
     let fail = |why: String| TlsError::File { what, path: path.clone(), why };
-    let list = CertificateDer::pem_file_iter(&path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let list =
+        CertificateDer::pem_file_iter(&path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let list = list.map_err(|e| fail(e.to_string()))?;
     if list.is_empty() { Err(fail("it holds no certificate in PEM".to_owned())) } else { Ok(list) }
 }
@@ -95,7 +105,8 @@ fn certificates(dir: &Path, file: &str, what: &'static str) -> Result<Vec<Certif
 type Stamps = [Option<SystemTime>; 3];
 
 fn stamps(dir: &Path) -> Stamps {
-    [CA_FILE, CERTIFICATE_FILE, KEY_FILE].map(|file| std::fs::metadata(dir.join(file)).and_then(|m| m.modified()).ok())
+    [CA_FILE, CERTIFICATE_FILE, KEY_FILE]
+        .map(|file| std::fs::metadata(dir.join(file)).and_then(|m| m.modified()).ok())
 }
 
 #[derive(Debug)]
@@ -119,7 +130,10 @@ impl<T> fmt::Debug for Watched<T> {
 }
 
 impl<T> Watched<T> {
-    pub(super) fn load(dir: &Path, read: fn(&Path) -> Result<T, TlsError>) -> Result<Self, TlsError> {
+    pub(super) fn load(
+        dir: &Path,
+        read: fn(&Path) -> Result<T, TlsError>,
+    ) -> Result<Self, TlsError> {
         // Looked at first: files that change while they are read are read once more.
         let stamps = stamps(dir);
         let state = State { loaded: Arc::new(read(dir)?), stamps, looked: clock::now() };
@@ -148,7 +162,10 @@ impl<T> Watched<T> {
             }
             Err(error) => {
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(error, "changed certificates are of no use; the old ones stay in use");
+                tracing::warn!(
+                    error,
+                    "changed certificates are of no use; the old ones stay in use"
+                );
             }
         }
     }

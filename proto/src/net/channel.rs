@@ -9,8 +9,8 @@ use tonic::transport::{Channel, Endpoint, Uri};
 /// Pings of an idle connection: a dead host is noticed within two of them.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
-/// A channel to `host:port` that connects when it is first used, within `connect_timeout`, and again after a loss.
-/// `None` if the address makes no URI.
+/// A channel to `host:port` that connects when it is first used, within `connect_timeout`, and
+/// again after a loss. `None` if the address makes no URI.
 #[must_use]
 pub fn channel(network: &Network, host: &str, connect_timeout: Duration) -> Option<Channel> {
     // The scheme is a formality: the connector decides about TLS.
@@ -18,7 +18,9 @@ pub fn channel(network: &Network, host: &str, connect_timeout: Duration) -> Opti
     let (network, host) = (network.clone(), host.to_owned());
     let connector = tower::service_fn(move |_: Uri| {
         let (network, host) = (network.clone(), host.clone());
-        async move { Ok::<_, io::Error>(TokioIo::new(network.connect_host(&host, Plane::Control).await?)) }
+        async move {
+            Ok::<_, io::Error>(TokioIo::new(network.connect_host(&host, Plane::Control).await?))
+        }
     });
     let endpoint = endpoint
         .connect_timeout(connect_timeout)

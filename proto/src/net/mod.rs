@@ -1,9 +1,11 @@
-//! The network seam: nothing outside this module names `tokio::net`. A simulation swaps these types for its own.
+//! The network seam: nothing outside this module names `tokio::net`. A simulation swaps these types
+//! for its own.
 //!
-//! [`Network`] says how this process reaches others and who may reach it: plainly, or by TLS 1.3 with a certificate on
-//! both sides ([`tls`]). Invariants: once a certificate is configured, no byte of a plain connection from or to another
-//! host is given to anybody; loopback is plain unless asked for otherwise; both ends come to the same decision, because
-//! both look at the address of their peer alone. Absent: routing, retries, what is said on a connection.
+//! [`Network`] says how this process reaches others and who may reach it: plainly, or by TLS 1.3
+//! with a certificate on both sides ([`tls`]). Invariants: once a certificate is configured, no
+//! byte of a plain connection from or to another host is given to anybody; loopback is plain unless
+//! asked for otherwise; both ends come to the same decision, because both look at the address of
+//! their peer alone. Absent: routing, retries, what is said on a connection.
 
 mod certificates;
 mod channel;
@@ -16,8 +18,8 @@ pub use certificates::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, TlsError};
 pub use channel::channel;
 pub use serve::{ClientProof, ServerTls, ServerTlsStream, TlsRefused};
 pub use stream::{Peer, ReadHalf, Stream, WriteHalf};
-pub use wire::{Connecting, Pipe, Port, Wire, use_wire};
 pub use tls::TlsConfig;
+pub use wire::{Connecting, Pipe, Port, Wire, use_wire};
 
 use std::io;
 use std::net::SocketAddr;
@@ -73,7 +75,8 @@ pub struct Network {
 }
 
 impl Network {
-    /// With TLS if there is a configuration; its files are read and checked now, and again when they change.
+    /// With TLS if there is a configuration; its files are read and checked now, and again when
+    /// they change.
     ///
     /// # Errors
     /// [`TlsError`] names the file that is of no use.
@@ -84,18 +87,23 @@ impl Network {
 
     /// The TLS to use with a peer; `None`: plain.
     fn tls_with(&self, peer: SocketAddr) -> Option<&Tls> {
-        self.tls.as_deref().filter(|tls| tls.covers_loopback() || !peer.ip().to_canonical().is_loopback())
+        self.tls
+            .as_deref()
+            .filter(|tls| tls.covers_loopback() || !peer.ip().to_canonical().is_loopback())
     }
 
-    /// Connects to an address, with TCP_NODELAY. Under TLS the peer's certificate must name the address.
+    /// Connects to an address, with TCP_NODELAY. Under TLS the peer's certificate must name the
+    /// address.
     ///
     /// # Errors
-    /// The error of the socket call; `InvalidData` when the peer's certificate is refused or it speaks no TLS.
+    /// The error of the socket call; `InvalidData` when the peer's certificate is refused or it
+    /// speaks no TLS.
     pub async fn connect(&self, addr: SocketAddr, plane: Plane) -> io::Result<Stream> {
         self.connect_as(addr, Server::Address(addr.ip()), plane).await
     }
 
-    /// Connects to `host:port`. A certificate must name the host as it is written here, a name or an address.
+    /// Connects to `host:port`. A certificate must name the host as it is written here, a name or
+    /// an address.
     ///
     /// # Errors
     /// As [`Network::connect`]; also when the name is unknown.
@@ -112,7 +120,12 @@ impl Network {
         Err(last)
     }
 
-    async fn connect_as(&self, addr: SocketAddr, server: Server, plane: Plane) -> io::Result<Stream> {
+    async fn connect_as(
+        &self,
+        addr: SocketAddr,
+        server: Server,
+        plane: Plane,
+    ) -> io::Result<Stream> {
         if let Some(wire) = wire::current() {
             return Ok(Stream::wire(wire.connect(addr).await?));
         }
@@ -124,11 +137,13 @@ impl Network {
         }
     }
 
-    /// Makes an accepted connection usable: under TLS the client shows its certificate first. Run it on the connection's
-    /// own task, because the client decides how long it takes (at most five seconds).
+    /// Makes an accepted connection usable: under TLS the client shows its certificate first. Run
+    /// it on the connection's own task, because the client decides how long it takes (at most five
+    /// seconds).
     ///
     /// # Errors
-    /// The connection is of no use: a client of another host without TLS, or without a certificate of our authority.
+    /// The connection is of no use: a client of another host without TLS, or without a certificate
+    /// of our authority.
     pub async fn admit(&self, accepted: Accepted) -> io::Result<Stream> {
         let stream = match accepted.stream {
             Incoming::Socket(stream) => stream,

@@ -1,9 +1,10 @@
 //! TLS 1.3 for a server of another protocol than the cluster's own: NBD.
 //!
-//! The same files as in `tls.rs`, a certificate of a daemon, and no ALPN, which such clients do not know. Invariants: a
-//! stream comes about only after the handshake, and with [`ClientProof::Certificate`] only for clients with a certificate
-//! of an authority in `ca.pem`; nothing is remembered for a resumption, so that every connection shows its certificate.
-//! Absent: what is said before and after.
+//! The same files as in `tls.rs`, a certificate of a daemon, and no ALPN, which such clients do not
+//! know. Invariants: a stream comes about only after the handshake, and with
+//! [`ClientProof::Certificate`] only for clients with a certificate of an authority in `ca.pem`;
+//! nothing is remembered for a resumption, so that every connection shows its certificate. Absent:
+//! what is said before and after.
 
 use super::certificates::{Identity, TlsError, Watched};
 use super::tls::explain;
@@ -58,7 +59,8 @@ impl ServerTls {
     /// Shakes hands with a client. It decides how long that takes.
     ///
     /// # Errors
-    /// [`TlsRefused`]: the client speaks no TLS 1.3, shows no certificate that is believed, or does not believe ours.
+    /// [`TlsRefused`]: the client speaks no TLS 1.3, shows no certificate that is believed, or does
+    /// not believe ours.
     pub async fn accept<IO>(&self, io: IO) -> Result<ServerTlsStream<IO>, TlsRefused<IO>>
     where
         IO: AsyncRead + AsyncWrite + Unpin,
@@ -75,7 +77,8 @@ fn server(dir: &Path, proof: ClientProof) -> Result<Arc<ServerConfig>, TlsError>
         return Err(TlsError::ForClients { dir: dir.to_owned() });
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = ServerConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[&version::TLS13]);
+    let builder = ServerConfig::builder_with_provider(provider.clone())
+        .with_protocol_versions(&[&version::TLS13]);
     let builder = builder.map_err(|e| TlsError::unusable(dir, e))?;
     let builder = match proof {
         ClientProof::Certificate => {
@@ -84,21 +87,32 @@ fn server(dir: &Path, proof: ClientProof) -> Result<Arc<ServerConfig>, TlsError>
         }
         ClientProof::Nothing => builder.with_no_client_auth(),
     };
-    let mut config = builder.with_single_cert(own.chain, own.key).map_err(|e| TlsError::unusable(dir, e))?;
+    let mut config =
+        builder.with_single_cert(own.chain, own.key).map_err(|e| TlsError::unusable(dir, e))?;
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     Ok(Arc::new(config))
 }
 
-/// Whether the certificate's usages leave out servers, as far as its authority is one of ours and tells.
+/// Whether the certificate's usages leave out servers, as far as its authority is one of ours and
+/// tells.
 fn is_for_clients_alone(own: &Identity) -> bool {
     let Some((first, between)) = own.chain.split_first() else { return false };
     let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
     let verified = ParsedCertificate::try_from(first).and_then(|first| {
-        verify_server_cert_signed_by_trust_anchor(&first, &own.roots, between, UnixTime::now(), algorithms)
+        verify_server_cert_signed_by_trust_anchor(
+            &first,
+            &own.roots,
+            between,
+            UnixTime::now(),
+            algorithms,
+        )
     });
     let purpose = |e: &CertificateError| {
-        matches!(e, CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. })
+        matches!(
+            e,
+            CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. }
+        )
     };
     matches!(verified, Err(Error::InvalidCertificate(e)) if purpose(&e))
 }

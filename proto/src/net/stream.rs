@@ -53,8 +53,8 @@ impl Stream {
         self.peer
     }
 
-    /// What the peer is going to speak: it waits for its first byte, which stays unread, unless TLS has told already.
-    /// `None` when it said nothing and closed.
+    /// What the peer is going to speak: it waits for its first byte, which stays unread, unless TLS
+    /// has told already. `None` when it said nothing and closed.
     ///
     /// # Errors
     /// Errors of the socket.
@@ -129,14 +129,22 @@ macro_rules! inside {
 }
 
 impl AsyncRead for ReadHalf {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         inside!(self.get_mut(), Self::Plain(s) => s, Self::Tls(s) => s, Self::Wire(s) => s,
             AsyncRead::poll_read(cx, buf))
     }
 }
 
 impl AsyncRead for Stream {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         inside!(&mut self.get_mut().kind, Kind::Plain(s) => s, Kind::Tls { stream: s, .. } => s,
             Kind::Wire(s) => s, AsyncRead::poll_read(cx, buf))
     }

@@ -1,9 +1,10 @@
 //! TLS 1.3 with certificates on both sides.
 //!
-//! One directory holds what a process needs: its certificate chain, its key, and the authorities it believes. Who has a
-//! certificate of the authority is in; one whose extended key usage leaves out server authentication is a client and may
-//! not speak as a daemon ([`Peer`]). Invariants: a connection comes about only when both certificates were verified, the
-//! server's for the very address or name that was connected to. Files: `certificates.rs`. Absent: revocation (replace the
+//! One directory holds what a process needs: its certificate chain, its key, and the authorities it
+//! believes. Who has a certificate of the authority is in; one whose extended key usage leaves out
+//! server authentication is a client and may not speak as a daemon ([`Peer`]). Invariants: a
+//! connection comes about only when both certificates were verified, the server's for the very
+//! address or name that was connected to. Files: `certificates.rs`. Absent: revocation (replace the
 //! authority).
 
 use super::certificates::{Identity, TlsError, Watched};
@@ -68,7 +69,12 @@ impl Tls {
         self.loopback
     }
 
-    pub(super) async fn connect(&self, stream: TcpStream, server: Server, plane: Plane) -> io::Result<Stream> {
+    pub(super) async fn connect(
+        &self,
+        stream: TcpStream,
+        server: Server,
+        plane: Plane,
+    ) -> io::Result<Stream> {
         let loaded = self.files.current();
         let config = match plane {
             Plane::Data => &loaded.data,
@@ -78,19 +84,26 @@ impl Tls {
             Server::Address(ip) => ServerName::IpAddress(ip.to_canonical().into()),
             Server::Name(name) => ServerName::try_from(name).map_err(io::Error::other)?,
         };
-        let stream = TlsConnector::from(config.clone()).connect(name, stream).await.map_err(explain)?;
+        let stream =
+            TlsConnector::from(config.clone()).connect(name, stream).await.map_err(explain)?;
         // Only servers have got this far, and a server's certificate was verified as such.
         Ok(Stream::tls(TlsStream::Client(stream), plane, Peer::Daemon))
     }
 
     pub(super) async fn accept(&self, stream: TcpStream) -> io::Result<Stream> {
         let loaded = self.files.current();
-        let stream = TlsAcceptor::from(loaded.server.clone()).accept(stream).await.map_err(explain)?;
+        let stream =
+            TlsAcceptor::from(loaded.server.clone()).accept(stream).await.map_err(explain)?;
         let (_, session) = stream.get_ref();
         let plane = match session.alpn_protocol() {
             Some(ALPN_DATA) => Plane::Data,
             Some(ALPN_CONTROL) => Plane::Control,
-            _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "the client names no protocol (ALPN)")),
+            _ => {
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "the client names no protocol (ALPN)",
+                ));
+            }
         };
         let peer = loaded.peer(session.peer_certificates().unwrap_or_default());
         Ok(Stream::tls(TlsStream::Server(stream), plane, peer))
@@ -99,13 +112,17 @@ impl Tls {
 
 /// The commonest mistakes by their names.
 pub(super) fn explain(error: io::Error) -> io::Error {
-    let Some(inner) = error.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>()) else { return error };
+    let Some(inner) = error.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>()) else {
+        return error;
+    };
     let text = match inner {
-        rustls::Error::InvalidMessage(_) => "the peer does not speak TLS; configure it there as well".to_owned(),
-        rustls::Error::NoCertificatesPresented => "TLS: the peer shows no certificate".to_owned(),
-        rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
-            "TLS: the peer's certificate is not of an authority in ca.pem".to_owned()
+        rustls::Error::InvalidMessage(_) => {
+            "the peer does not speak TLS; configure it there as well".to_owned()
         }
+        rustls::Error::NoCertificatesPresented => "TLS: the peer shows no certificate".to_owned(),
+        rustls::Error::InvalidCertificate(
+            CertificateError::UnknownIssuer | CertificateError::BadSignature,
+        ) => "TLS: the peer's certificate is not of an authority in ca.pem".to_owned(),
         rustls::Error::AlertReceived(alert) => format!("TLS: the peer refuses: {alert:?}"),
         other => format!("TLS: {other}"),
     };
@@ -116,16 +133,22 @@ impl Loaded {
     fn read(dir: &Path) -> Result<Self, TlsError> {
         let Identity { roots, chain, key } = Identity::read(dir)?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
         let verifier = verifier.map_err(|e| TlsError::unusable(dir, e))?;
         let server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&version::TLS13])
-            .and_then(|b| b.with_client_cert_verifier(verifier).with_single_cert(chain.clone(), key.clone_key()));
+            .and_then(|b| {
+                b.with_client_cert_verifier(verifier)
+                    .with_single_cert(chain.clone(), key.clone_key())
+            });
         let mut server = server.map_err(|e| TlsError::unusable(dir, e))?;
         server.alpn_protocols = vec![ALPN_DATA.to_vec(), ALPN_CONTROL.to_vec()];
         let client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&version::TLS13])
-            .and_then(|b| b.with_root_certificates(roots.clone()).with_client_auth_cert(chain, key));
+            .and_then(|b| {
+                b.with_root_certificates(roots.clone()).with_client_auth_cert(chain, key)
+            });
         let client = client.map_err(|e| TlsError::unusable(dir, e))?;
         let speaking = |alpn: &[u8]| {
             let mut client = client.clone();
@@ -141,7 +164,13 @@ impl Loaded {
         let Some((own, between)) = chain.split_first() else { return Peer::Client };
         let algorithms = self.server.crypto_provider().signature_verification_algorithms.all;
         let verified = ParsedCertificate::try_from(own).and_then(|own| {
-            verify_server_cert_signed_by_trust_anchor(&own, &self.roots, between, UnixTime::now(), algorithms)
+            verify_server_cert_signed_by_trust_anchor(
+                &own,
+                &self.roots,
+                between,
+                UnixTime::now(),
+                algorithms,
+            )
         });
         if verified.is_ok() { Peer::Daemon } else { Peer::Client }
     }

@@ -1,7 +1,8 @@
 //! The other kind of wire: connections that somebody else makes, for a simulation.
 //!
-//! A simulation names the wire of this thread's current process before it lets that process run ([`use_wire`]); from then on
-//! connections and listeners are made by it. Invariant: a thread that was never told uses sockets. Absent: any such wire.
+//! A simulation names the wire of this thread's current process before it lets that process run
+//! ([`use_wire`]); from then on connections and listeners are made by it. Invariant: a thread that
+//! was never told uses sockets. Absent: any such wire.
 
 use std::cell::RefCell;
 use std::fmt::Debug;

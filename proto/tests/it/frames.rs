@@ -1,16 +1,19 @@
 //! Golden bytes of every frame, round trips, and hostile bytes.
 //!
-//! A golden file is the whole frame as it goes over the wire, in hex. `OGEE_BLESS=1` writes them anew: a change of one
-//! is a change of the protocol and needs a new version.
+//! A golden file is the whole frame as it goes over the wire, in hex. `OGEE_BLESS=1` writes them
+//! anew: a change of one is a change of the protocol and needs a new version.
 
 use bytes::Bytes;
 use ogee_common::checksum::fragment_crcs;
-use ogee_common::id::{AttachEpoch, ChunkIndex, ConnectionGeneration, CopysetId, LayerId, SessionId, Term, VolumeSeq};
+use ogee_common::id::{
+    AttachEpoch, ChunkIndex, ConnectionGeneration, CopysetId, LayerId, SessionId, Term, VolumeSeq,
+};
 use ogee_proto::data::{
-    Ancestor, ChunkPages, Command, DropVersionHead, FlattenHead, Frame, FrameReader, HEADER_BYTES, Header, HelloHead, HelloReply, LayerHead,
-    Opcode, MergeHead, OpenLayerHead, OutFrame, PageMapHead, PageMapReply, PasteHead, PastePages, RaftHead, ReadHead, ReadReply, ReclaimHead, ReclaimPages, Redirect, Role,
-    SealHead,
-    Status, StatusHead, StatusReply, ThinReply, WriteHead, ZeroHead,
+    Ancestor, ChunkPages, Command, DropVersionHead, FlattenHead, Frame, FrameReader, HEADER_BYTES,
+    Header, HelloHead, HelloReply, LayerHead, MergeHead, Opcode, OpenLayerHead, OutFrame,
+    PageMapHead, PageMapReply, PasteHead, PastePages, RaftHead, ReadHead, ReadReply, ReclaimHead,
+    ReclaimPages, Redirect, Role, SealHead, Status, StatusHead, StatusReply, ThinReply, WriteHead,
+    ZeroHead,
 };
 use proptest::prelude::*;
 use std::path::PathBuf;
@@ -30,7 +33,10 @@ fn at(offset: u32, len: u32) -> LayerHead {
 }
 
 fn chain() -> Vec<Ancestor> {
-    vec![Ancestor { layer: LayerId(3), seq: VolumeSeq(2) }, Ancestor { layer: LayerId(1), seq: VolumeSeq(8) }]
+    vec![
+        Ancestor { layer: LayerId(3), seq: VolumeSeq(2) },
+        Ancestor { layer: LayerId(1), seq: VolumeSeq(8) },
+    ]
 }
 
 fn hello() -> HelloHead {
@@ -57,7 +63,10 @@ fn page_map(since: Option<Ancestor>) -> PageMapHead {
 fn page_map_reply() -> PageMapReply {
     let set = |row, byte: u8| {
         let mut pages = ChunkPages::none();
-        pages.set_row(row, &std::array::from_fn(|i| byte.wrapping_mul(u8::try_from(i).expect("32 bytes"))));
+        pages.set_row(
+            row,
+            &std::array::from_fn(|i| byte.wrapping_mul(u8::try_from(i).expect("32 bytes"))),
+        );
         pages
     };
     PageMapReply { data: set(0, 5), zero: set(15, 3), changed: None }
@@ -77,6 +86,7 @@ fn wire(frame: &OutFrame) -> Vec<u8> {
 }
 
 /// Every frame of the protocol by name.
+#[allow(clippy::too_many_lines, reason = "a table")]
 fn all_frames() -> Vec<(&'static str, OutFrame)> {
     let data = Bytes::from_static(&[0x5A; 1024]);
     let write = WriteHead { at: at(3584, 1024), crcs: fragment_crcs(3584, &data).collect() };
@@ -91,14 +101,65 @@ fn all_frames() -> Vec<(&'static str, OutFrame)> {
     let none = Bytes::new;
     let mut frames = vec![
         ("hello", OutFrame::request(Opcode::Hello, 1, &hello().encode(), none())),
-        ("hello_reply", OutFrame::reply(Opcode::Hello, Status::Ok, 1, &HelloReply { version: 1, process: 3 }.encode(), none())),
+        (
+            "hello_reply",
+            OutFrame::reply(
+                Opcode::Hello,
+                Status::Ok,
+                1,
+                &HelloReply { version: 1, process: 3 }.encode(),
+                none(),
+            ),
+        ),
         ("write", OutFrame::request(Opcode::Write, 2, &write.encode(), data.clone())),
-        ("zero", OutFrame::request(Opcode::Zero, 3, &ZeroHead { at: at(0, 16 << 20), masks: false }.encode(), none())),
-        ("read", OutFrame::request(Opcode::Read, 4, &ReadHead { at: at(512, 4096), tells_missing: false, chain: chain() }.encode(), none())),
-        ("read_reply", OutFrame::reply(Opcode::Read, Status::Ok, 4, &ReadReply { crcs: vec![1, 2] }.encode(), data)),
-        ("read_reply_zero", OutFrame::reply(Opcode::Read, Status::Ok, 4, &ReadReply { crcs: vec![] }.encode(), none())),
+        (
+            "zero",
+            OutFrame::request(
+                Opcode::Zero,
+                3,
+                &ZeroHead { at: at(0, 16 << 20), masks: false }.encode(),
+                none(),
+            ),
+        ),
+        (
+            "read",
+            OutFrame::request(
+                Opcode::Read,
+                4,
+                &ReadHead { at: at(512, 4096), tells_missing: false, chain: chain() }.encode(),
+                none(),
+            ),
+        ),
+        (
+            "read_reply",
+            OutFrame::reply(
+                Opcode::Read,
+                Status::Ok,
+                4,
+                &ReadReply { crcs: vec![1, 2] }.encode(),
+                data,
+            ),
+        ),
+        (
+            "read_reply_zero",
+            OutFrame::reply(
+                Opcode::Read,
+                Status::Ok,
+                4,
+                &ReadReply { crcs: vec![] }.encode(),
+                none(),
+            ),
+        ),
         ("open_layer", OutFrame::request(Opcode::OpenLayer, 5, &open.encode(), none())),
-        ("status", OutFrame::request(Opcode::Status, 6, &StatusHead { copyset: CopysetId(6) }.encode(), none())),
+        (
+            "status",
+            OutFrame::request(
+                Opcode::Status,
+                6,
+                &StatusHead { copyset: CopysetId(6) }.encode(),
+                none(),
+            ),
+        ),
         (
             "status_reply",
             OutFrame::reply(
@@ -111,7 +172,13 @@ fn all_frames() -> Vec<(&'static str, OutFrame)> {
         ),
         (
             "not_leader",
-            OutFrame::reply(Opcode::Write, Status::NotLeader, 7, &Redirect { leader: 2, term: Term(9) }.encode(), none()),
+            OutFrame::reply(
+                Opcode::Write,
+                Status::NotLeader,
+                7,
+                &Redirect { leader: 2, term: Term(9) }.encode(),
+                none(),
+            ),
         ),
     ];
     for (name, opcode) in [
@@ -122,26 +189,44 @@ fn all_frames() -> Vec<(&'static str, OutFrame)> {
         ("raft_transfer", Opcode::RaftTransfer),
         ("fetch_pages", Opcode::FetchPages),
     ] {
-        frames.push((name, OutFrame::request(opcode, 8, &raft().encode(), Bytes::from_static(b"payload"))));
+        frames.push((
+            name,
+            OutFrame::request(opcode, 8, &raft().encode(), Bytes::from_static(b"payload")),
+        ));
     }
     let since = Some(Ancestor { layer: LayerId(3), seq: VolumeSeq(1) });
     let changed = PageMapReply { changed: Some(ChunkPages::all()), ..page_map_reply() };
     for (name, frame) in [
         ("page_map", OutFrame::request(Opcode::PageMap, 10, &page_map(None).encode(), none())),
-        ("page_map_since", OutFrame::request(Opcode::PageMap, 10, &page_map(since).encode(), none())),
-        ("page_map_reply", OutFrame::reply(Opcode::PageMap, Status::Ok, 10, &page_map_reply().encode(), none())),
-        ("page_map_reply_changed", OutFrame::reply(Opcode::PageMap, Status::Ok, 10, &changed.encode(), none())),
+        (
+            "page_map_since",
+            OutFrame::request(Opcode::PageMap, 10, &page_map(since).encode(), none()),
+        ),
+        (
+            "page_map_reply",
+            OutFrame::reply(Opcode::PageMap, Status::Ok, 10, &page_map_reply().encode(), none()),
+        ),
+        (
+            "page_map_reply_changed",
+            OutFrame::reply(Opcode::PageMap, Status::Ok, 10, &changed.encode(), none()),
+        ),
     ] {
         frames.push((name, frame));
     }
     let (pasted, pages) = paste();
     let head = PasteHead { copyset: CopysetId(6), layer: LayerId(12), chunk: ChunkIndex(7), pages };
     let thin = ThinReply { read: ReadReply { crcs: vec![1, 2] }, missing: vec![false, true] };
-    let (missing, masks) = (ReadHead { at: at(512, 4096), tells_missing: true, chain: vec![] }, ZeroHead { at: at(0, 4096), masks: true });
+    let (missing, masks) = (
+        ReadHead { at: at(512, 4096), tells_missing: true, chain: vec![] },
+        ZeroHead { at: at(0, 4096), masks: true },
+    );
     for (name, frame) in [
         ("paste", OutFrame::request(Opcode::Paste, 11, &head.encode(), pasted)),
         ("read_missing", OutFrame::request(Opcode::Read, 12, &missing.encode(), none())),
-        ("read_missing_reply", OutFrame::reply(Opcode::Read, Status::Ok, 12, &thin.encode(), none())),
+        (
+            "read_missing_reply",
+            OutFrame::reply(Opcode::Read, Status::Ok, 12, &thin.encode(), none()),
+        ),
         ("zero_masks", OutFrame::request(Opcode::Zero, 13, &masks.encode(), none())),
     ] {
         frames.push((name, frame));
@@ -157,13 +242,24 @@ fn all_commands() -> Vec<(&'static str, Command)> {
     let layer = LayerId(12);
     let (pasted, pages) = paste();
     vec![
-        ("command_paste", Command::Paste(PasteHead { copyset: CopysetId(6), layer, chunk: ChunkIndex(7), pages }, pasted)),
+        (
+            "command_paste",
+            Command::Paste(
+                PasteHead { copyset: CopysetId(6), layer, chunk: ChunkIndex(7), pages },
+                pasted,
+            ),
+        ),
         ("command_write", Command::Write(write, data)),
         ("command_seal", Command::Seal(SealHead { layer, seq: VolumeSeq(5) })),
         ("command_drop_layer", Command::DropLayer(layer)),
         (
             "command_drop_version",
-            Command::DropVersion(DropVersionHead { layer, after: VolumeSeq(1), seq: VolumeSeq(2), next: VolumeSeq(3) }),
+            Command::DropVersion(DropVersionHead {
+                layer,
+                after: VolumeSeq(1),
+                seq: VolumeSeq(2),
+                next: VolumeSeq(3),
+            }),
         ),
         (
             "command_flatten",
@@ -172,19 +268,30 @@ fn all_commands() -> Vec<(&'static str, Command)> {
                 chunk: ChunkIndex(7),
                 row: 15,
                 pages: std::array::from_fn(|i| u8::try_from(i).expect("32 bytes") * 3),
-                chain: vec![Ancestor { layer: LayerId(11), seq: VolumeSeq(4) }, Ancestor { layer: LayerId(10), seq: VolumeSeq(9) }],
+                chain: vec![
+                    Ancestor { layer: LayerId(11), seq: VolumeSeq(4) },
+                    Ancestor { layer: LayerId(10), seq: VolumeSeq(9) },
+                ],
             }),
         ),
         (
             "command_merge",
             Command::Merge(MergeHead {
-                order: DropVersionHead { layer, after: VolumeSeq(1), seq: VolumeSeq(2), next: VolumeSeq(3) },
+                order: DropVersionHead {
+                    layer,
+                    after: VolumeSeq(1),
+                    seq: VolumeSeq(2),
+                    next: VolumeSeq(3),
+                },
                 chunk: ChunkIndex(7),
                 row: Some(15),
             }),
         ),
         ("command_reclaim_version", reclaim(layer, ReclaimPages::Version)),
-        ("command_reclaim_rows", reclaim(layer, ReclaimPages::Rows(vec![(0, [0x0F; 32]), (15, [0xF0; 32])]))),
+        (
+            "command_reclaim_rows",
+            reclaim(layer, ReclaimPages::Rows(vec![(0, [0x0F; 32]), (15, [0xF0; 32])])),
+        ),
     ]
 }
 
@@ -194,7 +301,8 @@ fn reclaim(layer: LayerId, pages: ReclaimPages) -> Command {
 
 fn check_golden(name: &str, bytes: &[u8]) {
     use std::fmt::Write as _;
-    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(format!("{name}.hex"));
+    let path =
+        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(format!("{name}.hex"));
     let mut text = String::new();
     for line in bytes.chunks(32) {
         line.iter().for_each(|b| write!(text, "{b:02x}").expect("a string takes everything"));
@@ -203,7 +311,8 @@ fn check_golden(name: &str, bytes: &[u8]) {
     if std::env::var_os("OGEE_BLESS").is_some() {
         std::fs::write(&path, &text).expect("write the golden file");
     }
-    let golden = std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
+    let golden =
+        std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     assert_eq!(text, golden, "{name} changed on the wire");
 }
 
@@ -240,7 +349,10 @@ fn page_maps_round_trip_and_nonsense_is_refused() {
         assert_eq!(PageMapHead::decode(&head.encode()), Ok(head));
     }
     for part in [at(0, 4096), at(4096, (16 << 20) - 4096)] {
-        assert!(PageMapHead::decode(&PageMapHead { at: part, ..page_map(None) }.encode()).is_err(), "always a whole chunk");
+        assert!(
+            PageMapHead::decode(&PageMapHead { at: part, ..page_map(None) }.encode()).is_err(),
+            "always a whole chunk"
+        );
     }
     for changed in [None, Some(ChunkPages::all())] {
         let reply = PageMapReply { changed, ..page_map_reply() };
@@ -274,8 +386,14 @@ fn pastes_round_trip_and_nonsense_is_refused() {
     }
     let short = Command::Paste(head.clone(), data.slice(..4095)).encode();
     assert!(Command::decode(&short).is_err(), "as many pages as it says");
-    let body = Bytes::from(wire(&OutFrame::request(Opcode::Paste, 1, &head.encode(), data.clone()))).slice(HEADER_BYTES..);
-    assert_eq!(Command::decode(&body), Ok(Command::Paste(head, data)), "the frame's body is the command");
+    let body =
+        Bytes::from(wire(&OutFrame::request(Opcode::Paste, 1, &head.encode(), data.clone())))
+            .slice(HEADER_BYTES..);
+    assert_eq!(
+        Command::decode(&body),
+        Ok(Command::Paste(head, data)),
+        "the frame's body is the command"
+    );
 }
 
 #[test]
@@ -331,10 +449,25 @@ async fn a_stream_of_frames_is_cut_where_it_was_joined() {
 /// Small and large frames in any mixture, received in pieces of any size.
 #[tokio::test]
 async fn frames_are_the_same_however_their_bytes_arrive() {
-    let lens = [0, 4096, 130_000, 7, (1 << 20) + 1, 32 << 10, (32 << 10) - 1, 70_000, 70_001, 512, 200_000, 0];
+    let lens = [
+        0,
+        4096,
+        130_000,
+        7,
+        (1 << 20) + 1,
+        32 << 10,
+        (32 << 10) - 1,
+        70_000,
+        70_001,
+        512,
+        200_000,
+        0,
+    ];
     let payload = |(i, len)| (0..=250).cycle().map(|b: u8| b ^ i).take(len).collect::<Vec<u8>>();
     let sent: Vec<Vec<u8>> = (0..).zip(lens).map(payload).collect();
-    let frame = |(i, data): (u8, &Vec<u8>)| OutFrame::request(Opcode::Write, i.into(), &[i; 9], Bytes::from(data.clone()));
+    let frame = |(i, data): (u8, &Vec<u8>)| {
+        OutFrame::request(Opcode::Write, i.into(), &[i; 9], Bytes::from(data.clone()))
+    };
     let stream: Vec<u8> = (0..).zip(&sent).flat_map(|sent| wire(&frame(sent))).collect();
     for piece in [5000, 64 << 10, 100_003, 4 << 20] {
         let (mut near, far) = tokio::io::duplex(piece);
@@ -359,7 +492,10 @@ async fn frames_are_the_same_however_their_bytes_arrive() {
 async fn a_large_frame_that_ends_early_is_an_error() {
     let whole = wire(&OutFrame::request(Opcode::Write, 1, &[1; 9], Bytes::from(vec![3; 100_000])));
     let mut reader = FrameReader::new(&whole[..whole.len() - 1]);
-    assert_eq!(reader.next().await.expect_err("a byte is missing").kind(), std::io::ErrorKind::UnexpectedEof);
+    assert_eq!(
+        reader.next().await.expect_err("a byte is missing").kind(),
+        std::io::ErrorKind::UnexpectedEof
+    );
 }
 
 #[tokio::test]

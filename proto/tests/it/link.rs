@@ -40,7 +40,9 @@ impl Handler for Echo {
     }
 }
 
-async fn start(refuse: Option<Status>) -> (SocketAddr, Arc<Mutex<Vec<Bytes>>>, tokio::task::JoinHandle<()>) {
+async fn start(
+    refuse: Option<Status>,
+) -> (SocketAddr, Arc<Mutex<Vec<Bytes>>>, tokio::task::JoinHandle<()>) {
     let listener = net::listen("127.0.0.1:0".parse().expect("an address")).await.expect("listen");
     let addr = listener.local_addr().expect("bound");
     let seen = Arc::new(Mutex::new(vec![]));
@@ -63,7 +65,8 @@ async fn calls_arrive_in_order_and_replies_find_their_caller() {
     let (addr, seen, _task) = start(None).await;
     let link = Link::connect(&Network::default(), addr, &hello(1)).await.expect("connect");
     assert_eq!(link.process(), 9);
-    let calls: Vec<_> = (0..2000u32).map(|i| link.call(Opcode::Status, &i.to_le_bytes(), payload(i))).collect();
+    let calls: Vec<_> =
+        (0..2000u32).map(|i| link.call(Opcode::Status, &i.to_le_bytes(), payload(i))).collect();
     for (i, call) in (0u32..).zip(calls) {
         let reply = call.await.expect("a reply");
         assert_eq!(reply.head(), i.to_le_bytes());
@@ -83,7 +86,8 @@ async fn big_payloads_pass_whole() {
     let (addr, _, _task) = start(None).await;
     let link = Link::connect(&Network::default(), addr, &hello(1)).await.expect("connect");
     let big = Bytes::from((0..4 << 20).map(|i: u32| (i % 253) as u8).collect::<Vec<u8>>());
-    let reply = link.call(Opcode::Write, b"h", smallvec::smallvec![big.clone()]).await.expect("a reply");
+    let reply =
+        link.call(Opcode::Write, b"h", smallvec::smallvec![big.clone()]).await.expect("a reply");
     assert_eq!(reply.payload(), big);
 }
 
@@ -118,16 +122,24 @@ async fn a_dropped_connection_ends_its_calls() {
 #[tokio::test]
 async fn refusals_and_foreign_versions_are_told() {
     let (addr, _, _t) = start(Some(Status::WrongTarget)).await;
-    let refused = Link::connect(&Network::default(), addr, &hello(1)).await.expect_err("must be refused");
+    let refused =
+        Link::connect(&Network::default(), addr, &hello(1)).await.expect_err("must be refused");
     assert!(matches!(refused, LinkError::Refused { status: Status::WrongTarget, .. }), "{refused}");
     let (addr, _, _t) = start(None).await;
-    let refused = Link::connect(&Network::default(), addr, &hello(PROTOCOL_MAX + 1)).await.expect_err("must be refused");
+    let refused = Link::connect(&Network::default(), addr, &hello(PROTOCOL_MAX + 1))
+        .await
+        .expect_err("must be refused");
     assert!(matches!(refused, LinkError::Refused { status: Status::Version, .. }), "{refused}");
 }
 
 #[tokio::test]
 async fn the_highest_common_version_is_chosen() {
-    for (min, max, chosen) in [(1, 1, 1), (1, PROTOCOL_MAX, PROTOCOL_MAX), (1, PROTOCOL_MAX + 7, PROTOCOL_MAX), (PROTOCOL_MAX, u16::MAX, PROTOCOL_MAX)] {
+    for (min, max, chosen) in [
+        (1, 1, 1),
+        (1, PROTOCOL_MAX, PROTOCOL_MAX),
+        (1, PROTOCOL_MAX + 7, PROTOCOL_MAX),
+        (PROTOCOL_MAX, u16::MAX, PROTOCOL_MAX),
+    ] {
         let (addr, _, _t) = start(None).await;
         let hello = HelloHead { version_min: min, version_max: max, ..hello(1) };
         let link = Link::connect(&Network::default(), addr, &hello).await.expect("connect");
@@ -140,6 +152,7 @@ async fn nobody_listening_is_a_connect_error() {
     let listener = net::listen("127.0.0.1:0".parse().expect("an address")).await.expect("listen");
     let addr = listener.local_addr().expect("bound");
     drop(listener);
-    let error = Link::connect(&Network::default(), addr, &hello(1)).await.expect_err("nobody is there");
+    let error =
+        Link::connect(&Network::default(), addr, &hello(1)).await.expect_err("nobody is there");
     assert!(matches!(error, LinkError::Connect { .. }), "{error}");
 }

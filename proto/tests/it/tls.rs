@@ -1,11 +1,14 @@
-//! TLS on real sockets: what goes through, who is refused, and that nothing readable passes the wire.
+//! TLS on real sockets: what goes through, who is refused, and that nothing readable passes the
+//! wire.
 
 use bytes::Bytes;
 use ogee_common::id::{ConnectionGeneration, SessionId};
 use ogee_proto::data::{Frame, HelloHead, Opcode, Role, Status};
 use ogee_proto::link::{Handler, Link, LinkError, Responder, serve};
 use ogee_proto::net::{self, CA_FILE, CERTIFICATE_FILE, KEY_FILE, Network, Peer, Plane, TlsConfig};
-use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose as Usage, IsCa, Issuer, KeyPair};
+use rcgen::{
+    BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose as Usage, IsCa, Issuer, KeyPair,
+};
 use smallvec::smallvec;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -36,7 +39,11 @@ impl Authority {
         params.extended_key_usages = usages.to_vec();
         let key = KeyPair::generate().expect("a key");
         let certificate = params.signed_by(&key, &self.issuer).expect("a certificate");
-        for (file, text) in [(CA_FILE, &self.pem), (CERTIFICATE_FILE, &certificate.pem()), (KEY_FILE, &key.serialize_pem())] {
+        for (file, text) in [
+            (CA_FILE, &self.pem),
+            (CERTIFICATE_FILE, &certificate.pem()),
+            (KEY_FILE, &key.serialize_pem()),
+        ] {
             std::fs::write(dir.join(file), text).expect("written");
         }
     }
@@ -106,10 +113,17 @@ async fn many_and_large_frames_pass_both_ways() {
     let addr = start(authority.network(&["127.0.0.1"], &DAEMON)).await;
     let link = connect(&authority.network(&[], &CLIENT), addr).await.expect("connect");
     let big = Bytes::from((0..1u32 << 20).map(|i| (i % 251).to_le_bytes()[0]).collect::<Vec<_>>());
-    let payload = |i: u32| if i.is_multiple_of(50) { big.clone() } else { Bytes::copy_from_slice(&i.to_le_bytes()) };
-    let calls: Vec<_> = (0..500u32).map(|i| link.call(Opcode::Status, &i.to_le_bytes(), smallvec![payload(i)])).collect();
+    let payload = |i: u32| {
+        if i.is_multiple_of(50) { big.clone() } else { Bytes::copy_from_slice(&i.to_le_bytes()) }
+    };
+    let calls: Vec<_> = (0..500u32)
+        .map(|i| link.call(Opcode::Status, &i.to_le_bytes(), smallvec![payload(i)]))
+        .collect();
     for (i, call) in (0..500u32).zip(calls) {
-        let reply = tokio::time::timeout(Duration::from_secs(30), call).await.expect("in time").expect("a reply");
+        let reply = tokio::time::timeout(Duration::from_secs(30), call)
+            .await
+            .expect("in time")
+            .expect("a reply");
         assert_eq!(reply.head(), i.to_le_bytes());
         assert!(reply.payload() == payload(i), "frame {i}");
     }
@@ -120,8 +134,12 @@ async fn who_has_no_certificate_of_the_authority_is_refused() {
     let (authority, other) = (Authority::new(), Authority::new());
     let addr = start(authority.network(&["127.0.0.1"], &DAEMON)).await;
     let plain = connect(&Network::default(), addr).await.expect_err("plain");
-    assert!(!matches!(plain, LinkError::Refused { .. }), "the server understood a plain frame: {plain}");
-    let stranger = connect(&other.network(&[], &CLIENT), addr).await.expect_err("another authority");
+    assert!(
+        !matches!(plain, LinkError::Refused { .. }),
+        "the server understood a plain frame: {plain}"
+    );
+    let stranger =
+        connect(&other.network(&[], &CLIENT), addr).await.expect_err("another authority");
     assert!(text(&stranger).contains("is not of an authority"), "{}", text(&stranger));
     let friend = authority.network(&[], &CLIENT);
     let elsewhere = start(authority.network(&["10.1.2.3"], &DAEMON)).await;
@@ -153,8 +171,12 @@ async fn a_clients_certificate_is_not_good_for_a_daemon() {
     let addr = start(authority.network(&["127.0.0.1"], &DAEMON)).await;
     let client = authority.network(&[], &CLIENT);
     for role in [Role::Chunkserver, Role::Mds] {
-        let refused = Link::connect(&client, addr, &hello(role)).await.expect_err("a client as a daemon");
-        assert!(matches!(refused, LinkError::Refused { status: Status::Forbidden, .. }), "{refused}");
+        let refused =
+            Link::connect(&client, addr, &hello(role)).await.expect_err("a client as a daemon");
+        assert!(
+            matches!(refused, LinkError::Refused { status: Status::Forbidden, .. }),
+            "{refused}"
+        );
         let daemon = authority.network(&["10.0.0.1"], &DAEMON);
         Link::connect(&daemon, addr, &hello(role)).await.expect("a daemon as a daemon");
     }
@@ -171,7 +193,10 @@ async fn the_plane_and_the_peer_are_known_before_a_byte_is_said() {
         let admitted = async { server.admit(net::accept(&listener).await.expect("accept")).await };
         let (stream, other) = tokio::join!(admitted, client.connect(addr, plane));
         let (mut stream, other) = (stream.expect("admitted"), other.expect("connected"));
-        assert_eq!((stream.plane().await.expect("known"), stream.peer()), (Some(plane), Peer::Client));
+        assert_eq!(
+            (stream.plane().await.expect("known"), stream.peer()),
+            (Some(plane), Peer::Client)
+        );
         assert_eq!(other.peer(), Peer::Daemon);
     }
     let name = format!("localhost:{}", addr.port());
@@ -211,7 +236,9 @@ async fn nothing_readable_passes_the_wire() {
     ] {
         let (addr, seen) = tap(start(server).await).await;
         let link = connect(&client, addr).await.expect("connect");
-        link.call(Opcode::Status, b"head", smallvec![Bytes::from_static(SECRET)]).await.expect("a reply");
+        link.call(Opcode::Status, b"head", smallvec![Bytes::from_static(SECRET)])
+            .await
+            .expect("a reply");
         let found = seen.lock().expect("no panics").windows(SECRET.len()).any(|w| w == SECRET);
         assert_eq!(found, readable);
     }
@@ -239,7 +266,8 @@ async fn changed_certificates_are_used_and_bad_ones_are_not() {
 async fn an_authority_is_replaced_without_a_pause_by_believing_both_for_a_while() {
     // Both have the same name, as those that `ogee tls` makes.
     let (old, new) = (Authority::new(), Authority::new());
-    let (server, client) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
+    let (server, client) =
+        (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
     let both = format!("{}{}", old.pem, new.pem);
     for (issuer, of_client) in [(&old, &new), (&new, &old)] {
         issuer.write(server.path(), &["127.0.0.1"], &DAEMON);
@@ -248,7 +276,9 @@ async fn an_authority_is_replaced_without_a_pause_by_believing_both_for_a_while(
             std::fs::write(dir.path().join(CA_FILE), &both).expect("written");
         }
         let addr = start(load(server.path())).await;
-        connect(&load(client.path()), addr).await.expect("each has a certificate of one of the two");
+        connect(&load(client.path()), addr)
+            .await
+            .expect("each has a certificate of one of the two");
     }
 }
 
@@ -281,7 +311,12 @@ fn files_of_no_use_are_named() {
     assert!(why().contains(CA_FILE), "{}", why());
     authority.write(dir.path(), &["127.0.0.1"], &DAEMON);
     let other = KeyPair::generate().expect("a key").serialize_pem();
-    for (file, text) in [(CERTIFICATE_FILE, ""), (CERTIFICATE_FILE, "-----BEGIN"), (KEY_FILE, ""), (KEY_FILE, &other)] {
+    for (file, text) in [
+        (CERTIFICATE_FILE, ""),
+        (CERTIFICATE_FILE, "-----BEGIN"),
+        (KEY_FILE, ""),
+        (KEY_FILE, &other),
+    ] {
         authority.write(dir.path(), &["127.0.0.1"], &DAEMON);
         std::fs::write(dir.path().join(file), text).expect("written");
         let named = if text == other { dir.path().display().to_string() } else { file.to_owned() };

@@ -1,7 +1,10 @@
-//! Decoders of this crate over hostile bytes, for the fuzz targets of `vm-tests` (`vm-tests/src/fuzz`). Each function panics when a
-//! promise of a decoder is broken. Not an interface.
+//! Decoders of this crate over hostile bytes, for the fuzz targets of `vm-tests`
+//! (`vm-tests/src/fuzz`). Each function panics when a promise of a decoder is broken. Not an
+//! interface.
 
-use crate::copyset::fetch::{FetchRequest, ListAnswer, RowsAnswer, decode_manifest, encode_manifest};
+use crate::copyset::fetch::{
+    FetchRequest, ListAnswer, RowsAnswer, decode_manifest, encode_manifest,
+};
 use crate::daemon::superblock_fuzz;
 use crate::store::record::{Recovery, VersionRecord, decode_applied, encode_applied, seal};
 use crate::store::row::Row;
@@ -42,13 +45,22 @@ pub fn checkpoint_rows(data: &[u8]) {
 pub fn manifests(data: &[u8]) {
     for message in [data.to_vec(), seal(&[], data.to_vec())] {
         if let Ok(layers) = decode_manifest(&message) {
-            assert_eq!(decode_manifest(&encode_manifest(&layers)).ok().map(|l| encode_manifest(&l)), Some(encode_manifest(&layers)));
+            assert_eq!(
+                decode_manifest(&encode_manifest(&layers)).ok().map(|l| encode_manifest(&l)),
+                Some(encode_manifest(&layers))
+            );
         }
         if let Ok(request) = FetchRequest::decode(&message) {
-            assert_eq!(FetchRequest::decode(&request.encode()).ok().map(|r| r.encode()), Some(request.encode()));
+            assert_eq!(
+                FetchRequest::decode(&request.encode()).ok().map(|r| r.encode()),
+                Some(request.encode())
+            );
         }
         if let Ok(answer) = ListAnswer::decode(&message) {
-            assert_eq!(ListAnswer::decode(&answer.encode()).ok().map(|a| a.encode()), Some(answer.encode()));
+            assert_eq!(
+                ListAnswer::decode(&answer.encode()).ok().map(|a| a.encode()),
+                Some(answer.encode())
+            );
         }
         let _ = RowsAnswer::decode(&Bytes::from(message));
     }

@@ -1,7 +1,8 @@
 //! The chunkserver: chunk store and copyset replicas.
 //!
-//! [`store`] keeps chunk versions in sparse files with checksums and checkpoints; [`copyset`] is the Raft state machine
-//! over it, with reads and Raft snapshots. Invariants are stated in those modules.
+//! [`store`] keeps chunk versions in sparse files with checksums and checkpoints; [`copyset`] is
+//! the Raft state machine over it, with reads and Raft snapshots. Invariants are stated in those
+//! modules.
 
 pub mod copyset;
 pub mod daemon;

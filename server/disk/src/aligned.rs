@@ -1,11 +1,13 @@
 //! [`AlignedBuf`]: memory that a direct write may use. Used by the log writer and by log reads.
 //!
-//! Its start lies on a page bound and its capacity is whole pages; it never moves and never grows, so that the kernel
-//! may read from it while a write is in flight. Built from a `Vec` with one page of slack, so it needs no unsafe code.
+//! Its start lies on a page bound and its capacity is whole pages; it never moves and never grows,
+//! so that the kernel may read from it while a write is in flight. Built from a `Vec` with one page
+//! of slack, so it needs no unsafe code.
 
 use std::ops::{Deref, DerefMut};
 
-/// Alignment and granularity of direct IO, bytes. A page: devices with 512-byte and with 4 KiB sectors accept it.
+/// Alignment and granularity of direct IO, bytes. A page: devices with 512-byte and with 4 KiB
+/// sectors accept it.
 pub const ALIGN: usize = 4096;
 
 /// A fixed-capacity byte buffer on page bounds. Dereferences to its filled part.

@@ -1,9 +1,12 @@
-//! [`ColdReads`]: reads of data files that the page cache does not hold, without waking a thread for each.
+//! [`ColdReads`]: reads of data files that the page cache does not hold, without waking a thread
+//! for each.
 //!
-//! Short reads go through one io_uring on the caller's tokio loop; the kernel copies a page there when the device has answered. Long ones, whose
-//! copy would hold up the loop, go to the blocking pool, and so does everything where there is no io_uring, in a simulation, and on a disk with
-//! planned faults. Invariant: buffer and files belong to the ring from the submission until the kernel has answered for every part, whoever gives
-//! up waiting. What the ring does not read in full is read again on the pool, which then says why.
+//! Short reads go through one io_uring on the caller's tokio loop; the kernel copies a page there
+//! when the device has answered. Long ones, whose copy would hold up the loop, go to the blocking
+//! pool, and so does everything where there is no io_uring, in a simulation, and on a disk with
+//! planned faults. Invariant: buffer and files belong to the ring from the submission until the
+//! kernel has answered for every part, whoever gives up waiting. What the ring does not read in
+//! full is read again on the pool, which then says why.
 #![allow(unsafe_code)]
 
 use crate::data_file::DataFile;
@@ -55,14 +58,26 @@ pub struct ColdReads {
 }
 
 impl ColdReads {
-    /// Fills the parts of `buf`, which do not overlap. Gives the buffer back, and the parts that could not be read, with the reason.
+    /// Fills the parts of `buf`, which do not overlap. Gives the buffer back, and the parts that
+    /// could not be read, with the reason.
     ///
     /// # Errors
     /// [`Ended`].
-    pub async fn read(&self, buf: BytesMut, parts: Vec<Part>) -> Result<(BytesMut, Vec<(Range<usize>, DiskError)>), Ended> {
+    pub async fn read(
+        &self,
+        buf: BytesMut,
+        parts: Vec<Part>,
+    ) -> Result<(BytesMut, Vec<(Range<usize>, DiskError)>), Ended> {
         let bytes: usize = parts.iter().map(|part| part.range.len()).sum();
-        let short = !parts.is_empty() && bytes <= READ_BYTES_MAX && parts.len() <= READ_PARTS_MAX && !sim::running();
-        let ring = if short && !parts.iter().any(|part| part.file.has_faults()) { self.ring() } else { None };
+        let short = !parts.is_empty()
+            && bytes <= READ_BYTES_MAX
+            && parts.len() <= READ_PARTS_MAX
+            && !sim::running();
+        let ring = if short && !parts.iter().any(|part| part.file.has_faults()) {
+            self.ring()
+        } else {
+            None
+        };
         let (mut buf, parts) = match ring {
             None => (buf, parts),
             Some(ring) => match ring.submit(buf, parts) {
@@ -74,7 +89,12 @@ impl ColdReads {
             return Ok((buf, vec![]));
         }
         let rest = sim::spawn_blocking(move || {
-            let read = |part: Part| Some((part.range.clone(), part.file.read_at(&mut buf[part.range], part.offset).err()?));
+            let read = |part: Part| {
+                Some((
+                    part.range.clone(),
+                    part.file.read_at(&mut buf[part.range], part.offset).err()?,
+                ))
+            };
             let failed = parts.into_iter().filter_map(read).collect();
             (buf, failed)
         });
@@ -138,28 +158,45 @@ fn lock(core: &Mutex<Core>) -> MutexGuard<'_, Core> {
 impl Ring {
     fn new() -> io::Result<Self> {
         let (uring, event) = watched_uring(RING_ENTRIES)?;
-        let core = Arc::new(Mutex::new(Core { uring, reads: HashMap::new(), next: 0, open: 0, ended: false }));
+        let core = Arc::new(Mutex::new(Core {
+            uring,
+            reads: HashMap::new(),
+            next: 0,
+            open: 0,
+            ended: false,
+        }));
         let watcher = tokio::spawn(watch(Watched(Arc::clone(&core)), event)).abort_handle();
         Ok(Self { core, watcher })
     }
 
     /// Gives a read to the kernel; what comes out of the channel is not read yet. `Err`: all of it.
-    fn submit(&self, mut buf: BytesMut, parts: Vec<Part>) -> Result<oneshot::Receiver<Undone>, Undone> {
+    fn submit(
+        &self,
+        mut buf: BytesMut,
+        parts: Vec<Part>,
+    ) -> Result<oneshot::Receiver<Undone>, Undone> {
         let mut core = lock(&self.core);
-        if core.ended || core.open + parts.len() > PARTS_MAX || parts.iter().any(|part| part.range.end > buf.len()) {
+        if core.ended
+            || core.open + parts.len() > PARTS_MAX
+            || parts.iter().any(|part| part.range.end > buf.len())
+        {
             return Err((buf, parts));
         }
         let (done, answer) = oneshot::channel();
         let id = core.next;
         core.next += 1;
-        let entries: Vec<_> = (0..).zip(&parts).map(|(number, part)| entry(&mut buf, part, id << 8 | number)).collect();
+        let entries: Vec<_> = (0..)
+            .zip(&parts)
+            .map(|(number, part)| entry(&mut buf, part, id << 8 | number))
+            .collect();
         let open = parts.len();
         core.open += open;
         core.reads.insert(id, Read { buf, parts, missing: vec![], open, done: Some(done) });
         for entry in &entries {
             loop {
-                // SAFETY: the entry points into the heap memory of a buffer that `reads` now owns and that is neither moved nor freed before all
-                // its parts were answered for, and names a file that `reads` keeps open as long.
+                // SAFETY: the entry points into the heap memory of a buffer that `reads` now owns
+                // and that is neither moved nor freed before all its parts were answered for, and
+                // names a file that `reads` keeps open as long.
                 if unsafe { core.uring.submission().push(entry) }.is_ok() {
                     break;
                 }
@@ -177,7 +214,10 @@ impl Ring {
 fn entry(buf: &mut BytesMut, part: &Part, user_data: u64) -> io_uring::squeue::Entry {
     let into = &mut buf[part.range.clone()];
     let len = u32::try_from(into.len()).expect("short reads only");
-    opcode::Read::new(types::Fd(part.file.raw_fd()), into.as_mut_ptr(), len).offset(part.offset).build().user_data(user_data)
+    opcode::Read::new(types::Fd(part.file.raw_fd()), into.as_mut_ptr(), len)
+        .offset(part.offset)
+        .build()
+        .user_data(user_data)
 }
 
 impl Core {
@@ -187,7 +227,8 @@ impl Core {
             if let Err(error) = self.uring.submit()
                 && error.kind() != io::ErrorKind::Interrupted
             {
-                // It has no memory now, or wants its answers taken first. The orders stay in the queue.
+                // It has no memory now, or wants its answers taken first. The orders stay in the
+                // queue.
                 tracing::warn!(target: "datapath", %error, "io_uring takes no reads now");
                 self.reap();
                 std::thread::sleep(SUBMIT_PAUSE);
@@ -209,7 +250,8 @@ impl Core {
             if read.open == 0
                 && let Some(read) = self.reads.remove(&id)
             {
-                let missing = read.missing.iter().map(|number| read.parts[*number].clone()).collect();
+                let missing =
+                    read.missing.iter().map(|number| read.parts[*number].clone()).collect();
                 // Whoever waited for it may have gone.
                 let _ = read.done.map(|done| done.send((read.buf, missing)));
             }
@@ -223,7 +265,8 @@ impl Drop for Core {
             if let Err(error) = self.uring.submit_and_wait(1)
                 && error.kind() != io::ErrorKind::Interrupted
             {
-                // The kernel may still write to the memory and cannot be asked: it is leaked rather than freed.
+                // The kernel may still write to the memory and cannot be asked: it is leaked rather
+                // than freed.
                 return std::mem::forget(std::mem::take(&mut self.reads));
             }
             self.reap();
@@ -244,7 +287,8 @@ impl Drop for Watched {
     fn drop(&mut self) {
         let mut core = lock(&self.0);
         core.ended = true;
-        // The buffers stay until the kernel has let go of them; who waits hears that no answer comes.
+        // The buffers stay until the kernel has let go of them; who waits hears that no answer
+        // comes.
         core.reads.values_mut().for_each(|read| read.done = None);
     }
 }
@@ -270,7 +314,8 @@ mod tests {
     fn cold(dir: &DataDir, name: &str, pages: u32) -> Arc<DataFile> {
         let file = dir.create_data(name).expect("create");
         for page in 0..pages {
-            file.write_at(&page.to_le_bytes().repeat(PAGE / 4), u64::from(page) * PAGE as u64).expect("write");
+            file.write_at(&page.to_le_bytes().repeat(PAGE / 4), u64::from(page) * PAGE as u64)
+                .expect("write");
         }
         file.sync_data().expect("flush");
         evict(&file);
@@ -279,11 +324,16 @@ mod tests {
 
     fn evict(file: &DataFile) {
         // SAFETY: posix_fadvise takes no pointers.
-        assert_eq!(unsafe { libc::posix_fadvise(file.raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) }, 0);
+        let code = unsafe { libc::posix_fadvise(file.raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
+        assert_eq!(code, 0);
     }
 
     fn part(file: &Arc<DataFile>, page: u32, at: usize) -> Part {
-        Part { file: Arc::clone(file), offset: u64::from(page) * PAGE as u64, range: at * PAGE..(at + 1) * PAGE }
+        Part {
+            file: Arc::clone(file),
+            offset: u64::from(page) * PAGE as u64,
+            range: at * PAGE..(at + 1) * PAGE,
+        }
     }
 
     fn holds(buf: &[u8], at: usize, page: u32) -> bool {
@@ -298,10 +348,18 @@ mod tests {
         let reads = Arc::new(ColdReads::default());
         let tasks: Vec<_> = (0..256u32)
             .map(|i| {
-                let (reads, parts) = (Arc::clone(&reads), vec![part(&a, i * 2, 2), part(&b, 511 - i, 0)]);
+                let (reads, parts) =
+                    (Arc::clone(&reads), vec![part(&a, i * 2, 2), part(&b, 511 - i, 0)]);
                 tokio::spawn(async move {
-                    let (buf, failed) = reads.read(BytesMut::zeroed(3 * PAGE), parts).await.expect("read");
-                    assert!(failed.is_empty() && holds(&buf, 2, i * 2) && holds(&buf, 0, 511 - i) && holds(&buf, 1, 0), "{i}");
+                    let (buf, failed) =
+                        reads.read(BytesMut::zeroed(3 * PAGE), parts).await.expect("read");
+                    assert!(
+                        failed.is_empty()
+                            && holds(&buf, 2, i * 2)
+                            && holds(&buf, 0, 511 - i)
+                            && holds(&buf, 1, 0),
+                        "{i}"
+                    );
                 })
             })
             .collect();
@@ -319,11 +377,17 @@ mod tests {
         let temp = tempfile::tempdir().expect("temp dir");
         let dir = DataDir::open(temp.path()).expect("open");
         let file = cold(&dir, "a", 4);
-        let (buf, failed) =
-            ColdReads::default().read(BytesMut::zeroed(2 * PAGE), vec![part(&file, 3, 0), part(&file, 4, 1)]).await.expect("read");
+        let (buf, failed) = ColdReads::default()
+            .read(BytesMut::zeroed(2 * PAGE), vec![part(&file, 3, 0), part(&file, 4, 1)])
+            .await
+            .expect("read");
         assert!(holds(&buf, 0, 3));
         let [(range, error)] = &failed[..] else { panic!("{failed:?}") };
-        assert_eq!((range, error.kind()), (&(PAGE..2 * PAGE), crate::DiskErrorKind::Corrupt), "beyond the end of the file");
+        assert_eq!(
+            (range, error.kind()),
+            (&(PAGE..2 * PAGE), crate::DiskErrorKind::Corrupt),
+            "beyond the end of the file"
+        );
     }
 
     #[tokio::test]
@@ -334,7 +398,8 @@ mod tests {
         let reads = ColdReads::default();
         for round in 0..50 {
             evict(&file);
-            let mut read = Box::pin(reads.read(BytesMut::zeroed(PAGE), vec![part(&file, round * 5, 0)]));
+            let mut read =
+                Box::pin(reads.read(BytesMut::zeroed(PAGE), vec![part(&file, round * 5, 0)]));
             // One poll submits; then the future is dropped.
             std::future::poll_fn(|cx| {
                 let _ = read.as_mut().poll(cx);
@@ -343,8 +408,11 @@ mod tests {
             .await;
         }
         let all = Part { file: Arc::clone(&file), offset: 0, range: 0..256 * PAGE };
-        let (buf, failed) = reads.read(BytesMut::zeroed(256 * PAGE), vec![all]).await.expect("read");
-        assert!(failed.is_empty() && (0..256).all(|i| holds(&buf, i, u32::try_from(i).expect("small"))));
+        let (buf, failed) =
+            reads.read(BytesMut::zeroed(256 * PAGE), vec![all]).await.expect("read");
+        assert!(
+            failed.is_empty() && (0..256).all(|i| holds(&buf, i, u32::try_from(i).expect("small")))
+        );
     }
 
     #[test]
@@ -354,7 +422,10 @@ mod tests {
         let file = cold(&dir, "a", 4);
         let reads = ColdReads::default();
         for page in 0..3 {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .expect("runtime");
             let read = reads.read(BytesMut::zeroed(PAGE), vec![part(&file, page, 0)]);
             let (buf, failed) = runtime.block_on(read).expect("read");
             assert!(failed.is_empty() && holds(&buf, 0, page));

@@ -1,8 +1,10 @@
-//! [`DataDir`]: a directory with one owner. Used by the chunkserver and the MDS for everything they keep.
+//! [`DataDir`]: a directory with one owner. Used by the chunkserver and the MDS for everything they
+//! keep.
 //!
-//! Invariants: at most one live `DataDir` per directory in the machine (a lock on the file `LOCK`); a small file is
-//! either its old or its new content, whole, whatever happens ([`DataDir::write_small`]); every name that was created,
-//! renamed or removed is durable when the function returns. Deliberately absent: what the files mean.
+//! Invariants: at most one live `DataDir` per directory in the machine (a lock on the file `LOCK`);
+//! a small file is either its old or its new content, whole, whatever happens
+//! ([`DataDir::write_small`]); every name that was created, renamed or removed is durable when the
+//! function returns. Deliberately absent: what the files mean.
 
 use crate::data_file::{DataCounters, DataFile};
 use crate::error::{DiskError, DiskErrorKind};
@@ -25,9 +27,16 @@ const LOCK_LIMIT: Duration = Duration::from_secs(3);
 ///
 /// # Errors
 /// `Locked` when another owner lives, `Io`.
-pub(crate) fn take(lock: &File, limit: Duration, op: &'static str, path: &Path) -> Result<(), DiskError> {
+pub(crate) fn take(
+    lock: &File,
+    limit: Duration,
+    op: &'static str,
+    path: &Path,
+) -> Result<(), DiskError> {
     file_lock::take(lock, limit).map_err(|e| match e {
-        TryLockError::WouldBlock => DiskError::with_kind(DiskErrorKind::Locked, op, path, io::ErrorKind::WouldBlock.into()),
+        TryLockError::WouldBlock => {
+            DiskError::with_kind(DiskErrorKind::Locked, op, path, io::ErrorKind::WouldBlock.into())
+        }
         TryLockError::Error(e) => DiskError::new(op, path, e),
     })
 }
@@ -64,8 +73,9 @@ impl DataDir {
         Self::open_with_faults(root, crate::simulated::faults())
     }
 
-    /// Whether there is nothing at `root` that an owner has left: no folder, or an empty one. Changes
-    /// nothing, so that a folder on which a disk should be mounted can be left as it was found.
+    /// Whether there is nothing at `root` that an owner has left: no folder, or an empty one.
+    /// Changes nothing, so that a folder on which a disk should be mounted can be left as it was
+    /// found.
     #[must_use]
     pub fn is_vacant(root: &Path) -> bool {
         match fs::read_dir(root) {
@@ -85,10 +95,14 @@ impl DataDir {
         let options = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
         let lock = options.map_err(|e| DiskError::new(op, &path, e))?;
         take(&lock, LOCK_LIMIT, op, &path)?;
-        Ok(Self { inner: Arc::new(Inner { root: root.to_owned(), _lock: lock, counters: Arc::default() }), faults: plan })
+        Ok(Self {
+            inner: Arc::new(Inner { root: root.to_owned(), _lock: lock, counters: Arc::default() }),
+            faults: plan,
+        })
     }
 
-    /// The absolute or given path of a name in the directory; an empty name is the directory itself.
+    /// The absolute or given path of a name in the directory; an empty name is the directory
+    /// itself.
     #[must_use]
     pub fn path(&self, name: &str) -> PathBuf {
         if name.is_empty() { self.inner.root.clone() } else { self.inner.root.join(name) }
@@ -135,10 +149,12 @@ impl DataDir {
         Ok(names)
     }
 
-    /// Replaces a small file whole: temporary file, flush, rename, flush of the directory. Blocks for two flushes.
+    /// Replaces a small file whole: temporary file, flush, rename, flush of the directory. Blocks
+    /// for two flushes.
     ///
     /// # Errors
-    /// `NoSpace`, `Io`. The old content is then still there, or (after a failed directory flush) one of both.
+    /// `NoSpace`, `Io`. The old content is then still there, or (after a failed directory flush)
+    /// one of both.
     pub fn write_small(&self, name: &str, bytes: &[u8]) -> Result<(), DiskError> {
         let path = self.path(name);
         let temp = self.path(&format!("{name}.new"));
@@ -169,7 +185,9 @@ impl DataDir {
             Err(e) => return Err(DiskError::new(op, &path, e)),
         };
         let mut bytes = vec![];
-        file.take(max_bytes + 1).read_to_end(&mut bytes).map_err(|e| DiskError::new(op, &path, e))?;
+        file.take(max_bytes + 1)
+            .read_to_end(&mut bytes)
+            .map_err(|e| DiskError::new(op, &path, e))?;
         if bytes.len() as u64 > max_bytes {
             let source = io::Error::from(io::ErrorKind::InvalidData);
             return Err(DiskError::with_kind(DiskErrorKind::Corrupt, op, &path, source));
@@ -188,8 +206,8 @@ impl DataDir {
         self.sync_dir_of(to)
     }
 
-    /// Removes a file; a missing one is no error. The removal is durable after the next flush of the directory
-    /// ([`DataDir::sync_dir_of`]), so that many can share one.
+    /// Removes a file; a missing one is no error. The removal is durable after the next flush of
+    /// the directory ([`DataDir::sync_dir_of`]), so that many can share one.
     ///
     /// # Errors
     /// `Io`.
@@ -197,12 +215,15 @@ impl DataDir {
         let path = self.path(name);
         fault::check(&self.faults, DiskOp::Unlink, "remove file", &path)?;
         match fs::remove_file(&path) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(DiskError::new("remove file", &path, e)),
+            Err(e) if e.kind() != io::ErrorKind::NotFound => {
+                Err(DiskError::new("remove file", &path, e))
+            }
             _ => Ok(()),
         }
     }
 
-    /// Makes creations, renames and removals in the directory that holds `name` durable. Blocks for a flush.
+    /// Makes creations, renames and removals in the directory that holds `name` durable. Blocks for
+    /// a flush.
     ///
     /// # Errors
     /// `Io`.
@@ -237,8 +258,8 @@ impl DataDir {
         Ok(DataFile::new(file, path, self.faults.clone(), self.inner.counters.clone()))
     }
 
-    /// Whether a file or folder is where it was: a directory that somebody deleted under a running process still takes writes,
-    /// into files that nobody will find again.
+    /// Whether a file or folder is where it was: a directory that somebody deleted under a running
+    /// process still takes writes, into files that nobody will find again.
     #[must_use]
     pub fn holds(&self, name: &str) -> bool {
         self.path(name).exists()
@@ -262,8 +283,8 @@ impl DataDir {
             return Ok(DiskUsage { total_bytes: 1 << 40, free_bytes: 1 << 39 });
         }
         let root = &self.inner.root;
-        let (total_bytes, free_bytes) =
-            crate::io::file_system_bytes(root).map_err(|e| DiskError::new("stat file system", root, e))?;
+        let (total_bytes, free_bytes) = crate::io::file_system_bytes(root)
+            .map_err(|e| DiskError::new("stat file system", root, e))?;
         Ok(DiskUsage { total_bytes, free_bytes })
     }
 }
@@ -332,13 +353,22 @@ mod tests {
             fault: Fault::Errno(errno),
         };
         plan.add(rule(DiskOp::Rename, libc::EIO));
-        assert_eq!(dir.write_small("superblock", b"two").expect_err("fault").kind(), DiskErrorKind::Io);
+        assert_eq!(
+            dir.write_small("superblock", b"two").expect_err("fault").kind(),
+            DiskErrorKind::Io
+        );
         plan.add(rule(DiskOp::Write, libc::ENOSPC));
-        assert_eq!(dir.write_small("superblock", b"two").expect_err("fault").kind(), DiskErrorKind::NoSpace);
+        assert_eq!(
+            dir.write_small("superblock", b"two").expect_err("fault").kind(),
+            DiskErrorKind::NoSpace
+        );
         assert_eq!(dir.read_small("superblock", 100).expect("read").as_deref(), Some(&b"one"[..]));
         dir.write_small("superblock", b"three").expect("write");
         assert_eq!(dir.read_small("superblock", 5).expect("read").as_deref(), Some(&b"three"[..]));
-        assert_eq!(dir.read_small("superblock", 4).expect_err("too long").kind(), DiskErrorKind::Corrupt);
+        assert_eq!(
+            dir.read_small("superblock", 4).expect_err("too long").kind(),
+            DiskErrorKind::Corrupt
+        );
         assert_eq!(plan.struck(), 2);
     }
 
@@ -348,8 +378,14 @@ mod tests {
         let dir = DataDir::open(temp.path()).expect("open");
         dir.create_dir("chunks/00").expect("mkdir");
         dir.create_data("chunks/00/x").expect("create");
-        assert_eq!(dir.create_data("chunks/00/x").expect_err("exists").kind(), DiskErrorKind::AlreadyExists);
-        assert_eq!(dir.open_data("chunks/00/y").expect_err("missing").kind(), DiskErrorKind::NotFound);
+        assert_eq!(
+            dir.create_data("chunks/00/x").expect_err("exists").kind(),
+            DiskErrorKind::AlreadyExists
+        );
+        assert_eq!(
+            dir.open_data("chunks/00/y").expect_err("missing").kind(),
+            DiskErrorKind::NotFound
+        );
         dir.rename("chunks/00/x", "chunks/00/z").expect("rename");
         assert_eq!(dir.list("chunks/00").expect("list"), vec!["z"]);
         dir.unlink("chunks/00/z").expect("unlink");

@@ -1,8 +1,9 @@
 //! [`DataFile`]: one sparse file of a chunk version. Used by the chunk store.
 //!
-//! Writes go to the page cache and are durable only after [`DataFile::sync_data`]; the caller holds the log that
-//! repeats them until then. Every function blocks its thread for as long as the page cache makes it wait, except
-//! [`DataFile::append_nowait`]. Deliberately absent: locking and checksums; both are the chunk store's.
+//! Writes go to the page cache and are durable only after [`DataFile::sync_data`]; the caller holds
+//! the log that repeats them until then. Every function blocks its thread for as long as the page
+//! cache makes it wait, except [`DataFile::append_nowait`]. Deliberately absent: locking and
+//! checksums; both are the chunk store's.
 
 use crate::error::DiskError;
 use crate::fault::{self, DiskOp, Faults};
@@ -15,8 +16,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Bytes that one system call writes at most, within a block of as many. ext4 makes the folio of the page cache as large as the write that
-/// creates it, and every later write walks all blocks of its folio: 4 KiB into one of 1 MiB cost 20 us, into one of 64 KiB 5 us.
+/// Bytes that one system call writes at most, within a block of as many. ext4 makes the folio of
+/// the page cache as large as the write that creates it, and every later write walks all blocks of
+/// its folio: 4 KiB into one of 1 MiB cost 20 us, into one of 64 KiB 5 us.
 const WRITE_STEP: u64 = 64 << 10;
 
 /// What was done to the data files of a directory since it was opened. The counters only grow.
@@ -38,7 +40,12 @@ pub struct DataFile {
 }
 
 impl DataFile {
-    pub(crate) const fn new(file: File, path: PathBuf, faults: Faults, counters: Arc<DataCounters>) -> Self {
+    pub(crate) const fn new(
+        file: File,
+        path: PathBuf,
+        faults: Faults,
+        counters: Arc<DataCounters>,
+    ) -> Self {
         Self { file, path, faults, counters }
     }
 
@@ -72,19 +79,32 @@ impl DataFile {
         self.file.read_exact_at(buf, offset).map_err(self.fail(op))
     }
 
-    /// Appends `len` bytes from `offset` on to `buf`, but never waits for the device: `Ok(false)` when a part of them is not in the page cache.
-    /// Whatever was not read is zeros.
+    /// Appends `len` bytes from `offset` on to `buf`, but never waits for the device: `Ok(false)`
+    /// when a part of them is not in the page cache. Whatever was not read is zeros.
     ///
     /// # Errors
     /// `Io`.
-    pub fn append_nowait(&self, buf: &mut BytesMut, len: usize, offset: u64) -> Result<bool, DiskError> {
+    pub fn append_nowait(
+        &self,
+        buf: &mut BytesMut,
+        len: usize,
+        offset: u64,
+    ) -> Result<bool, DiskError> {
         let (op, end) = ("read data file", buf.len() + len);
         let checked = fault::check(&self.faults, DiskOp::Read, op, &self.path);
-        let read = checked.and_then(|()| match crate::io::append_nowait(&self.file, buf, len, offset) {
-            Ok(read) => Ok(read == len),
-            Err(e) if matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Unsupported) => Ok(false),
-            Err(e) => Err(self.fail(op)(e)),
-        });
+        let read =
+            checked.and_then(|()| match crate::io::append_nowait(&self.file, buf, len, offset) {
+                Ok(read) => Ok(read == len),
+                Err(e)
+                    if matches!(
+                        e.kind(),
+                        io::ErrorKind::WouldBlock | io::ErrorKind::Unsupported
+                    ) =>
+                {
+                    Ok(false)
+                }
+                Err(e) => Err(self.fail(op)(e)),
+            });
         buf.resize(end, 0);
         read
     }
@@ -95,7 +115,8 @@ impl DataFile {
     /// `NoSpace`, `Io`. A part of `buf` may have been written.
     pub fn write_at(&self, buf: &[u8], offset: u64) -> Result<(), DiskError> {
         let op = "write data file";
-        fault::before_change(&self.faults, &self.file, &self.path, offset, buf.len() as u64).map_err(self.fail(op))?;
+        fault::before_change(&self.faults, &self.file, &self.path, offset, buf.len() as u64)
+            .map_err(self.fail(op))?;
         if let Some(torn) = fault::check_write(&self.faults, op, &self.path)? {
             self.file.write_all_at(&buf[..torn.min(buf.len())], offset).map_err(self.fail(op))?;
             return Err(fault::short_write(op, &self.path));
@@ -118,7 +139,8 @@ impl DataFile {
     pub fn punch_hole(&self, offset: u64, len: u64) -> Result<(), DiskError> {
         let op = "punch data file";
         fault::check(&self.faults, DiskOp::Punch, op, &self.path)?;
-        fault::before_change(&self.faults, &self.file, &self.path, offset, len).map_err(self.fail(op))?;
+        fault::before_change(&self.faults, &self.file, &self.path, offset, len)
+            .map_err(self.fail(op))?;
         crate::io::punch_hole(&self.file, offset, len).map_err(self.fail(op))
     }
 
@@ -151,7 +173,8 @@ impl DataFile {
     /// Makes every earlier write, hole and size durable. Blocks for a flush.
     ///
     /// # Errors
-    /// `Io`, `NoSpace`. What is durable is then unknown and stays so: a second call proves nothing, the caller poisons.
+    /// `Io`, `NoSpace`. What is durable is then unknown and stays so: a second call proves nothing,
+    /// the caller poisons.
     pub fn sync_data(&self) -> Result<(), DiskError> {
         let op = "flush data file";
         fault::check(&self.faults, DiskOp::Sync, op, &self.path)?;
@@ -166,16 +189,17 @@ impl DataFile {
     /// # Errors
     /// `Io`.
     pub fn start_writeback(&self, offset: u64, len: u64) -> Result<(), DiskError> {
-        crate::io::start_writeback(&self.file, offset, len).map_err(self.fail("write back data file"))
+        crate::io::start_writeback(&self.file, offset, len)
+            .map_err(self.fail("write back data file"))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use bytes::BytesMut;
     use crate::error::DiskErrorKind;
     use crate::fault::{DiskOp, Fault, FaultPlan, FaultRule};
     use crate::{DataDir, DataFile};
+    use bytes::BytesMut;
     use std::sync::Arc;
 
     fn file(plan: Option<Arc<FaultPlan>>) -> (tempfile::TempDir, DataFile) {
@@ -195,7 +219,10 @@ mod tests {
         f.sync_data().expect("flush");
         assert_eq!(f.allocated_bytes().expect("stat"), 16384);
         let mut found = BytesMut::new();
-        assert!(f.append_nowait(&mut found, 4096, 8192).expect("read"), "a page just written is cached");
+        assert!(
+            f.append_nowait(&mut found, 4096, 8192).expect("read"),
+            "a page just written is cached"
+        );
         assert_eq!(found, [7; 4096][..]);
         let behind = f.append_nowait(&mut found, 4096, (16 << 20) - 100).expect("read");
         assert_eq!((behind, &found[4096..]), (false, &[0; 4096][..]), "what is not there is zeros");
@@ -207,7 +234,10 @@ mod tests {
         assert_eq!(buf, [0; 4096]);
         f.read_at(&mut buf, 16384).expect("read");
         assert_eq!(buf, [7; 4096]);
-        assert_eq!(f.read_at(&mut buf, 16 << 20).expect_err("beyond the end").kind(), DiskErrorKind::Corrupt);
+        assert_eq!(
+            f.read_at(&mut buf, 16 << 20).expect_err("beyond the end").kind(),
+            DiskErrorKind::Corrupt
+        );
     }
 
     #[test]
@@ -225,7 +255,8 @@ mod tests {
     fn faults_strike_by_operation() {
         let plan = FaultPlan::new();
         let (_temp, f) = file(Some(plan.clone()));
-        let rule = |op, fault| FaultRule { op, path_contains: String::new(), skip: 1, times: 1, fault };
+        let rule =
+            |op, fault| FaultRule { op, path_contains: String::new(), skip: 1, times: 1, fault };
         plan.add(rule(DiskOp::Write, Fault::Torn { bytes: 512 }));
         f.write_at(&[1; 4096], 0).expect("skipped");
         assert_eq!(f.write_at(&[2; 4096], 0).expect_err("torn").kind(), DiskErrorKind::Io);

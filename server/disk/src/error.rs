@@ -1,8 +1,10 @@
-//! [`DiskError`]: what failed, doing what, on which path. Every function of this crate that touches a file returns it.
+//! [`DiskError`]: what failed, doing what, on which path. Every function of this crate that touches
+//! a file returns it.
 //!
-//! The kind is decided here once, from the errno, so that callers can act on it without knowing the operating system:
-//! `NoSpace` is answered by refusing work, `WouldBlock` by taking the slow path, all others poison what they hit.
-//! Deliberately absent: retries. A failed write or flush is never repeated (`docs/internals/invariants.md`).
+//! The kind is decided here once, from the errno, so that callers can act on it without knowing the
+//! operating system: `NoSpace` is answered by refusing work, `WouldBlock` by taking the slow path,
+//! all others poison what they hit. Deliberately absent: retries. A failed write or flush is never
+//! repeated (`docs/internals/invariants.md`).
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -46,7 +48,12 @@ impl DiskError {
 
     /// An error whose kind the operating system does not know.
     #[must_use]
-    pub fn with_kind(kind: DiskErrorKind, op: &'static str, path: &Path, source: io::Error) -> Self {
+    pub fn with_kind(
+        kind: DiskErrorKind,
+        op: &'static str,
+        path: &Path,
+        source: io::Error,
+    ) -> Self {
         Self { kind, op, path: path.to_owned(), source }
     }
 
@@ -97,14 +104,19 @@ mod tests {
             (libc::EEXIST, DiskErrorKind::AlreadyExists),
             (libc::EAGAIN, DiskErrorKind::WouldBlock),
         ] {
-            let e = DiskError::new("write page", Path::new("/x"), io::Error::from_raw_os_error(errno));
+            let e =
+                DiskError::new("write page", Path::new("/x"), io::Error::from_raw_os_error(errno));
             assert_eq!(e.kind(), kind);
         }
     }
 
     #[test]
     fn display_names_operation_and_path_but_not_the_source() {
-        let e = DiskError::new("write page", Path::new("/data/x"), io::Error::from_raw_os_error(libc::EIO));
+        let e = DiskError::new(
+            "write page",
+            Path::new("/data/x"),
+            io::Error::from_raw_os_error(libc::EIO),
+        );
         assert_eq!(e.to_string(), "write page /data/x: Io");
         assert!(e.source().is_some());
     }

@@ -1,9 +1,11 @@
-//! The fault seam: a plan of failures that a test hands to a [`crate::DataDir`]; every operation on it asks the plan.
+//! The fault seam: a plan of failures that a test hands to a [`crate::DataDir`]; every operation on
+//! it asks the plan.
 //!
-//! In production there is no plan and the question is one test of an `Option`. A rule matches by operation and by a
-//! part of the path, lets `skip` operations pass, then strikes `times` times. Rules are asked in the order they were
-//! added and the first that strikes decides. A plan that watches power ([`FaultPlan::watch_power`]) can also lose what was
-//! not flushed ([`FaultPlan::power_cut`]).
+//! In production there is no plan and the question is one test of an `Option`. A rule matches by
+//! operation and by a part of the path, lets `skip` operations pass, then strikes `times` times.
+//! Rules are asked in the order they were added and the first that strikes decides. A plan that
+//! watches power ([`FaultPlan::watch_power`]) can also lose what was not flushed
+//! ([`FaultPlan::power_cut`]).
 
 use crate::error::DiskError;
 use crate::power::Unflushed;
@@ -37,7 +39,8 @@ pub enum DiskOp {
 pub enum Fault {
     /// Fails with this errno and has no effect.
     Errno(i32),
-    /// A write stores only its first `bytes` bytes (rounded down to sectors in log files) and reports a short write.
+    /// A write stores only its first `bytes` bytes (rounded down to sectors in log files) and
+    /// reports a short write.
     Torn {
         /// Bytes that reach the file.
         bytes: usize,
@@ -103,8 +106,9 @@ impl FaultPlan {
         self.unflushed.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_default();
     }
 
-    /// Cuts the power: of each page with `n` unflushed writes, the first `survive(n)` have reached the disk. From then on
-    /// every operation under this plan fails with `Io`; the test opens the directory anew with another plan.
+    /// Cuts the power: of each page with `n` unflushed writes, the first `survive(n)` have reached
+    /// the disk. From then on every operation under this plan fails with `Io`; the test opens the
+    /// directory anew with another plan.
     ///
     /// # Errors
     /// When the files cannot be put back; the test is then void.
@@ -141,8 +145,14 @@ impl FaultPlan {
 /// What each file and directory carries: usually nothing.
 pub(crate) type Faults = Option<Arc<FaultPlan>>;
 
-/// Asks the plan before an operation that cannot be torn. Blocks for as long as the plan makes it late.
-pub(crate) fn check(faults: &Faults, op: DiskOp, what: &'static str, path: &Path) -> Result<(), DiskError> {
+/// Asks the plan before an operation that cannot be torn. Blocks for as long as the plan makes it
+/// late.
+pub(crate) fn check(
+    faults: &Faults,
+    op: DiskOp,
+    what: &'static str,
+    path: &Path,
+) -> Result<(), DiskError> {
     if let Some(late) = check_late(faults, op, what, path)? {
         std::thread::sleep(late);
     }
@@ -150,7 +160,12 @@ pub(crate) fn check(faults: &Faults, op: DiskOp, what: &'static str, path: &Path
 }
 
 /// As [`check`], but leaves it to the caller to wait.
-pub(crate) fn check_late(faults: &Faults, op: DiskOp, what: &'static str, path: &Path) -> Result<Option<Duration>, DiskError> {
+pub(crate) fn check_late(
+    faults: &Faults,
+    op: DiskOp,
+    what: &'static str,
+    path: &Path,
+) -> Result<Option<Duration>, DiskError> {
     let errno = match faults.as_ref().and_then(|plan| plan.ask(op, path)) {
         None => return Ok(None),
         Some(Fault::Delay(late)) => return Ok(Some(late)),
@@ -161,16 +176,28 @@ pub(crate) fn check_late(faults: &Faults, op: DiskOp, what: &'static str, path: 
 }
 
 /// Asks the plan before a write; `Ok(Some(n))` says that only `n` bytes may reach the file.
-pub(crate) fn check_write(faults: &Faults, what: &'static str, path: &Path) -> Result<Option<usize>, DiskError> {
+pub(crate) fn check_write(
+    faults: &Faults,
+    what: &'static str,
+    path: &Path,
+) -> Result<Option<usize>, DiskError> {
     match faults.as_ref().and_then(|plan| plan.ask(DiskOp::Write, path)) {
         None | Some(Fault::Delay(_)) => Ok(None),
-        Some(Fault::Errno(errno)) => Err(DiskError::new(what, path, io::Error::from_raw_os_error(errno))),
+        Some(Fault::Errno(errno)) => {
+            Err(DiskError::new(what, path, io::Error::from_raw_os_error(errno)))
+        }
         Some(Fault::Torn { bytes }) => Ok(Some(bytes)),
     }
 }
 
 /// Tells the plan that a range of a data file is about to change.
-pub(crate) fn before_change(faults: &Faults, file: &File, path: &Path, offset: u64, len: u64) -> io::Result<()> {
+pub(crate) fn before_change(
+    faults: &Faults,
+    file: &File,
+    path: &Path,
+    offset: u64,
+    len: u64,
+) -> io::Result<()> {
     let Some(plan) = faults else { return Ok(()) };
     match plan.unflushed.lock().unwrap_or_else(PoisonError::into_inner).as_mut() {
         Some(unflushed) => unflushed.before_change(file, path, offset, len),
@@ -181,7 +208,8 @@ pub(crate) fn before_change(faults: &Faults, file: &File, path: &Path, offset: u
 /// Tells the plan that a data file is durable.
 pub(crate) fn flushed(faults: &Faults, path: &Path) {
     let Some(plan) = faults else { return };
-    if let Some(unflushed) = plan.unflushed.lock().unwrap_or_else(PoisonError::into_inner).as_mut() {
+    if let Some(unflushed) = plan.unflushed.lock().unwrap_or_else(PoisonError::into_inner).as_mut()
+    {
         unflushed.flushed(path);
     }
 }

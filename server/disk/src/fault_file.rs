@@ -1,6 +1,8 @@
-//! A fault plan that follows a file: how a torture of real processes makes one disk fail while the process runs.
+//! A fault plan that follows a file: how a torture of real processes makes one disk fail while the
+//! process runs.
 //!
-//! The file is named by the environment variable [`FAULTS_VARIABLE`] and has one rule a line (`#` begins a comment):
+//! The file is named by the environment variable [`FAULTS_VARIABLE`] and has one rule a line (`#`
+//! begins a comment):
 //!
 //! ```text
 //! OPERATION PATH-PART SKIP TIMES FAULT
@@ -9,9 +11,10 @@
 //! sync segment- 0 always delay:100  # every log write takes 100 ms longer
 //! ```
 //!
-//! Invariants: a process without the variable has no plan and never looks at it; one with it says so loudly when it starts, and
-//! looks at the file every 20 ms; a file that changed replaces all rules, one that is missing means none, one that cannot be
-//! understood keeps those that hold and says why. Not for production: it makes a healthy disk lie.
+//! Invariants: a process without the variable has no plan and never looks at it; one with it says
+//! so loudly when it starts, and looks at the file every 20 ms; a file that changed replaces all
+//! rules, one that is missing means none, one that cannot be understood keeps those that hold and
+//! says why. Not for production: it makes a healthy disk lie.
 
 use crate::fault::{DiskOp, Fault, FaultPlan, FaultRule};
 use std::path::{Path, PathBuf};
@@ -52,7 +55,9 @@ fn look(path: &Path, known: &mut String, plan: &FaultPlan) {
     }
     match parse(&text) {
         Ok(rules) => plan.replace(rules),
-        Err(reason) => tracing::error!(target: "controlpath", path = %path.display(), reason, "disk faults not understood"),
+        Err(reason) => {
+            tracing::error!(target: "controlpath", path = %path.display(), reason, "disk faults not understood")
+        }
     }
     *known = text;
 }
@@ -62,14 +67,21 @@ fn look(path: &Path, known: &mut String, plan: &FaultPlan) {
 /// # Errors
 /// What is wrong with which line.
 pub fn parse(text: &str) -> Result<Vec<FaultRule>, String> {
-    let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim()).enumerate();
-    lines.filter(|(_, line)| !line.is_empty()).map(|(n, line)| rule(line).map_err(|e| format!("line {}: {e}", n + 1))).collect()
+    let lines =
+        text.lines().map(|line| line.split('#').next().unwrap_or_default().trim()).enumerate();
+    lines
+        .filter(|(_, line)| !line.is_empty())
+        .map(|(n, line)| rule(line).map_err(|e| format!("line {}: {e}", n + 1)))
+        .collect()
 }
 
 fn rule(line: &str) -> Result<FaultRule, String> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let [op, part, skip, times, fault] = words[..] else {
-        return Err(format!("{line:?} has {} words; wanted: OPERATION PATH-PART SKIP TIMES FAULT", words.len()));
+        return Err(format!(
+            "{line:?} has {} words; wanted: OPERATION PATH-PART SKIP TIMES FAULT",
+            words.len()
+        ));
     };
     let number = |text: &str| text.parse::<u64>().map_err(|_| format!("{text:?} is no number"));
     let op = match op {
@@ -80,13 +92,21 @@ fn rule(line: &str) -> Result<FaultRule, String> {
         "punch" => DiskOp::Punch,
         "rename" => DiskOp::Rename,
         "unlink" => DiskOp::Unlink,
-        _ => return Err(format!("{op:?} is no operation (create, read, write, sync, punch, rename, unlink)")),
+        _ => {
+            return Err(format!(
+                "{op:?} is no operation (create, read, write, sync, punch, rename, unlink)"
+            ));
+        }
     };
     let fault = match fault.split_once(':') {
         Some(("errno", n)) => Fault::Errno(n.parse().map_err(|_| format!("{n:?} is no errno"))?),
-        Some(("torn", n)) => Fault::Torn { bytes: n.parse().map_err(|_| format!("{n:?} is no number of bytes"))? },
+        Some(("torn", n)) => {
+            Fault::Torn { bytes: n.parse().map_err(|_| format!("{n:?} is no number of bytes"))? }
+        }
         Some(("delay", n)) => Fault::Delay(Duration::from_millis(number(n)?)),
-        _ => return Err(format!("{fault:?} is no fault (errno:N, torn:BYTES, delay:MILLISECONDS)")),
+        _ => {
+            return Err(format!("{fault:?} is no fault (errno:N, torn:BYTES, delay:MILLISECONDS)"));
+        }
     };
     Ok(FaultRule {
         op,
@@ -106,9 +126,18 @@ mod tests {
     fn rules_are_read_and_wrong_ones_named() {
         let rules = parse("# nothing\nsync - 0 1 errno:5\n\nwrite log/ 3 always torn:512 # half\nread - 1 2 delay:100\n").expect("rules");
         assert_eq!(rules.len(), 3);
-        assert_eq!((rules[0].op, rules[0].path_contains.as_str(), rules[0].fault), (DiskOp::Sync, "", Fault::Errno(5)));
-        assert_eq!((rules[1].skip, rules[1].times, rules[1].fault), (3, u64::MAX, Fault::Torn { bytes: 512 }));
-        assert_eq!((rules[2].skip, rules[2].times, rules[2].fault), (1, 2, Fault::Delay(Duration::from_millis(100))));
+        assert_eq!(
+            (rules[0].op, rules[0].path_contains.as_str(), rules[0].fault),
+            (DiskOp::Sync, "", Fault::Errno(5))
+        );
+        assert_eq!(
+            (rules[1].skip, rules[1].times, rules[1].fault),
+            (3, u64::MAX, Fault::Torn { bytes: 512 })
+        );
+        assert_eq!(
+            (rules[2].skip, rules[2].times, rules[2].fault),
+            (1, 2, Fault::Delay(Duration::from_millis(100)))
+        );
         for (text, part) in [
             ("sync - 0 1", "line 1: \"sync - 0 1\" has 4 words"),
             ("\nflush - 0 1 errno:5", "line 2: \"flush\" is no operation"),
@@ -125,7 +154,8 @@ mod tests {
     fn a_plan_follows_its_file() {
         let temp = tempfile::tempdir().expect("temp dir");
         let path = temp.path().join("faults");
-        let dir = DataDir::open_with_faults(&temp.path().join("data"), Some(follow(path.clone()))).expect("open");
+        let dir = DataDir::open_with_faults(&temp.path().join("data"), Some(follow(path.clone())))
+            .expect("open");
         let file = dir.create_data("x").expect("create");
         file.sync_data().expect("no file, no rules");
         let until = |wanted: Result<(), DiskErrorKind>| {

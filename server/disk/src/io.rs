@@ -1,8 +1,9 @@
 //! System calls that std does not offer, and the io_uring ring of the log.
 //!
-//! Called by `data_file`, `data_dir` and `log_file`. Invariant: memory handed to the kernel outlives the operation. The
-//! ring therefore owns the buffer of the write in flight; dropping the ring waits for the kernel to let go of it.
-//! Deliberately absent: more than one write in flight, because the log needs exactly one.
+//! Called by `data_file`, `data_dir` and `log_file`. Invariant: memory handed to the kernel
+//! outlives the operation. The ring therefore owns the buffer of the write in flight; dropping the
+//! ring waits for the kernel to let go of it. Deliberately absent: more than one write in flight,
+//! because the log needs exactly one.
 #![allow(unsafe_code)]
 
 use crate::aligned::AlignedBuf;
@@ -19,11 +20,13 @@ fn offset_of(value: u64) -> io::Result<libc::off64_t> {
     libc::off64_t::try_from(value).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))
 }
 
-/// Frees the blocks of `[offset, offset + len)`; the range then reads as zeros and the file keeps its size.
+/// Frees the blocks of `[offset, offset + len)`; the range then reads as zeros and the file keeps
+/// its size.
 pub(crate) fn punch_hole(file: &File, offset: u64, len: u64) -> io::Result<()> {
     let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
     // SAFETY: fallocate takes no pointers; the descriptor is open for the life of `file`.
-    let rc = unsafe { libc::fallocate64(file.as_raw_fd(), mode, offset_of(offset)?, offset_of(len)?) };
+    let rc =
+        unsafe { libc::fallocate64(file.as_raw_fd(), mode, offset_of(offset)?, offset_of(len)?) };
     if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
@@ -31,20 +34,31 @@ pub(crate) fn punch_hole(file: &File, offset: u64, len: u64) -> io::Result<()> {
 pub(crate) fn start_writeback(file: &File, offset: u64, len: u64) -> io::Result<()> {
     let flags = libc::SYNC_FILE_RANGE_WRITE;
     // SAFETY: sync_file_range takes no pointers; the descriptor is open for the life of `file`.
-    let rc = unsafe { libc::sync_file_range(file.as_raw_fd(), offset_of(offset)?, offset_of(len)?, flags) };
+    let rc = unsafe {
+        libc::sync_file_range(file.as_raw_fd(), offset_of(offset)?, offset_of(len)?, flags)
+    };
     if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Appends what the page cache holds of `len` bytes and says how much that is; `WouldBlock` when the first byte is not there.
-pub(crate) fn append_nowait(file: &File, buf: &mut BytesMut, len: usize, offset: u64) -> io::Result<usize> {
+/// Appends what the page cache holds of `len` bytes and says how much that is; `WouldBlock` when
+/// the first byte is not there.
+pub(crate) fn append_nowait(
+    file: &File,
+    buf: &mut BytesMut,
+    len: usize,
+    offset: u64,
+) -> io::Result<usize> {
     let offset = offset_of(offset)?;
     buf.reserve(len);
     let spare = &mut buf.spare_capacity_mut()[..len];
     let iov = libc::iovec { iov_base: spare.as_mut_ptr().cast(), iov_len: spare.len() };
-    // SAFETY: the iovec describes a part of `buf` that is borrowed exclusively until the call returns.
-    let rc = unsafe { libc::preadv2(file.as_raw_fd(), &raw const iov, 1, offset, libc::RWF_NOWAIT) };
+    // SAFETY: the iovec describes a part of `buf` that is borrowed exclusively until the call
+    // returns.
+    let rc =
+        unsafe { libc::preadv2(file.as_raw_fd(), &raw const iov, 1, offset, libc::RWF_NOWAIT) };
     let read = usize::try_from(rc).map_err(|_| io::Error::last_os_error())?;
-    // SAFETY: the kernel has written so many bytes behind the last one of `buf`, where it has room for `len`.
+    // SAFETY: the kernel has written so many bytes behind the last one of `buf`, where it has room
+    // for `len`.
     unsafe { buf.set_len(buf.len() + read) };
     Ok(read)
 }
@@ -63,7 +77,8 @@ pub(crate) fn file_system_bytes(path: &Path) -> io::Result<(u64, u64)> {
     Ok((stat.f_blocks.saturating_mul(stat.f_frsize), stat.f_bavail.saturating_mul(stat.f_frsize)))
 }
 
-/// An io_uring with the eventfd that it rings when it has answers, watched by the calling tokio runtime.
+/// An io_uring with the eventfd that it rings when it has answers, watched by the calling tokio
+/// runtime.
 pub(crate) fn watched_uring(entries: u32) -> io::Result<(IoUring, AsyncFd<File>)> {
     let ring = IoUring::new(entries)?;
     // SAFETY: eventfd takes no pointers.
@@ -74,12 +89,14 @@ pub(crate) fn watched_uring(entries: u32) -> io::Result<(IoUring, AsyncFd<File>)
     // SAFETY: the descriptor was just returned to us and nobody else owns it.
     let event = File::from(unsafe { OwnedFd::from_raw_fd(fd) });
     ring.submitter().register_eventfd(event.as_raw_fd())?;
-    // SAFETY: the `File` owns a valid descriptor that is neither replaced nor closed while `AsyncFd` owns it.
+    // SAFETY: the `File` owns a valid descriptor that is neither replaced nor closed while
+    // `AsyncFd` owns it.
     let event = unsafe { AsyncFd::register(event) }?;
     Ok((ring, event))
 }
 
-/// Waits until the eventfd rings and empties it. An answer that comes from then on rings anew; look for those that came before.
+/// Waits until the eventfd rings and empties it. An answer that comes from then on rings anew; look
+/// for those that came before.
 pub(crate) async fn rung(event: &AsyncFd<File>) -> io::Result<()> {
     let mut ready = event.readable().await?;
     let _ = event.get_ref().read(&mut [0u8; 8]);
@@ -102,11 +119,17 @@ impl Ring {
         Ok(Self { ring, event, in_flight: None })
     }
 
-    /// Writes `buf` at `offset` and makes it durable (`RWF_DSYNC`); gives the number of bytes written and the buffer back.
+    /// Writes `buf` at `offset` and makes it durable (`RWF_DSYNC`); gives the number of bytes
+    /// written and the buffer back.
     ///
-    /// Not cancellation-safe: when the future is dropped the write may or may not happen; the ring keeps the buffer and
-    /// waits for the kernel in the next call or when dropped.
-    pub(crate) async fn write(&mut self, file: &File, offset: u64, buf: AlignedBuf) -> (io::Result<usize>, AlignedBuf) {
+    /// Not cancellation-safe: when the future is dropped the write may or may not happen; the ring
+    /// keeps the buffer and waits for the kernel in the next call or when dropped.
+    pub(crate) async fn write(
+        &mut self,
+        file: &File,
+        offset: u64,
+        buf: AlignedBuf,
+    ) -> (io::Result<usize>, AlignedBuf) {
         self.drain();
         let len = match u32::try_from(buf.len()) {
             Ok(len) => len,
@@ -117,8 +140,9 @@ impl Ring {
             .rw_flags(libc::RWF_DSYNC)
             .build();
         self.in_flight = Some(buf);
-        // SAFETY: the entry points into the heap memory of the buffer that `in_flight` now owns; it is neither moved
-        // nor freed before its completion was seen, here or in `drain`. The kernel holds its own reference to the file.
+        // SAFETY: the entry points into the heap memory of the buffer that `in_flight` now owns; it
+        // is neither moved nor freed before its completion was seen, here or in `drain`. The kernel
+        // holds its own reference to the file.
         let pushed = unsafe { self.ring.submission().push(&entry) };
         let submitted = match pushed {
             Ok(()) => self.ring.submit().map(|_| ()),
@@ -126,7 +150,8 @@ impl Ring {
         };
         let result = match submitted {
             Ok(()) => self.completion().await,
-            // Whether the kernel took the entry is unknown: the buffer stays with the ring and the file is poisoned.
+            // Whether the kernel took the entry is unknown: the buffer stays with the ring and the
+            // file is poisoned.
             Err(e) => return (Err(e), AlignedBuf::with_capacity(0)),
         };
         match (result, self.in_flight.take()) {
@@ -136,7 +161,9 @@ impl Ring {
                 self.in_flight = buf;
                 (Err(e), AlignedBuf::with_capacity(0))
             }
-            (Ok(_), None) => (Err(io::Error::other("completion without a write")), AlignedBuf::with_capacity(0)),
+            (Ok(_), None) => {
+                (Err(io::Error::other("completion without a write")), AlignedBuf::with_capacity(0))
+            }
         }
     }
 
@@ -157,7 +184,8 @@ impl Ring {
             } else if let Err(e) = self.ring.submit_and_wait(1)
                 && e.kind() != io::ErrorKind::Interrupted
             {
-                // The kernel may still use the memory and cannot be asked: it is leaked rather than freed.
+                // The kernel may still use the memory and cannot be asked: it is leaked rather than
+                // freed.
                 std::mem::forget(self.in_flight.take());
             }
         }
@@ -180,7 +208,11 @@ mod tests {
         let temp = tempfile::tempdir().expect("temp dir");
         let path = temp.path().join("x");
         std::fs::write(&path, vec![0u8; pages * crate::ALIGN]).expect("create");
-        let file = std::fs::OpenOptions::new().read(true).write(true).custom_flags(libc::O_DIRECT).open(&path);
+        let file = std::fs::OpenOptions::new()
+            .read(true)
+            .write(true)
+            .custom_flags(libc::O_DIRECT)
+            .open(&path);
         (temp, file.expect("direct IO"))
     }
 
@@ -253,7 +285,11 @@ mod tests {
         let mut buf = BytesMut::from(&[1u8; 3][..]);
         assert_eq!(append_nowait(&file, &mut buf, 4096, 8192).expect("cached"), 4096);
         assert_eq!((buf.len(), &buf[..3], &buf[3..]), (4099, &[1; 3][..], &[7; 4096][..]));
-        assert_eq!(append_nowait(&file, &mut buf, 4096, (1 << 20) - 100).expect("cached"), 100, "the file ends there");
+        assert_eq!(
+            append_nowait(&file, &mut buf, 4096, (1 << 20) - 100).expect("cached"),
+            100,
+            "the file ends there"
+        );
         assert_eq!(buf.len(), 4199);
         // SAFETY: posix_fadvise takes no pointers.
         let rc = unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };

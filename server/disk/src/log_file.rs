@@ -1,10 +1,13 @@
-//! Log files: preallocated files that are overwritten in place with direct, durable writes. Used by the write-ahead log.
+//! Log files: preallocated files that are overwritten in place with direct, durable writes. Used by
+//! the write-ahead log.
 //!
-//! [`LogWriter`] writes through io_uring from the calling tokio loop; where the kernel refuses io_uring, or the file
-//! system refuses direct IO (tmpfs), it falls back to `pwrite` + `fdatasync` on the blocking pool, and says so once.
-//! Invariants: a write is durable when it returns `Ok`, but for [`LogWriter::write_unflushed`]; a short write is an error; a file is locked while it is open,
-//! and the lock lives until the kernel has finished its last write, so that a new process cannot read a log that an
-//! old one is still writing. Deliberately absent: growing files; space is written once, by [`LogFile::create_zeroed`].
+//! [`LogWriter`] writes through io_uring from the calling tokio loop; where the kernel refuses
+//! io_uring, or the file system refuses direct IO (tmpfs), it falls back to `pwrite` + `fdatasync`
+//! on the blocking pool, and says so once. Invariants: a write is durable when it returns `Ok`, but
+//! for [`LogWriter::write_unflushed`]; a short write is an error; a file is locked while it is
+//! open, and the lock lives until the kernel has finished its last write, so that a new process
+//! cannot read a log that an old one is still writing. Deliberately absent: growing files; space is
+//! written once, by [`LogFile::create_zeroed`].
 
 use crate::aligned::{ALIGN, AlignedBuf};
 use crate::data_dir::{self, DataDir};
@@ -19,8 +22,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long [`LogFile::open`] waits for a former owner. A killed process lets go as soon as the device has answered
-/// its last write.
+/// How long [`LogFile::open`] waits for a former owner. A killed process lets go as soon as the
+/// device has answered its last write.
 const LOCK_LIMIT: Duration = Duration::from_secs(10);
 /// Bytes written at a time when a file is created.
 const ZERO_STEP: usize = 1 << 20;
@@ -36,8 +39,8 @@ pub struct LogFile {
 }
 
 impl LogFile {
-    /// Creates a file of `bytes` zeros (a multiple of [`ALIGN`]) and makes it and its name durable. Blocks for the
-    /// time the device takes to write it. On failure nothing of the name is left.
+    /// Creates a file of `bytes` zeros (a multiple of [`ALIGN`]) and makes it and its name durable.
+    /// Blocks for the time the device takes to write it. On failure nothing of the name is left.
     ///
     /// # Errors
     /// `NoSpace`, `AlreadyExists`, `Io`.
@@ -45,18 +48,24 @@ impl LogFile {
         let path = dir.path(name);
         let op = "create log file";
         fault::check(dir.faults(), DiskOp::Create, op, &path)?;
-        let file = OpenOptions::new().write(true).create_new(true).open(&path).map_err(|e| DiskError::new(op, &path, e))?;
+        let file = OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .open(&path)
+            .map_err(|e| DiskError::new(op, &path, e))?;
         let written = write_zeros(&file, bytes).map_err(|e| DiskError::new(op, &path, e));
         if written.is_err() {
             drop(file);
-            // Best effort: the caller sees the first error, and an unfinished file is not a log file by its name.
+            // Best effort: the caller sees the first error, and an unfinished file is not a log
+            // file by its name.
             let _ = std::fs::remove_file(&path);
         }
         written?;
         dir.sync_dir_of(name)
     }
 
-    /// Opens a file made by [`LogFile::create_zeroed`] and locks it, waiting up to ten seconds for a former owner.
+    /// Opens a file made by [`LogFile::create_zeroed`] and locks it, waiting up to ten seconds for
+    /// a former owner.
     ///
     /// # Errors
     /// `NotFound`, `Locked`, `Io`.
@@ -69,7 +78,9 @@ impl LogFile {
         let direct = options.clone().custom_flags(libc::O_DIRECT).open(&path);
         let (file, direct) = match direct {
             Ok(file) => (file, true),
-            Err(e) if e.kind() == io::ErrorKind::InvalidInput => (options.open(&path).map_err(fail)?, false),
+            Err(e) if e.kind() == io::ErrorKind::InvalidInput => {
+                (options.open(&path).map_err(fail)?, false)
+            }
             Err(e) => return Err(fail(e)),
         };
         data_dir::take(&file, LOCK_LIMIT, op, &path)?;
@@ -174,15 +185,25 @@ impl LogWriter {
         self.ring.is_some() && file.is_direct()
     }
 
-    /// Writes `buf` (whole [`ALIGN`] units, at such an offset) and makes it durable; gives the buffer back, or a new
-    /// one when the old one is lost to a failure. Not cancellation-safe: a dropped future leaves it unknown whether the
-    /// bytes were written, but never frees memory the kernel uses.
+    /// Writes `buf` (whole [`ALIGN`] units, at such an offset) and makes it durable; gives the
+    /// buffer back, or a new one when the old one is lost to a failure. Not cancellation-safe: a
+    /// dropped future leaves it unknown whether the bytes were written, but never frees memory the
+    /// kernel uses.
     ///
     /// # Errors
-    /// `Io` or `NoSpace`. Whatever the kind: what the file holds in this range is unknown, and the caller poisons the log.
-    pub async fn write(&mut self, file: &Arc<LogFile>, offset: u64, buf: AlignedBuf) -> (Result<(), DiskError>, AlignedBuf) {
+    /// `Io` or `NoSpace`. Whatever the kind: what the file holds in this range is unknown, and the
+    /// caller poisons the log.
+    pub async fn write(
+        &mut self,
+        file: &Arc<LogFile>,
+        offset: u64,
+        buf: AlignedBuf,
+    ) -> (Result<(), DiskError>, AlignedBuf) {
         let op = "write log file";
-        assert!(buf.len().is_multiple_of(ALIGN) && offset.is_multiple_of(ALIGN as u64), "log writes are whole pages");
+        assert!(
+            buf.len().is_multiple_of(ALIGN) && offset.is_multiple_of(ALIGN as u64),
+            "log writes are whole pages"
+        );
         assert!(offset + buf.len() as u64 <= file.bytes, "log files do not grow");
         match fault::check_write(&file.faults, op, &file.path) {
             Ok(None) => {}
@@ -216,16 +237,27 @@ impl LogWriter {
         }
     }
 
-    /// Writes `buf` as [`LogWriter::write`] does, but does not make it durable: a killed process leaves it, a power cut may take it or tear it.
+    /// Writes `buf` as [`LogWriter::write`] does, but does not make it durable: a killed process
+    /// leaves it, a power cut may take it or tear it.
     ///
     /// # Errors
     /// As for [`LogWriter::write`].
-    pub async fn write_unflushed(&self, file: &Arc<LogFile>, offset: u64, buf: AlignedBuf) -> (Result<(), DiskError>, AlignedBuf) {
+    pub async fn write_unflushed(
+        &self,
+        file: &Arc<LogFile>,
+        offset: u64,
+        buf: AlignedBuf,
+    ) -> (Result<(), DiskError>, AlignedBuf) {
         let op = "write log file";
-        assert!(buf.len().is_multiple_of(ALIGN) && offset.is_multiple_of(ALIGN as u64), "log writes are whole pages");
+        assert!(
+            buf.len().is_multiple_of(ALIGN) && offset.is_multiple_of(ALIGN as u64),
+            "log writes are whole pages"
+        );
         assert!(offset + buf.len() as u64 <= file.bytes, "log files do not grow");
         match fault::check_write(&file.faults, op, &file.path) {
-            Ok(None) => on_pool(file, buf, move |file, buf| file.file.write_all_at(buf, offset)).await,
+            Ok(None) => {
+                on_pool(file, buf, move |file, buf| file.file.write_all_at(buf, offset)).await
+            }
             Ok(Some(torn)) => (Err(write_torn(file, offset, &buf, torn)), buf),
             Err(e) => (Err(e), buf),
         }
@@ -233,7 +265,11 @@ impl LogWriter {
 }
 
 /// A write takes time. Whoever is killed or loses power in between leaves the first part of it.
-async fn write_simulated(file: &Arc<LogFile>, offset: u64, buf: AlignedBuf) -> (Result<(), DiskError>, AlignedBuf) {
+async fn write_simulated(
+    file: &Arc<LogFile>,
+    offset: u64,
+    buf: AlignedBuf,
+) -> (Result<(), DiskError>, AlignedBuf) {
     let fail = |e| DiskError::new("write log file", &file.path, e);
     let (time, share) = sim::log_write();
     if sim::planted(Canary::AckBeforeFlush) {
@@ -246,14 +282,19 @@ async fn write_simulated(file: &Arc<LogFile>, offset: u64, buf: AlignedBuf) -> (
         });
         return (Ok(()), buf);
     }
-    let sectors = (0..buf.len() / 512).take_while(|i| (*i as f64) < share * (buf.len() / 512) as f64).count();
+    let sectors =
+        (0..buf.len() / 512).take_while(|i| (*i as f64) < share * (buf.len() / 512) as f64).count();
     let begun = file.file.write_all_at(&buf[..sectors * 512], offset);
     tokio::time::sleep(time).await;
     let result = begun.and_then(|()| file.write_blocking(offset, &buf)).map_err(fail);
     (result, buf)
 }
 
-async fn write_on_pool(file: &Arc<LogFile>, offset: u64, buf: AlignedBuf) -> (Result<(), DiskError>, AlignedBuf) {
+async fn write_on_pool(
+    file: &Arc<LogFile>,
+    offset: u64,
+    buf: AlignedBuf,
+) -> (Result<(), DiskError>, AlignedBuf) {
     on_pool(file, buf, move |file, buf| file.write_blocking(offset, buf)).await
 }
 
@@ -265,7 +306,9 @@ async fn on_pool(
     let owned = Arc::clone(file);
     let task = sim::spawn_blocking(move || (write(&owned, &buf), buf));
     match task.await {
-        Ok((result, buf)) => (result.map_err(|e| DiskError::new("write log file", &file.path, e)), buf),
+        Ok((result, buf)) => {
+            (result.map_err(|e| DiskError::new("write log file", &file.path, e)), buf)
+        }
         Err(e) => {
             let e = DiskError::new("write log file", &file.path, io::Error::other(e));
             (Err(e), AlignedBuf::with_capacity(0))

@@ -1,8 +1,10 @@
-//! Simulated power cuts for data files: remembers what every page held before each write that was not flushed since.
+//! Simulated power cuts for data files: remembers what every page held before each write that was
+//! not flushed since.
 //!
-//! Part of a [`crate::FaultPlan`], so tests only. After a cut each page holds what it held after some number of its
-//! unflushed writes, none to all, independently of other pages: what a page cache and a disk without order allow.
-//! Deliberately absent: names. Creations and removals count as durable at once; log files have torn writes instead.
+//! Part of a [`crate::FaultPlan`], so tests only. After a cut each page holds what it held after
+//! some number of its unflushed writes, none to all, independently of other pages: what a page
+//! cache and a disk without order allow. Deliberately absent: names. Creations and removals count
+//! as durable at once; log files have torn writes instead.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -21,7 +23,13 @@ pub(crate) struct Unflushed {
 
 impl Unflushed {
     /// Takes note of the pages that an operation is about to change.
-    pub(crate) fn before_change(&mut self, file: &File, path: &Path, offset: u64, len: u64) -> io::Result<()> {
+    pub(crate) fn before_change(
+        &mut self,
+        file: &File,
+        path: &Path,
+        offset: u64,
+        len: u64,
+    ) -> io::Result<()> {
         if !self.files.contains_key(path) {
             self.files.insert(path.to_owned(), BTreeMap::new());
         }
@@ -50,7 +58,9 @@ impl Unflushed {
     /// Gives every page the content it had after `survive(n)` of its `n` unflushed writes.
     pub(crate) fn cut(&mut self, survive: &mut dyn FnMut(usize) -> usize) -> io::Result<()> {
         let files = std::mem::take(&mut self.files).into_iter();
-        let pages = files.flat_map(|(path, pages)| pages.into_iter().map(move |(page, olds)| (path.clone(), page, olds)));
+        let pages = files.flat_map(|(path, pages)| {
+            pages.into_iter().map(move |(page, olds)| (path.clone(), page, olds))
+        });
         for (path, page, olds) in pages {
             let kept = survive(olds.len());
             let Some(old) = olds.get(kept) else { continue };

@@ -1,7 +1,9 @@
-//! The disk of a simulated process: the fault plan and the metadata store that stand in for those of this thread's current process.
+//! The disk of a simulated process: the fault plan and the metadata store that stand in for those
+//! of this thread's current process.
 //!
-//! Set by a simulation before it lets a process run. Invariants: without it, directories have no fault plan and metadata is in RocksDB;
-//! a store in memory outlives the process that used it, as a disk does. Absent: time and order ([`ogee_common::sim`]).
+//! Set by a simulation before it lets a process run. Invariants: without it, directories have no
+//! fault plan and metadata is in RocksDB; a store in memory outlives the process that used it, as a
+//! disk does. Absent: time and order ([`ogee_common::sim`]).
 
 use crate::fault::FaultPlan;
 use crate::fault_file;
@@ -28,7 +30,8 @@ pub fn simulate(disk: Option<SimulatedDisk>) {
     DISK.set(disk);
 }
 
-/// The plan of the current process: that of its simulated disk, or one from a file ([`crate::fault_file`]).
+/// The plan of the current process: that of its simulated disk, or one from a file
+/// ([`crate::fault_file`]).
 pub(crate) fn faults() -> Option<Arc<FaultPlan>> {
     DISK.with_borrow(|disk| disk.as_ref().map(|d| d.faults.clone())).or_else(fault_file::of_process)
 }

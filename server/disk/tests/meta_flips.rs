@@ -1,5 +1,6 @@
-//! Any single byte of the metadata store's files may flip while it is closed: it is refused, or a read fails, or every row is
-//! what was written. Rows that vanish or are older than they should be would be worst: nobody could tell.
+//! Any single byte of the metadata store's files may flip while it is closed: it is refused, or a
+//! read fails, or every row is what was written. Rows that vanish or are older than they should be
+//! would be worst: nobody could tell.
 
 use ogee_disk::{Batch, Durability, MetaStore, RocksStore, StoreError, Table};
 use std::collections::BTreeMap;
@@ -13,7 +14,8 @@ struct Lcg(u64);
 
 impl Lcg {
     fn below(&mut self, n: usize) -> usize {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 =
+            self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         usize::try_from((self.0 >> 33) % n as u64).expect("below n")
     }
 }
@@ -22,7 +24,8 @@ fn key(i: u32) -> Vec<u8> {
     i.to_be_bytes().to_vec()
 }
 
-/// Several generations of the same rows, over several openings, so that rows lie in table files and in the log.
+/// Several generations of the same rows, over several openings, so that rows lie in table files and
+/// in the log.
 fn fill(path: &Path) -> Rows {
     let mut rows = Rows::new();
     for generation in 0..4u8 {
@@ -30,7 +33,11 @@ fn fill(path: &Path) -> Rows {
         for i in 0..60u32 {
             if i % 4 < u32::from(4 - generation) {
                 let mut batch = Batch::new();
-                let value: Vec<u8> = (0..150u32).map(|j| u8::try_from((i * 31 + j * 7 + u32::from(generation)) % 251).expect("small")).collect();
+                let value: Vec<u8> = (0..150u32)
+                    .map(|j| {
+                        u8::try_from((i * 31 + j * 7 + u32::from(generation)) % 251).expect("small")
+                    })
+                    .collect();
                 batch.put(T, &key(i), &value);
                 store.write(batch, Durability::Synced).expect("write");
                 rows.insert(key(i), value);
@@ -58,7 +65,11 @@ fn copy(from: &Path, to: &Path) -> Vec<PathBuf> {
         std::fs::copy(file.path(), &target).expect("copy");
         let name = file.file_name().to_string_lossy().into_owned();
         // The text log and the options are for people; nothing is read from them.
-        if !name.starts_with("LOG") && !name.starts_with("OPTIONS") && name != "LOCK" && file.metadata().expect("size").len() > 0 {
+        if !name.starts_with("LOG")
+            && !name.starts_with("OPTIONS")
+            && name != "LOCK"
+            && file.metadata().expect("size").len() > 0
+        {
             copied.push(target);
         }
     }
@@ -84,7 +95,13 @@ fn a_flipped_byte_is_noticed_or_means_nothing() {
         match read(&flipped) {
             Err(_) => noticed += 1,
             Ok(rows) if rows == expected => dead += 1,
-            Ok(rows) => wrong.push((path.file_name().map(ToOwned::to_owned), at, bytes.len(), bit, rows.len())),
+            Ok(rows) => wrong.push((
+                path.file_name().map(ToOwned::to_owned),
+                at,
+                bytes.len(),
+                bit,
+                rows.len(),
+            )),
         }
         std::fs::remove_dir_all(&flipped).expect("remove");
     }

@@ -1,10 +1,12 @@
-//! Decides who should lead which copyset, so that every chunkserver leads about as many as the others. Pure; called by the
-//! leader of the MDS once a second.
+//! Decides who should lead which copyset, so that every chunkserver leads about as many as the
+//! others. Pure; called by the leader of the MDS once a second.
 //!
-//! Invariants: a lead is handed over only between replicas that have long been up, of a copyset whose replicas all are and
-//! that does not move, to one that has applied nearly everything; every hand-over makes the numbers more even (the chunkserver
-//! that gives leads at least two more than the one that takes), so it comes to an end and never swings back; a chunkserver
-//! that is out gives everything away. At most [`HAND_OVERS_MAX`] at once: each is a moment's pause of its copyset.
+//! Invariants: a lead is handed over only between replicas that have long been up, of a copyset
+//! whose replicas all are and that does not move, to one that has applied nearly everything; every
+//! hand-over makes the numbers more even (the chunkserver that gives leads at least two more than
+//! the one that takes), so it comes to an end and never swings back; a chunkserver that is out
+//! gives everything away. At most [`HAND_OVERS_MAX`] at once: each is a moment's pause of its
+//! copyset.
 
 use crate::machine::row::CopysetRow;
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
@@ -41,8 +43,13 @@ pub(crate) struct HandOver {
     pub(crate) to: ReplicaId,
 }
 
-/// What to hand over next. `steady` are the chunkservers that have long been up, `out` those that are given up.
-pub(crate) fn plan(copysets: &[Led<'_>], steady: &HashSet<ChunkserverId>, out: &HashSet<ChunkserverId>) -> Vec<HandOver> {
+/// What to hand over next. `steady` are the chunkservers that have long been up, `out` those that
+/// are given up.
+pub(crate) fn plan(
+    copysets: &[Led<'_>],
+    steady: &HashSet<ChunkserverId>,
+    out: &HashSet<ChunkserverId>,
+) -> Vec<HandOver> {
     let mut leads: HashMap<ChunkserverId, usize> = HashMap::new();
     for led in copysets {
         *leads.entry(led.leader).or_default() += 1;
@@ -51,14 +58,18 @@ pub(crate) fn plan(copysets: &[Led<'_>], steady: &HashSet<ChunkserverId>, out: &
     while orders.len() < HAND_OVERS_MAX {
         let of = |id: ChunkserverId| leads.get(&id).copied().unwrap_or(0);
         // Giving away what is out counts as the greatest unevenness.
-        let gain = |from, to| if out.contains(&from) { usize::MAX } else { of(from).saturating_sub(of(to)) };
+        let gain = |from, to| {
+            if out.contains(&from) { usize::MAX } else { of(from).saturating_sub(of(to)) }
+        };
         let busy: Vec<CopysetId> = orders.iter().map(|o| o.copyset).collect();
         let open = copysets.iter().filter(|led| !busy.contains(&led.copyset));
         let choices = open.flat_map(|led| heirs(led, steady, out).map(move |heir| (led, heir)));
         let best = choices
             .map(|(led, heir)| (gain(led.leader, heir.0), led, heir))
             .filter(|(gain, ..)| *gain >= 2)
-            .max_by_key(|(gain, led, heir)| (*gain, std::cmp::Reverse((of(heir.0), led.copyset, heir.1))));
+            .max_by_key(|(gain, led, heir)| {
+                (*gain, std::cmp::Reverse((of(heir.0), led.copyset, heir.1)))
+            });
         let Some((_, led, (chunkserver, to))) = best else { break };
         orders.push(HandOver { copyset: led.copyset, from: led.leader, to });
         *leads.entry(led.leader).or_default() -= 1;
@@ -117,18 +128,25 @@ mod tests {
         assert_eq!(both(led(1, &r, 1)).len(), 1, "one of two goes");
         assert_eq!(both(led(1, &r, 2)), vec![], "one each is even");
         let behind = Led { applied: HashMap::from([(ChunkserverId(1), 5000)]), ..led(1, &r, 1) };
-        assert!(both(behind).iter().all(|o| o.copyset == CopysetId(2)), "nobody else has applied that much");
+        assert!(
+            both(behind).iter().all(|o| o.copyset == CopysetId(2)),
+            "nobody else has applied that much"
+        );
         let fixed = Led { fixed: true, ..led(1, &r, 1) };
         assert!(both(fixed).iter().all(|o| o.copyset == CopysetId(2)));
         let pair = [led(1, &r, 1), led(2, &other, 1)];
         assert_eq!(plan(&pair, &ids(1..=2), &ids([])), vec![], "a replica is not steady");
         let drained = plan(&pair[..1], &ids(1..=3), &ids([1]));
         assert_eq!(drained.len(), 1, "who is out leads nothing");
-        assert!(plan(&[led(1, &r, 2)], &ids(1..=3), &ids([1, 3])).is_empty(), "and is given nothing");
+        assert!(
+            plan(&[led(1, &r, 2)], &ids(1..=3), &ids([1, 3])).is_empty(),
+            "and is given nothing"
+        );
     }
 
     proptest! {
-        /// Carrying out plan after plan ends, with every chunkserver within one of the others where all have all copysets.
+        /// Carrying out plan after plan ends, with every chunkserver within one of the others where
+        /// all have all copysets.
         #[test]
         fn it_becomes_even_and_then_stays(servers in 3u32..6, copysets in 1u32..40, seeds in prop::collection::vec(0u32..100, 40)) {
             let all: Vec<u32> = (1..=servers).collect();

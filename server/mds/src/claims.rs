@@ -1,17 +1,17 @@
-//! The leader's memory of which process speaks for each chunkserver: when the one that has the identity
-//! was last heard of, who else claims it, and what its disk has promised.
+//! The leader's memory of which process speaks for each chunkserver: when the one that has the
+//! identity was last heard of, who else claims it, and what its disk has promised.
 //!
 //! ```text
 //!   a newcomer claims ── same address, disk as it should be ─────────────> it has the identity at once
 //!                     └─ else: wait ── the holder falls silent ──────────> it has the identity
 //!                                  └── the holder is heard of again ─────> refused
 //! ```
-//! Two processes cannot listen on one address, so a claim from there is a restart. From elsewhere it is
-//! a host that got another address, or a copy of the disk; only the holder's silence tells.
-//! Invariants: a newcomer is refused only when the holder was certainly alive after the newcomer had
-//! spoken; it is taken only when the holder was silent for [`HEARTBEAT_DOWN_AFTER`] under this leader.
-//! A new leader starts empty and waits as long. What a disk has promised is also kept in the rows, at
-//! most [`SAVE_EVERY`] late, or as soon as its process falls silent.
+//! Two processes cannot listen on one address, so a claim from there is a restart. From elsewhere
+//! it is a host that got another address, or a copy of the disk; only the holder's silence tells.
+//! Invariants: a newcomer is refused only when the holder was certainly alive after the newcomer
+//! had spoken; it is taken only when the holder was silent for [`HEARTBEAT_DOWN_AFTER`] under this
+//! leader. A new leader starts empty and waits as long. What a disk has promised is also kept in
+//! the rows, at most [`SAVE_EVERY`] late, or as soon as its process falls silent.
 
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, Term};
@@ -97,7 +97,10 @@ impl Claims {
 
     /// Whether this incarnation had the identity and lost it to another one at the same address.
     pub(crate) fn was_replaced(&self, id: ChunkserverId, incarnation: u64) -> bool {
-        self.lock().known.get(&id).is_some_and(|known| incarnation != 0 && known.replaced == incarnation)
+        self.lock()
+            .known
+            .get(&id)
+            .is_some_and(|known| incarnation != 0 && known.replaced == incarnation)
     }
 
     /// Whether this node has led for long enough to know who is silent.
@@ -112,7 +115,8 @@ impl Claims {
         passed(heard.or(state.since), HEARTBEAT_DOWN_AFTER)
     }
 
-    /// `incarnation` speaks and does not have the identity. Whether the holder certainly lives beside it.
+    /// `incarnation` speaks and does not have the identity. Whether the holder certainly lives
+    /// beside it.
     pub(crate) fn lives_beside(&self, id: ChunkserverId, incarnation: u64) -> bool {
         let mut state = self.lock();
         let known = state.known.entry(id).or_default();
@@ -134,8 +138,10 @@ impl Claims {
     pub(crate) fn unsaved(&self) -> Vec<(ChunkserverId, u64)> {
         let state = self.lock();
         let news = || state.known.iter().filter(|(_, known)| known.promised > known.saved);
-        let is_due = passed(state.saved, SAVE_EVERY) || news().any(|(_, known)| passed(known.heard, HEARTBEAT_DOWN_AFTER));
-        let mut due: Vec<_> = news().filter(|_| is_due).map(|(id, known)| (*id, known.promised)).collect();
+        let is_due = passed(state.saved, SAVE_EVERY)
+            || news().any(|(_, known)| passed(known.heard, HEARTBEAT_DOWN_AFTER));
+        let mut due: Vec<_> =
+            news().filter(|_| is_due).map(|(id, known)| (*id, known.promised)).collect();
         due.sort_unstable();
         due
     }
@@ -184,7 +190,10 @@ mod tests {
         assert!(!claims.lives_beside(ID, 7), "its last heartbeat may have been on its way");
         advance(Duration::from_millis(1)).await;
         claims.heard(ID, 5, 0);
-        assert!(claims.lives_beside(ID, 7) && !claims.lives_beside(ID, 8), "each newcomer has a time of its own");
+        assert!(
+            claims.lives_beside(ID, 7) && !claims.lives_beside(ID, 8),
+            "each newcomer has a time of its own"
+        );
         claims.taken(ID, 8, 3);
         assert!(claims.was_replaced(ID, 3) && !claims.was_replaced(ID, 8));
     }

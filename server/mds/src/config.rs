@@ -1,9 +1,12 @@
 //! [`MdsConfig`]: what one MDS node must be told. TOML; an unknown key is an error.
 //!
-//! Invariant: a configuration that passed [`MdsConfig::validate`] can be run; it reports every problem at once, so that
-//! an operator edits the file once. Absent: times of Raft, which have one tested set of values.
+//! Invariant: a configuration that passed [`MdsConfig::validate`] can be run; it reports every
+//! problem at once, so that an operator edits the file once. Absent: times of Raft, which have one
+//! tested set of values.
 
-use ogee_common::limits::{COPYSETS_PER_CHUNKSERVER_LIMIT, COPYSETS_PER_CHUNKSERVER_MAX, MDS_NODES_MAX};
+use ogee_common::limits::{
+    COPYSETS_PER_CHUNKSERVER_LIMIT, COPYSETS_PER_CHUNKSERVER_MAX, MDS_NODES_MAX,
+};
 use ogee_common::name::{NameError, check_name};
 use ogee_proto::net::TlsConfig;
 use serde::{Deserialize, Serialize};
@@ -33,22 +36,24 @@ pub struct MdsConfig {
     /// Where this node listens, for gRPC and for the other nodes' Raft: `ip:port`.
     pub listen: SocketAddr,
     /// Allows an empty data directory to become a node of the MDS: one of those that form the
-    /// cluster, or a new one with a new number if there is a cluster. It may stay set. Default: false.
+    /// cluster, or a new one with a new number if there is a cluster. It may stay set. Default:
+    /// false.
     #[serde(default)]
     pub bootstrap: bool,
-    /// Where `GET /metrics` is answered, for Prometheus: `ip:port`; by default nowhere. It shows no names of volumes and
-    /// asks for no password.
+    /// Where `GET /metrics` is answered, for Prometheus: `ip:port`; by default nowhere. It shows no
+    /// names of volumes and asks for no password.
     #[serde(default)]
     pub metrics: Option<SocketAddr>,
-    /// A chunkserver that is silent for so many seconds is given up: its replicas are rebuilt on others. Default: 600, at
-    /// least 3. A planned restart should be over in less.
+    /// A chunkserver that is silent for so many seconds is given up: its replicas are rebuilt on
+    /// others. Default: 600, at least 3. A planned restart should be over in less.
     #[serde(default = "default_rebuild_after_seconds")]
     pub rebuild_after_seconds: u32,
-    /// Copysets that one chunkserver may hold. Default: 50, at most 1,024. More cost CPU also when nobody asks anything of them.
+    /// Copysets that one chunkserver may hold. Default: 50, at most 1,024. More cost CPU also when
+    /// nobody asks anything of them.
     #[serde(default = "default_copysets_per_chunkserver_max")]
     pub copysets_per_chunkserver_max: u32,
-    /// Volumes and snapshots that people delete can be brought back for so many hours, and so can what a volume held
-    /// before a rollback. Default: 24. 0: they are deleted at once.
+    /// Volumes and snapshots that people delete can be brought back for so many hours, and so can
+    /// what a volume held before a rollback. Default: 24. 0: they are deleted at once.
     #[serde(default = "default_trash_hours")]
     pub trash_hours: u32,
     /// TLS with other hosts, for gRPC and for Raft; by default none. See [`TlsConfig`].
@@ -131,7 +136,9 @@ pub enum ConfigProblem {
     #[error("rebuild_after_seconds = {0}: at least {REBUILD_AFTER_SECONDS_MIN}")]
     RebuildAfter(u32),
     /// None, or more than heartbeats can report.
-    #[error("copysets_per_chunkserver_max = {0}: 1 to {COPYSETS_PER_CHUNKSERVER_LIMIT} are possible")]
+    #[error(
+        "copysets_per_chunkserver_max = {0}: 1 to {COPYSETS_PER_CHUNKSERVER_LIMIT} are possible"
+    )]
     CopysetsMax(u32),
     /// The number of nodes gives no better majority than one less, or is too large.
     #[error("peers: {0} nodes cannot form a cluster; 1, 3 or 5 can, and others join it then")]
@@ -282,7 +289,10 @@ mod tests {
     fn files_are_read_and_checked() {
         let dir = tempfile::tempdir().expect("temp dir");
         let path = dir.path().join("mds.toml");
-        assert!(matches!(MdsConfig::load(&path), Err(ConfigError::Read(std::io::ErrorKind::NotFound))));
+        assert!(matches!(
+            MdsConfig::load(&path),
+            Err(ConfigError::Read(std::io::ErrorKind::NotFound))
+        ));
         std::fs::write(&path, GOOD).expect("write");
         assert_eq!(MdsConfig::load(&path).expect("load"), parse(GOOD));
         std::fs::write(&path, GOOD.replace("node = 1", "node = 0")).expect("write");
@@ -295,7 +305,8 @@ mod tests {
 
     #[test]
     fn a_node_that_joins_names_the_others_and_needs_no_number() {
-        let text = GOOD.replace("node = 1", "").replace("id = 1", "").replace("0.0.0.0", "10.0.0.9");
+        let text =
+            GOOD.replace("node = 1", "").replace("id = 1", "").replace("0.0.0.0", "10.0.0.9");
         let joins = parse(&text);
         joins.validate().expect("valid");
         assert_eq!(joins.own_addr(), joins.listen);
@@ -331,7 +342,10 @@ mod tests {
             ConfigProblem::PeerAddr(any),
         ];
         assert_eq!(problems(&bad), expected.to_vec());
-        assert_eq!(problems(&MdsConfig { node: 0, peers: vec![], ..parse(GOOD) })[0], ConfigProblem::NodeZero);
+        assert_eq!(
+            problems(&MdsConfig { node: 0, peers: vec![], ..parse(GOOD) })[0],
+            ConfigProblem::NodeZero
+        );
         let wildcard = MdsConfig { peers: vec![], ..parse(GOOD) };
         assert_eq!(problems(&wildcard), vec![ConfigProblem::Listen(wildcard.listen)]);
     }

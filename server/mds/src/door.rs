@@ -1,8 +1,9 @@
 //! The one listening socket of a node: gRPC and the other nodes' Raft share it.
 //!
-//! The first byte of a plain connection tells them apart (a frame of the data protocol begins with `O`, the preface of
-//! HTTP/2 with `P`), and ALPN one under TLS. Invariants: a connection that says nothing is closed after [`FIRST_BYTE_TIMEOUT`]; at most
-//! [`WAITING_MAX`] connections wait for gRPC to take them; every connection's task ends with the door.
+//! The first byte of a plain connection tells them apart (a frame of the data protocol begins with
+//! `O`, the preface of HTTP/2 with `P`), and ALPN one under TLS. Invariants: a connection that says
+//! nothing is closed after [`FIRST_BYTE_TIMEOUT`]; at most [`WAITING_MAX`] connections wait for
+//! gRPC to take them; every connection's task ends with the door.
 
 use crate::nodes::book::{NodeBook, link_identity};
 use ogee_proto::data::{Role, Status};
@@ -19,7 +20,8 @@ use tokio::task::JoinSet;
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connections that wait for gRPC to take them.
 const WAITING_MAX: usize = 64;
-/// Connections whose first byte is waited for, and Raft connections; further ones wait in the socket's backlog.
+/// Connections whose first byte is waited for, and Raft connections; further ones wait in the
+/// socket's backlog.
 const CONNECTIONS_MAX: usize = 1024;
 /// Pause after a failed accept: out of file descriptors passes.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -37,7 +39,10 @@ pub(crate) struct Door {
 
 impl Door {
     /// Accepts connections until it is dropped. gRPC connections come out of the receiver.
-    pub(crate) fn open(self, listener: Arc<Listener>) -> (mpsc::Receiver<io::Result<Stream>>, impl Future<Output = ()>) {
+    pub(crate) fn open(
+        self,
+        listener: Arc<Listener>,
+    ) -> (mpsc::Receiver<io::Result<Stream>>, impl Future<Output = ()>) {
         let (grpc, waiting) = mpsc::channel(WAITING_MAX);
         (waiting, self.run(listener, grpc))
     }
@@ -86,7 +91,10 @@ impl Door {
         let node = nodes.own.number;
         let cluster = link_identity(&nodes.own.cluster, &nodes.own.instance);
         let accept = |hello: &ogee_proto::data::HelloHead| {
-            if hello.role != Role::Mds || hello.cluster != cluster || (hello.target != 0 && hello.target != node) {
+            if hello.role != Role::Mds
+                || hello.cluster != cluster
+                || (hello.target != 0 && hello.target != node)
+            {
                 tracing::warn!(target: "controlpath", peer = hello.process, "a connection for another cluster or node");
                 return Err(Status::WrongTarget);
             }

@@ -1,8 +1,10 @@
-//! What a leader does unasked: it gives the cluster its identity, finishes snapshots that another leader left half-made, cuts long chains of layers, empties the trash, makes the tasks of schedules that are due,
-//! and ends every client's stream when it does not lead any more. One task per node, owned by [`crate::run()`].
+//! What a leader does unasked: it gives the cluster its identity, finishes snapshots that another
+//! leader left half-made, cuts long chains of layers, empties the trash, makes the tasks of
+//! schedules that are due, and ends every client's stream when it does not lead any more. One task
+//! per node, owned by [`crate::run()`].
 //!
-//! Invariant: each duty is a command that changes nothing when it is not needed, so it does no harm if two nodes believe
-//! to lead or a duty is repeated.
+//! Invariant: each duty is a command that changes nothing when it is not needed, so it does no harm
+//! if two nodes believe to lead or a duty is repeated.
 
 use crate::log::Lead;
 use crate::machine::command::Command;

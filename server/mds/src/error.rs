@@ -82,7 +82,8 @@ pub enum MdsError {
         /// The directory of the new one, which has no chunkservers.
         dir: PathBuf,
     },
-    /// The other nodes were emptied or restored from older copies, and have taken back what this one knows.
+    /// The other nodes were emptied or restored from older copies, and have taken back what this
+    /// one knows.
     #[error(
         "MDS node {node} knows changes that the other nodes have lost; if `ogee status` asks for it, type `ogee mds recover`; \
          then move {} away and start this node again: it joins as a new one", dir.display()
@@ -106,7 +107,9 @@ pub enum MdsError {
 
 impl MdsError {
     /// Wraps what failed below.
-    pub(crate) fn at<E: Into<Box<dyn Error + Send + Sync>>>(stage: MdsErrorStage) -> impl FnOnce(E) -> Self {
+    pub(crate) fn at<E: Into<Box<dyn Error + Send + Sync>>>(
+        stage: MdsErrorStage,
+    ) -> impl FnOnce(E) -> Self {
         move |source| Self::Failed { stage, source: source.into() }
     }
 }

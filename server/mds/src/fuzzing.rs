@@ -1,10 +1,11 @@
-//! Decoders of this crate over hostile bytes, for the fuzz targets of `vm-tests` (`vm-tests/src/fuzz`). Each function panics when a
-//! promise of a decoder is broken. Not an interface.
+//! Decoders of this crate over hostile bytes, for the fuzz targets of `vm-tests`
+//! (`vm-tests/src/fuzz`). Each function panics when a promise of a decoder is broken. Not an
+//! interface.
 
 use crate::machine::command::{Envelope, decode_answer, encode_answer};
 use crate::machine::row::{
-    BackupRow, ChunkserverRow, CopysetRow, DirectoryRow, EntryRow, LayerRow, MdsNodeRow, MoveRow, PoolRow, Row, ScheduleRow, SegmentRow, ServiceTaskRow, SnapshotRow,
-    VolumeOptionsRow,
+    BackupRow, ChunkserverRow, CopysetRow, DirectoryRow, EntryRow, LayerRow, MdsNodeRow, MoveRow,
+    PoolRow, Row, ScheduleRow, SegmentRow, ServiceTaskRow, SnapshotRow, VolumeOptionsRow,
     VolumeRow,
 };
 use crate::machine::tx::{decode_row, encode_row};

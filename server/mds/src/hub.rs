@@ -1,10 +1,11 @@
 //! The leader's memory of attached clients: their event streams, and the holds asked of them.
 //!
-//! One [`Hub`] per node; it is only used while the node leads and forgets everything when a new lead begins. Invariants:
-//! at most one stream per volume, the newest; states are sent under the lock that read them, so a client never hears an
-//! older seq after a newer one; an acknowledgement counts only for the hold that is under way on the same stream: a new
-//! stream or any state sent on it breaks the hold, because the client lets go then. Bounded: one session per attached
-//! volume, [`EVENTS_MAX`] events per stream; a client that does not read loses its stream and comes back.
+//! One [`Hub`] per node; it is only used while the node leads and forgets everything when a new
+//! lead begins. Invariants: at most one stream per volume, the newest; states are sent under the
+//! lock that read them, so a client never hears an older seq after a newer one; an acknowledgement
+//! counts only for the hold that is under way on the same stream: a new stream or any state sent on
+//! it breaks the hold, because the client lets go then. Bounded: one session per attached volume,
+//! [`EVENTS_MAX`] events per stream; a client that does not read loses its stream and comes back.
 
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{AttachEpoch, Term, VolumeId};
@@ -23,7 +24,8 @@ use tonic::Status;
 
 /// Events that wait in one stream for a client that reads slowly.
 const EVENTS_MAX: usize = 16;
-/// A client whose stream ended this recently, or that this leader has not had the time to hear of, counts as alive.
+/// A client whose stream ended this recently, or that this leader has not had the time to hear of,
+/// counts as alive.
 pub(crate) const ATTACH_GRACE: Duration = Duration::from_secs(5);
 
 /// What the stream of an attach carries.
@@ -55,7 +57,10 @@ impl Session {
 
     /// Sends an event; a full or closed stream is given up.
     fn send(&mut self, event: Event) -> bool {
-        let sent = self.stream.as_ref().is_some_and(|(_, s)| s.try_send(Ok(AttachEvent { event: Some(event) })).is_ok());
+        let sent = self
+            .stream
+            .as_ref()
+            .is_some_and(|(_, s)| s.try_send(Ok(AttachEvent { event: Some(event) })).is_ok());
         if !sent {
             self.stream = None;
             self.hold = None;
@@ -117,7 +122,8 @@ impl Hub {
         Event::State(AttachState { seq, size_bytes, limits: Some(limits.into()), complete, mds })
     }
 
-    /// The node leads in `term`; what is known from an earlier term is forgotten. A term that it left is over for good.
+    /// The node leads in `term`; what is known from an earlier term is forgotten. A term that it
+    /// left is over for good.
     pub(crate) fn enter(&self, term: Term) {
         let mut state = self.lock();
         if term > state.term {
@@ -184,8 +190,9 @@ impl Hub {
         self.lock().sessions.get(&volume).is_some_and(|s| s.epoch == epoch && s.is_open())
     }
 
-    /// Opens the event stream of an attach. `read` says what is current; its answer is the first event. `None` when the
-    /// attach is over, or when the node does not lead any more, so that no client waits at a node that says nothing.
+    /// Opens the event stream of an attach. `read` says what is current; its answer is the first
+    /// event. `None` when the attach is over, or when the node does not lead any more, so that no
+    /// client waits at a node that says nothing.
     pub(crate) fn watch(
         self: &Arc<Self>,
         volume: VolumeId,
@@ -223,7 +230,11 @@ impl Hub {
     }
 
     /// Asks the client to hold its writes. `None` when it has no stream.
-    pub(crate) fn hold(&self, volume: VolumeId, epoch: AttachEpoch) -> Option<(u64, oneshot::Receiver<()>)> {
+    pub(crate) fn hold(
+        &self,
+        volume: VolumeId,
+        epoch: AttachEpoch,
+    ) -> Option<(u64, oneshot::Receiver<()>)> {
         let mut state = self.lock();
         let session = state.sessions.get_mut(&volume).filter(|s| s.epoch == epoch)?;
         let token = rng::nonzero_u64();
@@ -236,9 +247,12 @@ impl Hub {
     pub(crate) fn acknowledge(&self, volume: VolumeId, epoch: AttachEpoch, token: u64) -> bool {
         let mut state = self.lock();
         let session = state.sessions.get_mut(&volume).filter(|s| s.epoch == epoch);
-        let Some(hold) = session.and_then(|s| s.hold.as_mut()).filter(|h| h.token == token) else { return false };
+        let Some(hold) = session.and_then(|s| s.hold.as_mut()).filter(|h| h.token == token) else {
+            return false;
+        };
         if let Some(sender) = hold.acknowledged.take() {
-            // An error means that the MDS gave up waiting; the state that follows lets the client go.
+            // An error means that the MDS gave up waiting; the state that follows lets the client
+            // go.
             let _ = sender.send(());
         }
         true
@@ -255,7 +269,8 @@ impl Hub {
     pub(crate) fn release(&self, volume: VolumeId, read: impl FnOnce() -> Option<Current>) {
         let mut state = self.lock();
         let Some(current) = read() else { return };
-        if let Some(session) = state.sessions.get_mut(&volume).filter(|s| s.epoch == current.epoch) {
+        if let Some(session) = state.sessions.get_mut(&volume).filter(|s| s.epoch == current.epoch)
+        {
             session.hold = None;
             session.send(self.told(current));
         }
@@ -265,7 +280,10 @@ impl Hub {
     pub(crate) fn refresh(&self, volume: VolumeId, read: impl FnOnce() -> Option<Current>) {
         let mut state = self.lock();
         let Some(current) = read() else { return };
-        let session = state.sessions.get_mut(&volume).filter(|s| s.epoch == current.epoch && s.hold.is_none());
+        let session = state
+            .sessions
+            .get_mut(&volume)
+            .filter(|s| s.epoch == current.epoch && s.hold.is_none());
         if let Some(session) = session {
             session.send(self.told(current));
         }
@@ -273,7 +291,12 @@ impl Hub {
 
     /// Volumes whose clients have a stream.
     pub(crate) fn watched(&self) -> Vec<VolumeId> {
-        self.lock().sessions.iter().filter(|(_, session)| session.is_open()).map(|(volume, _)| *volume).collect()
+        self.lock()
+            .sessions
+            .iter()
+            .filter(|(_, session)| session.is_open())
+            .map(|(volume, _)| *volume)
+            .collect()
     }
 
     /// A stream was dropped by its client or the network.
@@ -321,7 +344,13 @@ mod tests {
     const V: VolumeId = VolumeId(7);
 
     fn current(epoch: u64, seq: u64) -> Current {
-        Current { epoch: AttachEpoch(epoch), seq, size_bytes: 1 << 20, limits: VolumeLimits::NONE, complete: true }
+        Current {
+            epoch: AttachEpoch(epoch),
+            seq,
+            size_bytes: 1 << 20,
+            limits: VolumeLimits::NONE,
+            complete: true,
+        }
     }
 
     fn state_event(current: Current) -> Event {
@@ -391,9 +420,16 @@ mod tests {
         hub.release(V, || Some(current(1, 9)));
         hub.leave();
         assert_eq!(next(&mut new).await, Some(state_event(current(2, 1))));
-        assert_eq!(next(&mut new).await, None, "another epoch's state is not sent, and the lead is over");
+        assert_eq!(
+            next(&mut new).await,
+            None,
+            "another epoch's state is not sent, and the lead is over"
+        );
         hub.enter(Term(1));
-        assert!(hub.watch(V, AttachEpoch(2), || Some(current(2, 1))).is_none(), "a call that was slow to notice");
+        assert!(
+            hub.watch(V, AttachEpoch(2), || Some(current(2, 1))).is_none(),
+            "a call that was slow to notice"
+        );
         hub.enter(Term(2));
         assert!(hub.watch(V, AttachEpoch(2), || Some(current(2, 1))).is_some());
     }

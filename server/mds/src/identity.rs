@@ -10,7 +10,8 @@
 //! 34     n    name, UTF-8
 //! 34+n   4    CRC32C of everything before
 //! ```
-//! Version 1 has neither the configured number, which is its number, nor the instance, which is zero.
+//! Version 1 has neither the configured number, which is its number, nor the instance, which is
+//! zero.
 //!
 //! Invariants: a directory is only ever used by the node and cluster it was made for. A node is its
 //! number *and* its instance: a directory that was lost comes back as another instance, so nobody
@@ -115,10 +116,12 @@ pub(crate) fn renew(dir: &DataDir) -> Result<(), MdsError> {
     dir.write_small(NAME, &identity.encode()).map_err(MdsError::at(MdsErrorStage::Identity))
 }
 
-/// Makes sure that a directory belongs to the configured node. Blocks for two flushes when it is new.
+/// Makes sure that a directory belongs to the configured node. Blocks for two flushes when it is
+/// new.
 ///
 /// # Errors
-/// `NoIdentity` for a new directory without `bootstrap`, `OtherIdentity`; `Failed` when it cannot be read or written.
+/// `NoIdentity` for a new directory without `bootstrap`, `OtherIdentity`; `Failed` when it cannot
+/// be read or written.
 pub(crate) fn claim(dir: &DataDir, config: &MdsConfig) -> Result<Identity, MdsError> {
     let bytes = dir.read_small(NAME, BYTES_MAX).map_err(MdsError::at(MdsErrorStage::Identity))?;
     match bytes {
@@ -138,7 +141,12 @@ pub(crate) fn claim(dir: &DataDir, config: &MdsConfig) -> Result<Identity, MdsEr
         None => {
             let (high, low) = (rng::nonzero_u64(), rng::nonzero_u64());
             let instance = ((u128::from(high) << 64) | u128::from(low)).to_be_bytes();
-            let new = Identity { node: 0, configured: config.node, instance, cluster: config.cluster.clone() };
+            let new = Identity {
+                node: 0,
+                configured: config.node,
+                instance,
+                cluster: config.cluster.clone(),
+            };
             new.become_member(dir, 0)
         }
     }
@@ -165,11 +173,15 @@ mod tests {
 
     #[test]
     fn the_format_is_fixed() {
-        let identity = Identity { node: 3, configured: 1, instance: [7; 16], cluster: "dev".into() };
+        let identity =
+            Identity { node: 3, configured: 1, instance: [7; 16], cluster: "dev".into() };
         let bytes = identity.encode();
         assert_eq!(bytes[..37], *b"OGEEMDS2\x03\0\0\0\x01\0\0\0\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x03\0dev");
         assert_eq!(bytes.len(), 41);
-        assert_eq!(Identity::decode(&version_1(3, "dev")), Ok(Identity { configured: 3, instance: [0; 16], ..identity }));
+        assert_eq!(
+            Identity::decode(&version_1(3, "dev")),
+            Ok(Identity { configured: 3, instance: [0; 16], ..identity })
+        );
     }
 
     /// As older builds wrote it.
@@ -210,12 +222,17 @@ mod tests {
         for number in [0, 1, 4] {
             assert_eq!(claim(&dir, &config(number, false)).expect("the same node"), joined);
         }
-        assert!(matches!(claim(&dir, &config(2, true)), Err(MdsError::OtherIdentity { node: 4, .. })));
+        assert!(matches!(
+            claim(&dir, &config(2, true)),
+            Err(MdsError::OtherIdentity { node: 4, .. })
+        ));
         dir.write_small(NAME, &version_1(1, "dev")).expect("write");
         let older = claim(&dir, &config(1, false)).expect("of an older build");
         renew(&dir).expect("written");
         assert_eq!(claim(&dir, &config(1, false)).expect("the same node"), older);
-        assert!(dir.read_small(NAME, BYTES_MAX).expect("read").expect("there").starts_with(MAGIC_2));
+        assert!(
+            dir.read_small(NAME, BYTES_MAX).expect("read").expect("there").starts_with(MAGIC_2)
+        );
         dir.write_small(NAME, b"OGEEMDS2").expect("write");
         assert!(matches!(claim(&dir, &config(1, true)), Err(MdsError::Failed { .. })));
     }

@@ -1,8 +1,10 @@
-//! The leader's memory of chunkservers: when each was last heard of, its room, and who leads which copyset.
+//! The leader's memory of chunkservers: when each was last heard of, its room, and who leads which
+//! copyset.
 //!
-//! Used by heartbeats, listings and segment placement. Invariants: nothing here is needed for safety, so it is not
-//! replicated and a new leader starts empty; a chunkserver that this leader has not had the time to hear of counts as
-//! up; the leader of a copyset is that of the highest term reported. Bounded by the number of chunkservers and copysets.
+//! Used by heartbeats, listings and segment placement. Invariants: nothing here is needed for
+//! safety, so it is not replicated and a new leader starts empty; a chunkserver that this leader
+//! has not had the time to hear of counts as up; the leader of a copyset is that of the highest
+//! term reported. Bounded by the number of chunkservers and copysets.
 
 use crate::balance::HandOver;
 use ogee_common::clock::{self, Instant};
@@ -48,7 +50,9 @@ impl Vitals {
     /// What people should know; empty: nothing.
     pub(crate) fn trouble(self) -> String {
         match self.failed.len() {
-            n if n > 0 && self.disk_error.is_empty() => format!("{n} damaged or missing replicas are being rebuilt"),
+            n if n > 0 && self.disk_error.is_empty() => {
+                format!("{n} damaged or missing replicas are being rebuilt")
+            }
             _ => self.disk_error,
         }
     }
@@ -109,7 +113,8 @@ struct State {
     lagging: HashMap<(CopysetId, ChunkserverId), Instant>,
     /// Since when a chunkserver has been heard of without a break.
     steady: HashMap<ChunkserverId, Instant>,
-    /// Chunkservers at whose address another one serves now: they are gone, also before their silence says so.
+    /// Chunkservers at whose address another one serves now: they are gone, also before their
+    /// silence says so.
     displaced: HashSet<ChunkserverId>,
     /// Leads that are to change hands: who gives, who takes, since when.
     hand_overs: HashMap<CopysetId, (HandOver, Instant)>,
@@ -157,7 +162,8 @@ impl Liveness {
             state.verifications.remove(&id);
         }
         let before = state.seen.insert(id, (now, vitals));
-        let broke = before.is_none_or(|(at, _)| now.saturating_duration_since(at) >= HEARTBEAT_DOWN_AFTER);
+        let broke =
+            before.is_none_or(|(at, _)| now.saturating_duration_since(at) >= HEARTBEAT_DOWN_AFTER);
         if broke || !well {
             state.steady.insert(id, now);
         }
@@ -176,7 +182,10 @@ impl Liveness {
     /// Replicas that nobody knows, by chunkserver.
     pub(crate) fn orphans(&self) -> Vec<(ChunkserverId, CopysetId, ReplicaId)> {
         let state = self.lock();
-        let all = state.orphans.iter().flat_map(|(id, all)| all.iter().map(|(copyset, replica)| (*id, *copyset, *replica)));
+        let all = state
+            .orphans
+            .iter()
+            .flat_map(|(id, all)| all.iter().map(|(copyset, replica)| (*id, *copyset, *replica)));
         let mut all: Vec<_> = all.collect();
         all.sort_unstable();
         all
@@ -187,10 +196,12 @@ impl Liveness {
         self.lock().displaced.insert(id);
     }
 
-    /// Orders a scrub (one with layers: a verification) or its end; an order of the kind that was not obeyed yet is forgotten.
+    /// Orders a scrub (one with layers: a verification) or its end; an order of the kind that was
+    /// not obeyed yet is forgotten.
     pub(crate) fn order_scrub(&self, id: ChunkserverId, order: ScrubOrder) {
         let mut state = self.lock();
-        let orders = if order.layers.is_empty() { &mut state.scrubs } else { &mut state.verifications };
+        let orders =
+            if order.layers.is_empty() { &mut state.scrubs } else { &mut state.verifications };
         orders.insert(id, order);
     }
 
@@ -204,11 +215,14 @@ impl Liveness {
         self.lock().verifications.get(&id).cloned()
     }
 
-    /// What a chunkserver has said of its scrubs, and its orders that stand: of one moment, so that an order is either there or obeyed.
+    /// What a chunkserver has said of its scrubs, and its orders that stand: of one moment, so that
+    /// an order is either there or obeyed.
     pub(crate) fn scrubbing(&self, id: ChunkserverId) -> Scrubbing {
         let state = self.lock();
         let vitals = state.seen.get(&id).map(|(_, vitals)| vitals);
-        let number = |orders: &HashMap<ChunkserverId, ScrubOrder>| orders.get(&id).map_or(0, |order| order.id);
+        let number = |orders: &HashMap<ChunkserverId, ScrubOrder>| {
+            orders.get(&id).map_or(0, |order| order.id)
+        };
         Scrubbing {
             scrub: vitals.map(|v| v.scrub),
             ordered: number(&state.scrubs),
@@ -234,7 +248,9 @@ impl Liveness {
         let mut state = self.lock();
         let before = state.applied.insert((copyset, id), index);
         let leader = state.leaders.get(&copyset).map(|leader| leader.chunkserver);
-        let has_all = leader.is_none_or(|leader| state.applied.get(&(copyset, leader)).is_none_or(|most| index >= *most));
+        let has_all = leader.is_none_or(|leader| {
+            state.applied.get(&(copyset, leader)).is_none_or(|most| index >= *most)
+        });
         if has_all {
             state.lagging.remove(&(copyset, id));
         } else if before != Some(index) {
@@ -247,7 +263,8 @@ impl Liveness {
     /// Whether a replica lacks entries and has applied none for long, though its chunkserver is up.
     pub(crate) fn is_stuck(&self, copyset: CopysetId, id: ChunkserverId) -> bool {
         let since = self.lock().lagging.get(&(copyset, id)).copied();
-        since.is_some_and(|at| clock::now().saturating_duration_since(at) >= STUCK_AFTER) && self.health(id) == Health::Up
+        since.is_some_and(|at| clock::now().saturating_duration_since(at) >= STUCK_AFTER)
+            && self.health(id) == Health::Up
     }
 
     /// How far a replica was when it was last heard of; 0: never.
@@ -260,14 +277,21 @@ impl Liveness {
         let state = self.lock();
         let now = clock::now();
         let silent = |id| {
-            let recent = state.seen.get(id).filter(|(at, _)| now.saturating_duration_since(*at) < HEARTBEAT_DOWN_AFTER);
+            let recent = state
+                .seen
+                .get(id)
+                .filter(|(at, _)| now.saturating_duration_since(*at) < HEARTBEAT_DOWN_AFTER);
             recent.is_none() || state.displaced.contains(id)
         };
-        let long = state.steady.iter().filter(|(id, at)| now.saturating_duration_since(**at) >= least && !silent(id));
+        let long = state
+            .steady
+            .iter()
+            .filter(|(id, at)| now.saturating_duration_since(**at) >= least && !silent(id));
         long.map(|(id, _)| *id).collect()
     }
 
-    /// Asks for hand-overs; they stand until [`Liveness::hand_overs_of`] has given them out for `COOL_DOWN`.
+    /// Asks for hand-overs; they stand until [`Liveness::hand_overs_of`] has given them out for
+    /// `COOL_DOWN`.
     pub(crate) fn ask_hand_overs(&self, orders: Vec<HandOver>) {
         let mut state = self.lock();
         let now = clock::now();
@@ -280,10 +304,16 @@ impl Liveness {
         self.lock().hand_overs.contains_key(&copyset)
     }
 
-    /// What a chunkserver should hand over now. Given out once: a lead that did not change hands is asked for again later.
+    /// What a chunkserver should hand over now. Given out once: a lead that did not change hands is
+    /// asked for again later.
     pub(crate) fn hand_overs_of(&self, id: ChunkserverId) -> Vec<HandOver> {
         let mut state = self.lock();
-        let own: Vec<CopysetId> = state.hand_overs.values().filter(|(o, _)| o.from == id).map(|(o, _)| o.copyset).collect();
+        let own: Vec<CopysetId> = state
+            .hand_overs
+            .values()
+            .filter(|(o, _)| o.from == id)
+            .map(|(o, _)| o.copyset)
+            .collect();
         let mut orders = vec![];
         for copyset in own {
             if let Some((order, _)) = state.hand_overs.get_mut(&copyset) {
@@ -313,7 +343,8 @@ impl Liveness {
     /// Whether a chunkserver works.
     pub(crate) fn health(&self, id: ChunkserverId) -> Health {
         let state = self.lock();
-        let silent = |at: Instant| clock::now().saturating_duration_since(at) >= HEARTBEAT_DOWN_AFTER;
+        let silent =
+            |at: Instant| clock::now().saturating_duration_since(at) >= HEARTBEAT_DOWN_AFTER;
         match state.seen.get(&id) {
             _ if state.displaced.contains(&id) => Health::Down,
             Some((_, vitals)) if !vitals.disk_error.is_empty() => Health::Failed,
@@ -324,13 +355,21 @@ impl Liveness {
         }
     }
 
-    /// Those whose disks take no new data. One that is silent holds up nobody: what it missed waits until it is back.
+    /// Those whose disks take no new data. One that is silent holds up nobody: what it missed waits
+    /// until it is back.
     pub(crate) fn full(&self) -> HashSet<ChunkserverId> {
-        let full: Vec<ChunkserverId> = self.lock().seen.iter().filter(|(_, (_, vitals))| vitals.full).map(|(id, _)| *id).collect();
+        let full: Vec<ChunkserverId> = self
+            .lock()
+            .seen
+            .iter()
+            .filter(|(_, (_, vitals))| vitals.full)
+            .map(|(id, _)| *id)
+            .collect();
         full.into_iter().filter(|id| self.health(*id) == Health::Up).collect()
     }
 
-    /// What the last heartbeat said, and how long ago that was; the time of this lead for one that was not heard of.
+    /// What the last heartbeat said, and how long ago that was; the time of this lead for one that
+    /// was not heard of.
     pub(crate) fn vitals(&self, id: ChunkserverId) -> (Option<Vitals>, Duration) {
         let state = self.lock();
         let ago = |at: Instant| clock::now().saturating_duration_since(at);
@@ -346,7 +385,18 @@ mod tests {
     use super::*;
 
     fn vitals(disk_error: &str) -> Vitals {
-        Vitals { capacity_bytes: 10, free_bytes: 5, full: false, disk_error: disk_error.to_owned(), failed: vec![], scrub: ScrubReport::default(), verify: ScrubReport::default(), protocol: 3, version: String::new(), level: 1 }
+        Vitals {
+            capacity_bytes: 10,
+            free_bytes: 5,
+            full: false,
+            disk_error: disk_error.to_owned(),
+            failed: vec![],
+            scrub: ScrubReport::default(),
+            verify: ScrubReport::default(),
+            protocol: 3,
+            version: String::new(),
+            level: 1,
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -365,7 +415,11 @@ mod tests {
         assert_eq!(live.health(id), Health::Failed);
         live.heard(id, vitals(""));
         live.displace(id);
-        assert_eq!((live.health(id), live.steady(Duration::ZERO).len()), (Health::Down, 0), "another one has its address");
+        assert_eq!(
+            (live.health(id), live.steady(Duration::ZERO).len()),
+            (Health::Down, 0),
+            "another one has its address"
+        );
         live.heard(id, vitals(""));
         assert_eq!((live.health(id), live.steady(Duration::ZERO).len()), (Health::Up, 1));
         live.enter(Term(2));
@@ -421,6 +475,9 @@ mod tests {
         live.leads(c, leader(0, 9));
         assert_eq!(live.leader(c), leader(1, 5));
         live.leads(c, leader(2, 6));
-        assert_eq!((live.leader(c), live.led_by(ChunkserverId(2)), live.led_by(ChunkserverId(1))), (leader(2, 6), 1, 0));
+        assert_eq!(
+            (live.leader(c), live.led_by(ChunkserverId(2)), live.led_by(ChunkserverId(1))),
+            (leader(2, 6), 1, 0)
+        );
     }
 }

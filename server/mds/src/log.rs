@@ -1,7 +1,8 @@
 //! The Raft log as the service sees it: propose, read barrier, who leads.
 //!
-//! One small trait, so that the service can be tested on a log without a network and the Raft layer can be replaced.
-//! Invariants: a proposal's answer is that of the state machine; after a barrier, rows read here are linearizable.
+//! One small trait, so that the service can be tested on a log without a network and the Raft layer
+//! can be replaced. Invariants: a proposal's answer is that of the state machine; after a barrier,
+//! rows read here are linearizable.
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -25,7 +26,8 @@ pub(crate) struct Lead {
 
 /// A replicated log.
 pub(crate) trait ReplicatedLog: Send + Sync + 'static {
-    /// Proposes a command; queued at the call. Ends when it is applied here, with the state machine's answer.
+    /// Proposes a command; queued at the call. Ends when it is applied here, with the state
+    /// machine's answer.
     fn propose(&self, command: Bytes) -> BoxFuture<'static, Result<Bytes, RaftError>>;
 
     /// Waits until what is applied here is linearizable for a read that starts now.
@@ -59,7 +61,12 @@ impl GroupLog {
                 let now = {
                     let s = state.borrow_and_update();
                     let stopped = s.status != ogee_raft::GroupStatus::Running;
-                    Lead { node: s.leader.process, term: s.leader.term, here: s.is_leader && !stopped, stopped }
+                    Lead {
+                        node: s.leader.process,
+                        term: s.leader.term,
+                        here: s.is_leader && !stopped,
+                        stopped,
+                    }
                 };
                 sender.send_if_modified(|old| std::mem::replace(old, now) != now);
                 if now.stopped || state.changed().await.is_err() {

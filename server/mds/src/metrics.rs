@@ -1,6 +1,7 @@
 //! What an MDS node shows at `/metrics`.
 //!
-//! Invariant: a scrape reads rows without holding up commands. What only the leader knows is shown by the leader only.
+//! Invariant: a scrape reads rows without holding up commands. What only the leader knows is shown
+//! by the leader only.
 
 use crate::machine::row::{ChunkserverRow, CopysetRow, SnapshotRow, TaskRow, VolumeRow};
 use crate::service::Core;
@@ -38,7 +39,11 @@ impl Figures for Metrics {
     fn fill(&self, page: &mut Page<'_>) -> fmt::Result {
         let is_leader = self.group.state().borrow().is_leader;
         page.gauge("mds_leader", "1 if this node leads", is_leader.into())?;
-        page.counter("mds_commands", "Log entries applied since the cluster was made", self.group.applied_index())?;
+        page.counter(
+            "mds_commands",
+            "Log entries applied since the cluster was made",
+            self.group.applied_index(),
+        )?;
         let log = self.wal.stats();
         page.counter("wal_flushes", "Durable writes of the log, one batch each", log.flushes)?;
         page.counter("wal_written_bytes", "Bytes written to the log, padding included", log.bytes)?;
@@ -48,7 +53,11 @@ impl Figures for Metrics {
             ("mds_volumes", "Volumes", shared.count::<VolumeRow>()),
             ("mds_snapshots", "Volume snapshots", shared.count::<SnapshotRow>()),
             ("mds_copysets", "Copysets", shared.count::<CopysetRow>()),
-            ("mds_chunkservers", "Chunkservers that were registered", shared.count::<ChunkserverRow>()),
+            (
+                "mds_chunkservers",
+                "Chunkservers that were registered",
+                shared.count::<ChunkserverRow>(),
+            ),
             ("mds_tasks", "Tasks under way", shared.count::<TaskRow>()),
         ];
         for (name, meaning, rows) in rows {
@@ -64,22 +73,56 @@ impl Figures for Metrics {
 impl Metrics {
     /// What only the leader knows. A scrape that it cannot answer now lacks these figures.
     fn cluster(&self, page: &mut Page<'_>) -> fmt::Result {
-        let (Ok(status), Ok(scene)) = (self.core.known_status(), self.core.scene()) else { return Ok(()) };
+        let (Ok(status), Ok(scene)) = (self.core.known_status(), self.core.scene()) else {
+            return Ok(());
+        };
         let rooms = || scene.chunkservers.values().filter(|c| !c.out).filter_map(|c| c.room);
         let down = status.mds.iter().filter(|node| !node.up).count();
         let figures = [
-            ("mds_chunkservers_up", "Chunkservers that report, as the leader sees it", status.chunkservers_up.into()),
-            ("mds_chunkservers_full", "Chunkservers that take no new data", status.chunkservers_full.into()),
-            ("mds_copysets_stopped", "Copysets without a leader or a majority: IO on them waits", status.copysets_stopped.into()),
-            ("mds_copysets_at_risk", "Copysets that stop if they lose one more replica", status.copysets_at_risk.into()),
-            ("mds_copysets_degraded", "Copysets that lack a replica", status.copysets_degraded.into()),
+            (
+                "mds_chunkservers_up",
+                "Chunkservers that report, as the leader sees it",
+                status.chunkservers_up.into(),
+            ),
+            (
+                "mds_chunkservers_full",
+                "Chunkservers that take no new data",
+                status.chunkservers_full.into(),
+            ),
+            (
+                "mds_copysets_stopped",
+                "Copysets without a leader or a majority: IO on them waits",
+                status.copysets_stopped.into(),
+            ),
+            (
+                "mds_copysets_at_risk",
+                "Copysets that stop if they lose one more replica",
+                status.copysets_at_risk.into(),
+            ),
+            (
+                "mds_copysets_degraded",
+                "Copysets that lack a replica",
+                status.copysets_degraded.into(),
+            ),
             ("mds_replicas_stuck", "Replicas that do not catch up", status.replicas_stuck.into()),
             ("mds_moves", "Replicas that move", status.moves.into()),
             ("mds_moves_waiting", "Lost replicas without a move", status.moves_waiting.into()),
             ("mds_nodes_down", "Nodes of the MDS that do not answer", down as u64),
-            ("mds_nodes_may_fail", "Nodes of the MDS that may still fail", status.mds_may_fail.into()),
-            ("mds_outdated", "1 if the metadata is older than the cluster", u64::from(status.outdated_by > 0)),
-            ("mds_capacity_bytes", "Bytes of all disks that are in use", rooms().map(|r| r.capacity_bytes).sum()),
+            (
+                "mds_nodes_may_fail",
+                "Nodes of the MDS that may still fail",
+                status.mds_may_fail.into(),
+            ),
+            (
+                "mds_outdated",
+                "1 if the metadata is older than the cluster",
+                u64::from(status.outdated_by > 0),
+            ),
+            (
+                "mds_capacity_bytes",
+                "Bytes of all disks that are in use",
+                rooms().map(|r| r.capacity_bytes).sum(),
+            ),
             ("mds_free_bytes", "Bytes that are free on them", rooms().map(|r| r.free_bytes).sum()),
         ];
         figures.into_iter().try_for_each(|(name, meaning, value)| page.gauge(name, meaning, value))

@@ -1,17 +1,20 @@
-//! Plans the copysets of a pool: which chunkservers hold the replicas of each. Pure; called by the leader.
+//! Plans the copysets of a pool: which chunkservers hold the replicas of each. Pure; called by the
+//! leader.
 //!
-//! Invariants: the replicas of a copyset lie in distinct zones; every zone is used in proportion to its disks, as far as
-//! "once per copyset" allows; inside a zone the numbers of copysets per disk differ by at most one; no disk gets more than
-//! it may. Among equally loaded disks the one that shares the fewest copysets with those
-//! already chosen is taken, which makes the scatter width (number of distinct partners of a disk) wide, so that many
-//! disks help to rebuild a lost one. Any number of zones and unequal zones are planned; there is no retry loop.
+//! Invariants: the replicas of a copyset lie in distinct zones; every zone is used in proportion to
+//! its disks, as far as "once per copyset" allows; inside a zone the numbers of copysets per disk
+//! differ by at most one; no disk gets more than it may. Among equally loaded disks the one that
+//! shares the fewest copysets with those already chosen is taken, which makes the scatter width
+//! (number of distinct partners of a disk) wide, so that many disks help to rebuild a lost one. Any
+//! number of zones and unequal zones are planned; there is no retry loop.
 
 use crate::seeded::Seeded;
 use ogee_common::id::ChunkserverId;
 use std::collections::BTreeMap;
 
-/// Copysets made per chunkserver when the operator names no number: as few as keep placement even, because entries of one
-/// group share the work of Raft. 24 cost about a tenth more CPU per 4 KiB write at depth 32.
+/// Copysets made per chunkserver when the operator names no number: as few as keep placement even,
+/// because entries of one group share the work of Raft. 24 cost about a tenth more CPU per 4 KiB
+/// write at depth 32.
 pub(crate) const COPYSETS_PER_CHUNKSERVER_DEFAULT: u32 = 16;
 
 /// Most replicas of a copyset: five survive two losses.
@@ -38,7 +41,9 @@ pub(crate) enum PlacementError {
         replicas: u32,
     },
     /// A chunkserver would hold more than it may.
-    #[error("{needed} copysets on one chunkserver, at most {max} are allowed (copysets_per_chunkserver_max of the MDS); ask for fewer")]
+    #[error(
+        "{needed} copysets on one chunkserver, at most {max} are allowed (copysets_per_chunkserver_max of the MDS); ask for fewer"
+    )]
     TooManyCopysets {
         /// Copysets on the fullest chunkserver of the plan.
         needed: usize,
@@ -56,7 +61,8 @@ pub(crate) fn default_copysets(disks: usize, replicas: u32) -> u32 {
     (disks.saturating_mul(COPYSETS_PER_CHUNKSERVER_DEFAULT) / replicas.max(1)).max(1)
 }
 
-/// Plans `copysets` copysets of `replicas` over `disks`, at most `max` on each; the first chunkserver of each is the preferred first leader.
+/// Plans `copysets` copysets of `replicas` over `disks`, at most `max` on each; the first
+/// chunkserver of each is the preferred first leader.
 ///
 /// # Errors
 /// [`PlacementError`].
@@ -76,7 +82,8 @@ pub(crate) fn plan(
     }
     let sizes: Vec<usize> = planner.zones.iter().map(Vec::len).collect();
     let mut quotas = zone_quotas(&sizes, replicas as usize, copysets as usize);
-    let plan = (0..copysets).map(|_| planner.next_copyset(replicas as usize, &mut quotas)).collect();
+    let plan =
+        (0..copysets).map(|_| planner.next_copyset(replicas as usize, &mut quotas)).collect();
     let needed = planner.load.iter().copied().max().unwrap_or(0);
     if needed > max as usize {
         return Err(PlacementError::TooManyCopysets { needed, max });
@@ -84,14 +91,16 @@ pub(crate) fn plan(
     Ok(plan)
 }
 
-/// How many copysets each zone takes part in: in proportion to its disks, at most `copysets` each, `replicas * copysets`
-/// in all.
+/// How many copysets each zone takes part in: in proportion to its disks, at most `copysets` each,
+/// `replicas * copysets` in all.
 fn zone_quotas(sizes: &[usize], replicas: usize, copysets: usize) -> Vec<usize> {
     let mut slots = replicas * copysets;
     let mut disks: usize = sizes.iter().sum();
     let mut quotas: Vec<Option<usize>> = vec![None; sizes.len()];
     // A zone too large for its share takes part in every copyset; the rest is shared by the others.
-    while let Some(z) = (0..sizes.len()).find(|z| quotas[*z].is_none() && slots * sizes[*z] > copysets * disks) {
+    while let Some(z) =
+        (0..sizes.len()).find(|z| quotas[*z].is_none() && slots * sizes[*z] > copysets * disks)
+    {
         quotas[z] = Some(copysets);
         slots -= copysets;
         disks -= sizes[z];
@@ -103,7 +112,8 @@ fn zone_quotas(sizes: &[usize], replicas: usize, copysets: usize) -> Vec<usize> 
         quotas[*z] = Some(share);
         left -= share;
     }
-    // Largest remainder first; a zone with remainder 0 is never reached, so no quota exceeds `copysets`.
+    // Largest remainder first; a zone with remainder 0 is never reached, so no quota exceeds
+    // `copysets`.
     open.sort_by_key(|z| std::cmp::Reverse(slots * sizes[*z] % disks));
     for z in open.iter().take(left) {
         quotas[*z] = quotas[*z].map(|q| q + 1);
@@ -134,7 +144,8 @@ impl<'a> Planner<'a> {
     fn next_copyset(&mut self, replicas: usize, quotas: &mut [usize]) -> Vec<ChunkserverId> {
         let mut order: Vec<usize> = (0..quotas.len()).collect();
         self.random.shuffle(&mut order);
-        // Taking the zones with the largest rest keeps every rest at most the number of copysets still to come.
+        // Taking the zones with the largest rest keeps every rest at most the number of copysets
+        // still to come.
         order.sort_by_key(|z| std::cmp::Reverse(quotas[*z]));
         order.truncate(replicas);
         self.random.shuffle(&mut order);
@@ -156,7 +167,8 @@ impl<'a> Planner<'a> {
     fn pick(&mut self, zone: usize, chosen: &[usize]) -> usize {
         let mut candidates = self.zones[zone].clone();
         self.random.shuffle(&mut candidates);
-        let shared = |d: usize| chosen.iter().map(|c| self.shared[d * self.disks.len() + c]).sum::<u32>();
+        let shared =
+            |d: usize| chosen.iter().map(|c| self.shared[d * self.disks.len() + c]).sum::<u32>();
         let best = candidates.into_iter().min_by_key(|d| (self.load[*d], shared(*d)));
         best.expect("a zone has at least one disk")
     }
@@ -170,7 +182,10 @@ mod tests {
 
     fn disks(zones: &[usize]) -> Vec<Disk> {
         let zone_of = zones.iter().enumerate().flat_map(|(z, n)| std::iter::repeat_n(z, *n));
-        zone_of.zip(1u32..).map(|(z, id)| Disk { id: ChunkserverId(id), zone: format!("z{z}") }).collect()
+        zone_of
+            .zip(1u32..)
+            .map(|(z, id)| Disk { id: ChunkserverId(id), zone: format!("z{z}") })
+            .collect()
     }
 
     fn loads(disks: &[Disk], plan: &[Vec<ChunkserverId>]) -> Vec<usize> {
@@ -264,7 +279,10 @@ mod tests {
             plan(&disks(&[5, 5]), 3, 1, 50, 1),
             Err(PlacementError::TooFewZones { zones: 2, replicas: 3 })
         );
-        assert_eq!(plan(&disks(&[1, 1, 1]), 3, 51, 50, 1), Err(PlacementError::TooManyCopysets { needed: 51, max: 50 }));
+        assert_eq!(
+            plan(&disks(&[1, 1, 1]), 3, 51, 50, 1),
+            Err(PlacementError::TooManyCopysets { needed: 51, max: 50 })
+        );
         assert_eq!(plan(&disks(&[1, 1, 1]), 3, 51, 51, 1).map(|plan| plan.len()), Ok(51));
         assert_eq!(plan(&disks(&[1]), 0, 1, 50, 1), Err(PlacementError::Replicas(0)));
         assert_eq!(plan(&disks(&[1]), 6, 1, 50, 1), Err(PlacementError::Replicas(6)));

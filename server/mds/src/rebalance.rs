@@ -1,13 +1,14 @@
-//! Decides which replicas move so that every disk of a pool holds its share, by capacity. A new disk
-//! gets replicas this way, and full ones get room. Pure; the leader calls it once a second, after
-//! [`Scene::plan`] found nothing to rebuild.
+//! Decides which replicas move so that every disk of a pool holds its share, by capacity. A new
+//! disk gets replicas this way, and full ones get room. Pure; the leader calls it once a second,
+//! after [`Scene::plan`] found nothing to rebuild.
 //!
 //! Invariants:
 //! - A move begins only while every disk of the pool is up, and has been for a while, and every
 //!   replica of the copyset is in order. The old replica stays until the new one has joined.
 //! - After a move the giver is still at least as full as the taker. So the moves come to an end and
 //!   nothing ever moves back and forth.
-//! - At most [`REBALANCE_MOVES_MAX`] go on at once: nobody waits for them, and guests use the disks.
+//! - At most [`REBALANCE_MOVES_MAX`] go on at once: nobody waits for them, and guests use the
+//!   disks.
 
 use crate::machine::row::{CopysetRow, ReplicaRow};
 use crate::rebuild::{Action, Scene};
@@ -103,7 +104,8 @@ impl Scene {
 
     /// Replicas on each disk when all moves have ended.
     pub(crate) fn replicas_per_disk(&self) -> BTreeMap<ChunkserverId, u64> {
-        let mut counts: BTreeMap<ChunkserverId, u64> = self.chunkservers.keys().map(|id| (*id, 0)).collect();
+        let mut counts: BTreeMap<ChunkserverId, u64> =
+            self.chunkservers.keys().map(|id| (*id, 0)).collect();
         for (copyset, row) in &self.copysets {
             let moving = self.moves.get(copyset);
             for replica in &row.replicas {
@@ -119,10 +121,14 @@ impl Scene {
 
     fn carry_out(&mut self, transfer: &Transfer) {
         let rows = self.copysets.iter_mut().filter(|(id, _)| *id == transfer.copyset);
-        for replica in rows.flat_map(|(_, row)| &mut row.replicas).filter(|r| r.replica == transfer.replica) {
+        for replica in
+            rows.flat_map(|(_, row)| &mut row.replicas).filter(|r| r.replica == transfer.replica)
+        {
             replica.chunkserver = transfer.to;
         }
-        for (id, freed, taken) in [(transfer.from, transfer.bytes, 0), (transfer.to, 0, transfer.bytes)] {
+        for (id, freed, taken) in
+            [(transfer.from, transfer.bytes, 0), (transfer.to, 0, transfer.bytes)]
+        {
             if let Some(room) = self.chunkservers.get_mut(&id).and_then(|c| c.room.as_mut()) {
                 room.free_bytes = (room.free_bytes + freed).saturating_sub(taken);
                 room.data_bytes = (room.data_bytes + taken).saturating_sub(freed);
@@ -134,12 +140,15 @@ impl Scene {
     fn balanced_disks(&self) -> Vec<DiskLoad> {
         let counts = self.replicas_per_disk();
         let staying = || self.chunkservers.values().filter(|c| !c.out);
-        let unclear: HashSet<Option<PoolId>> =
-            staying().filter(|c| !c.steady || !c.understands || c.room.is_none()).map(|c| c.pool).collect();
+        let unclear: HashSet<Option<PoolId>> = staying()
+            .filter(|c| !c.steady || !c.understands || c.room.is_none())
+            .map(|c| c.pool)
+            .collect();
         let known = self.chunkservers.iter().filter(|(_, c)| !c.out && !unclear.contains(&c.pool));
         let load = |(id, c): (&ChunkserverId, &crate::rebuild::Candidate)| {
             let replicas = counts.get(id).copied().unwrap_or(0);
-            let incoming = self.moves.values().filter(|m| m.added.chunkserver == *id).count() as u64;
+            let incoming =
+                self.moves.values().filter(|m| m.added.chunkserver == *id).count() as u64;
             Some(DiskLoad { id: *id, pool: c.pool?, room: c.room?, replicas, incoming })
         };
         known.filter_map(load).collect()
@@ -148,9 +157,12 @@ impl Scene {
     fn next_transfer(&self) -> Option<Transfer> {
         let mut disks = self.balanced_disks();
         disks.sort_by(|a, b| a.cmp(a.replicas, b, b.replicas).then(a.id.cmp(&b.id)));
-        let mut hosted: HashMap<ChunkserverId, Vec<(CopysetId, &CopysetRow, &ReplicaRow)>> = HashMap::new();
+        let mut hosted: HashMap<ChunkserverId, Vec<(CopysetId, &CopysetRow, &ReplicaRow)>> =
+            HashMap::new();
         for (id, row) in self.copysets.iter().filter(|(id, row)| self.may_move(*id, row)) {
-            row.replicas.iter().for_each(|r| hosted.entry(r.chunkserver).or_default().push((*id, row, r)));
+            row.replicas
+                .iter()
+                .for_each(|r| hosted.entry(r.chunkserver).or_default().push((*id, row, r)));
         }
         // The fullest gives to the emptiest that can take something.
         for giver in disks.iter().rev() {
@@ -164,9 +176,16 @@ impl Scene {
                 let own = hosted.get(&giver.id).into_iter().flatten();
                 let fits = own.filter(|(_, row, replica)| self.may_hold(taker.id, row, replica));
                 // A copyset pauses for a moment when its leader goes.
-                let first = fits.min_by_key(|(id, ..)| (self.leaders.get(id) == Some(&giver.id), *id));
+                let first =
+                    fits.min_by_key(|(id, ..)| (self.leaders.get(id) == Some(&giver.id), *id));
                 if let Some((copyset, _, replica)) = first {
-                    return Some(Transfer { copyset: *copyset, replica: replica.replica, from: giver.id, to: taker.id, bytes });
+                    return Some(Transfer {
+                        copyset: *copyset,
+                        replica: replica.replica,
+                        from: giver.id,
+                        to: taker.id,
+                        bytes,
+                    });
                 }
             }
         }
@@ -174,7 +193,9 @@ impl Scene {
     }
 
     fn may_move(&self, id: CopysetId, row: &CopysetRow) -> bool {
-        !self.moves.contains_key(&id) && self.working(row) == row.replicas.len() && self.to_replace(row).next().is_none()
+        !self.moves.contains_key(&id)
+            && self.working(row) == row.replicas.len()
+            && self.to_replace(row).next().is_none()
     }
 }
 
@@ -199,7 +220,11 @@ mod tests {
             steady: true,
             out: false,
             understands: true,
-            room: Some(DiskRoom { capacity_bytes: tib * TIB, free_bytes: tib * TIB / 2, data_bytes: tib * TIB / 4 }),
+            room: Some(DiskRoom {
+                capacity_bytes: tib * TIB,
+                free_bytes: tib * TIB / 2,
+                data_bytes: tib * TIB / 4,
+            }),
         };
         let replica = |copyset: u32, on: &u32| ReplicaRow {
             replica: ReplicaId(u64::from(copyset) * 100 + u64::from(*on)),
@@ -236,7 +261,11 @@ mod tests {
         assert_eq!(grown.rebalance_preview().len(), 6, "no more moves than needed");
         assert_eq!(after(grown), [6, 6, 6, 6]);
         assert_eq!(after(scene(&[(0, 1), (1, 1), (2, 1), (3, 3)], &old)), [6, 5, 5, 8]);
-        assert_eq!(after(scene(&[(0, 1), (1, 1), (2, 1), (0, 1)], &old)), [4, 8, 8, 4], "only zone 0 has another disk");
+        assert_eq!(
+            after(scene(&[(0, 1), (1, 1), (2, 1), (0, 1)], &old)),
+            [4, 8, 8, 4],
+            "only zone 0 has another disk"
+        );
     }
 
     #[test]
@@ -248,26 +277,47 @@ mod tests {
             change(&mut scene);
             scene.rebalance()
         };
-        let first = |s: &mut Scene, change: fn(&mut Candidate)| change(s.chunkservers.get_mut(&ChunkserverId(1)).expect("known"));
+        let first = |s: &mut Scene, change: fn(&mut Candidate)| {
+            change(s.chunkservers.get_mut(&ChunkserverId(1)).expect("known"))
+        };
         assert_eq!(with(&|s| s.rebalance_paused = true), None);
         assert_eq!(with(&|s| first(s, |c| c.steady = false)), None, "one was silent a moment ago");
         assert_eq!(with(&|s| first(s, |c| c.out = true)), None, "what is lost is rebuilt first");
         assert_eq!(with(&|s| first(s, |c| c.understands = false)), None, "an older build");
-        assert_eq!(with(&|s| s.failed = s.copysets.iter().map(|(_, row)| row.replicas[0].replica).collect()), None);
+        assert_eq!(
+            with(
+                &|s| s.failed = s.copysets.iter().map(|(_, row)| row.replicas[0].replica).collect()
+            ),
+            None
+        );
         let full = DiskRoom { capacity_bytes: TIB, free_bytes: TIB / 50, data_bytes: 0 };
         let last = ChunkserverId(4);
-        assert_eq!(with(&|s| s.chunkservers.get_mut(&last).expect("known").room = Some(full)), None, "no room there");
+        assert_eq!(
+            with(&|s| s.chunkservers.get_mut(&last).expect("known").room = Some(full)),
+            None,
+            "no room there"
+        );
     }
 
     #[test]
     fn a_replica_on_its_way_takes_room_already() {
         let mut grown = scene(&[(0, 1), (1, 1), (2, 1), (3, 1)], &vec![vec![1, 2, 3]; 8]);
         // Room for one replica and a half.
-        let room = DiskRoom { capacity_bytes: TIB, free_bytes: TIB / 50 + TIB / 32 * 3 / 2, data_bytes: 0 };
+        let room = DiskRoom {
+            capacity_bytes: TIB,
+            free_bytes: TIB / 50 + TIB / 32 * 3 / 2,
+            data_bytes: 0,
+        };
         grown.chunkservers.get_mut(&ChunkserverId(4)).expect("known").room = Some(room);
         assert!(grown.rebalance().is_some());
-        let added = ReplicaRow { replica: ReplicaId(9999), chunkserver: ChunkserverId(4), created: true };
-        let row = MoveRow { removed: ReplicaId(101), added, state: MoveState::Adding, started_unix_ms: 0 };
+        let added =
+            ReplicaRow { replica: ReplicaId(9999), chunkserver: ChunkserverId(4), created: true };
+        let row = MoveRow {
+            removed: ReplicaId(101),
+            added,
+            state: MoveState::Adding,
+            started_unix_ms: 0,
+        };
         grown.moves.insert(CopysetId(1), row);
         assert_eq!(grown.rebalance(), None);
     }
@@ -275,13 +325,15 @@ mod tests {
     #[test]
     fn replicas_that_do_not_lead_go_first() {
         let mut grown = scene(&[(0, 1), (1, 1), (2, 1), (3, 1)], &vec![vec![1, 2, 3]; 3]);
-        grown.leaders = (1..=3).zip([3, 3, 1]).map(|(id, on)| (CopysetId(id), ChunkserverId(on))).collect();
+        grown.leaders =
+            (1..=3).zip([3, 3, 1]).map(|(id, on)| (CopysetId(id), ChunkserverId(on))).collect();
         let first = grown.next_transfer().expect("uneven");
         assert_eq!((first.copyset, first.from), (CopysetId(3), ChunkserverId(3)));
     }
 
     proptest! {
-        /// Moves end; each keeps replicas in distinct zones; afterwards no disk could give to another one with profit.
+        /// Moves end; each keeps replicas in distinct zones; afterwards no disk could give to
+        /// another one with profit.
         #[test]
         fn moves_come_to_an_end_and_keep_zones_apart(
             disks in prop::collection::vec((0usize..5, 1u64..5), 3..12), copysets in 1usize..40, seed: u64,

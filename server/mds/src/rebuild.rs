@@ -1,12 +1,15 @@
-//! Decides which replicas move where, so that every copyset has all its replicas, in order, on chunkservers that are not
-//! given up. Pure; called by the leader once a second.
+//! Decides which replicas move where, so that every copyset has all its replicas, in order, on
+//! chunkservers that are not given up. Pure; called by the leader once a second.
 //!
-//! A replica that its chunkserver reports as failed (damaged or missing, on a disk that works) is rebuilt in its place, as a
-//! new replica on the same chunkserver. Invariants: any other replica moves only from a chunkserver that is out, to one that is up, not out, of the same pool, in a zone
-//! that no other replica of the copyset is in, and below what a chunkserver may hold; a move begins only while a
-//! majority of the copyset's replicas is up and in order; nothing moves to a chunkserver of an older build that would not understand what is written; at most [`MOVES_MAX`] moves go on, [`MOVES_PER_TARGET_MAX`] onto one
-//! chunkserver, so that a rebuild does not take the disks from the guests. Copysets that have lost most come first, then
-//! targets with the fewest copysets. A move whose target went away is given up.
+//! A replica that its chunkserver reports as failed (damaged or missing, on a disk that works) is
+//! rebuilt in its place, as a new replica on the same chunkserver. Invariants: any other replica
+//! moves only from a chunkserver that is out, to one that is up, not out, of the same pool, in a
+//! zone that no other replica of the copyset is in, and below what a chunkserver may hold; a move
+//! begins only while a majority of the copyset's replicas is up and in order; nothing moves to a
+//! chunkserver of an older build that would not understand what is written; at most [`MOVES_MAX`]
+//! moves go on, [`MOVES_PER_TARGET_MAX`] onto one chunkserver, so that a rebuild does not take the
+//! disks from the guests. Copysets that have lost most come first, then targets with the fewest
+//! copysets. A move whose target went away is given up.
 
 use crate::machine::row::{CopysetRow, MoveRow, MoveState, ReplicaRow};
 use crate::rebalance::DiskRoom;
@@ -31,7 +34,8 @@ pub(crate) struct Candidate {
     pub(crate) steady: bool,
     /// Given up.
     pub(crate) out: bool,
-    /// Understands every entry that is written to copysets now. One of an older build may do so only while no volume stands on a backup.
+    /// Understands every entry that is written to copysets now. One of an older build may do so
+    /// only while no volume stands on a backup.
     pub(crate) understands: bool,
     /// Unknown until its first heartbeat.
     pub(crate) room: Option<DiskRoom>,
@@ -89,8 +93,13 @@ impl Scene {
     }
 
     /// Replicas on chunkservers that are out, and failed ones.
-    pub(crate) fn to_replace<'a>(&'a self, row: &'a CopysetRow) -> impl Iterator<Item = &'a ReplicaRow> {
-        row.replicas.iter().filter(|r| self.is_out(r.chunkserver) || self.failed.contains(&r.replica))
+    pub(crate) fn to_replace<'a>(
+        &'a self,
+        row: &'a CopysetRow,
+    ) -> impl Iterator<Item = &'a ReplicaRow> {
+        row.replicas
+            .iter()
+            .filter(|r| self.is_out(r.chunkserver) || self.failed.contains(&r.replica))
     }
 
     fn missing(&self, row: &CopysetRow) -> usize {
@@ -99,7 +108,10 @@ impl Scene {
 
     /// Replicas in order on chunkservers that are up.
     pub(crate) fn working(&self, row: &CopysetRow) -> usize {
-        row.replicas.iter().filter(|r| self.is_up(r.chunkserver) && !self.failed.contains(&r.replica)).count()
+        row.replicas
+            .iter()
+            .filter(|r| self.is_up(r.chunkserver) && !self.failed.contains(&r.replica))
+            .count()
     }
 
     /// Replicas to be replaced for which no move goes on.
@@ -124,26 +136,40 @@ impl Scene {
                 actions.push(Action::Cancel { copyset: *copyset, added: moving.added.replica });
             }
         }
-        let mut wanting: Vec<&(CopysetId, CopysetRow)> = self.copysets.iter().filter(|(id, row)| self.wants(*id, row)).collect();
+        let mut wanting: Vec<&(CopysetId, CopysetRow)> =
+            self.copysets.iter().filter(|(id, row)| self.wants(*id, row)).collect();
         wanting.sort_by_key(|(id, row)| {
             (self.working(row), std::cmp::Reverse(self.missing(row)), *id)
         });
         for (copyset, row) in wanting {
-            if self.moves.len() + actions.iter().filter(|a| matches!(a, Action::Start { .. })).count() >= MOVES_MAX {
+            if self.moves.len()
+                + actions.iter().filter(|a| matches!(a, Action::Start { .. })).count()
+                >= MOVES_MAX
+            {
                 break;
             }
             // A failed one is there to disturb; one that is out may still work.
-            let Some(lost) = self.to_replace(row).max_by_key(|r| self.failed.contains(&r.replica)) else { continue };
+            let Some(lost) = self.to_replace(row).max_by_key(|r| self.failed.contains(&r.replica))
+            else {
+                continue;
+            };
             let Some(to) = self.target(row, lost, &load, &onto) else { continue };
             *load.entry(to).or_default() += 1;
             *onto.entry(to).or_default() += 1;
-            actions.push(Action::Start { copyset: *copyset, conf_epoch: row.conf_epoch, removed: lost.replica, to });
+            actions.push(Action::Start {
+                copyset: *copyset,
+                conf_epoch: row.conf_epoch,
+                removed: lost.replica,
+                to,
+            });
         }
         actions
     }
 
     fn wants(&self, id: CopysetId, row: &CopysetRow) -> bool {
-        !self.moves.contains_key(&id) && self.missing(row) > 0 && 2 * self.working(row) > row.replicas.len()
+        !self.moves.contains_key(&id)
+            && self.missing(row) > 0
+            && 2 * self.working(row) > row.replicas.len()
     }
 
     fn target(
@@ -173,17 +199,21 @@ impl Scene {
         let Some(new) = self.chunkservers.get(&id) else { return false };
         let zone_of = |r: &ReplicaRow| self.chunkservers.get(&r.chunkserver).map(|c| &c.zone);
         let mut staying = row.replicas.iter().filter(|r| r.replica != lost.replica);
-        new.up && !new.out && new.understands
+        new.up
+            && !new.out
+            && new.understands
             && new.pool == Some(row.pool)
             && row.replicas.iter().all(|r| r.chunkserver != id)
             && staying.all(|r| zone_of(r) != Some(&new.zone))
     }
 
-    /// Whether a silent chunkserver may be given up unasked: not while most of its pool is away too, because then the
-    /// network or the MDS is what is broken, and moving everything would only make it worse.
+    /// Whether a silent chunkserver may be given up unasked: not while most of its pool is away
+    /// too, because then the network or the MDS is what is broken, and moving everything would only
+    /// make it worse.
     pub(crate) fn may_give_up(&self, id: ChunkserverId) -> bool {
         let Some(own) = self.chunkservers.get(&id) else { return false };
-        let same: Vec<&Candidate> = self.chunkservers.values().filter(|c| c.pool == own.pool && !c.out).collect();
+        let same: Vec<&Candidate> =
+            self.chunkservers.values().filter(|c| c.pool == own.pool && !c.out).collect();
         2 * same.iter().filter(|c| c.up).count() > same.len()
     }
 }
@@ -198,7 +228,15 @@ mod tests {
     const POOL: PoolId = PoolId(1);
 
     fn candidate(zone: usize) -> Candidate {
-        Candidate { zone: format!("z{zone}"), pool: Some(POOL), up: true, steady: true, out: false, understands: true, room: None }
+        Candidate {
+            zone: format!("z{zone}"),
+            pool: Some(POOL),
+            up: true,
+            steady: true,
+            out: false,
+            understands: true,
+            room: None,
+        }
     }
 
     fn replica(copyset: u32, chunkserver: u32) -> ReplicaRow {
@@ -212,9 +250,15 @@ mod tests {
     }
 
     fn scene(zones: &[usize], copysets: &[&[u32]]) -> Scene {
-        let chunkservers = (1u32..).zip(zones).map(|(id, z)| (ChunkserverId(id), candidate(*z))).collect();
+        let chunkservers =
+            (1u32..).zip(zones).map(|(id, z)| (ChunkserverId(id), candidate(*z))).collect();
         let copysets = (1u32..).zip(copysets).map(|(id, on)| copyset(id, on)).collect();
-        Scene { chunkservers, copysets, copysets_max: COPYSETS_PER_CHUNKSERVER_MAX, ..Scene::default() }
+        Scene {
+            chunkservers,
+            copysets,
+            copysets_max: COPYSETS_PER_CHUNKSERVER_MAX,
+            ..Scene::default()
+        }
     }
 
     fn change(scene: &mut Scene, id: u32, change: impl FnOnce(&mut Candidate)) {
@@ -261,7 +305,12 @@ mod tests {
         let mut s = scene(&[0, 1, 2, 1], &[&[1, 2, 3]]);
         change(&mut s, 2, |c| c.out = true);
         let added = replica(1, 4);
-        let row = MoveRow { removed: ReplicaId(102), added, state: MoveState::Adding, started_unix_ms: 0 };
+        let row = MoveRow {
+            removed: ReplicaId(102),
+            added,
+            state: MoveState::Adding,
+            started_unix_ms: 0,
+        };
         s.moves.insert(CopysetId(1), row.clone());
         assert_eq!(s.plan(), vec![]);
         change(&mut s, 4, |c| c.up = false);
@@ -282,7 +331,8 @@ mod tests {
     }
 
     proptest! {
-        /// Applying plan after plan ends with every replica on a chunkserver that is in, if there is room in the zones.
+        /// Applying plan after plan ends with every replica on a chunkserver that is in, if there
+        /// is room in the zones.
         #[test]
         fn every_copyset_is_whole_in_the_end(
             per_zone in 1usize..4, zones in 4usize..7, copysets in 1u32..30, out in 1u32..4, seed: u64,

@@ -1,8 +1,10 @@
-//! Puts new metadata together from an older copy and what the chunkservers know. Pure: rows in, rows out.
+//! Puts new metadata together from an older copy and what the chunkservers know. Pure: rows in,
+//! rows out.
 //!
-//! A copy of the metadata is at most seconds old when a chunkserver had it, but it may also be yesterday's. What changed
-//! since then has left traces on the chunkservers: members of the copysets, layers with their fences and seqs, and the
-//! chunks that have data. [`reconcile`] corrects the copy by them and says what it could not put back.
+//! A copy of the metadata is at most seconds old when a chunkserver had it, but it may also be
+//! yesterday's. What changed since then has left traces on the chunkservers: members of the
+//! copysets, layers with their fences and seqs, and the chunks that have data. [`reconcile`]
+//! corrects the copy by them and says what it could not put back.
 //!
 //! Invariants, whatever is missing:
 //! - no number is given out again: every counter is raised far above what anybody has seen;
@@ -12,15 +14,17 @@
 
 use crate::machine::recovery::skip;
 use crate::machine::row::{
-    AttachRow, ChunkserverRow, ChunkserverUuidRow, CopysetRow, Counter, DeletedSnapshotRow, DeletedVolumeRow, HostedRow, LayerRow,
-    LayerSnapshotRow, MoveRow, PoolNameRow, PoolRow, ReplicaRow, RetiredRow, SegmentRow, SnapshotNameRow, SnapshotRow, SnapshotState, VolumeRow,
+    AttachRow, ChunkserverRow, ChunkserverUuidRow, CopysetRow, Counter, DeletedSnapshotRow,
+    DeletedVolumeRow, HostedRow, LayerRow, LayerSnapshotRow, MoveRow, PoolNameRow, PoolRow,
+    ReplicaRow, RetiredRow, SegmentRow, SnapshotNameRow, SnapshotRow, SnapshotState, VolumeRow,
 };
 use crate::machine::row::{Hold, TaskEffect, TaskKind};
 use crate::machine::tx::Tx;
 use crate::machine::{Step, clones, layers, namespace, snapshots, tasks, trash};
 use ogee_common::geometry::segment_of;
 use ogee_common::id::{
-    AttachEpoch, ChunkIndex, ChunkserverId, CopysetId, LayerId, PoolId, ReplicaId, SegmentIndex, VolumeId, VolumeSeq, VolumeSnapshotId,
+    AttachEpoch, ChunkIndex, ChunkserverId, CopysetId, LayerId, PoolId, ReplicaId, SegmentIndex,
+    VolumeId, VolumeSeq, VolumeSnapshotId,
 };
 use ogee_common::limits::CHUNKS_PER_SEGMENT;
 use std::collections::{BTreeMap, BTreeSet};
@@ -149,11 +153,16 @@ pub(crate) fn reconcile(tx: &mut Tx<'_>, facts: &[Facts], now_unix_ms: u64) -> S
 fn chunkserver(tx: &mut Tx<'_>, host: &Host, now_unix_ms: u64, found: &mut Findings) -> Step<()> {
     let known: Option<ChunkserverRow> = tx.get(&host.id)?;
     if known.as_ref().is_some_and(|row| row.uuid != host.uuid) {
-        found.unknown.push(format!("{} at {}: its number belongs to another disk; it must join as a new one", host.id, host.addr));
+        found.unknown.push(format!(
+            "{} at {}: its number belongs to another disk; it must join as a new one",
+            host.id, host.addr
+        ));
         return Ok(());
     }
     if known.is_none() {
-        found.changes.push(format!("{} at {}: it had joined after the copy was made", host.id, host.addr));
+        found
+            .changes
+            .push(format!("{} at {}: it had joined after the copy was made", host.id, host.addr));
     }
     let row = ChunkserverRow {
         uuid: host.uuid,
@@ -172,7 +181,8 @@ fn chunkserver(tx: &mut Tx<'_>, host: &Host, now_unix_ms: u64, found: &mut Findi
 /// Makes the rows of copysets say what their groups have committed.
 fn copysets(tx: &mut Tx<'_>, facts: &[Facts], found: &mut Findings) -> Step<()> {
     let mut best: BTreeMap<CopysetId, &Replica> = BTreeMap::new();
-    let pools: BTreeMap<ChunkserverId, &str> = facts.iter().map(|f| (f.host.id, &f.host.pool[..])).collect();
+    let pools: BTreeMap<ChunkserverId, &str> =
+        facts.iter().map(|f| (f.host.id, &f.host.pool[..])).collect();
     for replica in facts.iter().flat_map(|f| &f.replicas).filter(|r| !r.voters.is_empty()) {
         skip(tx, Counter::Replica, replica.replica.0)?;
         let known = best.entry(replica.copyset).or_insert(replica);
@@ -187,7 +197,12 @@ fn copysets(tx: &mut Tx<'_>, facts: &[Facts], found: &mut Findings) -> Step<()> 
                 (Some(row), pool)
             }
             None => {
-                let name = report.voters.values().find_map(|host| pools.get(host)).copied().unwrap_or("default");
+                let name = report
+                    .voters
+                    .values()
+                    .find_map(|host| pools.get(host))
+                    .copied()
+                    .unwrap_or("default");
                 (None, pool_of(tx, name, report.voters.len())?)
             }
         };
@@ -203,7 +218,8 @@ fn pool_of(tx: &mut Tx<'_>, name: &str, replicas: usize) -> Step<PoolId> {
         None => PoolId(tx.next_id32(Counter::Pool)?),
     };
     let replicas = u32::try_from(replicas).unwrap_or(u32::MAX);
-    let row = tx.get::<PoolRow>(&id)?.unwrap_or(PoolRow { name: name.to_owned(), replicas, copysets: 0 });
+    let row =
+        tx.get::<PoolRow>(&id)?.unwrap_or(PoolRow { name: name.to_owned(), replicas, copysets: 0 });
     tx.put(&name.to_owned(), &PoolNameRow(id));
     tx.put(&id, &PoolRow { copysets: row.copysets + 1, ..row });
     Ok(id)
@@ -238,7 +254,11 @@ fn members(
         }
         tx.delete::<MoveRow>(&id);
     }
-    let replica = |(replica, host): (&ReplicaId, &ChunkserverId)| ReplicaRow { replica: *replica, chunkserver: *host, created: true };
+    let replica = |(replica, host): (&ReplicaId, &ChunkserverId)| ReplicaRow {
+        replica: *replica,
+        chunkserver: *host,
+        created: true,
+    };
     let replicas: Vec<ReplicaRow> = voters.iter().map(replica).collect();
     for replica in &replicas {
         tx.put(&(replica.chunkserver, id), &HostedRow);
@@ -275,7 +295,10 @@ fn unknown_layer(tx: &Tx<'_>, id: LayerId, known: &Known) -> Step<String> {
         },
         None => String::new(),
     };
-    Ok(format!("{id}: {} chunks of a volume that was made after the copy{parent}; they are kept", known.chunks.len()))
+    Ok(format!(
+        "{id}: {} chunks of a volume that was made after the copy{parent}; they are kept",
+        known.chunks.len()
+    ))
 }
 
 fn path(tx: &Tx<'_>, volume: VolumeId) -> Step<String> {
@@ -307,7 +330,11 @@ fn layer(
     let seq = known.min_seq.max(known.newest_seq);
     if row.head && seq > row.seq {
         let lost = lost_snapshots(tx, id, (&mut row, known), seq, now_unix_ms)?;
-        found.changes.push(format!("{name}: {} snapshots were made after the copy; their names are {}", lost.len(), lost.join(", ")));
+        found.changes.push(format!(
+            "{name}: {} snapshots were made after the copy; their names are {}",
+            lost.len(),
+            lost.join(", ")
+        ));
     }
     let placed = segments(tx, id, &mut row, known, &name, found)?;
     tx.put(&id, &row);
@@ -316,10 +343,16 @@ fn layer(
 
 /// Removes snapshots that were deleted after the copy was made: nothing can be read of them, and a
 /// clone of one would hold zeros.
-fn deleted_snapshots(tx: &mut Tx<'_>, known: &BTreeMap<LayerId, Known>, found: &mut Findings) -> Step<()> {
+fn deleted_snapshots(
+    tx: &mut Tx<'_>,
+    known: &BTreeMap<LayerId, Known>,
+    found: &mut Findings,
+) -> Step<()> {
     for (id, known) in known.iter().filter(|(_, known)| !known.merged.is_empty()) {
         let (from, to) = ((*id, VolumeSeq(0)), (*id, VolumeSeq(u64::MAX)));
-        for ((_, seq), LayerSnapshotRow(snapshot)) in tx.scan_range::<LayerSnapshotRow>(&from, &to, usize::MAX)? {
+        for ((_, seq), LayerSnapshotRow(snapshot)) in
+            tx.scan_range::<LayerSnapshotRow>(&from, &to, usize::MAX)?
+        {
             if !known.is_merged(seq) {
                 continue;
             }
@@ -332,22 +365,35 @@ fn deleted_snapshots(tx: &mut Tx<'_>, known: &BTreeMap<LayerId, Known>, found: &
                 tx.put(id, &layer);
                 found.changes.push(format!("{name}: it was deleted after the copy was made"));
             } else {
-                found.unknown.push(format!("{name}: it was deleted after the copy was made, and what stands on it as well"));
+                found.unknown.push(format!(
+                    "{name}: it was deleted after the copy was made, and what stands on it as well"
+                ));
             }
         }
     }
     Ok(())
 }
 
-/// A volume that was rolled back after the copy was made has another head, whose layer the copy does not know. What the
-/// old one held behind its last snapshot may be freed by now. So the volume stands on that snapshot.
-fn heads_left_behind(tx: &mut Tx<'_>, known: &BTreeMap<LayerId, Known>, found: &mut Findings) -> Step<()> {
+/// A volume that was rolled back after the copy was made has another head, whose layer the copy
+/// does not know. What the old one held behind its last snapshot may be freed by now. So the volume
+/// stands on that snapshot.
+fn heads_left_behind(
+    tx: &mut Tx<'_>,
+    known: &BTreeMap<LayerId, Known>,
+    found: &mut Findings,
+) -> Step<()> {
     for (id, _) in known.iter().filter(|(_, known)| known.left && !known.gone) {
-        let Some(row) = tx.get::<LayerRow>(id)?.filter(|row| row.head && !row.dropping) else { continue };
+        let Some(row) = tx.get::<LayerRow>(id)?.filter(|row| row.head && !row.dropping) else {
+            continue;
+        };
         let name = path(tx, row.volume)?;
         let snapshots = tx.scan::<LayerSnapshotRow>(id, None, usize::MAX)?;
-        let newest = snapshots.last().map(|(_, LayerSnapshotRow(snapshot))| tx.expect::<SnapshotRow>(snapshot)).transpose()?;
-        let Some(snapshot) = newest.filter(|snapshot| snapshot.state == SnapshotState::Ready) else {
+        let newest = snapshots
+            .last()
+            .map(|(_, LayerSnapshotRow(snapshot))| tx.expect::<SnapshotRow>(snapshot))
+            .transpose()?;
+        let Some(snapshot) = newest.filter(|snapshot| snapshot.state == SnapshotState::Ready)
+        else {
             found.unknown.push(format!("{name}: it was rolled back after the copy was made; what it held is not known: ogee volume rm {name}"));
             continue;
         };
@@ -364,9 +410,15 @@ fn heads_left_behind(tx: &mut Tx<'_>, known: &BTreeMap<LayerId, Known>, found: &
     Ok(())
 }
 
-/// What was in the trash when the copy was made may have been brought back and be in use: it must not go because its time
-/// is over. A volume with a newer client was; everything else stays as long as if it had been deleted now.
-fn trash(tx: &mut Tx<'_>, known: &BTreeMap<LayerId, Known>, now_unix_ms: u64, found: &mut Findings) -> Step<()> {
+/// What was in the trash when the copy was made may have been brought back and be in use: it must
+/// not go because its time is over. A volume with a newer client was; everything else stays as long
+/// as if it had been deleted now.
+fn trash(
+    tx: &mut Tx<'_>,
+    known: &BTreeMap<LayerId, Known>,
+    now_unix_ms: u64,
+    found: &mut Findings,
+) -> Step<()> {
     for (id, deleted) in tx.scan::<DeletedVolumeRow>(&(), None, usize::MAX)? {
         let volume: VolumeRow = tx.expect(&id)?;
         match known.get(&volume.layer) {
@@ -377,24 +429,33 @@ fn trash(tx: &mut Tx<'_>, known: &BTreeMap<LayerId, Known>, now_unix_ms: u64, fo
                 let path = if taken { format!("{}-{id}", deleted.path) } else { deleted.path };
                 namespace::name_again(tx, id, volume, &path)?;
                 tx.delete::<DeletedVolumeRow>(&id);
-                found.changes.push(format!("{path}: it was brought back from the trash after the copy was made"));
+                found.changes.push(format!(
+                    "{path}: it was brought back from the trash after the copy was made"
+                ));
             }
             _ => {
-                let until_unix_ms = now_unix_ms + deleted.until_unix_ms.saturating_sub(deleted.deleted_unix_ms);
+                let until_unix_ms =
+                    now_unix_ms + deleted.until_unix_ms.saturating_sub(deleted.deleted_unix_ms);
                 tx.put(&id, &DeletedVolumeRow { until_unix_ms, ..deleted });
             }
         }
     }
     for (id, deleted) in tx.scan::<DeletedSnapshotRow>(&(), None, usize::MAX)? {
-        let until_unix_ms = now_unix_ms + deleted.until_unix_ms.saturating_sub(deleted.deleted_unix_ms);
+        let until_unix_ms =
+            now_unix_ms + deleted.until_unix_ms.saturating_sub(deleted.deleted_unix_ms);
         tx.put(&id, &DeletedSnapshotRow { until_unix_ms, ..deleted });
     }
     Ok(())
 }
 
-/// Snapshots that the copy does not know get names of their own, so that what they hold is neither lost nor merged away.
+/// Snapshots that the copy does not know get names of their own, so that what they hold is neither
+/// lost nor merged away.
 fn lost_snapshots(
-    tx: &mut Tx<'_>, id: LayerId, (row, known): (&mut LayerRow, &Known), seq: VolumeSeq, now_unix_ms: u64,
+    tx: &mut Tx<'_>,
+    id: LayerId,
+    (row, known): (&mut LayerRow, &Known),
+    seq: VolumeSeq,
+    now_unix_ms: u64,
 ) -> Step<Vec<String>> {
     let mut volume: VolumeRow = tx.expect(&row.volume)?;
     let first = row.seq.0.max(seq.0.saturating_sub(LOST_SNAPSHOTS_MAX));
@@ -448,12 +509,18 @@ fn segments(
     for (index, chunks) in by_segment {
         if let Some(known) = layers::placement(tx, id, row, index, 1)?.remove(&index) {
             if chunks.iter().any(|(at, copyset)| known.copysets.get(*at) != Some(copyset)) {
-                found.unknown.push(format!("{name}: data of {index} lies in other copysets than the copy says"));
+                found.unknown.push(format!(
+                    "{name}: data of {index} lies in other copysets than the copy says"
+                ));
             }
             continue;
         }
-        let all: Vec<CopysetId> =
-            tx.scan::<CopysetRow>(&(), None, usize::MAX)?.into_iter().filter(|(_, c)| c.pool == row.pool).map(|(id, _)| id).collect();
+        let all: Vec<CopysetId> = tx
+            .scan::<CopysetRow>(&(), None, usize::MAX)?
+            .into_iter()
+            .filter(|(_, c)| c.pool == row.pool)
+            .map(|(id, _)| id)
+            .collect();
         if all.is_empty() {
             found.unknown.push(format!("{name}: {index} lies in a pool without copysets"));
             continue;
@@ -464,7 +531,13 @@ fn segments(
         let sealing = if row.min_seq.0 == 0 {
             None
         } else {
-            tasks::create(tx, id, TaskKind::Seal(row.min_seq), TaskEffect::SegmentOpen(index), &distinct)?
+            tasks::create(
+                tx,
+                id,
+                TaskKind::Seal(row.min_seq),
+                TaskEffect::SegmentOpen(index),
+                &distinct,
+            )?
         };
         // Seq 0: whatever stands on the layer sees where its chunks lie.
         tx.put(&(id, index), &SegmentRow { copysets, seq: VolumeSeq(0), sealing });
@@ -492,7 +565,8 @@ fn attaches(
             row.attached = None;
         } else if fence > row.epoch {
             // Who it was nobody knows; it proves itself by its epoch.
-            let description = "a client that attached after the copy of the metadata was made".to_owned();
+            let description =
+                "a client that attached after the copy of the metadata was made".to_owned();
             row.attached = Some(AttachRow { epoch: fence, client: 0, description });
             found.changes.push(format!("{}: a newer client has it attached", path(tx, id)?));
         }

@@ -1,16 +1,24 @@
-//! [`Refusal`]: why the state machine did not do what a command asked. Part of the log's answers, so it is plain data.
+//! [`Refusal`]: why the state machine did not do what a command asked. Part of the log's answers,
+//! so it is plain data.
 //!
-//! Invariants: a refused command changed nothing; every refusal has one [`MdsErrorKind`], which is what programs act
-//! on; the text says what to change. Deliberately absent: failures of Raft or the network, see `service::status`.
+//! Invariants: a refused command changed nothing; every refusal has one [`MdsErrorKind`], which is
+//! what programs act on; the text says what to change. Deliberately absent: failures of Raft or the
+//! network, see `service::status`.
 
 use crate::machine::flatten::FLATTENS_MAX;
-use ogee_common::id::{AttachEpoch, ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, ServiceTaskId, VolumeSeq};
-use ogee_common::limits::{ANCESTRY_DEPTH_MAX, MDS_NODES_MAX, SCHEDULES_MAX, SERVICE_TASKS_OPEN_MAX};
+use ogee_common::id::{
+    AttachEpoch, ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, ServiceTaskId,
+    VolumeSeq,
+};
+use ogee_common::limits::{
+    ANCESTRY_DEPTH_MAX, MDS_NODES_MAX, SCHEDULES_MAX, SERVICE_TASKS_OPEN_MAX,
+};
 use ogee_common::size::ByteLen;
 use ogee_proto::MdsErrorKind;
 use serde::{Deserialize, Serialize};
 
-/// Snapshots one volume may have, hidden ones included: it bounds a listing and the versions a read may pass.
+/// Snapshots one volume may have, hidden ones included: it bounds a listing and the versions a read
+/// may pass.
 pub(crate) const SNAPSHOTS_PER_VOLUME_MAX: u32 = 4096;
 
 /// Names shown when something is in use.
@@ -71,7 +79,9 @@ pub(crate) enum Refusal {
     FolderNotEmpty { path: String },
     #[error("it belongs to another owner")]
     WrongOwner,
-    #[error("{depth} layers would lie under it, at most {ANCESTRY_DEPTH_MAX} are allowed; the cluster is flattening one of them by itself: try again in a few minutes")]
+    #[error(
+        "{depth} layers would lie under it, at most {ANCESTRY_DEPTH_MAX} are allowed; the cluster is flattening one of them by itself: try again in a few minutes"
+    )]
     TooDeep { depth: u32 },
     #[error("a volume has at most {SNAPSHOTS_PER_VOLUME_MAX} snapshots")]
     TooManySnapshots,
@@ -91,9 +101,13 @@ pub(crate) enum Refusal {
     WrongIdentity(ChunkserverId),
     #[error("the cluster has no identity yet; try again")]
     NotFormed,
-    #[error("{id} has {copysets} copysets; give it up first and wait until its replicas have moved: ogee cluster out")]
+    #[error(
+        "{id} has {copysets} copysets; give it up first and wait until its replicas have moved: ogee cluster out"
+    )]
     ChunkserverInUse { id: ChunkserverId, copysets: u32 },
-    #[error("{FLATTENS_MAX} volumes are being flattened; wait for one of them, or cancel it: ogee volume flatten VOLUME --cancel")]
+    #[error(
+        "{FLATTENS_MAX} volumes are being flattened; wait for one of them, or cancel it: ogee volume flatten VOLUME --cancel"
+    )]
     TooManyFlattens,
     #[error("there is no {0}; those that ended long ago are forgotten")]
     NoSuchServiceTask(ServiceTaskId),
@@ -111,7 +125,9 @@ pub(crate) enum Refusal {
     NoSuchSchedule { name: String },
     #[error("there are {SCHEDULES_MAX} schedules already")]
     TooManySchedules,
-    #[error("it still stands on backup {backup:016x} of repository {repository:?}; wait until its hydrate task is done: ogee task ls")]
+    #[error(
+        "it still stands on backup {backup:016x} of repository {repository:?}; wait until its hydrate task is done: ogee task ls"
+    )]
     Hydrating { repository: String, backup: u64 },
     #[error(
         "it stands on a backup in repository {repository:?}, and this client cannot read backups: name the repository's configuration \
@@ -129,7 +145,9 @@ pub(crate) enum Refusal {
     RecoveryGone,
     #[error("the metadata is as new as the cluster: there is nothing to recover")]
     NotOutdated,
-    #[error("{addr} is the address of {id} (host {host}), and this one comes with an empty data folder: is its disk mounted?")]
+    #[error(
+        "{addr} is the address of {id} (host {host}), and this one comes with an empty data folder: is its disk mounted?"
+    )]
     AddressTaken { id: ChunkserverId, addr: String, host: String },
     #[error("there is no MDS node {0}; see: ogee mds ls")]
     NoSuchMdsNode(u32),
@@ -192,10 +210,16 @@ impl Refusal {
             | Self::LastMdsNode(_)
             | Self::ChunkserverInUse { .. } => Kind::InUse,
             Self::WrongOwner => Kind::WrongOwner,
-            Self::TooDeep { .. } | Self::TooManySnapshots | Self::TooManyFlattens | Self::TooManyServiceTasks | Self::TooManySchedules | Self::TooManyMdsNodes => {
-                Kind::Limit
-            },
-            Self::WrongCluster | Self::WrongIdentity(_) | Self::AddressTaken { .. } | Self::MdsNodeRemoved(_) => Kind::WrongCluster,
+            Self::TooDeep { .. }
+            | Self::TooManySnapshots
+            | Self::TooManyFlattens
+            | Self::TooManyServiceTasks
+            | Self::TooManySchedules
+            | Self::TooManyMdsNodes => Kind::Limit,
+            Self::WrongCluster
+            | Self::WrongIdentity(_)
+            | Self::AddressTaken { .. }
+            | Self::MdsNodeRemoved(_) => Kind::WrongCluster,
             Self::MaybeAttached { .. }
             | Self::NotReady { .. }
             | Self::Moved { .. }

@@ -7,23 +7,24 @@
 //! | `wal/` | the Raft log |
 //! | `meta/` | the rows (RocksDB) |
 //!
-//! Invariants: nothing is served before the directory is known to be this node's; the log is only purged behind a
-//! checkpoint of the rows; a failed disk ends the node, it does not go on without; when told to stop, the node lets
-//! streams end, makes a checkpoint and closes its log, and a node that is killed instead loses nothing. Everything runs
-//! on the runtime that polls [`run()`], usually a current-thread one.
+//! Invariants: nothing is served before the directory is known to be this node's; the log is only
+//! purged behind a checkpoint of the rows; a failed disk ends the node, it does not go on without;
+//! when told to stop, the node lets streams end, makes a checkpoint and closes its log, and a node
+//! that is killed instead loses nothing. Everything runs on the runtime that polls [`run()`],
+//! usually a current-thread one.
 
 use crate::config::MdsConfig;
 use crate::door::Door;
+use crate::duties;
 use crate::error::{MdsError, MdsErrorStage};
+use crate::identity::Identity as NodeIdentity;
 use crate::log::GroupLog;
 use crate::machine::{MdsMachine, Shared};
 use crate::metrics::{self, Metrics};
-use crate::identity::Identity as NodeIdentity;
 use crate::nodes::book::{NodeBook, link_identity};
 use crate::nodes::{self, founding};
-use crate::service::{Core, Trash};
 use crate::service::rpc::MdsService;
-use crate::duties;
+use crate::service::{Core, Trash};
 use futures_util::future::BoxFuture;
 use ogee_common::clock;
 use ogee_common::id::ReplicaId;
@@ -32,7 +33,9 @@ use ogee_proto::data::Role;
 use ogee_proto::mds::mds_server::MdsServer;
 use ogee_proto::net::{self, Listener, Network, Stream};
 use ogee_proto::service_manager::notify_ready;
-use ogee_raft::{GroupStatus, Identity, Members, RaftGroup, RaftProcess, RaftTuning, Wal, WalOptions};
+use ogee_raft::{
+    GroupStatus, Identity, Members, RaftGroup, RaftProcess, RaftTuning, Wal, WalOptions,
+};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,7 +52,8 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 const CHECKPOINT_ENTRIES: u64 = 4096;
 /// How often that is looked at.
 const CHECKPOINT_LOOK: Duration = Duration::from_secs(1);
-/// Pings of idle gRPC connections: a client whose host died is noticed within two of them, so its stream ends.
+/// Pings of idle gRPC connections: a client whose host died is noticed within two of them, so its
+/// stream ends.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// Calls under way are given this long when the node stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,7 +64,8 @@ const SEGMENT_BYTES: u64 = 16 << 20;
 /// Log bytes that are kept for nodes that were away.
 const LOG_BYTES_MAX: u64 = 64 << 20;
 
-/// Runs a node until `shutdown` is ready. It is boxed, so that the node is compiled here and not in every caller.
+/// Runs a node until `shutdown` is ready. It is boxed, so that the node is compiled here and not in
+/// every caller.
 ///
 /// # Errors
 /// [`MdsError`]: it cannot start, or its disk failed.
@@ -71,10 +76,14 @@ pub fn run<'a>(
     listen_and_run(config, Box::pin(shutdown))
 }
 
-fn listen_and_run(config: MdsConfig, shutdown: BoxFuture<'_, ()>) -> BoxFuture<'_, Result<(), MdsError>> {
+fn listen_and_run(
+    config: MdsConfig,
+    shutdown: BoxFuture<'_, ()>,
+) -> BoxFuture<'_, Result<(), MdsError>> {
     Box::pin(async move {
         config.validate().map_err(MdsError::Config)?;
-        let listener = net::listen(config.listen).await.map_err(MdsError::at(MdsErrorStage::Listen))?;
+        let listener =
+            net::listen(config.listen).await.map_err(MdsError::at(MdsErrorStage::Listen))?;
         run_node(listener, config, shutdown).await
     })
 }
@@ -91,7 +100,11 @@ pub fn run_on<'a>(
     run_node(listener, config, Box::pin(shutdown))
 }
 
-fn run_node(listener: Listener, config: MdsConfig, shutdown: BoxFuture<'_, ()>) -> BoxFuture<'_, Result<(), MdsError>> {
+fn run_node(
+    listener: Listener,
+    config: MdsConfig,
+    shutdown: BoxFuture<'_, ()>,
+) -> BoxFuture<'_, Result<(), MdsError>> {
     Box::pin(found_and_serve(listener, config, shutdown))
 }
 
@@ -102,7 +115,8 @@ async fn found_and_serve(
 ) -> Result<(), MdsError> {
     config.validate().map_err(MdsError::Config)?;
     let listener = Arc::new(listener);
-    let network = Network::new(config.tls.as_ref()).map_err(MdsError::at(MdsErrorStage::Certificate))?;
+    let network =
+        Network::new(config.tls.as_ref()).map_err(MdsError::at(MdsErrorStage::Certificate))?;
     let claimed = (config.clone(), network.clone());
     let opened = ogee_common::sim::spawn_blocking(move || -> Result<_, MdsError> {
         let (config, network) = claimed;
@@ -136,7 +150,8 @@ async fn settle(
     let (stop, stopped) = oneshot::channel::<()>();
     let service = MdsService { core: None, nodes: book.clone() };
     let mut server = tokio::spawn(serve_calls(service, incoming, stopped));
-    // It may wait for the other nodes for long: the starts of several hosts must not wait for each other.
+    // It may wait for the other nodes for long: the starts of several hosts must not wait for each
+    // other.
     notify_ready();
     let settled = tokio::select! {
         settled = founding::settle(identity, &book, config, dir, network) => settled,
@@ -159,10 +174,14 @@ async fn serve_calls(
     Server::builder()
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
-        .serve_with_incoming_shutdown(MdsServer::new(service), ReceiverStream::new(incoming), async {
-            // An error means that the function that would tell has ended.
-            let _ = stopped.await;
-        })
+        .serve_with_incoming_shutdown(
+            MdsServer::new(service),
+            ReceiverStream::new(incoming),
+            async {
+                // An error means that the function that would tell has ended.
+                let _ = stopped.await;
+            },
+        )
         .await
 }
 
@@ -178,13 +197,20 @@ struct Node {
 }
 
 impl Node {
-    async fn start(config: &MdsConfig, dir: DataDir, nodes: Arc<NodeBook>, network: Network) -> Result<Self, MdsError> {
+    async fn start(
+        config: &MdsConfig,
+        dir: DataDir,
+        nodes: Arc<NodeBook>,
+        network: Network,
+    ) -> Result<Self, MdsError> {
         let place = dir.path("meta");
         let opened = ogee_common::sim::spawn_blocking(move || ogee_disk::open_meta(&place)).await;
-        let store: Arc<dyn MetaStore> =
-            opened.map_err(MdsError::at(MdsErrorStage::Store))?.map_err(MdsError::at(MdsErrorStage::Store))?;
+        let store: Arc<dyn MetaStore> = opened
+            .map_err(MdsError::at(MdsErrorStage::Store))?
+            .map_err(MdsError::at(MdsErrorStage::Store))?;
         let options = WalOptions { segment_bytes: SEGMENT_BYTES, ..WalOptions::default() };
-        let wal = Wal::open(&dir, "wal", options).await.map_err(MdsError::at(MdsErrorStage::Log))?;
+        let wal =
+            Wal::open(&dir, "wal", options).await.map_err(MdsError::at(MdsErrorStage::Log))?;
         let tuning = RaftTuning::default();
         let number = nodes.own.number;
         let cluster = link_identity(&config.cluster, &nodes.own.instance);
@@ -197,7 +223,8 @@ impl Node {
         let known = nodes.known();
         // A node that joins gets its log, and with it the members, from the leader.
         if known.founding {
-            let members: Members = known.nodes.keys().map(|n| (ReplicaId((*n).into()), *n)).collect();
+            let members: Members =
+                known.nodes.keys().map(|n| (ReplicaId((*n).into()), *n)).collect();
             group.initialize(members).await.map_err(MdsError::at(MdsErrorStage::Join))?;
         }
         Ok(Self { raft, group, wal, shared, network, nodes, _dir: dir })
@@ -211,11 +238,23 @@ impl Node {
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<(), MdsError> {
         let rebuild_after = Duration::from_secs(config.rebuild_after_seconds.into());
-        let (log, copysets_max) = (Arc::new(GroupLog::new(self.group.clone())), config.copysets_per_chunkserver_max);
+        let (log, copysets_max) =
+            (Arc::new(GroupLog::new(self.group.clone())), config.copysets_per_chunkserver_max);
         let trash = Trash::new(Duration::from_secs(u64::from(config.trash_hours) * 3600));
-        let core = Core::new(self.shared.clone(), log, self.nodes.clone(), rebuild_after, copysets_max, trash);
+        let core = Core::new(
+            self.shared.clone(),
+            log,
+            self.nodes.clone(),
+            rebuild_after,
+            copysets_max,
+            trash,
+        );
         let _metrics = config.metrics.and_then(|addr| metrics::serve(addr, self.metrics(&core)));
-        let door = Door { nodes: self.nodes.clone(), raft: Some(self.raft.clone()), network: self.network.clone() };
+        let door = Door {
+            nodes: self.nodes.clone(),
+            raft: Some(self.raft.clone()),
+            network: self.network.clone(),
+        };
         let (incoming, door) = door.open(listener);
         let mut tasks = JoinSet::new();
         tasks.spawn(door);
@@ -249,7 +288,8 @@ impl Node {
         Metrics { core: core.clone(), group: self.group.clone(), wal: self.wal.clone() }
     }
 
-    /// Gives the lead to another node, so that nobody waits for an election. Does nothing if this one does not lead.
+    /// Gives the lead to another node, so that nobody waits for an election. Does nothing if this
+    /// one does not lead.
     async fn hand_over(&self) {
         let own = self.group.replica();
         let Some(next) = self.group.members().into_keys().find(|id| *id != own) else { return };
@@ -269,9 +309,10 @@ impl Node {
             Err(_) => GroupStatus::Shutdown,
         };
         match status {
-            _ if self.group.taken_back().is_some() => {
-                Err(MdsError::TakenBack { node: self.nodes.own.number, dir: config.data_dir.clone() })
-            }
+            _ if self.group.taken_back().is_some() => Err(MdsError::TakenBack {
+                node: self.nodes.own.number,
+                dir: config.data_dir.clone(),
+            }),
             GroupStatus::Failed(failure) => Err(MdsError::at(MdsErrorStage::Replicate)(failure)),
             _ => Ok(()),
         }

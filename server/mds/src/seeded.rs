@@ -1,8 +1,9 @@
 //! A small deterministic random sequence for placement.
 //!
-//! The leader draws one seed from [`ogee_common::rng`] and runs the planners with it; the plan, not the seed, goes into
-//! the Raft log, so that replicas of different builds agree. Invariant: the same seed gives the same sequence. The
-//! generator is splitmix64 (Steele, Lea, Flood, OOPSLA 2014); it is not for secrets.
+//! The leader draws one seed from [`ogee_common::rng`] and runs the planners with it; the plan, not
+//! the seed, goes into the Raft log, so that replicas of different builds agree. Invariant: the
+//! same seed gives the same sequence. The generator is splitmix64 (Steele, Lea, Flood, OOPSLA
+//! 2014); it is not for secrets.
 
 /// A deterministic sequence of numbers.
 #[derive(Debug, Clone)]

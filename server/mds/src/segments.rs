@@ -1,9 +1,11 @@
-//! Chooses the 64 copysets of a new segment. Pure; called by the leader, which puts the choice into the Raft log.
+//! Chooses the 64 copysets of a new segment. Pure; called by the leader, which puts the choice into
+//! the Raft log.
 //!
-//! Invariants: a copyset is chosen `64 * weight / total` times, rounded down or up, so no copyset gets two chunks while
-//! the weights allow one; copysets of weight 0 are never chosen; consecutive chunks go to different copysets as far as
-//! possible. The weight is the free space of the copyset's fullest disk. Method: systematic sampling of a shuffled list
-//! (equally spaced points from a random start), then dealt out in rounds.
+//! Invariants: a copyset is chosen `64 * weight / total` times, rounded down or up, so no copyset
+//! gets two chunks while the weights allow one; copysets of weight 0 are never chosen; consecutive
+//! chunks go to different copysets as far as possible. The weight is the free space of the
+//! copyset's fullest disk. Method: systematic sampling of a shuffled list (equally spaced points
+//! from a random start), then dealt out in rounds.
 
 use crate::seeded::Seeded;
 use ogee_common::id::CopysetId;
@@ -79,7 +81,8 @@ mod tests {
 
     #[test]
     fn the_start_is_random() {
-        let candidates: Vec<Candidate> = (1..=100).map(|id| Candidate { id: CopysetId(id), weight: 5 }).collect();
+        let candidates: Vec<Candidate> =
+            (1..=100).map(|id| Candidate { id: CopysetId(id), weight: 5 }).collect();
         assert_ne!(choose(&candidates, 1), choose(&candidates, 2));
         assert_eq!(choose(&candidates, 1), choose(&candidates, 1));
     }

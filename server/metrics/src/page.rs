@@ -1,18 +1,19 @@
 //! One scrape as text. Pure.
 //!
-//! Invariants: every name begins with `ogee_`; counters end with `_total`, as OpenMetrics 1.0 wants it; every figure
-//! has a line that says what it is.
+//! Invariants: every name begins with `ogee_`; counters end with `_total`, as OpenMetrics 1.0 wants
+//! it; every figure has a line that says what it is.
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, text};
+use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
-use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use std::fmt::{self, Debug};
 use std::sync::Arc;
 
-/// What a daemon has to show. Called from the server's thread, once for each scrape; must not block for long.
+/// What a daemon has to show. Called from the server's thread, once for each scrape; must not block
+/// for long.
 pub trait Figures: Debug + Send + Sync + 'static {
     /// Puts every figure on the page.
     ///
@@ -26,7 +27,8 @@ pub trait Figures: Debug + Send + Sync + 'static {
 pub struct Page<'a>(DescriptorEncoder<'a>);
 
 impl Page<'_> {
-    /// A number that only grows; shown as `ogee_<name>_total`. The unit is the last word of the name.
+    /// A number that only grows; shown as `ogee_<name>_total`. The unit is the last word of the
+    /// name.
     ///
     /// # Errors
     /// When the page cannot be written; that ends the scrape.
@@ -35,12 +37,17 @@ impl Page<'_> {
         metric.encode(self.0.encode_descriptor(name, meaning, None, MetricType::Counter)?)
     }
 
-    /// Numbers of one kind that only grow, told apart by a label; shown as `ogee_<name>_total{label="..."}`.
+    /// Numbers of one kind that only grow, told apart by a label; shown as
+    /// `ogee_<name>_total{label="..."}`.
     ///
     /// # Errors
     /// As [`Page::counter`].
     pub fn counters<'v>(
-        &mut self, name: &str, meaning: &str, label: &str, values: impl IntoIterator<Item = (&'v str, u64)>,
+        &mut self,
+        name: &str,
+        meaning: &str,
+        label: &str,
+        values: impl IntoIterator<Item = (&'v str, u64)>,
     ) -> fmt::Result {
         let mut family = self.0.encode_descriptor(name, meaning, None, MetricType::Counter)?;
         for (value, count) in values {
@@ -50,13 +57,17 @@ impl Page<'_> {
         Ok(())
     }
 
-    /// Numbers that only grow, told apart by several labels; shown as `ogee_<name>_total{a="...",b="..."}`. No two may have the
-    /// same labels.
+    /// Numbers that only grow, told apart by several labels; shown as
+    /// `ogee_<name>_total{a="...",b="..."}`. No two may have the same labels.
     ///
     /// # Errors
     /// As [`Page::counter`].
     pub fn counters_by<'v, const N: usize>(
-        &mut self, name: &str, meaning: &str, labels: [&str; N], values: impl IntoIterator<Item = ([&'v str; N], u64)>,
+        &mut self,
+        name: &str,
+        meaning: &str,
+        labels: [&str; N],
+        values: impl IntoIterator<Item = ([&'v str; N], u64)>,
     ) -> fmt::Result {
         let mut family = self.0.encode_descriptor(name, meaning, None, MetricType::Counter)?;
         for (value, count) in values {
@@ -71,7 +82,11 @@ impl Page<'_> {
     /// # Errors
     /// As [`Page::counter`].
     pub fn gauges<'v>(
-        &mut self, name: &str, meaning: &str, label: &str, values: impl IntoIterator<Item = (&'v str, u64)>,
+        &mut self,
+        name: &str,
+        meaning: &str,
+        label: &str,
+        values: impl IntoIterator<Item = (&'v str, u64)>,
     ) -> fmt::Result {
         let mut family = self.0.encode_descriptor(name, meaning, None, MetricType::Gauge)?;
         for (value, count) in values {
@@ -122,9 +137,19 @@ mod tests {
     impl Figures for Sample {
         fn fill(&self, page: &mut Page<'_>) -> fmt::Result {
             page.counter("wal_flushes", "Durable writes of the log", 17)?;
-            page.counters("volume_ios", "IOs that ended", "kind", [("read", 3), ("write", u64::MAX)])?;
+            page.counters(
+                "volume_ios",
+                "IOs that ended",
+                "kind",
+                [("read", 3), ("write", u64::MAX)],
+            )?;
             page.gauge("raft_groups_led", "Groups that this process leads", 0)?;
-            page.counters_by("ios", "By both", ["volume", "kind"], [(["a/b", "read"], 1), (["c", "read"], 2)])?;
+            page.counters_by(
+                "ios",
+                "By both",
+                ["volume", "kind"],
+                [(["a/b", "read"], 1), (["c", "read"], 2)],
+            )?;
             page.gauges("open", "Of each", "volume", [("a/b", 1)])
         }
     }

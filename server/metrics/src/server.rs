@@ -1,6 +1,7 @@
 //! [`MetricsServer`]: answers `GET /metrics` on a thread of its own.
 //!
-//! Invariants: the port is bound when [`MetricsServer::start`] returns; the thread ends when the server is dropped.
+//! Invariants: the port is bound when [`MetricsServer::start`] returns; the thread ends when the
+//! server is dropped.
 
 use crate::page::{Figures, render};
 use bytes::Bytes;
@@ -57,7 +58,8 @@ impl MetricsServer {
         let listener = std::net::TcpListener::bind(addr).map_err(fail)?;
         listener.set_nonblocking(true).map_err(fail)?;
         let bound = listener.local_addr().map_err(fail)?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(fail)?;
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(fail)?;
         let (stop, stopped) = oneshot::channel();
         let serve = move || {
             runtime.block_on(async {
@@ -68,7 +70,8 @@ impl MetricsServer {
                 }
             });
         };
-        let thread = std::thread::Builder::new().name("metrics".to_owned()).spawn(serve).map_err(fail)?;
+        let thread =
+            std::thread::Builder::new().name("metrics".to_owned()).spawn(serve).map_err(fail)?;
         Ok(Self { addr: bound, stop: Some(stop), thread: Some(thread) })
     }
 
@@ -101,7 +104,8 @@ async fn accept_all(listener: std::net::TcpListener, figures: Arc<dyn Figures>) 
     loop {
         match listener.accept().await {
             Ok((stream, peer)) => {
-                if tokio::time::timeout(CONNECTION_TIMEOUT, serve(stream, &figures)).await.is_err() {
+                if tokio::time::timeout(CONNECTION_TIMEOUT, serve(stream, &figures)).await.is_err()
+                {
                     tracing::debug!(%peer, "a scrape took too long");
                 }
             }
@@ -115,7 +119,8 @@ async fn accept_all(listener: std::net::TcpListener, figures: Arc<dyn Figures>) 
 
 /// Answers one request.
 async fn serve(stream: TcpStream, figures: &Arc<dyn Figures>) {
-    let service = service_fn(|request| std::future::ready(Ok::<_, Infallible>(answer(&request, figures))));
+    let service =
+        service_fn(|request| std::future::ready(Ok::<_, Infallible>(answer(&request, figures))));
     let mut http = hyper::server::conn::http1::Builder::new();
     http.timer(TokioTimer::new()).keep_alive(false).max_buf_size(HEAD_BYTES_MAX);
     if let Err(error) = http.serve_connection(TokioIo::new(stream), service).await {
@@ -138,7 +143,9 @@ fn answer(request: &Request<Incoming>, figures: &Arc<dyn Figures>) -> Response<F
     match render(figures) {
         Ok(text) => {
             let mut response = Response::new(Full::from(text));
-            response.headers_mut().insert(CONTENT_TYPE, hyper::header::HeaderValue::from_static(TEXT));
+            response
+                .headers_mut()
+                .insert(CONTENT_TYPE, hyper::header::HeaderValue::from_static(TEXT));
             response
         }
         Err(_) => plain(StatusCode::INTERNAL_SERVER_ERROR, "the figures cannot be written\n"),
@@ -170,7 +177,8 @@ mod tests {
     }
 
     fn server() -> MetricsServer {
-        MetricsServer::start(([127, 0, 0, 1], 0).into(), Arc::new(Counting::default())).expect("started")
+        MetricsServer::start(([127, 0, 0, 1], 0).into(), Arc::new(Counting::default()))
+            .expect("started")
     }
 
     #[test]
@@ -186,10 +194,16 @@ mod tests {
     #[test]
     fn anything_else_is_refused() {
         let server = server();
-        assert!(ask(server.addr(), "GET / HTTP/1.1\r\nHost: x\r\n\r\n").starts_with("HTTP/1.1 404"));
-        assert!(ask(server.addr(), "PUT /metrics HTTP/1.1\r\nHost: x\r\n\r\n").starts_with("HTTP/1.1 405"));
+        assert!(
+            ask(server.addr(), "GET / HTTP/1.1\r\nHost: x\r\n\r\n").starts_with("HTTP/1.1 404")
+        );
+        assert!(
+            ask(server.addr(), "PUT /metrics HTTP/1.1\r\nHost: x\r\n\r\n")
+                .starts_with("HTTP/1.1 405")
+        );
         assert!(ask(server.addr(), "nonsense\r\n\r\n").starts_with("HTTP/1.1 400"));
-        let long = format!("GET /metrics HTTP/1.1\r\nX: {}\r\n\r\n", "x".repeat(2 * HEAD_BYTES_MAX));
+        let long =
+            format!("GET /metrics HTTP/1.1\r\nX: {}\r\n\r\n", "x".repeat(2 * HEAD_BYTES_MAX));
         assert!(!ask_lossy(server.addr(), &long).contains("200 OK"));
     }
 

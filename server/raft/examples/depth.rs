@@ -1,7 +1,8 @@
-//! What a replicated write costs here: three processes on one runtime, commands of 4 KiB, one group or several.
+//! What a replicated write costs here: three processes on one runtime, commands of 4 KiB, one group
+//! or several.
 //!
-//! `cargo run --release -p ogee-raft --example depth -- DIR [SECONDS]`. Prints writes per second, CPU per write of all
-//! three together, latency, and flushes per 1,000 writes and disk.
+//! `cargo run --release -p ogee-raft --example depth -- DIR [SECONDS]`. Prints writes per second,
+//! CPU per write of all three together, latency, and flushes per 1,000 writes and disk.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -13,8 +14,9 @@ use ogee_proto::data::Role;
 use ogee_proto::link;
 use ogee_proto::net::{self, Network};
 use ogee_raft::{
-    AddressBook, Applied, ApplyEntry, EntryKind, FetchHandler, PeerConnection, RaftGroup, Identity, RaftProcess, RaftSnapshot,
-    RaftTuning, SnapshotSource, StateMachine, StateMachineError, Wal, WalOptions,
+    AddressBook, Applied, ApplyEntry, EntryKind, FetchHandler, Identity, PeerConnection, RaftGroup,
+    RaftProcess, RaftSnapshot, RaftTuning, SnapshotSource, StateMachine, StateMachineError, Wal,
+    WalOptions,
 };
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -92,7 +94,11 @@ async fn start(process: u32, dir: &Path, groups: u64, book: Arc<Book>) -> (Wal, 
     let mut opened = Vec::new();
     for group in 1..=groups {
         let id = ReplicaId(group * 10 + u64::from(process));
-        opened.push(raft.open_group(group, id, Counter::default(), Arc::new(Nothing)).await.expect("open group"));
+        opened.push(
+            raft.open_group(group, id, Counter::default(), Arc::new(Nothing))
+                .await
+                .expect("open group"),
+        );
     }
     let listener = net::listen(([127, 0, 0, 1], 0).into()).await.expect("listen");
     book.0.lock().expect("not poisoned").insert(process, listener.local_addr().expect("address"));
@@ -101,7 +107,9 @@ async fn start(process: u32, dir: &Path, groups: u64, book: Arc<Book>) -> (Wal, 
             let accepted = net::accept(&listener).await.expect("accept");
             let stream = Network::default().admit(accepted).await.expect("a plain connection");
             let raft = raft.clone();
-            tokio::spawn(link::serve(stream, process, move |hello| Ok(PeerConnection::new(raft, hello.process))));
+            tokio::spawn(link::serve(stream, process, move |hello| {
+                Ok(PeerConnection::new(raft, hello.process))
+            }));
         }
     });
     (wal, opened)
@@ -109,7 +117,8 @@ async fn start(process: u32, dir: &Path, groups: u64, book: Arc<Book>) -> (Wal, 
 
 fn cpu() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").expect("procfs");
-    let fields = stat.rsplit(')').next().expect("a name in brackets").split_whitespace().skip(11).take(2);
+    let fields =
+        stat.rsplit(')').next().expect("a name in brackets").split_whitespace().skip(11).take(2);
     Duration::from_millis(fields.map(|f| f.parse::<u64>().expect("a number")).sum::<u64>() * 10)
 }
 
@@ -154,7 +163,8 @@ fn main() {
     let dir = args.next().expect("a directory");
     let span = Duration::from_secs(args.next().map_or(3, |s| s.parse().expect("seconds")));
     for groups in [1, 16] {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
         let place = Path::new(&dir).join(format!("groups-{groups}"));
         std::fs::create_dir_all(&place).expect("create directory");
         runtime.block_on(async {
@@ -167,7 +177,8 @@ fn main() {
                 first = if process == 1 { opened } else { first };
             }
             for group in &first {
-                let members = (1..=3).map(|p| (ReplicaId(group.group() * 10 + u64::from(p)), p)).collect();
+                let members =
+                    (1..=3).map(|p| (ReplicaId(group.group() * 10 + u64::from(p)), p)).collect();
                 group.initialize(members).await.expect("initialize");
                 let mut state = group.state();
                 state.wait_for(|s| s.is_leader).await.expect("leads");

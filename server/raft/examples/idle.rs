@@ -1,8 +1,9 @@
-//! What groups cost that have nothing to do: three processes of [`RaftProcess`] on a thread and a runtime each, N groups
-//! of three replicas.
+//! What groups cost that have nothing to do: three processes of [`RaftProcess`] on a thread and a
+//! runtime each, N groups of three replicas.
 //!
-//! `cargo run --release --example idle -- DIR [SECONDS] [GROUPS]...`. Prints CPU per second of each process (its thread,
-//! from /proc), frames that it received and times that it was woken per second (voluntary context switches).
+//! `cargo run --release --example idle -- DIR [SECONDS] [GROUPS]...`. Prints CPU per second of each
+//! process (its thread, from /proc), frames that it received and times that it was woken per second
+//! (voluntary context switches).
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -12,8 +13,9 @@ use ogee_proto::data::{Frame, Role};
 use ogee_proto::link::{self, Handler, Responder};
 use ogee_proto::net::{self, Network};
 use ogee_raft::{
-    AddressBook, Applied, ApplyEntry, EntryKind, FetchHandler, PeerConnection, RaftGroup, Identity, RaftProcess, RaftSnapshot,
-    RaftTuning, SnapshotSource, StateMachine, StateMachineError, Wal, WalOptions,
+    AddressBook, Applied, ApplyEntry, EntryKind, FetchHandler, Identity, PeerConnection, RaftGroup,
+    RaftProcess, RaftSnapshot, RaftTuning, SnapshotSource, StateMachine, StateMachineError, Wal,
+    WalOptions,
 };
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -110,10 +112,17 @@ async fn open(process: u32, dir: PathBuf, groups: u64, book: Arc<Book>) -> Vec<R
     let mut opened = Vec::new();
     for group in 1..=groups {
         let id = ReplicaId(group * 10 + u64::from(process));
-        opened.push(raft.open_group(group, id, Nothing::default(), Arc::new(NoParts)).await.expect("open group"));
+        opened.push(
+            raft.open_group(group, id, Nothing::default(), Arc::new(NoParts))
+                .await
+                .expect("open group"),
+        );
     }
     let listener = net::listen(([127, 0, 0, 1], 0).into()).await.expect("listen");
-    book.addrs.lock().expect("not poisoned").insert(process, listener.local_addr().expect("address"));
+    book.addrs
+        .lock()
+        .expect("not poisoned")
+        .insert(process, listener.local_addr().expect("address"));
     tokio::spawn(async move {
         loop {
             let accepted = net::accept(&listener).await.expect("accept");
@@ -143,9 +152,13 @@ impl Process {
         let (ready_tx, ready) = mpsc::sync_channel(1);
         let (stop, stopped) = oneshot::channel::<()>();
         let thread = std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .expect("runtime");
             let handle = runtime.handle().clone();
-            let place = Path::new("/proc").join(std::fs::read_link("/proc/thread-self").expect("procfs"));
+            let place =
+                Path::new("/proc").join(std::fs::read_link("/proc/thread-self").expect("procfs"));
             runtime.block_on(async move {
                 let opened = open(process, dir, groups, book).await;
                 ready_tx.send((opened, handle, place)).expect("the benchmark waits");
@@ -163,7 +176,8 @@ impl Process {
         let groups = self.groups.clone();
         self.handle.spawn(async move {
             for group in &groups {
-                let members = (1..=3).map(|p| (ReplicaId(group.group() * 10 + u64::from(p)), p)).collect();
+                let members =
+                    (1..=3).map(|p| (ReplicaId(group.group() * 10 + u64::from(p)), p)).collect();
                 group.initialize(members).await.expect("initialize");
             }
             done_tx.send(()).expect("the benchmark waits");
@@ -178,9 +192,13 @@ impl Process {
     /// CPU seconds, and times it was woken.
     fn spent(&self) -> (f64, f64) {
         let stat = std::fs::read_to_string(self.place.join("schedstat")).expect("procfs");
-        let nanos: f64 = stat.split_whitespace().next().expect("three numbers").parse().expect("a number");
+        let nanos: f64 =
+            stat.split_whitespace().next().expect("three numbers").parse().expect("a number");
         let status = std::fs::read_to_string(self.place.join("status")).expect("procfs");
-        let woken = status.lines().find_map(|l| l.strip_prefix("voluntary_ctxt_switches:")).expect("a line");
+        let woken = status
+            .lines()
+            .find_map(|l| l.strip_prefix("voluntary_ctxt_switches:"))
+            .expect("a line");
         (nanos / 1e9, woken.trim().parse().expect("a number"))
     }
 }
@@ -196,14 +214,18 @@ impl Drop for Process {
 
 fn measure(dir: &Path, groups: u64, span: Duration) {
     let book = Arc::new(Book::default());
-    let processes: Vec<_> = (1..=3).map(|p| Process::start(p, dir.to_owned(), groups, book.clone())).collect();
+    let processes: Vec<_> =
+        (1..=3).map(|p| Process::start(p, dir.to_owned(), groups, book.clone())).collect();
     processes.iter().for_each(Process::initialize);
     while processes.iter().map(Process::leads).sum::<usize>() as u64 != groups {
         std::thread::sleep(Duration::from_millis(100));
     }
     // Until what the elections left behind is done.
     std::thread::sleep(Duration::from_secs(5));
-    let (before, frames) = (processes.iter().map(Process::spent).collect::<Vec<_>>(), book.frames.load(Ordering::Relaxed));
+    let (before, frames) = (
+        processes.iter().map(Process::spent).collect::<Vec<_>>(),
+        book.frames.load(Ordering::Relaxed),
+    );
     std::thread::sleep(span);
     let frames = book.frames.load(Ordering::Relaxed) - frames;
     let seconds = span.as_secs_f64();

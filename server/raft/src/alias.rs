@@ -1,4 +1,5 @@
-//! openraft's generic types with our type configuration filled in, and conversions between its words and ours.
+//! openraft's generic types with our type configuration filled in, and conversions between its
+//! words and ours.
 
 use crate::api::LogPos;
 use crate::types::TypeConfig;

@@ -1,9 +1,10 @@
 //! What the Raft layer wants from a replicated state machine, and the words both sides share.
 //!
-//! Implemented by the copyset (chunkserver) and by the MDS; called by one task per group, so `&mut self` methods never
-//! overlap. Nothing here names openraft. Invariants: entries are applied in log order, each at least once after the
-//! position that [`StateMachine::load`] reported, and never before a majority holds them durably; whatever was applied
-//! after the last checkpoint is applied again after a crash.
+//! Implemented by the copyset (chunkserver) and by the MDS; called by one task per group, so
+//! `&mut self` methods never overlap. Nothing here names openraft. Invariants: entries are applied
+//! in log order, each at least once after the position that [`StateMachine::load`] reported, and
+//! never before a majority holds them durably; whatever was applied after the last checkpoint is
+//! applied again after a crash.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -37,7 +38,8 @@ pub enum EntryKind {
     Blank,
     /// A command of the state machine.
     Command(Bytes),
-    /// A command whose data its [`Placer`] keeps, found in the log after a restart: the reference that it gave.
+    /// A command whose data its [`Placer`] keeps, found in the log after a restart: the reference
+    /// that it gave.
     Placed(Bytes),
     /// A new membership, opaque: keep it as [`Applied::membership`].
     Membership(Bytes),
@@ -75,43 +77,53 @@ pub struct StateMachineError {
     pub source: Box<dyn std::error::Error + Send + Sync>,
 }
 
-/// Fetches parts of the sender's state while a snapshot is installed. The request and the answer's form belong to the
-/// state machine; a request is at most 64 KiB, an answer at most [`MANIFEST_BYTES_MAX`].
+/// Fetches parts of the sender's state while a snapshot is installed. The request and the answer's
+/// form belong to the state machine; a request is at most 64 KiB, an answer at most
+/// [`MANIFEST_BYTES_MAX`].
 pub trait SnapshotSource: Send + Sync {
     /// Asks the replica that sent the snapshot.
     ///
     /// # Errors
-    /// When the sender cannot be reached or refuses; the install fails and is tried again by the leader.
-    fn fetch(&self, request: Bytes) -> impl Future<Output = Result<Bytes, StateMachineError>> + Send;
+    /// When the sender cannot be reached or refuses; the install fails and is tried again by the
+    /// leader.
+    fn fetch(
+        &self,
+        request: Bytes,
+    ) -> impl Future<Output = Result<Bytes, StateMachineError>> + Send;
 }
 
-/// The other side of [`SnapshotSource`]: answers a replica that installs a snapshot of this one. It is called while the
-/// state machine goes on applying, so it works on its own handle of the store.
+/// The other side of [`SnapshotSource`]: answers a replica that installs a snapshot of this one. It
+/// is called while the state machine goes on applying, so it works on its own handle of the store.
 pub trait FetchHandler: Send + Sync + 'static {
     /// Answers one request of a [`SnapshotSource::fetch`].
     ///
     /// # Errors
-    /// When the request makes no sense or the data cannot be read; the asker's install fails and is tried again.
+    /// When the request makes no sense or the data cannot be read; the asker's install fails and is
+    /// tried again.
     fn fetch(&self, request: Bytes) -> BoxFuture<'_, Result<Bytes, StateMachineError>>;
 }
 
-/// Puts the data of large commands where the state machine will have them, before they are committed, so that they are written once: the log of
-/// this replica then keeps a reference. Every replica does so by itself; what travels between them are whole commands.
+/// Puts the data of large commands where the state machine will have them, before they are
+/// committed, so that they are written once: the log of this replica then keeps a reference. Every
+/// replica does so by itself; what travels between them are whole commands.
 ///
-/// Invariants it must keep, whatever happens to the entry: data that were placed stay until a checkpoint at or above their index is durable, because
-/// until then others may need the entry from this log; and what placing writes is nothing that the state machine, or a replay from its last
+/// Invariants it must keep, whatever happens to the entry: data that were placed stay until a
+/// checkpoint at or above their index is durable, because until then others may need the entry from
+/// this log; and what placing writes is nothing that the state machine, or a replay from its last
 /// checkpoint, reads or writes by another entry.
 pub trait Placer: Send + Sync + 'static {
-    /// Says, once and before anything is placed, which entry the log ended with when the replica was opened: nothing is known of the places of
-    /// what is in it, so nothing is placed before all of it was applied.
+    /// Says, once and before anything is placed, which entry the log ended with when the replica
+    /// was opened: nothing is known of the places of what is in it, so nothing is placed before all
+    /// of it was applied.
     fn opened(&self, log_end: u64);
 
-    /// Whether the command of an entry that is being appended is to be placed: [`Placer::place`] is then called with it, and applying the entry
-    /// may wait for that. Returns at once.
+    /// Whether the command of an entry that is being appended is to be placed: [`Placer::place`] is
+    /// then called with it, and applying the entry may wait for that. Returns at once.
     fn expect(&self, pos: LogPos, command: &Bytes) -> bool;
 
-    /// Places the data of commands, durably, in the order of the log. For each the reference, or `None`: the log keeps the command. It never fails:
-    /// what cannot be placed stays in the log. Awaited to its end; not called again before.
+    /// Places the data of commands, durably, in the order of the log. For each the reference, or
+    /// `None`: the log keeps the command. It never fails: what cannot be placed stays in the log.
+    /// Awaited to its end; not called again before.
     fn place(&self, commands: Vec<(LogPos, Bytes)>) -> BoxFuture<'_, Vec<Option<Bytes>>>;
 
     /// Bytes of the command that a reference stands for.
@@ -121,7 +133,8 @@ pub trait Placer: Send + Sync + 'static {
     fn recall(&self, reference: Bytes) -> BoxFuture<'_, Option<Bytes>>;
 }
 
-/// A replicated state machine. A call that has begun is awaited to its end, unless the process ends.
+/// A replicated state machine. A call that has begun is awaited to its end, unless the process
+/// ends.
 pub trait StateMachine: Send + Sync + 'static {
     /// The position of the last durable checkpoint. Called once, before anything else.
     ///
@@ -129,48 +142,57 @@ pub trait StateMachine: Send + Sync + 'static {
     /// When the checkpoint cannot be read; the replica does not start.
     fn load(&mut self) -> impl Future<Output = Result<Applied, StateMachineError>> + Send;
 
-    /// Applies entries in order and returns one reply per entry (empty for blanks and memberships). A command that is
-    /// refused (stale epoch, malformed) is a normal reply, not an error.
+    /// Applies entries in order and returns one reply per entry (empty for blanks and memberships).
+    /// A command that is refused (stale epoch, malformed) is a normal reply, not an error.
     ///
     /// # Errors
     /// Only when the replica cannot go on (disk failure); it stops.
-    fn apply(&mut self, entries: Vec<ApplyEntry>)
-    -> impl Future<Output = Result<Vec<Bytes>, StateMachineError>> + Send;
+    fn apply(
+        &mut self,
+        entries: Vec<ApplyEntry>,
+    ) -> impl Future<Output = Result<Vec<Bytes>, StateMachineError>> + Send;
 
-    /// Makes everything applied so far durable and returns its position: from then on the log up to there may be purged.
+    /// Makes everything applied so far durable and returns its position: from then on the log up to
+    /// there may be purged.
     ///
     /// # Errors
     /// Only when the replica cannot go on.
     fn checkpoint(&mut self) -> impl Future<Output = Result<Applied, StateMachineError>> + Send;
 
-    /// As [`StateMachine::checkpoint`], for a machine that need not stand still for it: what is applied now is settled during this call, and the work
-    /// is awaited while entries are applied. `None`, the default: it cannot, or not now, and apply waits for its checkpoints.
+    /// As [`StateMachine::checkpoint`], for a machine that need not stand still for it: what is
+    /// applied now is settled during this call, and the work is awaited while entries are applied.
+    /// `None`, the default: it cannot, or not now, and apply waits for its checkpoints.
     fn checkpoint_aside(&self) -> Option<BoxFuture<'static, Result<Applied, StateMachineError>>> {
         None
     }
 
-    /// Who places the data of large commands; `None`, the default: the log keeps them. Asked once, before [`StateMachine::load`].
+    /// Who places the data of large commands; `None`, the default: the log keeps them. Asked once,
+    /// before [`StateMachine::load`].
     fn placer(&self) -> Option<Arc<dyn Placer>> {
         None
     }
 
-    /// Describes the state of the last checkpoint (or a later one) for a replica that fell behind the log.
+    /// Describes the state of the last checkpoint (or a later one) for a replica that fell behind
+    /// the log.
     ///
     /// # Errors
     /// Only when the replica cannot go on.
     fn snapshot(&mut self) -> impl Future<Output = Result<RaftSnapshot, StateMachineError>> + Send;
 
-    /// As [`StateMachine::snapshot`], for a machine whose whole state is in the manifest and whose store can be read as it was at one moment: the
-    /// work is awaited while the machine goes on applying. `None`, the default: it cannot, and apply waits for its snapshots.
-    fn snapshot_aside(&self) -> Option<BoxFuture<'static, Result<RaftSnapshot, StateMachineError>>> {
+    /// As [`StateMachine::snapshot`], for a machine whose whole state is in the manifest and whose
+    /// store can be read as it was at one moment: the work is awaited while the machine goes on
+    /// applying. `None`, the default: it cannot, and apply waits for its snapshots.
+    fn snapshot_aside(
+        &self,
+    ) -> Option<BoxFuture<'static, Result<RaftSnapshot, StateMachineError>>> {
         None
     }
 
     /// Replaces the state by the snapshot's and makes it durable before returning.
     ///
     /// # Errors
-    /// When the source fails, the old state (or a partly fetched one that is marked as not servable and will be fetched
-    /// again) remains and the leader tries again.
+    /// When the source fails, the old state (or a partly fetched one that is marked as not servable
+    /// and will be fetched again) remains and the leader tries again.
     fn install(
         &mut self,
         snapshot: RaftSnapshot,
@@ -178,7 +200,8 @@ pub trait StateMachine: Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), StateMachineError>> + Send;
 }
 
-/// Where processes of the cluster listen. Filled by the MDS's answers, or from configuration for the MDS itself.
+/// Where processes of the cluster listen. Filled by the MDS's answers, or from configuration for
+/// the MDS itself.
 pub trait AddressBook: Send + Sync + 'static {
     /// The data address of a process (chunkserver id or MDS node number), if known.
     fn addr(&self, process: u32) -> Option<std::net::SocketAddr>;
@@ -214,7 +237,8 @@ pub struct LeaderHint {
 /// Why a proposal or a read barrier failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RaftError {
-    /// This replica does not lead, or leads in another term than the one expected. Nothing was proposed.
+    /// This replica does not lead, or leads in another term than the one expected. Nothing was
+    /// proposed.
     #[error("not the leader (leader hint: process {}, {})", .0.process, .0.term)]
     NotLeader(LeaderHint),
     /// The replica leads but has no majority now, or its lease ran out. Nothing was proposed.
@@ -226,7 +250,8 @@ pub enum RaftError {
     /// Too much is proposed already. Nothing was proposed.
     #[error("too many proposals")]
     Overloaded,
-    /// The command is longer than [`ogee_common::limits::RAFT_COMMAND_BYTES_MAX`]. Nothing was proposed.
+    /// The command is longer than [`ogee_common::limits::RAFT_COMMAND_BYTES_MAX`]. Nothing was
+    /// proposed.
     #[error("command too long")]
     TooLong,
     /// The disk of the leader's log is full. Nothing was proposed.

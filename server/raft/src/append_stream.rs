@@ -1,11 +1,15 @@
-//! Pipelined AppendEntries to one follower: several frames under way on the ordered connection, answers in order.
+//! Pipelined AppendEntries to one follower: several frames under way on the ordered connection,
+//! answers in order.
 //!
-//! Used by openraft's replication and heartbeat tasks through [`crate::network`]. Invariants: frames are queued on the
-//! connection in the order of openraft's requests, and the follower hands them to its Raft in that order (see
-//! [`crate::inbound`]); answers are yielded in the order of the frames, and the stream ends with the first error. A
-//! request that exceeds a frame becomes several frames with an answer each, which openraft allows: an answer only says
-//! up to where the logs match. Entries that the log has by reference only go by [`crate::recall`] first. An answer that no commit waits for, since the
-//! others made a majority, is held for the next one, which says it as well: each costs openraft's core a turn. Bounded by [`RAFT_PIPELINE_FRAMES_MAX`] and [`RAFT_PIPELINE_BYTES_MAX`].
+//! Used by openraft's replication and heartbeat tasks through [`crate::network`]. Invariants:
+//! frames are queued on the connection in the order of openraft's requests, and the follower hands
+//! them to its Raft in that order (see [`crate::inbound`]); answers are yielded in the order of the
+//! frames, and the stream ends with the first error. A request that exceeds a frame becomes several
+//! frames with an answer each, which openraft allows: an answer only says up to where the logs
+//! match. Entries that the log has by reference only go by [`crate::recall`] first. An answer that
+//! no commit waits for, since the others made a majority, is held for the next one, which says it
+//! as well: each costs openraft's core a turn. Bounded by [`RAFT_PIPELINE_FRAMES_MAX`] and
+//! [`RAFT_PIPELINE_BYTES_MAX`].
 
 use crate::alias::{AppendRequest, AppendResponse, RpcError};
 use crate::codec::{self, AppendFrame};
@@ -28,11 +32,12 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-/// An answer that takes longer makes the connection suspect. A follower answers after its flush, so this is far above
-/// a slow flush.
+/// An answer that takes longer makes the connection suspect. A follower answers after its flush, so
+/// this is far above a slow flush.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// News of what is committed waits so long for entries to travel with. It saves a frame and its answer per write and
-/// follower under light load, and costs only that followers apply a little later.
+/// News of what is committed waits so long for entries to travel with. It saves a frame and its
+/// answer per write and follower under light load, and costs only that followers apply a little
+/// later.
 const COMMIT_HOLD: Duration = Duration::from_millis(20);
 
 /// An answer that no commit waits for is held so long.
@@ -63,7 +68,8 @@ pub(crate) struct AppendStream<'a, S> {
     recalled: Option<Recalled<'a>>,
     /// Frames of the last request that wait for room.
     waiting: SmallVec<[AppendFrame; 1]>,
-    /// A frame that says only what is committed. Never the first of a stream, so heartbeats are not held.
+    /// A frame that says only what is committed. Never the first of a stream, so heartbeats are not
+    /// held.
     held: Option<AppendFrame>,
     hold_timer: Option<Pin<Box<tokio::time::Sleep>>>,
     under_way: VecDeque<UnderWay>,
@@ -81,7 +87,12 @@ impl<'a, S> AppendStream<'a, S>
 where
     S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
 {
-    pub(crate) fn new(call: &'a PeerCall, live: LiveLink, first: AppendRequest, requests: S) -> Self {
+    pub(crate) fn new(
+        call: &'a PeerCall,
+        live: LiveLink,
+        first: AppendRequest,
+        requests: S,
+    ) -> Self {
         let (recalled, waiting) = if recall::has_references(&first) {
             (Some(recalled(call, first)), SmallVec::new())
         } else {
@@ -122,7 +133,11 @@ where
     fn queue(&mut self, request: AppendRequest) {
         self.waiting = recall::frames_of(request);
         // What was held is in here too. openraft needs no answer of its own to each request.
-        self.held = if self.waiting.iter().any(|frame| frame.has_entries) { None } else { self.waiting.pop() };
+        self.held = if self.waiting.iter().any(|frame| frame.has_entries) {
+            None
+        } else {
+            self.waiting.pop()
+        };
     }
 
     /// Sends what openraft has ready and the pipeline has room for.
@@ -141,7 +156,9 @@ where
             }
             let Some(requests) = &mut self.requests else { return };
             match requests.poll_next_unpin(cx) {
-                Poll::Ready(Some(request)) if recall::has_references(&request) => self.recalled = Some(recalled(self.call, request)),
+                Poll::Ready(Some(request)) if recall::has_references(&request) => {
+                    self.recalled = Some(recalled(self.call, request))
+                }
                 Poll::Ready(Some(request)) => self.queue(request),
                 Poll::Ready(None) => {
                     self.requests = None;
@@ -157,23 +174,26 @@ where
         }
     }
 
-    /// Ready when what is held has been held long enough. The timer runs on when its frame leaves, so that it is set at
-    /// most once in [`COMMIT_HOLD`].
+    /// Ready when what is held has been held long enough. The timer runs on when its frame leaves,
+    /// so that it is set at most once in [`COMMIT_HOLD`].
     fn poll_hold(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.held.is_none() {
             return Poll::Pending;
         }
-        let timer = self.hold_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(COMMIT_HOLD)));
+        let timer =
+            self.hold_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(COMMIT_HOLD)));
         ready!(timer.as_mut().poll(cx));
         self.hold_timer = None;
         Poll::Ready(())
     }
 
     fn finish(&mut self, result: Result<Frame, LinkError>) -> Item {
-        let done = self.under_way.pop_front().expect("an answer belongs to the first frame under way");
+        let done =
+            self.under_way.pop_front().expect("an answer belongs to the first frame under way");
         self.under_way_bytes -= done.frame.payload_bytes;
         let frame = answer(self.call, result)?;
-        let reply = codec::decode_append_reply(frame.head(), done.frame.prev.as_ref()).map_err(|e| unreachable(&e))?;
+        let reply = codec::decode_append_reply(frame.head(), done.frame.prev.as_ref())
+            .map_err(|e| unreachable(&e))?;
         if !matches!(reply, AppendResponse::HigherVote(_)) {
             self.call.lease.answered(done.frame.term, self.call.target, done.sent);
         }
@@ -187,12 +207,14 @@ where
         Ok(reply.into_stream_result(done.frame.prev, done.frame.last))
     }
 
-    /// Whether the first frame under way has waited too long. The timer is set again only when it fires, not per frame.
+    /// Whether the first frame under way has waited too long. The timer is set again only when it
+    /// fires, not per frame.
     fn poll_timeout(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             let Some(first) = self.under_way.front() else { return Poll::Pending };
             let deadline = first.sent + ANSWER_TIMEOUT;
-            let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
+            let timer =
+                self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
             ready!(timer.as_mut().poll(cx));
             if clock::now() >= deadline {
                 return Poll::Ready(());
@@ -204,16 +226,19 @@ where
     /// Whether everybody who waits for this answer has been served without it.
     fn is_spare(&self, item: &Item) -> bool {
         // The end of a stream waits for its last answer.
-        let goes_on = self.requests.is_some() || !self.under_way.is_empty() || !self.waiting.is_empty();
+        let goes_on =
+            self.requests.is_some() || !self.under_way.is_empty() || !self.waiting.is_empty();
         goes_on && matches!(item, Ok(Ok(Some(matching))) if self.call.is_committed(matching))
     }
 
-    /// Ready when `spare` has been held long enough. The timer is set at most once in [`ANSWER_HOLD`].
+    /// Ready when `spare` has been held long enough. The timer is set at most once in
+    /// [`ANSWER_HOLD`].
     fn poll_spare(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item>> {
         if self.spare.is_none() {
             return Poll::Pending;
         }
-        let timer = self.spare_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(ANSWER_HOLD)));
+        let timer =
+            self.spare_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(ANSWER_HOLD)));
         ready!(timer.as_mut().poll(cx));
         self.spare_timer = None;
         Poll::Ready(self.spare.take())
@@ -229,7 +254,11 @@ where
         loop {
             self.fill(cx);
             let Some(first) = self.under_way.front_mut() else {
-                return if self.requests.is_none() { Poll::Ready(self.spare.take()) } else { self.poll_spare(cx) };
+                return if self.requests.is_none() {
+                    Poll::Ready(self.spare.take())
+                } else {
+                    self.poll_spare(cx)
+                };
             };
             let Poll::Ready(result) = first.answer.as_mut().poll(cx) else { break };
             let item = self.finish(result);

@@ -1,16 +1,19 @@
 //! One heartbeat frame per peer process and interval, for all groups that this process leads.
 //!
-//! openraft's own heartbeat costs a turn of two cores, a task's wake-up and a frame per group and follower. A group that
-//! has nothing new says so here in a line of 32 bytes; the follower compares it with what its core published, starts its
-//! election timer anew and promises a lease ([`crate::promise`]), and the core sleeps on. What the two disagree about is
-//! left to openraft: a refused line makes its heartbeat go out at once, over the network. Invariants: a line is answered
-//! as accepted only if the follower's core follows that very leader's term and knows all of what the line says is
-//! committed; the leader's clock moves to the **sending** of the answered frame, before which no follower can have
-//! promised anything; a leader whose core has stopped, has lost its majority or hands over says nothing.
+//! openraft's own heartbeat costs a turn of two cores, a task's wake-up and a frame per group and
+//! follower. A group that has nothing new says so here in a line of 32 bytes; the follower compares
+//! it with what its core published, starts its election timer anew and promises a lease
+//! ([`crate::promise`]), and the core sleeps on. What the two disagree about is left to openraft: a
+//! refused line makes its heartbeat go out at once, over the network. Invariants: a line is
+//! answered as accepted only if the follower's core follows that very leader's term and knows all
+//! of what the line says is committed; the leader's clock moves to the **sending** of the answered
+//! frame, before which no follower can have promised anything; a leader whose core has stopped, has
+//! lost its majority or hands over says nothing.
 //!
-//! The leader's core still wants to hear that it leads. Its heartbeats come less often and are answered on the spot by
-//! [`crate::network`] for followers whose answer to a beat is fresh. openraft's clock may then be ahead of ours by the
-//! age of that answer; it decides only whether proposals are taken and whether the leader falls silent, never reads.
+//! The leader's core still wants to hear that it leads. Its heartbeats come less often and are
+//! answered on the spot by [`crate::network`] for followers whose answer to a beat is fresh.
+//! openraft's clock may then be ahead of ours by the age of that answer; it decides only whether
+//! proposals are taken and whether the leader falls silent, never reads.
 
 use crate::codec::{self, BEATS_MAX, Beat};
 use crate::links::Links;

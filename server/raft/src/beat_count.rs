@@ -1,8 +1,10 @@
-//! [`BeatCount`]: how many heartbeats of one leader a follower has accepted since its process started. Pure.
+//! [`BeatCount`]: how many heartbeats of one leader a follower has accepted since its process
+//! started. Pure.
 //!
-//! A beat carries what its leader knew to be committed a beat before. From the third one on, that moment lies after the
-//! first one was accepted, hence after the start of this process: so it covers everything that an earlier process of this
-//! replica can have applied, provided that the leader has committed an entry of its own term.
+//! A beat carries what its leader knew to be committed a beat before. From the third one on, that
+//! moment lies after the first one was accepted, hence after the start of this process: so it
+//! covers everything that an earlier process of this replica can have applied, provided that the
+//! leader has committed an entry of its own term.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -20,7 +22,8 @@ impl BeatCount {
         *seen = if seen.0 == term { (term, seen.1.saturating_add(1)) } else { (term, 1) };
     }
 
-    /// Whether what the leader of `term` says to be committed covers everything before this process.
+    /// Whether what the leader of `term` says to be committed covers everything before this
+    /// process.
     pub(crate) fn is_enough(&self, term: u64) -> bool {
         let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         seen.0 == term && seen.1 >= ENOUGH

@@ -1,6 +1,8 @@
-//! How much may be proposed to one group before it is applied. Used by [`crate::group`]; pure counting.
+//! How much may be proposed to one group before it is applied. Used by [`crate::group`]; pure
+//! counting.
 //!
-//! Invariant: what was taken is given back exactly once, when the proposal is answered or abandoned.
+//! Invariant: what was taken is given back exactly once, when the proposal is answered or
+//! abandoned.
 
 use ogee_common::limits::{RAFT_PROPOSAL_BYTES_MAX, RAFT_PROPOSALS_MAX};
 use std::sync::Arc;
@@ -43,7 +45,8 @@ mod tests {
     #[test]
     fn room_is_bounded_by_number_and_by_bytes_and_comes_back() {
         let budget = Arc::new(Budget::default());
-        let many: Vec<Spent> = (0..RAFT_PROPOSALS_MAX).map(|_| budget.take(0).expect("room")).collect();
+        let many: Vec<Spent> =
+            (0..RAFT_PROPOSALS_MAX).map(|_| budget.take(0).expect("room")).collect();
         assert!(budget.take(0).is_none());
         drop(many);
         let large = budget.take(RAFT_PROPOSAL_BYTES_MAX).expect("room");

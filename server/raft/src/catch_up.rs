@@ -1,8 +1,10 @@
-//! [`CatchUp`]: whether large commands are to stay in the log for now, because a member needs them after a snapshot.
+//! [`CatchUp`]: whether large commands are to stay in the log for now, because a member needs them
+//! after a snapshot.
 //!
-//! Set by [`crate::network`], asked by [`crate::log_store`]. A reference is worth nothing to a follower once its data were written over, and then only
-//! another snapshot helps. While one is being sent, and until its receiver is close, the log of the leader keeps whole commands: otherwise a replica that
-//! comes back under load could go from snapshot to snapshot.
+//! Set by [`crate::network`], asked by [`crate::log_store`]. A reference is worth nothing to a
+//! follower once its data were written over, and then only another snapshot helps. While one is
+//! being sent, and until its receiver is close, the log of the leader keeps whole commands:
+//! otherwise a replica that comes back under load could go from snapshot to snapshot.
 
 use crate::network::Published;
 use openraft::async_runtime::{Instant as _, WatchReceiver as _};
@@ -54,7 +56,8 @@ impl CatchUp {
             let is_away = |id| answered(id).is_none_or(|at| at.into_inner().elapsed() >= AWAY);
             // A replica that does not lead knows of nobody.
             let mut members = metrics.replication.iter().flatten();
-            members.all(|(id, at)| at.map_or(0, |at| at.index) + CLOSE_ENTRIES >= last || is_away(id))
+            members
+                .all(|(id, at)| at.map_or(0, |at| at.index) + CLOSE_ENTRIES >= last || is_away(id))
         });
         self.is_open.store(!is_close, Ordering::Relaxed);
         !is_close

@@ -1,14 +1,18 @@
-//! Decoders of this crate over hostile bytes, for the fuzz targets of `vm-tests` (`vm-tests/src/fuzz`). Each function panics when a
-//! promise of a decoder is broken. Not an interface.
+//! Decoders of this crate over hostile bytes, for the fuzz targets of `vm-tests`
+//! (`vm-tests/src/fuzz`). Each function panics when a promise of a decoder is broken. Not an
+//! interface.
 
 use crate::codec;
-use crate::wal::format::{BatchEncoder, BatchId, EntryKind, LogPoint, Record, SavedVote, decode_batch, entry_payload};
+use crate::wal::format::{
+    BatchEncoder, BatchId, EntryKind, LogPoint, Record, SavedVote, decode_batch, entry_payload,
+};
 use bytes::Bytes;
 use ogee_disk::AlignedBuf;
 
 const ID: BatchId = BatchId { log: 7, segment: 3, sequence: 11 };
 
-/// A batch of the log: as it comes, and one made of these bytes of which some are then changed: it decodes to what was encoded or not at all.
+/// A batch of the log: as it comes, and one made of these bytes of which some are then changed: it
+/// decodes to what was encoded or not at all.
 pub fn log_batch(data: &[u8]) {
     let _ = decode_batch(data, ID.log, ID.segment);
     let Some((changes, rest)) = data.split_first() else { return };
@@ -23,7 +27,14 @@ pub fn log_batch(data: &[u8]) {
         let (record, payload) = match piece[0] % 6 {
             0 => (Record::Entry { kind: EntryKind::Command, point }, payload),
             1 => (Record::Entry { kind: EntryKind::Membership, point }, payload),
-            2 => (Record::Vote(SavedVote { term: number(1), replica: number(2), committed: number(3) % 2 == 1 }), &[][..]),
+            2 => (
+                Record::Vote(SavedVote {
+                    term: number(1),
+                    replica: number(2),
+                    committed: number(3) % 2 == 1,
+                }),
+                &[][..],
+            ),
             3 => (Record::TruncateFrom(number(2)), &[][..]),
             4 => (Record::Purge(point), &[][..]),
             _ => (Record::Remove, &[][..]),
@@ -42,7 +53,10 @@ pub fn log_batch(data: &[u8]) {
         Ok(batch) => {
             assert_eq!(batch.records.len(), wanted.len());
             for (found, (group, record, at, payload)) in batch.records.iter().zip(&wanted) {
-                assert_eq!((found.group, found.record, found.at, found.payload), (*group, *record, *at, payload.len()));
+                assert_eq!(
+                    (found.group, found.record, found.at, found.payload),
+                    (*group, *record, *at, payload.len())
+                );
                 if let Record::Entry { kind, point } = *record {
                     assert_eq!(entry_payload(&buf, *at, *group, kind, point), Some(*payload));
                 }

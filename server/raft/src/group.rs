@@ -1,7 +1,8 @@
 //! One replica of one group: proposals, reads, checkpoints, administration.
 //!
-//! [`RaftGroup`] is what the owner holds. Invariants: proposals enter the log in the order of the calls of
-//! [`RaftGroup::propose`]; an error other than `Unknown` and `Stopped` says that nothing was proposed.
+//! [`RaftGroup`] is what the owner holds. Invariants: proposals enter the log in the order of the
+//! calls of [`RaftGroup::propose`]; an error other than `Unknown` and `Stopped` says that nothing
+//! was proposed.
 
 use crate::api::{LeaderHint, Members, Proposed, RaftError};
 use crate::budget::Spent;
@@ -33,7 +34,10 @@ pub struct RaftGroup(pub(crate) Arc<Replica>);
 
 impl std::fmt::Debug for RaftGroup {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RaftGroup").field("group", &self.0.group).field("replica", &self.0.id).finish_non_exhaustive()
+        f.debug_struct("RaftGroup")
+            .field("group", &self.0.group)
+            .field("replica", &self.0.id)
+            .finish_non_exhaustive()
     }
 }
 
@@ -50,16 +54,20 @@ impl RaftGroup {
         self.0.id
     }
 
-    /// Gives a new group its members. To be called on every replica with the same members; a replica that has members
-    /// already is left alone.
+    /// Gives a new group its members. To be called on every replica with the same members; a
+    /// replica that has members already is left alone.
     ///
     /// # Errors
     /// [`InitializeError`].
     pub async fn initialize(&self, members: Members) -> Result<(), InitializeError> {
-        let nodes: BTreeMap<u64, PeerNode> =
-            members.into_iter().map(|(replica, process)| (replica.0, PeerNode { process })).collect();
+        let nodes: BTreeMap<u64, PeerNode> = members
+            .into_iter()
+            .map(|(replica, process)| (replica.0, PeerNode { process }))
+            .collect();
         match self.0.raft.initialize(nodes).await {
-            Ok(()) | Err(openraft::errors::RaftError::APIError(NotInitialized::NotAllowed(_))) => Ok(()),
+            Ok(()) | Err(openraft::errors::RaftError::APIError(NotInitialized::NotAllowed(_))) => {
+                Ok(())
+            }
             Err(openraft::errors::RaftError::APIError(NotInitialized::NotInMembers(_))) => {
                 Err(InitializeError::NotMember)
             }
@@ -67,10 +75,11 @@ impl RaftGroup {
         }
     }
 
-    /// Proposes a command. It is queued at the call, in the order of calls, not when the future is first polled; the
-    /// future ends when the command is applied here. Dropping it abandons the answer, not the command. With
-    /// `expected_term` the command is proposed only if this replica leads in that term. While a majority cannot be
-    /// reached, what was queued before that stays open: the caller has its own timeout.
+    /// Proposes a command. It is queued at the call, in the order of calls, not when the future is
+    /// first polled; the future ends when the command is applied here. Dropping it abandons the
+    /// answer, not the command. With `expected_term` the command is proposed only if this replica
+    /// leads in that term. While a majority cannot be reached, what was queued before that stays
+    /// open: the caller has its own timeout.
     ///
     /// # Errors
     /// [`RaftError`]. After `Unknown` the command may still be applied.
@@ -95,7 +104,8 @@ impl RaftGroup {
         &self,
         command: Bytes,
         expected_term: Option<Term>,
-    ) -> Result<(tokio::sync::oneshot::Receiver<ClientWriteResult<TypeConfig>>, Spent), RaftError> {
+    ) -> Result<(tokio::sync::oneshot::Receiver<ClientWriteResult<TypeConfig>>, Spent), RaftError>
+    {
         if command.len() > RAFT_COMMAND_BYTES_MAX {
             return Err(RaftError::TooLong);
         }
@@ -120,15 +130,18 @@ impl RaftGroup {
     }
 
     fn is_stopped(&self) -> bool {
-        self.0.metrics.borrow_watched().running_state.is_err() || self.0.state.borrow().status != GroupStatus::Running
+        self.0.metrics.borrow_watched().running_state.is_err()
+            || self.0.state.borrow().status != GroupStatus::Running
     }
 
-    /// Waits until the applied state is linearizable for a read that starts now, and returns the term of the lead.
-    /// Under a lease, with everything applied, this is a few comparisons.
+    /// Waits until the applied state is linearizable for a read that starts now, and returns the
+    /// term of the lead. Under a lease, with everything applied, this is a few comparisons.
     ///
     /// # Errors
     /// [`RaftError`]: `NotLeader`, `NoQuorum`, `Stopped`.
-    pub fn read_barrier(&self) -> impl Future<Output = Result<Term, RaftError>> + Send + 'static + use<> {
+    pub fn read_barrier(
+        &self,
+    ) -> impl Future<Output = Result<Term, RaftError>> + Send + 'static + use<> {
         let (decided, replica) = (self.0.lease_read(), self.0.clone());
         async move {
             match decided {
@@ -139,8 +152,9 @@ impl RaftGroup {
         }
     }
 
-    /// Whether this replica has applied everything that any earlier process of it can have applied: by a read barrier if
-    /// it leads, by its leader's heartbeats if it follows. False is no statement: ask again later.
+    /// Whether this replica has applied everything that any earlier process of it can have applied:
+    /// by a read barrier if it leads, by its leader's heartbeats if it follows. False is no
+    /// statement: ask again later.
     pub async fn has_caught_up(&self) -> bool {
         if self.is_leader() {
             return self.read_barrier().await.is_ok();
@@ -182,8 +196,10 @@ impl RaftGroup {
         self.0.state.subscribe()
     }
 
-    /// Makes everything applied durable in the state machine. From then on [`crate::RaftProcess::trim_log`] may purge the log up to there; what is
-    /// more than a tail of [`RaftTuning::tail_entries`] goes at once. While a snapshot is being installed nothing is done, and nothing is waited for.
+    /// Makes everything applied durable in the state machine. From then on
+    /// [`crate::RaftProcess::trim_log`] may purge the log up to there; what is more than a tail of
+    /// [`RaftTuning::tail_entries`] goes at once. While a snapshot is being installed nothing is
+    /// done, and nothing is waited for.
     ///
     /// # Errors
     /// `Stopped`, also when the state machine fails meanwhile.
@@ -205,14 +221,15 @@ impl RaftGroup {
         }
         let checkpoint = replica.machine.checkpointed().await;
         if let Some(upto) = checkpoint.and_then(|at| at.checked_sub(replica.tuning.tail_entries)) {
-            // openraft clips this to the checkpoint it knows, which it may learn of a moment later: then the rest is purged after the next one.
+            // openraft clips this to the checkpoint it knows, which it may learn of a moment later:
+            // then the rest is purged after the next one.
             replica.raft.trigger().purge_log(upto).await.map_err(|_| RaftError::Stopped)?;
         }
         Ok(())
     }
 
-    /// Hands the lead over to `to`. Does nothing unless this replica leads. Reads and proposals are refused from here on
-    /// in this term, whether or not the other replica gets the lead.
+    /// Hands the lead over to `to`. Does nothing unless this replica leads. Reads and proposals are
+    /// refused from here on in this term, whether or not the other replica gets the lead.
     pub async fn transfer_leader(&self, to: ReplicaId) {
         let term = {
             let metrics = self.0.metrics.borrow_watched();
@@ -228,13 +245,15 @@ impl RaftGroup {
         }
     }
 
-    /// Asks for votes now, if no leader's lease runs. Does nothing within a lease of a restart, while a leader may still
-    /// rely on what this replica promised before it.
+    /// Asks for votes now, if no leader's lease runs. Does nothing within a lease of a restart,
+    /// while a leader may still rely on what this replica promised before it.
     pub async fn elect(&self) {
         if clock::now() < self.0.votes_from {
             return;
         }
-        let Some(_doubt) = self.0.promise.ballot(clock::now(), self.0.tuning.lease()) else { return };
+        let Some(_doubt) = self.0.promise.ballot(clock::now(), self.0.tuning.lease()) else {
+            return;
+        };
         // An error means that the replica has stopped.
         let _ = self.0.raft.trigger().elect(true).await;
     }
@@ -264,24 +283,35 @@ impl RaftGroup {
         membership.learner_ids().map(|id| (ReplicaId(id), process(&id))).collect()
     }
 
-    /// The sets of voters of which each needs a majority, as numbers of processes: two while a change is under way.
+    /// The sets of voters of which each needs a majority, as numbers of processes: two while a
+    /// change is under way.
     #[must_use]
     pub fn quorum_sets(&self) -> Vec<BTreeSet<u32>> {
         let metrics = self.0.metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         let process = |id: &u64| membership.get_node(id).map_or(0, |node| node.process);
-        membership.get_joint_config().iter().map(|voters| voters.iter().map(process).collect()).collect()
+        membership
+            .get_joint_config()
+            .iter()
+            .map(|voters| voters.iter().map(process).collect())
+            .collect()
     }
 
-    /// Voters and learners, by replica and process, once they are committed and as long as no change is under way.
+    /// Voters and learners, by replica and process, once they are committed and as long as no
+    /// change is under way.
     #[must_use]
     pub fn settled_members(&self) -> Option<(Members, Members)> {
         let (changed, uniform, applied) = {
             let metrics = self.0.metrics.borrow_watched();
             let config = &metrics.membership_config;
-            (*config.log_id(), config.membership().get_joint_config().len() == 1, metrics.last_applied)
+            (
+                *config.log_id(),
+                config.membership().get_joint_config().len() == 1,
+                metrics.last_applied,
+            )
         };
-        (uniform && changed.is_some() && changed <= applied).then(|| (self.members(), self.learners()))
+        (uniform && changed.is_some() && changed <= applied)
+            .then(|| (self.members(), self.learners()))
     }
 
     /// Entries that another replica lacks, as this leader knows; `None` if it knows nothing of it.
@@ -292,15 +322,15 @@ impl RaftGroup {
         Some(metrics.last_log_index.unwrap_or(0).saturating_sub(matching.index))
     }
 
-    /// Why this replica had to stop, if its group took back entries that are applied here. Another one
-    /// has to take its place.
+    /// Why this replica had to stop, if its group took back entries that are applied here. Another
+    /// one has to take its place.
     #[must_use]
     pub fn taken_back(&self) -> Option<TakenBack> {
         self.0.machine.settled().taken_back()
     }
 
-    /// Members that have lost entries which they had acknowledged to this leader. They never catch up
-    /// while it leads and may have forgotten a vote: each is to be replaced by a new replica.
+    /// Members that have lost entries which they had acknowledged to this leader. They never catch
+    /// up while it leads and may have forgotten a vote: each is to be replaced by a new replica.
     #[must_use]
     pub fn short_logs(&self) -> Vec<ReplicaId> {
         let metrics = self.0.metrics.borrow_watched();
@@ -326,14 +356,19 @@ impl RaftGroup {
     ///
     /// # Errors
     /// [`MembershipError`].
-    pub async fn add_learner(&self, replica: ReplicaId, process: u32) -> Result<(), MembershipError> {
+    pub async fn add_learner(
+        &self,
+        replica: ReplicaId,
+        process: u32,
+    ) -> Result<(), MembershipError> {
         let result = self.0.raft.add_learner(replica.0, PeerNode { process }, false).await;
         self.changed(result.err())
     }
 
-    /// Makes exactly `voters` the voters, all of them members already; others leave the group. Returns when the change
-    /// is committed. A leader that is not among `voters` removes nobody: it hands the lead over to one of them that
-    /// votes already and answers `NotLeader`, and the new leader is to be asked. So nobody leads a group that it has left.
+    /// Makes exactly `voters` the voters, all of them members already; others leave the group.
+    /// Returns when the change is committed. A leader that is not among `voters` removes nobody: it
+    /// hands the lead over to one of them that votes already and answers `NotLeader`, and the new
+    /// leader is to be asked. So nobody leads a group that it has left.
     ///
     /// # Errors
     /// [`MembershipError`].
@@ -342,27 +377,35 @@ impl RaftGroup {
             self.hand_over(&voters).await?;
         }
         let ids: BTreeSet<u64> = voters.into_iter().map(|r| r.0).collect();
-        let result = self.0.raft.change_membership(ChangeMembers::ReplaceAllVoters(ids), false).await;
+        let result =
+            self.0.raft.change_membership(ChangeMembers::ReplaceAllVoters(ids), false).await;
         self.changed(result.err())
     }
 
-    /// Leaves the lead to the one of `voters` that has most of the log. `Ok` if this replica does not lead anyway.
+    /// Leaves the lead to the one of `voters` that has most of the log. `Ok` if this replica does
+    /// not lead anyway.
     async fn hand_over(&self, voters: &BTreeSet<ReplicaId>) -> Result<(), MembershipError> {
         let (term, heir) = {
             let metrics = self.0.metrics.borrow_watched();
             if metrics.state != ServerState::Leader {
                 return Ok(());
             }
-            let matching = |id: &u64| metrics.replication.as_ref().and_then(|all| all.get(id).copied().flatten());
+            let matching = |id: &u64| {
+                metrics.replication.as_ref().and_then(|all| all.get(id).copied().flatten())
+            };
             let configs = metrics.membership_config.get_joint_config();
-            let eligible = voters.iter().map(|id| id.0).filter(|id| configs.iter().all(|c| c.contains(id)));
+            let eligible =
+                voters.iter().map(|id| id.0).filter(|id| configs.iter().all(|c| c.contains(id)));
             (metrics.current_term, eligible.max_by_key(matching))
         };
         let heir = heir.ok_or(MembershipError::Refused)?;
         let mut state = self.0.state.subscribe();
         self.transfer_leader(ReplicaId(heir)).await;
-        let over = state.wait_for(|s| !s.is_leader || s.leader.term.0 > term || s.status != GroupStatus::Running);
-        // A refused heir gets no second chance here: its group falls silent and elects somebody when the lease ends.
+        let over = state.wait_for(|s| {
+            !s.is_leader || s.leader.term.0 > term || s.status != GroupStatus::Running
+        });
+        // A refused heir gets no second chance here: its group falls silent and elects somebody
+        // when the lease ends.
         let _ = tokio::time::timeout(self.0.tuning.lease() * 2, over).await;
         Err(MembershipError::NotLeader(self.leader()))
     }
@@ -378,14 +421,14 @@ impl RaftGroup {
             Some(E::APIError(refusal)) => match refusal {
                 ClientWriteError::ForwardToLeader(_) => MembershipError::NotLeader(self.leader()),
                 ClientWriteError::LogEntryDiscarded(_) => MembershipError::Unknown,
-                ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_) => {
-                    MembershipError::Refused
-                }
+                ClientWriteError::ChangeMembershipError(_)
+                | ClientWriteError::PreconditionFailed(_) => MembershipError::Refused,
             },
         })
     }
 
-    /// Stops the replica. Its log and state machine stay as they are; [`crate::RaftProcess::close_group`] also forgets it.
+    /// Stops the replica. Its log and state machine stay as they are;
+    /// [`crate::RaftProcess::close_group`] also forgets it.
     pub async fn shutdown(&self) {
         // An error means that its task panicked; it has ended either way.
         let _ = self.0.raft.shutdown().await;

@@ -1,11 +1,12 @@
 //! What other replicas ask of this one.
 //!
-//! Called on the task of the connection, in the order of arrival. Invariants: AppendEntries reach openraft in that order
-//! (each is queued before the call returns, its answer is awaited elsewhere); a frame for another replica of the same
-//! group is refused, so an old address never reaches a new incarnation; no vote reaches openraft while a leader may
-//! still rely on a promise that openraft does not know of: one made before a restart, or by a beat
-//! ([`crate::promise`]); entries that the log of a full disk has no room for are refused, and the leader sends them again, because behind an
-//! append that waits for room would wait the purges that make it.
+//! Called on the task of the connection, in the order of arrival. Invariants: AppendEntries reach
+//! openraft in that order (each is queued before the call returns, its answer is awaited
+//! elsewhere); a frame for another replica of the same group is refused, so an old address never
+//! reaches a new incarnation; no vote reaches openraft while a leader may still rely on a promise
+//! that openraft does not know of: one made before a restart, or by a beat ([`crate::promise`]);
+//! entries that the log of a full disk has no room for are refused, and the leader sends them
+//! again, because behind an append that waits for room would wait the purges that make it.
 
 use crate::alias::{AppendRequest, AppendResponse, VoteRequest, VoteResponse};
 use crate::api::MANIFEST_BYTES_MAX;
@@ -23,7 +24,13 @@ use ogee_proto::link::Responder;
 use std::sync::Arc;
 
 /// Carries out one request.
-pub(crate) fn dispatch(replica: &Arc<Replica>, opcode: Opcode, head: RaftHead, payload: Bytes, responder: Responder) {
+pub(crate) fn dispatch(
+    replica: &Arc<Replica>,
+    opcode: Opcode,
+    head: RaftHead,
+    payload: Bytes,
+    responder: Responder,
+) {
     if head.target != replica.id.0 {
         return responder.status(Status::UnknownCopyset);
     }
@@ -62,7 +69,8 @@ fn has_no_room(replica: &Replica, bytes: usize) -> bool {
 }
 
 fn append(replica: &Arc<Replica>, request: AppendRequest, responder: Responder) {
-    if let Err(why) = replica.machine.settled().check_append(&request, &replica.wal, replica.group) {
+    if let Err(why) = replica.machine.settled().check_append(&request, &replica.wal, replica.group)
+    {
         let replica = replica.clone();
         tokio::spawn(async move { replica.fail(Cause::TakenBack(why)).await });
         return responder.status(Status::DiskFailed);
@@ -113,7 +121,9 @@ fn vote(replica: &Arc<Replica>, message: &[u8], ballot: Ballot, responder: Respo
         // It changes nothing, whatever the core answers.
         drop(doubt);
         tokio::spawn(async move {
-            let Ok(reply) = replica.raft.pre_vote(request).await else { return responder.status(Status::DiskFailed) };
+            let Ok(reply) = replica.raft.pre_vote(request).await else {
+                return responder.status(Status::DiskFailed);
+            };
             responder.send(Status::Ok, &codec::encode_vote_reply(&reply), Bytes::new());
         });
         return;
@@ -121,7 +131,9 @@ fn vote(replica: &Arc<Replica>, message: &[u8], ballot: Ballot, responder: Respo
     replica.timer.asked();
     let mut doubt = doubt.over(request.vote.leader_id.term);
     tokio::spawn(async move {
-        let Ok(reply) = replica.raft.vote(request).await else { return responder.status(Status::DiskFailed) };
+        let Ok(reply) = replica.raft.vote(request).await else {
+            return responder.status(Status::DiskFailed);
+        };
         if !reply.vote_granted {
             doubt.refused();
         }
@@ -152,7 +164,9 @@ fn transfer(replica: &Arc<Replica>, message: &[u8], responder: Responder) {
         let result = raft.handle_transfer_leader(request).await;
         drop(doubt);
         match result {
-            Ok(reply) => responder.send(Status::Ok, &codec::encode_transfer_reply(&reply), Bytes::new()),
+            Ok(reply) => {
+                responder.send(Status::Ok, &codec::encode_transfer_reply(&reply), Bytes::new())
+            }
             Err(_) => responder.status(Status::DiskFailed),
         }
     });

@@ -1,11 +1,13 @@
 //! When a majority last heard of this replica as leader: what lease reads rest on.
 //!
-//! Filled by [`crate::append_stream`] and [`crate::beat`] with the time at which each answered frame was **sent**; asked
-//! by [`crate::replica`]. openraft keeps such a clock too, but counts an answer for every request with the same last entry
-//! that was made before it came, also for those that never arrived; under a one-way partition beside a slow flush that
-//! is too late by the time of the flush. Invariants: only the answer to a frame moves the clock, to the sending of that
-//! very frame; the clock of one term says nothing of another. A follower's own lease starts at the receipt, which is
-//! later, and is at least as long; an answer to a beat starts one as well ([`crate::promise`]).
+//! Filled by [`crate::append_stream`] and [`crate::beat`] with the time at which each answered
+//! frame was **sent**; asked by [`crate::replica`]. openraft keeps such a clock too, but counts an
+//! answer for every request with the same last entry that was made before it came, also for those
+//! that never arrived; under a one-way partition beside a slow flush that is too late by the time
+//! of the flush. Invariants: only the answer to a frame moves the clock, to the sending of that
+//! very frame; the clock of one term says nothing of another. A follower's own lease starts at the
+//! receipt, which is later, and is at least as long; an answer to a beat starts one as well
+//! ([`crate::promise`]).
 
 use ogee_common::clock::Instant;
 use std::collections::BTreeSet;
@@ -16,7 +18,8 @@ struct Inner {
     term: u64,
     /// Replica, and the latest sending it answered.
     answered: Vec<(u64, Instant)>,
-    /// Replica, the latest sending of a beat it answered, and the committed index that the beat named.
+    /// Replica, the latest sending of a beat it answered, and the committed index that the beat
+    /// named.
     beaten: Vec<(u64, Instant, u64)>,
 }
 
@@ -39,7 +42,8 @@ impl LeaseClock {
         }
     }
 
-    /// `replica` has answered, in `term`, a beat that was sent at `sent` and said that all up to `committed` is committed.
+    /// `replica` has answered, in `term`, a beat that was sent at `sent` and said that all up to
+    /// `committed` is committed.
     pub(crate) fn beaten(&self, term: u64, replica: u64, sent: Instant, committed: u64) {
         self.answered(term, replica, sent);
         let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -58,15 +62,25 @@ impl LeaseClock {
         inner.beaten.retain(|(id, ..)| *id != replica);
     }
 
-    /// Whether `replica` has answered in `term` a beat sent at `since` or later, and knows of `committed`.
+    /// Whether `replica` has answered in `term` a beat sent at `since` or later, and knows of
+    /// `committed`.
     pub(crate) fn knows(&self, term: u64, replica: u64, since: Instant, committed: u64) -> bool {
         let inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = |(id, sent, upto): &(u64, Instant, u64)| *id == replica && *sent >= since && *upto >= committed;
+        let known = |(id, sent, upto): &(u64, Instant, u64)| {
+            *id == replica && *sent >= since && *upto >= committed
+        };
         inner.term == term && inner.beaten.iter().any(known)
     }
 
-    /// Since when a majority of each of `configs` follows `me` in `term`, at `now`; `None` if one does not.
-    pub(crate) fn held(&self, term: u64, me: u64, configs: &[BTreeSet<u64>], now: Instant) -> Option<Instant> {
+    /// Since when a majority of each of `configs` follows `me` in `term`, at `now`; `None` if one
+    /// does not.
+    pub(crate) fn held(
+        &self,
+        term: u64,
+        me: u64,
+        configs: &[BTreeSet<u64>],
+        now: Instant,
+    ) -> Option<Instant> {
         self.held_without(None, (term, me), configs, now)
     }
 
@@ -81,12 +95,18 @@ impl LeaseClock {
         let inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let answered: &[(u64, Instant)] = if inner.term == term { &inner.answered } else { &[] };
         let of = |id: u64| {
-            let known = || answered.iter().find(|(known, _)| *known == id && Some(id) != left_out).map(|(_, at)| *at);
+            let known = || {
+                answered
+                    .iter()
+                    .find(|(known, _)| *known == id && Some(id) != left_out)
+                    .map(|(_, at)| *at)
+            };
             if id == me { Some(now) } else { known() }
         };
         let mut oldest = Some(now).filter(|_| !configs.is_empty());
         for config in configs {
-            let mut times: smallvec::SmallVec<[Instant; 8]> = config.iter().filter_map(|id| of(*id)).collect();
+            let mut times: smallvec::SmallVec<[Instant; 8]> =
+                config.iter().filter_map(|id| of(*id)).collect();
             times.sort_unstable_by(|a, b| b.cmp(a));
             oldest = oldest.min(times.get(config.len() / 2).copied());
         }
@@ -113,10 +133,22 @@ mod tests {
         assert_eq!(lease.held(5, 1, &three(), at(100)), Some(at(10)));
         lease.answered(5, 3, at(30));
         lease.answered(5, 2, at(5));
-        assert_eq!(lease.held(5, 1, &three(), at(100)), Some(at(30)), "an older answer moves nothing back");
-        assert_eq!(lease.held(5, 9, &three(), at(100)), Some(at(10)), "a leader that is no voter counts for nothing");
+        assert_eq!(
+            lease.held(5, 1, &three(), at(100)),
+            Some(at(30)),
+            "an older answer moves nothing back"
+        );
+        assert_eq!(
+            lease.held(5, 9, &three(), at(100)),
+            Some(at(10)),
+            "a leader that is no voter counts for nothing"
+        );
         assert_eq!(lease.held_without(Some(3), (5, 1), &three(), at(100)), Some(at(10)));
-        assert_eq!(lease.held_without(Some(3), (5, 9), &three(), at(100)), None, "one is no majority");
+        assert_eq!(
+            lease.held_without(Some(3), (5, 9), &three(), at(100)),
+            None,
+            "one is no majority"
+        );
     }
 
     #[test]
@@ -127,7 +159,11 @@ mod tests {
         assert_eq!(lease.held(4, 1, &three(), t), None);
         lease.answered(6, 3, t);
         lease.answered(5, 2, t);
-        assert_eq!(lease.held(6, 1, &[BTreeSet::from([1, 2])], t), None, "a late answer to an old term");
+        assert_eq!(
+            lease.held(6, 1, &[BTreeSet::from([1, 2])], t),
+            None,
+            "a late answer to an old term"
+        );
     }
 
     #[test]
@@ -144,7 +180,10 @@ mod tests {
         assert!(!lease.knows(5, 2, at(10), 100));
         lease.beaten(5, 2, at(30), 100);
         lease.answered(6, 3, at(30));
-        assert!(!lease.knows(6, 2, at(10), 100) && !lease.knows(5, 2, at(10), 100), "terms do not mix");
+        assert!(
+            !lease.knows(6, 2, at(10), 100) && !lease.knows(5, 2, at(10), 100),
+            "terms do not mix"
+        );
     }
 
     #[test]

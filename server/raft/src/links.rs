@@ -7,9 +7,9 @@
 //!            ^                                              |                            |
 //!            +-------------- failed: failures + 1 ----------+     closed or stalled -----+
 //! ```
-//! Invariants: at most one attempt to connect per peer at a time, and it goes on when the caller that started it gives
-//! up; while a peer is down callers fail at once instead of waiting; each end of a connection is reported once to
-//! [`LinkEvents`]. Absent: retries of requests.
+//! Invariants: at most one attempt to connect per peer at a time, and it goes on when the caller
+//! that started it gives up; while a peer is down callers fail at once instead of waiting; each end
+//! of a connection is reported once to [`LinkEvents`]. Absent: retries of requests.
 
 use crate::api::AddressBook;
 use bytes::Bytes;
@@ -61,7 +61,8 @@ pub(crate) struct LiveLink {
 }
 
 impl LiveLink {
-    /// Queues a request at once and returns the future of its answer. The connection lives at least as long.
+    /// Queues a request at once and returns the future of its answer. The connection lives at least
+    /// as long.
     pub(crate) fn call(
         &self,
         opcode: Opcode,
@@ -78,7 +79,8 @@ impl LiveLink {
         }
     }
 
-    /// As [`LiveLink::call`], for requests that may take hours: ends as well when the connection is given up.
+    /// As [`LiveLink::call`], for requests that may take hours: ends as well when the connection is
+    /// given up.
     pub(crate) async fn long_call(
         &self,
         opcode: Opcode,
@@ -123,7 +125,8 @@ pub struct Identity {
     pub process: u32,
     /// What the process is.
     pub role: Role,
-    /// The cluster; peers of another one refuse. [`AddressBook::identity`] may name another value for a peer.
+    /// The cluster; peers of another one refuse. [`AddressBook::identity`] may name another value
+    /// for a peer.
     pub cluster: [u8; 16],
     /// How peers are connected to.
     pub network: Network,
@@ -207,10 +210,15 @@ impl Links {
                 let mut state = peer.state();
                 if let State::Connecting { failures } = *state {
                     let failures = failures.saturating_add(1);
-                    *state = State::Down { retry_at: Some(clock::now() + backoff(failures)), failures };
+                    *state =
+                        State::Down { retry_at: Some(clock::now() + backoff(failures)), failures };
                     if failures == 1 {
                         let process = peer.process;
-                        tracing::info!(process, error = &*error as &dyn std::error::Error, "cannot connect to peer");
+                        tracing::info!(
+                            process,
+                            error = &*error as &dyn std::error::Error,
+                            "cannot connect to peer"
+                        );
                     }
                 }
                 drop(state);
@@ -223,7 +231,8 @@ impl Links {
         let torn = watch::Sender::new(false);
         let mut torn_watch = torn.subscribe();
         let answered = Arc::new(AtomicU64::new(since_ms(self.epoch)));
-        *peer.state() = State::Up(LiveLink { link, generation, process, answered, torn, epoch: self.epoch });
+        *peer.state() =
+            State::Up(LiveLink { link, generation, process, answered, torn, epoch: self.epoch });
         peer.changed.notify_waiters();
         tracing::debug!(process, "connected to peer");
         let events = self.events.clone();
@@ -243,7 +252,10 @@ impl Links {
         }
     }
 
-    async fn attempt(&self, process: u32) -> Result<Link, Box<dyn std::error::Error + Send + Sync>> {
+    async fn attempt(
+        &self,
+        process: u32,
+    ) -> Result<Link, Box<dyn std::error::Error + Send + Sync>> {
         let addr = self.book.addr(process).ok_or(PeerDown::NoAddress(process))?;
         let hello = HelloHead {
             version_min: 1,
@@ -257,17 +269,26 @@ impl Links {
         };
         let link = Link::connect(&self.identity.network, addr, &hello).await?;
         // An address may have been taken over by another process of the cluster.
-        if link.process() == process { Ok(link) } else { Err(PeerDown::Unreachable(process).into()) }
+        if link.process() == process {
+            Ok(link)
+        } else {
+            Err(PeerDown::Unreachable(process).into())
+        }
     }
 
-    /// Reports that an answer on `live` did not come in time. If nothing at all came for [`RAFT_LINK_STALL`], the
-    /// connection is given up: after a partition TCP itself may wait minutes before it tries again.
+    /// Reports that an answer on `live` did not come in time. If nothing at all came for
+    /// [`RAFT_LINK_STALL`], the connection is given up: after a partition TCP itself may wait
+    /// minutes before it tries again.
     pub(crate) fn suspect(&self, live: &LiveLink) {
         let silent = since_ms(self.epoch).saturating_sub(live.answered.load(Ordering::Relaxed));
         if Duration::from_millis(silent) >= RAFT_LINK_STALL {
             let peer = self.peer(live.process);
             if end(&peer, live.generation) {
-                tracing::warn!(process = live.process, silent_ms = silent, "peer does not answer, connecting anew");
+                tracing::warn!(
+                    process = live.process,
+                    silent_ms = silent,
+                    "peer does not answer, connecting anew"
+                );
             }
             live.torn.send_replace(true);
         }

@@ -1,11 +1,13 @@
 //! [`LogStore`]: one group's log and vote as openraft sees them, on the shared write-ahead log.
 //!
-//! Called by openraft's core task (writes) and by its replication and apply tasks (reads, through clones). Invariants
-//! are those openraft asks for: appended entries are readable at once; votes and appends of a group reach the disk in
-//! the order they were given; a flush callback comes only after the entries, and every vote saved before them, are
-//! durable. The committed position is not stored: a state machine restarts at its checkpoint and serves only once it
-//! has caught up with what a leader knows to be committed. The data of large commands may lie at their place instead of in the log
-//! ([`crate::placing`]): then the log gives the reference. Deliberately absent: the state machine.
+//! Called by openraft's core task (writes) and by its replication and apply tasks (reads, through
+//! clones). Invariants are those openraft asks for: appended entries are readable at once; votes
+//! and appends of a group reach the disk in the order they were given; a flush callback comes only
+//! after the entries, and every vote saved before them, are durable. The committed position is not
+//! stored: a state machine restarts at its checkpoint and serves only once it has caught up with
+//! what a leader knows to be committed. The data of large commands may lie at their place instead
+//! of in the log ([`crate::placing`]): then the log gives the reference. Deliberately absent: the
+//! state machine.
 
 use crate::api::{LogPos, Placer};
 use crate::catch_up::CatchUp;
@@ -61,7 +63,9 @@ fn decode(entry: LogEntry) -> Result<Entry, io::Error> {
     let payload = match entry.kind {
         EntryKind::Blank => EntryPayload::Blank,
         EntryKind::Command => EntryPayload::Normal(Command::from(entry.payload)),
-        EntryKind::Placed => EntryPayload::Normal(Command { bytes: entry.payload, is_reference: true }),
+        EntryKind::Placed => {
+            EntryPayload::Normal(Command { bytes: entry.payload, is_reference: true })
+        }
         EntryKind::Membership => {
             let members: Membership = postcard::from_bytes(&entry.payload)
                 .map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
@@ -97,7 +101,8 @@ impl LogStore {
         self.placing = Some(Placing::new(placer));
     }
 
-    /// Keeps large commands whole while `catch_up` is under way; to be called before the log is used.
+    /// Keeps large commands whole while `catch_up` is under way; to be called before the log is
+    /// used.
     pub(crate) fn whole_during(&mut self, catch_up: Arc<CatchUp>) {
         if let Some(placing) = &mut self.placing {
             placing.catch_up = catch_up;
@@ -134,7 +139,9 @@ impl LogStore {
     /// Bytes that an entry has when it is sent.
     fn sent_bytes(&self, entry: &Entry) -> usize {
         match (&entry.payload, &self.placing) {
-            (EntryPayload::Normal(command), Some(placing)) if command.is_reference => placing.placer.command_bytes(&command.bytes),
+            (EntryPayload::Normal(command), Some(placing)) if command.is_reference => {
+                placing.placer.command_bytes(&command.bytes)
+            }
             (EntryPayload::Normal(command), _) => command.bytes.len(),
             _ => 0,
         }
@@ -154,7 +161,8 @@ impl Parts {
         if self.part.is_empty() && !self.failed && !self.range.is_empty() {
             match self.store.read(self.range.clone(), WAL_READ_BYTES_MAX).await {
                 Ok(entries) => {
-                    self.range.start = entries.last().map_or(self.range.end, |e| e.log_id.index + 1);
+                    self.range.start =
+                        entries.last().map_or(self.range.end, |e| e.log_id.index + 1);
                     self.part = entries.into();
                 }
                 Err(e) => {
@@ -175,7 +183,12 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let parts = Parts { store: self.clone(), range: indexes(&range), part: VecDeque::new(), failed: false };
+        let parts = Parts {
+            store: self.clone(),
+            range: indexes(&range),
+            part: VecDeque::new(),
+            failed: false,
+        };
         Box::pin(stream::unfold(parts, Parts::next))
     }
 
@@ -189,11 +202,19 @@ impl RaftLogReader<TypeConfig> for LogStore {
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
         let vote = self.wal.group(self.group).vote;
         Ok(vote.map(|v| {
-            if v.committed { Vote::new_committed(v.term, v.replica) } else { Vote::new(v.term, v.replica) }
+            if v.committed {
+                Vote::new_committed(v.term, v.replica)
+            } else {
+                Vote::new(v.term, v.replica)
+            }
         }))
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<Entry>, io::Error> {
         let mut entries = self.read(start..end, WAL_READ_BYTES_MAX).await?;
         // Of entries from before a restart the log knows only how long their references are.
         let mut bytes = 0;
@@ -211,7 +232,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
         let view = self.wal.group(self.group);
-        Ok(LogState { last_purged_log_id: view.purged.map(log_id), last_log_id: view.last.map(log_id) })
+        Ok(LogState {
+            last_purged_log_id: view.purged.map(log_id),
+            last_log_id: view.last.map(log_id),
+        })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -219,22 +243,33 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        let saved =
-            SavedVote { term: vote.leader_id.term, replica: vote.leader_id.voted_for, committed: vote.committed };
+        let saved = SavedVote {
+            term: vote.leader_id.term,
+            replica: vote.leader_id.voted_for,
+            committed: vote.committed,
+        };
         let (done, durable) = completion();
         self.wal.save_vote(self.group, saved, done)?;
         Ok(durable.wait("save vote").await?)
     }
 
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
+    async fn append<I>(
+        &mut self,
+        entries: I,
+        callback: IOFlushed<TypeConfig>,
+    ) -> Result<(), io::Error>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<LogEntry> = entries.into_iter().map(encode).collect::<Result<_, _>>()?;
         self.wal.queue_room().await?;
-        let done = Box::new(move |result: Result<(), WalError>| callback.io_completed(result.map_err(io::Error::from)));
-        let Some(placing) = self.placing.as_ref().filter(|placing| !placing.catch_up.is_under_way()) else {
+        let done = Box::new(move |result: Result<(), WalError>| {
+            callback.io_completed(result.map_err(io::Error::from))
+        });
+        let Some(placing) =
+            self.placing.as_ref().filter(|placing| !placing.catch_up.is_under_way())
+        else {
             return Ok(self.wal.append(self.group, entries, done)?);
         };
         let mut held = vec![];
@@ -249,7 +284,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         let indexes: Vec<u64> = held.iter().map(|h| h.pos.index).collect();
         let appended = self.wal.append_held(self.group, entries, &indexes, done);
-        held.iter_mut().zip(appended.iter().flatten()).for_each(|(held, stamp)| held.stamp = *stamp);
+        held.iter_mut()
+            .zip(appended.iter().flatten())
+            .for_each(|(held, stamp)| held.stamp = *stamp);
         // Also when the log took nothing: the placer expects them.
         placing.submit(&self.wal, self.group, held);
         Ok(appended.map(drop)?)

@@ -1,13 +1,18 @@
-//! The state machine as openraft sees it, and as the network and the installation of snapshots share it.
+//! The state machine as openraft sees it, and as the network and the installation of snapshots
+//! share it.
 //!
-//! openraft's worker owns [`MachineAdapter`]; the machine itself lives in [`Machine`] behind a lock that is held for one
-//! batch or one installation, never across two, and for a checkpoint or a snapshot if the state machine cannot do it aside. Invariants: entries reach the state machine in log
-//! order and each once since its last load; an entry at or below its position is skipped, not applied again, because an
-//! installed snapshot may be ahead of what openraft knows (see [`crate::snapshot`]); `checkpoint` is what the state
-//! machine holds durably, and openraft is told of nothing later, so the log is never purged beyond it.
+//! openraft's worker owns [`MachineAdapter`]; the machine itself lives in [`Machine`] behind a lock
+//! that is held for one batch or one installation, never across two, and for a checkpoint or a
+//! snapshot if the state machine cannot do it aside. Invariants: entries reach the state machine in
+//! log order and each once since its last load; an entry at or below its position is skipped, not
+//! applied again, because an installed snapshot may be ahead of what openraft knows (see
+//! [`crate::snapshot`]); `checkpoint` is what the state machine holds durably, and openraft is told
+//! of nothing later, so the log is never purged beyond it.
 
 use crate::alias::{Entry, LogId, Membership, SnapshotMeta, StoredMembership, log_id_at, pos_of};
-use crate::api::{Applied, ApplyEntry, EntryKind, LogPos, RaftSnapshot, StateMachine, StateMachineError};
+use crate::api::{
+    Applied, ApplyEntry, EntryKind, LogPos, RaftSnapshot, StateMachine, StateMachineError,
+};
 use crate::codec::{self, CodecError};
 use crate::settled::Settled;
 use crate::snapshot::ReplicaSource;
@@ -27,11 +32,15 @@ use tokio::sync::{Mutex, watch};
 
 /// [`StateMachine`] without its types.
 trait AnyMachine: Send + Sync {
-    fn apply(&mut self, entries: Vec<ApplyEntry>) -> BoxFuture<'_, Result<Vec<Bytes>, StateMachineError>>;
+    fn apply(
+        &mut self,
+        entries: Vec<ApplyEntry>,
+    ) -> BoxFuture<'_, Result<Vec<Bytes>, StateMachineError>>;
     fn checkpoint(&mut self) -> BoxFuture<'_, Result<Applied, StateMachineError>>;
     fn checkpoint_aside(&self) -> Option<BoxFuture<'static, Result<Applied, StateMachineError>>>;
     fn snapshot(&mut self) -> BoxFuture<'_, Result<RaftSnapshot, StateMachineError>>;
-    fn snapshot_aside(&self) -> Option<BoxFuture<'static, Result<RaftSnapshot, StateMachineError>>>;
+    fn snapshot_aside(&self)
+    -> Option<BoxFuture<'static, Result<RaftSnapshot, StateMachineError>>>;
     fn install<'a>(
         &'a mut self,
         snapshot: RaftSnapshot,
@@ -40,7 +49,10 @@ trait AnyMachine: Send + Sync {
 }
 
 impl<S: StateMachine> AnyMachine for S {
-    fn apply(&mut self, entries: Vec<ApplyEntry>) -> BoxFuture<'_, Result<Vec<Bytes>, StateMachineError>> {
+    fn apply(
+        &mut self,
+        entries: Vec<ApplyEntry>,
+    ) -> BoxFuture<'_, Result<Vec<Bytes>, StateMachineError>> {
         Box::pin(StateMachine::apply(self, entries))
     }
 
@@ -56,7 +68,9 @@ impl<S: StateMachine> AnyMachine for S {
         Box::pin(StateMachine::snapshot(self))
     }
 
-    fn snapshot_aside(&self) -> Option<BoxFuture<'static, Result<RaftSnapshot, StateMachineError>>> {
+    fn snapshot_aside(
+        &self,
+    ) -> Option<BoxFuture<'static, Result<RaftSnapshot, StateMachineError>>> {
         StateMachine::snapshot_aside(self)
     }
 
@@ -111,7 +125,8 @@ struct Inner {
     /// Where the state machine is.
     applied: Option<LogId>,
     membership: StoredMembership,
-    /// Where openraft believes it is: behind `applied` between the installation of a snapshot and its confirmation.
+    /// Where openraft believes it is: behind `applied` between the installation of a snapshot and
+    /// its confirmation.
     confirmed: Option<LogId>,
     checkpoint: Option<SnapshotMeta>,
 }
@@ -129,7 +144,10 @@ pub(crate) struct Machine {
 
 impl Machine {
     /// Loads the state machine.
-    pub(crate) async fn load<S: StateMachine>(name: (u64, u64), mut machine: S) -> Result<Arc<Self>, MachineFault> {
+    pub(crate) async fn load<S: StateMachine>(
+        name: (u64, u64),
+        mut machine: S,
+    ) -> Result<Arc<Self>, MachineFault> {
         let loaded = StateMachine::load(&mut machine).await?;
         let membership = codec::decode_stored_membership(&loaded.membership)?;
         let applied = loaded.pos.map(log_id_at);
@@ -143,7 +161,12 @@ impl Machine {
         };
         let settled = Arc::new(Settled::default());
         settled.raise(applied);
-        Ok(Arc::new(Self { name, inner: Mutex::new(inner), checkpoints: watch::Sender::new(0), settled }))
+        Ok(Arc::new(Self {
+            name,
+            inner: Mutex::new(inner),
+            checkpoints: watch::Sender::new(0),
+            settled,
+        }))
     }
 
     /// What cannot be taken back any more.
@@ -177,8 +200,9 @@ impl Machine {
         self.inner.lock().await.applied
     }
 
-    /// A manifest of the state. Apply waits only if the machine cannot help it. What was begun is finished when the caller gives up, as openraft
-    /// does whenever a leader steps down: a checkpoint that is left half made may be the last one that a machine makes.
+    /// A manifest of the state. Apply waits only if the machine cannot help it. What was begun is
+    /// finished when the caller gives up, as openraft does whenever a leader steps down: a
+    /// checkpoint that is left half made may be the last one that a machine makes.
     pub(crate) async fn snapshot(self: &Arc<Self>) -> io::Result<RaftSnapshot> {
         let own = Arc::clone(self);
         tokio::spawn(async move { own.describe().await }).await.map_err(io::Error::other)?
@@ -203,7 +227,9 @@ impl Machine {
         source: &ReplicaSource,
     ) -> Result<Installed, MachineFault> {
         let mut inner = self.inner.lock().await;
-        let Some(target) = snapshot.applied.pos.map(log_id_at) else { return Ok(Installed::Already) };
+        let Some(target) = snapshot.applied.pos.map(log_id_at) else {
+            return Ok(Installed::Already);
+        };
         if inner.applied >= Some(target) {
             return Ok(Installed::Already);
         }
@@ -227,7 +253,8 @@ impl Machine {
 
     async fn checkpoint(&self) -> Result<SnapshotMeta, MachineFault> {
         let mut inner = self.inner.lock().await;
-        // A snapshot was installed since openraft asked. It would take the confirmation for old news if it heard of a checkpoint as new before.
+        // A snapshot was installed since openraft asked. It would take the confirmation for old
+        // news if it heard of a checkpoint as new before.
         if inner.applied != inner.confirmed {
             return Ok(SnapshotMeta::default());
         }
@@ -241,9 +268,11 @@ impl Machine {
             }
         };
         let membership = codec::decode_stored_membership(&done.membership)?;
-        let checkpoint = SnapshotMeta { last_log_id: done.pos.map(log_id_at), last_membership: membership };
+        let checkpoint =
+            SnapshotMeta { last_log_id: done.pos.map(log_id_at), last_membership: membership };
         // An installation may have come in between.
-        if inner.checkpoint.as_ref().is_none_or(|known| known.last_log_id <= checkpoint.last_log_id) {
+        if inner.checkpoint.as_ref().is_none_or(|known| known.last_log_id <= checkpoint.last_log_id)
+        {
             inner.checkpoint = Some(checkpoint.clone());
         }
         Ok(checkpoint)
@@ -254,7 +283,8 @@ fn meta(last: LogId, membership: StoredMembership) -> SnapshotMeta {
     SnapshotMeta { last_log_id: Some(last), last_membership: membership }
 }
 
-/// What openraft calls a snapshot: nothing but its position, which is beside it. The manifest is made when it is sent.
+/// What openraft calls a snapshot: nothing but its position, which is beside it. The manifest is
+/// made when it is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SnapshotMarker;
 
@@ -275,14 +305,17 @@ impl MachineAdapter {
             let (entry, responder) = item?;
             last = Some(entry.log_id);
             if inner.applied.is_some_and(|at| entry.log_id.index <= at.index) {
-                // Part of an installed snapshot. Its proposer, if it is here at all, lost the lead before that.
+                // Part of an installed snapshot. Its proposer, if it is here at all, lost the lead
+                // before that.
                 drop(responder);
                 continue;
             }
             let pos = pos_of(&entry.log_id);
             let kind = match entry.payload {
                 EntryPayload::Blank => EntryKind::Blank,
-                EntryPayload::Normal(command) if command.is_reference => EntryKind::Placed(command.bytes),
+                EntryPayload::Normal(command) if command.is_reference => {
+                    EntryKind::Placed(command.bytes)
+                }
                 EntryPayload::Normal(command) => EntryKind::Command(command.bytes),
                 EntryPayload::Membership(m) => {
                     self.0.observe_members(pos, &m);
@@ -300,7 +333,9 @@ impl MachineAdapter {
             let expected = entries.len();
             let replies = inner.machine.apply(entries).await.map_err(MachineFault::Machine)?;
             if replies.len() != expected {
-                return Err(MachineFault::Replies { entries: expected, replies: replies.len() }.into());
+                return Err(
+                    MachineFault::Replies { entries: expected, replies: replies.len() }.into()
+                );
             }
             inner.applied = Some(log_id_at(at));
             inner.membership = membership.unwrap_or_else(|| std::mem::take(&mut inner.membership));
@@ -338,7 +373,8 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Checkpointer> {
         let inner = self.0.inner.lock().await;
-        // openraft must not hear of a checkpoint beyond what it has applied. It will, after the confirmation.
+        // openraft must not hear of a checkpoint beyond what it has applied. It will, after the
+        // confirmation.
         if !force && inner.applied != inner.confirmed {
             drop(inner);
             self.0.checkpoints.send_modify(|n| *n += 1);
@@ -365,7 +401,9 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotMarker>>> {
+    async fn get_current_snapshot(
+        &mut self,
+    ) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotMarker>>> {
         let inner = self.0.inner.lock().await;
         Ok(inner.checkpoint.clone().map(|meta| Snapshot { meta, snapshot: SnapshotMarker }))
     }
@@ -402,7 +440,10 @@ mod tests {
             Ok(five())
         }
 
-        async fn apply(&mut self, entries: Vec<ApplyEntry>) -> Result<Vec<Bytes>, StateMachineError> {
+        async fn apply(
+            &mut self,
+            entries: Vec<ApplyEntry>,
+        ) -> Result<Vec<Bytes>, StateMachineError> {
             Ok(vec![Bytes::new(); entries.len()])
         }
 
@@ -414,16 +455,24 @@ mod tests {
             unreachable!("nobody asks")
         }
 
-        async fn install(&mut self, _: RaftSnapshot, _: &(impl SnapshotSource + 'static)) -> Result<(), StateMachineError> {
+        async fn install(
+            &mut self,
+            _: RaftSnapshot,
+            _: &(impl SnapshotSource + 'static),
+        ) -> Result<(), StateMachineError> {
             unreachable!("nobody asks")
         }
     }
 
-    /// openraft takes the confirmation of a snapshot for old news if it has heard of a checkpoint as new, and then goes without what the snapshot says.
+    /// openraft takes the confirmation of a snapshot for old news if it has heard of a checkpoint
+    /// as new, and then goes without what the snapshot says.
     #[tokio::test]
     async fn a_checkpoint_says_nothing_of_a_snapshot_that_was_not_confirmed() {
         let machine = Machine::load((1, 1), Still).await.expect("load");
-        assert_eq!(machine.checkpoint().await.expect("checkpoint").last_log_id.map(|at| at.index), Some(5));
+        assert_eq!(
+            machine.checkpoint().await.expect("checkpoint").last_log_id.map(|at| at.index),
+            Some(5)
+        );
         machine.inner.lock().await.confirmed = None;
         assert_eq!(machine.checkpoint().await.expect("checkpoint").last_log_id, None);
     }

@@ -1,11 +1,13 @@
 //! openraft's view of the other replicas of one group.
 //!
-//! openraft makes one [`PeerClient`] per task and target; all share the process's [`Links`]. Invariants: a request goes
-//! to the replica it is meant for or fails, because its id travels in the frame; a peer that is down makes every call
-//! fail at once with `Unreachable`, which openraft retries with backoff. Timeouts of votes are openraft's.
+//! openraft makes one [`PeerClient`] per task and target; all share the process's [`Links`].
+//! Invariants: a request goes to the replica it is meant for or fails, because its id travels in
+//! the frame; a peer that is down makes every call fail at once with `Unreachable`, which openraft
+//! retries with backoff. Timeouts of votes are openraft's.
 
 use crate::alias::{
-    AppendRequest, AppendResponse, LogId, RpcError, TransferRequest, TransferResponse, Vote, VoteRequest, VoteResponse,
+    AppendRequest, AppendResponse, LogId, RpcError, TransferRequest, TransferResponse, Vote,
+    VoteRequest, VoteResponse,
 };
 use crate::api::{MANIFEST_BYTES_MAX, Placer};
 use crate::append_stream::AppendStream;
@@ -169,13 +171,19 @@ impl PeerCall {
 
     /// Whether the core has said that everything up to `at` is committed.
     pub(crate) fn is_committed(&self, at: &LogId) -> bool {
-        self.published.get().is_some_and(|core| core.borrow_watched().cluster_committed.is_some_and(|upto| upto >= *at))
+        self.published.get().is_some_and(|core| {
+            core.borrow_watched().cluster_committed.is_some_and(|upto| upto >= *at)
+        })
     }
 
     /// The replica refused a frame of `term` that was sent at `sent` and began behind `prev`.
     pub(crate) fn refused(&self, term: u64, prev: &LogId, sent: Instant) {
         let Some(core) = self.published.get() else { return };
-        let matching = core.borrow_watched().replication.as_ref().and_then(|all| all.get(&self.target).copied().flatten());
+        let matching = core
+            .borrow_watched()
+            .replication
+            .as_ref()
+            .and_then(|all| all.get(&self.target).copied().flatten());
         self.short.refused((term, self.target), prev, matching.as_ref(), (sent, clock::now()));
     }
 
@@ -206,7 +214,11 @@ fn decoded<T>(result: Result<T, CodecError>) -> Result<T, RpcError> {
 impl RaftNetworkV2<TypeConfig> for PeerClient {
     type SnapshotData = SnapshotMarker;
 
-    async fn append_entries(&mut self, rpc: AppendRequest, option: RPCOption) -> Result<AppendResponse, RpcError> {
+    async fn append_entries(
+        &mut self,
+        rpc: AppendRequest,
+        option: RPCOption,
+    ) -> Result<AppendResponse, RpcError> {
         let requests = Box::pin(futures_util::stream::once(std::future::ready(rpc)));
         let target = self.call.target;
         let mut answers = self.stream_append(requests, option).await?;
@@ -220,34 +232,47 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &'s mut self,
         mut input: S,
         _option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RpcError>>, RpcError>>
+    ) -> BoxFuture<
+        's,
+        Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RpcError>>, RpcError>,
+    >
     where
         S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            // The request comes first: openraft waits out its backoff while it makes one. A call that fails before that
-            // would be repeated at once, for as long as the peer is down.
+            // The request comes first: openraft waits out its backoff while it makes one. A call
+            // that fails before that would be repeated at once, for as long as the peer is down.
             let Some(first) = input.next().await else {
                 let nothing: BoxStream<'s, _> = Box::pin(futures_util::stream::empty());
                 return Ok(nothing);
             };
             if self.is_known(&first) {
                 let answer: StreamAppendResult<TypeConfig> = Ok(first.prev_log_id);
-                let answers: BoxStream<'s, _> = Box::pin(futures_util::stream::once(std::future::ready(Ok(answer))));
+                let answers: BoxStream<'s, _> =
+                    Box::pin(futures_util::stream::once(std::future::ready(Ok(answer))));
                 return Ok(answers);
             }
             let live = self.call.acquire().await?;
-            let answers: BoxStream<'s, _> = Box::pin(AppendStream::new(&self.call, live, first, input));
+            let answers: BoxStream<'s, _> =
+                Box::pin(AppendStream::new(&self.call, live, first, input));
             Ok(answers)
         })
     }
 
-    async fn vote(&mut self, rpc: VoteRequest, _option: RPCOption) -> Result<VoteResponse, RpcError> {
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest,
+        _option: RPCOption,
+    ) -> Result<VoteResponse, RpcError> {
         let frame = self.call.ask(Opcode::RaftVote, codec::encode_vote(&rpc)).await?;
         decoded(codec::decode_vote_reply(frame.head()))
     }
 
-    async fn pre_vote(&mut self, rpc: VoteRequest, _option: RPCOption) -> Result<VoteResponse, RpcError> {
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest,
+        _option: RPCOption,
+    ) -> Result<VoteResponse, RpcError> {
         let frame = self.call.ask(Opcode::RaftPreVote, codec::encode_vote(&rpc)).await?;
         let reply = decoded(codec::decode_vote_reply(frame.head()))?;
         self.timer.probed(reply.vote_granted);
@@ -278,7 +303,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
 }
 
 impl PeerClient {
-    /// Whether a heartbeat would tell the follower nothing that it did not confirm a moment ago ([`crate::beat`]).
+    /// Whether a heartbeat would tell the follower nothing that it did not confirm a moment ago
+    /// ([`crate::beat`]).
     fn is_known(&self, request: &AppendRequest) -> bool {
         let since = self.fresh.and_then(|fresh| clock::now().checked_sub(fresh));
         let committed = request.leader_commit.map_or(0, |id| id.index);
@@ -288,8 +314,10 @@ impl PeerClient {
             })
     }
 
-    /// Waits until what is in the log now is applied: large commands before the beginning of [`CatchUp`] are references, and the snapshot is to hold them.
-    /// Where the others are no majority without the receiver nothing is applied before it has the snapshot. It may need another one then.
+    /// Waits until what is in the log now is applied: large commands before the beginning of
+    /// [`CatchUp`] are references, and the snapshot is to hold them. Where the others are no
+    /// majority without the receiver nothing is applied before it has the snapshot. It may need
+    /// another one then.
     async fn wait_until_applied(&self) {
         let Some(mut core) = self.call.published.get().cloned() else { return };
         let last = core.borrow_watched().last_log_index;
@@ -301,28 +329,43 @@ impl PeerClient {
                 if metrics.last_applied.map(|id| id.index) >= last {
                     return;
                 }
-                let (configs, me) = (metrics.membership_config.get_joint_config(), (metrics.current_term, self.call.replica));
+                let (configs, me) = (
+                    metrics.membership_config.get_joint_config(),
+                    (metrics.current_term, self.call.replica),
+                );
                 let held = self.call.lease.held_without(Some(self.call.target), me, configs, now);
                 (held.map_or(begun, |at| at.max(begun)) + SILENT).min(begun + APPLY_TIMEOUT)
             };
             // At the end of the wait the others may have answered once more.
-            let changed = tokio::time::timeout(until.saturating_duration_since(now), core.changed());
+            let changed =
+                tokio::time::timeout(until.saturating_duration_since(now), core.changed());
             if now >= until || matches!(changed.await, Ok(Err(_))) {
                 return;
             }
         }
     }
 
-    /// Sends a fresh manifest and waits, maybe for hours, until it is installed. openraft's snapshot is only a marker:
-    /// by the time it is sent the state machine may have a later one.
-    async fn send_snapshot(&self, vote: Vote) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+    /// Sends a fresh manifest and waits, maybe for hours, until it is installed. openraft's
+    /// snapshot is only a marker: by the time it is sent the state machine may have a later one.
+    async fn send_snapshot(
+        &self,
+        vote: Vote,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let live = self.call.acquire().await?;
         let _sending = self.call.catch_up.begin();
         self.wait_until_applied().await;
         let snapshot = self.machine.snapshot().await.map_err(|e| {
-            StorageError::from_io_error(openraft::ErrorSubject::StateMachine, openraft::ErrorVerb::Read, e)
+            StorageError::from_io_error(
+                openraft::ErrorSubject::StateMachine,
+                openraft::ErrorVerb::Read,
+                e,
+            )
         })?;
-        let head = SnapshotHead { vote, sender_process: self.call.links.process(), sender_replica: self.call.replica };
+        let head = SnapshotHead {
+            vote,
+            sender_process: self.call.links.process(),
+            sender_replica: self.call.replica,
+        };
         let Some(message) = head.encode(&snapshot) else {
             return Err(ReplicationClosed::new("the state machine has nothing to send").into());
         };

@@ -1,10 +1,12 @@
-//! Placing the data of large entries before their records are written: the work between [`crate::log_store`] and a [`Placer`].
+//! Placing the data of large entries before their records are written: the work between
+//! [`crate::log_store`] and a [`Placer`].
 //!
 //! ```text
 //!  append ──> the log holds the records ──> task: place all that came meanwhile, one flush ──> records with references
 //! ```
-//! Invariants: one call of the placer at a time for each replica, in the order of the log; whatever was handed in is settled, also when the replica
-//! was closed meanwhile, so nothing waits for ever behind it.
+//! Invariants: one call of the placer at a time for each replica, in the order of the log; whatever
+//! was handed in is settled, also when the replica was closed meanwhile, so nothing waits for ever
+//! behind it.
 
 use crate::api::{LogPos, Placer};
 use crate::catch_up::CatchUp;
@@ -64,7 +66,8 @@ impl Placing {
 
     async fn serve(self, wal: Wal, group: u64) {
         while let Some(held) = self.next() {
-            let (stamps, commands): (Vec<u64>, Vec<_>) = held.into_iter().map(|h| (h.stamp, (h.pos, h.command))).unzip();
+            let (stamps, commands): (Vec<u64>, Vec<_>) =
+                held.into_iter().map(|h| (h.stamp, (h.pos, h.command))).unzip();
             let mut placed = self.placer.place(commands).await;
             placed.resize(stamps.len(), None);
             wal.settle(group, stamps.into_iter().zip(placed).collect());

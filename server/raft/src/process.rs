@@ -1,8 +1,9 @@
 //! One per process: the log, the connections and the clock that all its replicas share.
 //!
-//! The owner of the listening socket hands every Raft frame to [`RaftProcess::handle`] (or serves connections of peers
-//! with [`PeerConnection`]). Invariants: a group is open at most once per process; every replica that was opened is
-//! ticked until it is closed; a lost connection reaches every group whose leader it concerns.
+//! The owner of the listening socket hands every Raft frame to [`RaftProcess::handle`] (or serves
+//! connections of peers with [`PeerConnection`]). Invariants: a group is open at most once per
+//! process; every replica that was opened is ticked until it is closed; a lost connection reaches
+//! every group whose leader it concerns.
 
 use crate::api::{AddressBook, FetchHandler, StateMachine};
 use crate::beat;
@@ -25,8 +26,8 @@ use crate::ticker::{self, ElectionTimer, Started};
 use crate::tuning::{RaftTuning, TuningError};
 use crate::types::TypeConfig;
 use crate::wal::{Wal, WalError, WalErrorKind};
-use ogee_common::{clock, sim};
 use ogee_common::id::ReplicaId;
+use ogee_common::{clock, sim};
 use ogee_proto::data::{Frame, Opcode, RaftHead, Status};
 use ogee_proto::link::{Handler, Responder};
 use openraft::async_runtime::WatchReceiver as _;
@@ -77,8 +78,8 @@ impl OpenError {
         Self::Load { group, source: source.into() }
     }
 
-    /// Whether log and checkpoint of the group do not belong together: what the checkpoint lacks was purged from the
-    /// log. Something on the disk was lost.
+    /// Whether log and checkpoint of the group do not belong together: what the checkpoint lacks
+    /// was purged from the log. Something on the disk was lost.
     #[must_use]
     pub fn is_gap(&self) -> bool {
         matches!(self, Self::Load { source, .. } if matches!(source.downcast_ref(), Some(RepairError::Gap { .. })))
@@ -98,18 +99,31 @@ pub struct RaftProcess {
 
 impl std::fmt::Debug for RaftProcess {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RaftProcess").field("process", &self.links.process()).finish_non_exhaustive()
+        f.debug_struct("RaftProcess")
+            .field("process", &self.links.process())
+            .finish_non_exhaustive()
     }
 }
 
 impl RaftProcess {
     /// Sets the layer up on the calling tokio runtime, on which everything of it stays.
     #[must_use]
-    pub fn new(identity: Identity, wal: Wal, book: Arc<dyn AddressBook>, tuning: RaftTuning) -> Arc<Self> {
+    pub fn new(
+        identity: Identity,
+        wal: Wal,
+        book: Arc<dyn AddressBook>,
+        tuning: RaftTuning,
+    ) -> Arc<Self> {
         let this = Arc::new_cyclic(|this: &Weak<Self>| {
             let events: Weak<dyn LinkEvents> = this.clone();
             let links = Links::new(identity, book, events);
-            Self { wal, links, tuning: tuning.clone(), groups: RwLock::default(), hurry: AtomicBool::new(false) }
+            Self {
+                wal,
+                links,
+                tuning: tuning.clone(),
+                groups: RwLock::default(),
+                hurry: AtomicBool::new(false),
+            }
         });
         if tuning.validate().is_ok() {
             tokio::spawn(ticker::run(Arc::downgrade(&this), tuning));
@@ -118,8 +132,9 @@ impl RaftProcess {
         this
     }
 
-    /// Starts a replica: loads its state machine, brings its log in line and takes part from then on. A new group is
-    /// given its members by [`RaftGroup::initialize`]; a replica that joins later is added by the leader.
+    /// Starts a replica: loads its state machine, brings its log in line and takes part from then
+    /// on. A new group is given its members by [`RaftGroup::initialize`]; a replica that joins
+    /// later is added by the leader.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -132,11 +147,14 @@ impl RaftProcess {
     ) -> Result<RaftGroup, OpenError> {
         let place = Place::take(self, group)?;
         self.tuning.validate().map_err(OpenError::Tuning)?;
-        let mut log = self.wal.open_group(group).map_err(|source| OpenError::Log { group, source })?;
+        let mut log =
+            self.wal.open_group(group).map_err(|source| OpenError::Log { group, source })?;
         if let Some(placer) = machine.placer() {
             log.place_by(placer);
         }
-        let machine = Machine::load((group, replica.0), machine).await.map_err(|e: MachineFault| OpenError::load(group, e))?;
+        let machine = Machine::load((group, replica.0), machine)
+            .await
+            .map_err(|e: MachineFault| OpenError::load(group, e))?;
         let opened = Arc::new(self.start(group, replica, log, machine, fetch).await?);
         place.fill(opened.clone());
         Ok(RaftGroup(opened))
@@ -151,14 +169,20 @@ impl RaftProcess {
         fetch: Arc<dyn FetchHandler>,
     ) -> Result<Replica, OpenError> {
         let applied = machine.applied().await;
-        repair::align(&mut log, applied).await.map_err(|e: RepairError| OpenError::load(group, e))?;
+        repair::align(&mut log, applied)
+            .await
+            .map_err(|e: RepairError| OpenError::load(group, e))?;
         log.keep_settled(machine.settled().clone());
         let mut reader = log.get_log_reader().await;
         let vote = reader.read_vote().await.map_err(|e| OpenError::load(group, e))?;
         let promised = vote.is_some_and(|v| v.leader_id.term > 0);
         let started = if promised { Started::Again } else { Started::Fresh };
         let promise = if promised { self.tuning.lease() } else { std::time::Duration::ZERO };
-        let config = self.tuning.openraft().validate().map_err(|e: ConfigError| OpenError::Config(e.into()))?;
+        let config = self
+            .tuning
+            .openraft()
+            .validate()
+            .map_err(|e: ConfigError| OpenError::Config(e.into()))?;
         let links = self.links.clone();
         let timer = Arc::new(ElectionTimer::new(&self.tuning, started));
         let lease = Arc::new(LeaseClock::default());
@@ -174,7 +198,8 @@ impl RaftProcess {
             machine: machine.clone(),
             timer: timer.clone(),
             lease: lease.clone(),
-            // One may be lost, or late on a busy machine, without every group falling back to frames of its own.
+            // One may be lost, or late on a busy machine, without every group falling back to
+            // frames of its own.
             fresh: self.tuning.heartbeat * 3,
             published: published.clone(),
             gone: gone.clone(),
@@ -183,14 +208,20 @@ impl RaftProcess {
             placer: log.placer(),
         };
         let adapter = MachineAdapter(machine.clone());
-        let raft = Raft::<TypeConfig, MachineAdapter>::new(id.0, Arc::new(config), network, log, adapter)
-            .await
-            .map_err(|e: Fatal<TypeConfig>| OpenError::load(group, e))?;
+        let raft =
+            Raft::<TypeConfig, MachineAdapter>::new(id.0, Arc::new(config), network, log, adapter)
+                .await
+                .map_err(|e: Fatal<TypeConfig>| OpenError::load(group, e))?;
         // Set once, here.
         let _ = published.set(raft.metrics());
         let now = clock::now();
         let state = watch::Sender::new(GroupState::starting());
-        tokio::spawn(publish_state((group, id.0), raft.server_metrics(), raft.metrics(), state.clone()));
+        tokio::spawn(publish_state(
+            (group, id.0),
+            raft.server_metrics(),
+            raft.metrics(),
+            state.clone(),
+        ));
         Ok(Replica {
             group,
             id,
@@ -217,7 +248,8 @@ impl RaftProcess {
         })
     }
 
-    /// Carries out one Raft or fetch request. To be called in the order of arrival, on the connection's task.
+    /// Carries out one Raft or fetch request. To be called in the order of arrival, on the
+    /// connection's task.
     #[allow(clippy::needless_pass_by_value)] // a handler owns its frame
     pub fn handle(&self, frame: Frame, responder: Responder) {
         let opcode = frame.header.opcode;
@@ -250,8 +282,8 @@ impl RaftProcess {
         )
     }
 
-    /// Tells the layer that a connection **from** `process` ended; those **to** it it watches itself. Groups led from
-    /// there ask for votes as soon as the lease allows.
+    /// Tells the layer that a connection **from** `process` ended; those **to** it it watches
+    /// itself. Groups led from there ask for votes as soon as the lease allows.
     pub fn peer_lost(&self, process: u32) {
         self.for_each(|replica| replica.process_lost(process));
         self.hurry.store(true, Ordering::Release);
@@ -276,16 +308,20 @@ impl RaftProcess {
         &self.links
     }
 
-    /// Purges what lies outside the newest `keep_bytes` of the log, as far as checkpoints allow, and entries that a follower needs but whose data
-    /// were written over; a follower that lacks what was purged gets a snapshot. Returns the groups whose last checkpoint is in the way: only a new
-    /// one makes room.
+    /// Purges what lies outside the newest `keep_bytes` of the log, as far as checkpoints allow,
+    /// and entries that a follower needs but whose data were written over; a follower that lacks
+    /// what was purged gets a snapshot. Returns the groups whose last checkpoint is in the way:
+    /// only a new one makes room.
     pub async fn trim_log(&self, keep_bytes: u64) -> Vec<u64> {
         let mut held = vec![];
         let mut outside: BTreeMap<u64, u64> = self.wal.outside(keep_bytes).into_iter().collect();
         self.for_each(|replica| {
             let gone = replica.gone.load(Ordering::Relaxed);
             if gone > self.wal.group(replica.group).purged.map_or(0, |purged| purged.index) {
-                outside.entry(replica.group).and_modify(|upto| *upto = gone.max(*upto)).or_insert(gone);
+                outside
+                    .entry(replica.group)
+                    .and_modify(|upto| *upto = gone.max(*upto))
+                    .or_insert(gone);
             }
         });
         for (group, upto) in outside {
@@ -314,7 +350,8 @@ impl RaftProcess {
 
     /// Stops a replica and forgets it. Its log stays; [`Wal::remove_group`] removes it.
     pub async fn close_group(&self, group: u64) {
-        let replica = self.groups.write().unwrap_or_else(PoisonError::into_inner).remove(&group).flatten();
+        let replica =
+            self.groups.write().unwrap_or_else(PoisonError::into_inner).remove(&group).flatten();
         if let Some(replica) = replica {
             RaftGroup(replica).shutdown().await;
         }
@@ -322,7 +359,8 @@ impl RaftProcess {
 
     /// Stops all replicas and closes all connections.
     pub async fn shutdown(&self) {
-        let open: Vec<u64> = self.groups.read().unwrap_or_else(PoisonError::into_inner).keys().copied().collect();
+        let open: Vec<u64> =
+            self.groups.read().unwrap_or_else(PoisonError::into_inner).keys().copied().collect();
         for group in open {
             self.close_group(group).await;
         }
@@ -379,7 +417,11 @@ impl Place {
 
     fn fill(mut self, replica: Arc<Replica>) {
         self.filled = true;
-        self.process.groups.write().unwrap_or_else(PoisonError::into_inner).insert(self.group, Some(replica));
+        self.process
+            .groups
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(self.group, Some(replica));
     }
 }
 
@@ -418,14 +460,16 @@ async fn publish_state(
     publish.send_if_modified(|known| known.stop(GroupStatus::of(fatal)));
 }
 
-/// Stops all replicas when the log fails (INV): those that write nothing would not notice, and one that leads would
-/// go on serving reads from a disk that is out.
+/// Stops all replicas when the log fails (INV): those that write nothing would not notice, and one
+/// that leads would go on serving reads from a disk that is out.
 async fn watch_log(mut ended: watch::Receiver<Option<WalError>>, process: Weak<RaftProcess>) {
     let why = match ended.wait_for(Option::is_some).await {
         Ok(why) => why.clone(),
         Err(_) => return,
     };
-    let (Some(why), Some(process)) = (why.filter(|e| e.kind() != WalErrorKind::Closed), process.upgrade()) else {
+    let (Some(why), Some(process)) =
+        (why.filter(|e| e.kind() != WalErrorKind::Closed), process.upgrade())
+    else {
         return;
     };
     let mut replicas = Vec::new();

@@ -1,27 +1,28 @@
 //! What a replica has promised to a leader outside of openraft, and when it may promise more.
 //!
-//! A follower whose leader has nothing new answers a line of a common frame ([`crate::beat`]) instead of an
-//! AppendEntries of its own: openraft's core hears nothing of it. Such an answer is a promise like any other: for a
-//! lease from then on this replica gives no vote and asks for none. It is kept here, because openraft's own lease of the
-//! vote was not renewed. Invariants:
+//! A follower whose leader has nothing new answers a line of a common frame ([`crate::beat`])
+//! instead of an AppendEntries of its own: openraft's core hears nothing of it. Such an answer is a
+//! promise like any other: for a lease from then on this replica gives no vote and asks for none.
+//! It is kept here, because openraft's own lease of the vote was not renewed. Invariants:
 //!
-//! 1. While a promise runs, no vote but one authorized by the leader itself reaches the core ([`Promise::ballot`]), and
-//!    the core is not told to stand for election.
-//! 2. A promise to the leader of a term is made only while the core still stands by that term. The core's vote changes
-//!    without a word to us in two ways only: by a vote that was let through, or by an election of its own. Both open a
-//!    [`Doubt`] before the core can hear of them, which ends when it has. After a doubt, and after a start, nothing is
-//!    promised until the core itself has accepted an AppendEntries of the term that was queued after the doubt ended:
-//!    its queue is in order, and an AppendEntries that it accepts ends an election that it only probed for.
-//! 3. A leader that lets a vote through may have given it away before it says so: its lease counts for nothing from the
-//!    moment the doubt opens ([`Promise::may_lead`]).
+//! 1. While a promise runs, no vote but one authorized by the leader itself reaches the core
+//!    ([`Promise::ballot`]), and the core is not told to stand for election.
+//! 2. A promise to the leader of a term is made only while the core still stands by that term. The
+//!    core's vote changes without a word to us in two ways only: by a vote that was let through, or
+//!    by an election of its own. Both open a [`Doubt`] before the core can hear of them, which ends
+//!    when it has. After a doubt, and after a start, nothing is promised until the core itself has
+//!    accepted an AppendEntries of the term that was queued after the doubt ended: its queue is in
+//!    order, and an AppendEntries that it accepts ends an election that it only probed for.
+//! 3. A leader that lets a vote through may have given it away before it says so: its lease counts
+//!    for nothing from the moment the doubt opens ([`Promise::may_lead`]).
 //!
 //! ```text
 //!   Doubtful --an AppendEntries of term T, queued with no doubt open, is accepted--> Trusted(T) --beat of T--> promised
 //!      ^                                                                                |
 //!      +------------ vote let through, election asked for, lead handed here ------------+
 //! ```
-//! A higher term that reaches this replica by AppendEntries needs no doubt: its leader was elected by others, each of
-//! which kept its own promises.
+//! A higher term that reaches this replica by AppendEntries needs no doubt: its leader was elected
+//! by others, each of which kept its own promises.
 
 use ogee_common::clock::Instant;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -54,7 +55,8 @@ impl Promise {
         self.inner().made.is_some_and(|at| now < at + lease)
     }
 
-    /// Before the core hears of a vote or of an election that no leader has authorized: `None` while a promise runs.
+    /// Before the core hears of a vote or of an election that no leader has authorized: `None`
+    /// while a promise runs.
     pub(crate) fn ballot(self: &Arc<Self>, now: Instant, lease: Duration) -> Option<Doubt> {
         let mut inner = self.inner();
         if inner.made.is_some_and(|at| now < at + lease) {
@@ -79,7 +81,10 @@ impl Promise {
     /// The core has accepted, in `term`, the AppendEntries of `arrival`.
     pub(crate) fn accepted(&self, term: u64, arrival: Arrival) {
         let mut inner = self.inner();
-        if inner.open == 0 && inner.count == arrival.0 && inner.trusted.is_none_or(|(_, known)| known <= term) {
+        if inner.open == 0
+            && inner.count == arrival.0
+            && inner.trusted.is_none_or(|(_, known)| known <= term)
+        {
             inner.trusted = Some((arrival.0, term));
         }
     }
@@ -94,7 +99,8 @@ impl Promise {
         sure
     }
 
-    /// Whether this replica, which leads in `term` as far as it knows, has certainly not voted for a later one.
+    /// Whether this replica, which leads in `term` as far as it knows, has certainly not voted for
+    /// a later one.
     pub(crate) fn may_lead(&self, term: u64) -> bool {
         let inner = self.inner();
         inner.open == 0 && inner.voted <= term
@@ -105,8 +111,8 @@ impl Promise {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Arrival(u64);
 
-/// The core is about to hear of something that may change its vote. Ends when dropped: after the core has answered, or
-/// after the request is in its queue.
+/// The core is about to hear of something that may change its vote. Ends when dropped: after the
+/// core has answered, or after the request is in its queue.
 #[derive(Debug)]
 pub(crate) struct Doubt {
     promise: Arc<Promise>,
@@ -165,7 +171,10 @@ mod tests {
         assert!(promise.renew(5, now));
         assert!(promise.ballot(now + LEASE - Duration::from_millis(1), LEASE).is_none());
         assert!(promise.ballot(now + LEASE, LEASE).is_some());
-        assert!(promise.renew(5, now - LEASE) || promise.runs(now, LEASE), "an older beat takes nothing back");
+        assert!(
+            promise.renew(5, now - LEASE) || promise.runs(now, LEASE),
+            "an older beat takes nothing back"
+        );
     }
 
     #[test]
@@ -188,7 +197,8 @@ mod tests {
     #[test]
     fn doubts_overlap() {
         let (promise, now) = (trusted(5), clock::now());
-        let (first, second) = (promise.authorized(), promise.ballot(now, LEASE).expect("nothing was promised"));
+        let (first, second) =
+            (promise.authorized(), promise.ballot(now, LEASE).expect("nothing was promised"));
         drop(first);
         promise.accepted(5, promise.arrival());
         assert!(!promise.renew(5, now), "the second is open");

@@ -1,8 +1,10 @@
 //! Sending entries that the log knows by reference only ([`crate::api::Placer`]).
 //!
-//! Only a follower that was away lacks them, or one that a new leader knows nothing of; and their data may be gigabytes. So the follower is asked
-//! first whether it has the last of them, and the data are read back if not. Invariant: an entry whose data were written over is never sent; the
-//! first frame then says that it comes before what follows, which the follower confirms if it has it ([`crate::append_stream`]).
+//! Only a follower that was away lacks them, or one that a new leader knows nothing of; and their
+//! data may be gigabytes. So the follower is asked first whether it has the last of them, and the
+//! data are read back if not. Invariant: an entry whose data were written over is never sent; the
+//! first frame then says that it comes before what follows, which the follower confirms if it has
+//! it ([`crate::append_stream`]).
 
 use crate::alias::{AppendRequest, AppendResponse, Entry, LogId};
 use crate::append_stream::ANSWER_TIMEOUT;
@@ -24,12 +26,19 @@ pub(crate) fn has_references(request: &AppendRequest) -> bool {
 
 /// The request with whole commands, unless the follower has them already or their data are gone.
 pub(crate) async fn whole(call: &PeerCall, mut request: AppendRequest) -> AppendRequest {
-    let Some(last) = request.entries.iter().rfind(|entry| is_reference(entry)).map(|entry| entry.log_id) else { return request };
+    let Some(last) =
+        request.entries.iter().rfind(|entry| is_reference(entry)).map(|entry| entry.log_id)
+    else {
+        return request;
+    };
     if has(call, &request, last).await {
         return request;
     }
     for entry in &mut request.entries {
-        let (EntryPayload::Normal(command), Some(placer)) = (&mut entry.payload, &call.placer) else { continue };
+        let (EntryPayload::Normal(command), Some(placer)) = (&mut entry.payload, &call.placer)
+        else {
+            continue;
+        };
         if command.is_reference
             && let Some(found) = placer.recall(command.bytes.clone()).await
         {
@@ -41,15 +50,26 @@ pub(crate) async fn whole(call: &PeerCall, mut request: AppendRequest) -> Append
 
 /// Whether the follower says that it has an entry. No answer is none.
 async fn has(call: &PeerCall, request: &AppendRequest, entry: LogId) -> bool {
-    let question = AppendRequest { vote: request.vote, prev_log_id: Some(entry), entries: vec![], leader_commit: None };
+    let question = AppendRequest {
+        vote: request.vote,
+        prev_log_id: Some(entry),
+        entries: vec![],
+        leader_commit: None,
+    };
     let message = codec::encode_append(question).remove(0).message;
-    let Ok(Ok(frame)) = tokio::time::timeout(ANSWER_TIMEOUT, call.ask(Opcode::RaftAppend, message)).await else { return false };
+    let Ok(Ok(frame)) =
+        tokio::time::timeout(ANSWER_TIMEOUT, call.ask(Opcode::RaftAppend, message)).await
+    else {
+        return false;
+    };
     matches!(codec::decode_append_reply(frame.head(), Some(&entry)), Ok(AppendResponse::Success))
 }
 
 /// The frames of a request, without the references and what is in front of them.
 pub(crate) fn frames_of(mut request: AppendRequest) -> SmallVec<[AppendFrame; 1]> {
-    let Some(last) = request.entries.iter().rposition(is_reference) else { return codec::encode_append(request) };
+    let Some(last) = request.entries.iter().rposition(is_reference) else {
+        return codec::encode_append(request);
+    };
     let known = request.entries.drain(..=last).next_back().map(|entry| entry.log_id);
     request.prev_log_id = known;
     let mut frames = codec::encode_append(request);

@@ -1,9 +1,10 @@
 //! Bringing log and checkpoint of a replica together before its Raft starts.
 //!
-//! A snapshot is installed before openraft drops the log that it replaces ([`crate::snapshot`]). After a crash in
-//! between, the log may hold entries that were never committed at or after the snapshot's position; openraft would call
-//! that corruption. What the checkpoint holds was committed, so whatever contradicts it was not, and goes. Invariant:
-//! nothing that may be committed is removed.
+//! A snapshot is installed before openraft drops the log that it replaces ([`crate::snapshot`]).
+//! After a crash in between, the log may hold entries that were never committed at or after the
+//! snapshot's position; openraft would call that corruption. What the checkpoint holds was
+//! committed, so whatever contradicts it was not, and goes. Invariant: nothing that may be
+//! committed is removed.
 
 use crate::alias::LogId;
 use crate::log_store::LogStore;
@@ -17,7 +18,8 @@ pub(crate) enum RepairError {
     /// The log cannot be read or written.
     #[error("read the log")]
     Io(#[from] io::Error),
-    /// The log begins after the checkpoint: entries are missing, so the checkpoint is not this log's.
+    /// The log begins after the checkpoint: entries are missing, so the checkpoint is not this
+    /// log's.
     #[error("the log begins after index {purged}, the checkpoint ends at {applied:?}")]
     Gap {
         /// Last index that is gone from the log.

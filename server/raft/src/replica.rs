@@ -1,7 +1,9 @@
-//! Everything of one replica, as the other modules of this crate see it: its timers, its lease, its answers.
+//! Everything of one replica, as the other modules of this crate see it: its timers, its lease, its
+//! answers.
 //!
-//! Invariants: a read is granted only in a term whose first entry is applied here, within the lease, and not after the
-//! lead was handed over or a vote for another may have been given; what is answered for a proposal says "nothing was proposed" only when openraft says so.
+//! Invariants: a read is granted only in a term whose first entry is applied here, within the
+//! lease, and not after the lead was handed over or a vote for another may have been given; what is
+//! answered for a proposal says "nothing was proposed" only when openraft says so.
 
 use crate::alias::{LogId, Vote};
 use crate::api::{FetchHandler, LeaderHint, Proposed, RaftError};
@@ -48,15 +50,18 @@ pub(crate) struct Replica {
     pub(crate) promise: Arc<Promise>,
     /// Beats accepted in the present term.
     pub(crate) beats: BeatCount,
-    /// Of the entries whose data were written over, the last one that another replica needed; 0 for none.
+    /// Of the entries whose data were written over, the last one that another replica needed; 0 for
+    /// none.
     pub(crate) gone: Arc<AtomicU64>,
     /// Followers that have lost what they acknowledged.
     pub(crate) short: Arc<ShortLogs>,
     /// The committed index at the beat before.
     pub(crate) told: AtomicU64,
-    /// Before this time no vote is given: one may have been promised to a leader before the restart.
+    /// Before this time no vote is given: one may have been promised to a leader before the
+    /// restart.
     pub(crate) votes_from: Instant,
-    /// A snapshot is being installed, which may take hours; the state machine does nothing else meanwhile.
+    /// A snapshot is being installed, which may take hours; the state machine does nothing else
+    /// meanwhile.
     pub(crate) installing: watch::Sender<bool>,
     /// The last term in which the lead was handed over: its lease is void for reads from then on.
     pub(crate) handed_over: AtomicU64,
@@ -91,7 +96,8 @@ impl Replica {
         self.promise.arrival()
     }
 
-    /// Whether a leader's line in a common heartbeat is accepted: then it is promised a lease from `now` on.
+    /// Whether a leader's line in a common heartbeat is accepted: then it is promised a lease from
+    /// `now` on.
     pub(crate) fn beaten(&self, beat: &Beat, now: Instant) -> bool {
         if beat.target != self.id.0 || self.state.borrow().status != GroupStatus::Running {
             return false;
@@ -118,12 +124,16 @@ impl Replica {
             && self.state.borrow().status == GroupStatus::Running
             && self.handed_over.load(Ordering::Acquire) != term;
         // A core that stands still, or has lost its majority, is left to its followers' timers.
-        let alive = metrics.last_quorum_acked.is_some_and(|at| at.into_inner().elapsed() < self.tuning.lease());
+        let alive = metrics
+            .last_quorum_acked
+            .is_some_and(|at| at.into_inner().elapsed() < self.tuning.lease());
         if !leads || !alive {
             return;
         }
-        // What was committed a beat ago: followers learn of commits a little later and shall not have to refuse.
-        let committed = self.told.swap(metrics.cluster_committed.map_or(0, |id| id.index), Ordering::AcqRel);
+        // What was committed a beat ago: followers learn of commits a little later and shall not
+        // have to refuse.
+        let committed =
+            self.told.swap(metrics.cluster_committed.map_or(0, |id| id.index), Ordering::AcqRel);
         for (id, node) in metrics.membership_config.nodes().filter(|(id, _)| **id != self.id.0) {
             say(node.process, Beat { group: self.group, target: *id, term, committed });
         }
@@ -135,13 +145,19 @@ impl Replica {
         let (term, configs) = (metrics.current_term, metrics.membership_config.get_joint_config());
         metrics.state == ServerState::Leader
             && self.handed_over.load(Ordering::Acquire) != term
-            && self.lease.held(term, self.id.0, configs, now).is_some_and(|at| now < at + self.tuning.lease())
+            && self
+                .lease
+                .held(term, self.id.0, configs, now)
+                .is_some_and(|at| now < at + self.tuning.lease())
     }
 
-    /// Whether the core of this leader should hear that it still leads: as late as leaves time for a second try before it takes its lease for lost.
+    /// Whether the core of this leader should hear that it still leads: as late as leaves time for
+    /// a second try before it takes its lease for lost.
     fn wants_heartbeat(&self) -> bool {
         let acked = self.metrics.borrow_watched().last_quorum_acked;
-        acked.is_none_or(|at| at.into_inner().elapsed() + self.tuning.heartbeat * 2 >= self.tuning.lease())
+        acked.is_none_or(|at| {
+            at.into_inner().elapsed() + self.tuning.heartbeat * 2 >= self.tuning.lease()
+        })
     }
 
     /// Looks at this replica's timers.
@@ -151,11 +167,14 @@ impl Replica {
             ServerState::Leader if tick.beat => {
                 self.timer.heard();
                 if self.wants_heartbeat() {
-                    // Not ready: the core is so busy that it needs no heartbeat to show that it lives.
+                    // Not ready: the core is so busy that it needs no heartbeat to show that it
+                    // lives.
                     let _ = poll_once::ready(self.raft.trigger().heartbeat());
                 }
             }
-            ServerState::Follower | ServerState::Candidate if !tick.stood_still && self.timer.due(tick.now) => {
+            ServerState::Follower | ServerState::Candidate
+                if !tick.stood_still && self.timer.due(tick.now) =>
+            {
                 // The doubt ends when the core has it in its queue.
                 if let Some(_doubt) = self.promise.ballot(tick.now, self.tuning.lease()) {
                     let _ = poll_once::ready(self.raft.trigger().elect(true));
@@ -165,15 +184,18 @@ impl Replica {
         }
     }
 
-    /// Connections from or to `process` ended: if it leads this group, votes are asked for when its lease ends.
+    /// Connections from or to `process` ended: if it leads this group, votes are asked for when its
+    /// lease ends.
     pub(crate) fn process_lost(&self, process: u32) {
         let metrics = self.metrics.borrow_watched();
         let Some(leader) = metrics.current_leader.filter(|id| *id != self.id.0) else { return };
         if metrics.membership_config.get_node(&leader).is_none_or(|node| node.process != process) {
             return;
         }
-        // Each group starts at another of its remaining voters, so that not one process gets the lead of all.
-        let mut voters: Vec<u64> = metrics.membership_config.voter_ids().filter(|id| *id != leader).collect();
+        // Each group starts at another of its remaining voters, so that not one process gets the
+        // lead of all.
+        let mut voters: Vec<u64> =
+            metrics.membership_config.voter_ids().filter(|id| *id != leader).collect();
         drop(metrics);
         voters.sort_unstable();
         let count = voters.len() as u64;
@@ -185,7 +207,8 @@ impl Replica {
 
     pub(crate) fn leader(&self) -> LeaderHint {
         let metrics = self.metrics.borrow_watched();
-        let node = metrics.current_leader.and_then(|id| metrics.membership_config.get_node(&id).copied());
+        let node =
+            metrics.current_leader.and_then(|id| metrics.membership_config.get_node(&id).copied());
         LeaderHint { process: node.map_or(0, |n| n.process), term: Term(metrics.current_term) }
     }
 
@@ -199,20 +222,27 @@ impl Replica {
         }
     }
 
-    pub(crate) fn proposed(&self, result: ClientWriteResult<TypeConfig>) -> Result<Proposed, RaftError> {
+    pub(crate) fn proposed(
+        &self,
+        result: ClientWriteResult<TypeConfig>,
+    ) -> Result<Proposed, RaftError> {
         match result {
-            Ok(done) => Ok(Proposed { pos: crate::alias::pos_of(&done.log_id), reply: done.data.0 }),
+            Ok(done) => {
+                Ok(Proposed { pos: crate::alias::pos_of(&done.log_id), reply: done.data.0 })
+            }
             Err(ClientWriteError::ForwardToLeader(forward)) => Err(self.refused(&forward)),
             Err(ClientWriteError::LogEntryDiscarded(_)) => Err(RaftError::Unknown),
             // Answers to changes of the membership, not to commands.
-            Err(ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_)) => {
-                Err(RaftError::Unknown)
-            }
+            Err(
+                ClientWriteError::ChangeMembershipError(_)
+                | ClientWriteError::PreconditionFailed(_),
+            ) => Err(RaftError::Unknown),
         }
     }
 
-    /// The read lease by what this replica published last: no message to the core, no other task. What was published may
-    /// be old; then the lease, which is of this moment, says that nobody else can lead yet all the same.
+    /// The read lease by what this replica published last: no message to the core, no other task.
+    /// What was published may be old; then the lease, which is of this moment, says that nobody
+    /// else can lead yet all the same.
     pub(crate) fn lease_read(&self) -> LeaseRead {
         let metrics = self.metrics.borrow_watched();
         if metrics.running_state.is_err() || self.state.borrow().status != GroupStatus::Running {
@@ -223,13 +253,15 @@ impl Replica {
             return LeaseRead::Refused(RaftError::NotLeader(self.leader()));
         }
         let term = metrics.current_term;
-        // Applied in this term: then everything that earlier leaders acknowledged is applied, and what this one
-        // acknowledged was applied before that. So the state now is linearizable if nobody else can lead now.
+        // Applied in this term: then everything that earlier leaders acknowledged is applied, and
+        // what this one acknowledged was applied before that. So the state now is linearizable if
+        // nobody else can lead now.
         let caught_up = metrics.last_applied.is_some_and(|id| id.leader_id.term == term);
         let (configs, now) = (metrics.membership_config.get_joint_config(), clock::now());
         let since = self.lease.held(term, self.id.0, configs, now);
         let leased = since.is_some_and(|at| now < at + self.tuning.read_lease());
-        let undisputed = self.promise.may_lead(term) && self.handed_over.load(Ordering::Acquire) != term;
+        let undisputed =
+            self.promise.may_lead(term) && self.handed_over.load(Ordering::Acquire) != term;
         if caught_up && undisputed && (leased || sim::planted(Canary::IgnoreLease)) {
             LeaseRead::Granted(Term(term))
         } else {
@@ -237,12 +269,13 @@ impl Replica {
         }
     }
 
-    /// The same by way of the core: asks the others at once and waits two heartbeats for a majority, then until the
-    /// entries are applied.
+    /// The same by way of the core: asks the others at once and waits two heartbeats for a
+    /// majority, then until the entries are applied.
     pub(crate) async fn confirmed_read(&self) -> Result<Term, RaftError> {
         let lease = self.tuning.lease();
         let patience = self.tuning.heartbeat * 2;
-        let option = openraft::LinearizerOption::new(Some(self.tuning.read_lease()), true).with_wait_timeout(patience);
+        let option = openraft::LinearizerOption::new(Some(self.tuning.read_lease()), true)
+            .with_wait_timeout(patience);
         let linearizer = match self.raft.get_read_linearizer(option).await {
             Ok(linearizer) => linearizer,
             Err(openraft::errors::RaftError::Fatal(_)) => return Err(RaftError::Stopped),
@@ -260,8 +293,8 @@ impl Replica {
             Ok(Err(_)) => return Err(RaftError::NoQuorum),
             Err(_) => return Err(RaftError::Stopped),
         }
-        // The last word is with the stricter clock, which the same answers have moved; what is applied may be published
-        // a moment later.
+        // The last word is with the stricter clock, which the same answers have moved; what is
+        // applied may be published a moment later.
         let deadline = clock::now() + patience;
         loop {
             match self.lease_read() {

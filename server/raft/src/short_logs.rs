@@ -2,13 +2,13 @@
 //!
 //! A disk that was restored from an older copy, or a copy of it that answered for a while in its
 //! place, leaves such a follower. openraft never sends it the missing entries: it takes them for
-//! acknowledged, so the follower stays behind for as long as this leader leads, and every commit that
-//! counted on it has one copy less. It cannot be mended in place, because it may also have forgotten
-//! a vote. So it is named here, and its owner replaces it by a new replica.
+//! acknowledged, so the follower stays behind for as long as this leader leads, and every commit
+//! that counted on it has one copy less. It cannot be mended in place, because it may also have
+//! forgotten a vote. So it is named here, and its owner replaces it by a new replica.
 //!
-//! Invariant: a follower is named only after it has refused two frames, the second one sent after the
-//! first refusal, that began at or before what it had acknowledged in the same term. A single refusal
-//! may be an old one that was overtaken.
+//! Invariant: a follower is named only after it has refused two frames, the second one sent after
+//! the first refusal, that began at or before what it had acknowledged in the same term. A single
+//! refusal may be an old one that was overtaken.
 
 use crate::alias::LogId;
 use ogee_common::clock::Instant;
@@ -28,8 +28,8 @@ struct Suspect {
 pub(crate) struct ShortLogs(Mutex<Vec<Suspect>>);
 
 impl ShortLogs {
-    /// `replica` refused, at `now`, a frame of `term` that was sent at `sent` and began behind `prev`;
-    /// it had acknowledged everything up to `matching`.
+    /// `replica` refused, at `now`, a frame of `term` that was sent at `sent` and began behind
+    /// `prev`; it had acknowledged everything up to `matching`.
     pub(crate) fn refused(
         &self,
         (term, replica): (u64, u64),
@@ -45,7 +45,8 @@ impl ShortLogs {
         match suspects.iter_mut().find(|s| (s.term, s.replica) == (term, replica)) {
             Some(known) if sent > known.since && !known.sure => {
                 known.sure = true;
-                let lost = "a follower has lost entries that it had acknowledged: it must be replaced";
+                let lost =
+                    "a follower has lost entries that it had acknowledged: it must be replaced";
                 tracing::error!(target: "controlpath", replica, %prev, "{lost}");
             }
             Some(_) => {}
@@ -65,8 +66,8 @@ mod tests {
     use super::*;
     use crate::alias::log_id_at;
     use crate::api::LogPos;
-    use ogee_common::id::Term;
     use ogee_common::clock;
+    use ogee_common::id::Term;
     use std::time::Duration;
 
     #[test]

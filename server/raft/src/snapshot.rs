@@ -1,10 +1,11 @@
 //! Installing another replica's snapshot, and fetching its parts.
 //!
-//! The state machine installs **before** openraft hears of the snapshot, and openraft then only confirms it. Reasons:
-//! openraft takes a failed installation as the end of the replica, while ours fails whenever the sender goes away; and
-//! it may take hours, during which openraft's state machine worker must not be stuck. Invariants: what is installed was
-//! committed, whoever sent it, and is newer than what was there; at most one installation per replica at a time; a
-//! crash between installation and confirmation is mended by [`crate::repair`].
+//! The state machine installs **before** openraft hears of the snapshot, and openraft then only
+//! confirms it. Reasons: openraft takes a failed installation as the end of the replica, while ours
+//! fails whenever the sender goes away; and it may take hours, during which openraft's state
+//! machine worker must not be stuck. Invariants: what is installed was committed, whoever sent it,
+//! and is newer than what was there; at most one installation per replica at a time; a crash
+//! between installation and confirmation is mended by [`crate::repair`].
 
 use crate::alias::{SnapshotMeta, log_id_at};
 use crate::api::{RaftSnapshot, SnapshotSource, StateMachineError};
@@ -23,24 +24,32 @@ use smallvec::SmallVec;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Fetches parts of another replica's state: of a snapshot from the replica that sent it, or to repair what is damaged
-/// here.
+/// Fetches parts of another replica's state: of a snapshot from the replica that sent it, or to
+/// repair what is damaged here.
 pub struct ReplicaSource {
     links: Arc<Links>,
     process: u32,
     group: u64,
     replica: u64,
-    /// Of a leader that sent its snapshot: the term in which it leads, and what this replica knows of later ones.
+    /// Of a leader that sent its snapshot: the term in which it leads, and what this replica knows
+    /// of later ones.
     reign: Option<(Term, watch::Receiver<GroupState>)>,
 }
 
 impl ReplicaSource {
     pub(crate) fn new(own: &Replica, replica: ReplicaId, process: u32) -> Self {
-        Self { links: own.links.clone(), process, group: own.group, replica: replica.0, reign: None }
+        Self {
+            links: own.links.clone(),
+            process,
+            group: own.group,
+            replica: replica.0,
+            reign: None,
+        }
     }
 
-    /// The leader of a term: nothing is fetched from it once another term has begun. A leader that was deposed because it hangs would hold up
-    /// this replica until [`RAFT_FETCH_TIMEOUT`], and its successor, if that needs this replica for a majority, as well.
+    /// The leader of a term: nothing is fetched from it once another term has begun. A leader that
+    /// was deposed because it hangs would hold up this replica until [`RAFT_FETCH_TIMEOUT`], and
+    /// its successor, if that needs this replica for a majority, as well.
     fn leader(own: &Replica, head: &SnapshotHead) -> Self {
         let reign = Some((Term(head.vote.leader_id.term), own.state.subscribe()));
         Self { reign, ..Self::new(own, ReplicaId(head.sender_replica), head.sender_process) }
@@ -50,13 +59,19 @@ impl ReplicaSource {
     async fn deposed(&self) {
         let Some((term, state)) = &self.reign else { return std::future::pending().await };
         // An error means that the replica is gone.
-        let _ = state.clone().wait_for(|now| now.leader.term > *term || now.status != GroupStatus::Running).await;
+        let _ = state
+            .clone()
+            .wait_for(|now| now.leader.term > *term || now.status != GroupStatus::Running)
+            .await;
     }
 }
 
 impl std::fmt::Debug for ReplicaSource {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ReplicaSource").field("process", &self.process).field("replica", &self.replica).finish_non_exhaustive()
+        f.debug_struct("ReplicaSource")
+            .field("process", &self.process)
+            .field("replica", &self.replica)
+            .finish_non_exhaustive()
     }
 }
 
@@ -109,7 +124,10 @@ struct Installing(Arc<Replica>);
 
 impl Installing {
     fn begin(replica: &Arc<Replica>) -> Option<Self> {
-        replica.installing.send_if_modified(|on| !std::mem::replace(on, true)).then(|| Self(replica.clone()))
+        replica
+            .installing
+            .send_if_modified(|on| !std::mem::replace(on, true))
+            .then(|| Self(replica.clone()))
     }
 }
 
@@ -120,7 +138,12 @@ impl Drop for Installing {
 }
 
 /// Installs what a leader sent and answers it with this replica's vote.
-pub(crate) async fn receive(replica: Arc<Replica>, head: SnapshotHead, snapshot: RaftSnapshot, responder: Responder) {
+pub(crate) async fn receive(
+    replica: Arc<Replica>,
+    head: SnapshotHead,
+    snapshot: RaftSnapshot,
+    responder: Responder,
+) {
     let known = replica.vote();
     if known > head.vote {
         return responder.send(Status::Ok, &codec::encode_vote_only(&known), Bytes::new());
@@ -159,14 +182,19 @@ enum InstallError {
     Empty,
 }
 
-async fn install(replica: &Replica, head: &SnapshotHead, snapshot: RaftSnapshot) -> Result<Bytes, InstallError> {
+async fn install(
+    replica: &Replica,
+    head: &SnapshotHead,
+    snapshot: RaftSnapshot,
+) -> Result<Bytes, InstallError> {
     let last = snapshot.applied.pos.map(log_id_at).ok_or(InstallError::Empty)?;
     // openraft takes this for its own fault and panics.
     if replica.committed().is_some_and(|at| last > at && last.index <= at.index) {
         return Err(InstallError::Contradiction);
     }
     let fault = |e: codec::CodecError| InstallError::Machine(e.into());
-    let membership = codec::decode_stored_membership(&snapshot.applied.membership).map_err(fault)?;
+    let membership =
+        codec::decode_stored_membership(&snapshot.applied.membership).map_err(fault)?;
     let source = ReplicaSource::leader(replica, head);
     let done = replica.machine.install(snapshot, &source).await.map_err(InstallError::Machine)?;
     if done == Installed::Now {
@@ -174,6 +202,10 @@ async fn install(replica: &Replica, head: &SnapshotHead, snapshot: RaftSnapshot)
     }
     let meta = SnapshotMeta { last_log_id: Some(last), last_membership: membership };
     let confirmed = Snapshot { meta, snapshot: SnapshotMarker };
-    let answer = replica.raft.install_full_snapshot(head.vote, confirmed).await.map_err(InstallError::Raft)?;
+    let answer = replica
+        .raft
+        .install_full_snapshot(head.vote, confirmed)
+        .await
+        .map_err(InstallError::Raft)?;
     Ok(codec::encode_vote_only(&answer.vote))
 }

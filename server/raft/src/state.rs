@@ -62,12 +62,14 @@ impl GroupStatus {
     }
 }
 
-/// What is known of a replica. Changes with leader, term, membership and status, not with each entry.
+/// What is known of a replica. Changes with leader, term, membership and status, not with each
+/// entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupState {
     /// Who leads, as far as this replica knows.
     pub leader: LeaderHint,
-    /// Whether this replica leads. It may not serve reads yet: ask [`crate::RaftGroup::read_barrier`].
+    /// Whether this replica leads. It may not serve reads yet: ask
+    /// [`crate::RaftGroup::read_barrier`].
     pub is_leader: bool,
     /// Whether it runs.
     pub status: GroupStatus,

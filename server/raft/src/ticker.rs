@@ -1,10 +1,12 @@
 //! The clock of all groups of a process: heartbeats and elections, driven by one timer.
 //!
-//! openraft's own tick costs a timer and a turn of each group's core forty times a second; here an idle follower costs a
-//! comparison. All heartbeats of a process start in the same tick and leave as one frame per peer ([`crate::beat`]).
+//! openraft's own tick costs a timer and a turn of each group's core forty times a second; here an
+//! idle follower costs a comparison. All heartbeats of a process start in the same tick and leave
+//! as one frame per peer ([`crate::beat`]).
 //!
-//! Invariants: this only *asks*. openraft refuses to ask for votes while its lease on a leader runs, and peers refuse to
-//! answer, and of leases that openraft knows nothing of [`crate::promise`] keeps count; nothing here can shorten one. Life of the timer of a follower:
+//! Invariants: this only *asks*. openraft refuses to ask for votes while its lease on a leader
+//! runs, and peers refuse to answer, and of leases that openraft knows nothing of
+//! [`crate::promise`] keeps count; nothing here can shorten one. Life of the timer of a follower:
 //!
 //! ```text
 //!   heard -----------------> lease runs -> patience runs -> ask for votes -> not before: a new patience later -> ...
@@ -12,8 +14,9 @@
 //!     |  lost: patience = rank * election_step
 //!     +---- any AppendEntries of the current term or a later one, or an accepted beat
 //! ```
-//! An election takes two flushes and must not be disturbed: a request for this replica's vote puts `not before` off, and
-//! so does an attempt of its own. Only a refusal of a pre-vote ("my lease runs a little longer") brings it near again.
+//! An election takes two flushes and must not be disturbed: a request for this replica's vote puts
+//! `not before` off, and so does an attempt of its own. Only a refusal of a pre-vote ("my lease
+//! runs a little longer") brings it near again.
 
 use crate::beat;
 use crate::process::RaftProcess;
@@ -30,7 +33,8 @@ struct Inner {
     /// How long after the lease votes are asked for.
     patience: Duration,
     not_before: Instant,
-    /// The leader's process is gone: votes are asked for as soon as the lease allows, and again soon.
+    /// The leader's process is gone: votes are asked for as soon as the lease allows, and again
+    /// soon.
     suspect: bool,
     attempts: u32,
     /// Somebody would vote for this replica: the election proper may be under way.
@@ -56,9 +60,17 @@ impl ElectionTimer {
             Started::Fresh => now.checked_sub(lease).unwrap_or(now),
             Started::Again => now,
         };
-        // Replicas of one group that start together do so within moments; half a timeout tells them apart.
+        // Replicas of one group that start together do so within moments; half a timeout tells them
+        // apart.
         let patience = rng::jitter(min);
-        let inner = Inner { heard: base, patience, not_before: now, suspect: false, attempts: 0, favoured: false };
+        let inner = Inner {
+            heard: base,
+            patience,
+            not_before: now,
+            suspect: false,
+            attempts: 0,
+            favoured: false,
+        };
         Self { inner: Mutex::new(inner), lease, min, spread, step }
     }
 
@@ -67,7 +79,8 @@ impl ElectionTimer {
     }
 
     fn random(&self) -> Duration {
-        // `jitter` spreads over the upper half, so twice the spread less the spread is the whole of it.
+        // `jitter` spreads over the upper half, so twice the spread less the spread is the whole of
+        // it.
         self.min + (rng::jitter(self.spread * 2).saturating_sub(self.spread))
     }
 
@@ -99,7 +112,8 @@ impl ElectionTimer {
         }
     }
 
-    /// The leader's process closed its connections. `rank` is this replica's place among those that remain.
+    /// The leader's process closed its connections. `rank` is this replica's place among those that
+    /// remain.
     pub(crate) fn suspect(&self, rank: u32) {
         let mut inner = self.inner();
         if !inner.suspect {
@@ -108,7 +122,8 @@ impl ElectionTimer {
         }
     }
 
-    /// Before this time [`ElectionTimer::due`] says no, unless [`ElectionTimer::suspect`] is called.
+    /// Before this time [`ElectionTimer::due`] says no, unless [`ElectionTimer::suspect`] is
+    /// called.
     fn quiet_until(&self) -> Instant {
         let inner = self.inner();
         // Answers to an attempt may bring the next one near.
@@ -142,13 +157,15 @@ pub(crate) async fn run(process: Weak<RaftProcess>, tuning: RaftTuning) {
     let mut ticks = tokio::time::interval(tuning.tick);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut last, mut beat_at) = (clock::now(), clock::now());
-    // Between two beats nobody is looked at who cannot be due: a thousand timers are a thousand cache misses.
+    // Between two beats nobody is looked at who cannot be due: a thousand timers are a thousand
+    // cache misses.
     let mut quiet_until = last;
     loop {
         ticks.tick().await;
         let Some(process) = process.upgrade() else { return };
         let now = clock::now();
-        // After a standstill of this process the answer to "was the leader silent?" may lie unread in the sockets.
+        // After a standstill of this process the answer to "was the leader silent?" may lie unread
+        // in the sockets.
         let stood_still = now.saturating_duration_since(last) > tuning.heartbeat;
         last = now;
         let beat = now >= beat_at;
@@ -236,7 +253,10 @@ mod tests {
         assert!(!timer.due(now + Duration::from_millis(480)), "the lease alone");
         let timer = ElectionTimer::new(&RaftTuning::default(), Started::Fresh);
         timer.asked();
-        assert!(!timer.due(clock::now() + Duration::from_millis(490)), "somebody else stands for election");
+        assert!(
+            !timer.due(clock::now() + Duration::from_millis(490)),
+            "somebody else stands for election"
+        );
         assert!(timer.due(clock::now() + Duration::from_millis(910)));
     }
 
@@ -251,7 +271,10 @@ mod tests {
         assert!(timer.due(then), "`then` is later than soon");
         timer.probed(true);
         timer.probed(false);
-        assert!(!timer.due(clock::now() + Duration::from_millis(490)), "the election proper takes its time");
+        assert!(
+            !timer.due(clock::now() + Duration::from_millis(490)),
+            "the election proper takes its time"
+        );
     }
 
     #[test]

@@ -1,36 +1,40 @@
 //! The times of the Raft layer and how they hang together.
 //!
-//! Invariants, checked by [`RaftTuning::validate`]: a follower's lease outlives several heartbeats; a leader's lease is
-//! never longer than its followers' (openraft uses one value, the upper election timeout, for both, counted from the
-//! sending at the leader and from the receipt at the follower).
+//! Invariants, checked by [`RaftTuning::validate`]: a follower's lease outlives several heartbeats;
+//! a leader's lease is never longer than its followers' (openraft uses one value, the upper
+//! election timeout, for both, counted from the sending at the leader and from the receipt at the
+//! follower).
 
 use ogee_common::sim;
 use openraft::{Config, SnapshotPolicy, StepDownPolicy};
 use std::time::Duration;
 
-/// Times and lengths. The defaults suit a busy machine with two cores and a flush of up to 50 ms at p99.
+/// Times and lengths. The defaults suit a busy machine with two cores and a flush of up to 50 ms at
+/// p99.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftTuning {
-    /// A leader shows itself this often to followers that it has nothing else to send to. Default 200 ms: four chances
-    /// within a lease.
+    /// A leader shows itself this often to followers that it has nothing else to send to. Default
+    /// 200 ms: four chances within a lease.
     pub heartbeat: Duration,
-    /// A follower waits at least this long after the lease before it asks for votes. Default 500 ms: ten times the p99
-    /// flush, and with the lease more than six heartbeats.
+    /// A follower waits at least this long after the lease before it asks for votes. Default 500
+    /// ms: ten times the p99 flush, and with the lease more than six heartbeats.
     pub election_min: Duration,
-    /// It waits less than this; and this is the lease: for so long after it heard of a leader a follower votes for
-    /// nobody, and for so long after a majority heard of it a leader serves reads without asking. Default 900 ms: a
-    /// killed leader, noticed by its closed connections, is replaced when the lease ends; a hung one in at most twice
-    /// this.
+    /// It waits less than this; and this is the lease: for so long after it heard of a leader a
+    /// follower votes for nobody, and for so long after a majority heard of it a leader serves
+    /// reads without asking. Default 900 ms: a killed leader, noticed by its closed connections, is
+    /// replaced when the lease ends; a hung one in at most twice this.
     pub election_max: Duration,
-    /// How often timers are looked at. Default 25 ms: all groups together, so that their heartbeats leave in one
-    /// system call.
+    /// How often timers are looked at. Default 25 ms: all groups together, so that their heartbeats
+    /// leave in one system call.
     pub tick: Duration,
-    /// When a follower's process closed its connections to its leader, it asks for votes this much later than the
-    /// follower before it in the order of the group, so that they do not split the votes. Default 60 ms: a vote with
-    /// its flush.
+    /// When a follower's process closed its connections to its leader, it asks for votes this much
+    /// later than the follower before it in the order of the group, so that they do not split the
+    /// votes. Default 60 ms: a vote with its flush.
     pub election_step: Duration,
-    /// Entries that may stay in the log after a checkpoint, so that a follower that was away for a while needs no snapshot. It bounds memory (a
-    /// hundred bytes for each); [`crate::RaftProcess::trim_log`] bounds the log. Default 65,536; in a simulation so few that snapshots happen.
+    /// Entries that may stay in the log after a checkpoint, so that a follower that was away for a
+    /// while needs no snapshot. It bounds memory (a hundred bytes for each);
+    /// [`crate::RaftProcess::trim_log`] bounds the log. Default 65,536; in a simulation so few that
+    /// snapshots happen.
     pub tail_entries: u64,
 }
 
@@ -73,7 +77,8 @@ impl RaftTuning {
         if self.tick < Duration::from_millis(1) || self.tick * 2 > self.heartbeat {
             return Err(TuningError::Tick);
         }
-        // A heartbeat that was suppressed leaves up to one and a half intervals after the last contact.
+        // A heartbeat that was suppressed leaves up to one and a half intervals after the last
+        // contact.
         if self.election_min <= self.heartbeat * 2 + self.tick {
             return Err(TuningError::HeartbeatTooLong);
         }
@@ -85,14 +90,16 @@ impl RaftTuning {
         self.election_max
     }
 
-    /// A leader trusts its lease for reads only this long: the rest is for clocks that do not run equally fast.
+    /// A leader trusts its lease for reads only this long: the rest is for clocks that do not run
+    /// equally fast.
     pub(crate) fn read_lease(&self) -> Duration {
         self.election_max * 9 / 10
     }
 
-    /// openraft's form of this. Its own ticks are off: [`crate::ticker`] drives elections and heartbeats of all groups
-    /// with one timer. Leader restore is off because a restarted leader may have forgotten what it had committed and
-    /// answered. It never makes snapshots nor purges by itself: the owner calls [`crate::RaftGroup::checkpoint`].
+    /// openraft's form of this. Its own ticks are off: [`crate::ticker`] drives elections and
+    /// heartbeats of all groups with one timer. Leader restore is off because a restarted leader
+    /// may have forgotten what it had committed and answered. It never makes snapshots nor purges
+    /// by itself: the owner calls [`crate::RaftGroup::checkpoint`].
     pub(crate) fn openraft(&self) -> Config {
         let ms = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
         Config {
@@ -102,7 +109,8 @@ impl RaftTuning {
             heartbeat_min_interval: Some(ms(self.heartbeat / 2)),
             election_timeout_min: ms(self.election_min),
             election_timeout_max: ms(self.election_max),
-            // Two leases: then a majority that can still talk to each other has had time to elect another leader.
+            // Two leases: then a majority that can still talk to each other has had time to elect
+            // another leader.
             quorum_loss_probe_interval: Some(2 * ms(self.election_max)),
             enable_tick: false,
             enable_pre_vote: Some(true),

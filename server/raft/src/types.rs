@@ -1,9 +1,11 @@
-//! The one openraft configuration, shared by the MDS and the chunkservers. Used by every module of this crate.
+//! The one openraft configuration, shared by the MDS and the chunkservers. Used by every module of
+//! this crate.
 //!
-//! Commands and replies are opaque bytes, so the log, the network and openraft never look into them; cloning one is
-//! cloning a reference. Invariants: a node id is a replica id and is never reused; one leader per term (standard Raft),
-//! so a log id is `(term, index)` and nothing else. Deliberately absent: addresses. A [`PeerNode`] names a process and
-//! an address book says where it listens.
+//! Commands and replies are opaque bytes, so the log, the network and openraft never look into
+//! them; cloning one is cloning a reference. Invariants: a node id is a replica id and is never
+//! reused; one leader per term (standard Raft), so a log id is `(term, index)` and nothing else.
+//! Deliberately absent: addresses. A [`PeerNode`] names a process and an address book says where it
+//! listens.
 
 use bytes::Bytes;
 use serde::de::{self, Visitor};
@@ -15,7 +17,8 @@ use std::fmt;
 pub struct Command {
     /// The command, or what the log keeps of it.
     pub bytes: Bytes,
-    /// Whether `bytes` is a reference that a [`crate::api::Placer`] gave: the data lie at their place. Read from a log only, never sent.
+    /// Whether `bytes` is a reference that a [`crate::api::Placer`] gave: the data lie at their
+    /// place. Read from a log only, never sent.
     pub is_reference: bool,
 }
 
@@ -36,7 +39,9 @@ impl From<Bytes> for Reply {
 }
 
 /// Where a replica lives.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub struct PeerNode {
     /// The chunkserver id, or the number of an MDS node. 0 is unknown.
     pub process: u32,

@@ -8,7 +8,8 @@
 //! | of a schedule: backups that are not to stay are removed | it may be repeated, and interrupted: what stays is the same |
 //! | runs are buried and forgotten, the snapshot is deleted | each may be repeated |
 //!
-//! Invariant: exactly one backup comes of a task that ends as done, however many owners it had (`succession.rs` has the argument).
+//! Invariant: exactly one backup comes of a task that ends as done, however many owners it had
+//! (`succession.rs` has the argument).
 
 use super::daemon::Job;
 use super::failure::Failure;
@@ -58,7 +59,11 @@ pub(super) async fn make(job: &Job<'_>, task: &BackupTask) -> Result<Value, Fail
 ///
 /// # Errors
 /// [`Failure`].
-pub(super) async fn publish(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<Index, Failure> {
+pub(super) async fn publish(
+    job: &Job<'_>,
+    task: &BackupTask,
+    repo: &Repository,
+) -> Result<Index, Failure> {
     match published(repo, &job.lease.noted().runs).await? {
         Some(index) => Ok(index),
         None => export(job, task, repo).await,
@@ -69,13 +74,21 @@ pub(super) async fn publish(job: &Job<'_>, task: &BackupTask, repo: &Repository)
 ///
 /// # Errors
 /// [`Failure`].
-pub(super) async fn undo(job: &Job<'_>, task: &BackupTask, is_cancelled: bool) -> Result<Option<Value>, Failure> {
+pub(super) async fn undo(
+    job: &Job<'_>,
+    task: &BackupTask,
+    is_cancelled: bool,
+) -> Result<Option<Value>, Failure> {
     let runs = job.lease.noted().runs;
     let mut index = None;
     if !runs.is_empty() {
         let repo = job.open().await?;
         job.lease.check().await?;
-        index = if is_cancelled { bury_and_forget(job, &repo).await? } else { published(&repo, &runs).await? };
+        index = if is_cancelled {
+            bury_and_forget(job, &repo).await?
+        } else {
+            published(&repo, &runs).await?
+        };
     }
     delete_snapshot(job, task).await?;
     Ok(index.as_ref().map(result))
@@ -85,7 +98,10 @@ pub(super) async fn undo(job: &Job<'_>, task: &BackupTask, is_cancelled: bool) -
 ///
 /// # Errors
 /// [`Failure`].
-pub(super) async fn bury_and_forget(job: &Job<'_>, repo: &Repository) -> Result<Option<Index>, Failure> {
+pub(super) async fn bury_and_forget(
+    job: &Job<'_>,
+    repo: &Repository,
+) -> Result<Option<Index>, Failure> {
     let runs = job.lease.noted().runs;
     let found = bury(repo, &runs).await?;
     forget(repo, &runs).await?;
@@ -97,7 +113,8 @@ async fn export(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<I
     step("backup-snapshot");
     let (mds, cluster) = (job.cluster.mds(), identity(job).await?);
     let list = mds.list_snapshots(m::ListSnapshotsRequest { path: task.volume.clone() }).await;
-    let list = list.map_err(|e| Failure::call(&format!("list snapshots of {}", task.volume), &e))?;
+    let list =
+        list.map_err(|e| Failure::call(&format!("list snapshots of {}", task.volume), &e))?;
     let snapshot = name.snapshot.clone().unwrap_or_default();
     let taken = list.snapshots.iter().find(|s| s.name == snapshot).map_or(0, |s| s.created_unix_ms);
     let opened = Volume::open(job.cluster, &name, OpenMode::ReadOnly).await;
@@ -114,7 +131,9 @@ async fn export(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<I
     job.lease.begin(volume.info().size_bytes);
     let guard = Guard { job, repo, earlier: job.lease.noted().runs, verdict: Mutex::default() };
     let throttle = Throttle::new(task.throttle);
-    let copied = export_guarded(repo, &volume, source, (&throttle, &guard), |bytes| job.lease.advance(bytes));
+    let copied = export_guarded(repo, &volume, source, (&throttle, &guard), |bytes| {
+        job.lease.advance(bytes)
+    });
     let done = Box::pin(copied).await;
     // It was attached for reading: whether the MDS hears of the end is of no consequence.
     let _ = volume.detach().await;
@@ -130,13 +149,19 @@ async fn export(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<I
 /// # Errors
 /// [`Failure`].
 pub(super) async fn identity(job: &Job<'_>) -> Result<String, Failure> {
-    let status = job.cluster.mds().cluster_status().await.map_err(|e| Failure::call("ask for the cluster", &e))?;
+    let status = job
+        .cluster
+        .mds()
+        .cluster_status()
+        .await
+        .map_err(|e| Failure::call("ask for the cluster", &e))?;
     Ok(status.cluster.iter().map(|b| format!("{b:02x}")).collect())
 }
 
 /// The name of what is copied; a snapshot of the task's own is taken if none is named.
 async fn snapshot(job: &Job<'_>, task: &BackupTask) -> Result<VolumeRef, Failure> {
-    let path = VolumePath::parse(&task.volume).map_err(|e| Failure::Final(format!("volume {:?}: {e}", task.volume)))?;
+    let path = VolumePath::parse(&task.volume)
+        .map_err(|e| Failure::Final(format!("volume {:?}: {e}", task.volume)))?;
     if let Some(snapshot) = &task.snapshot {
         return Ok(VolumeRef { path, snapshot: Some(snapshot.clone()) });
     }
@@ -147,7 +172,9 @@ async fn snapshot(job: &Job<'_>, task: &BackupTask) -> Result<VolumeRef, Failure
         Ok(_) => {}
         // An earlier owner took it.
         Err(e) if e.kind == MdsErrorKind::AlreadyExists => {}
-        Err(e) => return Err(Failure::call(&format!("create snapshot {}@{name}", task.volume), &e)),
+        Err(e) => {
+            return Err(Failure::call(&format!("create snapshot {}@{name}", task.volume), &e));
+        }
     }
     Ok(VolumeRef { path, snapshot: Some(name) })
 }
@@ -165,14 +192,24 @@ pub(super) fn unscheduled(job: &Job<'_>) -> String {
 }
 
 /// Removes the volume's scheduled backups that are not to stay.
-async fn retain(job: &Job<'_>, task: &BackupTask, (repo, made): (&Repository, &Index)) -> Result<(), Failure> {
+async fn retain(
+    job: &Job<'_>,
+    task: &BackupTask,
+    (repo, made): (&Repository, &Index),
+) -> Result<(), Failure> {
     let Some(keep) = task.keep.filter(Keep::keeps_any) else { return Ok(()) };
     // Damaged ones cannot be asked whose they are: they stay.
-    let mut scheduled: Vec<Index> = repo.backups().await?.into_iter().filter_map(Result::ok).collect();
-    let is_of_volume = |i: &Index| (&i.cluster, i.volume_id) == (&made.cluster, made.volume_id) && i.snapshot.starts_with(SCHEDULED);
+    let mut scheduled: Vec<Index> =
+        repo.backups().await?.into_iter().filter_map(Result::ok).collect();
+    let is_of_volume = |i: &Index| {
+        (&i.cluster, i.volume_id) == (&made.cluster, made.volume_id)
+            && i.snapshot.starts_with(SCHEDULED)
+    };
     scheduled.retain(is_of_volume);
-    let backups: Vec<(u64, u64)> = scheduled.iter().map(|i| (i.generation, i.snapshot_unix_ms)).collect();
-    for index in keep.goes(&backups).into_iter().map(|i| &scheduled[i]).filter(|i| i.id != made.id) {
+    let backups: Vec<(u64, u64)> =
+        scheduled.iter().map(|i| (i.generation, i.snapshot_unix_ms)).collect();
+    for index in keep.goes(&backups).into_iter().map(|i| &scheduled[i]).filter(|i| i.id != made.id)
+    {
         remove_old(job, repo, index).await?;
     }
     gc_daily(job).await;
@@ -183,7 +220,11 @@ async fn retain(job: &Job<'_>, task: &BackupTask, (repo, made): (&Repository, &I
 ///
 /// # Errors
 /// [`Failure`].
-pub(super) async fn remove_old(job: &Job<'_>, repo: &Repository, index: &Index) -> Result<(), Failure> {
+pub(super) async fn remove_old(
+    job: &Job<'_>,
+    repo: &Repository,
+    index: &Index,
+) -> Result<(), Failure> {
     match remove_unless_needed(job, repo, index.backup_id()).await {
         Ok(None) => {}
         Ok(Some(what)) => {
@@ -200,7 +241,11 @@ pub(super) async fn remove_old(job: &Job<'_>, repo: &Repository, index: &Index) 
 
 /// Deletes the snapshot that was taken for the task, if one was.
 async fn delete_snapshot(job: &Job<'_>, task: &BackupTask) -> Result<(), Failure> {
-    if task.snapshot.is_some() { Ok(()) } else { delete_taken(job, &task.volume, &own_snapshot(job, task)).await }
+    if task.snapshot.is_some() {
+        Ok(())
+    } else {
+        delete_taken(job, &task.volume, &own_snapshot(job, task)).await
+    }
 }
 
 /// Deletes a snapshot that was taken for the task, unless it or its volume is gone.
@@ -211,7 +256,9 @@ pub(super) async fn delete_taken(job: &Job<'_>, volume: &str, name: &str) -> Res
     job.lease.check().await?;
     let request = m::DeleteSnapshotRequest { path: volume.to_owned(), name: name.to_owned() };
     match job.cluster.mds().delete_snapshot(request).await {
-        Err(e) if e.kind != MdsErrorKind::NotFound => Err(Failure::call(&format!("delete snapshot {volume}@{name}"), &e)),
+        Err(e) if e.kind != MdsErrorKind::NotFound => {
+            Err(Failure::call(&format!("delete snapshot {volume}@{name}"), &e))
+        }
         _ => Ok(()),
     }
 }

@@ -1,7 +1,8 @@
 //! [`SnapcloneConfig`]: what an instance must be told. TOML; an unknown key is an error.
 //!
-//! Invariant: a configuration that passed [`SnapcloneConfig::validate`] can be run; it reports every problem at once, so that an
-//! operator edits the file once. Absent: what to do, which the tasks say.
+//! Invariant: a configuration that passed [`SnapcloneConfig::validate`] can be run; it reports
+//! every problem at once, so that an operator edits the file once. Absent: what to do, which the
+//! tasks say.
 
 use super::failure::chain;
 use super::listen::ListenAddr;
@@ -41,7 +42,8 @@ pub struct SnapcloneConfig {
     /// Curve's API; by default none.
     #[serde(default)]
     pub curve: Option<CurveConfig>,
-    /// Where `GET /metrics` is answered, for Prometheus: `ip:port`; by default nowhere. It shows no names of volumes and has neither TLS nor tokens.
+    /// Where `GET /metrics` is answered, for Prometheus: `ip:port`; by default nowhere. It shows no
+    /// names of volumes and has neither TLS nor tokens.
     #[serde(default)]
     pub metrics: Option<SocketAddr>,
 }
@@ -52,7 +54,8 @@ pub struct SnapcloneConfig {
 pub struct ApiConfig {
     /// Where: `ip:port` or `unix:/path`.
     pub listen: ListenAddr,
-    /// The tokens file. Without one everybody who can connect is let in, so only this host may be able to.
+    /// The tokens file. Without one everybody who can connect is let in, so only this host may be
+    /// able to.
     #[serde(default)]
     pub tokens: Option<PathBuf>,
     /// A folder with `ca.pem`, `cert.pem` and `key.pem`: TLS 1.3 on TCP. By default none.
@@ -66,7 +69,8 @@ pub struct ApiConfig {
 pub struct CurveConfig {
     /// Where: `ip:port` or `unix:/path`.
     pub listen: ListenAddr,
-    /// Whether others than this host may connect, all of whom may then do everything that the API has.
+    /// Whether others than this host may connect, all of whom may then do everything that the API
+    /// has.
     #[serde(default)]
     pub trust_network: bool,
 }
@@ -152,10 +156,14 @@ pub enum ConfigProblem {
     #[error("{0} = {1:?}: give an absolute path")]
     RelativePath(&'static str, PathBuf),
     /// Everybody could do everything.
-    #[error("api.listen = {0}: others can connect, so api.tokens must name a tokens file; or listen on a loopback address or unix:/path")]
+    #[error(
+        "api.listen = {0}: others can connect, so api.tokens must name a tokens file; or listen on a loopback address or unix:/path"
+    )]
     Open(ListenAddr),
     /// Everybody could do everything.
-    #[error("curve.listen = {0}: others can connect, and Curve's clients show no tokens; listen on a loopback address or unix:/path, or say curve.trust_network = true")]
+    #[error(
+        "curve.listen = {0}: others can connect, and Curve's clients show no tokens; listen on a loopback address or unix:/path, or say curve.trust_network = true"
+    )]
     CurveOpen(ListenAddr),
     /// A socket has no TLS.
     #[error("api.tls_dir: a UNIX socket has no TLS")]
@@ -182,7 +190,11 @@ impl SnapcloneConfig {
         let text = std::fs::read_to_string(path).map_err(|e| ConfigError::Read(e.kind()))?;
         let config: Self = toml::from_str(&text).map_err(|e| ConfigError::Syntax(Box::new(e)))?;
         let problems = config.repository_problems();
-        if problems.is_empty() { Ok(config.repositories) } else { Err(ConfigError::Invalid(problems)) }
+        if problems.is_empty() {
+            Ok(config.repositories)
+        } else {
+            Err(ConfigError::Invalid(problems))
+        }
     }
 
     /// Checks everything and reports every problem.
@@ -194,8 +206,11 @@ impl SnapcloneConfig {
         if self.mds.is_empty() {
             problems.push(ConfigProblem::NoMds);
         }
-        let is_addr = |a: &str| a.rsplit_once(':').is_some_and(|(h, p)| !h.is_empty() && p.parse::<u16>().is_ok());
-        problems.extend(self.mds.iter().filter(|a| !is_addr(a)).cloned().map(ConfigProblem::MdsAddr));
+        let is_addr = |a: &str| {
+            a.rsplit_once(':').is_some_and(|(h, p)| !h.is_empty() && p.parse::<u16>().is_ok())
+        };
+        problems
+            .extend(self.mds.iter().filter(|a| !is_addr(a)).cloned().map(ConfigProblem::MdsAddr));
         if self.tasks == 0 || self.tasks > SNAPCLONE_TASKS_MAX {
             problems.push(ConfigProblem::Tasks(self.tasks));
         }
@@ -242,7 +257,9 @@ impl SnapcloneConfig {
                 problems.push(ConfigProblem::SocketTls);
             }
         }
-        if let Some(curve) = self.curve.as_ref().filter(|curve| !curve.trust_network && !curve.listen.is_local()) {
+        if let Some(curve) =
+            self.curve.as_ref().filter(|curve| !curve.trust_network && !curve.listen.is_local())
+        {
             problems.push(ConfigProblem::CurveOpen(curve.listen.clone()));
         }
     }
@@ -253,7 +270,8 @@ mod tests {
     use super::*;
 
     fn read(text: &str) -> Result<SnapcloneConfig, ConfigError> {
-        let config: SnapcloneConfig = toml::from_str(text).map_err(|e| ConfigError::Syntax(Box::new(e)))?;
+        let config: SnapcloneConfig =
+            toml::from_str(text).map_err(|e| ConfigError::Syntax(Box::new(e)))?;
         config.validate()?;
         Ok(config)
     }
@@ -283,7 +301,11 @@ mod tests {
     }
     #[test]
     fn nobody_is_let_in_from_elsewhere_without_a_token() {
-        let with = |more: &str| read(&format!("mds = [\"a:1\"]\n[[repository]]\nname = \"x\"\nurl = \"file:///x\"\n{more}"));
+        let with = |more: &str| {
+            read(&format!(
+                "mds = [\"a:1\"]\n[[repository]]\nname = \"x\"\nurl = \"file:///x\"\n{more}"
+            ))
+        };
         for fine in [
             "[api]\nlisten = \"127.0.0.1:5556\"\n",
             "[api]\nlisten = \"unix:/run/ogee.sock\"\n",

@@ -8,8 +8,9 @@
 //!                   ├─ shutdown ────────────────────────> end "released": another instance takes it at once
 //!                   └─ lost ──> nothing: it is another's now
 //! ```
-//! Invariants: whatever is under way for a task is dropped at the moment its lease is lost; at most as many tasks as configured are done at once; an
-//! instance holds nothing that a new one would need. Work runs on one thread; renewals on others, so that work never holds them up.
+//! Invariants: whatever is under way for a task is dropped at the moment its lease is lost; at most
+//! as many tasks as configured are done at once; an instance holds nothing that a new one would
+//! need. Work runs on one thread; renewals on others, so that work never holds them up.
 
 use super::config::SnapcloneConfig;
 use super::doors::{DoorError, Doors};
@@ -25,7 +26,8 @@ use crate::repository::Repository;
 use ogee_client::{Cluster, ClusterConfig, MdsCallError};
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{
-    SERVICE_TASK_ATTEMPTS, SERVICE_TASK_RENEW, SERVICE_TASK_RETRY_PAUSE, SERVICE_TASK_TAKES_MAX, SERVICE_TASK_TEXT_BYTES_MAX,
+    SERVICE_TASK_ATTEMPTS, SERVICE_TASK_RENEW, SERVICE_TASK_RETRY_PAUSE, SERVICE_TASK_TAKES_MAX,
+    SERVICE_TASK_TEXT_BYTES_MAX,
 };
 use ogee_common::rng;
 use ogee_proto::mds as m;
@@ -56,11 +58,15 @@ pub enum ServiceError {
     Listen(#[from] DoorError),
 }
 
-/// Does tasks and serves the APIs until `shutdown`; then gives back what is under way, and ends the requests that are.
+/// Does tasks and serves the APIs until `shutdown`; then gives back what is under way, and ends the
+/// requests that are.
 ///
 /// # Errors
 /// [`ServiceError`]. An MDS or a repository that does not answer is none: it is waited for.
-pub async fn run(config: SnapcloneConfig, shutdown: impl Future<Output = ()>) -> Result<(), ServiceError> {
+pub async fn run(
+    config: SnapcloneConfig,
+    shutdown: impl Future<Output = ()>,
+) -> Result<(), ServiceError> {
     let doors = Doors::open(&config)?;
     let (limit, metrics) = (config.tasks, config.metrics);
     let daemon = Rc::new(Daemon::new(config)?);
@@ -94,7 +100,8 @@ pub(super) struct Daemon {
 
 impl Daemon {
     fn new(config: SnapcloneConfig) -> Result<Self, ServiceError> {
-        let places: BTreeMap<String, Place> = config.repositories.into_iter().map(|r| (r.name, r.place)).collect();
+        let places: BTreeMap<String, Place> =
+            config.repositories.into_iter().map(|r| (r.name, r.place)).collect();
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         let cluster = Cluster::connect_lazy(ClusterConfig {
             mds: config.mds,
@@ -154,10 +161,16 @@ impl Daemon {
         }
     }
 
-    async fn attend(self: Rc<Self>, task: m::ServiceTask, asked: Instant, stop: watch::Receiver<bool>) {
+    async fn attend(
+        self: Rc<Self>,
+        task: m::ServiceTask,
+        asked: Instant,
+        stop: watch::Receiver<bool>,
+    ) {
         tracing::info!(target: "controlpath", task = task.id, kind = task.kind, fence = task.fence, "task taken");
         let mds = self.cluster.mds().clone();
-        let read = Work::parse(&task.kind, &task.arguments).and_then(|work| Ok((work, Note::parse(&task.note)?)));
+        let read = Work::parse(&task.kind, &task.arguments)
+            .and_then(|work| Ok((work, Note::parse(&task.note)?)));
         let (work, note) = match read {
             Ok(read) => read,
             Err(error) => {
@@ -258,12 +271,16 @@ impl Job<'_> {
     /// # Errors
     /// This instance does not know it.
     pub(super) fn place_of(&self, repository: &str) -> Result<&Place, Failure> {
-        self.places.get(repository).ok_or_else(|| Failure::Final(format!("this snapclone does not know repository {repository:?}")))
+        self.places.get(repository).ok_or_else(|| {
+            Failure::Final(format!("this snapclone does not know repository {repository:?}"))
+        })
     }
 
     async fn outcome(&self, mut stop: watch::Receiver<bool>) -> Outcome {
         if self.lease.fence() > SERVICE_TASK_TAKES_MAX {
-            return Outcome::Failed(format!("it was taken {SERVICE_TASK_TAKES_MAX} times and nobody came to its end"));
+            return Outcome::Failed(format!(
+                "it was taken {SERVICE_TASK_TAKES_MAX} times and nobody came to its end"
+            ));
         }
         tokio::select! {
             biased;
@@ -281,7 +298,9 @@ impl Job<'_> {
                 Ok(result) => return Outcome::Done(result),
                 Err(Failure::Lost) => return Outcome::Lost,
                 Err(Failure::Final(why)) => return Outcome::Failed(why),
-                Err(Failure::Passing(why)) if attempt == SERVICE_TASK_ATTEMPTS => return Outcome::Failed(why),
+                Err(Failure::Passing(why)) if attempt == SERVICE_TASK_ATTEMPTS => {
+                    return Outcome::Failed(why);
+                }
                 Err(Failure::Passing(why)) => {
                     tracing::warn!(target: "controlpath", task = self.lease.task(), why, attempt, "the task is tried again");
                 }
@@ -322,7 +341,9 @@ impl Job<'_> {
         let mut attempt = 1;
         loop {
             match self.undo(is_cancelled).await {
-                Err(Failure::Passing(_) | Failure::Final(_)) if attempt < SERVICE_TASK_ATTEMPTS => attempt += 1,
+                Err(Failure::Passing(_) | Failure::Final(_)) if attempt < SERVICE_TASK_ATTEMPTS => {
+                    attempt += 1
+                }
                 undone => return undone,
             }
             tokio::time::sleep(rng::jitter(SERVICE_TASK_RENEW)).await;
@@ -331,7 +352,9 @@ impl Job<'_> {
 
     async fn part(&self, outcome: Outcome) {
         let (is_cancelled, why) = match outcome {
-            Outcome::Lost => return tracing::warn!(target: "controlpath", task = self.lease.task(), "task lost"),
+            Outcome::Lost => {
+                return tracing::warn!(target: "controlpath", task = self.lease.task(), "task lost");
+            }
             Outcome::Released => return self.end("released", String::new()).await,
             Outcome::Done(result) => return self.end("done", result.to_string()).await,
             Outcome::Cancelled => (true, String::new()),
@@ -341,7 +364,9 @@ impl Job<'_> {
             Ok(Some(result)) => self.end("done", result.to_string()).await,
             Ok(None) if is_cancelled => self.end("cancelled", String::new()).await,
             Ok(None) => self.end("failed", why).await,
-            Err(Failure::Lost) => tracing::warn!(target: "controlpath", task = self.lease.task(), "task lost"),
+            Err(Failure::Lost) => {
+                tracing::warn!(target: "controlpath", task = self.lease.task(), "task lost")
+            }
             Err(Failure::Passing(left) | Failure::Final(left)) => {
                 let why = if is_cancelled { "cancelled".to_owned() } else { why };
                 self.end("failed", format!("{why}; what was begun is not undone: {left}")).await;

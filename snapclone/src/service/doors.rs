@@ -1,6 +1,7 @@
 //! [`Doors`]: what an instance listens on, from its configuration.
 //!
-//! Invariant: everything is opened before anything is served, so that an instance that cannot do what it was told says so and ends.
+//! Invariant: everything is opened before anything is served, so that an instance that cannot do
+//! what it was told says so and ends.
 
 use super::api::{self, Api, Tokens, TokensError};
 use super::config::SnapcloneConfig;
@@ -52,7 +53,10 @@ impl Doors {
     pub(super) fn open(config: &SnapcloneConfig) -> Result<Self, DoorError> {
         let mut doors = Self { api: None, curve: None };
         if let Some(api) = &config.api {
-            let load = |path: &PathBuf| Tokens::load(path).map_err(|source| DoorError::Tokens { path: path.clone(), source });
+            let load = |path: &PathBuf| {
+                Tokens::load(path)
+                    .map_err(|source| DoorError::Tokens { path: path.clone(), source })
+            };
             let tokens = api.tokens.as_ref().map(load).transpose()?;
             let door = Door::open(&api.listen, api.tls_dir.as_deref());
             let door = door.map_err(|source| DoorError::Listen { api: "the REST API", source })?;
@@ -64,7 +68,8 @@ impl Doors {
         }
         if let Some(curve) = &config.curve {
             let door = Door::open(&curve.listen, None);
-            doors.curve = Some(door.map_err(|source| DoorError::Listen { api: "Curve's API", source })?);
+            doors.curve =
+                Some(door.map_err(|source| DoorError::Listen { api: "Curve's API", source })?);
             tracing::info!(target: "controlpath", listen = %curve.listen, "Curve's API is served");
         }
         Ok(doors)
@@ -72,7 +77,10 @@ impl Doors {
 
     /// Serves until told to stop; whoever holds what is returned waits for the end.
     pub(super) fn serve(
-        self, (mds, places): (&MdsClient, &BTreeMap<String, Place>), figures: &Arc<ServiceFigures>, stop: &watch::Sender<bool>,
+        self,
+        (mds, places): (&MdsClient, &BTreeMap<String, Place>),
+        figures: &Arc<ServiceFigures>,
+        stop: &watch::Sender<bool>,
     ) -> JoinSet<()> {
         let mut serving = JoinSet::new();
         if let Some((door, tokens)) = self.api {
@@ -80,7 +88,8 @@ impl Doors {
             serving.spawn(door.serve(api::router(api), stop.subscribe()));
         }
         if let Some(door) = self.curve {
-            serving.spawn(door.serve(curve::router(mds.clone(), figures.clone()), stop.subscribe()));
+            serving
+                .spawn(door.serve(curve::router(mds.clone(), figures.clone()), stop.subscribe()));
         }
         serving
     }

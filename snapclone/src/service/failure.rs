@@ -1,6 +1,7 @@
 //! Why the work on a task ended before its end, and what follows from that. Pure.
 //!
-//! Invariant: what may pass (no answer of a repository or of the cluster) is told apart from what will not, so that only the former is tried again.
+//! Invariant: what may pass (no answer of a repository or of the cluster) is told apart from what
+//! will not, so that only the former is tried again.
 
 use super::task::TaskError;
 use crate::error::{RepoError, RepoErrorKind, TransferError};
@@ -110,9 +111,16 @@ mod tests {
     #[test]
     fn only_what_may_pass_is_tried_again() {
         let repo = |kind| Failure::from(RepoError::new(kind, "read", "x", "because"));
-        assert!(matches!(repo(RepoErrorKind::Unavailable), Failure::Passing(text) if text == "read x: because"));
+        assert!(
+            matches!(repo(RepoErrorKind::Unavailable), Failure::Passing(text) if text == "read x: because")
+        );
         assert!(matches!(repo(RepoErrorKind::Abandoned), Failure::Passing(_)));
-        for kind in [RepoErrorKind::Corrupt, RepoErrorKind::Denied, RepoErrorKind::NotFound, RepoErrorKind::NoSpace] {
+        for kind in [
+            RepoErrorKind::Corrupt,
+            RepoErrorKind::Denied,
+            RepoErrorKind::NotFound,
+            RepoErrorKind::NoSpace,
+        ] {
             assert!(matches!(repo(kind), Failure::Final(_)), "{kind:?}");
         }
         let missing =
@@ -123,10 +131,17 @@ mod tests {
             matches!(Failure::repository("main", &missing), Failure::Final(said) if said == text)
         );
         let call = |kind| {
-            let error = MdsCallError { kind, rpc: "stat_volume", message: "m".to_owned(), outcome_unknown: false };
+            let error = MdsCallError {
+                kind,
+                rpc: "stat_volume",
+                message: "m".to_owned(),
+                outcome_unknown: false,
+            };
             Failure::call("look", &error)
         };
-        assert!(matches!(call(MdsErrorKind::Unavailable), Failure::Passing(text) if text == "look: m"));
+        assert!(
+            matches!(call(MdsErrorKind::Unavailable), Failure::Passing(text) if text == "look: m")
+        );
         assert!(matches!(call(MdsErrorKind::NotFound), Failure::Final(_)));
         assert!(matches!(Failure::from(TransferError::Withdrawn), Failure::Lost));
     }

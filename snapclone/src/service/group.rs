@@ -1,4 +1,5 @@
-//! Makes backups of several volumes as they were at one moment, whoever begins them and whoever comes to the end.
+//! Makes backups of several volumes as they were at one moment, whoever begins them and whoever
+//! comes to the end.
 //!
 //! | step | found by the next owner |
 //! | --- | --- |
@@ -7,8 +8,10 @@
 //! | of a schedule: cuts that are not to stay are removed | it may be repeated, and interrupted: what stays is the same |
 //! | the snapshots are deleted | each may be repeated |
 //!
-//! Invariants: a task that ends as done has made one backup of each volume, all of one cut; no second cut is taken as long as a volume of the first
-//! is backed up from it. A volume that is deleted meanwhile fails the task; what was made of the others stays then, for the next one to build on.
+//! Invariants: a task that ends as done has made one backup of each volume, all of one cut; no
+//! second cut is taken as long as a volume of the first is backed up from it. A volume that is
+//! deleted meanwhile fails the task; what was made of the others stays then, for the next one to
+//! build on.
 
 use super::backup::{self, bury_and_forget, delete_taken, remove_old, unscheduled};
 use super::daemon::Job;
@@ -23,20 +26,26 @@ use ogee_proto::MdsErrorKind;
 use ogee_proto::mds as m;
 use serde_json::{Value, json};
 
-/// The name of a scheduled cut's snapshots: the task's number is the cut's. `group-db-17.2`: cut 17 of group `db`, of two volumes.
+/// The name of a scheduled cut's snapshots: the task's number is the cut's. `group-db-17.2`: cut 17
+/// of group `db`, of two volumes.
 fn scheduled(group: &str, task: u64, volumes: usize) -> String {
     format!("group-{group}-{task}.{volumes}")
 }
 
 /// Cut and number of volumes of a snapshot's name, if it is one of the group's.
 fn parse(group: &str, snapshot: &str) -> Option<(u64, usize)> {
-    let (task, volumes) = snapshot.strip_prefix("group-")?.strip_prefix(group)?.strip_prefix('-')?.split_once('.')?;
+    let (task, volumes) =
+        snapshot.strip_prefix("group-")?.strip_prefix(group)?.strip_prefix('-')?.split_once('.')?;
     let (task, volumes) = (task.parse().ok()?, volumes.parse().ok()?);
     (scheduled(group, task, volumes) == snapshot).then_some((task, volumes))
 }
 
 fn name_of(job: &Job<'_>, task: &GroupTask) -> String {
-    if task.keep.is_some() { scheduled(&task.group, job.lease.task(), task.volumes.len()) } else { unscheduled(job) }
+    if task.keep.is_some() {
+        scheduled(&task.group, job.lease.task(), task.volumes.len())
+    } else {
+        unscheduled(job)
+    }
 }
 
 /// How many volumes' backups are made.
@@ -56,7 +65,13 @@ pub(super) async fn make(job: &Job<'_>, task: &GroupTask) -> Result<Value, Failu
         step("group-cut");
     }
     while let Some(volume) = task.volumes.get(made(job)) {
-        let one = BackupTask { volume: volume.clone(), snapshot: Some(cut.clone()), throttle: task.throttle, full: task.full, keep: None };
+        let one = BackupTask {
+            volume: volume.clone(),
+            snapshot: Some(cut.clone()),
+            throttle: task.throttle,
+            full: task.full,
+            keep: None,
+        };
         backup::publish(job, &one, &repo).await?;
         step("group-published");
         bury_and_forget(job, &repo).await?;
@@ -72,11 +87,16 @@ pub(super) async fn make(job: &Job<'_>, task: &GroupTask) -> Result<Value, Failu
     Ok(result(&all, &cut))
 }
 
-/// Undoes what was begun; of backups that failed those that were made stay, and the blocks of the next one.
+/// Undoes what was begun; of backups that failed those that were made stay, and the blocks of the
+/// next one.
 ///
 /// # Errors
 /// [`Failure`].
-pub(super) async fn undo(job: &Job<'_>, task: &GroupTask, is_cancelled: bool) -> Result<Option<Value>, Failure> {
+pub(super) async fn undo(
+    job: &Job<'_>,
+    task: &GroupTask,
+    is_cancelled: bool,
+) -> Result<Option<Value>, Failure> {
     let (cut, note) = (name_of(job, task), job.lease.noted());
     let mut done = None;
     if note.made.is_some() || !note.runs.is_empty() {
@@ -101,13 +121,17 @@ pub(super) async fn undo(job: &Job<'_>, task: &GroupTask, is_cancelled: bool) ->
 /// Takes the cut, if no earlier owner has.
 async fn take(job: &Job<'_>, task: &GroupTask, cut: &str) -> Result<(), Failure> {
     job.lease.check().await?;
-    let member = |path: &String| m::CreateSnapshotRequest { path: path.clone(), name: cut.to_owned() };
-    let request = m::CreateSnapshotGroupRequest { members: task.volumes.iter().map(member).collect() };
+    let member =
+        |path: &String| m::CreateSnapshotRequest { path: path.clone(), name: cut.to_owned() };
+    let request =
+        m::CreateSnapshotGroupRequest { members: task.volumes.iter().map(member).collect() };
     match job.cluster.mds().create_snapshot_group(request).await {
         Ok(_) => Ok(()),
         // All or none of them are there.
         Err(e) if e.kind == MdsErrorKind::AlreadyExists => Ok(()),
-        Err(e) => Err(Failure::call(&format!("take snapshots {cut} of {}", task.volumes.join(", ")), &e)),
+        Err(e) => {
+            Err(Failure::call(&format!("take snapshots {cut} of {}", task.volumes.join(", ")), &e))
+        }
     }
 }
 
@@ -126,18 +150,29 @@ async fn backups(job: &Job<'_>, repo: &Repository) -> Result<Vec<Index>, Failure
 }
 
 fn result(all: &[Index], cut: &str) -> Value {
-    let ids: Vec<&str> = all.iter().filter(|index| index.snapshot == cut).map(|index| index.id.as_str()).collect();
+    let ids: Vec<&str> =
+        all.iter().filter(|index| index.snapshot == cut).map(|index| index.id.as_str()).collect();
     json!({"snapshot": cut, "backups": ids})
 }
 
 /// Removes the group's cuts that are not to stay.
-async fn retain(job: &Job<'_>, task: &GroupTask, (repo, all): (&Repository, &[Index])) -> Result<(), Failure> {
+async fn retain(
+    job: &Job<'_>,
+    task: &GroupTask,
+    (repo, all): (&Repository, &[Index]),
+) -> Result<(), Failure> {
     let Some(keep) = task.keep.filter(Keep::keeps_any) else { return Ok(()) };
     let part = |index: &Index| {
         let (cut, volumes) = parse(&task.group, &index.snapshot)?;
-        Some(CutPart { cut, volumes, volume: index.volume_id, taken_unix_ms: index.snapshot_unix_ms })
+        Some(CutPart {
+            cut,
+            volumes,
+            volume: index.volume_id,
+            taken_unix_ms: index.snapshot_unix_ms,
+        })
     };
-    let (of_group, parts): (Vec<&Index>, Vec<CutPart>) = all.iter().filter_map(|index| Some((index, part(index)?))).unzip();
+    let (of_group, parts): (Vec<&Index>, Vec<CutPart>) =
+        all.iter().filter_map(|index| Some((index, part(index)?))).unzip();
     for index in keep.cuts_go(&parts).into_iter().map(|i| of_group[i]) {
         remove_old(job, repo, index).await?;
     }
@@ -156,7 +191,9 @@ mod tests {
         for other in ["db", "db-1-17", "", "db-"] {
             assert_eq!(parse(other, &name), None, "{other}");
         }
-        for odd in ["group-db-017.3", "group-db-17.", "group-db-+17.3", "scheduled-17", "group-db-17.3.1"] {
+        for odd in
+            ["group-db-017.3", "group-db-17.", "group-db-+17.3", "scheduled-17", "group-db-17.3.1"]
+        {
             assert_eq!(parse("db", odd), None, "{odd}");
         }
     }

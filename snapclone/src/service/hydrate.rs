@@ -5,11 +5,14 @@
 //!                                            ^          │ something was missing, and was pasted
 //!                                            └──────────┘
 //! ```
-//! Invariants: the layer is said to be complete only after a pass over every block that holds data found all its pages present, for everybody who reads
-//! the layer, now and later (`ogee_client::BackupLayer`); nothing is kept but what is in the layer, so the next owner, or a second one beside,
-//! goes on where the pages end; a repository that does not answer is waited for as long as the task is owned, damage fails the task. The volume may
-//! be attached, cloned, rolled back or deleted meanwhile: a layer that stands on no backup any more has nothing to be filled. Guests come first: when
-//! they would feel it, less is done at once (`pace.rs`), and what they read, and its neighbours, their client fills itself before this comes by.
+//! Invariants: the layer is said to be complete only after a pass over every block that holds data
+//! found all its pages present, for everybody who reads the layer, now and later
+//! (`ogee_client::BackupLayer`); nothing is kept but what is in the layer, so the next owner, or a
+//! second one beside, goes on where the pages end; a repository that does not answer is waited for
+//! as long as the task is owned, damage fails the task. The volume may be attached, cloned, rolled
+//! back or deleted meanwhile: a layer that stands on no backup any more has nothing to be filled.
+//! Guests come first: when they would feel it, less is done at once (`pace.rs`), and what they
+//! read, and its neighbours, their client fills itself before this comes by.
 
 use super::daemon::Job;
 use super::failure::{Failure, chain};
@@ -21,14 +24,17 @@ use crate::layout::BlockRef;
 use crate::lazy::RepositoryBackup;
 use crate::throttle::Throttle;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use ogee_client::{BackupError, BackupErrorKind, BackupLayer, BackupParent, BackupSource, IoError, IoErrorKind};
+use ogee_client::{
+    BackupError, BackupErrorKind, BackupLayer, BackupParent, BackupSource, IoError, IoErrorKind,
+};
 use ogee_common::limits::{HYDRATE_BLOCKS_PARALLEL, LAZY_RETRY_MAX, LAZY_RETRY_MIN};
 use ogee_common::rng;
 use ogee_proto::mds as m;
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Passes after which a task fails: each finds less, and the second of a healthy cluster finds nothing.
+/// Passes after which a task fails: each finds less, and the second of a healthy cluster finds
+/// nothing.
 const PASSES_MAX: usize = 16;
 
 /// Which blocks hold data.
@@ -46,7 +52,10 @@ impl DataBlocks {
     }
 
     fn contains(&self, block: u64) -> bool {
-        usize::try_from(block / 64).ok().and_then(|i| self.0.get(i)).is_some_and(|word| word >> (block % 64) & 1 == 1)
+        usize::try_from(block / 64)
+            .ok()
+            .and_then(|i| self.0.get(i))
+            .is_some_and(|word| word >> (block % 64) & 1 == 1)
     }
 }
 
@@ -66,7 +75,9 @@ struct Filling<'a> {
 /// # Errors
 /// [`Failure`].
 pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value, Failure> {
-    let Some((identity, parent)) = standing(job, task.layer).await? else { return Ok(result(task, 0)) };
+    let Some((identity, parent)) = standing(job, task.layer).await? else {
+        return Ok(result(task, 0));
+    };
     let place = job.place_of(&parent.repository)?;
     let source = RepositoryBackup::new(place.clone(), parent.clone());
     let data = patiently(|| proved(&source)).await?;
@@ -78,7 +89,15 @@ pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value, Fai
         tracing::warn!(target: "controlpath", layer = task.layer, error = chain(&e), "a boot profile is not used");
         vec![]
     });
-    let filling = Filling { job, layer, source, data, throttle, pace: Pace::new(), read_bytes: AtomicU64::new(0) };
+    let filling = Filling {
+        job,
+        layer,
+        source,
+        data,
+        throttle,
+        pace: Pace::new(),
+        read_bytes: AtomicU64::new(0),
+    };
     match filling.first(wanted).await {
         Err(Ended::Gone) => return Ok(result(task, 0)),
         Err(Ended::Failed(Failure::Lost)) => return Err(Failure::Lost),
@@ -87,7 +106,9 @@ pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value, Fai
     }
     for _ in 0..PASSES_MAX {
         let pasted = match filling.pass().await {
-            Err(Ended::Gone) => return Ok(result(task, filling.read_bytes.load(Ordering::Relaxed))),
+            Err(Ended::Gone) => {
+                return Ok(result(task, filling.read_bytes.load(Ordering::Relaxed)));
+            }
             Err(Ended::Failed(failure)) => return Err(failure),
             Ok(pasted) => pasted,
         };
@@ -96,12 +117,17 @@ pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value, Fai
             job.lease.check().await?;
             let request = m::CompleteBackupParentRequest { layer: task.layer };
             let completed = job.cluster.mds().complete_backup_parent(request).await;
-            completed.map_err(|e| Failure::call(&format!("say that volume {} is complete", task.volume), &e))?;
+            completed.map_err(|e| {
+                Failure::call(&format!("say that volume {} is complete", task.volume), &e)
+            })?;
             step("hydrate-completed");
             return Ok(result(task, filling.read_bytes.load(Ordering::Relaxed)));
         }
     }
-    Err(Failure::Final(format!("pages of volume {} went missing again after they were pasted {PASSES_MAX} times", task.volume)))
+    Err(Failure::Final(format!(
+        "pages of volume {} went missing again after they were pasted {PASSES_MAX} times",
+        task.volume
+    )))
 }
 
 fn result(task: &HydrateTask, read_bytes: u64) -> Value {
@@ -113,8 +139,11 @@ async fn standing(job: &Job<'_>, layer: u64) -> Result<Option<([u8; 16], BackupP
     let request = m::ListBackupParentsRequest { after: layer.saturating_sub(1) };
     let list = job.cluster.mds().list_backup_parents(request).await;
     let list = list.map_err(|e| Failure::call("ask which layers stand on backups", &e))?;
-    let Some(message) = list.parents.first().filter(|parent| parent.layer == layer) else { return Ok(None) };
-    let bad = |what: &str| Failure::Final(format!("the MDS tells of layer {layer} with a bad {what}"));
+    let Some(message) = list.parents.first().filter(|parent| parent.layer == layer) else {
+        return Ok(None);
+    };
+    let bad =
+        |what: &str| Failure::Final(format!("the MDS tells of layer {layer} with a bad {what}"));
     let identity = list.cluster.as_ref().try_into().map_err(|_| bad("cluster"))?;
     Ok(Some((identity, BackupParent::of(message).map_err(bad)?)))
 }
@@ -123,20 +152,27 @@ async fn standing(job: &Job<'_>, layer: u64) -> Result<Option<([u8; 16], BackupP
 async fn proved(source: &RepositoryBackup) -> Result<DataBlocks, BackupError> {
     let mut data = DataBlocks::new(source.open().await?.1.blocks());
     let note = |leaf, blocks: &[BlockRef]| {
-        (first_block(leaf)..).zip(blocks).filter(|(_, place)| !place.is_zeros()).for_each(|(block, _)| data.insert(block));
+        (first_block(leaf)..)
+            .zip(blocks)
+            .filter(|(_, place)| !place.is_zeros())
+            .for_each(|(block, _)| data.insert(block));
     };
     source.prove(note).await?;
     Ok(data)
 }
 
 /// Repeats what a repository did not answer; the owner's lease ends it.
-async fn patiently<T, F: Future<Output = Result<T, BackupError>>>(ask: impl Fn() -> F) -> Result<T, Failure> {
+async fn patiently<T, F: Future<Output = Result<T, BackupError>>>(
+    ask: impl Fn() -> F,
+) -> Result<T, Failure> {
     let mut pause = LAZY_RETRY_MIN;
     loop {
         match ask().await {
             Ok(answer) => return Ok(answer),
             Err(e) if e.kind == BackupErrorKind::Damaged => return Err(Failure::Final(chain(&e))),
-            Err(e) => tracing::warn!(target: "controlpath", error = chain(&e), "a backup is not read; its hydrator waits"),
+            Err(e) => {
+                tracing::warn!(target: "controlpath", error = chain(&e), "a backup is not read; its hydrator waits")
+            }
         }
         tokio::time::sleep(rng::jitter(pause)).await;
         pause = (pause * 2).min(LAZY_RETRY_MAX);
@@ -162,7 +198,9 @@ impl From<IoError> for Ended {
         match error.kind {
             IoErrorKind::Closed | IoErrorKind::Gone => Self::Gone,
             // A full disk, and a cluster that does not answer, are waited for.
-            IoErrorKind::TimedOut | IoErrorKind::NoSpace => Self::Failed(Failure::Passing(chain(&error))),
+            IoErrorKind::TimedOut | IoErrorKind::NoSpace => {
+                Self::Failed(Failure::Passing(chain(&error)))
+            }
             _ => Self::Failed(Failure::Final(chain(&error))),
         }
     }
@@ -172,7 +210,8 @@ impl Filling<'_> {
     /// Pastes blocks without looking whether they are there.
     async fn first(&self, blocks: Vec<u64>) -> Result<(), Ended> {
         let wanted = blocks.into_iter().filter(|block| self.data.contains(*block));
-        let filled = stream::iter(wanted).map(|block| self.fill(block)).buffered(HYDRATE_BLOCKS_PARALLEL);
+        let filled =
+            stream::iter(wanted).map(|block| self.fill(block)).buffered(HYDRATE_BLOCKS_PARALLEL);
         filled.try_collect::<()>().await
     }
 
@@ -184,7 +223,9 @@ impl Filling<'_> {
         while block < parent.blocks() {
             pasted += self.neighbours_at_last(block).await?;
             let end = self.layer.neighbours(block).end;
-            self.job.lease.advance(parent.block_start(end).min(parent.size_bytes) - parent.block_start(block));
+            self.job.lease.advance(
+                parent.block_start(end).min(parent.size_bytes) - parent.block_start(block),
+            );
             block = end;
         }
         Ok(pasted)
@@ -211,7 +252,9 @@ impl Filling<'_> {
         let mut lacking = self.layer.lacking(block).await?;
         lacking.retain(|block| self.data.contains(*block));
         let count = lacking.len() as u64;
-        let filled = stream::iter(lacking).map(|block| self.fill(block)).buffer_unordered(HYDRATE_BLOCKS_PARALLEL);
+        let filled = stream::iter(lacking)
+            .map(|block| self.fill(block))
+            .buffer_unordered(HYDRATE_BLOCKS_PARALLEL);
         filled.try_collect::<()>().await?;
         Ok(count)
     }
@@ -220,8 +263,11 @@ impl Filling<'_> {
         let len = self.layer.parent().block_len(block) as u64;
         self.throttle.pass(len).await;
         let under_way = self.pace.begin().await;
-        // The source said that it holds data; a block that is zeros all the same has nothing to be pasted.
-        if let Some(content) = self.pace.timed(Asked::Repository, patiently(|| self.source.block(block))).await? {
+        // The source said that it holds data; a block that is zeros all the same has nothing to be
+        // pasted.
+        if let Some(content) =
+            self.pace.timed(Asked::Repository, patiently(|| self.source.block(block))).await?
+        {
             self.read_bytes.fetch_add(len, Ordering::Relaxed);
             self.pace.timed(Asked::Chunkservers, self.layer.paste(block, &content)).await?;
         }

@@ -1,4 +1,5 @@
-//! An owner's hold of a task: it says every second that it is at it, and knows when it is not the owner any more.
+//! An owner's hold of a task: it says every second that it is at it, and knows when it is not the
+//! owner any more.
 //!
 //! ```text
 //!   Held ── the MDS says that it is to be cancelled ──> Cancelling
@@ -6,9 +7,11 @@
 //!                     v  the MDS says that another has it, or said nothing for SERVICE_TASK_GIVE_UP
 //!                    Lost
 //! ```
-//! Invariants: [`Lease::check`] asks the MDS, which answers under its leader's lease, so a task that was taken by another before the call is
-//! found lost; the time without an answer counts from when the last good one was asked for, so an owner stops by itself before
-//! the MDS may give its task away (the clocks of both only have to run about equally fast, and a wrong one costs work, never safety).
+//! Invariants: [`Lease::check`] asks the MDS, which answers under its leader's lease, so a task
+//! that was taken by another before the call is found lost; the time without an answer counts from
+//! when the last good one was asked for, so an owner stops by itself before the MDS may give its
+//! task away (the clocks of both only have to run about equally fast, and a wrong one costs work,
+//! never safety).
 
 use super::failure::Failure;
 use super::task::Note;
@@ -113,7 +116,11 @@ impl Lease {
             return Err(Failure::Lost);
         }
         let (asked, until) = (clock::now(), self.heard_at() + SERVICE_TASK_GIVE_UP);
-        let request = m::RenewServiceTaskRequest { holder: Some(self.holder), done: self.done.load(Relaxed), total: self.total.load(Relaxed) };
+        let request = m::RenewServiceTaskRequest {
+            holder: Some(self.holder),
+            done: self.done.load(Relaxed),
+            total: self.total.load(Relaxed),
+        };
         let answer = tokio::time::timeout_at(until, self.mds.renew_service_task(request)).await;
         match answer {
             Ok(Ok(task)) => {
@@ -124,7 +131,9 @@ impl Lease {
                 Ok(())
             }
             // Anything else leaves open whose it is.
-            Ok(Err(e)) if !is_gone(e.kind) && clock::now() < until => Err(Failure::Passing(format!("renew task {}: {}", self.holder.id, e.message))),
+            Ok(Err(e)) if !is_gone(e.kind) && clock::now() < until => {
+                Err(Failure::Passing(format!("renew task {}: {}", self.holder.id, e.message)))
+            }
             _ => {
                 self.worsen(Standing::Lost);
                 Err(Failure::Lost)
@@ -173,7 +182,8 @@ impl Lease {
     /// # Errors
     /// [`Failure::Lost`], or the MDS does not answer: the next owner finds everything done.
     pub(super) async fn end(&self, end: &str, result: String) -> Result<(), Failure> {
-        let request = m::EndServiceTaskRequest { holder: Some(self.holder), end: end.to_owned(), result };
+        let request =
+            m::EndServiceTaskRequest { holder: Some(self.holder), end: end.to_owned(), result };
         match self.mds.end_service_task(request).await {
             Ok(_) => Ok(()),
             Err(e) if is_gone(e.kind) => Err(Failure::Lost),

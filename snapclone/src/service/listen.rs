@@ -1,14 +1,18 @@
-//! Where the APIs listen, and serving HTTP/1.1 there: on TCP, with TLS if wished, or on a UNIX socket.
+//! Where the APIs listen, and serving HTTP/1.1 there: on TCP, with TLS if wished, or on a UNIX
+//! socket.
 //!
-//! Invariants: at most [`API_CONNECTIONS_MAX`] connections are served at once, more wait in the kernel's queue; a client that does not send the head of its
-//! request in time is let go of; when an instance ends no new connection is taken, and requests under way get
+//! Invariants: at most [`API_CONNECTIONS_MAX`] connections are served at once, more wait in the
+//! kernel's queue; a client that does not send the head of its request in time is let go of; when
+//! an instance ends no new connection is taken, and requests under way get
 //! [`API_SHUTDOWN_TIMEOUT`]. What is served is the router's business.
 
 use axum::Router;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use ogee_common::limits::{API_CONNECTIONS_MAX, API_HEAD_BYTES_MAX, API_HEAD_TIMEOUT, API_SHUTDOWN_TIMEOUT};
+use ogee_common::limits::{
+    API_CONNECTIONS_MAX, API_HEAD_BYTES_MAX, API_HEAD_TIMEOUT, API_SHUTDOWN_TIMEOUT,
+};
 use ogee_proto::net::{ClientProof, ServerTls, TlsError};
 use ogee_proto::unix_socket::{BoundSocket, SocketError};
 use serde::Deserialize;
@@ -45,7 +49,10 @@ impl TryFrom<String> for ListenAddr {
     fn try_from(text: String) -> Result<Self, String> {
         match text.strip_prefix("unix:") {
             Some(path) if Path::new(path).is_absolute() => Ok(Self::Unix(path.into())),
-            _ => text.parse().map(Self::Tcp).map_err(|_| format!("{text:?} is no address; write ip:port or unix:/path")),
+            _ => text
+                .parse()
+                .map(Self::Tcp)
+                .map_err(|_| format!("{text:?} is no address; write ip:port or unix:/path")),
         }
     }
 }
@@ -106,7 +113,8 @@ impl Door {
     pub(super) fn open(addr: &ListenAddr, tls_dir: Option<&Path>) -> Result<Self, ListenError> {
         match addr {
             ListenAddr::Tcp(addr) => {
-                let tls = tls_dir.map(|dir| ServerTls::load(dir, ClientProof::Nothing)).transpose()?;
+                let tls =
+                    tls_dir.map(|dir| ServerTls::load(dir, ClientProof::Nothing)).transpose()?;
                 let fail = |source| ListenError::Tcp { addr: *addr, source };
                 let listener = std::net::TcpListener::bind(addr).map_err(fail)?;
                 listener.set_nonblocking(true).map_err(fail)?;
@@ -114,7 +122,8 @@ impl Door {
             }
             ListenAddr::Unix(path) => {
                 let (bound, listener) = BoundSocket::bind(path, Some(SOCKET_MODE))?;
-                let fail = |source| SocketError::Io { verb: "listen on", path: path.clone(), source };
+                let fail =
+                    |source| SocketError::Io { verb: "listen on", path: path.clone(), source };
                 listener.set_nonblocking(true).map_err(fail)?;
                 Ok(Self(Socket::Unix(UnixListener::from_std(listener).map_err(fail)?, bound)))
             }
@@ -200,10 +209,18 @@ async fn stopped(stop: &mut watch::Receiver<bool>) {
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
-async fn talk<IO: AsyncRead + AsyncWrite + Unpin>(io: IO, router: Router, mut stop: watch::Receiver<bool>) {
-    let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| router.clone().oneshot(request));
+async fn talk<IO: AsyncRead + AsyncWrite + Unpin>(
+    io: IO,
+    router: Router,
+    mut stop: watch::Receiver<bool>,
+) {
+    let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
+        router.clone().oneshot(request)
+    });
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(API_HEAD_TIMEOUT).max_buf_size(API_HEAD_BYTES_MAX);
+    http.timer(TokioTimer::new())
+        .header_read_timeout(API_HEAD_TIMEOUT)
+        .max_buf_size(API_HEAD_BYTES_MAX);
     let mut connection = std::pin::pin!(http.serve_connection(TokioIo::new(io), service));
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,

@@ -83,7 +83,12 @@ impl Figures for ServiceFigures {
             ended.entry(key).or_default();
         }
         let ended = ended.into_iter().map(|((kind, end), n)| ([kind, end], n));
-        page.counters_by("snapclone_tasks_ended", "Tasks that this instance parted with", ["kind", "end"], ended)?;
+        page.counters_by(
+            "snapclone_tasks_ended",
+            "Tasks that this instance parted with",
+            ["kind", "end"],
+            ended,
+        )?;
         let usable = open(&self.usable).clone();
         let usable = usable.iter().map(|(name, is_usable)| (name.as_str(), u64::from(*is_usable)));
         page.gauges(

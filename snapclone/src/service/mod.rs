@@ -1,4 +1,5 @@
-//! The service: a daemon that takes tasks from the MDS and does them. Any number of instances; they keep nothing.
+//! The service: a daemon that takes tasks from the MDS and does them. Any number of instances; they
+//! keep nothing.
 //!
 //! | file | what |
 //! | --- | --- |
@@ -15,11 +16,12 @@
 //! | `metrics.rs`, `watch.rs` | figures; can backups go to the repositories? |
 //! | `step.rs` | where tests end or hold the work |
 //!
-//! Invariants: an owner that lost its task stops at once, and asks the MDS whether it still owns it before each step that others see; what a step
-//! makes has a name that follows from the task, or is noted in the MDS first, so that the next owner finds it, goes on with it or undoes
-//! it; steps that two owners could do at the same time are decided by one create-if-absent or by an attach epoch, so the end is the same
-//! whoever does them. Absent: when scheduled
-//! tasks are due (the MDS's); making volumes that stand on backups, which is one call to the MDS.
+//! Invariants: an owner that lost its task stops at once, and asks the MDS whether it still owns it
+//! before each step that others see; what a step makes has a name that follows from the task, or is
+//! noted in the MDS first, so that the next owner finds it, goes on with it or undoes it; steps
+//! that two owners could do at the same time are decided by one create-if-absent or by an attach
+//! epoch, so the end is the same whoever does them. Absent: when scheduled tasks are due (the
+//! MDS's); making volumes that stand on backups, which is one call to the MDS.
 
 mod api;
 mod backup;
@@ -42,7 +44,9 @@ mod upkeep;
 mod watch;
 
 pub use api::{TokensError, openapi_json};
-pub use config::{ApiConfig, ConfigError, ConfigProblem, CurveConfig, RepositoryConfig, SnapcloneConfig};
+pub use config::{
+    ApiConfig, ConfigError, ConfigProblem, CurveConfig, RepositoryConfig, SnapcloneConfig,
+};
 pub use daemon::{ServiceError, run};
 pub use doors::DoorError;
 pub use listen::{ListenAddr, ListenError};

@@ -1,9 +1,13 @@
-//! How many blocks a hydrator has under way: as many as the repository and the chunkservers answer in time.
+//! How many blocks a hydrator has under way: as many as the repository and the chunkservers answer
+//! in time.
 //!
-//! Guests are behind both, and feel it when these answer later, whoever it is that keeps them busy. So the hydrator goes by its own answers: when they take much
-//! longer than the quickest of the last minutes, it halves what it has under way, and while they do not, it adds one for each round (as TCP does). Below
-//! one block it pauses after each. Invariants: it never stops; one slow answer does not count, because a mean over about eight does; what was quick is forgotten
-//! after [`FLOOR_LASTS`] to twice that, so a cluster that is busy for good is not left without an end. Absent: the throttle by bytes, which holds besides.
+//! Guests are behind both, and feel it when these answer later, whoever it is that keeps them busy.
+//! So the hydrator goes by its own answers: when they take much longer than the quickest of the
+//! last minutes, it halves what it has under way, and while they do not, it adds one for each round
+//! (as TCP does). Below one block it pauses after each. Invariants: it never stops; one slow answer
+//! does not count, because a mean over about eight does; what was quick is forgotten after
+//! [`FLOOR_LASTS`] to twice that, so a cluster that is busy for good is not left without an end.
+//! Absent: the throttle by bytes, which holds besides.
 
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::HYDRATE_BLOCKS_PARALLEL;
@@ -86,7 +90,11 @@ impl State {
 
     /// How long to do nothing after a block that took so long.
     fn pause(&self, took: Duration) -> Duration {
-        if self.window >= 1.0 { Duration::ZERO } else { took.mul_f64(1.0 / self.window - 1.0).min(PAUSE_MAX) }
+        if self.window >= 1.0 {
+            Duration::ZERO
+        } else {
+            took.mul_f64(1.0 / self.window - 1.0).min(PAUSE_MAX)
+        }
     }
 }
 
@@ -115,7 +123,10 @@ impl Pace {
     pub(super) fn new() -> Self {
         let window = HYDRATE_BLOCKS_PARALLEL as f64;
         let (repository, chunkservers, halved) = Default::default();
-        Self { state: Mutex::new(State { window, under_way: 0, repository, chunkservers, halved }), ended: Notify::new() }
+        Self {
+            state: Mutex::new(State { window, under_way: 0, repository, chunkservers, halved }),
+            ended: Notify::new(),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -164,7 +175,8 @@ mod tests {
 
     const QUICK: Duration = Duration::from_millis(20);
 
-    /// Has so many answers of the chunkservers that take so long, one after the other; what may be under way then.
+    /// Has so many answers of the chunkservers that take so long, one after the other; what may be
+    /// under way then.
     fn after(pace: &Pace, now: &mut Instant, answers: u32, took: Duration) -> f64 {
         for _ in 0..answers {
             *now += took;

@@ -7,8 +7,9 @@
 //! | it is attached with its attach taken from an earlier owner, and written | the same content again |
 //! | it is flushed, detached and gets its name | the volume of that name has the noted number |
 //!
-//! Invariants: a volume of the wanted name shows only when its data is complete; an earlier owner that still writes is fenced by
-//! the attach epoch, and would write the same content anyway, for a backup does not change.
+//! Invariants: a volume of the wanted name shows only when its data is complete; an earlier owner
+//! that still writes is fenced by the attach epoch, and would write the same content anyway, for a
+//! backup does not change.
 
 use super::daemon::Job;
 use super::failure::Failure;
@@ -35,7 +36,9 @@ pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value, Fai
     match stat(job, &path).await? {
         Some(volume) if is_ours(job, &volume) => return Ok(result(job, &volume)),
         // A name that is taken later is told by the rename.
-        Some(_) if job.lease.noted().volume.is_none() => return Err(Failure::Final(format!("volume {path} exists"))),
+        Some(_) if job.lease.noted().volume.is_none() => {
+            return Err(Failure::Final(format!("volume {path} exists")));
+        }
         _ => {}
     }
     let repo = job.open().await?;
@@ -48,15 +51,24 @@ pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value, Fai
     fill(job, &temporary, (&repo, &index), &Throttle::new(task.throttle)).await?;
     step("restore-filled");
     job.lease.check().await?;
-    let request = m::RenameVolumeRequest { path: temporary.to_string(), new_path: task.volume.clone(), create_parents: false, with_schedules: false };
+    let request = m::RenameVolumeRequest {
+        path: temporary.to_string(),
+        new_path: task.volume.clone(),
+        create_parents: false,
+        with_schedules: false,
+    };
     let renamed = job.cluster.mds().rename_volume(request).await;
     if let Err(e) = renamed {
         // An earlier owner may have been faster.
-        return complete(job, task).await?.ok_or_else(|| Failure::call(&format!("rename {temporary} to {}", task.volume), &e));
+        return complete(job, task)
+            .await?
+            .ok_or_else(|| Failure::call(&format!("rename {temporary} to {}", task.volume), &e));
     }
     step("restore-renamed");
     let done = complete(job, task).await?;
-    done.ok_or_else(|| Failure::Final(format!("volume {} was taken away right after it was restored", task.volume)))
+    done.ok_or_else(|| {
+        Failure::Final(format!("volume {} was taken away right after it was restored", task.volume))
+    })
 }
 
 /// Deletes the volume that is not complete.
@@ -75,7 +87,9 @@ pub(super) async fn undo(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Val
     // The copy that was dropped, or an earlier owner's, may hold the attach still.
     let request = m::DeleteVolumeRequest { path: temporary.to_string(), owner: task.owner.clone() };
     match job.cluster.mds().take_and_delete_volume(request).await {
-        Err(e) if e.kind != MdsErrorKind::NotFound => Err(Failure::call(&format!("delete {temporary}"), &e)),
+        Err(e) if e.kind != MdsErrorKind::NotFound => {
+            Err(Failure::call(&format!("delete {temporary}"), &e))
+        }
         _ => Ok(None),
     }
 }
@@ -94,7 +108,8 @@ async fn stat(job: &Job<'_>, path: &VolumePath) -> Result<Option<m::Volume>, Fai
 }
 
 fn wanted(task: &RestoreTask) -> Result<VolumePath, Failure> {
-    VolumePath::parse(&task.volume).map_err(|e| Failure::Final(format!("volume {:?}: {e}", task.volume)))
+    VolumePath::parse(&task.volume)
+        .map_err(|e| Failure::Final(format!("volume {:?}: {e}", task.volume)))
 }
 
 /// Whether the volume was made by this task.
@@ -113,7 +128,12 @@ async fn complete(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Value>, Fa
     Ok(found.map(|volume| result(job, &volume)))
 }
 
-async fn create(job: &Job<'_>, task: &RestoreTask, temporary: &VolumePath, size_bytes: u64) -> Result<(), Failure> {
+async fn create(
+    job: &Job<'_>,
+    task: &RestoreTask,
+    temporary: &VolumePath,
+    size_bytes: u64,
+) -> Result<(), Failure> {
     let id = match stat(job, temporary).await? {
         Some(volume) => volume.id,
         None => {
@@ -130,7 +150,9 @@ async fn create(job: &Job<'_>, task: &RestoreTask, temporary: &VolumePath, size_
             match job.cluster.mds().create_volume(request).await {
                 Ok(volume) => volume.id,
                 // An earlier owner did it a moment ago: it is found when the task is tried again.
-                Err(e) if e.kind == MdsErrorKind::AlreadyExists => return Err(Failure::Passing(e.message)),
+                Err(e) if e.kind == MdsErrorKind::AlreadyExists => {
+                    return Err(Failure::Passing(e.message));
+                }
                 Err(e) => return Err(Failure::call(&format!("create volume {temporary}"), &e)),
             }
         }
@@ -149,11 +171,17 @@ async fn attach(job: &Job<'_>, path: &VolumePath) -> Result<Volume, Failure> {
 }
 
 /// Attaches, copies, flushes and detaches.
-async fn fill(job: &Job<'_>, path: &VolumePath, (repo, index): (&Repository, &Index), throttle: &Throttle) -> Result<(), Failure> {
+async fn fill(
+    job: &Job<'_>,
+    path: &VolumePath,
+    (repo, index): (&Repository, &Index),
+    throttle: &Throttle,
+) -> Result<(), Failure> {
     job.lease.check().await?;
     let volume = attach(job, path).await?;
     job.lease.begin(index.size_bytes);
-    let copied = Box::pin(restore(repo, index, &volume, throttle, |bytes| job.lease.advance(bytes))).await;
+    let copied =
+        Box::pin(restore(repo, index, &volume, throttle, |bytes| job.lease.advance(bytes))).await;
     let closed = volume.detach().await;
     copied?;
     closed.map_err(|e| Failure::call(&format!("detach {path}"), &e.0))

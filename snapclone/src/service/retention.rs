@@ -1,7 +1,8 @@
 //! Which of a schedule's backups stay: a pure function of their times.
 //!
-//! Invariants: what stays now stays when it is asked again without what went (so a retention that was interrupted comes to the same end); the
-//! newest backup stays if anything does; more to keep never keeps less. Backups of a group's cut stay or go together.
+//! Invariants: what stays now stays when it is asked again without what went (so a retention that
+//! was interrupted comes to the same end); the newest backup stays if anything does; more to keep
+//! never keeps less. Backups of a group's cut stay or go together.
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,38 +53,53 @@ impl Keep {
         [self.last, self.hourly, self.daily, self.weekly].iter().any(|n| *n > 0)
     }
 
-    /// Which of these backups go: positions in the list of (generation, time in milliseconds since 1970). The newest is the one with the highest
-    /// generation, whatever the clock said: one that was ahead for a while must not make all later backups look old.
+    /// Which of these backups go: positions in the list of (generation, time in milliseconds since
+    /// 1970). The newest is the one with the highest generation, whatever the clock said: one that
+    /// was ahead for a while must not make all later backups look old.
     #[must_use]
     pub fn goes(&self, backups: &[(u64, u64)]) -> Vec<usize> {
         let mut order: Vec<usize> = (0..backups.len()).collect();
         order.sort_by_key(|i| std::cmp::Reverse(backups[*i]));
         let times: Vec<u64> = order.iter().map(|i| backups[*i].1).collect();
-        order.into_iter().zip(self.stays(&times)).filter(|(_, stays)| !stays).map(|(i, _)| i).collect()
+        order
+            .into_iter()
+            .zip(self.stays(&times))
+            .filter(|(_, stays)| !stays)
+            .map(|(i, _)| i)
+            .collect()
     }
 
-    /// Which of these backups go: positions in the list. A cut of which a part is missing (it failed, was removed by hand, or cannot be read) takes no other's
-    /// place, and goes when it would go if it were whole: so a removal that was interrupted is brought to its end.
+    /// Which of these backups go: positions in the list. A cut of which a part is missing (it
+    /// failed, was removed by hand, or cannot be read) takes no other's place, and goes when it
+    /// would go if it were whole: so a removal that was interrupted is brought to its end.
     pub(super) fn cuts_go(&self, parts: &[CutPart]) -> Vec<usize> {
         let mut cuts: BTreeMap<u64, (BTreeSet<u64>, CutPart)> = BTreeMap::new();
         for part in parts {
             cuts.entry(part.cut).or_insert_with(|| (BTreeSet::new(), *part)).0.insert(part.volume);
         }
         let moment = |part: &CutPart| (part.cut, part.taken_unix_ms);
-        let (whole, broken): (Vec<_>, Vec<_>) = cuts.values().partition(|(volumes, part)| volumes.len() >= part.volumes);
+        let (whole, broken): (Vec<_>, Vec<_>) =
+            cuts.values().partition(|(volumes, part)| volumes.len() >= part.volumes);
         let whole: Vec<(u64, u64)> = whole.into_iter().map(|(_, part)| moment(part)).collect();
         let mut gone: BTreeSet<u64> = self.goes(&whole).into_iter().map(|i| whole[i].0).collect();
         for (_, part) in broken {
             let beside = [&whole[..], &[moment(part)]].concat();
             gone.extend(self.goes(&beside).contains(&whole.len()).then_some(part.cut));
         }
-        parts.iter().enumerate().filter(|(_, part)| gone.contains(&part.cut)).map(|(i, _)| i).collect()
+        parts
+            .iter()
+            .enumerate()
+            .filter(|(_, part)| gone.contains(&part.cut))
+            .map(|(i, _)| i)
+            .collect()
     }
 
-    /// For each of these times (milliseconds since 1970, of the newest backup first) whether its backup stays.
+    /// For each of these times (milliseconds since 1970, of the newest backup first) whether its
+    /// backup stays.
     #[must_use]
     pub fn stays(&self, times_unix_ms: &[u64]) -> Vec<bool> {
-        let mut stays: Vec<bool> = (0..times_unix_ms.len()).map(|i| i < self.last as usize).collect();
+        let mut stays: Vec<bool> =
+            (0..times_unix_ms.len()).map(|i| i < self.last as usize).collect();
         keep_newest(&mut stays, times_unix_ms, (self.hourly, |t| t / HOUR_MS));
         keep_newest(&mut stays, times_unix_ms, (self.daily, |t| t / DAY_MS));
         // 1970-01-01 was a Thursday: three days later than a Monday.
@@ -114,8 +130,15 @@ mod tests {
 
     #[test]
     fn a_clock_that_was_ahead_does_not_make_later_backups_old() {
-        // Generations 1 and 2 were made a year ahead, 3 to 5 after the clock came back, hour by hour.
-        let backups = [(1, 365 * DAY_MS), (2, 365 * DAY_MS + HOUR_MS), (3, 0), (4, HOUR_MS), (5, 2 * HOUR_MS)];
+        // Generations 1 and 2 were made a year ahead, 3 to 5 after the clock came back, hour by
+        // hour.
+        let backups = [
+            (1, 365 * DAY_MS),
+            (2, 365 * DAY_MS + HOUR_MS),
+            (3, 0),
+            (4, HOUR_MS),
+            (5, 2 * HOUR_MS),
+        ];
         assert_eq!(keep(2, 0, 0, 0).goes(&backups), [2, 1, 0], "the two made last stay");
         for kinds in [keep(1, 0, 0, 0), keep(0, 1, 0, 0), keep(0, 0, 1, 0), keep(0, 0, 0, 1)] {
             assert!(!kinds.goes(&backups).contains(&4), "the newest stays: {kinds:?}");
@@ -129,7 +152,12 @@ mod tests {
         let times: Vec<u64> = (0..40).rev().map(|n| first + n * 6 * HOUR_MS).collect();
         let kept = |keep: Keep| {
             let stays = keep.stays(&times);
-            times.iter().zip(stays).filter(|(_, s)| *s).map(|(t, _)| (t - first) / HOUR_MS).collect::<Vec<u64>>()
+            times
+                .iter()
+                .zip(stays)
+                .filter(|(_, s)| *s)
+                .map(|(t, _)| (t - first) / HOUR_MS)
+                .collect::<Vec<u64>>()
         };
         assert_eq!(kept(keep(2, 0, 0, 0)), [234, 228]);
         assert_eq!(kept(keep(0, 0, 3, 0)), [234, 210, 186]);
@@ -140,12 +168,21 @@ mod tests {
 
     /// Parts of cuts that are an hour apart, each as (cut, volume); all cuts are of two volumes.
     fn parts(list: &[(u64, u64)]) -> Vec<CutPart> {
-        list.iter().map(|(cut, volume)| CutPart { cut: *cut, volumes: 2, volume: *volume, taken_unix_ms: cut * HOUR_MS }).collect()
+        list.iter()
+            .map(|(cut, volume)| CutPart {
+                cut: *cut,
+                volumes: 2,
+                volume: *volume,
+                taken_unix_ms: cut * HOUR_MS,
+            })
+            .collect()
     }
 
     #[test]
     fn cuts_stay_or_go_as_a_whole() {
-        let gone = |keep: Keep, list: &[(u64, u64)]| keep.cuts_go(&parts(list)).into_iter().map(|i| list[i]).collect::<Vec<_>>();
+        let gone = |keep: Keep, list: &[(u64, u64)]| {
+            keep.cuts_go(&parts(list)).into_iter().map(|i| list[i]).collect::<Vec<_>>()
+        };
         let three = [(1, 7), (1, 8), (2, 7), (2, 8), (3, 7), (3, 8)];
         assert_eq!(gone(keep(2, 0, 0, 0), &three), [(1, 7), (1, 8)]);
         // The second failed half-way, or was removed by hand: the first one stays for it.

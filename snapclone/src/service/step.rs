@@ -15,8 +15,8 @@ const LOOK: Duration = Duration::from_millis(5);
 struct Asked {
     /// `OGEE_SNAPCLONE_DIE_AT`: the step at which the process ends as `kill -9` would end it.
     die_at: Option<String>,
-    /// `OGEE_SNAPCLONE_HOLD_AT`: a file that is called as a step and made there, the first time. The work of all tasks of the process waits until it is gone;
-    /// renewals of their leases go on.
+    /// `OGEE_SNAPCLONE_HOLD_AT`: a file that is called as a step and made there, the first time.
+    /// The work of all tasks of the process waits until it is gone; renewals of their leases go on.
     hold_at: Option<PathBuf>,
 }
 
@@ -29,9 +29,12 @@ pub(super) fn step(name: &str) {
     });
     if asked.die_at.as_deref() == Some(name) {
         // There is nobody left to act on an error.
-        let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
+        let _ =
+            rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
     }
-    if let Some(file) = asked.hold_at.as_deref().filter(|file| file.file_name().is_some_and(|at| at == name)) {
+    if let Some(file) =
+        asked.hold_at.as_deref().filter(|file| file.file_name().is_some_and(|at| at == name))
+    {
         hold(file);
     }
 }

@@ -1,6 +1,8 @@
-//! What a task says, in the MDS's rows: the kind's word, its arguments and its note, the last two as JSON. Pure.
+//! What a task says, in the MDS's rows: the kind's word, its arguments and its note, the last two
+//! as JSON. Pure.
 //!
-//! Invariant: unknown fields are errors, so that a task of a newer build is not half understood. The note lets the next owner find what was begun.
+//! Invariant: unknown fields are errors, so that a task of a newer build is not half understood.
+//! The note lets the next owner find what was begun.
 
 use super::retention::Keep;
 use crate::succession::RunName;
@@ -29,7 +31,8 @@ pub struct BackupTask {
     /// Read everything that holds data, also what did not change since the last backup.
     #[serde(default)]
     pub full: bool,
-    /// Of a schedule: which of the volume's scheduled backups stay. The others are removed when this one is made.
+    /// Of a schedule: which of the volume's scheduled backups stay. The others are removed when
+    /// this one is made.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep: Option<Keep>,
 }
@@ -49,7 +52,8 @@ pub struct GroupTask {
     /// Read everything that holds data, also what did not change since the last backups.
     #[serde(default)]
     pub full: bool,
-    /// Of a schedule: which of the group's backups stay, all of a moment or none. The others are removed when these are made.
+    /// Of a schedule: which of the group's backups stay, all of a moment or none. The others are
+    /// removed when these are made.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep: Option<Keep>,
 }
@@ -244,15 +248,37 @@ impl Note {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ogee_common::limits::{SERVICE_TASK_ATTEMPTS, SERVICE_TASK_TAKES_MAX, SERVICE_TASK_TEXT_BYTES_MAX, SNAPSHOT_GROUP_VOLUMES_MAX};
+    use ogee_common::limits::{
+        SERVICE_TASK_ATTEMPTS, SERVICE_TASK_TAKES_MAX, SERVICE_TASK_TEXT_BYTES_MAX,
+        SNAPSHOT_GROUP_VOLUMES_MAX,
+    };
 
     #[test]
     fn work_comes_back_and_what_is_not_understood_does_not() {
         let backup = "vm1@nightly".to_owned();
         let all = [
-            Work::Backup(BackupTask { volume: "f/a".into(), snapshot: None, throttle: 0, full: true, keep: Some(Keep { last: 2, ..Keep::default() }) }),
-            Work::Group(GroupTask { volumes: vec!["f/a".into(), "b".into()], group: "g".into(), throttle: 1, full: false, keep: Some(Keep::default()) }),
-            Work::Restore(RestoreTask { backup: backup.clone(), volume: "b".into(), owner: String::new(), pool: "default".into(), sector_bytes: 4096, throttle: 5 }),
+            Work::Backup(BackupTask {
+                volume: "f/a".into(),
+                snapshot: None,
+                throttle: 0,
+                full: true,
+                keep: Some(Keep { last: 2, ..Keep::default() }),
+            }),
+            Work::Group(GroupTask {
+                volumes: vec!["f/a".into(), "b".into()],
+                group: "g".into(),
+                throttle: 1,
+                full: false,
+                keep: Some(Keep::default()),
+            }),
+            Work::Restore(RestoreTask {
+                backup: backup.clone(),
+                volume: "b".into(),
+                owner: String::new(),
+                pool: "default".into(),
+                sector_bytes: 4096,
+                throttle: 5,
+            }),
             Work::Hydrate(HydrateTask { volume: "b".into(), layer: 7, throttle: 5 }),
             Work::Remove(OneTask { backup: backup.clone() }),
             Work::Verify(VerifyTask { backup, sample: 2 }),
@@ -263,7 +289,10 @@ mod tests {
         for work in all {
             assert_eq!(Work::parse(work.kind(), &work.arguments()).expect("work"), work);
             let more = work.arguments().replacen('{', "{\"new\":1,", 1);
-            assert!(matches!(Work::parse(work.kind(), &more), Err(TaskError::Text { .. })), "{more}");
+            assert!(
+                matches!(Work::parse(work.kind(), &more), Err(TaskError::Text { .. })),
+                "{more}"
+            );
         }
         assert!(matches!(Work::parse("paint", "{}"), Err(TaskError::Kind(_))));
     }
@@ -273,8 +302,17 @@ mod tests {
         let name = format!("{}-{:016x}/{:016x}-{:016x}", "ab".repeat(16), 1, u64::MAX, u64::MAX);
         let run = RunName::try_from(name).expect("a name");
         // One run for each owner; one that goes on after a failure for a while opens more.
-        let runs = vec![run; usize::try_from(SERVICE_TASK_TAKES_MAX).expect("few") + SERVICE_TASK_ATTEMPTS as usize];
-        let note = Note { backup: Some("f".repeat(16)), runs, volume: Some(u64::MAX), made: Some(SNAPSHOT_GROUP_VOLUMES_MAX) };
+        let runs = vec![
+            run;
+            usize::try_from(SERVICE_TASK_TAKES_MAX).expect("few")
+                + SERVICE_TASK_ATTEMPTS as usize
+        ];
+        let note = Note {
+            backup: Some("f".repeat(16)),
+            runs,
+            volume: Some(u64::MAX),
+            made: Some(SNAPSHOT_GROUP_VOLUMES_MAX),
+        };
         assert!(note.text().len() <= SERVICE_TASK_TEXT_BYTES_MAX, "{}", note.text().len());
         assert_eq!(Note::parse(&note.text()).expect("a note"), note);
         assert_eq!(Note::parse("").expect("none yet"), Note::default());

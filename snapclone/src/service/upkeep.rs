@@ -1,8 +1,9 @@
 //! Making the repository, removing and checking backups, collecting garbage. Each may be repeated
 //! and interrupted anywhere: the repository sees to it.
 //!
-//! Invariants: which backup a name means is noted before anything is done to it, so that the next owner does it to the same one; a removal is begun
-//! before the cluster is asked what stands on the backup (`removal.rs`).
+//! Invariants: which backup a name means is noted before anything is done to it, so that the next
+//! owner does it to the same one; a removal is begun before the cluster is asked what stands on the
+//! backup (`removal.rs`).
 
 use super::daemon::Job;
 use super::failure::{Failure, chain};
@@ -27,7 +28,11 @@ const KEY_BYTES: usize = 16;
 ///
 /// # Errors
 /// [`Failure`], also when there is none.
-pub(super) async fn resolve(job: &Job<'_>, repo: &Repository, name: &str) -> Result<Index, Failure> {
+pub(super) async fn resolve(
+    job: &Job<'_>,
+    repo: &Repository,
+    name: &str,
+) -> Result<Index, Failure> {
     if let Some(known) = job.lease.noted().backup {
         return Ok(repo.find(&known).await?);
     }
@@ -40,7 +45,11 @@ pub(super) async fn resolve(job: &Job<'_>, repo: &Repository, name: &str) -> Res
 ///
 /// # Errors
 /// [`Failure`]; the backup stays then, but for a failure of the repository at the very end.
-pub(super) async fn remove_unless_needed(job: &Job<'_>, repo: &Repository, id: BackupId) -> Result<Option<String>, Failure> {
+pub(super) async fn remove_unless_needed(
+    job: &Job<'_>,
+    repo: &Repository,
+    id: BackupId,
+) -> Result<Option<String>, Failure> {
     let removal = repo.begin_removal(id).await?;
     step("remove-begun");
     let asked = match standing_on(job.cluster.mds(), id).await {
@@ -75,7 +84,11 @@ pub(super) async fn remove(job: &Job<'_>, task: &OneTask) -> Result<Value, Failu
     step("remove-noted");
     match remove_unless_needed(job, &repo, id).await {
         Ok(None) => {}
-        Ok(Some(what)) => return Err(Failure::Final(format!("{what} stands on backup {id}; wait until its hydrate task is done"))),
+        Ok(Some(what)) => {
+            return Err(Failure::Final(format!(
+                "{what} stands on backup {id}; wait until its hydrate task is done"
+            )));
+        }
         // An earlier owner did it.
         Err(_) if known.is_some() && repo.is_removed(id).await? => {}
         Err(e) => return Err(e),
@@ -92,9 +105,15 @@ pub(super) async fn check(job: &Job<'_>, task: &VerifyTask) -> Result<Value, Fai
     let repo = job.open().await?;
     let index = resolve(job, &repo, &task.backup).await?;
     job.lease.begin(index.size_bytes);
-    let report = verify(&repo, &index, task.sample.max(1), |bytes| job.lease.advance(bytes)).await?;
+    let report =
+        verify(&repo, &index, task.sample.max(1), |bytes| job.lease.advance(bytes)).await?;
     if let Some(first) = report.damage.first() {
-        let text = format!("backup {} is damaged: {} objects are missing or damaged: {}", index.id, report.damaged, chain(first));
+        let text = format!(
+            "backup {} is damaged: {} objects are missing or damaged: {}",
+            index.id,
+            report.damaged,
+            chain(first)
+        );
         return Err(Failure::Final(text));
     }
     Ok(json!({"backup": index.id, "damaged": 0, "blocks": report.blocks, "bytes": report.bytes}))

@@ -1,9 +1,12 @@
-//! A backup that is built on another one reads what changed since, and nothing else; one that cannot be, reads everything
-//! that holds data. The device is played: it knows when each of its pages was written, as a chunkserver's bitmaps do.
+//! A backup that is built on another one reads what changed since, and nothing else; one that
+//! cannot be, reads everything that holds data. The device is played: it knows when each of its
+//! pages was written, as a chunkserver's bitmaps do.
 
 use crate::support;
 use bytes::Bytes;
-use ogee_client::{BlockDevice, DeviceInfo, Extent, ExtentKind, IoError, MemoryDevice, Moment, ReadData};
+use ogee_client::{
+    BlockDevice, DeviceInfo, Extent, ExtentKind, IoError, MemoryDevice, Moment, ReadData,
+};
 use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_snapclone::{Backend, ExportReport, Repository, Source, Throttle, collect, export};
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,14 +63,21 @@ impl BlockDevice for Snapshot {
     }
 
     /// At most 100 pages at once, so that the caller must ask again.
-    async fn extents(&self, offset: u64, len: u64, since: Option<Moment>) -> Result<Vec<Extent>, IoError> {
+    async fn extents(
+        &self,
+        offset: u64,
+        len: u64,
+        since: Option<Moment>,
+    ) -> Result<Vec<Extent>, IoError> {
         let depth = |layer| self.moments.iter().position(|m| m.layer == layer);
         let since = since.filter(|s| depth(s.layer).is_some_and(|d| s.seq <= self.moments[d].seq));
         let first = usize::try_from(offset).expect("small") / PAGE;
         let end = first + (usize::try_from(len).expect("small") / PAGE).min(100);
         let extent = |page: usize| {
             let written = self.written.get(&page);
-            let is_newer = |s: Moment, w: &Moment| depth(w.layer) < depth(s.layer) || (w.layer == s.layer && w.seq > s.seq);
+            let is_newer = |s: Moment, w: &Moment| {
+                depth(w.layer) < depth(s.layer) || (w.layer == s.layer && w.seq > s.seq)
+            };
             let kind = if written.is_some() { ExtentKind::Data } else { ExtentKind::Hole };
             let changed = since.is_none_or(|s| written.is_some_and(|w| is_newer(s, w)));
             Extent { len: PAGE as u64, kind, changed }
@@ -110,7 +120,8 @@ impl Disk {
 impl Snapshot {
     /// A volume on it.
     fn clone_volume(&self, layer: u64, bytes: &[u8]) -> Disk {
-        let moments = std::iter::once(moment(layer, 1)).chain(self.moments.iter().copied()).collect();
+        let moments =
+            std::iter::once(moment(layer, 1)).chain(self.moments.iter().copied()).collect();
         Disk { bytes: bytes.to_vec(), written: (*self.written).clone(), moments }
     }
 
@@ -128,7 +139,11 @@ fn moment(layer: u64, seq: u64) -> Moment {
     Moment { layer: LayerId(layer), seq: VolumeSeq(seq) }
 }
 
-async fn back_up(repo: &Repository, snapshot: &Snapshot, change: impl FnOnce(&mut Source)) -> ExportReport {
+async fn back_up(
+    repo: &Repository,
+    snapshot: &Snapshot,
+    change: impl FnOnce(&mut Source),
+) -> ExportReport {
     let mut what = Source { moments: snapshot.moments.clone(), ..source(1, "s") };
     change(&mut what);
     export(repo, snapshot, what, &Throttle::default(), |_| ()).await.expect("backed up")
@@ -157,7 +172,9 @@ async fn each_leaf_is_built_on_that_of_the_base() {
     let repo = repository(folder.path()).await;
     let mut disk = Disk::new(1030 * BLOCK);
     let of_block = |block: usize| block * BLOCK / PAGE + 3;
-    [0, 500, 1023, 1024, 1029].into_iter().for_each(|block| disk.write(of_block(block), block as u64 + 1));
+    [0, 500, 1023, 1024, 1029]
+        .into_iter()
+        .for_each(|block| disk.write(of_block(block), block as u64 + 1));
     back_up(&repo, &disk.snapshot(), |_| ()).await;
     disk.write(of_block(1024), 7);
     disk.write(of_block(1027), 8);
@@ -183,7 +200,9 @@ async fn after_one_per_cent_of_pages_changed_only_their_blocks_are_read_and_sent
     let pages = disk.bytes.len() / PAGE;
     let mut changed = BTreeSet::new();
     for word in patterned(pages / 100 * 8, 7).chunks(8) {
-        let page = usize::try_from(u64::from_le_bytes(word.try_into().expect("8 bytes")) % pages as u64).expect("small");
+        let page =
+            usize::try_from(u64::from_le_bytes(word.try_into().expect("8 bytes")) % pages as u64)
+                .expect("small");
         disk.write(page, page as u64 + 1_000_000);
         changed.insert((page * PAGE / BLOCK) as u64);
     }
@@ -193,12 +212,19 @@ async fn after_one_per_cent_of_pages_changed_only_their_blocks_are_read_and_sent
     let bytes = changed.len() as u64 * BLOCK as u64;
     assert_eq!(second.read_bytes, bytes);
     assert_eq!(second.kept_bytes, two.held().difference(&changed).count() as u64 * BLOCK as u64);
-    assert!(second.index.new_bytes >= bytes && second.index.new_bytes * 10 <= bytes * 13, "{}", second.index.new_bytes);
+    assert!(
+        second.index.new_bytes >= bytes && second.index.new_bytes * 10 <= bytes * 13,
+        "{}",
+        second.index.new_bytes
+    );
     assert!(restored(&repo, &second.index).await.expect("restored") == disk.bytes);
 
     // The same without the bitmaps: the same root, everything is read.
     let full = back_up(&repo, &two, |s| s.full = true).await;
-    assert_eq!((full.index.root.as_str(), full.kept_bytes, full.new_blocks), (second.index.root.as_str(), 0, 0));
+    assert_eq!(
+        (full.index.root.as_str(), full.kept_bytes, full.new_blocks),
+        (second.index.root.as_str(), 0, 0)
+    );
     assert_eq!(two.read_blocks(), two.held());
     // The base may go: what refers to its blocks keeps them.
     repo.remove(first.index.backup_id()).await.expect("removed");
@@ -206,7 +232,8 @@ async fn after_one_per_cent_of_pages_changed_only_their_blocks_are_read_and_sent
     assert!(restored(&repo, &second.index).await.expect("restored") == disk.bytes);
 }
 
-/// What cannot be compared is read: no base, one of an unknown moment, of another cluster, of a foreign layer, of later.
+/// What cannot be compared is read: no base, one of an unknown moment, of another cluster, of a
+/// foreign layer, of later.
 #[tokio::test]
 async fn without_a_base_that_can_be_compared_everything_is_read() {
     let mut disk = Disk::new(8 * BLOCK);
@@ -224,11 +251,22 @@ async fn without_a_base_that_can_be_compared_everything_is_read() {
         let folder = tempfile::tempdir().expect("a folder");
         let repo = repository(folder.path()).await;
         back_up(&repo, base, change).await;
-        let snapshot = Snapshot { reads: Arc::default(), ..if i == 3 { earlier.clone() } else { later.clone() } };
+        let snapshot = Snapshot {
+            reads: Arc::default(),
+            ..if i == 3 { earlier.clone() } else { later.clone() }
+        };
         let report = back_up(&repo, &snapshot, |_| ()).await;
         assert_eq!((snapshot.read_blocks(), report.kept_bytes), (snapshot.held(), 0), "case {i}");
         let content = restored(&repo, &report.index).await.expect("restored");
-        assert!(content == snapshot.device.read(0, u32::try_from(8 * BLOCK).expect("small")).await.expect("read").to_vec());
+        assert!(
+            content
+                == snapshot
+                    .device
+                    .read(0, u32::try_from(8 * BLOCK).expect("small"))
+                    .await
+                    .expect("read")
+                    .to_vec()
+        );
     }
 }
 
@@ -245,7 +283,10 @@ async fn a_base_that_went_or_is_damaged_is_not_built_on() {
     assert_eq!((second.read_bytes, second.kept_bytes), (3 * BLOCK as u64, 0));
     // Its leaf is the only object of the second run that is not a block of the volume.
     collect(&repo, Duration::ZERO).await.expect("collected");
-    let (leaf, object) = files(&folder.path().join("blocks")).into_iter().min_by_key(|(_, o)| o.len()).expect("objects");
+    let (leaf, object) = files(&folder.path().join("blocks"))
+        .into_iter()
+        .min_by_key(|(_, o)| o.len())
+        .expect("objects");
     std::fs::write(&leaf, &object[..object.len() / 2]).expect("damaged");
     let three = disk.snapshot();
     let third = back_up(&repo, &three, |_| ()).await;
@@ -265,7 +306,11 @@ async fn a_volume_that_grew_and_one_on_another_are_built_on_it() {
     disk.write(29 * BLOCK / PAGE, 5);
     let grown = disk.snapshot();
     let report = back_up(&repo, &grown, |_| ()).await;
-    assert_eq!(grown.read_blocks(), BTreeSet::from([4, 29]), "the block that was shorter, and the new one");
+    assert_eq!(
+        grown.read_blocks(),
+        BTreeSet::from([4, 29]),
+        "the block that was shorter, and the new one"
+    );
     assert!(restored(&repo, &report.index).await.expect("restored") == disk.bytes);
 
     let mut clone = grown.clone_volume(2, &disk.bytes);
@@ -277,7 +322,11 @@ async fn a_volume_that_grew_and_one_on_another_are_built_on_it() {
     assert!(restored(&repo, &report.index).await.expect("restored") == clone.bytes);
     let again = clone.snapshot();
     let report = back_up(&repo, &again, other).await;
-    assert_eq!((report.read_bytes, report.new_blocks), (0, 0), "its own backup is nearer than that of its parent");
+    assert_eq!(
+        (report.read_bytes, report.new_blocks),
+        (0, 0),
+        "its own backup is nearer than that of its parent"
+    );
 }
 
 /// `tests/golden/plain` was written before indexes had moments, `tests/golden/plain-moment` after.
@@ -285,7 +334,9 @@ async fn a_volume_that_grew_and_one_on_another_are_built_on_it() {
 async fn indexes_of_both_ages_are_read_and_only_the_new_ones_are_built_on() {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let mut disk = Disk::new(300 * BLOCK + PAGE);
-    for page in [7, 107, 207].into_iter().flat_map(|block| block * BLOCK / PAGE..(block + 1) * BLOCK / PAGE) {
+    for page in
+        [7, 107, 207].into_iter().flat_map(|block| block * BLOCK / PAGE..(block + 1) * BLOCK / PAGE)
+    {
         disk.write(page, 0);
         let at = page * PAGE;
         (at..at + PAGE).for_each(|i| disk.bytes[i] = u8::try_from(i / 512 % 7).expect("small"));

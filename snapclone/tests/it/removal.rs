@@ -1,4 +1,5 @@
-//! Removals beside lazy restores: whichever order they come in, no volume is kept on a backup that goes.
+//! Removals beside lazy restores: whichever order they come in, no volume is kept on a backup that
+//! goes.
 
 use crate::support;
 use ogee_snapclone::{Backend, BackupId, RepoErrorKind, Repository, collect};
@@ -25,7 +26,10 @@ async fn shows(repo: &Repository, id: BackupId) -> bool {
 }
 
 /// Lets a future run for so many polls at most; `None` if it was not over.
-async fn for_polls<T>(polls: usize, mut work: std::pin::Pin<&mut impl Future<Output = T>>) -> Option<T> {
+async fn for_polls<T>(
+    polls: usize,
+    mut work: std::pin::Pin<&mut impl Future<Output = T>>,
+) -> Option<T> {
     let mut left = polls;
     std::future::poll_fn(|cx| {
         if left == 0 {
@@ -154,7 +158,8 @@ async fn a_removal_and_a_lazy_restore_never_both_succeed() {
         for restorer_first in [false, true] {
             let id = backup(&repo, "s").await;
             let stands = Cell::new(false);
-            let (mut remove, mut restore) = (pin!(remover(&repo, id, &stands)), pin!(restorer(&repo, id, &stands)));
+            let (mut remove, mut restore) =
+                (pin!(remover(&repo, id, &stands)), pin!(restorer(&repo, id, &stands)));
             // One begins, the other comes to its end meanwhile or waits for the first.
             let (removed, kept) = if restorer_first {
                 match for_polls(polls, restore.as_mut()).await {

@@ -1,5 +1,5 @@
-//! The repository in a directory: backups come back, share what is equal, survive interruption and collection, and
-//! damage is never returned as data. The same over S3 is in `s3.rs`.
+//! The repository in a directory: backups come back, share what is equal, survive interruption and
+//! collection, and damage is never returned as data. The same over S3 is in `s3.rs`.
 
 use crate::support;
 use ogee_client::{BlockDevice, MemoryDevice};
@@ -12,7 +12,9 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
-use support::{BLOCK, back_up, content, device, files, open, patterned, random_page_changes, restored, source};
+use support::{
+    BLOCK, back_up, content, device, files, open, patterned, random_page_changes, restored, source,
+};
 
 /// What becomes of an object; the second is another object of its kind.
 type Damage = fn(&[u8], &[u8]) -> Option<Vec<u8>>;
@@ -48,7 +50,8 @@ async fn backups_come_back_share_blocks_and_skip_zeros() {
     }
 }
 
-/// A device is what was backed up, or the first block that differs is told: data, and zeros that are none.
+/// A device is what was backed up, or the first block that differs is told: data, and zeros that
+/// are none.
 #[tokio::test]
 async fn a_device_is_compared_with_its_backup() {
     for key in [None, Some([3; 32])] {
@@ -63,11 +66,19 @@ async fn a_device_is_compared_with_its_backup() {
         };
         let whole = CompareReport { data_bytes: 5 * BLOCK as u64 + 4096, differs_at: None };
         assert_eq!(against(bytes.clone(), 1).await, whole);
-        assert_eq!(against([&bytes[..], &[0; 8192]].concat(), 1).await, whole, "a volume may be larger");
+        assert_eq!(
+            against([&bytes[..], &[0; 8192]].concat(), 1).await,
+            whole,
+            "a volume may be larger"
+        );
         for at in [0, 2 * BLOCK + 7, 6 * BLOCK + 4095] {
             let mut other = bytes.clone();
             other[at] ^= 1;
-            assert_eq!(against(other, 1).await.differs_at, Some((at / BLOCK * BLOCK) as u64), "byte {at}");
+            assert_eq!(
+                against(other, 1).await.differs_at,
+                Some((at / BLOCK * BLOCK) as u64),
+                "byte {at}"
+            );
         }
         let mut other = bytes.clone();
         other[BLOCK] ^= 1;
@@ -122,7 +133,8 @@ async fn a_repository_is_made_once_and_only_when_it_is_asked_for() {
     assert_eq!(opened().await.expect("opened").id(), made.id(), "it is the old one");
 }
 
-/// Every object of a repository, cut short, changed, emptied, exchanged or deleted: a restore fails or is right.
+/// Every object of a repository, cut short, changed, emptied, exchanged or deleted: a restore fails
+/// or is right.
 #[tokio::test]
 async fn damage_is_never_returned_as_data() {
     for key in [None, Some([3; 32])] {
@@ -152,7 +164,10 @@ async fn damage_is_never_returned_as_data() {
                 }
                 let right = match open(Backend::directory(folder.path()), key).await {
                     Ok(repo) => match repo.find(&id).await {
-                        Ok(index) => restored(&repo, &index).await.map(|found| assert!(found == bytes)).is_ok(),
+                        Ok(index) => restored(&repo, &index)
+                            .await
+                            .map(|found| assert!(found == bytes))
+                            .is_ok(),
                         Err(_) => false,
                     },
                     Err(_) => false,
@@ -162,12 +177,18 @@ async fn damage_is_never_returned_as_data() {
                 std::fs::write(path, object).expect("mended");
             }
         }
-        let block = objects.iter().find(|(p, _)| p.starts_with(folder.path().join("blocks"))).expect("a block");
+        let block = objects
+            .iter()
+            .find(|(p, _)| p.starts_with(folder.path().join("blocks")))
+            .expect("a block");
         std::fs::write(&block.0, b"OGEB").expect("written");
         let index = repo.find(&id).await.expect("there");
         let report = verify(&repo, &index, 1, |_| ()).await.expect("read");
         assert_eq!((report.damaged, report.damage.len()), (1, 1), "{report:?}");
-        assert!(collect(&repo, Duration::ZERO).await.is_err() || report.blocks == 5, "a damaged leaf stops collection");
+        assert!(
+            collect(&repo, Duration::ZERO).await.is_err() || report.blocks == 5,
+            "a damaged leaf stops collection"
+        );
     }
 }
 
@@ -181,7 +202,9 @@ async fn a_damaged_newest_backup_is_not_passed_over() {
         made.push(back_up(&repo, &device(&patterned(BLOCK, volume)), volume, snapshot).await.index);
     }
     let file_of = |index: &ogee_snapclone::Index| {
-        let is_its = |(path, _): &(PathBuf, Vec<u8>)| path.to_string_lossy().ends_with(&format!("-{}", index.id));
+        let is_its = |(path, _): &(PathBuf, Vec<u8>)| {
+            path.to_string_lossy().ends_with(&format!("-{}", index.id))
+        };
         files(&folder.path().join("index")).into_iter().find(is_its).expect("an index")
     };
     let (newest, whole) = file_of(&made[1]);
@@ -189,7 +212,10 @@ async fn a_damaged_newest_backup_is_not_passed_over() {
     for name in ["vms/1", "vms/1@two"] {
         let error = repo.find(name).await.expect_err("it cannot be read");
         let below = std::error::Error::source(&error).expect("a cause").to_string();
-        assert!(error.kind == RepoErrorKind::Corrupt && error.to_string().contains("by its identity"), "{error:?}");
+        assert!(
+            error.kind == RepoErrorKind::Corrupt && error.to_string().contains("by its identity"),
+            "{error:?}"
+        );
         assert!(below.contains(&made[1].id), "the damaged one is named: {below}");
     }
     assert_eq!(repo.find(&made[0].id).await.expect("by its identity"), made[0]);
@@ -199,7 +225,8 @@ async fn a_damaged_newest_backup_is_not_passed_over() {
     assert_eq!(repo.find("vms/1").await.expect("the newest is whole"), made[1]);
 }
 
-/// A folder that is not mounted looks like a repository without objects; nothing may be concluded from that, nor written into it.
+/// A folder that is not mounted looks like a repository without objects; nothing may be concluded
+/// from that, nor written into it.
 #[tokio::test]
 async fn a_repository_that_went_away_is_not_an_empty_one() {
     let folder = folder();
@@ -225,7 +252,8 @@ async fn a_repository_that_went_away_is_not_an_empty_one() {
     assert!(restored(&repo, &index).await.expect("restored") == bytes);
 }
 
-/// An export is dropped after any number of steps: the next backup goes on from there, and nothing is left over.
+/// An export is dropped after any number of steps: the next backup goes on from there, and nothing
+/// is left over.
 #[tokio::test]
 async fn an_interrupted_backup_is_gone_on_with_and_leaks_nothing() {
     let folder = folder();
@@ -236,7 +264,8 @@ async fn an_interrupted_backup_is_gone_on_with_and_leaks_nothing() {
         let repo = repository(&root, None).await;
         let source_ = source(1, "s");
         let (device_, throttle) = (device(&bytes), Throttle::default());
-        let done = for_polls(polls, Box::pin(export(&repo, &device_, source_, &throttle, |_| ()))).await;
+        let done =
+            for_polls(polls, Box::pin(export(&repo, &device_, source_, &throttle, |_| ()))).await;
         if done.is_some() {
             break;
         }
@@ -245,8 +274,13 @@ async fn an_interrupted_backup_is_gone_on_with_and_leaks_nothing() {
         // Half of the time nobody goes on with it.
         let index = if polls % 2 == 0 {
             let report = back_up(&repo, &device_, 1, "s").await;
-            // A thread that was packing when the run died may have stored a few more, or fewer than were counted.
-            assert!(report.new_blocks <= 41 - stored.min(41) + 16, "{stored} were there, {} stored", report.new_blocks);
+            // A thread that was packing when the run died may have stored a few more, or fewer than
+            // were counted.
+            assert!(
+                report.new_blocks <= 41 - stored.min(41) + 16,
+                "{stored} were there, {} stored",
+                report.new_blocks
+            );
             Some(report.index)
         } else {
             None
@@ -259,13 +293,22 @@ async fn an_interrupted_backup_is_gone_on_with_and_leaks_nothing() {
                 assert_eq!(files(&root.join("blocks")).len(), 41);
             }
             None => {
-                // A thread that had the index already when the run was dropped has published it: then it is a whole backup.
+                // A thread that had the index already when the run was dropped has published it:
+                // then it is a whole backup.
                 let published = repo.backups().await.expect("listed").len();
                 assert!(published <= 1);
-                assert_eq!(files(&root.join("blocks")).len(), 41 * published, "{published} published after {polls} polls");
+                assert_eq!(
+                    files(&root.join("blocks")).len(),
+                    41 * published,
+                    "{published} published after {polls} polls"
+                );
             }
         }
-        assert_eq!((files(&root.join("runs")).len(), files(&root.join("tmp")).len()), (0, 0), "after {polls} polls");
+        assert_eq!(
+            (files(&root.join("runs")).len(), files(&root.join("tmp")).len()),
+            (0, 0),
+            "after {polls} polls"
+        );
         polls += 1 + polls / 6;
     }
     assert!(interrupted > 5, "only {interrupted} interruptions");
@@ -288,7 +331,8 @@ async fn wait_until_quiet(root: &Path) {
     }
 }
 
-/// Collection is dropped after any number of steps, beside a backup under way; at the end all that shows is whole.
+/// Collection is dropped after any number of steps, beside a backup under way; at the end all that
+/// shows is whole.
 #[tokio::test]
 async fn collection_may_die_anywhere_and_run_beside_backups() {
     let folder = folder();
@@ -298,7 +342,8 @@ async fn collection_may_die_anywhere_and_run_beside_backups() {
     for round in 1..24u8 {
         random_page_changes(&mut bytes, 5, u64::from(round));
         let device_ = device(&bytes);
-        // A run that has begun, and takes its time: it may refer to a backup that is removed meanwhile.
+        // A run that has begun, and takes its time: it may refer to a backup that is removed
+        // meanwhile.
         let throttle = Throttle::default();
         let name = format!("s{round}");
         let slow = export(&repo, &device_, source(1, &name), &throttle, |_| ());
@@ -306,7 +351,11 @@ async fn collection_may_die_anywhere_and_run_beside_backups() {
         let started = for_polls(usize::from(round) * 3, slow.as_mut()).await;
         let (old, _) = kept.remove(0);
         repo.remove(old.backup_id()).await.expect("removed");
-        assert!(for_polls(usize::from(round) * 2, Box::pin(collect(&repo, Duration::from_secs(3600)))).await.is_none_or(|c| c.is_ok()));
+        assert!(
+            for_polls(usize::from(round) * 2, Box::pin(collect(&repo, Duration::from_secs(3600))))
+                .await
+                .is_none_or(|c| c.is_ok())
+        );
         collect(&repo, Duration::from_secs(3600)).await.expect("collected");
         let report = match started {
             Some(done) => done,
@@ -377,11 +426,14 @@ async fn two_runs_at_once_do_not_disturb_each_other() {
     assert!(restored(&repo, &rb.index).await.expect("restored") == b);
 }
 
-/// What an older program wrote is read by this one: `tests/golden` is two repositories, one of them encrypted.
+/// What an older program wrote is read by this one: `tests/golden` is two repositories, one of them
+/// encrypted.
 #[tokio::test]
 async fn golden_repositories_are_read() {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
-    let bytes = content(300 * BLOCK + 4096, |i| if i / BLOCK % 100 == 7 { u8::try_from(i / 512 % 7).expect("small") } else { 0 });
+    let bytes = content(300 * BLOCK + 4096, |i| {
+        if i / BLOCK % 100 == 7 { u8::try_from(i / 512 % 7).expect("small") } else { 0 }
+    });
     for (name, key) in [("plain", None), ("encrypted", Some([3; 32]))] {
         let root = golden.join(name);
         if std::env::var_os("OGEE_BLESS").is_some() {

@@ -1,7 +1,8 @@
 //! The repository in a bucket: the same life as in a directory, and what goes wrong with servers.
 //!
-//! The server is moto's (`make moto` installs it), one for each test, on a port that the system chooses; or the one that `OGEE_TEST_S3` names
-//! (`HOST:PORT`, with a bucket named `bucket`, and `OGEE_TEST_S3_KEYS`, `ID:SECRET`), as for `make test-radosgw`. Broken and slow servers are
+//! The server is moto's (`make moto` installs it), one for each test, on a port that the system
+//! chooses; or the one that `OGEE_TEST_S3` names (`HOST:PORT`, with a bucket named `bucket`, and
+//! `OGEE_TEST_S3_KEYS`, `ID:SECRET`), as for `make test-radosgw`. Broken and slow servers are
 //! played: here by answers that are always the same, in `s3/faults.rs` by a proxy. `s3/fitness.rs`
 //! is about servers that lack what backups need.
 
@@ -54,7 +55,8 @@ impl Server {
     }
 
     fn moto() -> Self {
-        let cache = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache/ogee-moto"));
+        let cache =
+            std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache/ogee-moto"));
         let venv = std::env::var_os("OGEE_MOTO").map(PathBuf::from).or(cache).expect("a home");
         let program = venv.join("bin/moto_server");
         assert!(program.exists(), "{} is missing: make moto", program.display());
@@ -83,7 +85,11 @@ impl Server {
         // By this moto tells which service is meant.
         let service = "Authorization: AWS4-HMAC-SHA256 Credential=a/20200101/us-east-1/iam/aws4_request\r\nContent-Type: application/x-www-form-urlencoded\r\n";
         let service = if line == "POST /" { service } else { "" };
-        let head = format!("{line} HTTP/1.1\r\nHost: {}\r\n{service}Content-Length: {}\r\nConnection: close\r\n", self.addr, body.len());
+        let head = format!(
+            "{line} HTTP/1.1\r\nHost: {}\r\n{service}Content-Length: {}\r\nConnection: close\r\n",
+            self.addr,
+            body.len()
+        );
         stream.write_all(format!("{head}\r\n{body}").as_bytes()).await.expect("sent");
         let mut answer = String::new();
         stream.read_to_string(&mut answer).await.expect("answered");
@@ -91,9 +97,12 @@ impl Server {
         answer.split_once("\r\n\r\n").expect("a head").1.to_owned()
     }
 
-    /// From now on moto believes nobody but a new user, who may do everything with S3: the user's keys.
+    /// From now on moto believes nobody but a new user, who may do everything with S3: the user's
+    /// keys.
     async fn check_keys(&self) -> (String, String) {
-        let iam = async |what: &str| self.call("POST /", &format!("Version=2010-05-08&UserName=u&Action={what}")).await;
+        let iam = async |what: &str| {
+            self.call("POST /", &format!("Version=2010-05-08&UserName=u&Action={what}")).await
+        };
         iam("CreateUser").await;
         let keys = iam("CreateAccessKey").await;
         let policy = r#"{"Version":"2012-10-17","Statement":[{"Effect":"Allow","Action":"s3:*","Resource":"*"}]}"#;
@@ -118,7 +127,9 @@ fn keys() -> (String, String) {
 /// A file of credentials with the profile `test`.
 fn credentials(folder: &Path, (id, secret): &(String, String)) -> PathBuf {
     let file = folder.join(format!("credentials-{id}-{}", secret.len()));
-    let text = format!("[default]\naws_access_key_id=wrong\n[test]\naws_access_key_id = {id}\naws_secret_access_key = {secret}\n");
+    let text = format!(
+        "[default]\naws_access_key_id=wrong\n[test]\naws_access_key_id = {id}\naws_secret_access_key = {secret}\n"
+    );
     std::fs::write(&file, text).expect("written");
     file
 }
@@ -160,8 +171,12 @@ async fn the_life_of_a_repository_in_a_bucket() {
     assert_eq!(collect(&repo, Duration::ZERO).await.expect("collected").blocks, 1030 + 2);
     let mut other = options(folder.path(), &server.addr, "");
     other.bucket = "none".to_owned();
-    let missing = open(Backend::s3(&other).expect("options"), None).await.expect_err("there is no bucket");
-    assert!(missing.kind == RepoErrorKind::NoStorage && missing.to_string().contains("bucket"), "{missing:?}");
+    let missing =
+        open(Backend::s3(&other).expect("options"), None).await.expect_err("there is no bucket");
+    assert!(
+        missing.kind == RepoErrorKind::NoStorage && missing.to_string().contains("bucket"),
+        "{missing:?}"
+    );
 }
 
 /// Against a server that checks them: radosgw, or moto when it is told to.
@@ -171,12 +186,19 @@ async fn keys_that_the_server_does_not_know_are_told_apart_from_wrong_ones() {
     let (id, secret) = if server.child.is_some() { server.check_keys().await } else { keys() };
     let with = |id: &str, secret: &str| {
         let credentials = Some(credentials(folder.path(), &(id.to_owned(), secret.to_owned())));
-        Backend::s3(&S3Options { credentials, ..options(folder.path(), &server.addr, "keys") }).expect("options")
+        Backend::s3(&S3Options { credentials, ..options(folder.path(), &server.addr, "keys") })
+            .expect("options")
     };
-    let wrong = [(id.as_str(), "wrong", "secret key is wrong"), ("NOBODY", secret.as_str(), "does not know the access key")];
+    let wrong = [
+        (id.as_str(), "wrong", "secret key is wrong"),
+        ("NOBODY", secret.as_str(), "does not know the access key"),
+    ];
     for (id, secret, words) in wrong {
         let error = open(with(id, secret), None).await.expect_err("refused");
-        assert!(error.kind == RepoErrorKind::Denied && error.to_string().contains(words), "{error:?}");
+        assert!(
+            error.kind == RepoErrorKind::Denied && error.to_string().contains(words),
+            "{error:?}"
+        );
     }
     let repo = open(with(&id, &secret), None).await.expect("opened");
     let index = back_up(&repo, &device(&[7; BLOCK]), 1, "s").await.index;
@@ -206,10 +228,18 @@ async fn played(play: Play) -> (SocketAddr, Arc<AtomicUsize>) {
             }
             let answer = match play {
                 Play::Answer(status, code) => {
-                    let body = format!("<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>no</Message></Error>");
-                    format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len())
+                    let body = format!(
+                        "<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>no</Message></Error>"
+                    );
+                    format!(
+                        "HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}",
+                        body.len()
+                    )
                 }
-                Play::CutBody => "HTTP/1.1 200 OK\r\nContent-Length: 1000\r\nConnection: close\r\n\r\n{".to_owned(),
+                Play::CutBody => {
+                    "HTTP/1.1 200 OK\r\nContent-Length: 1000\r\nConnection: close\r\n\r\n{"
+                        .to_owned()
+                }
             };
             // The client may have gone; the test looks at what it says.
             let _ = stream.write_all(answer.as_bytes()).await;
@@ -222,10 +252,25 @@ async fn played(play: Play) -> (SocketAddr, Arc<AtomicUsize>) {
 async fn what_servers_refuse_is_told_and_retries_are_bounded() {
     let folder = tempfile::tempdir().expect("a folder");
     let cases = [
-        (Play::Answer("403 Forbidden", "SignatureDoesNotMatch"), RepoErrorKind::Denied, "secret key is wrong", 1),
-        (Play::Answer("403 Forbidden", "InvalidAccessKeyId"), RepoErrorKind::Denied, "access key", 1),
+        (
+            Play::Answer("403 Forbidden", "SignatureDoesNotMatch"),
+            RepoErrorKind::Denied,
+            "secret key is wrong",
+            1,
+        ),
+        (
+            Play::Answer("403 Forbidden", "InvalidAccessKeyId"),
+            RepoErrorKind::Denied,
+            "access key",
+            1,
+        ),
         (Play::Answer("403 Forbidden", "QuotaExceeded"), RepoErrorKind::NoSpace, "full", 1),
-        (Play::Answer("503 Service Unavailable", "SlowDown"), RepoErrorKind::Unavailable, "overloaded", 6),
+        (
+            Play::Answer("503 Service Unavailable", "SlowDown"),
+            RepoErrorKind::Unavailable,
+            "overloaded",
+            6,
+        ),
         (Play::CutBody, RepoErrorKind::Unavailable, "ended early", 6),
     ];
     for (play, kind, words, attempts) in cases {
@@ -254,9 +299,18 @@ async fn options_that_make_no_sense_are_refused() {
     let folder = tempfile::tempdir().expect("a folder");
     let good = options(folder.path(), "127.0.0.1:1", "");
     let refused = |options: S3Options| Backend::s3(&options).map(drop).expect_err("refused").kind;
-    assert_eq!(refused(S3Options { profile: Some("none".to_owned()), ..good.clone() }), RepoErrorKind::Denied);
-    assert_eq!(refused(S3Options { credentials: Some(folder.path().join("none")), ..good.clone() }), RepoErrorKind::Denied);
-    assert_eq!(refused(S3Options { ca: Some(folder.path().join("none")), ..good.clone() }), RepoErrorKind::NotFound);
+    assert_eq!(
+        refused(S3Options { profile: Some("none".to_owned()), ..good.clone() }),
+        RepoErrorKind::Denied
+    );
+    assert_eq!(
+        refused(S3Options { credentials: Some(folder.path().join("none")), ..good.clone() }),
+        RepoErrorKind::Denied
+    );
+    assert_eq!(
+        refused(S3Options { ca: Some(folder.path().join("none")), ..good.clone() }),
+        RepoErrorKind::NotFound
+    );
     let no_ca = credentials(folder.path(), &keys());
     assert_eq!(refused(S3Options { ca: Some(no_ca), ..good }), RepoErrorKind::Unusable);
 }

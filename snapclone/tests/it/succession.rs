@@ -1,11 +1,13 @@
-//! Runs that take over from each other: owners are suspended or dropped after any number of steps and others go on. Suspended ones wake up when
-//! they are owners no more. One backup comes of it, it is whole, and nothing else is left.
+//! Runs that take over from each other: owners are suspended or dropped after any number of steps
+//! and others go on. Suspended ones wake up when they are owners no more. One backup comes of it,
+//! it is whole, and nothing else is left.
 
 use crate::support;
 use futures_util::future::join_all;
 use ogee_client::MemoryDevice;
 use ogee_snapclone::{
-    Backend, Index, RepoError, Repository, RunGuard, RunName, Throttle, TransferError, bury, collect, export_guarded, forget, published,
+    Backend, Index, RepoError, Repository, RunGuard, RunName, Throttle, TransferError, bury,
+    collect, export_guarded, forget, published,
 };
 use std::pin::Pin;
 use std::sync::Mutex;
@@ -65,7 +67,12 @@ impl RunGuard for Guard<'_> {
 }
 
 /// What an owner does; `None`: it was withdrawn.
-async fn own(repo: &Repository, device: &MemoryDevice, journal: &Journal, is_careful: bool) -> Result<Option<Index>, TransferError> {
+async fn own(
+    repo: &Repository,
+    device: &MemoryDevice,
+    journal: &Journal,
+    is_careful: bool,
+) -> Result<Option<Index>, TransferError> {
     let (fence, earlier) = journal.take();
     if let Some(index) = published(repo, &earlier).await? {
         return Ok(Some(index));
@@ -75,7 +82,10 @@ async fn own(repo: &Repository, device: &MemoryDevice, journal: &Journal, is_car
     match export_guarded(repo, device, source(1, "s"), (&throttle, &guard), |_| ()).await {
         Ok(report) => Ok(Some(report.index)),
         Err(TransferError::Withdrawn) => Ok(guard.found.into_inner().expect("lock")),
-        Err(TransferError::Repo(RepoError { kind: ogee_snapclone::RepoErrorKind::Abandoned, .. })) => Ok(None),
+        Err(TransferError::Repo(RepoError {
+            kind: ogee_snapclone::RepoErrorKind::Abandoned,
+            ..
+        })) => Ok(None),
         Err(error) => Err(error),
     }
 }
@@ -118,7 +128,9 @@ async fn one_backup_comes_of_a_task_whoever_sleeps_or_dies() {
         let last = Box::pin(own(&repo, &device, &journal, true));
         let (slept, last) = tokio::join!(join_all(asleep), last);
         results.extend(slept);
-        let last = last.expect("the last owner's repository works").expect("it is the owner until the end");
+        let last = last
+            .expect("the last owner's repository works")
+            .expect("it is the owner until the end");
         let shown = repo.backups().await.expect("listed");
         assert_eq!(shown.len(), 1, "seed {seed}: one backup");
         assert_eq!(shown[0].as_ref().expect("whole").id, last.id, "seed {seed}");
@@ -126,7 +138,11 @@ async fn one_backup_comes_of_a_task_whoever_sleeps_or_dies() {
             assert_eq!(index.id, last.id, "seed {seed}: all who made a backup made the same");
         }
         let runs = journal.runs();
-        assert_eq!(bury(&repo, &runs).await.expect("buried").map(|i| i.id), Some(last.id.clone()), "seed {seed}");
+        assert_eq!(
+            bury(&repo, &runs).await.expect("buried").map(|i| i.id),
+            Some(last.id.clone()),
+            "seed {seed}"
+        );
         forget(&repo, &runs).await.expect("forgotten");
         // Owners that died before they could note their run leave its record, as whoever dies does.
         let report = collect(&repo, Duration::ZERO).await.expect("collected");

@@ -1,8 +1,10 @@
-//! The state of a connection as another daemon takes it over, and a handler that goes on with such a state.
+//! The state of a connection as another daemon takes it over, and a handler that goes on with such
+//! a state.
 //!
-//! Called by the hand-over, in the old process when its protocol thread is parked and its rings stand still, in the new one before its protocol thread
-//! starts. Invariants: what comes from the other process is checked as what comes from the front end is; after an error the handler is of no more use;
-//! no ring runs and no interrupt is sent before [`Handler::start_rings`].
+//! Called by the hand-over, in the old process when its protocol thread is parked and its rings
+//! stand still, in the new one before its protocol thread starts. Invariants: what comes from the
+//! other process is checked as what comes from the front end is; after an error the handler is of
+//! no more use; no ring runs and no interrupt is sent before [`Handler::start_rings`].
 
 use super::{Handler, Mapping, QueueFiles, copy, refused};
 use crate::dirty_log::DirtyLog;
@@ -18,22 +20,33 @@ use virtio_queue::QueueT;
 use vm_memory::{GuestAddress, GuestAddressSpace, GuestMemoryBackend, GuestMemoryRegion};
 
 impl<D: BlockDevice> Handler<D> {
-    /// Everything that the front end has said, and where the rings stand; but for the channel, which is not here.
+    /// Everything that the front end has said, and where the rings stand; but for the channel,
+    /// which is not here.
     ///
     /// # Errors
     /// No file descriptors.
     pub(crate) fn state(&self) -> Result<FrontEndState> {
         let inflight = match self.inflight.as_ref().and_then(InflightArea::source) {
             Some((message, file)) => {
-                let memory = SharedMemory { size: message.mmap_size, offset: message.mmap_offset, file: duplicate(file)? };
-                Some(InflightState { memory, num_queues: message.num_queues, queue_size: message.queue_size })
+                let memory = SharedMemory {
+                    size: message.mmap_size,
+                    offset: message.mmap_offset,
+                    file: duplicate(file)?,
+                };
+                Some(InflightState {
+                    memory,
+                    num_queues: message.num_queues,
+                    queue_size: message.queue_size,
+                })
             }
             None => None,
         };
         let log = match self.log.as_ref().and_then(|log| log.source()) {
-            Some((message, file)) => {
-                Some(SharedMemory { size: message.mmap_size, offset: message.mmap_offset, file: duplicate(file)? })
-            }
+            Some((message, file)) => Some(SharedMemory {
+                size: message.mmap_size,
+                offset: message.mmap_offset,
+                file: duplicate(file)?,
+            }),
             None => None,
         };
         Ok(FrontEndState {
@@ -47,17 +60,25 @@ impl<D: BlockDevice> Handler<D> {
             inflight,
             log,
             channel: None,
-            queues: (0..self.backend.queues.len()).map(|index| self.queue_state(index)).collect::<Result<_>>()?,
+            queues: (0..self.backend.queues.len())
+                .map(|index| self.queue_state(index))
+                .collect::<Result<_>>()?,
         })
     }
 
     fn region_states(&self) -> Result<Vec<RegionState>> {
         let memory = self.backend.memory.memory();
         let state = |mapping: &Mapping| -> Result<RegionState> {
-            let region = memory.find_region(GuestAddress(mapping.guest)).ok_or(Error::BackendInternalError)?;
+            let region = memory
+                .find_region(GuestAddress(mapping.guest))
+                .ok_or(Error::BackendInternalError)?;
             let at = region.file_offset().ok_or(Error::BackendInternalError)?;
             let Mapping { user, guest, len } = *mapping;
-            Ok(RegionState { guest, user, memory: SharedMemory { size: len, offset: at.start(), file: duplicate(at.file())? } })
+            Ok(RegionState {
+                guest,
+                user,
+                memory: SharedMemory { size: len, offset: at.start(), file: duplicate(at.file())? },
+            })
         };
         // Memory may have been plugged in at falling addresses, which older daemons do not take.
         let mut mappings = self.mappings.clone();
@@ -85,8 +106,9 @@ impl<D: BlockDevice> Handler<D> {
         })
     }
 
-    /// Goes on where another handler stopped; returns the rings that ran there, for [`Handler::start_rings`]. The features have been set before,
-    /// since the crate must see that too.
+    /// Goes on where another handler stopped; returns the rings that ran there, for
+    /// [`Handler::start_rings`]. The features have been set before, since the crate must see that
+    /// too.
     ///
     /// # Errors
     /// What this daemon would refuse if the front end said it, or cannot do.
@@ -101,7 +123,8 @@ impl<D: BlockDevice> Handler<D> {
         self.backend.adopt_arrival(state.arrival);
         self.adopt_memory(state.regions)?;
         if let Some(InflightState { memory, num_queues, queue_size }) = state.inflight {
-            let message = VhostUserInflight::new(memory.size, memory.offset, num_queues, queue_size);
+            let message =
+                VhostUserInflight::new(memory.size, memory.offset, num_queues, queue_size);
             self.set_inflight_fd(&message, memory.file)?;
         }
         if let Some(SharedMemory { size, offset, file }) = state.log {
@@ -122,9 +145,13 @@ impl<D: BlockDevice> Handler<D> {
 
     fn adopt_memory(&mut self, regions: Vec<RegionState>) -> Result<()> {
         let mapped = regions.into_iter().map(|RegionState { guest, user, memory }| {
-            self.region(&VhostUserMemoryRegion::new(guest, memory.size, user, memory.offset), memory.file)
+            self.region(
+                &VhostUserMemoryRegion::new(guest, memory.size, user, memory.offset),
+                memory.file,
+            )
         });
-        let (mapped, mappings): (Vec<_>, Vec<_>) = mapped.collect::<Result<Vec<_>>>()?.into_iter().unzip();
+        let (mapped, mappings): (Vec<_>, Vec<_>) =
+            mapped.collect::<Result<Vec<_>>>()?.into_iter().unzip();
         if mappings.is_empty() {
             return Ok(());
         }
@@ -134,17 +161,24 @@ impl<D: BlockDevice> Handler<D> {
     }
 
     fn adopt_queue(&mut self, index: usize, state: QueueState) -> Result<()> {
-        if !state.size.is_power_of_two() || state.size > VHOST_QUEUE_SIZE_MAX || (state.ready && state.kick.is_none()) {
+        if !state.size.is_power_of_two()
+            || state.size > VHOST_QUEUE_SIZE_MAX
+            || (state.ready && state.kick.is_none())
+        {
             return Err(Error::InvalidParam);
         }
-        self.files[index] =
-            QueueFiles { kick: copy(state.kick.as_ref())?, call: copy(state.call.as_ref())?, err: copy(state.err.as_ref())? };
+        self.files[index] = QueueFiles {
+            kick: copy(state.kick.as_ref())?,
+            call: copy(state.call.as_ref())?,
+            err: copy(state.err.as_ref())?,
+        };
         self.used_in_log[index] = state.used_in_log.map(GuestAddress);
         let queue = &self.backend.queues[index];
         let vring = &queue.vring;
         vring.set_queue_size(state.size);
         vring.set_queue_info(state.descriptors, state.available, state.used).map_err(refused)?;
-        // Where the driver sees it, as at SET_VRING_ADDR; of a ring that runs this also shows that it is in guest memory.
+        // Where the driver sees it, as at SET_VRING_ADDR; of a ring that runs this also shows that
+        // it is in guest memory.
         match vring.queue_used_idx().map_err(refused) {
             Ok(used) => vring.set_queue_next_used(used),
             Err(error) if state.ready => return Err(error),
@@ -158,7 +192,8 @@ impl<D: BlockDevice> Handler<D> {
         Ok(())
     }
 
-    /// Starts rings. Requests that were in flight in the other process are run again first, as after its death (`resubmit.rs`).
+    /// Starts rings. Requests that were in flight in the other process are run again first, as
+    /// after its death (`resubmit.rs`).
     pub(crate) fn start_rings(&self, started: &[usize]) {
         for index in started {
             let record = self.inflight.as_ref().and_then(|area| area.record(*index));

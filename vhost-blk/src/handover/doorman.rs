@@ -1,7 +1,8 @@
 //! Receives daemons that want to take over, while the server serves.
 //!
-//! One thread of the old daemon, which listens on `PATH.sock.upgrade`, looks who comes, and lets one at a time get ready; the others are refused at once. When
-//! that one says `Ready` it is given to the server's thread, which does the rest (`giver.rs`).
+//! One thread of the old daemon, which listens on `PATH.sock.upgrade`, looks who comes, and lets
+//! one at a time get ready; the others are refused at once. When that one says `Ready` it is given
+//! to the server's thread, which does the rest (`giver.rs`).
 //!
 //! ```text
 //!          Hello is right                Ready                  the server's thread
@@ -10,8 +11,9 @@
 //!    └───────────────────────────┴────────────────────────────────────────────────────┘
 //! ```
 //!
-//! Invariants: nothing of this touches the front end or a ring; strangers (another user, not root) are not spoken to; a visitor that says nothing holds the thread
-//! for [`VHOST_UPGRADE_ACCEPT`] at most, and one that does not get ready keeps others out for [`VHOST_UPGRADE_PREPARE`].
+//! Invariants: nothing of this touches the front end or a ring; strangers (another user, not root)
+//! are not spoken to; a visitor that says nothing holds the thread for [`VHOST_UPGRADE_ACCEPT`] at
+//! most, and one that does not get ready keeps others out for [`VHOST_UPGRADE_PREPARE`].
 
 use crate::handover::wire::{Frame, Kind, VERSION, receive, send};
 use crate::handover::{HandOverRefusal, HandOverTerms, socket_beside, stranger};
@@ -24,7 +26,9 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use vmm_sys_util::event::{EventConsumer, EventFlag, EventNotifier, new_event_consumer_and_notifier};
+use vmm_sys_util::event::{
+    EventConsumer, EventFlag, EventNotifier, new_event_consumer_and_notifier,
+};
 
 #[derive(Debug)]
 enum Slot {
@@ -68,7 +72,9 @@ fn failed(source: io::Error) -> ServeError {
 
 /// What says that somebody is ready, and what ends it all.
 fn events() -> Result<(Event, Event), ServeError> {
-    let event = || new_event_consumer_and_notifier(EventFlag::NONBLOCK | EventFlag::CLOEXEC).map_err(failed);
+    let event = || {
+        new_event_consumer_and_notifier(EventFlag::NONBLOCK | EventFlag::CLOEXEC).map_err(failed)
+    };
     Ok((event()?, event()?))
 }
 
@@ -88,7 +94,11 @@ impl Doorman {
     ///
     /// # Errors
     /// The socket is gone, or no file descriptors.
-    pub(crate) fn adopt(config: &VhostBlkConfig, terms: HandOverTerms, listener: UnixListener) -> Result<Self, ServeError> {
+    pub(crate) fn adopt(
+        config: &VhostBlkConfig,
+        terms: HandOverTerms,
+        listener: UnixListener,
+    ) -> Result<Self, ServeError> {
         let events = events()?;
         listener.set_nonblocking(true).map_err(failed)?;
         let socket = BoundSocket::adopt(&socket_beside(&config.socket))?;
@@ -144,7 +154,8 @@ impl Doorman {
     pub(crate) fn run(&self, queues_in_use: impl Fn() -> usize) {
         let mut preparing: Option<(UnixStream, Instant)> = None;
         loop {
-            let left = preparing.as_ref().map(|(_, until)| until.saturating_duration_since(clock::now()));
+            let left =
+                preparing.as_ref().map(|(_, until)| until.saturating_duration_since(clock::now()));
             // First the one that gets ready: if it has ended, the next one may.
             let mut wanted: Vec<&dyn AsRawFd> = vec![&self.end.0];
             wanted.extend(preparing.as_ref().map(|(stream, _)| stream as &dyn AsRawFd));
@@ -209,7 +220,12 @@ impl Doorman {
             return None;
         }
         let queues = u16::try_from(queues_in_use).unwrap_or(u16::MAX);
-        let welcome = [&self.terms.client.to_le_bytes()[..], &self.terms.volume.to_le_bytes(), &queues.to_le_bytes()].concat();
+        let welcome = [
+            &self.terms.client.to_le_bytes()[..],
+            &self.terms.volume.to_le_bytes(),
+            &queues.to_le_bytes(),
+        ]
+        .concat();
         match send(&stream, Kind::Welcome, (&welcome, &[]), VHOST_UPGRADE_ACCEPT) {
             Ok(()) => {
                 tracing::info!(target: "controlpath", "another daemon gets ready to take over");
@@ -268,7 +284,9 @@ pub(crate) fn shape_bytes((num_queues, queue_size): (u16, u16)) -> [u8; 4] {
 
 /// Tells why this daemon goes on.
 pub(crate) fn refuse(stream: &UnixStream, refusal: HandOverRefusal) {
-    if let Err(error) = send(stream, Kind::Refused, (&refusal.code().to_le_bytes(), &[]), VHOST_UPGRADE_ACCEPT) {
+    if let Err(error) =
+        send(stream, Kind::Refused, (&refusal.code().to_le_bytes(), &[]), VHOST_UPGRADE_ACCEPT)
+    {
         tracing::debug!(target: "controlpath", %error, "refusal not told");
     }
 }

@@ -1,7 +1,9 @@
-//! The old daemon's part of a hand-over, once the new one is ready: stand still, hand everything over, let go; or go on.
+//! The old daemon's part of a hand-over, once the new one is ready: stand still, hand everything
+//! over, let go; or go on.
 //!
-//! Called on the server's thread, which owns the connection. It takes some milliseconds; the bounds of each step are in `limits.rs`. Invariant: when it has
-//! failed everything goes on as before; when it has succeeded this process touches neither guest memory nor the device any more.
+//! Called on the server's thread, which owns the connection. It takes some milliseconds; the bounds
+//! of each step are in `limits.rs`. Invariant: when it has failed everything goes on as before;
+//! when it has succeeded this process touches neither guest memory nor the device any more.
 
 use crate::backend::{Backend, NotStill};
 use crate::connection::Connection;
@@ -22,7 +24,8 @@ enum GiveError {
     /// The front end's message is being answered.
     #[error("stop answering messages")]
     NotParked,
-    /// The device is being taken for the guest: an attempt that is cut short here may still be granted.
+    /// The device is being taken for the guest: an attempt that is cut short here may still be
+    /// granted.
     #[error("leave the device: it is being attached")]
     Attaching,
     /// See the kind.
@@ -63,7 +66,8 @@ pub(crate) fn give<D: BlockDevice>(
 ) -> bool {
     let began = clock::now();
     let given = match connection {
-        Some(connection) => stand_still(connection, device).and_then(|()| offer(doorman, successor, listener, Some(connection))),
+        Some(connection) => stand_still(connection, device)
+            .and_then(|()| offer(doorman, successor, listener, Some(connection))),
         None => offer::<D>(doorman, successor, listener, None),
     };
     if let Err(error) = given {
@@ -83,7 +87,9 @@ pub(crate) fn give<D: BlockDevice>(
     }
     device.leave();
     match send(&successor.stream, Kind::Go, (&[], &[]), VHOST_UPGRADE_ACCEPT) {
-        Ok(()) => tracing::info!(target: "controlpath", stood = ?began.elapsed(), "handed over to another daemon"),
+        Ok(()) => {
+            tracing::info!(target: "controlpath", stood = ?began.elapsed(), "handed over to another daemon")
+        }
         Err(error) => tracing::error!(target: "controlpath", %error,
             "the new daemon ended as it took over: the hypervisor has to connect to the next one"),
     }
@@ -118,11 +124,18 @@ fn offer<D: BlockDevice>(
     let estate = Estate {
         listener: listener.try_clone().map_err(GiveError::Io)?,
         upgrades: doorman.listener.try_clone().map_err(GiveError::Io)?,
-        claim: doorman.terms.claim.as_ref().map(|claim| claim.try_clone()).transpose().map_err(GiveError::Io)?,
+        claim: doorman
+            .terms
+            .claim
+            .as_ref()
+            .map(|claim| claim.try_clone())
+            .transpose()
+            .map_err(GiveError::Io)?,
         front_end,
     };
     let encoded = estate.encode();
-    send(&successor.stream, Kind::Estate, (&encoded.bytes, &encoded.files), VHOST_UPGRADE_ACCEPT).map_err(GiveError::Wire)?;
+    send(&successor.stream, Kind::Estate, (&encoded.bytes, &encoded.files), VHOST_UPGRADE_ACCEPT)
+        .map_err(GiveError::Wire)?;
     let answer = receive(&successor.stream, VHOST_UPGRADE_ACCEPT).map_err(GiveError::Wire)?;
     if answer.kind == Some(Kind::Accepted) { Ok(()) } else { Err(GiveError::OutOfPlace) }
 }

@@ -1,7 +1,8 @@
-//! What one daemon hands to the next: its listening sockets, the claim on them, and the state of its front end; as bytes and descriptors.
+//! What one daemon hands to the next: its listening sockets, the claim on them, and the state of
+//! its front end; as bytes and descriptors.
 //!
-//! Used by both sides of a hand-over. Numbers are little-endian; a descriptor travels beside the bytes, in the order of its field. `?` is a byte, 1 if the field
-//! follows and 0 if there is none.
+//! Used by both sides of a hand-over. Numbers are little-endian; a descriptor travels beside the
+//! bytes, in the order of its field. `?` is a byte, 1 if the field follows and 0 if there is none.
 //!
 //! | field | bytes |
 //! | --- | --- |
@@ -20,8 +21,9 @@
 //! | started, enabled | 1, 1 |
 //! | kick, call, error | each ?, descriptor |
 //!
-//! Invariants: what is decoded has at most as many regions and queues as a front end may have, every byte and descriptor of it is used, and nothing else is
-//! believed: the handler checks it (`handler/taken.rs`). A change of this layout is a new version of the protocol (`wire.rs`).
+//! Invariants: what is decoded has at most as many regions and queues as a front end may have,
+//! every byte and descriptor of it is used, and nothing else is believed: the handler checks it
+//! (`handler/taken.rs`). A change of this layout is a new version of the protocol (`wire.rs`).
 
 use crate::backend::KnownArrival;
 use ogee_common::limits::{VHOST_MEMORY_REGIONS_MAX, VHOST_QUEUES_MAX};
@@ -147,7 +149,8 @@ impl<'a> Encoded<'a> {
     }
 
     fn count(&mut self, items: usize) {
-        // A front end may not have more of anything that is counted, and what is cut off makes the other side refuse.
+        // A front end may not have more of anything that is counted, and what is cut off makes the
+        // other side refuse.
         self.u16(u16::try_from(items).unwrap_or(u16::MAX));
     }
 
@@ -158,13 +161,17 @@ impl<'a> Encoded<'a> {
     }
 
     fn front_end(&mut self, state: &'a FrontEndState) {
-        [state.features, state.protocol_features, state.size_bytes].into_iter().for_each(|value| self.u64(value));
+        [state.features, state.protocol_features, state.size_bytes]
+            .into_iter()
+            .for_each(|value| self.u64(value));
         let arrival = match state.arrival {
             KnownArrival::Unknown => 0,
             KnownArrival::New => 1,
             KnownArrival::Used => 2,
         };
-        [u8::from(state.owned), u8::from(state.writeback), arrival].into_iter().for_each(|value| self.u8(value));
+        [u8::from(state.owned), u8::from(state.writeback), arrival]
+            .into_iter()
+            .for_each(|value| self.u8(value));
         self.count(state.regions.len());
         for region in &state.regions {
             self.u64(region.guest);
@@ -182,7 +189,9 @@ impl<'a> Encoded<'a> {
         for queue in &state.queues {
             self.u16(queue.size);
             self.u16(queue.next_avail);
-            [queue.descriptors, queue.available, queue.used].into_iter().for_each(|value| self.u64(value));
+            [queue.descriptors, queue.available, queue.used]
+                .into_iter()
+                .for_each(|value| self.u64(value));
             self.option(queue.used_in_log, Self::u64);
             self.u8(u8::from(queue.ready));
             self.u8(u8::from(queue.enabled));
@@ -283,7 +292,11 @@ impl Decoder<'_> {
                 Ok(RegionState { guest: from.u64()?, user: from.u64()?, memory: from.memory()? })
             })?,
             inflight: self.option("in-flight memory", |from| {
-                Ok(InflightState { memory: from.memory()?, num_queues: from.u16()?, queue_size: from.u16()? })
+                Ok(InflightState {
+                    memory: from.memory()?,
+                    num_queues: from.u16()?,
+                    queue_size: from.u16()?,
+                })
             })?,
             log: self.option("dirty log", Self::memory)?,
             channel: self.option("channel", Self::file)?,

@@ -1,8 +1,10 @@
 //! The new daemon's part of a hand-over, step by step: ask, get ready, take, serve.
 //!
-//! Called by the CLI. [`Upgrade::begin`] asks the running daemon; then the caller opens its device without taking it from anybody; [`Upgrade::prepare`] starts
-//! threads and opens connections; [`Prepared::take`] stops the old daemon and takes everything over. What it gives is attached and run by the caller: no ring runs
-//! before [`VhostBlkServer::run`]. Invariants: before the old daemon has let go nothing of the guest or of its front end is touched, and no socket path is
+//! Called by the CLI. [`Upgrade::begin`] asks the running daemon; then the caller opens its device
+//! without taking it from anybody; [`Upgrade::prepare`] starts threads and opens connections;
+//! [`Prepared::take`] stops the old daemon and takes everything over. What it gives is attached and
+//! run by the caller: no ring runs before [`VhostBlkServer::run`]. Invariants: before the old
+//! daemon has let go nothing of the guest or of its front end is touched, and no socket path is
 //! removed; whatever fails before that leaves the old daemon as it was.
 
 use crate::backend::Backend;
@@ -13,7 +15,9 @@ use crate::handover::doorman::shape_bytes;
 use crate::handover::exchange::Place;
 use crate::handover::state::{Estate, FrontEndState};
 use crate::handover::wire::{Frame, Kind, VERSION, receive, send};
-use crate::handover::{HandOverError, HandOverRefusal, HandOverTerms, io_error, socket_beside, stranger};
+use crate::handover::{
+    HandOverError, HandOverRefusal, HandOverTerms, io_error, socket_beside, stranger,
+};
 use crate::parking::Parking;
 use crate::server::{TakenConnection, VhostBlkConfig, VhostBlkServer};
 use crate::stats::VhostBlkStats;
@@ -29,9 +33,11 @@ use std::time::Duration;
 use vhost::vhost_user::BackendReqHandler;
 use vhost::vhost_user::message::FrontendReq;
 
-/// From `Ready` to the old daemon's state: it may be waiting for the end of requests of a front end that has left.
+/// From `Ready` to the old daemon's state: it may be waiting for the end of requests of a front end
+/// that has left.
 const ESTATE_LIMIT: Duration = Duration::from_secs(VHOST_STOP_DRAIN.as_secs() * 2);
-/// From `Accepted` to `Go`, which ends the old daemon: nothing of the guest is touched meanwhile, so there is nothing to hurry for on a slow machine.
+/// From `Accepted` to `Go`, which ends the old daemon: nothing of the guest is touched meanwhile,
+/// so there is nothing to hurry for on a slow machine.
 const GO_LIMIT: Duration = Duration::from_secs(60);
 /// Header of a message of the front end: request, flags (version 1), bytes that follow.
 const FLAGS: u32 = 1;
@@ -47,7 +53,8 @@ pub struct Upgrade {
 }
 
 impl Upgrade {
-    /// Asks the daemon that serves `config.socket` whether this one may take over; `None`: there is no daemon.
+    /// Asks the daemon that serves `config.socket` whether this one may take over; `None`: there is
+    /// no daemon.
     ///
     /// # Errors
     /// It refuses, is another user's, or speaks another version.
@@ -60,17 +67,27 @@ impl Upgrade {
         }
         let stream = match UnixStream::connect(&path) {
             Ok(stream) => stream,
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => return Ok(None),
+            Err(error)
+                if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) =>
+            {
+                return Ok(None);
+            }
             Err(source) => return Err(SocketError::Io { verb: "connect to", path, source }.into()),
         };
         if let Some(uid) = stranger(&stream).map_err(io_error("ask whose the running daemon is"))? {
             return Err(HandOverError::OtherUser { path, uid });
         }
-        let hello = [&shape_bytes((config.num_queues, config.queue_size))[..], subject.as_bytes()].concat();
-        send(&stream, Kind::Hello, (&hello, &[]), VHOST_UPGRADE_ACCEPT).map_err(HandOverError::Wire)?;
+        let hello =
+            [&shape_bytes((config.num_queues, config.queue_size))[..], subject.as_bytes()].concat();
+        send(&stream, Kind::Hello, (&hello, &[]), VHOST_UPGRADE_ACCEPT)
+            .map_err(HandOverError::Wire)?;
         let welcome = expect(&stream, Kind::Welcome, ESTATE_LIMIT)?;
-        let Some((client, rest)) = welcome.body.split_first_chunk::<8>() else { return Err(HandOverError::OutOfPlace) };
-        let Some((volume, &[q0, q1])) = rest.split_first_chunk::<8>() else { return Err(HandOverError::OutOfPlace) };
+        let Some((client, rest)) = welcome.body.split_first_chunk::<8>() else {
+            return Err(HandOverError::OutOfPlace);
+        };
+        let Some((volume, &[q0, q1])) = rest.split_first_chunk::<8>() else {
+            return Err(HandOverError::OutOfPlace);
+        };
         Ok(Some(Self {
             stream,
             subject: subject.to_owned(),
@@ -92,7 +109,8 @@ impl Upgrade {
         self.volume
     }
 
-    /// Starts the threads of the queues and opens their connections. Blocks its thread; not to be called from within a tokio runtime's worker.
+    /// Starts the threads of the queues and opens their connections. Blocks its thread; not to be
+    /// called from within a tokio runtime's worker.
     ///
     /// # Errors
     /// No threads or file descriptors.
@@ -105,7 +123,8 @@ impl Upgrade {
         let stats = Arc::new(VhostBlkStats::default());
         let backend = Backend::start(device.clone(), &config, Arc::clone(&stats));
         let backend = backend.map_err(io_error("make queues"))?;
-        let prepared = Prepared { upgrade: self, device, config, stop, stats, backend: Some(backend) };
+        let prepared =
+            Prepared { upgrade: self, device, config, stop, stats, backend: Some(backend) };
         if let Some(backend) = &prepared.backend {
             backend.warm_up(prepared.upgrade.queues_in_use);
         }
@@ -145,20 +164,27 @@ impl<D: BlockDevice> Prepared<D> {
     /// Stops the running daemon and takes its sockets, its claim and its front end.
     ///
     /// # Errors
-    /// The running daemon goes on, except after [`HandOverError::NoGo`], when that is not known, and after an error of a system call of this process.
+    /// The running daemon goes on, except after [`HandOverError::NoGo`], when that is not known,
+    /// and after an error of a system call of this process.
     pub fn take(mut self) -> Result<TakenOver<D>, HandOverError> {
         let stream = self.upgrade.stream.try_clone().map_err(io_error("duplicate connection"))?;
         self.check_stop()?;
-        send(&stream, Kind::Ready, (&[], &[]), VHOST_UPGRADE_ACCEPT).map_err(HandOverError::Wire)?;
+        send(&stream, Kind::Ready, (&[], &[]), VHOST_UPGRADE_ACCEPT)
+            .map_err(HandOverError::Wire)?;
         let frame = expect(&stream, Kind::Estate, ESTATE_LIMIT)?;
-        let Estate { listener, upgrades, claim, front_end } = Estate::decode(&frame.body, frame.files)?;
+        let Estate { listener, upgrades, claim, front_end } =
+            Estate::decode(&frame.body, frame.files)?;
         let backend = self.backend.as_ref().map(Arc::clone);
-        let taken = front_end.zip(backend).map(|((connection, state), backend)| self.adopt(connection, state, backend));
+        let taken = front_end
+            .zip(backend)
+            .map(|((connection, state), backend)| self.adopt(connection, state, backend));
         let taken = taken.transpose()?;
-        let again = claim.as_ref().map(File::try_clone).transpose().map_err(io_error("duplicate claim"))?;
+        let again =
+            claim.as_ref().map(File::try_clone).transpose().map_err(io_error("duplicate claim"))?;
         let is_taken = taken.is_some();
         let Upgrade { client, volume, .. } = self.upgrade;
-        let terms = HandOverTerms { subject: self.upgrade.subject.clone(), client, volume, claim: again };
+        let terms =
+            HandOverTerms { subject: self.upgrade.subject.clone(), client, volume, claim: again };
         // Everything that can fail is done now, while the other one still goes on if it does.
         let server = self.server(listener, upgrades, terms, taken)?;
         if let Err(error) = self.check_stop().and_then(|()| agree(&stream)) {
@@ -171,7 +197,8 @@ impl<D: BlockDevice> Prepared<D> {
         Ok(TakenOver { server, claim })
     }
 
-    /// Whether this daemon may still go on: who was stopped must not take a guest over, nobody would serve it.
+    /// Whether this daemon may still go on: who was stopped must not take a guest over, nobody
+    /// would serve it.
     fn check_stop(&self) -> Result<(), HandOverError> {
         if self.stop.is_stopped() { Err(HandOverError::Stopped) } else { Ok(()) }
     }
@@ -183,7 +210,12 @@ impl<D: BlockDevice> Prepared<D> {
         terms: HandOverTerms,
         taken: Option<TakenConnection<D>>,
     ) -> Result<VhostBlkServer<D>, HandOverError> {
-        let mut server = VhostBlkServer::with_listener(self.device.clone(), self.config.clone(), self.stop.clone(), listener)?;
+        let mut server = VhostBlkServer::with_listener(
+            self.device.clone(),
+            self.config.clone(),
+            self.stop.clone(),
+            listener,
+        )?;
         if let Err(error) = server.adopt(Arc::clone(&self.stats), upgrades, terms, taken) {
             server.leave();
             return Err(error.into());
@@ -212,8 +244,9 @@ impl<D: BlockDevice> Prepared<D> {
     }
 }
 
-/// What answers the front end's messages on `stream`, with what was negotiated: it is said again on a socket pair, for the crate keeps it in private fields, and
-/// then `stream` takes the place of that pair.
+/// What answers the front end's messages on `stream`, with what was negotiated: it is said again on
+/// a socket pair, for the crate keeps it in private fields, and then `stream` takes the place of
+/// that pair.
 fn led<D: BlockDevice>(
     stream: &UnixStream,
     handler: &Arc<Mutex<Handler<D>>>,
@@ -247,7 +280,11 @@ fn led<D: BlockDevice>(
 /// The next frame, which must be of a kind and of this version.
 fn expect(stream: &UnixStream, kind: Kind, limit: Duration) -> Result<Frame, HandOverError> {
     let frame = receive(stream, limit).map_err(HandOverError::Wire)?;
-    if frame.version == VERSION && frame.kind == Some(kind) { Ok(frame) } else { Err(misplaced(&frame)) }
+    if frame.version == VERSION && frame.kind == Some(kind) {
+        Ok(frame)
+    } else {
+        Err(misplaced(&frame))
+    }
 }
 
 /// Accepts what was handed over, and waits until the other one has let go of it.
@@ -267,7 +304,9 @@ fn misplaced(frame: &Frame) -> HandOverError {
         return HandOverError::Version { theirs: frame.version };
     }
     match (frame.kind, &frame.body[..]) {
-        (Some(Kind::Refused), [a, b]) => HandOverError::Refused(HandOverRefusal::of(u16::from_le_bytes([*a, *b]))),
+        (Some(Kind::Refused), [a, b]) => {
+            HandOverError::Refused(HandOverRefusal::of(u16::from_le_bytes([*a, *b])))
+        }
         _ => HandOverError::OutOfPlace,
     }
 }

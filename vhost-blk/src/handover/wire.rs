@@ -1,4 +1,5 @@
-//! Messages between two daemons at a hand-over: frames on a UNIX stream socket, with descriptors behind those that have some.
+//! Messages between two daemons at a hand-over: frames on a UNIX stream socket, with descriptors
+//! behind those that have some.
 //!
 //! | bytes | field | |
 //! | --- | --- | --- |
@@ -8,14 +9,16 @@
 //! | 8..12 | length | bytes of the body that follows |
 //! | 12..16 | descriptors | that follow the body: a byte 0 for each [`BATCH`] of them, sent with it (SCM_RIGHTS); the last batch may be smaller |
 //!
-//! Numbers are little-endian. Magic, version, this header, `Hello` and `Refused` stay as they are in every version, so that a refusal is understood; everything
-//! else is only read from a frame of the own version. Invariants: nothing is allocated or received beyond the limits below; a peer that stops in the middle is
-//! given up after a limit for each read; a descriptor that was received and is not wanted is closed.
+//! Numbers are little-endian. Magic, version, this header, `Hello` and `Refused` stay as they are
+//! in every version, so that a refusal is understood; everything else is only read from a frame of
+//! the own version. Invariants: nothing is allocated or received beyond the limits below; a peer
+//! that stops in the middle is given up after a limit for each read; a descriptor that was received
+//! and is not wanted is closed.
 
 use rustix::io::Errno;
 use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, recvmsg,
-    sendmsg,
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::mem::MaybeUninit;
@@ -29,7 +32,8 @@ const MAGIC: [u8; 4] = *b"OGUP";
 const HEADER_BYTES: usize = 16;
 /// Bytes of a body: 509 regions of 32 bytes and 64 queues of 46, and some.
 const BODY_BYTES_MAX: usize = 64 << 10;
-/// Descriptors of a frame: 509 regions, 3 for each of 64 queues, and seven more. Below the usual limit of 1,024 for a process.
+/// Descriptors of a frame: 509 regions, 3 for each of 64 queues, and seven more. Below the usual
+/// limit of 1,024 for a process.
 const FILES_MAX: usize = 720;
 /// Descriptors sent at once; the kernel takes at most 253 (`SCM_MAX_FD`).
 const BATCH: usize = 64;
@@ -54,8 +58,15 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    const ALL: [Self; 7] =
-        [Self::Hello, Self::Refused, Self::Welcome, Self::Ready, Self::Estate, Self::Accepted, Self::Go];
+    const ALL: [Self; 7] = [
+        Self::Hello,
+        Self::Refused,
+        Self::Welcome,
+        Self::Ready,
+        Self::Estate,
+        Self::Accepted,
+        Self::Go,
+    ];
 
     const fn code(self) -> u16 {
         match self {
@@ -126,7 +137,9 @@ pub(crate) fn send(
 ) -> Result<(), WireError> {
     let too_large = WireError::TooLarge { bytes: body.len(), files: files.len() };
     let (len, count) = match (u32::try_from(body.len()), u32::try_from(files.len())) {
-        (Ok(len), Ok(count)) if body.len() <= BODY_BYTES_MAX && files.len() <= FILES_MAX => (len, count),
+        (Ok(len), Ok(count)) if body.len() <= BODY_BYTES_MAX && files.len() <= FILES_MAX => {
+            (len, count)
+        }
         _ => return Err(too_large),
     };
     let mut bytes = Vec::with_capacity(HEADER_BYTES + body.len());
@@ -194,7 +207,12 @@ fn receive_batch(stream: &UnixStream, files: &mut Vec<OwnedFd>) -> io::Result<()
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut byte = [0];
     let received = loop {
-        match recvmsg(stream, &mut [IoSliceMut::new(&mut byte)], &mut control, RecvFlags::CMSG_CLOEXEC) {
+        match recvmsg(
+            stream,
+            &mut [IoSliceMut::new(&mut byte)],
+            &mut control,
+            RecvFlags::CMSG_CLOEXEC,
+        ) {
             Err(Errno::INTR) => {}
             other => break other?,
         }
@@ -248,13 +266,19 @@ mod tests {
         send(&ours, Kind::Estate, (b"body", &borrowed), LIMIT).unwrap();
         send(&ours, Kind::Go, (&[], &[]), LIMIT).unwrap();
         let frame = receive(&theirs, LIMIT).unwrap();
-        assert_eq!((frame.version, frame.kind, &frame.body[..]), (VERSION, Some(Kind::Estate), &b"body"[..]));
+        assert_eq!(
+            (frame.version, frame.kind, &frame.body[..]),
+            (VERSION, Some(Kind::Estate), &b"body"[..])
+        );
         let number = |file: OwnedFd| {
             let mut byte = [0];
             File::from(file).read_exact_at(&mut byte, 0).unwrap();
             usize::from(byte[0])
         };
-        assert_eq!(frame.files.into_iter().map(number).collect::<Vec<_>>(), (0..BATCH + 3).collect::<Vec<_>>());
+        assert_eq!(
+            frame.files.into_iter().map(number).collect::<Vec<_>>(),
+            (0..BATCH + 3).collect::<Vec<_>>()
+        );
         assert_eq!(receive(&theirs, LIMIT).unwrap().kind, Some(Kind::Go));
         drop(ours);
         assert!(matches!(receive(&theirs, LIMIT), Err(WireError::Ended)));
@@ -271,10 +295,17 @@ mod tests {
         let header = |len: u32, files: u32| {
             [&b"OGUP\x02\x00\x63\x00"[..], &len.to_le_bytes(), &files.to_le_bytes()].concat()
         };
-        assert_eq!(said(&header(0, 0), LIMIT).unwrap(), (2, None), "another version, told to the caller");
+        assert_eq!(
+            said(&header(0, 0), LIMIT).unwrap(),
+            (2, None),
+            "another version, told to the caller"
+        );
         assert!(matches!(said(&header(1 << 20, 0), LIMIT), Err(WireError::TooLarge { .. })));
         assert!(matches!(said(&header(0, 721), LIMIT), Err(WireError::TooLarge { .. })));
-        assert!(matches!(said(&header(4, 0)[..10], Duration::from_millis(20)), Err(WireError::TimedOut { .. })));
+        assert!(matches!(
+            said(&header(4, 0)[..10], Duration::from_millis(20)),
+            Err(WireError::TimedOut { .. })
+        ));
         let without = [header(0, 1), vec![0]].concat();
         assert!(matches!(said(&without, LIMIT), Err(WireError::FilesLost)));
     }

@@ -1,7 +1,9 @@
-//! Which entry of an in-flight record notes which chain, for a ring that has more entries than the record.
+//! Which entry of an in-flight record notes which chain, for a ring that has more entries than the
+//! record.
 //!
-//! Used by [`super::QueueRecord`] alone; it keeps no shared memory, which says the same. Invariants: an entry is free or notes
-//! one chain; a chain has at most one entry; heads that the ring does not have get none.
+//! Used by [`super::QueueRecord`] alone; it keeps no shared memory, which says the same.
+//! Invariants: an entry is free or notes one chain; a chain has at most one entry; heads that the
+//! ring does not have get none.
 
 /// See the module's documentation.
 #[derive(Debug)]
@@ -22,13 +24,15 @@ impl Slots {
         self.free.push(entry);
     }
 
-    /// `entry`, which was not known, notes the chain with this head; false if the ring has none or another entry notes it.
+    /// `entry`, which was not known, notes the chain with this head; false if the ring has none or
+    /// another entry notes it.
     pub(super) fn occupy(&mut self, entry: u16, head: u16) -> bool {
         let place = self.of_head.get_mut(usize::from(head)).filter(|place| place.is_none());
         place.is_some_and(|place| place.replace(entry).is_none())
     }
 
-    /// The entry for a chain that is taken: its own if the guest has published it twice, or a free one.
+    /// The entry for a chain that is taken: its own if the guest has published it twice, or a free
+    /// one.
     pub(super) fn claim(&mut self, head: u16) -> Option<u16> {
         let place = self.of_head.get_mut(usize::from(head))?;
         if place.is_none() {

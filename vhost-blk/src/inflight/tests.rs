@@ -1,4 +1,5 @@
-//! Death at every step of a request, seen by a back end that maps the memory anew; memory that is not ours.
+//! Death at every step of a request, seen by a back end that maps the memory anew; memory that is
+//! not ours.
 
 use super::*;
 use proptest::prelude::*;
@@ -12,7 +13,10 @@ fn area(queues: u16, size: u16) -> (VhostUserInflight, File) {
 
 fn record(message: &VhostUserInflight, file: &File, index: usize) -> QueueRecord {
     let copy = file.try_clone().expect("a descriptor");
-    InflightArea::map(message, copy, SEVEN).expect("our own memory").record(index).expect("a queue of it")
+    InflightArea::map(message, copy, SEVEN)
+        .expect("our own memory")
+        .record(index)
+        .expect("a queue of it")
 }
 
 #[test]
@@ -51,11 +55,16 @@ fn every_step_of_an_answer_may_be_the_last() {
         assert_eq!(next.recover(used, ring), expected, "died after step {steps}");
         assert_eq!(next.recover(used, ring), expected, "and died again before anything");
         next.taken(2);
-        assert_eq!(record(&message, &file, 0).recover(used, ring).last(), Some(&2), "a later chain comes after the old ones");
+        assert_eq!(
+            record(&message, &file, 0).recover(used, ring).last(),
+            Some(&2),
+            "a later chain comes after the old ones"
+        );
     }
 }
 
-/// A ring that the record cannot note by head: only a back end that knows both layouts goes on with it.
+/// A ring that the record cannot note by head: only a back end that knows both layouts goes on with
+/// it.
 #[test]
 fn a_longer_ring_has_a_layout_of_its_own() {
     let (message, file) = area(2, 8);
@@ -69,7 +78,8 @@ fn a_longer_ring_has_a_layout_of_its_own() {
     [1000, 3, 500].into_iter().for_each(|head| long.taken(head));
     long.taken(1024);
     assert_eq!(record(&message, &file, 0).recover(7, 1024), [1000, 3, 500]);
-    // The driver has reset the device, and the front end has kept the memory: these were requests of another ring.
+    // The driver has reset the device, and the front end has kept the memory: these were requests
+    // of another ring.
     assert_eq!((record(&message, &file, 0).recover(7, 8), version()), (vec![], BY_HEAD));
     let mut short = record(&message, &file, 0);
     short.recover(7, 8);
@@ -78,7 +88,8 @@ fn a_longer_ring_has_a_layout_of_its_own() {
     assert_eq!(record(&message, &file, 0).recover(7, 8), [0_u16; 0]);
 }
 
-/// QEMU says the queue size that it has asked with, and a back end may have made something else of it.
+/// QEMU says the queue size that it has asked with, and a back end may have made something else of
+/// it.
 #[test]
 fn memory_of_another_shape_than_the_message_says_is_used_as_it_is() {
     let (message, file) = area(2, 64);
@@ -104,7 +115,8 @@ fn foreign_memory_is_refused() {
     let with = |change: fn(&mut VhostUserInflight)| {
         let mut changed = message;
         change(&mut changed);
-        InflightArea::map(&changed, file.try_clone().expect("a descriptor"), SEVEN).expect_err("not our memory")
+        InflightArea::map(&changed, file.try_clone().expect("a descriptor"), SEVEN)
+            .expect_err("not our memory")
     };
     assert!(matches!(with(|m| m.num_queues = 65), InflightError::Shape { .. }));
     assert!(matches!(with(|m| m.num_queues = 3), InflightError::Size { .. }));
@@ -118,18 +130,25 @@ fn foreign_memory_is_refused() {
     assert!(matches!(InflightArea::map(&message, unsealed, SEVEN), Err(InflightError::NotSealed)));
     let plain = tempfile::tempfile().expect("a file");
     plain.set_len(message.mmap_size).expect("room");
-    assert!(matches!(InflightArea::map(&message, plain, SEVEN), Err(InflightError::Io { .. } | InflightError::NotSealed)));
+    assert!(matches!(
+        InflightArea::map(&message, plain, SEVEN),
+        Err(InflightError::Io { .. } | InflightError::NotSealed)
+    ));
     for (at, value) in [(8, 3_u16), (record_bytes(64) + 8, 3), (record_bytes(64) + 10, 128)] {
         let (message, file) = area(2, 64);
         file.write_all_at(&value.to_ne_bytes(), at as u64).expect("room");
-        assert!(matches!(InflightArea::map(&message, file, SEVEN), Err(InflightError::Layout { .. })), "{value} at {at}");
+        assert!(
+            matches!(InflightArea::map(&message, file, SEVEN), Err(InflightError::Layout { .. })),
+            "{value} at {at}"
+        );
     }
 }
 
 #[test]
 fn memory_of_a_guest_that_had_something_else_is_refused() {
     let (message, file) = area(2, 8);
-    let map = |identity| InflightArea::map(&message, file.try_clone().expect("a descriptor"), identity);
+    let map =
+        |identity| InflightArea::map(&message, file.try_clone().expect("a descriptor"), identity);
     let served = |first, last| Identity { layer: 7, attaches: Some((first, last)) };
     let eight = Identity { layer: 8, attaches: None };
     assert!(matches!(map(eight), Err(InflightError::Mismatch(Mismatch::Layer))));
@@ -162,7 +181,8 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// Against a list: what was taken and is not in the used ring is what a successor finds, in order.
+    /// Against a list: what was taken and is not in the used ring is what a successor finds, in
+    /// order.
     #[test]
     fn a_successor_finds_exactly_what_is_unanswered(
         steps in prop::collection::vec(step(), 1..300),

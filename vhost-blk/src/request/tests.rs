@@ -68,7 +68,10 @@ const STATUS: Piece = (STATUS_AT, 1, WRITE);
 fn read_spans_segments() {
     let memory = memory();
     header(&memory, VIRTIO_BLK_T_IN, 7);
-    let parsed = parse_chain(&memory, &[HEADER, (DATA_AT, 512, WRITE), (DATA_AT + 0x1000, 1024, WRITE), STATUS]);
+    let parsed = parse_chain(
+        &memory,
+        &[HEADER, (DATA_AT, 512, WRITE), (DATA_AT + 0x1000, 1024, WRITE), STATUS],
+    );
     let request = request(parsed);
     assert_eq!(request.operation, Operation::Read { offset: 7 * 512, len: 1536 });
     assert_eq!(request.operation.payload_bytes(), 1536);
@@ -93,14 +96,25 @@ fn write_copies_its_data_whatever_the_framing() {
     memory.write_slice(&data, GuestAddress(HEADER_AT + 16)).unwrap();
     let framings: [&[Piece]; 3] = [
         &[(HEADER_AT, 16 + 1024, 0), STATUS],
-        &[(HEADER_AT, 5, 0), (HEADER_AT + 5, 20, 0), (HEADER_AT + 25, 0, 0), (HEADER_AT + 25, 1015, 0), STATUS],
+        &[
+            (HEADER_AT, 5, 0),
+            (HEADER_AT + 5, 20, 0),
+            (HEADER_AT + 25, 0, 0),
+            (HEADER_AT + 25, 1015, 0),
+            STATUS,
+        ],
         &[HEADER, (HEADER_AT + 16, 1024, 0), STATUS],
     ];
     for framing in framings {
         let operation = request(parse_chain(&memory, framing)).operation;
-        assert_eq!(operation, Operation::Write { offset: 3 * 512, data: data.clone().into() }, "{framing:?}");
+        assert_eq!(
+            operation,
+            Operation::Write { offset: 3 * 512, data: data.clone().into() },
+            "{framing:?}"
+        );
     }
-    let Operation::Write { data: owned, .. } = request(parse_chain(&memory, framings[2])).operation else {
+    let Operation::Write { data: owned, .. } = request(parse_chain(&memory, framings[2])).operation
+    else {
         panic!("not a write")
     };
     memory.write_slice(&[0; 1024], GuestAddress(HEADER_AT + 16)).unwrap();
@@ -113,7 +127,10 @@ fn flush_and_id_and_unknown_types() {
     header(&memory, VIRTIO_BLK_T_FLUSH, 0);
     assert_eq!(request(parse_chain(&memory, &[HEADER, STATUS])).operation, Operation::Flush);
     header(&memory, VIRTIO_BLK_T_GET_ID, 0);
-    assert_eq!(request(parse_chain(&memory, &[HEADER, (DATA_AT, 20, WRITE), STATUS])).operation, Operation::GetId);
+    assert_eq!(
+        request(parse_chain(&memory, &[HEADER, (DATA_AT, 20, WRITE), STATUS])).operation,
+        Operation::GetId
+    );
     header(&memory, 99, 0);
     let refusal = refusal(parse_chain(&memory, &[HEADER, STATUS]));
     assert!(matches!(refusal, Refusal::UnknownType { kind: 99 }));
@@ -145,7 +162,11 @@ fn flags_of_old_drivers_change_nothing() {
     }
     for kind in [2, 3, 10, 12, 0x8000_0002, 0x4000_0000] {
         header(&memory, kind, 0);
-        assert_eq!(refusal(parse_chain(&memory, &[HEADER, range, STATUS])).status(), Status::Unsupported, "{kind:#x}");
+        assert_eq!(
+            refusal(parse_chain(&memory, &[HEADER, range, STATUS])).status(),
+            Status::Unsupported,
+            "{kind:#x}"
+        );
     }
 }
 
@@ -155,15 +176,23 @@ fn discard_and_write_zeroes_take_ranges() {
     range_at(&memory, DATA_AT, 8, 16, 0);
     range_at(&memory, DATA_AT + 16, 100, 0, 0);
     let chain = [HEADER, (DATA_AT, 32, 0), STATUS];
-    let ranges =
-        smallvec::smallvec![ByteRange { offset: 4096, len: 8192 }, ByteRange { offset: 51_200, len: 0 }];
+    let ranges = smallvec::smallvec![
+        ByteRange { offset: 4096, len: 8192 },
+        ByteRange { offset: 51_200, len: 0 }
+    ];
     header(&memory, VIRTIO_BLK_T_DISCARD, 0);
-    assert_eq!(request(parse_chain(&memory, &chain)).operation, Operation::Discard(SmallVec::clone(&ranges)));
+    assert_eq!(
+        request(parse_chain(&memory, &chain)).operation,
+        Operation::Discard(SmallVec::clone(&ranges))
+    );
     header(&memory, VIRTIO_BLK_T_WRITE_ZEROES, 0);
     assert_eq!(request(parse_chain(&memory, &chain)).operation, Operation::WriteZeroes(ranges));
 
     range_at(&memory, DATA_AT, 8, 16, 1);
-    assert!(matches!(request(parse_chain(&memory, &chain)).operation, Operation::WriteZeroes(_)), "unmap is allowed");
+    assert!(
+        matches!(request(parse_chain(&memory, &chain)).operation, Operation::WriteZeroes(_)),
+        "unmap is allowed"
+    );
     header(&memory, VIRTIO_BLK_T_DISCARD, 0);
     let unmap = refusal(parse_chain(&memory, &chain));
     assert!(matches!(unmap, Refusal::UnknownFlags { flags: 1 }));
@@ -208,7 +237,10 @@ fn more_than_the_io_limit_is_refused_before_anything_is_allocated() {
         let mut chain = vec![HEADER];
         chain.extend((0..pieces).map(|_| (DATA_AT, piece, flags)));
         chain.push(STATUS);
-        assert_eq!(request(parse_chain(&memory, &chain)).operation.payload_bytes(), IO_BYTES_MAX as usize);
+        assert_eq!(
+            request(parse_chain(&memory, &chain)).operation.payload_bytes(),
+            IO_BYTES_MAX as usize
+        );
         chain.insert(1, (DATA_AT, 512, flags));
         assert!(matches!(refusal(parse_chain(&memory, &chain)), Refusal::DataLen { .. }));
     }
@@ -237,7 +269,9 @@ fn chains_without_a_place_for_the_status_are_unanswerable() {
     ];
     for (chain, why) in cases {
         match parse_chain(&memory, chain) {
-            Parsed::Unanswerable(refusal) => assert!(refusal.to_string().contains(why), "{chain:?}: {refusal}"),
+            Parsed::Unanswerable(refusal) => {
+                assert!(refusal.to_string().contains(why), "{chain:?}: {refusal}")
+            }
             other => panic!("{chain:?}: {other:?}"),
         }
     }
@@ -253,7 +287,10 @@ fn loops_and_broken_links_end() {
     for (flags, next) in [(NEXT, 0), (NEXT, 99), (NEXT | WRITE, 0)] {
         let descriptors = [RawDescriptor::from(Descriptor::new(HEADER_AT, 16, flags, next))];
         let chain = queue.build_multiple_desc_chains(&descriptors).unwrap();
-        assert!(matches!(parse(chain), Parsed::Unanswerable(Refusal::Truncated { .. })), "{flags} {next}");
+        assert!(
+            matches!(parse(chain), Parsed::Unanswerable(Refusal::Truncated { .. })),
+            "{flags} {next}"
+        );
     }
 }
 
@@ -276,8 +313,14 @@ fn indirect_tables_work_and_nested_ones_do_not() {
         parse(queue.build_multiple_desc_chains(&descriptors).unwrap())
     };
     assert_eq!(request(build(48)).operation, Operation::Read { offset: 512, len: 4096 });
-    assert!(matches!(build(32), Parsed::Unanswerable(Refusal::Truncated { .. })), "table ends before the chain");
-    assert!(matches!(build(47), Parsed::Unanswerable(Refusal::Truncated { .. })), "no whole number of descriptors");
+    assert!(
+        matches!(build(32), Parsed::Unanswerable(Refusal::Truncated { .. })),
+        "table ends before the chain"
+    );
+    assert!(
+        matches!(build(47), Parsed::Unanswerable(Refusal::Truncated { .. })),
+        "no whole number of descriptors"
+    );
     put(1, (table, 48, indirect), 0);
     assert!(matches!(build(48), Parsed::Unanswerable(Refusal::Truncated { .. })), "nested");
 }
@@ -294,9 +337,13 @@ fn chains_of_too_many_descriptors_are_refused() {
     }
     let queue = MockSplitQueue::new(&memory, 16);
     let indirect = u16::try_from(VRING_DESC_F_INDIRECT).unwrap();
-    let descriptors = [RawDescriptor::from(Descriptor::new(table, u32::from(count) * 16, indirect, 0))];
+    let descriptors =
+        [RawDescriptor::from(Descriptor::new(table, u32::from(count) * 16, indirect, 0))];
     let parsed = parse(queue.build_multiple_desc_chains(&descriptors).unwrap());
-    assert!(matches!(parsed, Parsed::Unanswerable(Refusal::Truncated { descriptors: 1025 })), "{parsed:?}");
+    assert!(
+        matches!(parsed, Parsed::Unanswerable(Refusal::Truncated { descriptors: 1025 })),
+        "{parsed:?}"
+    );
 }
 
 proptest! {

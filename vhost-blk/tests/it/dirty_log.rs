@@ -1,5 +1,6 @@
-//! The dirty log of a live migration: guest memory is copied, requests are run, memory is compared with the copy, and every page that
-//! the back end changed must be in the log. The log comes and goes while rings run, as a front end does it.
+//! The dirty log of a live migration: guest memory is copied, requests are run, memory is compared
+//! with the copy, and every page that the back end changed must be in the log. The log comes and
+//! goes while rings run, as a front end does it.
 
 use crate::support;
 use ogee_client::{IoErrorKind, MemoryDevice};
@@ -8,7 +9,9 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
-use support::driver::{AVAIL, EVENT_IDX, Guest, MEMORY_BYTES, Ring, UNANSWERED, USED, VERSION_1, WRITE, connect_with};
+use support::driver::{
+    AVAIL, EVENT_IDX, Guest, MEMORY_BYTES, Ring, UNANSWERED, USED, VERSION_1, WRITE, connect_with,
+};
 use support::fault::FaultDevice;
 use support::{TestServer, wait_until};
 use vhost::vhost_user::Frontend;
@@ -38,21 +41,29 @@ impl Log {
     }
 
     fn with(bytes: u64, seals: SealFlags) -> Self {
-        let file = File::from(memfd_create("log", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING).unwrap());
+        let file = File::from(
+            memfd_create("log", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING).unwrap(),
+        );
         file.set_len(bytes).unwrap();
         fcntl_add_seals(&file, seals).unwrap();
         Self(file)
     }
 
     fn give(&self, front: &mut Frontend, bytes: u64) -> vhost::Result<()> {
-        let region = VhostUserDirtyLogRegion { mmap_size: bytes, mmap_offset: 0, mmap_handle: self.0.as_raw_fd() };
+        let region = VhostUserDirtyLogRegion {
+            mmap_size: bytes,
+            mmap_offset: 0,
+            mmap_handle: self.0.as_raw_fd(),
+        };
         front.set_log_base(0, Some(region))
     }
 
     fn pages(&self) -> BTreeSet<u64> {
         let mut bytes = vec![0_u8; usize::try_from(LOG_BYTES).unwrap()];
         self.0.read_exact_at(&mut bytes, 0).unwrap();
-        (0..LOG_BYTES * 8).filter(|page| bytes[usize::try_from(page / 8).unwrap()] & 1 << (page % 8) != 0).collect()
+        (0..LOG_BYTES * 8)
+            .filter(|page| bytes[usize::try_from(page / 8).unwrap()] & 1 << (page % 8) != 0)
+            .collect()
     }
 
     fn clear(&self) {
@@ -78,15 +89,22 @@ fn log_off(front: &mut Frontend, rings: &mut [Ring<'_>]) {
 }
 
 fn pages_of(ranges: &[(u64, u64)]) -> BTreeSet<u64> {
-    ranges.iter().filter(|(_, len)| *len > 0).flat_map(|(at, len)| at / PAGE..=(at + len - 1) / PAGE).collect()
+    ranges
+        .iter()
+        .filter(|(_, len)| *len > 0)
+        .flat_map(|(at, len)| at / PAGE..=(at + len - 1) / PAGE)
+        .collect()
 }
 
 /// Pages that differ from the copy, without those that only the driver writes.
 fn changed(guest: &Guest, copy: &[u8], rings: &[Ring<'_>]) -> BTreeSet<u64> {
     let now = guest.bytes(0, usize::try_from(MEMORY_BYTES).unwrap());
     let page = usize::try_from(PAGE).unwrap();
-    let differs = now.chunks(page).zip(copy.chunks(page)).enumerate().filter(|(_, (now, then))| now != then);
-    let drivers = |page: u64| rings.iter().any(|r| (r.base() + AVAIL..r.base() + USED).contains(&(page * PAGE)));
+    let differs =
+        now.chunks(page).zip(copy.chunks(page)).enumerate().filter(|(_, (now, then))| now != then);
+    let drivers = |page: u64| {
+        rings.iter().any(|r| (r.base() + AVAIL..r.base() + USED).contains(&(page * PAGE)))
+    };
     differs.map(|(index, _)| index as u64).filter(|index| !drivers(*index)).collect()
 }
 
@@ -94,7 +112,8 @@ fn all(guest: &Guest) -> Vec<u8> {
     guest.bytes(0, usize::try_from(MEMORY_BYTES).unwrap())
 }
 
-/// One request and what of guest memory its answer must touch, apart from the status and the used ring.
+/// One request and what of guest memory its answer must touch, apart from the status and the used
+/// ring.
 struct Case {
     what: &'static str,
     kind: u32,
@@ -109,13 +128,24 @@ fn cases(data: u64) -> Vec<Case> {
     let far = data + 20 * PAGE;
     vec![
         case("read across pages", IN, vec![(data + 100, 8192, WRITE)], vec![(data + 100, 8192)]),
-        case("scattered read", IN, vec![(data + 4000, 512, WRITE), (far + 10, 1024, WRITE)], vec![(data + 4000, 512), (far + 10, 1024)]),
+        case(
+            "scattered read",
+            IN,
+            vec![(data + 4000, 512, WRITE), (far + 10, 1024, WRITE)],
+            vec![(data + 4000, 512), (far + 10, 1024)],
+        ),
         case("write", OUT, vec![(data, 4096, 0)], vec![]),
         case("flush", FLUSH, vec![], vec![]),
         case("id", GET_ID, vec![(far - 7, 20, WRITE)], vec![(far - 7, 20)]),
         case("unknown kind", UNKNOWN, vec![(data, 4096, WRITE)], vec![]),
-        Case { before: |d| d.fail(Some(IoErrorKind::NoSpace)), ..case("failed read", IN, vec![(data, 4096, WRITE)], vec![]) },
-        Case { before: |d| d.short_reads(true), ..case("short read", IN, vec![(data, 4096, WRITE)], vec![]) },
+        Case {
+            before: |d| d.fail(Some(IoErrorKind::NoSpace)),
+            ..case("failed read", IN, vec![(data, 4096, WRITE)], vec![])
+        },
+        Case {
+            before: |d| d.short_reads(true),
+            ..case("short read", IN, vec![(data, 4096, WRITE)], vec![])
+        },
         case("discard", DISCARD, vec![(data, 16, 0)], vec![]),
     ]
 }
@@ -140,7 +170,8 @@ fn each_request_logs_the_pages_it_writes_and_no_others() {
             log.clear();
             let (status, _) = rings[0].submit(case.kind, 8, &case.data, round == 1);
             let copy = all(&guest);
-            // A loop that is awake does not wait for the kick, and may have answered before the copy.
+            // A loop that is awake does not wait for the kick, and may have answered before the
+            // copy.
             let was_quicker = copy[usize::try_from(status).unwrap()] != UNANSWERED;
             rings[0].kick();
             rings[0].wait_used();
@@ -167,7 +198,8 @@ fn each_request_logs_the_pages_it_writes_and_no_others() {
     assert!(log.pages().is_empty(), "nothing is logged any more");
 }
 
-/// Requests are in flight, and being answered, at the moment at which the log comes; it is replaced and goes under load as well.
+/// Requests are in flight, and being answered, at the moment at which the log comes; it is replaced
+/// and goes under load as well.
 #[test]
 fn a_log_that_comes_while_rings_run_misses_nothing_from_then_on() {
     const DEPTH: u64 = 16;
@@ -175,7 +207,10 @@ fn a_log_that_comes_while_rings_run_misses_nothing_from_then_on() {
     let server = TestServer::start(device.clone(), 2);
     let guest = Guest::new();
     let mut front = connect_with(server.path(), &guest, FEATURES, SHMFD);
-    let mut rings = [Ring::start(&mut front, &guest, 0, FEATURES), Ring::start(&mut front, &guest, 1, FEATURES)];
+    let mut rings = [
+        Ring::start(&mut front, &guest, 0, FEATURES),
+        Ring::start(&mut front, &guest, 1, FEATURES),
+    ];
     for round in 0..120_u64 {
         let held = round % 3 == 0;
         device.hold(held);
@@ -206,8 +241,14 @@ fn a_log_that_comes_while_rings_run_misses_nothing_from_then_on() {
         let bases: Vec<u32> = (0..2).map(|index| front.get_vring_base(index).unwrap()).collect();
         let (changed, logged) = (changed(&guest, &copy, &rings), log.pages());
         let missing: Vec<_> = changed.difference(&logged).collect();
-        assert!(missing.is_empty(), "round {round}: pages {missing:?} were written and are not in the log");
-        assert!(!held || changed.len() as u64 >= 2 * DEPTH, "round {round}: only {changed:?} changed");
+        assert!(
+            missing.is_empty(),
+            "round {round}: pages {missing:?} were written and are not in the log"
+        );
+        assert!(
+            !held || changed.len() as u64 >= 2 * DEPTH,
+            "round {round}: only {changed:?} changed"
+        );
         assert!(first.pages().is_empty(), "the first log was used after the second took its place");
         for (ring, base) in rings.iter_mut().zip(bases) {
             ring.restart(&mut front, u16::try_from(base).unwrap());

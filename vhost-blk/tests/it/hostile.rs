@@ -1,5 +1,6 @@
-//! A hostile guest: rings full of garbage, also changed while the daemon reads them, and garbage submitted again after a
-//! death. The daemon answers or leaves them alone, goes on serving its other queues, and stops when asked to.
+//! A hostile guest: rings full of garbage, also changed while the daemon reads them, and garbage
+//! submitted again after a death. The daemon answers or leaves them alone, goes on serving its
+//! other queues, and stops when asked to.
 
 use crate::support;
 use ogee_client::MemoryDevice;
@@ -9,8 +10,8 @@ use rustix::fs::SealFlags;
 use std::sync::atomic::{AtomicBool, Ordering};
 use support::TestServer;
 use support::driver::{
-    EVENT_IDX, Guest, INDIRECT, Inflight, MEMORY_BYTES, NEXT, QUEUE_SIZE, Ring, VERSION_1, WRITE, connect,
-    connect_with, negotiate, share_memory,
+    EVENT_IDX, Guest, INDIRECT, Inflight, MEMORY_BYTES, NEXT, QUEUE_SIZE, Ring, VERSION_1, WRITE,
+    connect, connect_with, negotiate, share_memory,
 };
 use vhost::VhostBackend;
 use vhost::vhost_user::message::VhostUserProtocolFeatures;
@@ -69,7 +70,13 @@ fn garbage() -> impl Strategy<Value = Garbage> {
         prop::collection::vec(head, 1..40),
         ahead,
     )
-        .prop_map(|(ring, table, headers, heads, runs_ahead)| Garbage { ring, table, headers, heads, runs_ahead })
+        .prop_map(|(ring, table, headers, heads, runs_ahead)| Garbage {
+            ring,
+            table,
+            headers,
+            heads,
+            runs_ahead,
+        })
 }
 
 impl Garbage {
@@ -91,7 +98,9 @@ impl Garbage {
             ring.publish(*head);
         }
         if self.runs_ahead > 0 {
-            ring.set_avail_idx(u16::try_from(self.heads.len()).unwrap().wrapping_add(self.runs_ahead));
+            ring.set_avail_idx(
+                u16::try_from(self.heads.len()).unwrap().wrapping_add(self.runs_ahead),
+            );
         }
         ring.kick();
     }
@@ -109,7 +118,8 @@ fn server() -> TestServer {
 }
 
 fn run(cases: u32, check: impl Fn(Garbage)) {
-    let mut runner = TestRunner::new(Config { cases, failure_persistence: None, ..Config::default() });
+    let mut runner =
+        TestRunner::new(Config { cases, failure_persistence: None, ..Config::default() });
     runner
         .run(&garbage(), |garbage| {
             check(garbage);
@@ -122,7 +132,8 @@ fn run(cases: u32, check: impl Fn(Garbage)) {
 fn garbage_in_a_ring_hurts_nobody_else() {
     let server = server();
     let guest = Guest::new();
-    let mut front = connect_with(server.path(), &guest, FEATURES, VhostUserProtocolFeatures::INFLIGHT_SHMFD);
+    let mut front =
+        connect_with(server.path(), &guest, FEATURES, VhostUserProtocolFeatures::INFLIGHT_SHMFD);
     let _inflight = Inflight::get(&mut front, 2);
     let mut good = Ring::start(&mut front, &guest, 1, FEATURES);
     let front = std::cell::RefCell::new(front);
@@ -142,7 +153,8 @@ fn garbage_in_a_ring_hurts_nobody_else() {
 fn rings_that_change_while_they_are_read_hurt_nobody_else() {
     let server = server();
     let guest = Guest::new();
-    let mut front = connect_with(server.path(), &guest, FEATURES, VhostUserProtocolFeatures::INFLIGHT_SHMFD);
+    let mut front =
+        connect_with(server.path(), &guest, FEATURES, VhostUserProtocolFeatures::INFLIGHT_SHMFD);
     let _inflight = Inflight::get(&mut front, 2);
     let mut good = Ring::start(&mut front, &guest, 1, FEATURES);
     let front = std::cell::RefCell::new(front);
@@ -176,7 +188,8 @@ fn rings_that_change_while_they_are_read_hurt_nobody_else() {
 /// Where one process serves many guests, none may be able to cut its memory short under it.
 #[test]
 fn memory_that_can_shrink_is_refused_if_others_would_suffer() {
-    let server = TestServer::start_with(MemoryDevice::new(MIB), |config| config.sealed_memory = true);
+    let server =
+        TestServer::start_with(MemoryDevice::new(MIB), |config| config.sealed_memory = true);
     let mut front = negotiate(server.path(), FEATURES, VhostUserProtocolFeatures::empty());
     share_memory(&mut front, &Guest::sealed(SealFlags::GROW)).unwrap_err();
     drop(front);
@@ -197,7 +210,8 @@ fn garbage_that_is_submitted_again_hurts_nobody_else() {
         let mut good = Ring::start(&mut front, &guest, 1, FEATURES);
         neighbour_is_well(&mut good, &guest);
         drop(front);
-        // What a front end may do to the memory: every byte of both records' entries (layout: `src/inflight.rs`).
+        // What a front end may do to the memory: every byte of both records' entries (layout:
+        // `src/inflight.rs`).
         let mut bytes = Vec::new();
         for (i, (kind, sector)) in garbage.headers.iter().cycle().take(128).enumerate() {
             let noted = u64::from(kind.wrapping_add(u32::try_from(i).unwrap()) % 2 == 0);

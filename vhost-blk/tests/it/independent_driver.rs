@@ -1,4 +1,5 @@
-//! The crate `virtio-driver`, somebody else's driver and somebody else's vhost-user front end, against the server.
+//! The crate `virtio-driver`, somebody else's driver and somebody else's vhost-user front end,
+//! against the server.
 
 use crate::support;
 use ogee_client::MemoryDevice;
@@ -24,7 +25,9 @@ impl Buffer {
         let file = tempfile::tempfile().unwrap();
         file.set_len(len as u64).unwrap();
         let offset = FileOffset::new(file.try_clone().unwrap(), 0);
-        let memory = GuestMemoryMmap::from_ranges_with_files([(GuestAddress(0), len, Some(offset))]).unwrap();
+        let memory =
+            GuestMemoryMmap::from_ranges_with_files([(GuestAddress(0), len, Some(offset))])
+                .unwrap();
         let base = memory.iter().next().unwrap().as_ptr();
         Self { memory, file, base }
     }
@@ -57,13 +60,17 @@ fn run(
     batch: &[Io],
 ) -> Vec<i32> {
     for (context, io) in batch.iter().enumerate() {
-        // SAFETY: the buffer is mapped for the whole test, `at + BLOCK` lies inside of it by the choice of the callers,
-        // and each position is used by one request of a batch.
+        // SAFETY: the buffer is mapped for the whole test, `at + BLOCK` lies inside of it by the
+        // choice of the callers, and each position is used by one request of a batch.
         #[allow(unsafe_code)]
         let submitted = unsafe {
             match io {
-                Io::Read(offset, at) => queue.read_raw(*offset, buffer.base.add(*at), BLOCK, context),
-                Io::Write(offset, at) => queue.write_raw(*offset, buffer.base.add(*at), BLOCK, context),
+                Io::Read(offset, at) => {
+                    queue.read_raw(*offset, buffer.base.add(*at), BLOCK, context)
+                }
+                Io::Write(offset, at) => {
+                    queue.write_raw(*offset, buffer.base.add(*at), BLOCK, context)
+                }
                 Io::Flush => queue.flush(context),
                 Io::Discard(offset, len) => queue.discard(*offset, *len, context),
                 Io::WriteZeroes(offset, len) => queue.write_zeroes(*offset, *len, true, context),
@@ -81,7 +88,10 @@ fn run(
     poll.add(transport.get_completion_fd(index).as_ref(), 0).unwrap();
     while left > 0 {
         let patience = deadline.saturating_duration_since(ogee_common::clock::now());
-        assert!(poll.wait_timeout(patience).unwrap().iter().next().is_some(), "{left} requests not answered in time");
+        assert!(
+            poll.wait_timeout(patience).unwrap().iter().next().is_some(),
+            "{left} requests not answered in time"
+        );
         transport.get_completion_fd(index).read().unwrap();
         for done in queue.completions() {
             results[done.context] = done.ret;
@@ -94,7 +104,8 @@ fn run(
 fn drive(features: VirtioFeatureFlags, num_queues: usize) {
     let server = TestServer::start(MemoryDevice::new(4 * MIB), 4);
     let path = server.path().to_str().unwrap();
-    // Bits of virtio-blk: segments, block size, flush, topology, write cache, queues, discard, write-zeroes.
+    // Bits of virtio-blk: segments, block size, flush, topology, write cache, queues, discard,
+    // write-zeroes.
     let block_bits = 1 << 2 | 1 << 6 | 1 << 9 | 1 << 10 | 1 << 11 | 1 << 12 | 1 << 13 | 1 << 14;
     let vhost = VhostUser::new(path, features.bits() | block_bits).unwrap();
     let mut transport: Box<VirtioBlkTransport> = Box::new(vhost);
@@ -103,7 +114,8 @@ fn drive(features: VirtioFeatureFlags, num_queues: usize) {
     assert_eq!(u64::from(config.capacity), 8192);
     assert_eq!(u32::from(config.blk_size), 512);
     let buffers: Vec<Buffer> = (0..num_queues).map(|_| Buffer::new(MIB)).collect();
-    let mut queues = VirtioBlkQueue::<usize>::setup_queues(transport.as_mut(), num_queues, 64).unwrap();
+    let mut queues =
+        VirtioBlkQueue::<usize>::setup_queues(transport.as_mut(), num_queues, 64).unwrap();
     for buffer in &buffers {
         transport.map_mem_region(buffer.base as usize, MIB, buffer.file.as_raw_fd(), 0).unwrap();
     }
@@ -115,16 +127,26 @@ fn drive(features: VirtioFeatureFlags, num_queues: usize) {
         for block in 0..blocks {
             buffer.put(block * BLOCK, &[u8::try_from(index * 16 + block + 1).unwrap(); BLOCK]);
         }
-        let writes: Vec<Io> = (0..blocks).map(|b| Io::Write(part + (b * BLOCK) as u64, b * BLOCK)).collect();
+        let writes: Vec<Io> =
+            (0..blocks).map(|b| Io::Write(part + (b * BLOCK) as u64, b * BLOCK)).collect();
         assert_eq!(run(transport.as_ref(), queue, index, buffer, &writes), vec![0; blocks]);
         let rest = [Io::Flush, Io::Discard(part, 4096), Io::WriteZeroes(part + 8192, 4096)];
         assert_eq!(run(transport.as_ref(), queue, index, buffer, &rest), [0; 3]);
         let half = MIB / 2;
-        let reads: Vec<Io> = (0..blocks).map(|b| Io::Read(part + (b * BLOCK) as u64, half + b * BLOCK)).collect();
+        let reads: Vec<Io> =
+            (0..blocks).map(|b| Io::Read(part + (b * BLOCK) as u64, half + b * BLOCK)).collect();
         assert_eq!(run(transport.as_ref(), queue, index, buffer, &reads), vec![0; blocks]);
         for block in 0..blocks {
-            let value = if block == 0 || block == 2 { 0 } else { u8::try_from(index * 16 + block + 1).unwrap() };
-            assert_eq!(buffer.get(half + block * BLOCK, BLOCK), vec![value; BLOCK], "queue {index} block {block}");
+            let value = if block == 0 || block == 2 {
+                0
+            } else {
+                u8::try_from(index * 16 + block + 1).unwrap()
+            };
+            assert_eq!(
+                buffer.get(half + block * BLOCK, BLOCK),
+                vec![value; BLOCK],
+                "queue {index} block {block}"
+            );
         }
         let beyond = [Io::Read(4 << 20, 0)];
         assert_eq!(run(transport.as_ref(), queue, index, buffer, &beyond), [-5]);

@@ -1,5 +1,6 @@
-//! Requests in flight over the end of a back end, and what the back end says by itself. The death is a stop that gives
-//! requests up: nothing of them is answered, as with a kill. Real kills: `vm-tests/tests/vm/vhost_killed.rs`.
+//! Requests in flight over the end of a back end, and what the back end says by itself. The death
+//! is a stop that gives requests up: nothing of them is answered, as with a kill. Real kills:
+//! `vm-tests/tests/vm/vhost_killed.rs`.
 
 use crate::support;
 use ogee_client::{Arrival, MemoryDevice};
@@ -9,14 +10,16 @@ use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 use support::driver::{
-    EVENT_IDX, Guest, Inflight, MEMORY_BYTES, QUEUE_SIZE, Ring, USED, VERSION_1, WRITE, config, connect, connect_with,
-    negotiate, region,
+    EVENT_IDX, Guest, Inflight, MEMORY_BYTES, QUEUE_SIZE, Ring, USED, VERSION_1, WRITE, config,
+    connect, connect_with, negotiate, region,
 };
 use support::fault::FaultDevice;
 use support::{TestServer, wait_until};
-use vhost::{VhostBackend, VhostUserMemoryRegionInfo};
-use vhost::vhost_user::message::{VhostUserHeaderFlag, VhostUserInflight, VhostUserProtocolFeatures};
+use vhost::vhost_user::message::{
+    VhostUserHeaderFlag, VhostUserInflight, VhostUserProtocolFeatures,
+};
 use vhost::vhost_user::{Frontend, VhostUserFrontend};
+use vhost::{VhostBackend, VhostUserMemoryRegionInfo};
 
 const IN: u32 = 0;
 const OUT: u32 = 1;
@@ -203,7 +206,9 @@ fn foreign_in_flight_memory_ends_the_connection_and_nothing_else() {
     file.set_len(good.message.mmap_size).unwrap();
     front.set_inflight_fd(&good.message, file.as_raw_fd()).unwrap_err();
     drop(front);
-    for bad in [(1, 0, 1, QUEUE_SIZE), (1 << 40, 0, 1, 1024), (good.message.mmap_size, 0, 2, QUEUE_SIZE)] {
+    for bad in
+        [(1, 0, 1, QUEUE_SIZE), (1 << 40, 0, 1, 1024), (good.message.mmap_size, 0, 2, QUEUE_SIZE)]
+    {
         let mut front = tracked(&server, &guest);
         let message = VhostUserInflight::new(bad.0, bad.1, bad.2, bad.3);
         front.set_inflight_fd(&message, good.file.as_raw_fd()).unwrap_err();
@@ -223,14 +228,16 @@ fn a_volume_that_grew_while_nobody_served_it_is_told_when_the_guest_goes_on() {
     let device = FaultDevice::new(MemoryDevice::new(MIB));
     for ring_runs_between in [false, true] {
         let server = start(&device, 1);
-        let mut front = connect_with(server.path(), &guest, FEATURES, VhostUserProtocolFeatures::BACKEND_REQ);
+        let mut front =
+            connect_with(server.path(), &guest, FEATURES, VhostUserProtocolFeatures::BACKEND_REQ);
         let mut ours = channel(&mut front);
         // Does not look at the size, as QEMU when it reconnects.
         let mut ring = Ring::start(&mut front, &guest, 0, FEATURES);
         told(&mut ours);
         config(&mut front, 0, 60).unwrap();
         if ring_runs_between {
-            // The guest reboots, and the size changes before its driver is there: QEMU ignores what it is told then.
+            // The guest reboots, and the size changes before its driver is there: QEMU ignores what
+            // it is told then.
             front.get_vring_base(0).unwrap();
             device.memory.resize(2 * MIB);
             told(&mut ours);
@@ -248,13 +255,15 @@ fn a_volume_that_grew_while_nobody_served_it_is_told_when_the_guest_goes_on() {
     }
 }
 
-/// Only a guest that has run elsewhere may take its volume from another client (`client-sdk/src/incoming.rs`).
+/// Only a guest that has run elsewhere may take its volume from another client
+/// (`client-sdk/src/incoming.rs`).
 #[test]
 fn a_guest_that_boots_is_told_from_one_that_was_migrated() {
     let device = FaultDevice::new(MemoryDevice::new(MIB));
     let server = start(&device, 2);
     let guest = Guest::new();
-    // What the ring has done before it comes here, and whether its hypervisor is new. Positions wrap after 65,536 requests.
+    // What the ring has done before it comes here, and whether its hypervisor is new. Positions
+    // wrap after 65,536 requests.
     for (requests, has_wrapped, is_new, arrival) in [
         (0, false, true, Arrival::New),
         (3, false, true, Arrival::Migrated),
@@ -295,7 +304,8 @@ fn channel(front: &mut Frontend) -> UnixStream {
 fn told(ours: &mut UnixStream) {
     let mut message = [0; 12];
     ours.read_exact(&mut message).unwrap();
-    let words: Vec<u32> = message.chunks(4).map(|w| u32::from_ne_bytes(w.try_into().unwrap())).collect();
+    let words: Vec<u32> =
+        message.chunks(4).map(|w| u32::from_ne_bytes(w.try_into().unwrap())).collect();
     assert_eq!(words, [2, 1, 0], "CONFIG_CHANGE_MSG, version 1, no body");
 }
 
@@ -305,7 +315,8 @@ fn a_resize_is_told_to_the_front_end() {
     let device = MemoryDevice::new(MIB);
     let server = TestServer::start(device.clone(), 1);
     let guest = Guest::new();
-    let mut front = connect_with(server.path(), &guest, FEATURES, VhostUserProtocolFeatures::BACKEND_REQ);
+    let mut front =
+        connect_with(server.path(), &guest, FEATURES, VhostUserProtocolFeatures::BACKEND_REQ);
     let mut ours = channel(&mut front);
     for size in [2 * MIB, 3 * MIB] {
         device.resize(size);

@@ -1,12 +1,11 @@
-//! End to end over a socket, one protocol step at a time: requests, stops, reconnects, faults and bad drivers.
+//! End to end over a socket, one protocol step at a time: requests, stops, reconnects, faults and
+//! bad drivers.
 
 use crate::support;
 use ogee_client::{IoErrorKind, MemoryDevice};
 use ogee_vhost_blk::{RequestKind, StopHandle, VhostBlkConfig, VhostBlkServer, serve};
 use std::time::Duration;
-use support::driver::{
-    EVENT_IDX, Guest, QUEUE_SIZE, Ring, VERSION_1, WRITE, config, connect,
-};
+use support::driver::{EVENT_IDX, Guest, QUEUE_SIZE, Ring, VERSION_1, WRITE, config, connect};
 use support::fault::FaultDevice;
 use support::{TestServer, wait_until};
 use vhost::VhostBackend;
@@ -42,7 +41,9 @@ fn range(guest: &Guest, at: u64, sector: u64, count: u32, flags: u32) {
 /// Every request type, with and without indirect descriptors, with and without EVENT_IDX.
 #[test]
 fn every_request_type_works_in_every_ring_mode() {
-    for (indirect, features) in [(false, VERSION_1), (true, VERSION_1), (false, VERSION_1 | EVENT_IDX), (true, !0)] {
+    for (indirect, features) in
+        [(false, VERSION_1), (true, VERSION_1), (false, VERSION_1 | EVENT_IDX), (true, !0)]
+    {
         let server = TestServer::start(MemoryDevice::new(MIB), 1);
         let guest = Guest::new();
         let mut front = connect(server.path(), &guest, features);
@@ -51,9 +52,15 @@ fn every_request_type_works_in_every_ring_mode() {
 
         let written = pattern(7, 8192);
         guest.put_bytes(data, &written);
-        assert_eq!(ring.call(OUT, 8, &[(data, 4096, 0), (data + 4096, 4096, 0)], indirect), (OK, 1));
+        assert_eq!(
+            ring.call(OUT, 8, &[(data, 4096, 0), (data + 4096, 4096, 0)], indirect),
+            (OK, 1)
+        );
         let back = data + 0x8000;
-        assert_eq!(ring.call(IN, 8, &[(back, 512, WRITE), (back + 512, 7680, WRITE)], indirect), (OK, 8193));
+        assert_eq!(
+            ring.call(IN, 8, &[(back, 512, WRITE), (back + 512, 7680, WRITE)], indirect),
+            (OK, 8193)
+        );
         assert_eq!(guest.bytes(back, 8192), written);
         assert_eq!(ring.call(FLUSH, 0, &[], indirect), (OK, 1));
 
@@ -74,7 +81,11 @@ fn every_request_type_works_in_every_ring_mode() {
 
         assert_eq!(ring.call(99, 0, &[], indirect), (UNSUPP, 1));
         assert_eq!(ring.call(IN, 0, &[(back, 100, WRITE)], indirect).0, IOERR);
-        assert_eq!(ring.call(IN, MIB as u64 / 512, &[(back, 512, WRITE)], indirect).0, IOERR, "beyond the end");
+        assert_eq!(
+            ring.call(IN, MIB as u64 / 512, &[(back, 512, WRITE)], indirect).0,
+            IOERR,
+            "beyond the end"
+        );
 
         let counts = |kind| {
             let counts = server.stats.get(kind);
@@ -155,7 +166,8 @@ fn queues_work_in_parallel_and_wait_only_for_their_own_requests() {
     let features = VERSION_1 | EVENT_IDX;
     let mut front = connect(server.path(), &guest, features);
     assert_eq!(front.get_queue_num().unwrap(), 4);
-    let mut rings: Vec<Ring<'_>> = (0..4).map(|index| Ring::start(&mut front, &guest, index, features)).collect();
+    let mut rings: Vec<Ring<'_>> =
+        (0..4).map(|index| Ring::start(&mut front, &guest, index, features)).collect();
     device.hold(true);
     for (i, ring) in rings.iter_mut().enumerate() {
         let data = ring.data();
@@ -171,7 +183,10 @@ fn queues_work_in_parallel_and_wait_only_for_their_own_requests() {
                 ring.wait_used();
                 let data = ring.data() + 0x1_0000;
                 for _ in 0..200 {
-                    assert_eq!(ring.call(IN, ring.index as u64 * 8, &[(data, 4096, WRITE)], true), (OK, 4097));
+                    assert_eq!(
+                        ring.call(IN, ring.index as u64 * 8, &[(data, 4096, WRITE)], true),
+                        (OK, 4097)
+                    );
                 }
             });
         }
@@ -213,7 +228,11 @@ fn device_errors_fail_one_request_and_not_the_queue() {
     }
     device.short_reads(true);
     guest.put_bytes(data, &[0xaa; 1024]);
-    assert_eq!(ring.call(IN, 0, &[(data, 1024, WRITE)], false).0, IOERR, "a short answer is no answer");
+    assert_eq!(
+        ring.call(IN, 0, &[(data, 1024, WRITE)], false).0,
+        IOERR,
+        "a short answer is no answer"
+    );
     assert_eq!(guest.bytes(data, 1024), [0xaa; 1024], "and none of it is shown");
     assert_eq!(server.stats.get(RequestKind::Read).errors, 9);
 }
@@ -250,8 +269,8 @@ fn configuration_is_served_checked_and_follows_a_resize() {
     let flags = VhostUserConfigFlags::WRITABLE;
     front.set_config(32, flags, &[0]).unwrap();
     assert_eq!(config(&mut front, 32, 1).unwrap(), [0]);
-    // Anything else is a mistake of the front end, not of its guest, and ends the connection; the next one starts with
-    // the write cache on again.
+    // Anything else is a mistake of the front end, not of its guest, and ends the connection; the
+    // next one starts with the write cache on again.
     front.set_config(0, flags, &[1; 8]).unwrap_err();
     drop(front);
     let mut front = connect(server.path(), &guest, VERSION_1);
@@ -265,7 +284,8 @@ fn a_ring_stops_and_starts_again_on_one_connection() {
     let guest = Guest::new();
     let mut front = connect(server.path(), &guest, VERSION_1);
     for round in 1..=5_u32 {
-        let features = if round % 2 == 0 { VERSION_1 | EVENT_IDX | 1 << 30 } else { VERSION_1 | 1 << 30 };
+        let features =
+            if round % 2 == 0 { VERSION_1 | EVENT_IDX | 1 << 30 } else { VERSION_1 | 1 << 30 };
         front.set_features(features).unwrap();
         let mut ring = Ring::start(&mut front, &guest, 0, features);
         let data = ring.data();
@@ -323,7 +343,11 @@ fn get_vring_base_is_answered_after_the_requests_in_flight() {
         device.hold(false);
         let base = base.join().unwrap();
         assert!((5..=6).contains(&base), "{base}");
-        assert_eq!(u32::from(ring.used_idx()), base, "all that was taken is answered before the reply");
+        assert_eq!(
+            u32::from(ring.used_idx()),
+            base,
+            "all that was taken is answered before the reply"
+        );
     });
     // It goes on where it stopped.
     let base = ring.used_idx();
@@ -334,8 +358,8 @@ fn get_vring_base_is_answered_after_the_requests_in_flight() {
     assert_eq!(ring.used_idx(), 6);
 }
 
-/// A front end that goes away with requests in flight: they end at the device, guest memory is left alone, and the next
-/// front end is served after that and may ask for the same again.
+/// A front end that goes away with requests in flight: they end at the device, guest memory is left
+/// alone, and the next front end is served after that and may ask for the same again.
 #[test]
 fn a_front_end_that_leaves_gets_no_late_answers() {
     let device = FaultDevice::new(MemoryDevice::new(MIB));
@@ -391,7 +415,8 @@ fn front_ends_come_and_go_without_leaks() {
     visit(0);
     visit(1);
     visit(2);
-    // Connecting again waits for the end of the previous one, so only one connection's files are open.
+    // Connecting again waits for the end of the previous one, so only one connection's files are
+    // open.
     drop(connect(server.path(), &guest, VERSION_1));
     let before = open_files();
     for round in 0..30 {
@@ -431,8 +456,9 @@ fn a_stop_while_connected_answers_what_is_in_flight_first() {
 #[test]
 fn a_stop_gives_up_on_a_device_that_hangs() {
     let device = FaultDevice::new(MemoryDevice::new(MIB));
-    let server =
-        TestServer::start_with(device.clone(), |config| config.drain_timeout = Duration::from_millis(50));
+    let server = TestServer::start_with(device.clone(), |config| {
+        config.drain_timeout = Duration::from_millis(50)
+    });
     let guest = Guest::new();
     let mut front = connect(server.path(), &guest, VERSION_1);
     let mut ring = Ring::start(&mut front, &guest, 0, VERSION_1);
@@ -477,7 +503,8 @@ fn broken_rings_are_left_alone_until_they_are_reset() {
         ring.kick();
     }
     assert_eq!(front.get_vring_base(0).unwrap(), 0);
-    // A head out of range, a loop, a chain without status: given back or ignored, and the ring goes on.
+    // A head out of range, a loop, a chain without status: given back or ignored, and the ring goes
+    // on.
     let mut ring = Ring::start(&mut front, &guest, 0, VERSION_1);
     ring.publish(QUEUE_SIZE + 5);
     ring.push_chain(&[(data, 16, 0)], false);
@@ -528,7 +555,8 @@ fn the_configuration_is_validated_and_a_live_socket_is_not_taken() {
     let bind = |change: &dyn Fn(&mut VhostBlkConfig)| {
         let mut config = VhostBlkConfig::new(server.path());
         change(&mut config);
-        let bound = VhostBlkServer::bind(MemoryDevice::new(MIB), config, StopHandle::new().unwrap());
+        let bound =
+            VhostBlkServer::bind(MemoryDevice::new(MIB), config, StopHandle::new().unwrap());
         bound.err().expect("must be refused").to_string()
     };
     assert!(bind(&|_| {}).contains("another process serves this socket"));

@@ -1,10 +1,13 @@
-//! Rings of every legal size, with in-flight memory that was made for another one. QEMU asks for that memory by the
-//! device's `queue-size`; the ring is the driver's choice, and QEMU 10.0.13 offers it 1,024 entries whatever `queue-size` says.
+//! Rings of every legal size, with in-flight memory that was made for another one. QEMU asks for
+//! that memory by the device's `queue-size`; the ring is the driver's choice, and QEMU 10.0.13
+//! offers it 1,024 entries whatever `queue-size` says.
 
 use crate::support;
 use ogee_client::MemoryDevice;
 use std::time::Duration;
-use support::driver::{EVENT_IDX, Guest, Inflight, QUEUE_SIZE, Ring, SLOTS, VERSION_1, WRITE, connect, connect_with};
+use support::driver::{
+    EVENT_IDX, Guest, Inflight, QUEUE_SIZE, Ring, SLOTS, VERSION_1, WRITE, connect, connect_with,
+};
 use support::fault::FaultDevice;
 use support::{TestServer, wait_until};
 use vhost::VhostBackend;
@@ -53,7 +56,8 @@ fn a_ring_of_any_size_is_served_whatever_in_flight_memory_was_made_for() {
     }
 }
 
-/// SeaBIOS and then Linux on one connection: a reset, new in-flight memory, and a ring of another size.
+/// SeaBIOS and then Linux on one connection: a reset, new in-flight memory, and a ring of another
+/// size.
 #[test]
 fn each_driver_of_a_guest_has_a_ring_of_its_own_size() {
     let device = FaultDevice::new(MemoryDevice::new(MIB));
@@ -71,7 +75,8 @@ fn each_driver_of_a_guest_has_a_ring_of_its_own_size() {
     }
 }
 
-/// Deaths in a row with a full ring. Of a ring that is longer than the record only as much is in flight as can be noted.
+/// Deaths in a row with a full ring. Of a ring that is longer than the record only as much is in
+/// flight as can be noted.
 #[test]
 fn requests_of_rings_longer_than_in_flight_memory_outlive_deaths() {
     for (size, queue_size) in [(1024, QUEUE_SIZE), (256, 8), (32_768, 1)] {
@@ -97,11 +102,18 @@ fn requests_of_rings_longer_than_in_flight_memory_outlive_deaths() {
             restart(&mut ring, &mut front);
             let mut heads: Vec<u32> = (0..SLOTS).map(|_| ring.wait_used().0).collect();
             heads.sort_unstable();
-            assert_eq!(heads, (0..SLOTS).map(|slot| u32::from(ring.head(slot))).collect::<Vec<_>>());
+            assert_eq!(
+                heads,
+                (0..SLOTS).map(|slot| u32::from(ring.head(slot))).collect::<Vec<_>>()
+            );
             assert!(statuses.iter().all(|status| guest.get::<u8>(*status) == OK));
             let mut offsets = device.offsets();
             offsets.sort_unstable();
-            assert_eq!(offsets, (0..u64::from(SLOTS)).map(|i| i * 4096).collect::<Vec<_>>(), "each once");
+            assert_eq!(
+                offsets,
+                (0..u64::from(SLOTS)).map(|i| i * 4096).collect::<Vec<_>>(),
+                "each once"
+            );
         }
     }
 }

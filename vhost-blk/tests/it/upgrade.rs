@@ -1,22 +1,23 @@
-//! Hand-overs between two servers in one process, over one device: nothing of the front end's connection changes, requests in flight included; and every way in
-//! which a hand-over does not come about. Real processes and a real attach: `vm-tests/tests/vm/vhost_killed.rs`.
+//! Hand-overs between two servers in one process, over one device: nothing of the front end's
+//! connection changes, requests in flight included; and every way in which a hand-over does not
+//! come about. Real processes and a real attach: `vm-tests/tests/vm/vhost_killed.rs`.
 
 use crate::support;
 use ogee_client::MemoryDevice;
 use ogee_vhost_blk::{
-    HandOverError, HandOverRefusal, HandOverTerms, ServeEnd, ServeError, StopHandle, TakenOver, Upgrade, VhostBlkConfig,
-    VhostBlkServer, VhostBlkStats, WireError,
+    HandOverError, HandOverRefusal, HandOverTerms, ServeEnd, ServeError, StopHandle, TakenOver,
+    Upgrade, VhostBlkConfig, VhostBlkServer, VhostBlkStats, WireError,
 };
 use std::io::{Read, Write};
-use std::os::unix::net::UnixStream;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 use support::driver::{
-    EVENT_IDX, Guest, Inflight, MEMORY_BYTES, QUEUE_SIZE, Ring, VERSION_1, WRITE, config, connect, connect_with, negotiate,
-    region,
+    EVENT_IDX, Guest, Inflight, MEMORY_BYTES, QUEUE_SIZE, Ring, VERSION_1, WRITE, config, connect,
+    connect_with, negotiate, region,
 };
 use support::fault::FaultDevice;
 use support::wait_until;
@@ -49,7 +50,14 @@ impl Daemon {
         let stop = StopHandle::new().unwrap();
         let mut server = VhostBlkServer::bind(device.clone(), shape(dir), stop.clone()).unwrap();
         let claim = claim.then(|| tempfile::tempfile().unwrap());
-        server.allow_upgrade(HandOverTerms { subject: SUBJECT.to_owned(), client: 77, volume: 5, claim }).unwrap();
+        server
+            .allow_upgrade(HandOverTerms {
+                subject: SUBJECT.to_owned(),
+                client: 77,
+                volume: 5,
+                claim,
+            })
+            .unwrap();
         Self::run(server, stop)
     }
 
@@ -59,7 +67,9 @@ impl Daemon {
         let deadline = ogee_common::clock::now() + support::PATIENCE;
         let upgrade = loop {
             match Upgrade::begin(&shape(dir), SUBJECT) {
-                Err(HandOverError::Refused(HandOverRefusal::Busy)) if ogee_common::clock::now() < deadline => {
+                Err(HandOverError::Refused(HandOverRefusal::Busy))
+                    if ogee_common::clock::now() < deadline =>
+                {
                     std::thread::sleep(Duration::from_millis(1));
                 }
                 other => break other?.expect("a daemon runs"),
@@ -67,7 +77,8 @@ impl Daemon {
         };
         assert_eq!(upgrade.client(), 77);
         let stop = StopHandle::new().unwrap();
-        let TakenOver { server, claim } = upgrade.prepare(device.clone(), shape(dir), stop.clone())?.take()?;
+        let TakenOver { server, claim } =
+            upgrade.prepare(device.clone(), shape(dir), stop.clone())?.take()?;
         assert!(claim.is_some());
         Ok(Self::run(server, stop))
     }
@@ -265,7 +276,8 @@ fn without_in_flight_memory_requests_are_answered_first_or_the_old_daemon_goes_o
 /// A frame of the protocol, by hand: see `handover/wire.rs`.
 fn frame(version: u16, kind: u16, body: &[u8]) -> Vec<u8> {
     let len = u32::try_from(body.len()).unwrap();
-    [b"OGUP", &version.to_le_bytes()[..], &kind.to_le_bytes(), &len.to_le_bytes(), &[0; 4], body].concat()
+    [b"OGUP", &version.to_le_bytes()[..], &kind.to_le_bytes(), &len.to_le_bytes(), &[0; 4], body]
+        .concat()
 }
 
 fn hello() -> Vec<u8> {
@@ -293,7 +305,8 @@ const REFUSED: u16 = 2;
 const WELCOME: u16 = 3;
 const ESTATE: u16 = 5;
 
-/// A new daemon that dies at each of its steps, with requests in flight: the old one goes on with them, and answers each once.
+/// A new daemon that dies at each of its steps, with requests in flight: the old one goes on with
+/// them, and answers each once.
 #[test]
 fn when_the_new_daemon_dies_before_it_has_accepted_the_old_one_goes_on() {
     let (dir, device, guest) = (tempfile::tempdir().unwrap(), device(), Guest::new());
@@ -359,7 +372,11 @@ fn what_is_not_understood_or_not_the_same_is_refused_with_a_reason() {
         (frame(1, 1, &other), 4),
     ];
     for (bytes, reason) in cases {
-        assert_eq!(answer(&mut visitor(&upgrades(&dir), &bytes)), (REFUSED, vec![reason, 0]), "{bytes:?}");
+        assert_eq!(
+            answer(&mut visitor(&upgrades(&dir), &bytes)),
+            (REFUSED, vec![reason, 0]),
+            "{bytes:?}"
+        );
     }
     // Noise, half a frame, and silence end themselves.
     drop(visitor(&upgrades(&dir), b"GET / HTTP/1.1\r\n\r\n"));
@@ -371,7 +388,10 @@ fn what_is_not_understood_or_not_the_same_is_refused_with_a_reason() {
     let refused = Upgrade::begin(&config, SUBJECT).unwrap_err();
     assert!(matches!(refused, HandOverError::Refused(HandOverRefusal::OtherShape)), "{refused:?}");
     let refused = Upgrade::begin(&shape(&dir), "another").unwrap_err();
-    assert!(matches!(refused, HandOverError::Refused(HandOverRefusal::OtherSubject)), "{refused:?}");
+    assert!(
+        matches!(refused, HandOverError::Refused(HandOverRefusal::OtherSubject)),
+        "{refused:?}"
+    );
     let _new = Daemon::take_over(&dir, &device).unwrap();
     assert_eq!(read(&guest, &mut ring, 0), 1);
 }
@@ -420,21 +440,28 @@ fn an_old_daemon_that_is_stopped_takes_nobody_along() {
     let (dir, device) = (tempfile::tempdir().unwrap(), device());
     let old = Daemon::first(&dir, &device, true);
     let upgrade = Upgrade::begin(&shape(&dir), SUBJECT).unwrap().unwrap();
-    let prepared = upgrade.prepare(device.clone(), shape(&dir), StopHandle::new().unwrap()).unwrap();
+    let prepared =
+        upgrade.prepare(device.clone(), shape(&dir), StopHandle::new().unwrap()).unwrap();
     old.stop();
     let ended = prepared.take().map(drop).unwrap_err();
     assert!(matches!(ended, HandOverError::Wire(WireError::Ended)), "{ended:?}");
     assert!(!socket(&dir).exists() && !upgrades(&dir).exists());
 }
 
-/// The channel for changes of the configuration goes along, and a size that changed meanwhile is told.
+/// The channel for changes of the configuration goes along, and a size that changed meanwhile is
+/// told.
 #[test]
 fn a_resize_between_the_two_is_told_by_the_new_one() {
     let (dir, guest) = (tempfile::tempdir().unwrap(), Guest::new());
     let memory = MemoryDevice::new(MIB);
     let device = FaultDevice::new(memory.clone());
     let _old = Daemon::first(&dir, &device, true);
-    let mut front = connect_with(&socket(&dir), &guest, FEATURES, SHMFD | VhostUserProtocolFeatures::BACKEND_REQ);
+    let mut front = connect_with(
+        &socket(&dir),
+        &guest,
+        FEATURES,
+        SHMFD | VhostUserProtocolFeatures::BACKEND_REQ,
+    );
     let (mut ours, theirs) = UnixStream::pair().unwrap();
     front.set_backend_request_fd(&theirs).unwrap();
     drop(theirs);
@@ -455,5 +482,8 @@ fn a_resize_between_the_two_is_told_by_the_new_one() {
 
 #[test]
 fn rings_are_of_the_size_that_the_test_believes() {
-    assert_eq!(QUEUE_SIZE, 128, "the shape in `hello` is that of the configuration, not of the ring");
+    assert_eq!(
+        QUEUE_SIZE, 128,
+        "the shape in `hello` is that of the configuration, not of the ring"
+    );
 }

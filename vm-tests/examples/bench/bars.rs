@@ -1,7 +1,10 @@
 //! The bars: what Ogee has to reach beside its peers, and whether it did in this run.
 
 use crate::ceph::CEPH_NOCACHE;
-use crate::load::{Load, NBD_LARGE, NBD_SMALL, NULL_LOADS, RANDREAD_D1, RANDREAD_D32, RANDWRITE_D1, RANDWRITE_D32, SEQREAD, SEQWRITE};
+use crate::load::{
+    Load, NBD_LARGE, NBD_SMALL, NULL_LOADS, RANDREAD_D1, RANDREAD_D32, RANDWRITE_D1, RANDWRITE_D32,
+    SEQREAD, SEQWRITE,
+};
 use crate::nbd::{OGEE_NBD_FILE, QEMU_NBD_DIRECT, QEMU_NBD_FILE};
 use crate::ogee::{OGEE, OGEE_NBD, OGEE_VHOST};
 use crate::raw::RAW;
@@ -100,8 +103,15 @@ pub(crate) struct Verdict {
     pub(crate) verdict: String,
 }
 
-fn against(what: &str, load: Load, peer: &'static str, figure: Figure, (bar, aim): (f64, f64)) -> Bar {
-    let better = if bar >= 1.0 && figure != Figure::MedianLatency { Better::More } else { Better::Less };
+fn against(
+    what: &str,
+    load: Load,
+    peer: &'static str,
+    figure: Figure,
+    (bar, aim): (f64, f64),
+) -> Bar {
+    let better =
+        if bar >= 1.0 && figure != Figure::MedianLatency { Better::More } else { Better::Less };
     let what = format!("{what} ({}) against {peer}", load.name);
     Bar { what, ours: (OGEE, load.name), theirs: Some((peer, load.name)), figure, better, bar, aim }
 }
@@ -118,10 +128,22 @@ fn all() -> Vec<Bar> {
         against("random write, IOPS", RANDWRITE_D32, ceph, Iops, (8.0, 16.0)),
         against("random write, CPU per IO", RANDWRITE_D32, ceph, Cpu, (1.0 / 8.0, 1.0 / 16.0)),
         against("random write at depth 1, IOPS", RANDWRITE_D1, ceph, Iops, (5.0, 9.0)),
-        against("random write at depth 1, median latency", RANDWRITE_D1, RAW, MedianLatency, (4.5, 2.5)),
+        against(
+            "random write at depth 1, median latency",
+            RANDWRITE_D1,
+            RAW,
+            MedianLatency,
+            (4.5, 2.5),
+        ),
         against("random read, IOPS", RANDREAD_D32, ceph, Iops, (4.0, 7.0)),
         against("random read, CPU per IO", RANDREAD_D32, ceph, Cpu, (1.0 / 5.0, 1.0 / 10.0)),
-        against("random read at depth 1, median latency", RANDREAD_D1, ceph, MedianLatency, (1.0 / 3.0, 1.0 / 5.0)),
+        against(
+            "random read at depth 1, median latency",
+            RANDREAD_D1,
+            ceph,
+            MedianLatency,
+            (1.0 / 3.0, 1.0 / 5.0),
+        ),
         against("sequential write", SEQWRITE, ceph, Iops, (1.5, 2.5)),
         against("sequential read", SEQREAD, ceph, Iops, (1.1, 1.3)),
         alone("flushes per 1,000 writes and disk", RANDWRITE_D32, Flushes, (150.0, 60.0)),
@@ -129,7 +151,10 @@ fn all() -> Vec<Bar> {
         alone("bytes to disk per byte and replica", SEQWRITE, WriteAmplification, (2.05, 1.1)),
     ];
     bars.extend(NULL_LOADS.iter().map(|load| Bar {
-        what: format!("vhost-blk over nothing, IOPS per CPU second of the daemon ({}) against {QSD_NULL}", load.name),
+        what: format!(
+            "vhost-blk over nothing, IOPS per CPU second of the daemon ({}) against {QSD_NULL}",
+            load.name
+        ),
         ours: (OGEE_NULL, load.name),
         theirs: Some((QSD_NULL, load.name)),
         figure: DaemonEfficiency,
@@ -143,22 +168,52 @@ fn all() -> Vec<Bar> {
 /// NBD within 1.2 times of vhost-blk for large requests, and as good as qemu-nbd for small ones.
 fn nbd() -> Vec<Bar> {
     use Figure::{DaemonCpu, Iops, ServerCpu, ServerEfficiency};
-    let bar = |what: &str, load: &Load, (ours, peer): (&'static str, &'static str), (figure, better), (bar, aim)| {
+    let bar = |what: &str,
+               load: &Load,
+               (ours, peer): (&'static str, &'static str),
+               (figure, better),
+               (bar, aim)| {
         let what = format!("{ours}, {what} ({}) against {peer}", load.name);
-        Bar { what, ours: (ours, load.name), theirs: Some((peer, load.name)), figure, better, bar, aim }
+        Bar {
+            what,
+            ours: (ours, load.name),
+            theirs: Some((peer, load.name)),
+            figure,
+            better,
+            bar,
+            aim,
+        }
     };
     let mut bars = vec![];
     for load in &NBD_LARGE {
         let pair = (OGEE_NBD, OGEE_VHOST);
         bars.push(bar("IOPS", load, pair, (Iops, Better::More), (1.0 / 1.2, 1.0)));
-        bars.push(bar("CPU per IO of the server", load, pair, (ServerCpu, Better::Less), (1.2, 1.0)));
-        bars.push(bar("CPU per IO of all daemons", load, pair, (DaemonCpu, Better::Less), (1.2, 1.0)));
+        bars.push(bar(
+            "CPU per IO of the server",
+            load,
+            pair,
+            (ServerCpu, Better::Less),
+            (1.2, 1.0),
+        ));
+        bars.push(bar(
+            "CPU per IO of all daemons",
+            load,
+            pair,
+            (DaemonCpu, Better::Less),
+            (1.2, 1.0),
+        ));
     }
     for load in &NBD_SMALL {
         for ours in [OGEE_NBD_FILE, OGEE_NBD] {
             for peer in [QEMU_NBD_FILE, QEMU_NBD_DIRECT] {
                 let figure = (ServerEfficiency, Better::More);
-                bars.push(bar("IOPS per CPU second of the server", load, (ours, peer), figure, (1.0, 1.5)));
+                bars.push(bar(
+                    "IOPS per CPU second of the server",
+                    load,
+                    (ours, peer),
+                    figure,
+                    (1.0, 1.5),
+                ));
             }
         }
     }
@@ -181,7 +236,9 @@ pub(crate) fn judge(rows: &[Row]) -> Vec<Verdict> {
 #[must_use]
 pub(crate) fn judge_all(bars: Vec<Bar>, rows: &[Row]) -> Vec<Verdict> {
     let figure = |bar: &Bar, (system, load): (&str, &str)| {
-        rows.iter().find(|row| row.system == system && row.load == load).and_then(|row| bar.figure.of(row))
+        rows.iter()
+            .find(|row| row.system == system && row.load == load)
+            .and_then(|row| bar.figure.of(row))
     };
     let verdict = |bar: Bar| {
         let ours = figure(&bar, bar.ours);
@@ -267,11 +324,17 @@ mod tests {
         assert_eq!(verdict(&all, "random write, IOPS").verdict, "holds");
         assert_eq!(verdict(&all, "random write, IOPS").measured.as_deref(), Some("9.00 x"));
         let cpu = verdict(&all, "random write, CPU");
-        assert_eq!((cpu.measured.as_deref(), &*cpu.verdict), (Some("1/4.00"), "**misses by a factor of 2.00**"));
+        assert_eq!(
+            (cpu.measured.as_deref(), &*cpu.verdict),
+            (Some("1/4.00"), "**misses by a factor of 2.00**")
+        );
         assert_eq!(verdict(&all, "random write at depth 1, median").verdict, "aim reached");
         assert_eq!(verdict(&all, "random write at depth 1, IOPS").verdict, "not measured");
         let null = verdict(&all, "vhost-blk over nothing");
-        assert_eq!((null.measured.as_deref(), &*null.verdict), (Some("1/2.00"), "**misses by a factor of 2.00**"));
+        assert_eq!(
+            (null.measured.as_deref(), &*null.verdict),
+            (Some("1/2.00"), "**misses by a factor of 2.00**")
+        );
     }
 
     #[test]
@@ -288,10 +351,17 @@ mod tests {
             served(QEMU_NBD_DIRECT, NBD_SMALL[1], 1.0, (NBD_SERVER, 16.0)),
         ];
         let all = judge_nbd(&rows);
-        let of = |what: &str| (verdict(&all, what).measured.as_deref(), &*verdict(&all, what).verdict);
+        let of =
+            |what: &str| (verdict(&all, what).measured.as_deref(), &*verdict(&all, what).verdict);
         assert_eq!(of("ogee-nbd, IOPS (nbd-128k-randread"), (Some("1/1.11"), "holds"));
-        assert_eq!(of("ogee-nbd, CPU per IO of the server (nbd-128k-randread"), (Some("1.32 x"), "**misses by a factor of 1.10**"));
-        assert_eq!(of("ogee-nbd, CPU per IO of all daemons (nbd-128k-randread"), (Some("1.00 x"), "aim reached"));
+        assert_eq!(
+            of("ogee-nbd, CPU per IO of the server (nbd-128k-randread"),
+            (Some("1.32 x"), "**misses by a factor of 1.10**")
+        );
+        assert_eq!(
+            of("ogee-nbd, CPU per IO of all daemons (nbd-128k-randread"),
+            (Some("1.00 x"), "aim reached")
+        );
         let file = "ogee-nbd-file, IOPS per CPU second of the server (nbd-4k-randwrite-d32) against qemu-nbd";
         assert_eq!(of(&format!("{file}-direct")), (Some("2.00 x"), "aim reached"));
         assert_eq!(of(&format!("{file}-file")), (None, "not measured"));
@@ -300,7 +370,8 @@ mod tests {
     #[test]
     fn every_bar_says_which_way_is_better() {
         for bar in all().into_iter().chain(nbd()).chain(crate::scale::bars()) {
-            let stricter = if bar.better == Better::More { bar.aim >= bar.bar } else { bar.aim <= bar.bar };
+            let stricter =
+                if bar.better == Better::More { bar.aim >= bar.bar } else { bar.aim <= bar.bar };
             assert!(stricter, "{bar:?}");
         }
     }

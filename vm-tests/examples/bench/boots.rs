@@ -1,8 +1,11 @@
-//! `bench --boots`: from power-on to the guest's prompt, from a local clone and from a backup, with and without a boot profile (`make bench-boots`).
+//! `bench --boots`: from power-on to the guest's prompt, from a local clone and from a backup, with
+//! and without a boot profile (`make bench-boots`).
 //!
-//! One cluster; two backups of one image, one of which has a profile that was recorded at a boot from a local clone. Each round boots a new volume of each
-//! kind. Invariants: a volume on a backup is new for each boot and is filled by nobody but its own daemon; reads of the repository take [`DELAY`] longer than the
-//! disk, as they would from a server over a network; its bandwidth is the disk's. Absent: contention with other guests.
+//! One cluster; two backups of one image, one of which has a profile that was recorded at a boot
+//! from a local clone. Each round boots a new volume of each kind. Invariants: a volume on a backup
+//! is new for each boot and is filled by nobody but its own daemon; reads of the repository take
+//! [`DELAY`] longer than the disk, as they would from a server over a network; its bandwidth is the
+//! disk's. Absent: contention with other guests.
 
 use crate::machine::Environment;
 use crate::markdown::table;
@@ -15,7 +18,8 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
-/// Milliseconds, in the environment of this process and thereby of its daemons (`snapclone/src/dir.rs`).
+/// Milliseconds, in the environment of this process and thereby of its daemons
+/// (`snapclone/src/dir.rs`).
 const DELAY: &str = "OGEE_TEST_REPO_DELAY_MS";
 const LOCAL: &str = "a local clone";
 const WITH: &str = "the backup, with a boot profile";
@@ -43,12 +47,22 @@ impl Boots {
 /// # Errors
 /// A guest does not boot, or the delay is not set.
 pub(crate) fn measure(rounds: u32) -> Result<(u64, Vec<Boots>)> {
-    let delay: u64 = std::env::var(DELAY).ok().and_then(|text| text.parse().ok()).with_context(|| format!("set {DELAY} to milliseconds, as in {DELAY}=25"))?;
+    let delay: u64 = std::env::var(DELAY)
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .with_context(|| format!("set {DELAY} to milliseconds, as in {DELAY}=25"))?;
     let image = Image::golden()?;
     let mut cluster = Cluster::start("bench-boots", 3, 1)?;
     let folder = cluster.folder().to_owned();
-    let (url, config, profile) = (format!("file://{}", folder.join("repo").display()), folder.join("snapclone.toml"), folder.join("profile"));
-    std::fs::write(&config, format!("mds = {:?}\n[[repository]]\nname = \"main\"\nurl = \"{url}\"\n", cluster.mds()))?;
+    let (url, config, profile) = (
+        format!("file://{}", folder.join("repo").display()),
+        folder.join("snapclone.toml"),
+        folder.join("profile"),
+    );
+    std::fs::write(
+        &config,
+        format!("mds = {:?}\n[[repository]]\nname = \"main\"\nurl = \"{url}\"\n", cluster.mds()),
+    )?;
     cluster.ok(&["image", "import", &image.raw.to_string_lossy(), "golden"])?;
     let backup = |cluster: &Cluster| -> Result<String> {
         let made = cluster.json(&["backup", "create", "golden", "--repo", &url, "--json"])?;
@@ -59,8 +73,18 @@ pub(crate) fn measure(rounds: u32) -> Result<(u64, Vec<Boots>)> {
     // The page cache and the image's kernel are warm from here on, for all.
     cluster.ok(&["clone", "golden", "recorded"])?;
     boot(&mut cluster, "recorded", &["--record-profile", text(&profile)?])?;
-    cluster.ok(&["backup", "profile", "record", &with, "--from", text(&profile)?, "--repo", &url])?;
-    let mut all: Vec<Boots> = [LOCAL, WITH, WITHOUT].map(|from| Boots { from, took: vec![] }).into();
+    cluster.ok(&[
+        "backup",
+        "profile",
+        "record",
+        &with,
+        "--from",
+        text(&profile)?,
+        "--repo",
+        &url,
+    ])?;
+    let mut all: Vec<Boots> =
+        [LOCAL, WITH, WITHOUT].map(|from| Boots { from, took: vec![] }).into();
     let mut number = 0;
     for round in 1..=rounds {
         for kind in &mut all {
@@ -71,7 +95,11 @@ pub(crate) fn measure(rounds: u32) -> Result<(u64, Vec<Boots>)> {
                 LOCAL => cluster.ok(&["clone", "golden", &name])?,
                 from => {
                     let id = if from == WITH { &with } else { &without };
-                    cluster.ok(&[&["restore", id, &name, "--lazy", "--no-hydrate", "--repo", "main"][..], &access].concat())?
+                    cluster.ok(&[
+                        &["restore", id, &name, "--lazy", "--no-hydrate", "--repo", "main"][..],
+                        &access,
+                    ]
+                    .concat())?
                 }
             };
             let took = boot(&mut cluster, &name, &access)?;
@@ -104,23 +132,47 @@ fn boot(cluster: &mut Cluster, volume: &str, options: &[&str]) -> Result<Duratio
 #[must_use]
 pub(crate) fn generated(environment: &Environment, delay_ms: u64, all: &[Boots]) -> String {
     let mut text = String::from("## From power-on to the guest's prompt\n\n");
-    for (name, value) in environment.facts.iter().filter(|(name, _)| crate::lists_part::FACTS.contains(&name.as_str())) {
+    for (name, value) in environment
+        .facts
+        .iter()
+        .filter(|(name, _)| crate::lists_part::FACTS.contains(&name.as_str()))
+    {
         // Writing to a String cannot fail.
         let _ = writeln!(text, "- {name}: {value}");
     }
-    let _ = writeln!(text, "\nThe repository lies on the same disk, and each read of an object takes {delay_ms} ms longer than that. A guest runs without hardware");
+    let _ = writeln!(
+        text,
+        "\nThe repository lies on the same disk, and each read of an object takes {delay_ms} ms longer than that. A guest runs without hardware"
+    );
     text.push_str("virtualisation where the machine has none (TCG), so most of a boot is its CPU. The bar is 5 s more than from a local clone in the same run.\n\n");
     let local = all.iter().find(|boots| boots.from == LOCAL).map_or(Duration::ZERO, Boots::median);
-    let seconds = |took: Option<&Duration>| took.map_or_else(crate::markdown::dash, |t| format!("{:.1}", t.as_secs_f64()));
+    let seconds = |took: Option<&Duration>| {
+        took.map_or_else(crate::markdown::dash, |t| format!("{:.1}", t.as_secs_f64()))
+    };
     let row = |boots: &Boots| {
         let more = boots.median().as_secs_f64() - local.as_secs_f64();
         let verdict = if more <= BAR.as_secs_f64() { "holds" } else { "**misses**" };
-        let (more, verdict) = if boots.from == LOCAL { (String::new(), "") } else { (format!("{more:+.1}"), verdict) };
+        let (more, verdict) = if boots.from == LOCAL {
+            (String::new(), "")
+        } else {
+            (format!("{more:+.1}"), verdict)
+        };
         let count = boots.took.len().to_string();
         let (least, most) = (seconds(boots.took.iter().min()), seconds(boots.took.iter().max()));
-        vec![boots.from.to_owned(), count, seconds(Some(&boots.median())), least, most, more, verdict.to_owned()]
+        vec![
+            boots.from.to_owned(),
+            count,
+            seconds(Some(&boots.median())),
+            least,
+            most,
+            more,
+            verdict.to_owned(),
+        ]
     };
-    text.push_str(&table(&["from", "boots", "median s", "min", "max", "more than local", ""], &all.iter().map(row).collect::<Vec<_>>()));
+    text.push_str(&table(
+        &["from", "boots", "median s", "min", "max", "more than local", ""],
+        &all.iter().map(row).collect::<Vec<_>>(),
+    ));
     text
 }
 
@@ -130,11 +182,17 @@ mod tests {
 
     #[test]
     fn boots_are_compared_with_local_ones() {
-        let boots = |from, seconds: [u64; 3]| Boots { from, took: seconds.map(Duration::from_secs).into() };
-        let all = [boots(LOCAL, [12, 10, 11]), boots(WITH, [13, 12, 40]), boots(WITHOUT, [30, 17, 16])];
+        let boots =
+            |from, seconds: [u64; 3]| Boots { from, took: seconds.map(Duration::from_secs).into() };
+        let all =
+            [boots(LOCAL, [12, 10, 11]), boots(WITH, [13, 12, 40]), boots(WITHOUT, [30, 17, 16])];
         let text = generated(&Environment::default(), 25, &all);
         assert!(text.contains("takes 25 ms longer"), "{text}");
         assert!(text.contains("| a local clone | 3 | 11.0 | 10.0 | 12.0 |  |  |"), "{text}");
-        assert!(text.contains("| 13.0 | 12.0 | 40.0 | +2.0 | holds |") && text.contains("| 17.0 | 16.0 | 30.0 | +6.0 | **misses** |"), "{text}");
+        assert!(
+            text.contains("| 13.0 | 12.0 | 40.0 | +2.0 | holds |")
+                && text.contains("| 17.0 | 16.0 | 30.0 | +6.0 | **misses** |"),
+            "{text}"
+        );
     }
 }

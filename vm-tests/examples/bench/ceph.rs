@@ -1,4 +1,5 @@
-//! Ceph RBD: three OSDs on loopback, brought up by `scripts/bench/ceph.sh`, loaded by fio through librbd.
+//! Ceph RBD: three OSDs on loopback, brought up by `scripts/bench/ceph.sh`, loaded by fio through
+//! librbd.
 
 use crate::fio::FioJob;
 use crate::generator::{Settings, Subject};
@@ -39,7 +40,9 @@ pub(crate) fn script() -> PathBuf {
 }
 
 fn engine() -> Vec<String> {
-    ["--ioengine=rbd", "--clientname=admin", "--pool=rbd", "--rbdname=bench"].map(str::to_owned).to_vec()
+    ["--ioengine=rbd", "--clientname=admin", "--pool=rbd", "--rbdname=bench"]
+        .map(str::to_owned)
+        .to_vec()
 }
 
 impl Ceph {
@@ -63,10 +66,13 @@ impl Ceph {
         let output = child.stdout.take().context("ceph.sh has no output")?;
         self.script = Some(child);
         BufReader::new(output).read_line(&mut line).context("read from ceph.sh")?;
-        let pids = line.strip_prefix("ready ").with_context(|| format!("ceph.sh did not get ready: {line:?}"))?;
+        let pids = line
+            .strip_prefix("ready ")
+            .with_context(|| format!("ceph.sh did not get ready: {line:?}"))?;
         let process = |pid: &str| -> Result<Process> {
             let pid = pid.parse().with_context(|| format!("ceph.sh said {line:?}"))?;
-            let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).with_context(|| format!("{pid} is gone"))?;
+            let name = std::fs::read_to_string(format!("/proc/{pid}/comm"))
+                .with_context(|| format!("{pid} is gone"))?;
             Ok(Process { name: name.trim().to_owned(), pid })
         };
         self.processes = pids.split_whitespace().map(process).collect::<Result<_>>()?;
@@ -76,7 +82,11 @@ impl Ceph {
     fn fill(&self, settings: &Settings) -> Result<()> {
         let mib = settings.size.div_ceil(1 << 20).to_string();
         let mut command = Command::new("rbd");
-        let status = command.args(["create", IMAGE, "--size", &mib]).envs(self.env(false)).status().context("run rbd")?;
+        let status = command
+            .args(["create", IMAGE, "--size", &mib])
+            .envs(self.env(false))
+            .status()
+            .context("run rbd")?;
         ensure!(status.success(), "rbd create ended with {status}");
         fill(&engine(), settings.size, &self.env(true))
     }

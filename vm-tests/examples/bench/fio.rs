@@ -1,7 +1,7 @@
 //! fio, the load generator of the systems that are not ours: how it is called and what it answers.
 //!
-//! Invariants: random IO may hit a block twice and is drawn anew in every run, as with `ogee bench`; a run in which fio saw an
-//! error is never taken for a good one.
+//! Invariants: random IO may hit a block twice and is drawn anew in every run, as with
+//! `ogee bench`; a run in which fio saw an error is never taken for a good one.
 
 use crate::load::Load;
 use crate::row::Run;
@@ -40,8 +40,15 @@ impl FioJob {
             format!("--runtime={}", self.runtime),
             format!("--randseed={}", self.seed),
         ];
-        let always = ["--time_based", "--norandommap", "--lat_percentiles=1", "--clat_percentiles=0",
-            "--percentile_list=50:99:99.9", "--output-format=json", "--group_reporting"];
+        let always = [
+            "--time_based",
+            "--norandommap",
+            "--lat_percentiles=1",
+            "--clat_percentiles=0",
+            "--percentile_list=50:99:99.9",
+            "--output-format=json",
+            "--group_reporting",
+        ];
         all.extend(always.map(str::to_owned));
         all.extend(self.engine.iter().cloned());
         all
@@ -51,24 +58,31 @@ impl FioJob {
 /// The arguments that write the whole working set once.
 #[must_use]
 pub(crate) fn fill_arguments(engine: &[String], size: u64) -> Vec<String> {
-    let mut all = vec!["--name=fill".to_owned(), format!("--size={size}"), "--end_fsync=1".to_owned()];
-    all.extend(["--rw=write", "--bs=1M", "--iodepth=16", "--output-format=json"].map(str::to_owned));
+    let mut all =
+        vec!["--name=fill".to_owned(), format!("--size={size}"), "--end_fsync=1".to_owned()];
+    all.extend(
+        ["--rw=write", "--bs=1M", "--iodepth=16", "--output-format=json"].map(str::to_owned),
+    );
     all.extend(engine.iter().cloned());
     all
 }
 
-/// fio's answer, without CPU and disk use. With a sync after each write, an IO is the write and its sync: the mean is exact, the
-/// percentiles and the maximum are the sums of the two, which is exact only if both are slow at the same time.
+/// fio's answer, without CPU and disk use. With a sync after each write, an IO is the write and its
+/// sync: the mean is exact, the percentiles and the maximum are the sums of the two, which is exact
+/// only if both are slow at the same time.
 ///
 /// # Errors
 /// It is not such an answer.
 pub(crate) fn parse(text: &str, load: &Load) -> Result<Run> {
     // fio prints warnings before the document.
     let document = text.find('{').map_or(text, |at| &text[at..]);
-    let answer: Value = serde_json::from_str(document).with_context(|| format!("fio answered {text:?}"))?;
+    let answer: Value =
+        serde_json::from_str(document).with_context(|| format!("fio answered {text:?}"))?;
     let job = answer.pointer("/jobs/0").context("fio's answer has no job")?;
     let side = &job[if load.pattern.writes() { "write" } else { "read" }];
-    let figure = |value: &Value, key: &str| value[key].as_f64().with_context(|| format!("fio's answer has no {key}"));
+    let figure = |value: &Value, key: &str| {
+        value[key].as_f64().with_context(|| format!("fio's answer has no {key}"))
+    };
     let iops = figure(side, "iops")?;
     ensure!(iops > 0.0, "fio did no IO: {text:?}");
     let sync = &job["sync"]["lat_ns"];
@@ -112,7 +126,8 @@ mod tests {
 
     #[test]
     fn warnings_are_skipped_and_failures_are_seen() {
-        let run = parse(&format!("fio: this platform is odd\n{FDATASYNC}"), &RANDWRITE_D1).expect("read");
+        let run =
+            parse(&format!("fio: this platform is odd\n{FDATASYNC}"), &RANDWRITE_D1).expect("read");
         assert_eq!(run.errors, 0);
         let failed = FDATASYNC.replace("\"error\": 0", "\"error\": 5");
         assert_eq!(parse(&failed, &RANDWRITE_D1).expect("read").errors, 1);
@@ -124,9 +139,17 @@ mod tests {
     #[test]
     fn arguments_name_the_load() {
         let engine = vec!["--ioengine=libaio".to_owned(), "--direct=1".to_owned()];
-        let job = FioJob { load: RANDWRITE_D32, engine, size: 1 << 30, ramp: 1, runtime: 8, seed: 3 };
+        let job =
+            FioJob { load: RANDWRITE_D32, engine, size: 1 << 30, ramp: 1, runtime: 8, seed: 3 };
         let line = job.arguments().join(" ");
-        for part in ["--rw=randwrite", "--bs=4096", "--iodepth=32", "--size=1073741824", "--randseed=3", "--direct=1"] {
+        for part in [
+            "--rw=randwrite",
+            "--bs=4096",
+            "--iodepth=32",
+            "--size=1073741824",
+            "--randseed=3",
+            "--direct=1",
+        ] {
             assert!(line.contains(part), "{part} in {line}");
         }
     }

@@ -1,7 +1,8 @@
 //! Runs a load generator to its end and counts what it and the system under test used meanwhile.
 //!
-//! Invariants: the counters are read just before the generator starts and just after it has ended, for every system alike; what it
-//! used is divided by all IOs, those of the ramp included, which are taken to be as many per second as the measured ones.
+//! Invariants: the counters are read just before the generator starts and just after it has ended,
+//! for every system alike; what it used is divided by all IOs, those of the ramp included, which
+//! are taken to be as many per second as the measured ones.
 
 use crate::load::Load;
 use crate::row::{CLIENT, DiskCount, Run, TOTAL};
@@ -55,8 +56,15 @@ impl Settings {
     pub(crate) fn raise(&self, processes: &[Process]) -> Result<()> {
         for process in processes.iter().filter(|_| self.realtime) {
             // -a: all of its threads; those it starts later have it from them.
-            let status = Command::new("chrt").args(["-a", "-p", "-r", "1"]).arg(process.pid.to_string()).status();
-            ensure!(status.context("run chrt")?.success(), "real-time priority for {} refused", process.name);
+            let status = Command::new("chrt")
+                .args(["-a", "-p", "-r", "1"])
+                .arg(process.pid.to_string())
+                .status();
+            ensure!(
+                status.context("run chrt")?.success(),
+                "real-time priority for {} refused",
+                process.name
+            );
         }
         Ok(())
     }
@@ -74,20 +82,34 @@ impl Settings {
     ///
     /// # Errors
     /// It, or a process of the system, ended with an error.
-    fn run(&self, program: &Path, configure: impl FnOnce(&mut Command), subject: &Subject<'_>) -> Result<(String, Used)> {
+    fn run(
+        &self,
+        program: &Path,
+        configure: impl FnOnce(&mut Command),
+        subject: &Subject<'_>,
+    ) -> Result<(String, Used)> {
         let mut command = self.command(program);
         configure(&mut command);
-        // What earlier loads left in the page cache is not this one's, and what this one leaves there is.
+        // What earlier loads left in the page cache is not this one's, and what this one leaves
+        // there is.
         self.sync()?;
         let before = Moment::now(subject.processes, &self.folder)?;
-        let output = command.stdin(Stdio::null()).output().with_context(|| format!("run {}", program.display()))?;
+        let output = command
+            .stdin(Stdio::null())
+            .output()
+            .with_context(|| format!("run {}", program.display()))?;
         let mut after = Moment::now(subject.processes, &self.folder)?;
         self.sync()?;
         after.count_disk_again(&self.folder);
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         let stderr = String::from_utf8_lossy(&output.stderr);
         // Failed IO is in the report; without a report there was no run.
-        ensure!(stdout.contains('{'), "{} ended with {}: {stderr}{stdout}", program.display(), output.status);
+        ensure!(
+            stdout.contains('{'),
+            "{} ended with {}: {stderr}{stdout}",
+            program.display(),
+            output.status
+        );
         if !output.status.success() {
             eprintln!("    {} ended with {}: {}", program.display(), output.status, stderr.trim());
         }
@@ -96,7 +118,8 @@ impl Settings {
 
     /// Has everything written that the page cache holds for the file system of the data.
     fn sync(&self) -> Result<()> {
-        let status = Command::new("sync").arg("-f").arg(&self.folder).status().context("run sync")?;
+        let status =
+            Command::new("sync").arg("-f").arg(&self.folder).status().context("run sync")?;
         ensure!(status.success(), "sync ended with {status}");
         Ok(())
     }
@@ -105,7 +128,12 @@ impl Settings {
     ///
     /// # Errors
     /// It cannot be run or answers nothing that can be read.
-    pub(crate) fn fio(&self, job: &crate::fio::FioJob, subject: &Subject<'_>, env: &[(&str, String)]) -> Result<Run> {
+    pub(crate) fn fio(
+        &self,
+        job: &crate::fio::FioJob,
+        subject: &Subject<'_>,
+        env: &[(&str, String)],
+    ) -> Result<Run> {
         let configure = |command: &mut Command| {
             command.args(job.arguments()).envs(env.iter().cloned());
         };
@@ -118,17 +146,30 @@ impl Settings {
     ///
     /// # Errors
     /// It cannot be run or answers nothing that can be read.
-    pub(crate) fn ogee_bench(&self, load: &Load, seed: u64, target: &[String], subject: &Subject<'_>) -> Result<Run> {
+    pub(crate) fn ogee_bench(
+        &self,
+        load: &Load,
+        seed: u64,
+        target: &[String],
+        subject: &Subject<'_>,
+    ) -> Result<Run> {
         let has_socket = target.iter().any(|word| SOCKETS.contains(&word.as_str()));
         let configure = |command: &mut Command| {
             command.args(["bench", "--json", "--rw", load.pattern.rw()]).args(target);
-            let numbers = [("--bs", u64::from(load.block_bytes)), ("--iodepth", load.depth.into()),
-                ("--numjobs", load.jobs.into()), ("--size", self.size), ("--ramp", self.ramp.into()),
-                ("--runtime", self.runtime.into()), ("--seed", seed)];
+            let numbers = [
+                ("--bs", u64::from(load.block_bytes)),
+                ("--iodepth", load.depth.into()),
+                ("--numjobs", load.jobs.into()),
+                ("--size", self.size),
+                ("--ramp", self.ramp.into()),
+                ("--runtime", self.runtime.into()),
+                ("--seed", seed),
+            ];
             for (name, value) in numbers {
                 command.args([name, &value.to_string()]);
             }
-            let pids: Vec<String> = subject.processes.iter().map(|p| format!("{}={}", p.name, p.pid)).collect();
+            let pids: Vec<String> =
+                subject.processes.iter().map(|p| format!("{}={}", p.name, p.pid)).collect();
             if has_socket && !pids.is_empty() {
                 command.args(["--pids", &pids.join(",")]);
             }
@@ -144,7 +185,9 @@ impl Settings {
         if let (Some(own), Some(total)) = (own_count, run.cpu_total())
             && (own - total).abs() > 0.15 * total
         {
-            eprintln!("    CPU per IO: {total:.1} us by our count, {own:.1} us by that of ogee bench");
+            eprintln!(
+                "    CPU per IO: {total:.1} us by our count, {own:.1} us by that of ogee bench"
+            );
         }
         Ok(run)
     }
@@ -153,19 +196,23 @@ impl Settings {
     #[allow(clippy::cast_precision_loss)] // figures for people
     fn complete(&self, mut run: Run, load: &Load, used: &Used, subject: &Subject<'_>) -> Run {
         let ios = (run.iops * (run.seconds + f64::from(self.ramp))).max(1.0);
-        run.cpu_us_per_io = used.processes_us.iter().map(|(name, us)| (name.clone(), *us as f64 / ios)).collect();
+        run.cpu_us_per_io =
+            used.processes_us.iter().map(|(name, us)| (name.clone(), *us as f64 / ios)).collect();
         run.cpu_us_per_io.insert(CLIENT.to_owned(), used.client_us as f64 / ios);
-        run.cpu_us_per_io.insert(TOTAL.to_owned(), (used.client_us + used.daemons_us()) as f64 / ios);
+        run.cpu_us_per_io
+            .insert(TOTAL.to_owned(), (used.client_us + used.daemons_us()) as f64 / ios);
         run.foreign_cpu = used.foreign;
         run.rss_bytes = rss_bytes(subject.processes).filter(|bytes| *bytes > 0);
         if load.pattern.writes() && subject.replicas > 0 {
             let copies = ios * f64::from(subject.replicas);
             run.disk = used.disk.map(|disk| DiskCount {
                 flushes_per_1000: disk.flushes as f64 * 1000.0 / copies,
-                write_amplification: disk.written_bytes as f64 / (copies * f64::from(load.block_bytes)),
+                write_amplification: disk.written_bytes as f64
+                    / (copies * f64::from(load.block_bytes)),
             });
             run.flushes_per_1000 = run.flushes_per_1000.or(run.disk.map(|d| d.flushes_per_1000));
-            // The kernel's count by process is too high: a small write to a large folio counts as all of the folio.
+            // The kernel's count by process is too high: a small write to a large folio counts as
+            // all of the folio.
             run.write_amplification = run.disk.map(|d| d.write_amplification);
         }
         run
@@ -179,8 +226,11 @@ const PARTS: [&str; 2] = ["flushes_per_1000_of", "write_amplification_of"];
 
 /// The answer of `ogee bench --json`.
 fn parse_ogee(text: &str) -> Result<Run> {
-    let answer: Value = serde_json::from_str(text.trim()).with_context(|| format!("ogee bench answered {text:?}"))?;
-    let figure = |key: &str| answer[key].as_f64().with_context(|| format!("ogee bench's answer has no {key}: {text}"));
+    let answer: Value = serde_json::from_str(text.trim())
+        .with_context(|| format!("ogee bench answered {text:?}"))?;
+    let figure = |key: &str| {
+        answer[key].as_f64().with_context(|| format!("ogee bench's answer has no {key}: {text}"))
+    };
     let total = answer["cpu_us_per_io"][TOTAL].as_f64();
     let part = |key: &&str| {
         let value = answer.get(*key).filter(|value| !value.is_null())?;
@@ -237,11 +287,16 @@ mod tests {
             disk: Some(Disk { flushes: 30_000, written_bytes: 100_000 * 4096 * 6 }),
         };
         let subject = Subject { processes: &[], replicas: 3 };
-        let run = settings().complete(parse_ogee(ANSWER).expect("read"), &RANDWRITE_D32, &used, &subject);
+        let run =
+            settings().complete(parse_ogee(ANSWER).expect("read"), &RANDWRITE_D32, &used, &subject);
         assert_eq!(run.cpu_total(), Some(100.0), "10,000 a second for 10 seconds");
         assert_eq!(run.cpu_us_per_io.get("cs-1"), Some(&80.0));
         assert_eq!(run.disk, Some(DiskCount { flushes_per_1000: 100.0, write_amplification: 2.0 }));
-        assert_eq!((run.flushes_per_1000, run.write_amplification), (Some(90.0), Some(2.0)), "flushes by the daemons, bytes by the disk");
+        assert_eq!(
+            (run.flushes_per_1000, run.write_amplification),
+            (Some(90.0), Some(2.0)),
+            "flushes by the daemons, bytes by the disk"
+        );
         assert_eq!((run.foreign_cpu, run.rss_bytes), (0.1, None));
     }
 }

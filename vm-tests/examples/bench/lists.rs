@@ -1,8 +1,11 @@
-//! `bench --lists`: how long single calls of the control plane take when many volumes and snapshots are recorded (`make bench-lists`).
+//! `bench --lists`: how long single calls of the control plane take when many volumes and snapshots
+//! are recorded (`make bench-lists`).
 //!
-//! A cluster of three MDS nodes and three chunkservers is filled by the calls that everybody uses; then one client makes calls of each kind, one after the
-//! other. Invariants: what is timed has succeeded and was looked at; every volume has a segment placed, so that deletions have tasks to leave; while
-//! the cluster is filled one MDS node is down, so that afterwards it needs the whole state, which is a row of its own. Absent: throughput.
+//! A cluster of three MDS nodes and three chunkservers is filled by the calls that everybody uses;
+//! then one client makes calls of each kind, one after the other. Invariants: what is timed has
+//! succeeded and was looked at; every volume has a segment placed, so that deletions have tasks to
+//! leave; while the cluster is filled one MDS node is down, so that afterwards it needs the whole
+//! state, which is a row of its own. Absent: throughput.
 
 use anyhow::{Context, Result, ensure};
 use ogee_client::{Cluster as Client, ClusterConfig, MdsClient, OpenMode, Volume};
@@ -55,13 +58,21 @@ pub(crate) struct Timed {
 pub(crate) fn measure(volumes: u32) -> Result<Vec<Timed>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut cluster = Cluster::start("bench-lists", 3, 3)?;
-    let client = runtime.block_on(Client::connect(ClusterConfig { mds: cluster.mds(), ..ClusterConfig::default() }))?;
+    let client = runtime.block_on(Client::connect(ClusterConfig {
+        mds: cluster.mds(),
+        ..ClusterConfig::default()
+    }))?;
     let leader = client.mds().addrs().first().context("no MDS address")?.clone();
-    let away = (1..).zip(cluster.mds()).find(|(_, addr)| *addr != leader).context("one MDS node")?.0;
+    let away =
+        (1..).zip(cluster.mds()).find(|(_, addr)| *addr != leader).context("one MDS node")?.0;
     cluster.kill(&format!("mds-{away}"))?;
     let start = clock::now();
     runtime.block_on(fill(client.mds(), volumes))?;
-    println!("{volumes} volumes and {} snapshots recorded in {:.0} s", volumes * SNAPSHOTS_EACH, start.elapsed().as_secs_f64());
+    println!(
+        "{volumes} volumes and {} snapshots recorded in {:.0} s",
+        volumes * SNAPSHOTS_EACH,
+        start.elapsed().as_secs_f64()
+    );
     let mut all = vec![catching_up(&mut cluster, &runtime, client.mds(), &format!("mds-{away}"))?];
     all.extend(runtime.block_on(changes(&client, volumes))?);
     all.extend(runtime.block_on(looks(client.mds(), volumes))?);
@@ -77,32 +88,63 @@ fn path(volume: u32) -> String {
 }
 
 async fn snapshot(mds: &MdsClient, path: &str, name: &str) -> Result<()> {
-    let made = mds.create_snapshot(m::CreateSnapshotRequest { path: path.to_owned(), name: name.to_owned() }).await?;
+    let made = mds
+        .create_snapshot(m::CreateSnapshotRequest { path: path.to_owned(), name: name.to_owned() })
+        .await?;
     ensure!(made.ready, "{path}@{name} is not ready");
     Ok(())
 }
 
-async fn clone_of(mds: &MdsClient, path: &str, source_snapshot: &str, new_path: &str) -> Result<()> {
-    let (path, source_snapshot, new_path) = (path.to_owned(), source_snapshot.to_owned(), new_path.to_owned());
-    let request = m::CloneVolumeRequest { path, source_snapshot, new_path, owner: String::new(), create_parents: true };
+async fn clone_of(
+    mds: &MdsClient,
+    path: &str,
+    source_snapshot: &str,
+    new_path: &str,
+) -> Result<()> {
+    let (path, source_snapshot, new_path) =
+        (path.to_owned(), source_snapshot.to_owned(), new_path.to_owned());
+    let request = m::CloneVolumeRequest {
+        path,
+        source_snapshot,
+        new_path,
+        owner: String::new(),
+        create_parents: true,
+    };
     let made = mds.clone_volume(request).await?;
     ensure!(made.size_bytes == SIZE_BYTES, "the clone has another size");
     Ok(())
 }
 
 async fn create(mds: &MdsClient, path: &str) -> Result<()> {
-    let request = m::CreateVolumeRequest { path: path.to_owned(), size_bytes: SIZE_BYTES, create_parents: true, ..m::CreateVolumeRequest::default() };
+    let request = m::CreateVolumeRequest {
+        path: path.to_owned(),
+        size_bytes: SIZE_BYTES,
+        create_parents: true,
+        ..m::CreateVolumeRequest::default()
+    };
     mds.create_volume(request).await?;
     Ok(())
 }
 
 /// Gives the first segment of a volume its place, as its first write does.
 async fn place(mds: &MdsClient, path: &str) -> Result<()> {
-    let request = m::AttachVolumeRequest { path: path.to_owned(), client: 1, description: "bench".to_owned(), ..m::AttachVolumeRequest::default() };
+    let request = m::AttachVolumeRequest {
+        path: path.to_owned(),
+        client: 1,
+        description: "bench".to_owned(),
+        ..m::AttachVolumeRequest::default()
+    };
     let grant = mds.attach_volume(request).await?;
     let volume = grant.volume.context("an attach of no volume")?.id;
-    mds.allocate_segment(m::AllocateSegmentRequest { volume, epoch: grant.epoch, layer: grant.layer, index: 0 }).await?;
-    mds.detach_volume(m::DetachVolumeRequest { volume, epoch: grant.epoch, unclean: false }).await?;
+    mds.allocate_segment(m::AllocateSegmentRequest {
+        volume,
+        epoch: grant.epoch,
+        layer: grant.layer,
+        index: 0,
+    })
+    .await?;
+    mds.detach_volume(m::DetachVolumeRequest { volume, epoch: grant.epoch, unclean: false })
+        .await?;
     Ok(())
 }
 
@@ -156,7 +198,11 @@ pub(crate) async fn record(mds: &MdsClient, volume: u32) -> Result<()> {
 }
 
 /// Times calls, one after the other.
-async fn time<F: Future<Output = Result<()>>>(what: &str, calls: u32, call: impl Fn(u32) -> F) -> Result<Timed> {
+async fn time<F: Future<Output = Result<()>>>(
+    what: &str,
+    calls: u32,
+    call: impl Fn(u32) -> F,
+) -> Result<Timed> {
     let mut took = Vec::with_capacity(calls as usize);
     for n in 0..calls {
         let start = clock::now();
@@ -167,12 +213,21 @@ async fn time<F: Future<Output = Result<()>>>(what: &str, calls: u32, call: impl
 }
 
 fn told(what: &str, took: Vec<Duration>) -> Timed {
-    println!("{what}: {} calls, the longest took {:.1} ms", took.len(), took.iter().max().map_or(0.0, |t| t.as_secs_f64() * 1e3));
+    println!(
+        "{what}: {} calls, the longest took {:.1} ms",
+        took.len(),
+        took.iter().max().map_or(0.0, |t| t.as_secs_f64() * 1e3)
+    );
     Timed { what: what.to_owned(), took, is_one_call: true }
 }
 
 /// Snapshots while a node that was away gets the whole state from the leader.
-fn catching_up(cluster: &mut Cluster, runtime: &Runtime, mds: &MdsClient, node: &str) -> Result<Timed> {
+fn catching_up(
+    cluster: &mut Cluster,
+    runtime: &Runtime,
+    mds: &MdsClient,
+    node: &str,
+) -> Result<Timed> {
     let log = cluster.daemon(node)?.log.clone();
     std::thread::scope(|scope| {
         // The dev cluster's daemons outlive the command that starts them.
@@ -194,26 +249,57 @@ fn catching_up(cluster: &mut Cluster, runtime: &Runtime, mds: &MdsClient, node: 
 async fn changes(client: &Client, volumes: u32) -> Result<Vec<Timed>> {
     let mds = client.mds();
     let some = |n: u32| path(n * (volumes / CALLS).max(1));
-    let mut all = vec![time("snapshot", CALLS, |n| async move { snapshot(mds, &some(n), "now").await }).await?];
-    let attached = Volume::open(client, &VolumeRef::parse(GOLDEN)?, OpenMode::ReadWrite { steal: false }).await?;
-    all.push(time("snapshot, the volume attached", CALLS, |n| async move { snapshot(mds, GOLDEN, &format!("held-{n}")).await }).await?);
+    let mut all = vec![
+        time("snapshot", CALLS, |n| async move { snapshot(mds, &some(n), "now").await }).await?,
+    ];
+    let attached =
+        Volume::open(client, &VolumeRef::parse(GOLDEN)?, OpenMode::ReadWrite { steal: false })
+            .await?;
+    all.push(
+        time("snapshot, the volume attached", CALLS, |n| async move {
+            snapshot(mds, GOLDEN, &format!("held-{n}")).await
+        })
+        .await?,
+    );
     attached.detach().await?;
     let copy = |n: u32| format!("copies/of-snapshot-{n}");
-    all.push(time("clone of a snapshot", CALLS, |n| async move { clone_of(mds, &some(n), "daily-3", &copy(n)).await }).await?);
+    all.push(
+        time("clone of a snapshot", CALLS, |n| async move {
+            clone_of(mds, &some(n), "daily-3", &copy(n)).await
+        })
+        .await?,
+    );
     let live = |n: u32| format!("copies/of-volume-{n}");
-    all.push(time("clone of a volume", CALLS, |n| async move { clone_of(mds, &some(n), "", &live(n)).await }).await?);
+    all.push(
+        time(
+            "clone of a volume",
+            CALLS,
+            |n| async move { clone_of(mds, &some(n), "", &live(n)).await },
+        )
+        .await?,
+    );
     let remove = |n: u32| async move {
-        Ok(mds.delete_volume(m::DeleteVolumeRequest { path: live(n), owner: String::new() }).await?)
+        Ok(mds
+            .delete_volume(m::DeleteVolumeRequest { path: live(n), owner: String::new() })
+            .await?)
     };
     all.push(time("deletion of a clone", CALLS, remove).await?);
-    let forget = |n: u32| async move { Ok(mds.delete_snapshot(m::DeleteSnapshotRequest { path: some(n), name: "daily-5".to_owned() }).await?) };
+    let forget = |n: u32| async move {
+        Ok(mds
+            .delete_snapshot(m::DeleteSnapshotRequest { path: some(n), name: "daily-5".to_owned() })
+            .await?)
+    };
     all.push(time("deletion of a snapshot", CALLS, forget).await?);
     Ok(all)
 }
 
 async fn list_snapshots(mds: &MdsClient, path: &str, least: u32) -> Result<()> {
     let list = mds.list_snapshots(m::ListSnapshotsRequest { path: path.to_owned() }).await?;
-    ensure!(list.snapshots.len() >= least as usize, "{path} has only {} snapshots", list.snapshots.len());
+    ensure!(
+        list.snapshots.len() >= least as usize,
+        "{path} has only {} snapshots",
+        list.snapshots.len()
+    );
     Ok(())
 }
 
@@ -222,21 +308,42 @@ async fn looks(mds: &MdsClient, volumes: u32) -> Result<Vec<Timed>> {
     let some = |n: u32| path(n * (volumes / CALLS).max(1));
     let info = |n: u32| async move {
         let found = mds.stat_volume(m::StatVolumeRequest { path: some(n) }).await?;
-        ensure!(found.snapshots >= SNAPSHOTS_EACH - 1, "{} has only {} snapshots", found.path, found.snapshots);
+        ensure!(
+            found.snapshots >= SNAPSHOTS_EACH - 1,
+            "{} has only {} snapshots",
+            found.path,
+            found.snapshots
+        );
         Ok(())
     };
     let mut all = vec![time("info of a volume", CALLS, info).await?];
     let folder = |n: u32| async move {
         let directory = format!("tenant-{:03}", n % (volumes / FOLDER_VOLUMES).max(1));
-        let page = mds.list_volumes(m::ListVolumesRequest { directory, ..m::ListVolumesRequest::default() }).await?;
-        ensure!(page.volumes.len() == FOLDER_VOLUMES.min(volumes) as usize, "a folder of {} volumes", page.volumes.len());
+        let page = mds
+            .list_volumes(m::ListVolumesRequest { directory, ..m::ListVolumesRequest::default() })
+            .await?;
+        ensure!(
+            page.volumes.len() == FOLDER_VOLUMES.min(volumes) as usize,
+            "a folder of {} volumes",
+            page.volumes.len()
+        );
         Ok(())
     };
     all.push(time("list of a folder with 100 volumes", CALLS, folder).await?);
     all.extend(whole_list(mds, volumes).await?);
-    all.push(time("snapshots of a volume that has 10", CALLS, |n| async move { list_snapshots(mds, &some(n), SNAPSHOTS_EACH - 1).await }).await?);
+    all.push(
+        time("snapshots of a volume that has 10", CALLS, |n| async move {
+            list_snapshots(mds, &some(n), SNAPSHOTS_EACH - 1).await
+        })
+        .await?,
+    );
     let crowded = format!("snapshots of a volume that has {CROWDED_SNAPSHOTS}");
-    all.push(time(&crowded, CALLS / 4, |_| async move { list_snapshots(mds, CROWDED, CROWDED_SNAPSHOTS).await }).await?);
+    all.push(
+        time(&crowded, CALLS / 4, |_| async move {
+            list_snapshots(mds, CROWDED, CROWDED_SNAPSHOTS).await
+        })
+        .await?,
+    );
     Ok(all)
 }
 
@@ -248,7 +355,11 @@ async fn whole_list(mds: &MdsClient, volumes: u32) -> Result<[Timed; 2]> {
         let (mut start_after, mut found) = (String::new(), 0);
         loop {
             let start = clock::now();
-            let request = m::ListVolumesRequest { recursive: true, start_after, ..m::ListVolumesRequest::default() };
+            let request = m::ListVolumesRequest {
+                recursive: true,
+                start_after,
+                ..m::ListVolumesRequest::default()
+            };
             let page = mds.list_volumes(request).await?;
             pages.push(start.elapsed());
             found += page.volumes.iter().filter(|entry| !entry.directory).count();
@@ -268,34 +379,53 @@ async fn whole_list(mds: &MdsClient, volumes: u32) -> Result<[Timed; 2]> {
 fn rest(cluster: &Cluster, volumes: u32) -> Result<Vec<Timed>> {
     let addr = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
     let (config, repo) = (cluster.folder().join("snapclone.toml"), cluster.folder().join("repo"));
-    let text = format!("mds = {:?}\n[api]\nlisten = \"{addr}\"\n[[repository]]\nname = \"main\"\nurl = \"file://{}\"\n", cluster.mds(), repo.display());
+    let text = format!(
+        "mds = {:?}\n[api]\nlisten = \"{addr}\"\n[[repository]]\nname = \"main\"\nurl = \"file://{}\"\n",
+        cluster.mds(),
+        repo.display()
+    );
     std::fs::write(&config, text)?;
     let mut snapclone = tied(binary()?);
-    snapclone.args(["snapclone", "--config"]).arg(&config).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    snapclone
+        .args(["snapclone", "--config"])
+        .arg(&config)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
     let mut snapclone = snapclone.spawn().context("start snapclone")?;
-    let timed = wait_for("snapclone listens", LIMIT, || Ok(TcpStream::connect(addr).ok())).and_then(|_| {
-        let of = |what: &str, calls: u32, path: &dyn Fn(u32) -> String| -> Result<Timed> {
-            let call = |n| {
-                let target = format!("/v1/volumes/{}/snapshots", path(n).replace('/', "%2F"));
-                let start = clock::now();
-                get(addr, &target)?;
-                Ok(start.elapsed())
+    let timed = wait_for("snapclone listens", LIMIT, || Ok(TcpStream::connect(addr).ok()))
+        .and_then(|_| {
+            let of = |what: &str, calls: u32, path: &dyn Fn(u32) -> String| -> Result<Timed> {
+                let call = |n| {
+                    let target = format!("/v1/volumes/{}/snapshots", path(n).replace('/', "%2F"));
+                    let start = clock::now();
+                    get(addr, &target)?;
+                    Ok(start.elapsed())
+                };
+                Ok(told(what, (0..calls).map(call).collect::<Result<_>>()?))
             };
-            Ok(told(what, (0..calls).map(call).collect::<Result<_>>()?))
-        };
-        let some = |n: u32| path(n * (volumes / CALLS).max(1));
-        let crowded = format!("REST: a page of the snapshots of a volume that has {CROWDED_SNAPSHOTS}");
-        Ok(vec![of("REST: snapshots of a volume that has 10", CALLS, &some)?, of(&crowded, CALLS / 4, &|_| CROWDED.to_owned())?])
-    });
+            let some = |n: u32| path(n * (volumes / CALLS).max(1));
+            let crowded =
+                format!("REST: a page of the snapshots of a volume that has {CROWDED_SNAPSHOTS}");
+            Ok(vec![
+                of("REST: snapshots of a volume that has 10", CALLS, &some)?,
+                of(&crowded, CALLS / 4, &|_| CROWDED.to_owned())?,
+            ])
+        });
     kill_now(&mut snapclone);
     timed
 }
 
 fn get(addr: SocketAddr, target: &str) -> Result<()> {
     let mut stream = TcpStream::connect(addr)?;
-    stream.write_all(format!("GET {target} HTTP/1.1\r\nHost: ogee\r\nConnection: close\r\n\r\n").as_bytes())?;
+    stream.write_all(
+        format!("GET {target} HTTP/1.1\r\nHost: ogee\r\nConnection: close\r\n\r\n").as_bytes(),
+    )?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
-    ensure!(answer.starts_with("HTTP/1.1 200") && answer.contains("\"name\""), "GET {target}: {answer}");
+    ensure!(
+        answer.starts_with("HTTP/1.1 200") && answer.contains("\"name\""),
+        "GET {target}: {answer}"
+    );
     Ok(())
 }

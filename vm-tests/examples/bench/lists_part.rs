@@ -1,4 +1,5 @@
-//! The part of `BENCHMARKS.md` about the control plane (`lists.rs`). It has marks of its own, so that it can be measured without the rest.
+//! The part of `BENCHMARKS.md` about the control plane (`lists.rs`). It has marks of its own, so
+//! that it can be measured without the rest.
 
 use crate::lists::Timed;
 use crate::machine::Environment;
@@ -9,7 +10,8 @@ use std::time::Duration;
 /// What a single call may take.
 const BAR: Duration = Duration::from_millis(50);
 /// Facts about the machine and the build; the others are about loads that this part does not have.
-pub(crate) const FACTS: [&str; 7] = ["date", "CPU", "memory", "kernel", "virtual machine", "disk", "Ogee"];
+pub(crate) const FACTS: [&str; 7] =
+    ["date", "CPU", "memory", "kernel", "virtual machine", "disk", "Ogee"];
 
 const HOW: &str = "\
 One client makes one call after the other, of three MDS nodes that share one disk and the CPUs with it and with three chunkservers. Every second volume is a clone of one
@@ -39,8 +41,11 @@ fn verdict(timed: &Timed) -> String {
 #[must_use]
 pub(crate) fn generated(environment: &Environment, recorded: (u32, u32), all: &[Timed]) -> String {
     let (volumes, snapshots) = recorded;
-    let mut text = format!("## Calls of the control plane, {volumes} volumes and {snapshots} snapshots recorded\n\n");
-    for (name, value) in environment.facts.iter().filter(|(name, _)| FACTS.contains(&name.as_str())) {
+    let mut text = format!(
+        "## Calls of the control plane, {volumes} volumes and {snapshots} snapshots recorded\n\n"
+    );
+    for (name, value) in environment.facts.iter().filter(|(name, _)| FACTS.contains(&name.as_str()))
+    {
         // Writing to a String cannot fail.
         let _ = writeln!(text, "- {name}: {value}");
     }
@@ -49,9 +54,19 @@ pub(crate) fn generated(environment: &Environment, recorded: (u32, u32), all: &[
     let ms = |took: Duration| format!("{:.1}", took.as_secs_f64() * 1e3);
     let row = |timed: &Timed| {
         let at = |percent| ms(percentile(&timed.took, percent));
-        vec![timed.what.clone(), timed.took.len().to_string(), at(50), at(99), at(100), verdict(timed)]
+        vec![
+            timed.what.clone(),
+            timed.took.len().to_string(),
+            at(50),
+            at(99),
+            at(100),
+            verdict(timed),
+        ]
     };
-    text.push_str(&table(&["call", "calls", "p50 ms", "p99 ms", "longest", ""], &all.iter().map(row).collect::<Vec<_>>()));
+    text.push_str(&table(
+        &["call", "calls", "p50 ms", "p99 ms", "longest", ""],
+        &all.iter().map(row).collect::<Vec<_>>(),
+    ));
     text
 }
 
@@ -62,16 +77,25 @@ mod tests {
     #[test]
     fn a_call_is_judged_by_its_99th_percentile() {
         let timed = |slow: usize, is_one_call| {
-            let took = (0..200).map(|n| Duration::from_millis(if n < slow { 100 } else { 5 })).collect();
+            let took =
+                (0..200).map(|n| Duration::from_millis(if n < slow { 100 } else { 5 })).collect();
             Timed { what: "x".to_owned(), took, is_one_call }
         };
         assert_eq!(percentile(&timed(2, true).took, 99), Duration::from_millis(5));
-        assert_eq!((verdict(&timed(2, true)), verdict(&timed(3, true))), ("holds".to_owned(), "**misses by a factor of 2.0**".to_owned()));
+        assert_eq!(
+            (verdict(&timed(2, true)), verdict(&timed(3, true))),
+            ("holds".to_owned(), "**misses by a factor of 2.0**".to_owned())
+        );
         assert_eq!(verdict(&timed(3, false)), "");
         assert_eq!(percentile(&[], 50), Duration::ZERO);
         let facts = vec![("kernel".to_owned(), "K".to_owned()), ("fio".to_owned(), "F".to_owned())];
         let text = generated(&Environment { facts }, (7, 70), &[timed(2, true)]);
-        assert!(text.contains("7 volumes and 70 snapshots") && text.contains("- kernel: K\n") && !text.contains("- fio"), "{text}");
+        assert!(
+            text.contains("7 volumes and 70 snapshots")
+                && text.contains("- kernel: K\n")
+                && !text.contains("- fio"),
+            "{text}"
+        );
         assert!(text.contains("| x | 200 | 5.0 | 5.0 | 100.0 | holds |"), "{text}");
     }
 }

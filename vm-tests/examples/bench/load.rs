@@ -47,7 +47,13 @@ pub(crate) struct Load {
     pub(crate) jobs: u16,
 }
 
-const fn load(name: &'static str, pattern: Pattern, block_bytes: u32, depth: u16, jobs: u16) -> Load {
+const fn load(
+    name: &'static str,
+    pattern: Pattern,
+    block_bytes: u32,
+    depth: u16,
+    jobs: u16,
+) -> Load {
     Load { name, pattern, block_bytes, depth, jobs }
 }
 

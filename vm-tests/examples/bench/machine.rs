@@ -35,13 +35,17 @@ fn value_of(file: &str, key: &str) -> String {
 fn disk(folder: &Path) -> String {
     let folder = folder.display().to_string();
     let source = first_line("findmnt", &["-n", "-o", "SOURCE,FSTYPE,OPTIONS", "-T", &folder]);
-    let device = source.split_whitespace().next().unwrap_or_default().trim_start_matches("/dev/").to_owned();
+    let device =
+        source.split_whitespace().next().unwrap_or_default().trim_start_matches("/dev/").to_owned();
     let queue = |name: &str| {
         let path = format!("/sys/class/block/{device}/queue/{name}");
         std::fs::read_to_string(path).map_or_else(|_| "?".to_owned(), |text| text.trim().to_owned())
     };
-    let (scheduler, cache, rotational) = (queue("scheduler"), queue("write_cache"), queue("rotational"));
-    format!("{source}; scheduler {scheduler}; cache: {cache}; calls itself rotational: {rotational}")
+    let (scheduler, cache, rotational) =
+        (queue("scheduler"), queue("write_cache"), queue("rotational"));
+    format!(
+        "{source}; scheduler {scheduler}; cache: {cache}; calls itself rotational: {rotational}"
+    )
 }
 
 impl Environment {
@@ -57,14 +61,29 @@ impl Environment {
         fact("kernel", first_line("uname", &["-sr"]));
         fact("virtual machine", first_line("systemd-detect-virt", &["--vm"]));
         fact("disk", disk(&settings.folder));
-        fact("Ogee", format!("{}, commit {}", first_line(&settings.ogee.display().to_string(), &["--version"]),
-            first_line("git", &["-C", env!("CARGO_MANIFEST_DIR"), "describe", "--always", "--dirty"])));
+        fact(
+            "Ogee",
+            format!(
+                "{}, commit {}",
+                first_line(&settings.ogee.display().to_string(), &["--version"]),
+                first_line(
+                    "git",
+                    &["-C", env!("CARGO_MANIFEST_DIR"), "describe", "--always", "--dirty"]
+                )
+            ),
+        );
         fact("Ceph", first_line("ceph", &["--version"]));
         fact("qemu-storage-daemon", first_line("qemu-storage-daemon", &["--version"]));
         fact("qemu-nbd", first_line("qemu-nbd", &["--version"]));
         fact("fio", first_line("fio", &["--version"]));
         fact("working set", format!("{} MiB on every system", settings.size >> 20));
-        fact("one run", format!("{} s after {} s of ramp; {repetitions} interleaved repetitions", settings.runtime, settings.ramp));
+        fact(
+            "one run",
+            format!(
+                "{} s after {} s of ramp; {repetitions} interleaved repetitions",
+                settings.runtime, settings.ramp
+            ),
+        );
         let priority = if settings.realtime { "SCHED_RR 1" } else { "as every other process" };
         fact("priority of measured processes", priority.to_owned());
         Self { facts: facts.into_iter().filter(|(_, value)| !value.is_empty()).collect() }

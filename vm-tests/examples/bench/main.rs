@@ -1,4 +1,5 @@
-//! `make bench`: Ogee beside Ceph RBD, beside a local file and beside the raw disk, from one run on one machine.
+//! `make bench`: Ogee beside Ceph RBD, beside a local file and beside the raw disk, from one run on
+//! one machine.
 //!
 //! | file | what |
 //! | --- | --- |
@@ -11,11 +12,13 @@
 //! | `markdown.rs`, `nbd_part.rs`, `lists_part.rs`, `plots.rs`, `machine.rs` | `BENCHMARKS.md`, `docs/bench`, what it ran on |
 //! | `scale` | `make bench-scale`: what is varied, what disturbs, and its part of `BENCHMARKS.md` |
 //!
-//! `--only nbd` measures all that compares `ogee nbd serve` with `ogee vhost-blk` and qemu-nbd (the loads have the word in their names) and
-//! leaves the rest of `BENCHMARKS.md` as it is. `--only scale` does the same for scaling and tail, which nothing else measures.
+//! `--only nbd` measures all that compares `ogee nbd serve` with `ogee vhost-blk` and qemu-nbd (the
+//! loads have the word in their names) and leaves the rest of `BENCHMARKS.md` as it is.
+//! `--only scale` does the same for scaling and tail, which nothing else measures.
 //!
-//! Invariants: one group of systems is up at a time; the groups take turns, A B C, A B C; a run with failed IO or much foreign CPU
-//! is repeated, and if it stays so the row says it; nothing is left behind but `target/bench.json`, the plots and `BENCHMARKS.md`.
+//! Invariants: one group of systems is up at a time; the groups take turns, A B C, A B C; a run
+//! with failed IO or much foreign CPU is repeated, and if it stays so the row says it; nothing is
+//! left behind but `target/bench.json`, the plots and `BENCHMARKS.md`.
 
 mod bars;
 mod boots;
@@ -53,14 +56,18 @@ use system::{Group, Point};
 
 /// How often a disturbed run is made at most.
 const TRIES: u32 = 3;
-/// After this time `--quick` repeats nothing any more, so that it ends in time on a busy machine as well.
+/// After this time `--quick` repeats nothing any more, so that it ends in time on a busy machine as
+/// well.
 const QUICK_REPEATS: Duration = Duration::from_secs(60);
 /// The same for a run with scaling and tail, which is to take 20 minutes.
 const SCALE_REPEATS: Duration = Duration::from_secs(10 * 60);
 
 /// What to do.
 #[derive(Debug, Parser)]
-#[command(name = "bench", about = "Measures Ogee beside its peers; writes target/bench.json, BENCHMARKS.md and docs/bench/")]
+#[command(
+    name = "bench",
+    about = "Measures Ogee beside its peers; writes target/bench.json, BENCHMARKS.md and docs/bench/"
+)]
 struct Arguments {
     /// Ogee and the raw disk alone, with short runs, in less than five minutes
     #[arg(long)]
@@ -136,7 +143,10 @@ fn main() -> Result<()> {
     let environment = Environment::of(&settings, repetitions);
     if let Some(volumes) = arguments.lists {
         let all = lists::measure(volumes)?;
-        return part(markdown::LISTS, &lists_part::generated(&environment, (volumes, volumes * lists::SNAPSHOTS_EACH), &all));
+        return part(
+            markdown::LISTS,
+            &lists_part::generated(&environment, (volumes, volumes * lists::SNAPSHOTS_EACH), &all),
+        );
     }
     if let Some(rounds) = arguments.boots {
         let (delay_ms, all) = boots::measure(rounds)?;
@@ -157,13 +167,23 @@ fn main() -> Result<()> {
         Ok(rows)
     };
     let mut plan = plan(&arguments);
-    ensure!(!plan.is_empty(), "nothing to measure; --only has words of SYSTEM/LOAD, as in ogee/4k-randwrite-d32");
+    ensure!(
+        !plan.is_empty(),
+        "nothing to measure; --only has words of SYSTEM/LOAD, as in ogee/4k-randwrite-d32"
+    );
     let mut rows = vec![];
     let start = clock::now();
     let repeats_until = repeats_until(&arguments);
     for repetition in 1..=repetitions {
-        for entry in plan.iter_mut().filter(|entry| entry.failure.is_none() && entry.group.turns() >= repetition) {
-            println!("[{:>4} s] repetition {repetition} of {repetitions}: {}", start.elapsed().as_secs(), entry.group.what());
+        for entry in plan
+            .iter_mut()
+            .filter(|entry| entry.failure.is_none() && entry.group.turns() >= repetition)
+        {
+            println!(
+                "[{:>4} s] repetition {repetition} of {repetitions}: {}",
+                start.elapsed().as_secs(),
+                entry.group.what()
+            );
             let tries = if start.elapsed() > repeats_until { 1 } else { TRIES };
             if let Err(error) = entry.take_turn(&settings, repetition.into(), tries) {
                 eprintln!("{}: left out from here on: {error:#}", entry.group.what());
@@ -185,7 +205,8 @@ fn part(part: markdown::Part, generated: &str) -> Result<()> {
     println!("{generated}");
     let path = root().join("BENCHMARKS.md");
     let earlier = std::fs::read_to_string(&path).ok();
-    std::fs::write(&path, markdown::file(earlier.as_deref(), part, generated)).with_context(|| format!("write {}", path.display()))
+    std::fs::write(&path, markdown::file(earlier.as_deref(), part, generated))
+        .with_context(|| format!("write {}", path.display()))
 }
 
 /// After this time disturbed runs are not repeated any more.
@@ -199,11 +220,13 @@ fn repeats_until(arguments: &Arguments) -> Duration {
 
 fn read_rows() -> Result<Vec<Row>> {
     let path = rows_file();
-    let text = std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
+    let text =
+        std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
     serde_json::from_str(&text).with_context(|| format!("read {}", path.display()))
 }
 
-/// Writes those parts anew of which `now` has a row; the others stay as they are, with what they say of their run.
+/// Writes those parts anew of which `now` has a row; the others stay as they are, with what they
+/// say of their run.
 fn report(environment: &Environment, rows: &[Row], now: &[Row]) -> Result<()> {
     let (of_scale, others): (Vec<Row>, Vec<Row>) = rows.iter().cloned().partition(scale::has);
     let (of_nbd, others): (Vec<Row>, Vec<Row>) = others.into_iter().partition(nbd_part::has);
@@ -211,10 +234,18 @@ fn report(environment: &Environment, rows: &[Row], now: &[Row]) -> Result<()> {
     let mut text = std::fs::read_to_string(&path).ok();
     if now.iter().any(|row| !nbd_part::has(row) && !scale::has(row)) {
         plots::write(&root().join("docs/bench"), &others)?;
-        text = Some(markdown::file(text.as_deref(), markdown::MAIN, &markdown::generated(environment, &others)));
+        text = Some(markdown::file(
+            text.as_deref(),
+            markdown::MAIN,
+            &markdown::generated(environment, &others),
+        ));
     }
     if now.iter().any(nbd_part::has) {
-        text = Some(markdown::file(text.as_deref(), markdown::NBD, &nbd_part::generated(environment, &of_nbd)));
+        text = Some(markdown::file(
+            text.as_deref(),
+            markdown::NBD,
+            &nbd_part::generated(environment, &of_nbd),
+        ));
     }
     if now.iter().any(scale::has) {
         scale::part::plot(&root().join("docs/bench"), &of_scale)?;
@@ -222,8 +253,14 @@ fn report(environment: &Environment, rows: &[Row], now: &[Row]) -> Result<()> {
         let part = scale::part::generated(environment, &of_scale, u32::try_from(cores)?.into());
         text = Some(markdown::file(text.as_deref(), markdown::SCALE, &part));
     }
-    std::fs::write(&path, text.unwrap_or_default()).with_context(|| format!("write {}", path.display()))?;
-    for verdict in bars::judge(rows).iter().chain(&bars::judge_nbd(rows)).chain(&bars::judge_all(scale::bars(), rows)).filter(|v| v.measured.is_some()) {
+    std::fs::write(&path, text.unwrap_or_default())
+        .with_context(|| format!("write {}", path.display()))?;
+    for verdict in bars::judge(rows)
+        .iter()
+        .chain(&bars::judge_nbd(rows))
+        .chain(&bars::judge_all(scale::bars(), rows))
+        .filter(|v| v.measured.is_some())
+    {
         let measured = verdict.measured.as_deref().unwrap_or("-");
         println!("{:<90} bar {:>9}  {measured:>9}  {}", verdict.what, verdict.bar, verdict.verdict);
     }
@@ -302,16 +339,28 @@ impl Entry {
     fn rows(&self) -> Vec<Row> {
         let date = machine::date();
         let measured = self.series.iter().filter(|one| !one.runs.is_empty());
-        let row = |one: &Series| row::row(&Head { system: one.point.system.to_owned(), load: one.point.load }, &one.runs, &date);
+        let row = |one: &Series| {
+            row::row(
+                &Head { system: one.point.system.to_owned(), load: one.point.load },
+                &one.runs,
+                &date,
+            )
+        };
         measured.map(row).collect()
     }
 }
 
 /// The first run without failed IO and much foreign CPU, or the best of several.
-fn undisturbed(group: &mut dyn Group, settings: &Settings, point: &Point, (seed, tries): (u64, u32)) -> Result<Run> {
+fn undisturbed(
+    group: &mut dyn Group,
+    settings: &Settings,
+    point: &Point,
+    (seed, tries): (u64, u32),
+) -> Result<Run> {
     let mut best: Option<Run> = None;
     for attempt in 0..tries {
-        let run = group.run(settings, point, seed).with_context(|| format!("run {}", point.name()))?;
+        let run =
+            group.run(settings, point, seed).with_context(|| format!("run {}", point.name()))?;
         let is_good = run.errors == 0 && run.foreign_cpu <= FOREIGN_MAX;
         let badness = |run: &Run| (run.errors > 0, run.foreign_cpu);
         if best.as_ref().is_none_or(|best| badness(&run) < badness(best)) {
@@ -329,7 +378,8 @@ fn undisturbed(group: &mut dyn Group, settings: &Settings, point: &Point, (seed,
 
 fn summary(run: &Run) -> String {
     let cpu = run.cpu_total().map_or_else(|| "-".to_owned(), |us| format!("{us:.1}"));
-    let figures: String = run.figures.iter().map(|(name, value)| format!("  {name} {value:.3}")).collect();
+    let figures: String =
+        run.figures.iter().map(|(name, value)| format!("  {name} {value:.3}")).collect();
     format!(
         "{:>10} IOPS  p50 {:>9.1}  p99 {:>9.1}  p99.9 {:>9.1} us  CPU {cpu:>8} us/IO  foreign {:>3.0} %{}{figures}",
         markdown::thousands(run.iops),
@@ -368,10 +418,22 @@ mod tests {
     }
 
     fn best_of(runs: &[(f64, u64, f64)]) -> (f64, usize) {
-        let run = |&(iops, errors, foreign_cpu): &(f64, u64, f64)| Run { iops, errors, foreign_cpu, ..Run::default() };
+        let run = |&(iops, errors, foreign_cpu): &(f64, u64, f64)| Run {
+            iops,
+            errors,
+            foreign_cpu,
+            ..Run::default()
+        };
         let mut group = Scripted(runs.iter().map(run).collect());
         let here = PathBuf::from("/");
-        let settings = Settings { size: 0, ramp: 0, runtime: 1, realtime: false, ogee: here.clone(), folder: here };
+        let settings = Settings {
+            size: 0,
+            ramp: 0,
+            runtime: 1,
+            realtime: false,
+            ogee: here.clone(),
+            folder: here,
+        };
         let point = Point { system: "s", load: RANDWRITE_D32 };
         let best = undisturbed(&mut group, &settings, &point, (1, TRIES)).expect("a run");
         (best.iops, group.0.len())
@@ -381,16 +443,32 @@ mod tests {
     fn a_disturbed_run_is_repeated_and_the_least_disturbed_kept() {
         assert_eq!(best_of(&[(1.0, 0, 0.1), (2.0, 0, 0.0)]), (1.0, 1), "the first was good");
         assert_eq!(best_of(&[(1.0, 0, 0.5), (2.0, 0, 0.2)]), (2.0, 0));
-        assert_eq!(best_of(&[(1.0, 0, 0.5), (2.0, 0, 0.4), (3.0, 0, 0.6), (4.0, 0, 0.0)]), (2.0, 1));
+        assert_eq!(
+            best_of(&[(1.0, 0, 0.5), (2.0, 0, 0.4), (3.0, 0, 0.6), (4.0, 0, 0.0)]),
+            (2.0, 1)
+        );
         assert_eq!(best_of(&[(1.0, 3, 0.0), (2.0, 0, 0.6), (3.0, 1, 0.0)]), (2.0, 0));
     }
 
     #[test]
     fn words_choose_points() {
-        let (point, other) = (Point { system: "ogee", load: RANDWRITE_D1 }, Point { system: "ogee-vhost", load: RANDWRITE_D1 });
-        assert!(is_wanted(&point, true, &[]) && !is_wanted(&other, true, &[]) && is_wanted(&other, false, &[]));
-        assert!(is_wanted(&point, false, &["randwrite-d1".to_owned()]) && !is_wanted(&point, false, &["ceph".to_owned()]));
-        assert!(is_wanted(&point, false, &["ogee/".to_owned()]) && !is_wanted(&other, false, &["ogee/".to_owned()]));
+        let (point, other) = (
+            Point { system: "ogee", load: RANDWRITE_D1 },
+            Point { system: "ogee-vhost", load: RANDWRITE_D1 },
+        );
+        assert!(
+            is_wanted(&point, true, &[])
+                && !is_wanted(&other, true, &[])
+                && is_wanted(&other, false, &[])
+        );
+        assert!(
+            is_wanted(&point, false, &["randwrite-d1".to_owned()])
+                && !is_wanted(&point, false, &["ceph".to_owned()])
+        );
+        assert!(
+            is_wanted(&point, false, &["ogee/".to_owned()])
+                && !is_wanted(&other, false, &["ogee/".to_owned()])
+        );
     }
 
     #[test]
@@ -398,7 +476,10 @@ mod tests {
         let chosen = |word: &str| -> Vec<Point> {
             let only = [word.to_owned()];
             let all = groups(false, &only);
-            all.iter().flat_map(|group| group.points()).filter(|point| is_wanted(point, false, &only)).collect()
+            all.iter()
+                .flat_map(|group| group.points())
+                .filter(|point| is_wanted(point, false, &only))
+                .collect()
         };
         let here = |point: &Point| point.system.starts_with(scale::PREFIX);
         let (all, copysets) = (chosen("scale"), chosen("scale-copysets"));
@@ -412,11 +493,22 @@ mod tests {
     #[test]
     fn one_word_chooses_all_that_is_compared_with_nbd_and_nothing_else() {
         let only = ["nbd".to_owned()];
-        let all: Vec<Point> = groups(false, &only).iter().flat_map(|group| group.points()).collect();
-        let chosen: Vec<Point> = all.into_iter().filter(|point| is_wanted(point, false, &only)).collect();
-        assert!(chosen.iter().all(|point| nbd_part::has(&Row { load: point.load.name.to_owned(), ..Row::default() })));
+        let all: Vec<Point> =
+            groups(false, &only).iter().flat_map(|group| group.points()).collect();
+        let chosen: Vec<Point> =
+            all.into_iter().filter(|point| is_wanted(point, false, &only)).collect();
+        assert!(chosen.iter().all(|point| nbd_part::has(&Row {
+            load: point.load.name.to_owned(),
+            ..Row::default()
+        })));
         let named = |system| chosen.iter().filter(|point| point.system == system).count();
-        assert_eq!((named(ogee::OGEE_VHOST), named(ogee::OGEE_NBD), named(nbd::OGEE_NBD_FILE)), (2, 4, 2));
-        assert_eq!((named(nbd::QEMU_NBD_FILE), named(nbd::QEMU_NBD_DIRECT), chosen.len()), (2, 2, 12));
+        assert_eq!(
+            (named(ogee::OGEE_VHOST), named(ogee::OGEE_NBD), named(nbd::OGEE_NBD_FILE)),
+            (2, 4, 2)
+        );
+        assert_eq!(
+            (named(nbd::QEMU_NBD_FILE), named(nbd::QEMU_NBD_DIRECT), chosen.len()),
+            (2, 2, 12)
+        );
     }
 }

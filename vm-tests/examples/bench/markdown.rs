@@ -1,4 +1,5 @@
-//! `BENCHMARKS.md`: its generated parts, each between two marks, and the text of the main one. What people wrote around the marks is kept.
+//! `BENCHMARKS.md`: its generated parts, each between two marks, and the text of the main one. What
+//! people wrote around the marks is kept.
 
 use crate::bars::{Verdict, judge, ratio};
 use crate::ceph::CEPH_NOCACHE;
@@ -17,18 +18,24 @@ pub(crate) struct Part {
 }
 
 /// All but what is below.
-pub(crate) const MAIN: Part = Part { begin: "<!-- make bench: begin -->", end: "<!-- make bench: end -->" };
+pub(crate) const MAIN: Part =
+    Part { begin: "<!-- make bench: begin -->", end: "<!-- make bench: end -->" };
 /// `nbd_part.rs`.
-pub(crate) const NBD: Part = Part { begin: "<!-- make bench, NBD: begin -->", end: "<!-- make bench, NBD: end -->" };
+pub(crate) const NBD: Part =
+    Part { begin: "<!-- make bench, NBD: begin -->", end: "<!-- make bench, NBD: end -->" };
 /// `boots.rs`.
-pub(crate) const BOOTS: Part = Part { begin: "<!-- make bench-boots: begin -->", end: "<!-- make bench-boots: end -->" };
+pub(crate) const BOOTS: Part =
+    Part { begin: "<!-- make bench-boots: begin -->", end: "<!-- make bench-boots: end -->" };
 /// `lists_part.rs`.
-pub(crate) const LISTS: Part = Part { begin: "<!-- make bench-lists: begin -->", end: "<!-- make bench-lists: end -->" };
+pub(crate) const LISTS: Part =
+    Part { begin: "<!-- make bench-lists: begin -->", end: "<!-- make bench-lists: end -->" };
 /// `recovery.rs`.
-pub(crate) const RECOVERY: Part = Part { begin: "<!-- make bench-recovery: begin -->", end: "<!-- make bench-recovery: end -->" };
+pub(crate) const RECOVERY: Part =
+    Part { begin: "<!-- make bench-recovery: begin -->", end: "<!-- make bench-recovery: end -->" };
 
 /// `scale/part.rs`.
-pub(crate) const SCALE: Part = Part { begin: "<!-- make bench, scaling: begin -->", end: "<!-- make bench, scaling: end -->" };
+pub(crate) const SCALE: Part =
+    Part { begin: "<!-- make bench, scaling: begin -->", end: "<!-- make bench, scaling: end -->" };
 
 const INTRODUCTION: &str = "\
 # Benchmarks
@@ -94,7 +101,12 @@ pub(crate) fn generated(environment: &Environment, rows: &[Row]) -> String {
 /// What a reader must know of these rows; empty if there is nothing.
 #[must_use]
 pub(crate) fn marks(rows: &[Row]) -> String {
-    let of = |row: &Row| row.marks.iter().map(|mark| format!("- {} {}: {mark}\n", row.system, row.load)).collect::<String>();
+    let of = |row: &Row| {
+        row.marks
+            .iter()
+            .map(|mark| format!("- {} {}: {mark}\n", row.system, row.load))
+            .collect::<String>()
+    };
     let all: String = rows.iter().map(of).collect();
     if all.is_empty() { all } else { format!("\n### Marks\n\n{all}") }
 }
@@ -104,7 +116,8 @@ pub(crate) fn marks(rows: &[Row]) -> String {
 pub(crate) fn table(head: &[&str], rows: &[Vec<String>]) -> String {
     let line = |cells: &[String]| format!("| {} |\n", cells.join(" | "));
     let head: Vec<String> = head.iter().map(|&cell| cell.to_owned()).collect();
-    let rule = (0..head.len()).map(|i| if i == 0 { "---" } else { "--:" }).collect::<Vec<_>>().join(" | ");
+    let rule =
+        (0..head.len()).map(|i| if i == 0 { "---" } else { "--:" }).collect::<Vec<_>>().join(" | ");
     let body: String = rows.iter().map(|row| line(row)).collect();
     format!("{}| {rule} |\n{body}", line(&head))
 }
@@ -122,12 +135,38 @@ pub(crate) fn bars_table(verdicts: &[Verdict]) -> String {
 fn load_table(rows: &[&Row]) -> String {
     let iops_of = |system: &str| rows.iter().find(|row| row.system == system).map(|row| row.iops);
     let (ceph, raw) = (iops_of(CEPH_NOCACHE), iops_of(RAW));
-    let head = ["system", "IOPS", "min", "max", "MB/s", "x Ceph", "x raw", "mean us", "p50", "p99", "p99.9", "CPU us/IO",
-        "of it daemons", "flushes/1000", "bytes/byte", "on disk", "memory MB", "foreign", "runs"];
+    let head = [
+        "system",
+        "IOPS",
+        "min",
+        "max",
+        "MB/s",
+        "x Ceph",
+        "x raw",
+        "mean us",
+        "p50",
+        "p99",
+        "p99.9",
+        "CPU us/IO",
+        "of it daemons",
+        "flushes/1000",
+        "bytes/byte",
+        "on disk",
+        "memory MB",
+        "foreign",
+        "runs",
+    ];
     let cells = |row: &&Row| {
-        let against = |peer: Option<f64>| peer.filter(|p| *p > 0.0).map_or_else(dash, |p| ratio(row.iops / p));
-        let system = if row.system == OGEE || row.system == OGEE_VHOST { format!("**{}**", row.system) } else { row.system.clone() };
-        let disk = |d: DiskCount| format!("{:.0}, {:.2}", d.flushes_per_1000, d.write_amplification);
+        let against = |peer: Option<f64>| {
+            peer.filter(|p| *p > 0.0).map_or_else(dash, |p| ratio(row.iops / p))
+        };
+        let system = if row.system == OGEE || row.system == OGEE_VHOST {
+            format!("**{}**", row.system)
+        } else {
+            row.system.clone()
+        };
+        let disk =
+            |d: DiskCount| format!("{:.0}, {:.2}", d.flushes_per_1000, d.write_amplification);
         vec![
             system,
             thousands(row.iops),
@@ -166,11 +205,13 @@ pub(crate) fn thousands(value: f64) -> String {
     let lead = digits.len() % 3;
     let (first, rest) = digits.split_at(lead);
     let groups = rest.as_bytes().chunks(3).map(String::from_utf8_lossy);
-    let parts: Vec<_> = (!first.is_empty()).then(|| first.into()).into_iter().chain(groups).collect();
+    let parts: Vec<_> =
+        (!first.is_empty()).then(|| first.into()).into_iter().chain(groups).collect();
     parts.join(",")
 }
 
-/// The whole file: `generated` in the place of what was between the marks of the part, or at the end.
+/// The whole file: `generated` in the place of what was between the marks of the part, or at the
+/// end.
 #[must_use]
 pub(crate) fn file(earlier: Option<&str>, Part { begin, end }: Part, generated: &str) -> String {
     let part = format!("{begin}\n{generated}{end}\n");
@@ -193,12 +234,25 @@ mod tests {
 
     fn row(system: &str, iops: f64) -> Row {
         let load = RANDWRITE_D32;
-        Row { system: system.to_owned(), load: load.name.to_owned(), block_bytes: load.block_bytes, iops, runs: 5, ..Row::default() }
+        Row {
+            system: system.to_owned(),
+            load: load.name.to_owned(),
+            block_bytes: load.block_bytes,
+            iops,
+            runs: 5,
+            ..Row::default()
+        }
     }
 
     #[test]
     fn numbers_have_commas() {
-        for (value, text) in [(0.0, "0"), (999.4, "999"), (1000.0, "1,000"), (12_345.6, "12,346"), (1e6, "1,000,000")] {
+        for (value, text) in [
+            (0.0, "0"),
+            (999.4, "999"),
+            (1000.0, "1,000"),
+            (12_345.6, "12,346"),
+            (1e6, "1,000,000"),
+        ] {
             assert_eq!(thousands(value), text);
         }
     }
@@ -231,14 +285,28 @@ mod tests {
     #[test]
     fn only_the_part_between_the_marks_is_replaced() {
         let first = file(None, MAIN, "one\n");
-        assert!(first.starts_with("# Benchmarks") && first.ends_with(&format!("{}\none\n{}\n", MAIN.begin, MAIN.end)));
+        assert!(
+            first.starts_with("# Benchmarks")
+                && first.ends_with(&format!("{}\none\n{}\n", MAIN.begin, MAIN.end))
+        );
         let edited = format!("{}## By hand\n", first);
         let second = file(Some(&edited), MAIN, "two\n");
-        assert!(second.contains("two") && !second.contains("one\n") && second.ends_with("\n## By hand\n"));
+        assert!(
+            second.contains("two")
+                && !second.contains("one\n")
+                && second.ends_with("\n## By hand\n")
+        );
         assert_eq!(file(Some(&second), MAIN, "two\n"), second, "the same again");
         assert!(file(Some("# Mine\n"), MAIN, "x\n").starts_with("# Mine\n\n"));
         let both = file(Some(&second), NBD, "three\n");
-        assert!(both.starts_with(second.trim_end()) && both.ends_with(&format!("{}\nthree\n{}\n", NBD.begin, NBD.end)));
-        assert_eq!(file(Some(&both), MAIN, "four\n"), both.replace("two\n", "four\n"), "the other part stays");
+        assert!(
+            both.starts_with(second.trim_end())
+                && both.ends_with(&format!("{}\nthree\n{}\n", NBD.begin, NBD.end))
+        );
+        assert_eq!(
+            file(Some(&both), MAIN, "four\n"),
+            both.replace("two\n", "four\n"),
+            "the other part stays"
+        );
     }
 }

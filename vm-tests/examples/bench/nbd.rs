@@ -1,8 +1,9 @@
 //! NBD servers over one local file: `ogee nbd serve` and qemu-nbd.
 //!
-//! All are driven by the same client, `ogee bench --nbd-socket`, over one connection. Ours reads and writes in the page cache; qemu-nbd
-//! is measured with the page cache and past it, because with which of the two it takes less CPU differs between reads and writes.
-//! Nothing is flushed, so no write is durable. The volume of a cluster through `ogee nbd serve` is in `ogee.rs`.
+//! All are driven by the same client, `ogee bench --nbd-socket`, over one connection. Ours reads
+//! and writes in the page cache; qemu-nbd is measured with the page cache and past it, because with
+//! which of the two it takes less CPU differs between reads and writes. Nothing is flushed, so no
+//! write is durable. The volume of a cluster through `ogee nbd serve` is in `ogee.rs`.
 
 use crate::generator::{Settings, Subject};
 use crate::load::NBD_SMALL;
@@ -22,7 +23,8 @@ pub(crate) const OGEE_NBD_FILE: &str = "ogee-nbd-file";
 pub(crate) const QEMU_NBD_FILE: &str = "qemu-nbd-file";
 /// qemu-nbd past the page cache.
 pub(crate) const QEMU_NBD_DIRECT: &str = "qemu-nbd-direct";
-/// Of several ways of qemu-nbd to use the page cache, the one that took least CPU for reads (threads: twice as much).
+/// Of several ways of qemu-nbd to use the page cache, the one that took least CPU for reads
+/// (threads: twice as much).
 const QEMU_CACHED: [&str; 2] = ["--cache=writeback", "--aio=io_uring"];
 /// The way that took least CPU for writes.
 const QEMU_DIRECT: [&str; 2] = ["--cache=none", "--aio=native"];
@@ -65,7 +67,10 @@ impl Nbd {
     }
 
     fn processes(&self) -> Vec<Process> {
-        self.server.iter().map(|server| Process { name: NBD_SERVER.to_owned(), pid: server.pid() }).collect()
+        self.server
+            .iter()
+            .map(|server| Process { name: NBD_SERVER.to_owned(), pid: server.pid() })
+            .collect()
     }
 
     fn serve(&self, settings: &Settings) -> Result<VhostBackend> {
@@ -73,9 +78,19 @@ impl Nbd {
         let log = format!("bench-{}", self.system());
         let how = match self.kind {
             Kind::Ogee => {
-                return VhostBackend::start(&log, &settings.ogee, &socket, Readiness::Says, |command| {
-                    command.args(["nbd", "serve", "--file"]).arg(&file).arg("--socket").arg(&socket);
-                });
+                return VhostBackend::start(
+                    &log,
+                    &settings.ogee,
+                    &socket,
+                    Readiness::Says,
+                    |command| {
+                        command
+                            .args(["nbd", "serve", "--file"])
+                            .arg(&file)
+                            .arg("--socket")
+                            .arg(&socket);
+                    },
+                );
             }
             Kind::QemuCached => QEMU_CACHED,
             Kind::QemuDirect => QEMU_DIRECT,
@@ -124,7 +139,12 @@ impl Group for Nbd {
     fn run(&mut self, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
         let processes = self.processes();
         let target = ["--nbd-socket".to_owned(), self.socket(settings).display().to_string()];
-        settings.ogee_bench(&point.load, seed, &target, &Subject { processes: &processes, replicas: 1 })
+        settings.ogee_bench(
+            &point.load,
+            seed,
+            &target,
+            &Subject { processes: &processes, replicas: 1 },
+        )
     }
 
     fn stop(&mut self) -> Result<()> {

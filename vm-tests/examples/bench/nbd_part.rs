@@ -1,4 +1,5 @@
-//! The part of `BENCHMARKS.md` about NBD. It has marks of its own, so that it can be measured without the rest.
+//! The part of `BENCHMARKS.md` about NBD. It has marks of its own, so that it can be measured
+//! without the rest.
 
 use crate::bars::judge_nbd;
 use crate::load::{Load, NBD_LARGE, NBD_SMALL};
@@ -43,7 +44,9 @@ fn loads() -> impl Iterator<Item = &'static Load> {
 #[must_use]
 pub(crate) fn generated(environment: &Environment, rows: &[Row]) -> String {
     let mut text = String::from("## NBD beside vhost-blk and qemu-nbd\n\n");
-    for (name, value) in environment.facts.iter().filter(|(name, _)| !FOREIGN_FACTS.contains(&name.as_str())) {
+    for (name, value) in
+        environment.facts.iter().filter(|(name, _)| !FOREIGN_FACTS.contains(&name.as_str()))
+    {
         // Writing to a String cannot fail, here and below.
         let _ = writeln!(text, "- {name}: {value}");
     }
@@ -61,8 +64,24 @@ pub(crate) fn generated(environment: &Environment, rows: &[Row]) -> String {
 }
 
 fn load_table(rows: &[&Row]) -> String {
-    let head = ["system", "IOPS", "min", "max", "MiB/s", "mean us", "p50", "p99", "server us/IO", "min", "max", "IOPS/CPU s of server",
-        "all daemons us/IO", "client us/IO", "foreign", "runs"];
+    let head = [
+        "system",
+        "IOPS",
+        "min",
+        "max",
+        "MiB/s",
+        "mean us",
+        "p50",
+        "p99",
+        "server us/IO",
+        "min",
+        "max",
+        "IOPS/CPU s of server",
+        "all daemons us/IO",
+        "client us/IO",
+        "foreign",
+        "runs",
+    ];
     let micros = |value: Option<f64>| value.map_or_else(dash, |us| format!("{us:.2}"));
     let cells = |row: &&Row| {
         let server = row.server_cpu_runs();
@@ -105,16 +124,29 @@ mod tests {
             block_bytes: load.block_bytes,
             iops: 25_600.0,
             cpu_us_per_io: Some(60.0),
-            cpu_us_per_io_by_process: [(CLIENT.to_owned(), 10.0), (NBD_SERVER.to_owned(), 20.0), ("cs-1".to_owned(), 30.0)].into(),
+            cpu_us_per_io_by_process: [
+                (CLIENT.to_owned(), 10.0),
+                (NBD_SERVER.to_owned(), 20.0),
+                ("cs-1".to_owned(), 30.0),
+            ]
+            .into(),
             cpu_us_per_io_runs: [(NBD_SERVER.to_owned(), vec![19.0, 20.0, 22.5])].into(),
             runs: 3,
             ..Row::default()
         };
         assert!(has(&row) && !has(&Row { load: RANDWRITE_D32.name.to_owned(), ..Row::default() }));
-        let facts = vec![("kernel".to_owned(), "K".to_owned()), ("Ceph".to_owned(), "C".to_owned())];
+        let facts =
+            vec![("kernel".to_owned(), "K".to_owned()), ("Ceph".to_owned(), "C".to_owned())];
         let text = generated(&Environment { facts }, &[row]);
         assert!(text.contains("- kernel: K\n") && !text.contains("- Ceph"), "{text}");
-        assert!(text.contains("| 100 |") && text.contains("| 20.00 | 19.00 | 22.50 | 50,000 | 50.00 | 10.00 |"), "{text}");
-        assert!(!text.contains(&format!("### {}", NBD_LARGE[0].name)), "a load without rows has no table");
+        assert!(
+            text.contains("| 100 |")
+                && text.contains("| 20.00 | 19.00 | 22.50 | 50,000 | 50.00 | 10.00 |"),
+            "{text}"
+        );
+        assert!(
+            !text.contains(&format!("### {}", NBD_LARGE[0].name)),
+            "a load without rows has no table"
+        );
     }
 }

@@ -1,7 +1,9 @@
-//! Ogee: one MDS and three chunkservers as `ogee dev up` starts them, with the defaults that users get.
+//! Ogee: one MDS and three chunkservers as `ogee dev up` starts them, with the defaults that users
+//! get.
 //!
-//! One volume, loaded through the SDK (`ogee`), through `ogee vhost-blk` (`ogee-vhost`) and through `ogee nbd serve` (`ogee-nbd`). It
-//! may be attached only once, so each of these daemons runs only while its own loads do.
+//! One volume, loaded through the SDK (`ogee`), through `ogee vhost-blk` (`ogee-vhost`) and through
+//! `ogee nbd serve` (`ogee-nbd`). It may be attached only once, so each of these daemons runs only
+//! while its own loads do.
 
 use crate::generator::{Settings, Subject};
 use crate::load::{DISK_LOADS, NBD_LARGE, NBD_SMALL};
@@ -52,7 +54,8 @@ impl Ogee {
     }
 
     fn processes(&self) -> Result<Vec<Process>> {
-        let daemons = self.cluster()?.daemons().iter().map(|d| Process { name: d.name.clone(), pid: d.pid });
+        let daemons =
+            self.cluster()?.daemons().iter().map(|d| Process { name: d.name.clone(), pid: d.pid });
         let front_end = self.front_end.iter().map(|front_end| front_end.process.clone());
         Ok(daemons.chain(front_end).collect())
     }
@@ -62,13 +65,24 @@ impl Ogee {
         let cluster = self.cluster.as_mut().context("the cluster was not started")?;
         let (name, daemon, socket) = if system == OGEE_NBD {
             let (socket, mds) = (cluster.folder().join("bench.nbd"), cluster.mds().join(","));
-            let daemon = VhostBackend::start("bench-nbd", &settings.ogee, &socket, Readiness::Says, |command| {
-                command.env("OGEE_MDS", mds).args(["nbd", "serve", VOLUME, "--socket"]).arg(&socket);
-            })?;
+            let daemon = VhostBackend::start(
+                "bench-nbd",
+                &settings.ogee,
+                &socket,
+                Readiness::Says,
+                |command| {
+                    command
+                        .env("OGEE_MDS", mds)
+                        .args(["nbd", "serve", VOLUME, "--socket"])
+                        .arg(&socket);
+                },
+            )?;
             (NBD_SERVER, daemon, socket)
         } else {
             let daemon = cluster.serve(VOLUME)?;
-            let QemuDisk::VhostUser { socket } = daemon.disk() else { bail!("not a vhost-user device") };
+            let QemuDisk::VhostUser { socket } = daemon.disk() else {
+                bail!("not a vhost-user device")
+            };
             (VHOST_SERVER, daemon, socket)
         };
         let process = Process { name: name.to_owned(), pid: daemon.pid() };
@@ -89,7 +103,8 @@ impl Ogee {
             self.end_front_end()?;
         }
         if point.system == OGEE {
-            // From the folder `ogee bench` knows the daemons, and asks them what they flushed and wrote.
+            // From the folder `ogee bench` knows the daemons, and asks them what they flushed and
+            // wrote.
             return Ok(vec![VOLUME.to_owned(), "--dir".to_owned(), self.data()?]);
         }
         let socket = match &self.front_end {
@@ -129,7 +144,18 @@ impl Group for Ogee {
             let size = settings.size.to_string();
             cluster.ok(&["volume", "create", VOLUME, "--size", &size])?;
             // The reads after the filling are of no interest.
-            cluster.ok(&["bench", VOLUME, "--prefill", "--rw", "randread", "--runtime", "1", "--ramp", "0", "--json"])?;
+            cluster.ok(&[
+                "bench",
+                VOLUME,
+                "--prefill",
+                "--rw",
+                "randread",
+                "--runtime",
+                "1",
+                "--ramp",
+                "0",
+                "--json",
+            ])?;
         }
         self.up = true;
         let processes = self.processes()?;
@@ -140,7 +166,12 @@ impl Group for Ogee {
     fn run(&mut self, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
         let target = self.target(settings, point)?;
         let processes = self.processes()?;
-        settings.ogee_bench(&point.load, seed, &target, &Subject { processes: &processes, replicas: 3 })
+        settings.ogee_bench(
+            &point.load,
+            seed,
+            &target,
+            &Subject { processes: &processes, replicas: 3 },
+        )
     }
 
     fn stop(&mut self) -> Result<()> {

@@ -4,7 +4,9 @@ use crate::load::DISK_LOADS;
 use crate::row::Row;
 use anyhow::{Result, anyhow};
 use plotters::coord::Shift;
-use plotters::prelude::{BLACK, DrawingArea, IntoDrawingArea, IntoFont, RGBColor, Rectangle, SVGBackend, Text, WHITE};
+use plotters::prelude::{
+    BLACK, DrawingArea, IntoDrawingArea, IntoFont, RGBColor, Rectangle, SVGBackend, Text, WHITE,
+};
 use plotters::style::Color;
 use std::path::Path;
 
@@ -14,7 +16,8 @@ const LEFT: i32 = 150;
 /// Room for the figure behind a bar.
 const RIGHT: i32 = 90;
 const TOP: i32 = 34;
-const COLORS: [RGBColor; 3] = [RGBColor(31, 119, 180), RGBColor(255, 127, 14), RGBColor(214, 39, 40)];
+const COLORS: [RGBColor; 3] =
+    [RGBColor(31, 119, 180), RGBColor(255, 127, 14), RGBColor(214, 39, 40)];
 
 /// A figure of a row with its name.
 type Figure = (&'static str, fn(&Row) -> Option<f64>);
@@ -34,11 +37,20 @@ fn known(value: f64) -> Option<f64> {
 }
 
 const PLOTS: [Plot; 3] = [
-    Plot { file: "iops.svg", title: "IOPS (more is better)", figures: &[("IOPS", |r| known(r.iops))], logarithmic: false },
+    Plot {
+        file: "iops.svg",
+        title: "IOPS (more is better)",
+        figures: &[("IOPS", |r| known(r.iops))],
+        logarithmic: false,
+    },
     Plot {
         file: "latency.svg",
         title: "Latency, us: p50, p99, p99.9 (logarithmic, less is better)",
-        figures: &[("p50", |r| known(r.p50_us)), ("p99", |r| known(r.p99_us)), ("p99.9", |r| known(r.p999_us))],
+        figures: &[
+            ("p50", |r| known(r.p50_us)),
+            ("p99", |r| known(r.p99_us)),
+            ("p99.9", |r| known(r.p999_us)),
+        ],
         logarithmic: true,
     },
     Plot {
@@ -50,7 +62,8 @@ const PLOTS: [Plot; 3] = [
 ];
 
 /// The plots of what `make bench-scale` measures.
-const SCALE_PLOTS: [Plot; 2] = [Plot { file: "scale-iops.svg", ..PLOTS[0] }, Plot { file: "scale-cpu.svg", ..PLOTS[2] }];
+const SCALE_PLOTS: [Plot; 2] =
+    [Plot { file: "scale-iops.svg", ..PLOTS[0] }, Plot { file: "scale-cpu.svg", ..PLOTS[2] }];
 
 /// A part of a plot: rows with their names.
 #[derive(Debug, Clone)]
@@ -66,7 +79,9 @@ pub(crate) struct Panel<'a> {
 /// # Errors
 /// A file cannot be written.
 pub(crate) fn write(folder: &Path, rows: &[Row]) -> Result<()> {
-    let of = |load: &str| rows.iter().filter(|row| row.load == load).map(|row| (row.system.clone(), row)).collect();
+    let of = |load: &str| {
+        rows.iter().filter(|row| row.load == load).map(|row| (row.system.clone(), row)).collect()
+    };
     let panels = DISK_LOADS.map(|load| Panel { title: load.name.to_owned(), bars: of(load.name) });
     write_all(folder, &PLOTS, &panels)
 }
@@ -82,7 +97,8 @@ pub(crate) fn write_scale(folder: &Path, panels: &[Panel<'_>]) -> Result<()> {
 fn write_all(folder: &Path, plots: &[Plot], panels: &[Panel<'_>]) -> Result<()> {
     std::fs::create_dir_all(folder)?;
     for plot in plots {
-        draw(&folder.join(plot.file), plot, panels).map_err(|e| anyhow!("draw {}: {e}", plot.file))?;
+        draw(&folder.join(plot.file), plot, panels)
+            .map_err(|e| anyhow!("draw {}: {e}", plot.file))?;
     }
     Ok(())
 }
@@ -100,19 +116,25 @@ fn draw(path: &Path, plot: &Plot, panels: &[Panel<'_>]) -> DrawResult {
     Ok(())
 }
 
-fn draw_panel(area: &DrawingArea<SVGBackend<'_>, Shift>, plot: &Plot, Panel { title, bars: rows }: &Panel<'_>) -> DrawResult {
+fn draw_panel(
+    area: &DrawingArea<SVGBackend<'_>, Shift>,
+    plot: &Plot,
+    Panel { title, bars: rows }: &Panel<'_>,
+) -> DrawResult {
     area.draw(&Text::new(title.clone(), (10, 10), ("sans-serif", 16).into_font().color(&BLACK)))?;
     let (width, height) = area.dim_in_pixel();
     let bars = i32::try_from(rows.len() * plot.figures.len())?.max(1);
     let pitch = ((i32::try_from(height)? - TOP - 10) / bars).clamp(5, 34);
     let room = f64::from(i32::try_from(width)? - LEFT - RIGHT);
-    let values: Vec<f64> = rows.iter().flat_map(|(_, row)| plot.figures.iter().filter_map(|(_, f)| f(row))).collect();
+    let values: Vec<f64> =
+        rows.iter().flat_map(|(_, row)| plot.figures.iter().filter_map(|(_, f)| f(row))).collect();
     let font = pitch.clamp(8, 14);
     for (i, (name, row)) in rows.iter().enumerate() {
         for (k, (_, figure)) in plot.figures.iter().enumerate() {
             let y = TOP + i32::try_from(i * plot.figures.len() + k)? * pitch;
             if k == 0 {
-                let name = Text::new(name.clone(), (10, y), ("sans-serif", 13).into_font().color(&BLACK));
+                let name =
+                    Text::new(name.clone(), (10, y), ("sans-serif", 13).into_font().color(&BLACK));
                 area.draw(&name)?;
             }
             let Some(value) = figure(row) else { continue };
@@ -120,13 +142,18 @@ fn draw_panel(area: &DrawingArea<SVGBackend<'_>, Shift>, plot: &Plot, Panel { ti
             let bar = [(LEFT, y), (end, y + (pitch * 4 / 5).max(3))];
             area.draw(&Rectangle::new(bar, COLORS[k % COLORS.len()].filled()))?;
             let text = crate::markdown::thousands(value);
-            area.draw(&Text::new(text, (end + 4, y), ("sans-serif", font).into_font().color(&BLACK)))?;
+            area.draw(&Text::new(
+                text,
+                (end + 4, y),
+                ("sans-serif", font).into_font().color(&BLACK),
+            ))?;
         }
     }
     Ok(())
 }
 
-/// Length of a bar, 0 to 1: of the largest value, or between a tenth of the smallest and the largest on a logarithmic scale.
+/// Length of a bar, 0 to 1: of the largest value, or between a tenth of the smallest and the
+/// largest on a logarithmic scale.
 fn share(value: f64, all: &[f64], logarithmic: bool) -> f64 {
     let max = all.iter().copied().fold(f64::MIN_POSITIVE, f64::max);
     if !logarithmic {
@@ -157,12 +184,25 @@ mod tests {
     fn every_plot_names_systems_and_figures() {
         let folder = std::env::temp_dir().join(format!("ogee-plots-{}", std::process::id()));
         let load = RANDWRITE_D32.name.to_owned();
-        let row = Row { system: "some-system".to_owned(), load, iops: 1234.0, p50_us: 1.0, p99_us: 2.0, p999_us: 4321.0,
-            cpu_us_per_io: Some(77.0), ..Row::default() };
+        let row = Row {
+            system: "some-system".to_owned(),
+            load,
+            iops: 1234.0,
+            p50_us: 1.0,
+            p99_us: 2.0,
+            p999_us: 4321.0,
+            cpu_us_per_io: Some(77.0),
+            ..Row::default()
+        };
         write(&folder, &[row]).expect("written");
         for (file, figure) in [("iops.svg", "1,234"), ("latency.svg", "4,321"), ("cpu.svg", "77")] {
             let text = std::fs::read_to_string(folder.join(file)).expect("written");
-            assert!(text.contains("some-system") && text.contains(figure) && text.contains("4k-randwrite-d32"), "{file}");
+            assert!(
+                text.contains("some-system")
+                    && text.contains(figure)
+                    && text.contains("4k-randwrite-d32"),
+                "{file}"
+            );
         }
         std::fs::remove_dir_all(&folder).expect("removed");
     }

@@ -1,4 +1,5 @@
-//! Waits until a system that was just started or filled has finished what it does in the background.
+//! Waits until a system that was just started or filled has finished what it does in the
+//! background.
 
 use crate::usage::{Moment, Process, Used};
 use ogee_vm_tests::deadline::Deadline;

@@ -1,7 +1,7 @@
 //! The disk itself, through one file that was written in full before, with direct IO.
 //!
-//! A write at depth 1 is a write and an fdatasync, as a database does it; at higher depths nothing is synced, so those writes are
-//! not durable and are the disk's ceiling.
+//! A write at depth 1 is a write and an fdatasync, as a database does it; at higher depths nothing
+//! is synced, so those writes are not durable and are the disk's ceiling.
 
 use crate::fio::{FioJob, fill_arguments};
 use crate::generator::{Settings, Subject};
@@ -31,7 +31,11 @@ pub(crate) fn ensure_file(settings: &Settings) -> Result<()> {
     if std::fs::metadata(&path).is_ok_and(|found| found.len() == settings.size) {
         return Ok(());
     }
-    let engine = [format!("--filename={}", path.display()), "--ioengine=libaio".to_owned(), "--direct=1".to_owned()];
+    let engine = [
+        format!("--filename={}", path.display()),
+        "--ioengine=libaio".to_owned(),
+        "--direct=1".to_owned(),
+    ];
     fill(&engine, settings.size, &[])
 }
 
@@ -43,7 +47,11 @@ pub(crate) fn fill(engine: &[String], size: u64, env: &[(&str, String)]) -> Resu
     let mut command = tied(Path::new("fio"));
     command.args(fill_arguments(engine, size)).envs(env.iter().cloned()).stdin(Stdio::null());
     let output = command.output().context("run fio")?;
-    ensure!(output.status.success(), "fio could not fill {engine:?}: {}", String::from_utf8_lossy(&output.stderr));
+    ensure!(
+        output.status.success(),
+        "fio could not fill {engine:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(())
 }
 

@@ -1,8 +1,8 @@
-//! `bench --recovery`: how long `ogee mds recover` takes after all metadata is lost, by number of volumes
-//! (`make bench-recovery`).
+//! `bench --recovery`: how long `ogee mds recover` takes after all metadata is lost, by number of
+//! volumes (`make bench-recovery`).
 //!
-//! Invariants: every folder of the metadata service is deleted before a recovery, so all that comes back
-//! comes from the chunkservers; a run counts only if it brings back every volume and snapshot.
+//! Invariants: every folder of the metadata service is deleted before a recovery, so all that comes
+//! back comes from the chunkservers; a run counts only if it brings back every volume and snapshot.
 
 use crate::lists::{SNAPSHOTS_EACH, prepare, record};
 use crate::lists_part::FACTS;
@@ -42,7 +42,10 @@ pub(crate) fn measure() -> Result<Vec<Recovered>> {
 fn lose_and_recover(volumes: u32) -> Result<Recovered> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut cluster = Cluster::start("bench-recovery", 3, 1)?;
-    let client = runtime.block_on(Client::connect(ClusterConfig { mds: cluster.mds(), ..ClusterConfig::default() }))?;
+    let client = runtime.block_on(Client::connect(ClusterConfig {
+        mds: cluster.mds(),
+        ..ClusterConfig::default()
+    }))?;
     runtime.block_on(async {
         prepare(client.mds()).await?;
         for volume in 0..volumes {
@@ -58,8 +61,12 @@ fn lose_and_recover(volumes: u32) -> Result<Recovered> {
     let backup = cluster.folder().join("metadata");
     cluster.ok(&["mds", "backup", &backup.display().to_string()])?;
     // Behind magic and cluster both files say how new they are.
-    let age = |file: &PathBuf| std::fs::read(file).ok().and_then(|bytes| bytes.get(24..56).map(<[u8]>::to_vec));
-    wait_for("a copy of the metadata on a chunkserver", LIMIT, || Ok((age(&kept) == age(&backup)).then_some(())))?;
+    let age = |file: &PathBuf| {
+        std::fs::read(file).ok().and_then(|bytes| bytes.get(24..56).map(<[u8]>::to_vec))
+    };
+    wait_for("a copy of the metadata on a chunkserver", LIMIT, || {
+        Ok((age(&kept) == age(&backup)).then_some(()))
+    })?;
     let copy_bytes = std::fs::metadata(&kept)?.len();
 
     cluster.kill("mds-1")?;
@@ -71,7 +78,10 @@ fn lose_and_recover(volumes: u32) -> Result<Recovered> {
     let done = cluster.json(&["mds", "recover", "--json"])?;
     let took = start.elapsed();
     // And the one that they are cloned from.
-    ensure!(done["volumes"] == volumes + 1, "{volumes} volumes were there, and this came back: {done}");
+    ensure!(
+        done["volumes"] == volumes + 1,
+        "{volumes} volumes were there, and this came back: {done}"
+    );
     println!("{volumes} volumes: {:.2} s", took.as_secs_f64());
     cluster.shut_down()?;
     Ok(Recovered { volumes, took, copy_bytes })
@@ -88,7 +98,8 @@ MDS node and three chunkservers on one machine, and one run.
 #[must_use]
 pub(crate) fn generated(environment: &Environment, all: &[Recovered]) -> String {
     let mut text = "## Recovery of lost metadata\n\n".to_owned();
-    for (name, value) in environment.facts.iter().filter(|(name, _)| FACTS.contains(&name.as_str())) {
+    for (name, value) in environment.facts.iter().filter(|(name, _)| FACTS.contains(&name.as_str()))
+    {
         // Writing to a String cannot fail.
         let _ = writeln!(text, "- {name}: {value}");
     }
@@ -104,7 +115,8 @@ pub(crate) fn generated(environment: &Environment, all: &[Recovered]) -> String 
             format!("{:.2}", seconds * 1e3 / f64::from(r.volumes)),
         ]
     };
-    let head = ["volumes", "snapshots", "copy on each chunkserver, KiB", "recovery, s", "ms per volume"];
+    let head =
+        ["volumes", "snapshots", "copy on each chunkserver, KiB", "recovery, s", "ms per volume"];
     text.push_str(&table(&head, &all.iter().map(row).collect::<Vec<_>>()));
     text
 }

@@ -1,7 +1,8 @@
 //! Figures of one run, and of several runs of the same load on the same system.
 //!
-//! Invariants: a figure that was not measured is absent, never 0; a row's figures are medians over its runs, each figure by
-//! itself; a run that was disturbed is in the row only with a mark that says so.
+//! Invariants: a figure that was not measured is absent, never 0; a row's figures are medians over
+//! its runs, each figure by itself; a run that was disturbed is in the row only with a mark that
+//! says so.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -28,7 +29,8 @@ pub(crate) struct Run {
     pub(crate) seconds: f64,
     /// CPU microseconds for each IO, by process, and in `total`.
     pub(crate) cpu_us_per_io: BTreeMap<String, f64>,
-    /// Share of the machine's CPU that neither the system under test nor the kernel's own threads took, 0 to 1.
+    /// Share of the machine's CPU that neither the system under test nor the kernel's own threads
+    /// took, 0 to 1.
     pub(crate) foreign_cpu: f64,
     /// Memory of all daemons at the end.
     pub(crate) rss_bytes: Option<u64>,
@@ -40,7 +42,8 @@ pub(crate) struct Run {
     pub(crate) parts: BTreeMap<String, Value>,
     /// Figures of measurements that are no load or more than one, by name; the unit is in it.
     pub(crate) figures: BTreeMap<String, f64>,
-    /// The same two as the disk counted them, which merges flushes and sees the file system's own writes.
+    /// The same two as the disk counted them, which merges flushes and sees the file system's own
+    /// writes.
     pub(crate) disk: Option<DiskCount>,
 }
 
@@ -144,16 +147,24 @@ impl Row {
         self.cpu_us_per_io.map(|total| total - client)
     }
 
-    /// CPU of the process that the load generator talks to, if that is an NBD server or a vhost daemon of a volume.
+    /// CPU of the process that the load generator talks to, if that is an NBD server or a vhost
+    /// daemon of a volume.
     #[must_use]
     pub(crate) fn server_cpu(&self) -> Option<f64> {
-        [NBD_SERVER, VHOST_SERVER].iter().find_map(|name| self.cpu_us_per_io_by_process.get(*name)).copied()
+        [NBD_SERVER, VHOST_SERVER]
+            .iter()
+            .find_map(|name| self.cpu_us_per_io_by_process.get(*name))
+            .copied()
     }
 
     /// The same of each run; empty if it is not known.
     #[must_use]
     pub(crate) fn server_cpu_runs(&self) -> &[f64] {
-        [NBD_SERVER, VHOST_SERVER].iter().find_map(|name| self.cpu_us_per_io_runs.get(*name)).map(Vec::as_slice).unwrap_or_default()
+        [NBD_SERVER, VHOST_SERVER]
+            .iter()
+            .find_map(|name| self.cpu_us_per_io_runs.get(*name))
+            .map(Vec::as_slice)
+            .unwrap_or_default()
     }
 
     /// Bytes each second.
@@ -197,12 +208,17 @@ pub(crate) const FOREIGN_MAX: f64 = 0.25;
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // a median of memory sizes
 pub(crate) fn row(head: &Head, runs: &[Run], date: &str) -> Row {
     let of = |f: fn(&Run) -> f64| median(runs.iter().map(f));
-    let processes: std::collections::BTreeSet<&String> = runs.iter().flat_map(|r| r.cpu_us_per_io.keys()).collect();
+    let processes: std::collections::BTreeSet<&String> =
+        runs.iter().flat_map(|r| r.cpu_us_per_io.keys()).collect();
     let by_process = || processes.iter().filter(|name| **name != TOTAL);
     let cpu = |name: &str| median_of_known(runs.iter().map(|r| r.cpu_us_per_io.get(name).copied()));
-    let cpu_runs = |name: &str| runs.iter().filter_map(|r| r.cpu_us_per_io.get(name).copied()).collect::<Vec<f64>>();
-    let disk = |f: fn(&DiskCount) -> f64| median_of_known(runs.iter().map(|r| r.disk.as_ref().map(f)));
-    let named: std::collections::BTreeSet<&String> = runs.iter().flat_map(|r| r.figures.keys()).collect();
+    let cpu_runs = |name: &str| {
+        runs.iter().filter_map(|r| r.cpu_us_per_io.get(name).copied()).collect::<Vec<f64>>()
+    };
+    let disk =
+        |f: fn(&DiskCount) -> f64| median_of_known(runs.iter().map(|r| r.disk.as_ref().map(f)));
+    let named: std::collections::BTreeSet<&String> =
+        runs.iter().flat_map(|r| r.figures.keys()).collect();
     let figure = |name: &&String| median(runs.iter().filter_map(|r| r.figures.get(*name).copied()));
     let rss = median_of_known(runs.iter().map(|r| r.rss_bytes.map(|b| b as f64)));
     Row {
@@ -220,14 +236,19 @@ pub(crate) fn row(head: &Head, runs: &[Run], date: &str) -> Row {
         p999_us: of(|r| r.p999_us),
         max_us: runs.iter().map(|r| r.max_us).fold(0.0, f64::max),
         cpu_us_per_io: cpu(TOTAL),
-        cpu_us_per_io_by_process: by_process().filter_map(|name| Some(((*name).clone(), cpu(name)?))).collect(),
+        cpu_us_per_io_by_process: by_process()
+            .filter_map(|name| Some(((*name).clone(), cpu(name)?)))
+            .collect(),
         cpu_us_per_io_runs: by_process().map(|name| ((*name).clone(), cpu_runs(name))).collect(),
         flushes_per_1000: median_of_known(runs.iter().map(|r| r.flushes_per_1000)),
         write_amplification: median_of_known(runs.iter().map(|r| r.write_amplification)),
         parts: runs.last().map(|r| r.parts.clone()).unwrap_or_default(),
         figures: named.iter().map(|name| ((*name).clone(), figure(name))).collect(),
         disk: disk(|d| d.flushes_per_1000).zip(disk(|d| d.write_amplification)).map(
-            |(flushes_per_1000, write_amplification)| DiskCount { flushes_per_1000, write_amplification },
+            |(flushes_per_1000, write_amplification)| DiskCount {
+                flushes_per_1000,
+                write_amplification,
+            },
         ),
         foreign_cpu: runs.iter().map(|r| r.foreign_cpu).fold(0.0, f64::max),
         rss_bytes: rss.map(|b| b as u64),
@@ -245,7 +266,11 @@ fn marks(runs: &[Run]) -> Vec<String> {
     let failed = runs.iter().filter(|r| r.errors > 0).count();
     let mut marks = vec![];
     if disturbed > 0 {
-        marks.push(format!("{disturbed} of {} runs with more than {:.0} % foreign CPU", runs.len(), FOREIGN_MAX * 100.0));
+        marks.push(format!(
+            "{disturbed} of {} runs with more than {:.0} % foreign CPU",
+            runs.len(),
+            FOREIGN_MAX * 100.0
+        ));
     }
     if failed > 0 {
         marks.push(format!("{failed} of {} runs with failed IO", runs.len()));
@@ -253,10 +278,12 @@ fn marks(runs: &[Run]) -> Vec<String> {
     marks
 }
 
-/// Rows of this time take the place of those of an earlier time for the same system and load; others stay.
+/// Rows of this time take the place of those of an earlier time for the same system and load;
+/// others stay.
 #[must_use]
 pub(crate) fn merge(earlier: Vec<Row>, now: Vec<Row>) -> Vec<Row> {
-    let is_new = |old: &Row| !now.iter().any(|new| (&new.system, &new.load) == (&old.system, &old.load));
+    let is_new =
+        |old: &Row| !now.iter().any(|new| (&new.system, &new.load) == (&old.system, &old.load));
     let mut all: Vec<Row> = earlier.into_iter().filter(is_new).collect();
     all.extend(now);
     all
@@ -269,7 +296,14 @@ mod tests {
 
     fn run(iops: f64) -> Run {
         let cpu = [(TOTAL.to_owned(), 1e6 / iops), (CLIENT.to_owned(), 1.0)].into();
-        Run { iops, p50_us: iops / 10.0, max_us: iops, seconds: 8.0, cpu_us_per_io: cpu, ..Run::default() }
+        Run {
+            iops,
+            p50_us: iops / 10.0,
+            max_us: iops,
+            seconds: 8.0,
+            cpu_us_per_io: cpu,
+            ..Run::default()
+        }
     }
 
     fn head(system: &str) -> Head {
@@ -301,7 +335,10 @@ mod tests {
         assert_eq!(row.daemon_cpu(), Some(4999.0));
         assert_eq!(row.cpu_us_per_io_runs, BTreeMap::from([(CLIENT.to_owned(), vec![1.0; 3])]));
         assert!(row.server_cpu().is_none() && row.server_cpu_runs().is_empty());
-        assert_eq!((row.flushes_per_1000, row.write_amplification, row.disk), (Some(50.0), None, None));
+        assert_eq!(
+            (row.flushes_per_1000, row.write_amplification, row.disk),
+            (Some(50.0), None, None)
+        );
         assert_eq!(row.figures, BTreeMap::from([("longest_s".to_owned(), 4.0)]));
         assert_eq!(row.marks.len(), 2, "{:?}", row.marks);
         let clean = super::row(&head("a"), &[run(100.0)], "today");
@@ -311,8 +348,12 @@ mod tests {
     #[test]
     fn new_rows_replace_old_ones_of_the_same_name() {
         let of = |system: &str, iops, date: &str| row(&head(system), &[run(iops)], date);
-        let merged = merge(vec![of("a", 1.0, "old"), of("b", 2.0, "old")], vec![of("a", 3.0, "new"), of("c", 4.0, "new")]);
-        let found: Vec<(&str, f64, &str)> = merged.iter().map(|r| (&*r.system, r.iops, &*r.date)).collect();
+        let merged = merge(
+            vec![of("a", 1.0, "old"), of("b", 2.0, "old")],
+            vec![of("a", 3.0, "new"), of("c", 4.0, "new")],
+        );
+        let found: Vec<(&str, f64, &str)> =
+            merged.iter().map(|r| (&*r.system, r.iops, &*r.date)).collect();
         assert_eq!(found, [("b", 2.0, "old"), ("a", 3.0, "new"), ("c", 4.0, "new")]);
     }
 
@@ -321,8 +362,21 @@ mod tests {
         let row = row(&head("a"), &[run(3.0)], "today");
         let text = serde_json::to_string(&row).expect("JSON");
         assert_eq!(serde_json::from_str::<Row>(&text).expect("read"), row);
-        for key in ["system", "load", "block_bytes", "depth", "iops", "mean_us", "p50_us", "p99_us", "p999_us",
-            "cpu_us_per_io", "flushes_per_1000", "write_amplification", "runs"] {
+        for key in [
+            "system",
+            "load",
+            "block_bytes",
+            "depth",
+            "iops",
+            "mean_us",
+            "p50_us",
+            "p99_us",
+            "p999_us",
+            "cpu_us_per_io",
+            "flushes_per_1000",
+            "write_amplification",
+            "runs",
+        ] {
             assert!(text.contains(&format!("\"{key}\":")), "{key}");
         }
     }

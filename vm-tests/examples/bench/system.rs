@@ -9,8 +9,8 @@
 //! | `nbd.rs` | NBD servers over a file: ours and qemu-nbd |
 //! | `scale` | Ogee clusters of many shapes |
 //!
-//! Invariants: of several groups only one is up at a time; data of a group stays from one start to the next; everything is gone
-//! when the group is dropped, or when this process dies.
+//! Invariants: of several groups only one is up at a time; data of a group stays from one start to
+//! the next; everything is gone when the group is dropped, or when this process dies.
 
 use crate::generator::Settings;
 use crate::load::Load;
@@ -42,7 +42,8 @@ pub(crate) trait Group {
     /// What can be measured while it is up, in order.
     fn points(&self) -> Vec<Point>;
 
-    /// In how many repetitions it takes part at most. Fewer than all are for what hardly varies and takes long.
+    /// In how many repetitions it takes part at most. Fewer than all are for what hardly varies and
+    /// takes long.
     fn turns(&self) -> u32 {
         u32::MAX
     }

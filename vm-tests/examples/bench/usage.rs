@@ -1,7 +1,8 @@
 //! CPU, memory and disk use of processes, from the kernel's own counts.
 //!
-//! Invariants: CPU is counted over the whole life of a load, so the generator's own start is in it for every system alike;
-//! what the kernel's own threads did (journal, write-back) is neither ours nor foreign.
+//! Invariants: CPU is counted over the whole life of a load, so the generator's own start is in it
+//! for every system alike; what the kernel's own threads did (journal, write-back) is neither ours
+//! nor foreign.
 
 use anyhow::{Context, Result};
 use std::collections::BTreeMap;
@@ -26,11 +27,16 @@ struct Stat {
 
 impl Stat {
     fn parse(text: &str) -> Option<Self> {
-        // The name may contain anything, so begin behind its bracket (proc(5)); field 3 is then the first.
+        // The name may contain anything, so begin behind its bracket (proc(5)); field 3 is then the
+        // first.
         let fields: Vec<&str> = text.rsplit_once(") ")?.1.split(' ').collect();
         let number = |field: usize| fields.get(field - 3)?.parse::<u64>().ok();
         let us = |a, b| Some((number(a)? + number(b)?) * US_PER_TICK);
-        Some(Self { is_kernel: number(9)? & KERNEL_THREAD != 0, own_us: us(14, 15)?, children_us: us(16, 17)? })
+        Some(Self {
+            is_kernel: number(9)? & KERNEL_THREAD != 0,
+            own_us: us(14, 15)?,
+            children_us: us(16, 17)?,
+        })
     }
 
     fn of(pid: u32) -> Option<Self> {
@@ -48,7 +54,13 @@ struct Machine {
 impl Machine {
     fn parse(text: &str) -> Option<Self> {
         let line = text.lines().find(|line| line.starts_with("cpu "))?;
-        let ticks: Vec<u64> = line.split_whitespace().skip(1).take(8).map(str::parse).collect::<Result<_, _>>().ok()?;
+        let ticks: Vec<u64> = line
+            .split_whitespace()
+            .skip(1)
+            .take(8)
+            .map(str::parse)
+            .collect::<Result<_, _>>()
+            .ok()?;
         // user nice system idle iowait irq softirq steal
         let [user, nice, system, idle, iowait, irq, softirq, steal] = ticks.try_into().ok()?;
         let busy = user + nice + system + irq + softirq + steal;
@@ -68,7 +80,8 @@ pub(crate) struct Disk {
 impl Disk {
     /// The counters of a block device (Documentation/block/stat.rst).
     fn parse(text: &str) -> Option<Self> {
-        let fields: Vec<u64> = text.split_whitespace().map(str::parse).collect::<Result<_, _>>().ok()?;
+        let fields: Vec<u64> =
+            text.split_whitespace().map(str::parse).collect::<Result<_, _>>().ok()?;
         Some(Self { flushes: *fields.get(15)?, written_bytes: fields.get(6)? * SECTOR })
     }
 
@@ -78,7 +91,11 @@ impl Disk {
         let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
         let block = format!("/sys/dev/block/{major}:{minor}");
         // A partition does not count flushes, its disk does.
-        let disk = if Path::new(&block).join("partition").exists() { format!("{block}/../stat") } else { format!("{block}/stat") };
+        let disk = if Path::new(&block).join("partition").exists() {
+            format!("{block}/../stat")
+        } else {
+            format!("{block}/stat")
+        };
         Self::parse(&fs::read_to_string(disk).ok()?)
     }
 }
@@ -109,14 +126,16 @@ impl Moment {
     /// One of the processes is gone.
     pub(crate) fn now(processes: &[Process], folder: &Path) -> Result<Self> {
         let cpu = |p: &Process| {
-            let stat = Stat::of(p.pid).with_context(|| format!("{} (process {}) is gone", p.name, p.pid))?;
+            let stat = Stat::of(p.pid)
+                .with_context(|| format!("{} (process {}) is gone", p.name, p.pid))?;
             Ok((p.name.clone(), stat.own_us))
         };
         Ok(Self {
             processes: processes.iter().map(cpu).collect::<Result<_>>()?,
             me: Stat::of(std::process::id()).context("read our own CPU time")?,
             kernel_us: kernel_threads_us(),
-            machine: Machine::parse(&fs::read_to_string("/proc/stat")?).context("read /proc/stat")?,
+            machine: Machine::parse(&fs::read_to_string("/proc/stat")?)
+                .context("read /proc/stat")?,
             disk: Disk::under(folder),
         })
     }
@@ -194,7 +213,10 @@ mod tests {
     #[test]
     fn a_process_is_read_behind_any_name() {
         let text = "42 (a) b (c) S 1 42 42 0 -1 4194304 100 0 0 0 250 50 7 8 20 0 5 0 1000 1 2";
-        assert_eq!(Stat::parse(text), Some(Stat { is_kernel: false, own_us: 3_000_000, children_us: 150_000 }));
+        assert_eq!(
+            Stat::parse(text),
+            Some(Stat { is_kernel: false, own_us: 3_000_000, children_us: 150_000 })
+        );
         let kernel = "2 (kthreadd) S 0 0 0 0 -1 2129984 0 0 0 0 1 2 0 0 20 0 1 0 5 0 0";
         assert!(Stat::parse(kernel).expect("parsed").is_kernel);
         assert_eq!(Stat::parse("42 (a) R 1 2"), None);
@@ -202,7 +224,8 @@ mod tests {
 
     #[test]
     fn idle_time_and_waiting_for_disks_are_not_busy() {
-        let machine = Machine::parse("cpu  100 5 50 800 40 3 2 10 77 0\ncpu0 1 2 3\n").expect("parsed");
+        let machine =
+            Machine::parse("cpu  100 5 50 800 40 3 2 10 77 0\ncpu0 1 2 3\n").expect("parsed");
         assert_eq!(machine, Machine { busy_us: 1_700_000, total_us: 10_100_000 });
         assert_eq!(Machine::parse("intr 5\n"), None);
     }
@@ -234,7 +257,13 @@ mod tests {
         let me = Process { name: "me".to_owned(), pid: std::process::id() };
         let before = Moment::now(std::slice::from_ref(&me), Path::new("/")).expect("alive");
         let burn = "i=0; while [ $i -lt 200000 ]; do i=$((i+1)); done";
-        assert!(std::process::Command::new("sh").args(["-c", burn]).status().expect("a shell").success());
+        assert!(
+            std::process::Command::new("sh")
+                .args(["-c", burn])
+                .status()
+                .expect("a shell")
+                .success()
+        );
         let after = Moment::now(std::slice::from_ref(&me), Path::new("/")).expect("alive");
         assert!(Used::between(&before, &after).client_us > 0);
         assert!(rss_bytes(&[me]).expect("alive") > 100_000);

@@ -1,8 +1,10 @@
-//! vhost-user-blk devices that are not a cluster's: qemu-storage-daemon over the raw file, and null devices of both programs.
+//! vhost-user-blk devices that are not a cluster's: qemu-storage-daemon over the raw file, and null
+//! devices of both programs.
 //!
-//! All are driven by the same front end, `ogee bench --vhost-socket`. The null devices cost nothing themselves, so what is left is
-//! the path: ours answers reads with zeros, which it puts into the guest's memory, and copies what is written out of it; QEMU's
-//! null-co by default leaves the guest's memory alone in both directions.
+//! All are driven by the same front end, `ogee bench --vhost-socket`. The null devices cost nothing
+//! themselves, so what is left is the path: ours answers reads with zeros, which it puts into the
+//! guest's memory, and copies what is written out of it; QEMU's null-co by default leaves the
+//! guest's memory alone in both directions.
 
 use crate::generator::{Settings, Subject};
 use crate::load::{DISK_LOADS, NULL_LOADS};
@@ -64,7 +66,8 @@ impl Vhost {
     }
 
     fn processes(&self) -> Vec<Process> {
-        let process = |backend: &VhostBackend| Process { name: self.system().to_owned(), pid: backend.pid() };
+        let process =
+            |backend: &VhostBackend| Process { name: self.system().to_owned(), pid: backend.pid() };
         self.backend.iter().map(process).collect()
     }
 
@@ -72,17 +75,35 @@ impl Vhost {
         let socket = self.socket(settings);
         let log = format!("bench-{}", self.system());
         if self.kind == Kind::OgeeNull {
-            return VhostBackend::start(&log, &settings.ogee, &socket, Readiness::Says, |command| {
-                command.args(["vhost-blk", "--null", &NULL_BYTES.to_string(), "--queues", &QUEUES.to_string()]);
-                command.arg("--socket").arg(&socket);
-            });
+            return VhostBackend::start(
+                &log,
+                &settings.ogee,
+                &socket,
+                Readiness::Says,
+                |command| {
+                    command.args([
+                        "vhost-blk",
+                        "--null",
+                        &NULL_BYTES.to_string(),
+                        "--queues",
+                        &QUEUES.to_string(),
+                    ]);
+                    command.arg("--socket").arg(&socket);
+                },
+            );
         }
         let configure = |command: &mut Command| {
             for word in self.storage_daemon(settings, &socket) {
                 command.arg(word);
             }
         };
-        VhostBackend::start(&log, Path::new("qemu-storage-daemon"), &socket, Readiness::Socket, configure)
+        VhostBackend::start(
+            &log,
+            Path::new("qemu-storage-daemon"),
+            &socket,
+            Readiness::Socket,
+            configure,
+        )
     }
 
     /// The arguments of qemu-storage-daemon.
@@ -90,9 +111,17 @@ impl Vhost {
         let (device, writethrough) = match self.kind {
             Kind::QsdFile => {
                 let file = raw::file(settings);
-                (format!("driver=file,node-name=disk,filename={},cache.direct=on,aio=io_uring", file.display()), "on")
+                (
+                    format!(
+                        "driver=file,node-name=disk,filename={},cache.direct=on,aio=io_uring",
+                        file.display()
+                    ),
+                    "on",
+                )
             }
-            Kind::OgeeNull | Kind::QsdNull => (format!("driver=null-co,node-name=disk,size={NULL_BYTES}"), "off"),
+            Kind::OgeeNull | Kind::QsdNull => {
+                (format!("driver=null-co,node-name=disk,size={NULL_BYTES}"), "off")
+            }
         };
         let export = format!(
             "type=vhost-user-blk,id=export,node-name=disk,addr.type=unix,addr.path={},writable=on,num-queues={QUEUES},\
@@ -133,7 +162,12 @@ impl Group for Vhost {
         let queues = point.load.jobs.to_string();
         let target = ["--vhost-socket", &socket, "--num-queues", &queues].map(str::to_owned);
         let replicas = u32::from(self.kind == Kind::QsdFile);
-        settings.ogee_bench(&point.load, seed, &target, &Subject { processes: &processes, replicas })
+        settings.ogee_bench(
+            &point.load,
+            seed,
+            &target,
+            &Subject { processes: &processes, replicas },
+        )
     }
 
     fn stop(&mut self) -> Result<()> {

@@ -1,5 +1,6 @@
-//! Torture of real processes: `cargo run --release --example torture -- --minutes 20 --seed 1`. What happens is in
-//! `vm-tests/src/torture`. Needs root, and the `ogee` binary in the same build folder (`OGEE_BIN` names another).
+//! Torture of real processes: `cargo run --release --example torture -- --minutes 20 --seed
+//! 1`. What happens is in `vm-tests/src/torture`. Needs root, and the `ogee` binary in the same build folder (`OGEE_BIN`
+//! names another).
 
 use anyhow::Result;
 use clap::Parser;
@@ -37,15 +38,24 @@ fn main() -> Result<()> {
         println!("{:?}", check_folder(&folder)?);
         return Ok(());
     }
-    let length = args.seconds.map_or(Duration::from_secs_f64(args.minutes * 60.0), Duration::from_secs);
+    let length =
+        args.seconds.map_or(Duration::from_secs_f64(args.minutes * 60.0), Duration::from_secs);
     let (mut failed, mut operations, mut faults) = (0, 0, BTreeMap::<&str, u32>::new());
     for seed in args.seed..args.seed + args.runs {
         println!("seed {seed}, {length:?}");
         match run(Options { seed, length }) {
             Ok(outcome) => {
-                println!("seed {seed}: {:?}\n  faults {:?}\n  {}", outcome.checked, outcome.faults, outcome.said.join("; "));
+                println!(
+                    "seed {seed}: {:?}\n  faults {:?}\n  {}",
+                    outcome.checked,
+                    outcome.faults,
+                    outcome.said.join("; ")
+                );
                 operations += outcome.checked.operations;
-                outcome.faults.into_iter().for_each(|(kind, count)| *faults.entry(kind).or_default() += count);
+                outcome
+                    .faults
+                    .into_iter()
+                    .for_each(|(kind, count)| *faults.entry(kind).or_default() += count);
             }
             Err(error) => {
                 failed += 1;
@@ -53,7 +63,10 @@ fn main() -> Result<()> {
             }
         }
     }
-    println!("{} runs, {failed} failed, {operations} operations checked, faults {faults:?}", args.runs);
+    println!(
+        "{} runs, {failed} failed, {operations} operations checked, faults {faults:?}",
+        args.runs
+    );
     anyhow::ensure!(failed == 0, "{failed} of {} runs failed", args.runs);
     Ok(())
 }

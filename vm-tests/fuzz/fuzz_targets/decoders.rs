@@ -1,5 +1,6 @@
-//! libFuzzer over one of the targets of `vm-tests/src/fuzz`: the environment variable `OGEE_FUZZ` names it. One binary for all, because
-//! linking each costs more than fuzzing it. `scripts/fuzz.sh` runs them all.
+//! libFuzzer over one of the targets of `vm-tests/src/fuzz`: the environment variable `OGEE_FUZZ`
+//! names it. One binary for all, because linking each costs more than fuzzing it. `scripts/fuzz.sh`
+//! runs them all.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

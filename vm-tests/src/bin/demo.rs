@@ -1,8 +1,9 @@
 //! `make demo`: the main job from beginning to end, one line per step with its time.
 //!
-//! An embedded cluster (one MDS, three chunkservers) is started; an image is imported and cloned; a real guest boots from the clone
-//! through its own boot loader; it is snapshotted, destroys its disk, is rolled back and boots again; it goes on under verified load while a
-//! chunkserver is killed. Everything is taken down at the end, also after a failure.
+//! An embedded cluster (one MDS, three chunkservers) is started; an image is imported and cloned; a
+//! real guest boots from the clone through its own boot loader; it is snapshotted, destroys its
+//! disk, is rolled back and boots again; it goes on under verified load while a chunkserver is
+//! killed. Everything is taken down at the end, also after a failure.
 
 use anyhow::{Context, Result, ensure};
 use ogee_common::clock;
@@ -32,11 +33,14 @@ fn seconds(time: Duration) -> String {
 }
 
 fn took_ms(answer: &Value) -> String {
-    answer["elapsed_ms"].as_f64().map_or_else(String::new, |ms| format!("(at the MDS and back: {ms:.1} ms)"))
+    answer["elapsed_ms"]
+        .as_f64()
+        .map_or_else(String::new, |ms| format!("(at the MDS and back: {ms:.1} ms)"))
 }
 
 fn import_rate(answer: &Value) -> String {
-    let bytes = |key: &str| answer[key].as_u64().map_or_else(|| "?".to_owned(), |b| ByteLen(b).to_string());
+    let bytes =
+        |key: &str| answer[key].as_u64().map_or_else(|| "?".to_owned(), |b| ByteLen(b).to_string());
     format!("({} of data at {}/s)", bytes("written_bytes"), bytes("bytes_per_second"))
 }
 
@@ -59,9 +63,14 @@ fn main() -> Result<()> {
         let answer = cluster.json(&["clone", "golden", "vm1", "--json"])?;
         Ok(((), took_ms(&answer)))
     })?;
-    let backend = steps.run("serve the clone on a vhost-user-blk socket", || Ok((cluster.serve("vm1")?, String::new())))?;
+    let backend = steps.run("serve the clone on a vhost-user-blk socket", || {
+        Ok((cluster.serve("vm1")?, String::new()))
+    })?;
     let mut vm = steps.run("boot a guest to its first prompt", || {
-        Ok((Vm::boot("demo-1", &backend.disk())?, "(SeaBIOS, SYSLINUX, Linux under QEMU)".to_owned()))
+        Ok((
+            Vm::boot("demo-1", &backend.disk())?,
+            "(SeaBIOS, SYSLINUX, Linux under QEMU)".to_owned(),
+        ))
     })?;
     vm.run_ok("echo precious >/mnt/file && sync")?;
     steps.run("snapshot it while it runs", || {
@@ -83,7 +92,10 @@ fn main() -> Result<()> {
     let backend = cluster.serve("vm1")?;
     let mut vm = steps.run("boot it again, with its file", || {
         let mut vm = Vm::boot("demo-2", &backend.disk())?;
-        ensure!(vm.run_ok("cat /mnt/file")? == "precious", "the file is not what it was at the snapshot");
+        ensure!(
+            vm.run_ok("cat /mnt/file")? == "precious",
+            "the file is not what it was at the snapshot"
+        );
         Ok((vm, String::new()))
     })?;
     steps.run("kill -9 a chunkserver under verified writes of the guest", || {
@@ -99,6 +111,8 @@ fn main() -> Result<()> {
         cluster.shut_down()?;
         Ok(((), String::new()))
     })?;
-    println!("done: a guest booted from a lazy clone on three replicas, lost its disk, got it back, and outlived a chunkserver");
+    println!(
+        "done: a guest booted from a lazy clone on three replicas, lost its disk, got it back, and outlived a chunkserver"
+    );
     Ok(())
 }

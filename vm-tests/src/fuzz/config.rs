@@ -15,10 +15,18 @@ pub(super) fn run(data: &[u8]) {
     }
     let _ = ogee_common::size::parse_bytes(&text);
     if let Ok(path) = VolumePath::parse(&text) {
-        assert_eq!(VolumePath::parse(&path.to_string()).ok(), Some(path), "a path that was read is a path");
+        assert_eq!(
+            VolumePath::parse(&path.to_string()).ok(),
+            Some(path),
+            "a path that was read is a path"
+        );
     }
     if let Ok(name) = VolumeRef::parse(&text) {
-        assert_eq!(VolumeRef::parse(&name.to_string()).ok(), Some(name), "a name that was read is a name");
+        assert_eq!(
+            VolumeRef::parse(&name.to_string()).ok(),
+            Some(name),
+            "a name that was read is a name"
+        );
     }
     let _ = ogee_disk::fault_file::parse(&text);
 }

@@ -1,9 +1,11 @@
-//! Hostile bytes on a data connection: as a stream of frames (with lengths and checksums mended now and then, so that the
-//! deeper decoders are reached) and as bare heads and commands. Nothing may panic; what decodes must encode to itself.
+//! Hostile bytes on a data connection: as a stream of frames (with lengths and checksums mended now
+//! and then, so that the deeper decoders are reached) and as bare heads and commands. Nothing may
+//! panic; what decodes must encode to itself.
 use bytes::Bytes;
 use ogee_proto::data::{
-    Command, FrameReader, HelloHead, HelloReply, OpenLayerHead, Opcode, OutFrame, PageMapHead, PageMapReply, PasteHead, RaftHead, ReadHead, ReadReply,
-    Redirect, StatusHead, StatusReply, ThinReply, WriteHead, ZeroHead,
+    Command, FrameReader, HelloHead, HelloReply, Opcode, OpenLayerHead, OutFrame, PageMapHead,
+    PageMapReply, PasteHead, RaftHead, ReadHead, ReadReply, Redirect, StatusHead, StatusReply,
+    ThinReply, WriteHead, ZeroHead,
 };
 
 fn heads(head: &[u8]) {

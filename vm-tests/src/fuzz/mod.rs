@@ -1,9 +1,11 @@
-//! Hostile bytes for every decoder of the workspace. Each target takes any bytes and panics when a decoder breaks a promise: nothing
-//! panics, nothing is allocated by an unchecked length, what decodes keeps its meaning when it is encoded again.
+//! Hostile bytes for every decoder of the workspace. Each target takes any bytes and panics when a
+//! decoder breaks a promise: nothing panics, nothing is allocated by an unchecked length, what
+//! decodes keeps its meaning when it is encoded again.
 //!
-//! Two drivers call them. `make fuzz` runs libFuzzer, which looks for new paths (`vm-tests/fuzz`); the test `fuzz_smoke` replays the
-//! corpora that libFuzzer left (`vm-tests/fuzz/corpus`) and changes of them by seed, in the gate. Decoders that a crate keeps to
-//! itself are reached through its module `fuzzing`.
+//! Two drivers call them. `make fuzz` runs libFuzzer, which looks for new paths (`vm-tests/fuzz`);
+//! the test `fuzz_smoke` replays the corpora that libFuzzer left (`vm-tests/fuzz/corpus`) and
+//! changes of them by seed, in the gate. Decoders that a crate keeps to itself are reached through
+//! its module `fuzzing`.
 
 mod config;
 mod frames;
@@ -38,7 +40,11 @@ pub const TARGETS: [Target; 12] = [
     target("virtio_request", request::run),
     target("nbd", nbd::run),
     target("config", config::run),
-    Target { name: "backup_objects", run: ogee_snapclone::fuzzing::backup_objects, smoke_runs: 5_000 },
+    Target {
+        name: "backup_objects",
+        run: ogee_snapclone::fuzzing::backup_objects,
+        smoke_runs: 5_000,
+    },
     Target { name: "qcow2", run: qcow2::run, smoke_runs: 2_000 },
 ];
 

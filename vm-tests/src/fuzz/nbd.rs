@@ -1,8 +1,11 @@
-//! The bytes of a hostile client: a handshake, then requests. The first byte chooses the state at the start, so that
-//! requests are reached without a handshake by luck, and whether there is TLS.
+//! The bytes of a hostile client: a handshake, then requests. The first byte chooses the state at
+//! the start, so that requests are reached without a handshake by luck, and whether there is TLS.
 
 use bytes::{Buf, BytesMut};
-use ogee_nbd::{Agreement, Command, Contexts, ExportInfo, Framing, Handshake, Progress, RequestHead, TlsOffer, check};
+use ogee_nbd::{
+    Agreement, Command, Contexts, ExportInfo, Framing, Handshake, Progress, RequestHead, TlsOffer,
+    check,
+};
 
 const SIZE: u64 = 64 << 20;
 
@@ -18,8 +21,9 @@ fn exports() -> Vec<ExportInfo> {
     vec![export("vm1", false), export("vm1@s", true)]
 }
 
-/// What a handshake comes to; `None` if it does not end in an agreement. With `waits` a client sends no more than what it is waited
-/// for, so that it may begin TLS; what it sends afterwards counts as if it had come that way.
+/// What a handshake comes to; `None` if it does not end in an agreement. With `waits` a client
+/// sends no more than what it is waited for, so that it may begin TLS; what it sends afterwards
+/// counts as if it had come that way.
 fn shake_hands(all: &mut BytesMut, offer: TlsOffer, waits: bool) -> Option<Agreement> {
     let exports = exports();
     let (mut handshake, mut out) = (Handshake::new(offer), BytesMut::new());
@@ -63,8 +67,10 @@ fn requests(input: &mut BytesMut, agreed: &Agreement) {
             Ok(Command::Disconnect | Command::Flush) | Err(_) => {}
             Ok(command) => {
                 assert!(head.len > 0 && head.offset + head.len <= SIZE);
-                let writes =
-                    matches!(command, Command::Write { .. } | Command::Trim { .. } | Command::WriteZeroes { .. });
+                let writes = matches!(
+                    command,
+                    Command::Write { .. } | Command::Trim { .. } | Command::WriteZeroes { .. }
+                );
                 assert!(!writes || !agreed.read_only);
             }
         }
@@ -79,14 +85,17 @@ fn requests(input: &mut BytesMut, agreed: &Agreement) {
 pub(super) fn run(bytes: &[u8]) {
     let Some((choice, rest)) = bytes.split_first() else { return };
     let mut input = BytesMut::from(rest);
-    let offer = [TlsOffer::Absent, TlsOffer::Optional, TlsOffer::Demanded][usize::from((choice >> 3) & 3) % 3];
-    let framing = [Framing::Simple, Framing::Structured, Framing::Extended][usize::from(choice % 3)];
+    let offer = [TlsOffer::Absent, TlsOffer::Optional, TlsOffer::Demanded]
+        [usize::from((choice >> 3) & 3) % 3];
+    let framing =
+        [Framing::Simple, Framing::Structured, Framing::Extended][usize::from(choice % 3)];
     let agreed = if choice & 0x80 == 0 {
         let Some(agreed) = shake_hands(&mut input, offer, choice & 4 != 0) else { return };
         agreed
     } else {
         let read_only = choice & 0x40 != 0;
-        let contexts = if choice & 0x20 == 0 { Contexts::default() } else { Contexts::ALLOCATION.with(1) };
+        let contexts =
+            if choice & 0x20 == 0 { Contexts::default() } else { Contexts::ALLOCATION.with(1) };
         let sector_bytes = if choice & 0x10 == 0 { 512 } else { 4096 };
         Agreement { export: 0, framing, contexts, size_bytes: SIZE, read_only, sector_bytes }
     };

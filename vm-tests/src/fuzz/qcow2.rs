@@ -1,4 +1,5 @@
-//! Hostile disk images. The bytes are an image as they come, and behind a header that lets them through to the tables.
+//! Hostile disk images. The bytes are an image as they come, and behind a header that lets them
+//! through to the tables.
 
 use ogee_cli::qcow2::{Header, Reader};
 use std::io::{Seek, SeekFrom, Write};
@@ -11,7 +12,8 @@ const RANGES: usize = 16;
 pub(super) fn run(data: &[u8]) {
     let _ = Header::parse(data);
     read(data);
-    // A version 2 image of 1 MiB with clusters of 512 bytes, its tables the fuzzer's bytes from byte 512 on.
+    // A version 2 image of 1 MiB with clusters of 512 bytes, its tables the fuzzer's bytes from
+    // byte 512 on.
     let mut image = vec![0u8; 512];
     image[..4].copy_from_slice(b"QFI\xfb");
     image[7] = 2;
@@ -26,14 +28,20 @@ pub(super) fn run(data: &[u8]) {
 
 fn read(image: &[u8]) {
     let mut file = tempfile::tempfile().expect("a temporary file");
-    file.write_all(image).and_then(|()| file.seek(SeekFrom::Start(0))).expect("write a temporary file");
+    file.write_all(image)
+        .and_then(|()| file.seek(SeekFrom::Start(0)))
+        .expect("write a temporary file");
     let Ok(reader) = Reader::open(file) else { return };
     let size = reader.virtual_bytes();
     let mut at = 0;
     for _ in 0..RANGES {
         let Ok(Some(range)) = reader.next_data(at, READ_BYTES) else { break };
-        assert!(range.start >= at && range.start < range.end && range.end <= size, "a range inside the disk");
-        let mut buffer = vec![0u8; usize::try_from(range.end - range.start).expect("at most 64 KiB")];
+        assert!(
+            range.start >= at && range.start < range.end && range.end <= size,
+            "a range inside the disk"
+        );
+        let mut buffer =
+            vec![0u8; usize::try_from(range.end - range.start).expect("at most 64 KiB")];
         let _ = reader.read_at(range.start, &mut buffer);
         at = range.end;
     }

@@ -1,8 +1,10 @@
-//! Builds a descriptor chain from the fuzzer's bytes, mostly a valid request with rare flips, and parses it.
+//! Builds a descriptor chain from the fuzzer's bytes, mostly a valid request with rare flips, and
+//! parses it.
 //!
-//! Random bytes alone would nearly always stop at the header. So the bytes choose a request type, a framing and a few
-//! mutations; every chain goes through guest memory and the available ring as a driver's would. The target checks what the
-//! parser promises of a request and answers it, so that a bad address in the answer is found as well.
+//! Random bytes alone would nearly always stop at the header. So the bytes choose a request type, a
+//! framing and a few mutations; every chain goes through guest memory and the available ring as a
+//! driver's would. The target checks what the parser promises of a request and answers it, so that
+//! a bad address in the answer is found as well.
 
 use ogee_common::limits::{IO_BYTES_MAX, VHOST_ZERO_SECTORS_MAX};
 use ogee_vhost_blk::{Operation, Parsed, Status, parse};
@@ -65,17 +67,28 @@ fn valid_chain(memory: &GuestMemoryMmap, choices: &mut Choices<'_>) -> Vec<Piece
     match kind {
         0 | 1 => {
             let flags = if kind == 0 { WRITE } else { 0 };
-            chain.extend((0..=pieces).map(|i| (DATA_AT + i * 0x1000, 512 * (u32::from(choices.byte() % 8) + 1), flags)));
+            chain.extend(
+                (0..=pieces).map(|i| {
+                    (DATA_AT + i * 0x1000, 512 * (u32::from(choices.byte() % 8) + 1), flags)
+                }),
+            );
         }
         8 => chain.push((DATA_AT, 20, WRITE)),
         11 | 13 => {
             for i in 0..=pieces {
                 let at = DATA_AT + i * 16;
-                let sectors = if choices.rarely() { choices.half() } else { u32::from(choices.byte()) };
+                let sectors =
+                    if choices.rarely() { choices.half() } else { u32::from(choices.byte()) };
                 let flags = if choices.rarely() { choices.half() } else { 0 };
-                memory.write_obj(choices.word().to_le() >> 16, GuestAddress(at)).expect("ranges are in memory");
-                memory.write_obj(sectors.to_le(), GuestAddress(at + 8)).expect("ranges are in memory");
-                memory.write_obj(flags.to_le(), GuestAddress(at + 12)).expect("ranges are in memory");
+                memory
+                    .write_obj(choices.word().to_le() >> 16, GuestAddress(at))
+                    .expect("ranges are in memory");
+                memory
+                    .write_obj(sectors.to_le(), GuestAddress(at + 8))
+                    .expect("ranges are in memory");
+                memory
+                    .write_obj(flags.to_le(), GuestAddress(at + 12))
+                    .expect("ranges are in memory");
             }
             chain.push((DATA_AT, count(pieces + 1) * 16, 0));
         }
@@ -136,7 +149,11 @@ fn check(memory: &GuestMemoryMmap, parsed: Parsed) {
                     assert_eq!(request.reply.data.len(), u64::from(*len));
                 }
                 Operation::Write { offset, data } => {
-                    assert!(!data.is_empty() && data.len().is_multiple_of(512) && offset.is_multiple_of(512));
+                    assert!(
+                        !data.is_empty()
+                            && data.len().is_multiple_of(512)
+                            && offset.is_multiple_of(512)
+                    );
                 }
                 Operation::Discard(ranges) | Operation::WriteZeroes(ranges) => {
                     for range in ranges {
@@ -158,7 +175,8 @@ fn check(memory: &GuestMemoryMmap, parsed: Parsed) {
 /// The target.
 pub(super) fn run(bytes: &[u8]) {
     let mut choices = Choices(bytes);
-    let memory = GuestMemoryMmap::<()>::from_ranges(&[(GuestAddress(0), MEMORY_BYTES)]).expect("1 MiB of memory");
+    let memory = GuestMemoryMmap::<()>::from_ranges(&[(GuestAddress(0), MEMORY_BYTES)])
+        .expect("1 MiB of memory");
     let ring = MockSplitQueue::new(&memory, QUEUE_SIZE);
     let mut chain = valid_chain(&memory, &mut choices);
     mutate(&mut chain, &mut choices);

@@ -1,5 +1,5 @@
-//! Events as lines of text. A client that is a process appends each line with one `write` before it goes on, so what it did is known
-//! up to the instant of its death.
+//! Events as lines of text. A client that is a process appends each line with one `write` before it
+//! goes on, so what it did is known up to the instant of its death.
 //!
 //! ```text
 //! L <layer> <volume> <sectors> <parent cut or ->
@@ -8,8 +8,8 @@
 //! values: 0 | w<layer>.<op> | e<layer>.<op>.<sector> | t<op>
 //! ```
 //!
-//! Invariant: [`parse`] of what [`line`] made gives the event back. A last line without its end, which a killed process may leave, is
-//! left out; anything else that cannot be read is an error.
+//! Invariant: [`parse`] of what [`line`] made gives the event back. A last line without its end,
+//! which a killed process may leave, is left out; anything else that cannot be read is an error.
 
 use super::{Action, Event, Layer, Op, Outcome, Run, Target, Value};
 use anyhow::{Context, Result, bail};
@@ -70,7 +70,11 @@ pub(super) fn line(event: &Event) -> String {
 pub fn parse(text: &str) -> Result<Vec<Event>> {
     let whole = text.rfind('\n').map_or("", |end| &text[..end]);
     let lines = whole.lines().enumerate();
-    lines.map(|(i, line)| event(line).with_context(|| format!("line {} of the history: {line:?}", i + 1))).collect()
+    lines
+        .map(|(i, line)| {
+            event(line).with_context(|| format!("line {} of the history: {line:?}", i + 1))
+        })
+        .collect()
 }
 
 fn number<T: std::str::FromStr>(word: Option<&str>) -> Result<T>
@@ -93,7 +97,8 @@ fn event(line: &str) -> Result<Event> {
             Ok(Event::Layer { id, layer: Layer { volume, sectors, parent } })
         }
         Some("I") => {
-            let (invoked, id, client) = (number(words.next())?, number(words.next())?, number(words.next())?);
+            let (invoked, id, client) =
+                (number(words.next())?, number(words.next())?, number(words.next())?);
             let action = match words.next() {
                 Some("w") => Action::Write,
                 Some("z") => Action::Zero,
@@ -106,8 +111,20 @@ fn event(line: &str) -> Result<Event> {
                 Some("c") => Target::Cut(number(words.next())?),
                 other => bail!("no target: {other:?}"),
             };
-            let (epoch, first, count) = (number(words.next())?, number(words.next())?, number(words.next())?);
-            Ok(Event::Invoke(Op { id, client, action, target, epoch, first, count, invoked, completed: None, found: vec![] }))
+            let (epoch, first, count) =
+                (number(words.next())?, number(words.next())?, number(words.next())?);
+            Ok(Event::Invoke(Op {
+                id,
+                client,
+                action,
+                target,
+                epoch,
+                first,
+                count,
+                invoked,
+                completed: None,
+                found: vec![],
+            }))
         }
         Some("C") => {
             let (time, op) = (number(words.next())?, number(words.next())?);
@@ -135,7 +152,11 @@ fn run(text: &str) -> Result<Run> {
             let mut parts = rest.split('.');
             match kind {
                 "w" => Value::Write { layer: number(parts.next())?, op: number(parts.next())? },
-                "e" => Value::Elsewhere { layer: number(parts.next())?, op: number(parts.next())?, sector: number(parts.next())? },
+                "e" => Value::Elsewhere {
+                    layer: number(parts.next())?,
+                    op: number(parts.next())?,
+                    sector: number(parts.next())?,
+                },
                 "t" => Value::Torn { op: number(parts.next())? },
                 _ => bail!("no value: {value:?}"),
             }

@@ -1,5 +1,5 @@
-//! History of what clients did to volumes and what they saw, and a checker that decides whether the promises of section 6 and 7 of
-//! the target architecture explain it.
+//! History of what clients did to volumes and what they saw, and a checker that decides whether the
+//! promises of section 6 and 7 of the target architecture explain it.
 //!
 //! | file | what it gives |
 //! | --- | --- |
@@ -15,33 +15,42 @@
 //!
 //! # What is promised, as a model
 //!
-//! Each sector of each layer is a register; a write and a zeroing (discard, write-zeroes) of a range is one write for each of its
-//! sectors, and nothing is promised about the order among the sectors of one request. The registers are linearizable (Herlihy and Wing
-//! 1990): every request takes effect at one instant between its invocation and its completion. A write without a known outcome takes
-//! effect at one instant after its invocation, or never. It may do so late, until it is fenced: once a request of a later attach epoch
-//! has taken effect in a sector, no write of an earlier one does. A snapshot is a *cut*: there is one instant between its invocation
-//! and the time when it is ready at which all registers of the layer hold what it shows. A clone or a rollback is a *fork*: a layer
-//! whose registers begin with what a cut shows. A new volume begins with zeros.
+//! Each sector of each layer is a register; a write and a zeroing (discard, write-zeroes) of a
+//! range is one write for each of its sectors, and nothing is promised about the order among the
+//! sectors of one request. The registers are linearizable (Herlihy and Wing 1990): every request
+//! takes effect at one instant between its invocation and its completion. A write without a known
+//! outcome takes effect at one instant after its invocation, or never. It may do so late, until it
+//! is fenced: once a request of a later attach epoch has taken effect in a sector, no write of an
+//! earlier one does. A snapshot is a *cut*: there is one instant between its invocation and the
+//! time when it is ready at which all registers of the layer hold what it shows. A clone or a
+//! rollback is a *fork*: a layer whose registers begin with what a cut shows. A new volume begins
+//! with zeros.
 //!
 //! # Algorithm
 //!
-//! Linearizability is local, so each register is checked alone; that makes the general problem, which is NP-complete, nearly linear here
-//! (P-compositionality: Horn and Kroening, "Faster linearizability checking via P-compositionality", 2015). One register is checked
-//! by *just-in-time linearization* (Lowe, "Testing for linearizability", 2017): events are taken in order of time, with the set of all
-//! states the register may be in; when a request completes, each state is extended by pending requests until that one has taken effect.
-//! Values are unique (Gibbons and Korach, "Testing shared memories", 1997, say why that matters), so an unknown write that nobody saw
-//! is left out, and one that was seen has to take effect before the first request that saw it completed. Zeros are not unique: an
-//! unknown zeroing is an option that is drawn only when a read of zeros needs it, lowest epoch first, which loses no solution
-//! because an earlier draw, or one of a later epoch, allows nothing more.
+//! Linearizability is local, so each register is checked alone; that makes the general problem,
+//! which is NP-complete, nearly linear here (P-compositionality: Horn and Kroening, "Faster
+//! linearizability checking via P-compositionality", 2015). One register is checked by
+//! *just-in-time linearization* (Lowe, "Testing for linearizability", 2017): events are taken in
+//! order of time, with the set of all states the register may be in; when a request completes, each
+//! state is extended by pending requests until that one has taken effect. Values are unique
+//! (Gibbons and Korach, "Testing shared memories", 1997, say why that matters), so an unknown write
+//! that nobody saw is left out, and one that was seen has to take effect before the first request
+//! that saw it completed. Zeros are not unique: an unknown zeroing is an option that is drawn only
+//! when a read of zeros needs it, lowest epoch first, which loses no solution because an earlier
+//! draw, or one of a later epoch, allows nothing more.
 //!
-//! A cut is a read of every register at one unknown instant. For each register the instants that are possible are computed by trying
-//! every gap between its events within the snapshot's window, and the sets of all registers are intersected. With several cuts of one
-//! layer each set is computed with the other cuts anywhere in their windows, which is necessary; then instants are chosen and all
-//! registers checked with them, which is sufficient. What falls between is tried a bounded number of times and else reported as
-//! [`ViolationKind::Undecided`], never passed over. A fork is checked before its parent, and what it shows of its beginning is
-//! demanded of the parent's cut.
+//! A cut is a read of every register at one unknown instant. For each register the instants that
+//! are possible are computed by trying every gap between its events within the snapshot's window,
+//! and the sets of all registers are intersected. With several cuts of one layer each set is
+//! computed with the other cuts anywhere in their windows, which is necessary; then instants are
+//! chosen and all registers checked with them, which is sufficient. What falls between is tried a
+//! bounded number of times and else reported as [`ViolationKind::Undecided`], never passed over. A
+//! fork is checked before its parent, and what it shows of its beginning is demanded of the
+//! parent's cut.
 //!
-//! Deliberately absent: flushes (a completed write is durable already), sizes that change, reads that failed.
+//! Deliberately absent: flushes (a completed write is durable already), sizes that change, reads
+//! that failed.
 
 mod check;
 mod cuts;
@@ -125,7 +134,8 @@ pub enum Target {
     Cut(u64),
 }
 
-/// One request from its invocation to its completion. Times are nanoseconds of the machine's monotonic clock.
+/// One request from its invocation to its completion. Times are nanoseconds of the machine's
+/// monotonic clock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Op {
     /// Unique in the history, never 0.
@@ -208,7 +218,8 @@ impl History {
     /// Puts the events of all clients together, in any order.
     ///
     /// # Errors
-    /// When they contradict each other: an operation that was invoked twice or ended without having begun, a layer with two origins.
+    /// When they contradict each other: an operation that was invoked twice or ended without having
+    /// begun, a layer with two origins.
     pub fn new(events: impl IntoIterator<Item = Event>) -> Result<Self> {
         let (mut ops, mut ends, mut layers) = (Vec::new(), HashMap::new(), BTreeMap::new());
         for event in events {
@@ -228,7 +239,9 @@ impl History {
         }
         for op in &mut ops {
             match ends.remove(&op.id) {
-                Some((time, _)) if time < op.invoked => bail!("operation {} ended before it began", op.id),
+                Some((time, _)) if time < op.invoked => {
+                    bail!("operation {} ended before it began", op.id)
+                }
                 Some((time, Outcome::Ok(found))) => (op.completed, op.found) = (Some(time), found),
                 // Marked to be left out.
                 Some((_, Outcome::Void)) => op.count = 0,

@@ -1,7 +1,8 @@
-//! What can be said of each request by itself, or against one other: what was read was written there, a cut shows one thing, and
-//! a fenced writer has no success.
+//! What can be said of each request by itself, or against one other: what was read was written
+//! there, a cut shows one thing, and a fenced writer has no success.
 //!
-//! Called by `check.rs` before and after the registers. Invariant: a value that is reported here takes no part in the search.
+//! Called by `check.rs` before and after the registers. Invariant: a value that is reported here
+//! takes no part in the search.
 
 use super::check::{Checker, sectors};
 use super::violation::{ViolationKind as Kind, describe};
@@ -15,7 +16,12 @@ impl Checker<'_> {
         for op in &history.ops {
             let Some(done) = op.completed else { continue };
             let Some(layer) = self.layer_of(op.target) else {
-                self.report(Kind::NeverWritten, 0, op.first, format!("nobody took the snapshot of {}", describe(op, self.start)));
+                self.report(
+                    Kind::NeverWritten,
+                    0,
+                    op.first,
+                    format!("nobody took the snapshot of {}", describe(op, self.start)),
+                );
                 continue;
             };
             let lineage = self.lineage(layer);
@@ -35,26 +41,63 @@ impl Checker<'_> {
         }
     }
 
-    fn judge(&self, read: &Op, lineage: &[u64], sector: u32, value: Value) -> Result<(), (Kind, String)> {
+    fn judge(
+        &self,
+        read: &Op,
+        lineage: &[u64],
+        sector: u32,
+        value: Value,
+    ) -> Result<(), (Kind, String)> {
         let reader = || describe(read, self.start);
         match value {
             Value::Zero => Ok(()),
-            Value::Torn { op } => Err((Kind::Torn, format!("parts of several writes, or garbage, that begins as write #{op} does; read by {}", reader()))),
-            Value::Elsewhere { layer, op, sector } => {
-                Err((Kind::Misplaced, format!("what write #{op} put into sector {sector} of layer {layer}; read by {}", reader())))
-            }
+            Value::Torn { op } => Err((
+                Kind::Torn,
+                format!(
+                    "parts of several writes, or garbage, that begins as write #{op} does; read by {}",
+                    reader()
+                ),
+            )),
+            Value::Elsewhere { layer, op, sector } => Err((
+                Kind::Misplaced,
+                format!(
+                    "what write #{op} put into sector {sector} of layer {layer}; read by {}",
+                    reader()
+                ),
+            )),
             Value::Write { layer, op } => {
                 let Some(write) = self.by_id.get(&op) else {
-                    return Err((Kind::NeverWritten, format!("write #{op} of layer {layer}, which nobody made; read by {}", reader())));
+                    return Err((
+                        Kind::NeverWritten,
+                        format!(
+                            "write #{op} of layer {layer}, which nobody made; read by {}",
+                            reader()
+                        ),
+                    ));
                 };
                 let writer = || describe(write, self.start);
-                let covers = write.action == Action::Write && write.target == Target::Layer(layer) && covers(write, sector);
+                let covers = write.action == Action::Write
+                    && write.target == Target::Layer(layer)
+                    && covers(write, sector);
                 if !covers {
-                    Err((Kind::NeverWritten, format!("a stamp of {}, which does not write it; read by {}", writer(), reader())))
+                    Err((
+                        Kind::NeverWritten,
+                        format!(
+                            "a stamp of {}, which does not write it; read by {}",
+                            writer(),
+                            reader()
+                        ),
+                    ))
                 } else if !lineage.contains(&layer) {
-                    Err((Kind::Foreign, format!("another volume's data: {}; read by {}", writer(), reader())))
+                    Err((
+                        Kind::Foreign,
+                        format!("another volume's data: {}; read by {}", writer(), reader()),
+                    ))
                 } else if read.completed.is_some_and(|done| done < write.invoked) {
-                    Err((Kind::NeverWritten, format!("{} was read before it was made, by {}", writer(), reader())))
+                    Err((
+                        Kind::NeverWritten,
+                        format!("{} was read before it was made, by {}", writer(), reader()),
+                    ))
                 } else {
                     Ok(())
                 }
@@ -73,22 +116,38 @@ impl Checker<'_> {
             "snapshot #{cut} shows {} and {}:{}",
             self.name(before),
             self.name(value),
-            self.lines([first, witness].iter().filter_map(|id| self.by_id.get(id)).map(|op| (*op, String::new())), witness)
+            self.lines(
+                [first, witness]
+                    .iter()
+                    .filter_map(|id| self.by_id.get(id))
+                    .map(|op| (*op, String::new())),
+                witness
+            )
         );
         self.report(Kind::CutChanged, layer, sector, text);
     }
 
-    /// No writer has success once a request of a later attach of the same volume has taken effect on the sector, in whatever layer.
+    /// No writer has success once a request of a later attach of the same volume has taken effect
+    /// on the sector, in whatever layer.
     pub(super) fn check_fences(&mut self) {
         let mut fences: HashMap<(u64, u32), (u64, usize)> = HashMap::new();
         let ops = &self.history.ops;
         let done = ops.iter().enumerate().filter(|(_, op)| op.epoch > 0 && op.completed.is_some());
-        let mut events: Vec<(u64, bool, usize)> =
-            done.flat_map(|(i, op)| [(op.invoked, false, i), (op.completed.unwrap_or(u64::MAX), true, i)]).collect();
+        let mut events: Vec<(u64, bool, usize)> = done
+            .flat_map(|(i, op)| {
+                [(op.invoked, false, i), (op.completed.unwrap_or(u64::MAX), true, i)]
+            })
+            .collect();
         events.sort_unstable();
         for (_, is_end, i) in events {
             let op = &self.history.ops[i];
-            let Some(volume) = self.layer_of(op.target).and_then(|l| self.history.layers.get(&l)).map(|l| l.volume) else { continue };
+            let Some(volume) = self
+                .layer_of(op.target)
+                .and_then(|l| self.history.layers.get(&l))
+                .map(|l| l.volume)
+            else {
+                continue;
+            };
             for sector in op.first..op.first.saturating_add(op.count) {
                 let fence = fences.entry((volume, sector)).or_insert((0, i));
                 if is_end && op.epoch > fence.0 {
@@ -96,7 +155,10 @@ impl Checker<'_> {
                 } else if !is_end && op.action != Action::Read && fence.0 > op.epoch {
                     let text = format!(
                         "a fenced writer had success{}",
-                        self.lines([fence.1, i].iter().map(|i| (&self.history.ops[*i], String::new())), op.id)
+                        self.lines(
+                            [fence.1, i].iter().map(|i| (&self.history.ops[*i], String::new())),
+                            op.id
+                        )
                     );
                     let layer = self.layer_of(op.target).unwrap_or_default();
                     self.report(Kind::FencedSuccess, layer, sector, text);

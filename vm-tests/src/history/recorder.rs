@@ -1,10 +1,14 @@
-//! [`Recorder`]: notes what a client asks for and gets. [`Recorded`]: a device whose every request is noted.
+//! [`Recorder`]: notes what a client asks for and gets. [`Recorded`]: a device whose every request
+//! is noted.
 //!
-//! Used by test processes and by tests in their own process. Invariants: an invocation is noted before the request is made, a completion
-//! after its answer has come; a request that is dropped or whose process dies in between stays without outcome, which is *unknown*.
-//! Numbers of operations are unique over all clients of a history, as long as these have different numbers.
+//! Used by test processes and by tests in their own process. Invariants: an invocation is noted
+//! before the request is made, a completion after its answer has come; a request that is dropped or
+//! whose process dies in between stays without outcome, which is *unknown*. Numbers of operations
+//! are unique over all clients of a history, as long as these have different numbers.
 
-use super::{Action, Event, Layer, Op, Outcome, Run, SECTOR_BYTES, Target, Value, decode, fill, log};
+use super::{
+    Action, Event, Layer, Op, Outcome, Run, SECTOR_BYTES, Target, Value, decode, fill, log,
+};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use ogee_client::{BlockDevice, IoError, IoErrorKind};
@@ -17,8 +21,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 /// Bits of an operation's number that count; those above are the client's number.
 const COUNT_BITS: u32 = 40;
 
-/// Nanoseconds of the machine's monotonic clock, which all processes share; the clock of `ogee_common` cannot be compared between
-/// processes.
+/// Nanoseconds of the machine's monotonic clock, which all processes share; the clock of
+/// `ogee_common` cannot be compared between processes.
 #[must_use]
 pub fn now() -> u64 {
     if let Some(now) = ogee_common::sim::tick_ns() {
@@ -56,7 +60,10 @@ impl Recorder {
     /// When it cannot be made or exists.
     pub fn to_file(client: u32, path: &Path) -> Result<Self> {
         let file = File::options().append(true).create_new(true).open(path);
-        Ok(Self::with(client, Sink::File(file.with_context(|| format!("create {}", path.display()))?)))
+        Ok(Self::with(
+            client,
+            Sink::File(file.with_context(|| format!("create {}", path.display()))?),
+        ))
     }
 
     fn with(client: u32, sink: Sink) -> Self {
@@ -85,10 +92,27 @@ impl Recorder {
     ///
     /// # Errors
     /// When the file cannot be written.
-    pub fn invoke(&self, action: Action, target: Target, epoch: u64, range: (u32, u32)) -> Result<u64> {
+    pub fn invoke(
+        &self,
+        action: Action,
+        target: Target,
+        epoch: u64,
+        range: (u32, u32),
+    ) -> Result<u64> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let ((first, count), client, invoked) = (range, self.client, now());
-        self.note(Event::Invoke(Op { id, client, action, target, epoch, first, count, invoked, completed: None, found: vec![] }))?;
+        self.note(Event::Invoke(Op {
+            id,
+            client,
+            action,
+            target,
+            epoch,
+            first,
+            count,
+            invoked,
+            completed: None,
+            found: vec![],
+        }))?;
         Ok(id)
     }
 
@@ -103,7 +127,9 @@ impl Recorder {
     fn note(&self, event: Event) -> Result<()> {
         match &mut *self.sink.lock().unwrap_or_else(PoisonError::into_inner) {
             Sink::Memory(events) => events.push(event),
-            Sink::File(file) => file.write_all(log::line(&event).as_bytes()).context("write the history")?,
+            Sink::File(file) => {
+                file.write_all(log::line(&event).as_bytes()).context("write the history")?
+            }
         }
         Ok(())
     }
@@ -142,9 +168,14 @@ impl<D: BlockDevice> Recorded<D> {
         Self { device: self.device.for_thread(), ..self.clone() }
     }
 
-    async fn change(&self, op: u64, io: impl Future<Output = Result<(), IoError>>) -> Result<Result<(), IoError>> {
+    async fn change(
+        &self,
+        op: u64,
+        io: impl Future<Output = Result<(), IoError>>,
+    ) -> Result<Result<(), IoError>> {
         let result = io.await;
-        self.recorder.complete(op, result.as_ref().map_or_else(failure, |()| Outcome::Ok(vec![])))?;
+        self.recorder
+            .complete(op, result.as_ref().map_or_else(failure, |()| Outcome::Ok(vec![])))?;
         Ok(result)
     }
 
@@ -153,7 +184,9 @@ impl<D: BlockDevice> Recorded<D> {
     /// # Errors
     /// Outside: the record cannot be kept, or this is a snapshot. Inside: the device's error.
     pub async fn write(&self, first: u32, count: u32) -> Result<Result<(), IoError>> {
-        let Target::Layer(layer) = self.target else { anyhow::bail!("a snapshot cannot be written") };
+        let Target::Layer(layer) = self.target else {
+            anyhow::bail!("a snapshot cannot be written")
+        };
         let op = self.recorder.invoke(Action::Write, self.target, self.epoch, (first, count))?;
         let mut data = vec![0u8; usize::try_from(bytes(count))?];
         for (i, sector) in data.chunks_exact_mut(SECTOR_BYTES).enumerate() {
@@ -193,7 +226,11 @@ impl<D: BlockDevice> Recorded<D> {
                 return Ok(Err(error));
             }
         };
-        ensure!(data.len() as u64 == bytes(count), "a read of {count} sectors gave {} bytes", data.len());
+        ensure!(
+            data.len() as u64 == bytes(count),
+            "a read of {count} sectors gave {} bytes",
+            data.len()
+        );
         self.recorder.complete(op, Outcome::Ok(runs_of(first, &data)))?;
         Ok(Ok(()))
     }

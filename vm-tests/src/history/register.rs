@@ -1,6 +1,8 @@
-//! Whether the requests on one sector of one layer can be put in an order that a register explains. Pure.
+//! Whether the requests on one sector of one layer can be put in an order that a register explains.
+//! Pure.
 //!
-//! Used by `check.rs` and `cuts.rs`; the algorithm is named in the module documentation. A state of the search:
+//! Used by `check.rs` and `cuts.rs`; the algorithm is named in the module documentation. A state of
+//! the search:
 //!
 //! ```text
 //!   value    what the register holds          fence   highest attach epoch that has taken effect
@@ -8,13 +10,15 @@
 //!            taken effect (a bit per slot)
 //! ```
 //!
-//! Invariants: the set of states after an event holds every state that any valid order allows, up to steps that lose nothing: a pending
-//! read whose value is there takes effect at once when that does not raise the fence, and an unknown zeroing is drawn only right
-//! before a read that needs it. So an empty set means that there is no valid order.
+//! Invariants: the set of states after an event holds every state that any valid order allows, up
+//! to steps that lose nothing: a pending read whose value is there takes effect at once when that
+//! does not raise the fence, and an unknown zeroing is drawn only right before a read that needs
+//! it. So an empty set means that there is no valid order.
 
 use std::collections::HashSet;
 
-/// Requests that may be pending at once in one sector, and unknown zeroings of one sector; more is not decided.
+/// Requests that may be pending at once in one sector, and unknown zeroings of one sector; more is
+/// not decided.
 const SLOTS_MAX: usize = 64;
 /// States of the search after one event; more is not decided.
 const STATES_MAX: usize = 1 << 16;
@@ -59,7 +63,8 @@ pub(super) struct Entry {
 /// Why there is no order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Stuck {
-    /// This entry cannot take effect in its time; the register may have held only these values then.
+    /// This entry cannot take effect in its time; the register may have held only these values
+    /// then.
     At { entry: usize, held: Vec<Seen> },
     /// Too many requests at once, or too many orders, to say.
     Undecided,
@@ -97,7 +102,8 @@ pub(super) fn explain(initial: Seen, entries: &[Entry]) -> Result<(), Stuck> {
     }
     events.sort_unstable();
     let state = State { value: initial, fence: 0, done: 0, zeros: 0 };
-    let mut search = Search { entries, slots: vec![], zeros: vec![], states: HashSet::from([state]) };
+    let mut search =
+        Search { entries, slots: vec![], zeros: vec![], states: HashSet::from([state]) };
     for (_, is_end, entry) in events {
         if is_end { search.end(entry)? } else { search.begin(entry)? }
     }
@@ -123,7 +129,11 @@ impl Search<'_> {
 
     /// `entry` must have taken effect by now.
     fn end(&mut self, entry: usize) -> Result<(), Stuck> {
-        let slot = self.slots.iter().position(|s| *s == Some(entry)).expect("every entry begins before it ends");
+        let slot = self
+            .slots
+            .iter()
+            .position(|s| *s == Some(entry))
+            .expect("every entry begins before it ends");
         let (mut after, mut visited) = (HashSet::new(), HashSet::new());
         let mut open: Vec<State> = self.states.iter().copied().collect();
         while let Some(state) = open.pop() {

@@ -1,7 +1,9 @@
-//! A machine of registers that keeps the promises by construction, and its random histories; and an oracle that tries every order.
+//! A machine of registers that keeps the promises by construction, and its random histories; and an
+//! oracle that tries every order.
 //!
-//! Used by the tests of the checker. The machine gives each request an instant per sector between its begin and its end and carries the
-//! instants out in order of time; a writer whose epoch is below the sector's fence is refused, which makes its request unknown.
+//! Used by the tests of the checker. The machine gives each request an instant per sector between
+//! its begin and its end and carries the instants out in order of time; a writer whose epoch is
+//! below the sector's fence is refused, which makes its request unknown.
 
 use super::{Action, Event, History, Layer, Op, Outcome, Run, Target, Value};
 use rand::rngs::StdRng;
@@ -87,26 +89,62 @@ fn plan_io(rng: &mut StdRng, size: Size, id: u64, layer: u64, born: u64) -> Plan
     let count = rng.random_range(1..=(size.sectors - first).min(3));
     let invoked = born + rng.random_range(0..size.span);
     let end = invoked + rng.random_range(0..size.longest);
-    let action = [Action::Write, Action::Write, Action::Write, Action::Zero, Action::Read, Action::Read, Action::Read][rng.random_range(0..7)];
+    let action = [
+        Action::Write,
+        Action::Write,
+        Action::Write,
+        Action::Zero,
+        Action::Read,
+        Action::Read,
+        Action::Read,
+    ][rng.random_range(0..7)];
     let known = rng.random_range(0..8) > 0;
     // A new epoch every third of the span, and some who do not know of it yet.
     let epoch = 1 + invoked * 3 / size.span.max(1);
     let epoch = if rng.random_range(0..6) == 0 { epoch.max(2) - 1 } else { epoch };
     let late = if known { end } else { end + size.span };
-    let instant = |rng: &mut StdRng| if !known && rng.random_range(0..3) == 0 { u64::MAX } else { rng.random_range(invoked..=late) };
+    let instant = |rng: &mut StdRng| {
+        if !known && rng.random_range(0..3) == 0 {
+            u64::MAX
+        } else {
+            rng.random_range(invoked..=late)
+        }
+    };
     let instants = (0..count).map(|_| instant(rng)).collect();
     let client = u32::try_from(epoch).expect("small");
-    let op = Op { id, client, action, target: Target::Layer(layer), epoch, first, count, invoked, completed: Some(end), found: vec![] };
+    let op = Op {
+        id,
+        client,
+        action,
+        target: Target::Layer(layer),
+        epoch,
+        first,
+        count,
+        invoked,
+        completed: Some(end),
+        found: vec![],
+    };
     Plan { op, instants, known }
 }
 
 /// Carries the plans out in order of their instants.
-fn run(rng: &mut StdRng, size: Size, mut plans: Vec<Plan>, layers: &[(u64, u64, Option<u64>)]) -> History {
+fn run(
+    rng: &mut StdRng,
+    size: Size,
+    mut plans: Vec<Plan>,
+    layers: &[(u64, u64, Option<u64>)],
+) -> History {
     let mut machine = Machine::default();
     machine.layers.insert(1, vec![Value::Zero; size.sectors as usize]);
     let mut steps: Vec<(u64, usize, usize)> = vec![];
     for (p, plan) in plans.iter().enumerate() {
-        steps.extend(plan.instants.iter().enumerate().filter(|(_, t)| **t != u64::MAX).map(|(i, t)| (*t, p, i)));
+        steps.extend(
+            plan.instants
+                .iter()
+                .enumerate()
+                .filter(|(_, t)| **t != u64::MAX)
+                .map(|(i, t)| (*t, p, i)),
+        );
     }
     steps.sort_unstable();
     let mut found: Vec<BTreeMap<u32, Value>> = plans.iter().map(|_| BTreeMap::new()).collect();
@@ -118,15 +156,21 @@ fn run(rng: &mut StdRng, size: Size, mut plans: Vec<Plan>, layers: &[(u64, u64, 
         }
         if plan.op.action == Action::Cut {
             let state = machine.cuts[&plan.op.id].clone();
-            for (layer, _, _) in layers.iter().filter(|(_, _, parent)| *parent == Some(plan.op.id)) {
+            for (layer, _, _) in layers.iter().filter(|(_, _, parent)| *parent == Some(plan.op.id))
+            {
                 machine.layers.insert(*layer, state.clone());
             }
         }
     }
-    let reads: Vec<Op> = (0..size.cuts * 4).filter_map(|i| read_cut(rng, size, &machine, 3_000_000 + i as u64)).collect();
+    let reads: Vec<Op> = (0..size.cuts * 4)
+        .filter_map(|i| read_cut(rng, size, &machine, 3_000_000 + i as u64))
+        .collect();
     let mut events = vec![];
     for (id, _, parent) in layers {
-        events.push(Event::Layer { id: *id, layer: Layer { volume: *id, sectors: size.sectors, parent: *parent } });
+        events.push(Event::Layer {
+            id: *id,
+            layer: Layer { volume: *id, sectors: size.sectors, parent: *parent },
+        });
     }
     for (plan, found) in plans.into_iter().zip(found) {
         let runs: Vec<Run> = found.into_values().map(|value| Run { count: 1, value }).collect();
@@ -152,9 +196,21 @@ fn read_cut(rng: &mut StdRng, size: Size, machine: &Machine, id: u64) -> Option<
     let (cut, state) = cuts.get(rng.random_range(0..cuts.len().max(1)))?;
     let (first, invoked) = (rng.random_range(0..size.sectors), size.span * 9);
     let count = size.sectors - first;
-    let found = state[first as usize..].iter().map(|value| Run { count: 1, value: *value }).collect();
+    let found =
+        state[first as usize..].iter().map(|value| Run { count: 1, value: *value }).collect();
     let target = Target::Cut(**cut);
-    Some(Op { id, client: 98, action: Action::Read, target, epoch: 0, first, count, invoked, completed: Some(invoked + 1), found })
+    Some(Op {
+        id,
+        client: 98,
+        action: Action::Read,
+        target,
+        epoch: 0,
+        first,
+        count,
+        invoked,
+        completed: Some(invoked + 1),
+        found,
+    })
 }
 
 impl Machine {
@@ -195,18 +251,35 @@ struct Piece {
     shows: Vec<Option<Value>>,
 }
 
-/// Tries every order of the requests of a history with the single layer 1. Only for a handful of requests.
+/// Tries every order of the requests of a history with the single layer 1. Only for a handful of
+/// requests.
 pub(super) fn any_order_explains(history: &History, sectors: usize) -> bool {
     let mut pieces = vec![];
     for op in &history.ops {
         let to = op.completed.unwrap_or(u64::MAX);
-        let piece = |sector, effect| Piece { from: op.invoked, to, optional: op.completed.is_none(), epoch: op.epoch, sector, effect: Some(effect), shows: vec![] };
+        let piece = |sector, effect| Piece {
+            from: op.invoked,
+            to,
+            optional: op.completed.is_none(),
+            epoch: op.epoch,
+            sector,
+            effect: Some(effect),
+            shows: vec![],
+        };
         match (op.action, op.target) {
-            (Action::Read, Target::Layer(_)) => pieces.extend(op.found.iter().enumerate().map(|(i, run)| piece(op.first as usize + i, Err(run.value)))),
+            (Action::Read, Target::Layer(_)) => pieces.extend(
+                op.found
+                    .iter()
+                    .enumerate()
+                    .map(|(i, run)| piece(op.first as usize + i, Err(run.value))),
+            ),
             (Action::Write, Target::Layer(layer)) => {
-                pieces.extend((0..op.count).map(|i| piece((op.first + i) as usize, Ok(Value::Write { layer, op: op.id }))));
+                pieces.extend((0..op.count).map(|i| {
+                    piece((op.first + i) as usize, Ok(Value::Write { layer, op: op.id }))
+                }));
             }
-            (Action::Zero, _) => pieces.extend((0..op.count).map(|i| piece((op.first + i) as usize, Ok(Value::Zero)))),
+            (Action::Zero, _) => pieces
+                .extend((0..op.count).map(|i| piece((op.first + i) as usize, Ok(Value::Zero)))),
             (Action::Cut, _) => {
                 let mut shows = vec![None; sectors];
                 let mut seen = u64::MAX;
@@ -221,7 +294,15 @@ pub(super) fn any_order_explains(history: &History, sectors: usize) -> bool {
                     }
                 }
                 if seen != u64::MAX {
-                    pieces.push(Piece { from: op.invoked, to: to.min(seen), optional: false, epoch: 0, sector: 0, effect: None, shows });
+                    pieces.push(Piece {
+                        from: op.invoked,
+                        to: to.min(seen),
+                        optional: false,
+                        epoch: 0,
+                        sector: 0,
+                        effect: None,
+                        shows,
+                    });
                 }
             }
             (Action::Read | Action::Write, Target::Cut(_)) => {}
@@ -231,7 +312,12 @@ pub(super) fn any_order_explains(history: &History, sectors: usize) -> bool {
     search(&pieces, 0, &mut vec![(Value::Zero, 0); sectors], &mut HashSet::new())
 }
 
-fn search(pieces: &[Piece], done: u64, state: &mut Vec<(Value, u64)>, failed: &mut HashSet<(u64, Vec<(Value, u64)>)>) -> bool {
+fn search(
+    pieces: &[Piece],
+    done: u64,
+    state: &mut Vec<(Value, u64)>,
+    failed: &mut HashSet<(u64, Vec<(Value, u64)>)>,
+) -> bool {
     let left = |i: &usize| done & (1 << i) == 0;
     if (0..pieces.len()).filter(left).all(|i| pieces[i].optional) {
         return true;
@@ -239,7 +325,12 @@ fn search(pieces: &[Piece], done: u64, state: &mut Vec<(Value, u64)>, failed: &m
     if failed.contains(&(done, state.clone())) {
         return false;
     }
-    let bound = (0..pieces.len()).filter(left).filter(|i| !pieces[*i].optional).map(|i| pieces[i].to).min().unwrap_or(u64::MAX);
+    let bound = (0..pieces.len())
+        .filter(left)
+        .filter(|i| !pieces[*i].optional)
+        .map(|i| pieces[i].to)
+        .min()
+        .unwrap_or(u64::MAX);
     for i in (0..pieces.len()).filter(left) {
         let piece = &pieces[i];
         if piece.from > bound {
@@ -247,7 +338,12 @@ fn search(pieces: &[Piece], done: u64, state: &mut Vec<(Value, u64)>, failed: &m
         }
         let (value, fence) = state[piece.sector];
         let next = match piece.effect {
-            None => piece.shows.iter().zip(state.iter()).all(|(show, (value, _))| show.is_none_or(|s| s == *value)).then_some((value, fence)),
+            None => piece
+                .shows
+                .iter()
+                .zip(state.iter())
+                .all(|(show, (value, _))| show.is_none_or(|s| s == *value))
+                .then_some((value, fence)),
             Some(Ok(new)) => (piece.epoch >= fence).then_some((new, piece.epoch)),
             Some(Err(found)) => (found == value).then_some((value, fence.max(piece.epoch))),
         };

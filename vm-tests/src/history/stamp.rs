@@ -1,8 +1,10 @@
-//! What a written sector holds: its layer, its sector, the write's operation, and words that follow from those three.
+//! What a written sector holds: its layer, its sector, the write's operation, and words that follow
+//! from those three.
 //!
-//! Used by the recorder on both ways. Invariant: every eight bytes depend on layer, sector and operation, so a sector with bytes of two
-//! writes, of another sector or of another layer never decodes as one that was written there: the words are the checksum, and a
-//! stronger one, since the whole sector can be computed from its first 24 bytes.
+//! Used by the recorder on both ways. Invariant: every eight bytes depend on layer, sector and
+//! operation, so a sector with bytes of two writes, of another sector or of another layer never
+//! decodes as one that was written there: the words are the checksum, and a stronger one, since the
+//! whole sector can be computed from its first 24 bytes.
 
 use super::Value;
 
@@ -11,7 +13,8 @@ pub const SECTOR_BYTES: usize = 512;
 /// Bytes of the part that names layer, operation and sector.
 const HEAD: usize = 24;
 
-/// The finaliser of splitmix64 (Steele, Lea, Flood 2014): one changed bit changes half of the result.
+/// The finaliser of splitmix64 (Steele, Lea, Flood 2014): one changed bit changes half of the
+/// result.
 fn mix(mut x: u64) -> u64 {
     x = (x ^ (x >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     x = (x ^ (x >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
@@ -34,7 +37,9 @@ pub fn decode(sector: u64, bytes: &[u8]) -> Value {
     if bytes.iter().all(|byte| *byte == 0) {
         return Value::Zero;
     }
-    let word = |i: usize| bytes.get(i * 8..i * 8 + 8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_le_bytes);
+    let word = |i: usize| {
+        bytes.get(i * 8..i * 8 + 8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_le_bytes)
+    };
     let (layer, op, stamped) = (word(0), word(1), word(2));
     let mut expected = [0u8; SECTOR_BYTES];
     fill(layer, op, stamped, &mut expected);

@@ -1,5 +1,5 @@
-//! Tests of the checker: valid random histories pass, planted violations are found, and on small histories it agrees with an oracle
-//! that tries every order.
+//! Tests of the checker: valid random histories pass, planted violations are found, and on small
+//! histories it agrees with an oracle that tries every order.
 
 use super::simulate::{Size, any_order_explains, history};
 use super::*;
@@ -22,18 +22,25 @@ fn histories_that_keep_the_promises_pass() {
     for seed in 0..400 {
         let size = if seed % 2 == 0 { BIG } else { DENSE };
         match check(&history(seed, size)) {
-            Ok(checked) => (registers, cuts) = (registers + checked.registers, cuts + checked.cuts_under_load),
+            Ok(checked) => {
+                (registers, cuts) = (registers + checked.registers, cuts + checked.cuts_under_load)
+            }
             Err(bad) => panic!("seed {seed}: {}", bad[0]),
         }
     }
-    assert!(registers > 5_000 && cuts > 500, "the histories are too easy: {registers} registers, {cuts} cuts");
+    assert!(
+        registers > 5_000 && cuts > 500,
+        "the histories are too easy: {registers} registers, {cuts} cuts"
+    );
 }
 
 /// Changes one value that was read into another one of the history.
 fn spoil(history: &mut History, rng: &mut StdRng) {
-    let mut values: Vec<Value> = history.ops.iter().flat_map(|op| op.found.iter().map(|run| run.value)).collect();
+    let mut values: Vec<Value> =
+        history.ops.iter().flat_map(|op| op.found.iter().map(|run| run.value)).collect();
     values.push(Value::Zero);
-    let reads: Vec<usize> = (0..history.ops.len()).filter(|i| !history.ops[*i].found.is_empty()).collect();
+    let reads: Vec<usize> =
+        (0..history.ops.len()).filter(|i| !history.ops[*i].found.is_empty()).collect();
     if reads.is_empty() {
         return;
     }
@@ -47,7 +54,10 @@ fn it_agrees_with_an_oracle_that_tries_every_order() {
     let (mut good, mut bad) = (0, 0);
     for seed in 0..6_000 {
         let mut rng = StdRng::seed_from_u64(!seed);
-        let mut history = history(seed, Size { cuts: usize::from(seed % 3 > 0) + usize::from(seed % 3 > 1), ..SMALL });
+        let mut history = history(
+            seed,
+            Size { cuts: usize::from(seed % 3 > 0) + usize::from(seed % 3 > 1), ..SMALL },
+        );
         if seed % 4 > 0 {
             spoil(&mut history, &mut rng);
         }
@@ -73,11 +83,29 @@ impl Script {
         Self { history, time: 1_000_000, next: 5_000_000 }
     }
 
-    fn op(&mut self, action: Action, target: Target, epoch: u64, (first, count): (u32, u32), completed: Option<u64>) -> u64 {
+    fn op(
+        &mut self,
+        action: Action,
+        target: Target,
+        epoch: u64,
+        (first, count): (u32, u32),
+        completed: Option<u64>,
+    ) -> u64 {
         let (id, invoked) = (self.next, self.time);
         self.time = completed.unwrap_or(invoked).max(invoked) + 1;
         self.next += 1;
-        self.history.ops.push(Op { id, client: 7, action, target, epoch, first, count, invoked, completed, found: vec![] });
+        self.history.ops.push(Op {
+            id,
+            client: 7,
+            action,
+            target,
+            epoch,
+            first,
+            count,
+            invoked,
+            completed,
+            found: vec![],
+        });
         id
     }
 
@@ -115,7 +143,8 @@ impl Script {
     }
 }
 
-/// Plants one violation after each of many random histories; the script says which operation must be named.
+/// Plants one violation after each of many random histories; the script says which operation must
+/// be named.
 fn planted(kind: ViolationKind, plant: impl Fn(&mut Script) -> u64) {
     for seed in 0..25 {
         let mut script = Script::after(seed);
@@ -233,7 +262,11 @@ fn foreign_misplaced_and_torn_sectors_are_found() {
     for value in [Value::Torn { op: 5 }, Value::Elsewhere { layer: 1, op: 5, sector: 8 }] {
         let mut s = Script::after(4);
         s.find(Target::Layer(1), 9, 3, value);
-        let expected = if matches!(value, Value::Torn { .. }) { ViolationKind::Torn } else { ViolationKind::Misplaced };
+        let expected = if matches!(value, Value::Torn { .. }) {
+            ViolationKind::Torn
+        } else {
+            ViolationKind::Misplaced
+        };
         assert_eq!(kinds(&s.history), [expected]);
     }
 }
@@ -255,7 +288,8 @@ fn a_snapshot_with_a_later_write_or_without_an_earlier_one_is_found() {
     });
 }
 
-/// Write `a` completes before write `b` begins, both while the snapshot is taken. Returns the cut and the writes with those before.
+/// Write `a` completes before write `b` begins, both while the snapshot is taken. Returns the cut
+/// and the writes with those before.
 fn two_writes_under_a_cut(s: &mut Script) -> (u64, [u64; 4]) {
     let (a0, b0) = (s.write(3), s.write(5));
     let begin = s.time;
@@ -274,7 +308,10 @@ fn a_snapshot_is_one_instant_for_all_sectors() {
         s.shows(cut, 3, w[shows_a]);
         s.shows(cut, 5, w[2 + shows_b]);
         let impossible = shows_a == 0 && shows_b == 1;
-        assert_eq!(kinds(&s.history), if impossible { vec![ViolationKind::CutNotExact] } else { vec![] });
+        assert_eq!(
+            kinds(&s.history),
+            if impossible { vec![ViolationKind::CutNotExact] } else { vec![] }
+        );
     }
     // The same, seen only through a clone, and with an unknown end of the snapshot.
     let mut s = Script::after(6);
@@ -319,23 +356,39 @@ fn a_fork_that_changes_or_differs_from_its_snapshot_is_found() {
 #[test]
 fn events_survive_their_log_and_contradictions_are_refused() {
     let history = history(3, DENSE);
-    let mut events: Vec<Event> = history.layers.iter().map(|(id, layer)| Event::Layer { id: *id, layer: *layer }).collect();
+    let mut events: Vec<Event> =
+        history.layers.iter().map(|(id, layer)| Event::Layer { id: *id, layer: *layer }).collect();
     for op in &history.ops {
         events.push(Event::Invoke(Op { completed: None, found: vec![], ..op.clone() }));
         if let Some(time) = op.completed {
-            events.push(Event::Complete { op: op.id, time, outcome: Outcome::Ok(op.found.clone()) });
+            events.push(Event::Complete {
+                op: op.id,
+                time,
+                outcome: Outcome::Ok(op.found.clone()),
+            });
         }
     }
-    let found = [Value::Zero, Value::Elsewhere { layer: 1, op: 2, sector: 3 }, Value::Torn { op: 9 }];
+    let found =
+        [Value::Zero, Value::Elsewhere { layer: 1, op: 2, sector: 3 }, Value::Torn { op: 9 }];
     let outcome = Outcome::Ok(found.map(|value| Run { count: 2, value }).to_vec());
-    let odd = [Event::Complete { op: 1, time: 2, outcome }, Event::Complete { op: 1, time: 2, outcome: Outcome::Void }];
+    let odd = [
+        Event::Complete { op: 1, time: 2, outcome },
+        Event::Complete { op: 1, time: 2, outcome: Outcome::Void },
+    ];
     let text: String = events.iter().chain(&odd).map(log::line).collect();
     let mut parsed = parse(&format!("{text}C 12 1")).expect("what was written, and half a line");
     assert_eq!(parsed.split_off(events.len()), odd);
     assert_eq!(parsed, events);
     let again = History::new(parsed).expect("consistent");
     assert_eq!((again.ops, again.layers), (history.ops, history.layers));
-    for bad in ["C 1 2 ok 1:w3\n", "C 1 2 ok 1:x\n", "I 1 2 3 w q 1 2 3 4\n", "hello\n", "C 1 2 ok 4:\n", "L 1 2\n"] {
+    for bad in [
+        "C 1 2 ok 1:w3\n",
+        "C 1 2 ok 1:x\n",
+        "I 1 2 3 w q 1 2 3 4\n",
+        "hello\n",
+        "C 1 2 ok 4:\n",
+        "L 1 2\n",
+    ] {
         assert!(parse(bad).is_err(), "{bad}");
     }
     let twice = [odd[0].clone(), odd[0].clone()];
@@ -347,7 +400,12 @@ async fn a_recorded_device_is_explained_and_a_changed_byte_is_not() {
     let recorder = Recorder::in_memory(4);
     recorder.layer(1, Layer { volume: 1, sectors: 2048, parent: None }).expect("kept");
     let device = MemoryDevice::new(1 << 20);
-    let disk = Recorded { device: device.clone(), recorder: recorder.clone(), target: Target::Layer(1), epoch: 1 };
+    let disk = Recorded {
+        device: device.clone(),
+        recorder: recorder.clone(),
+        target: Target::Layer(1),
+        epoch: 1,
+    };
     let io = async {
         disk.write(3, 9).await??;
         disk.write_zeroes(5, 2).await??;
@@ -360,8 +418,11 @@ async fn a_recorded_device_is_explained_and_a_changed_byte_is_not() {
     let checked = check(&History::new(recorder.events()).expect("consistent")).expect("explained");
     assert_eq!((checked.operations, checked.registers), (4, 64));
     let data = ogee_client::BlockDevice::read(&device, 3 * 512, 512).await.expect("read").to_vec();
-    let spoiled: Vec<u8> = data.iter().enumerate().map(|(i, b)| if i == 100 { b ^ 1 } else { *b }).collect();
-    ogee_client::BlockDevice::write(&device, 3 * 512, bytes::Bytes::from(spoiled)).await.expect("written");
+    let spoiled: Vec<u8> =
+        data.iter().enumerate().map(|(i, b)| if i == 100 { b ^ 1 } else { *b }).collect();
+    ogee_client::BlockDevice::write(&device, 3 * 512, bytes::Bytes::from(spoiled))
+        .await
+        .expect("written");
     disk.read(0, 8).await.expect("recorded").expect("read");
     assert_eq!(kinds(&History::new(recorder.events()).expect("consistent")), [ViolationKind::Torn]);
 }

@@ -1,4 +1,5 @@
-//! A counter-example for people: what was found, where, what was expected, and the requests on that sector around it.
+//! A counter-example for people: what was found, where, what was expected, and the requests on that
+//! sector around it.
 //!
 //! Made by `check.rs` and `cuts.rs`. Times are milliseconds since the first request of the history.
 
@@ -20,7 +21,8 @@ pub enum ViolationKind {
     Foreign,
     /// A sector held something that no recorded request had written there by then.
     NeverWritten,
-    /// No order explains the register: a stale read, a lost write, one that came back, or one that landed after its fence.
+    /// No order explains the register: a stale read, a lost write, one that came back, or one that
+    /// landed after its fence.
     NotLinearizable,
     /// Two reads of one sector of a snapshot, or of what a fork began with, differ.
     CutChanged,
@@ -53,7 +55,11 @@ impl fmt::Display for Violation {
 
 /// Milliseconds since `start`.
 pub(super) fn at(start: u64, time: u64) -> String {
-    if time == u64::MAX { "?".to_owned() } else { format!("{:.3}", time.saturating_sub(start) as f64 / 1e6) }
+    if time == u64::MAX {
+        "?".to_owned()
+    } else {
+        format!("{:.3}", time.saturating_sub(start) as f64 / 1e6)
+    }
 }
 
 /// One request in a line.
@@ -68,13 +74,24 @@ pub(super) fn describe(op: &Op, start: u64) -> String {
         Target::Layer(layer) => format!("layer {layer}"),
         Target::Cut(cut) => format!("snapshot #{cut}"),
     };
-    let end = op.completed.map_or_else(|| "unknown outcome".to_owned(), |time| format!("{} ms", at(start, time)));
-    let (client, epoch, first, last) = (op.client, op.epoch, op.first, u64::from(op.first) + u64::from(op.count));
-    format!("#{} {action} of {target}, sectors {first}..{last}, client {client}, epoch {epoch}: {} .. {end}", op.id, at(start, op.invoked))
+    let end = op
+        .completed
+        .map_or_else(|| "unknown outcome".to_owned(), |time| format!("{} ms", at(start, time)));
+    let (client, epoch, first, last) =
+        (op.client, op.epoch, op.first, u64::from(op.first) + u64::from(op.count));
+    format!(
+        "#{} {action} of {target}, sectors {first}..{last}, client {client}, epoch {epoch}: {} .. {end}",
+        op.id,
+        at(start, op.invoked)
+    )
 }
 
 /// The requests `ops` (in order of time, each with a remark), those around `centre` only.
-pub(super) fn list<'a>(ops: impl IntoIterator<Item = (&'a Op, String)>, centre: u64, start: u64) -> String {
+pub(super) fn list<'a>(
+    ops: impl IntoIterator<Item = (&'a Op, String)>,
+    centre: u64,
+    start: u64,
+) -> String {
     let ops: Vec<_> = ops.into_iter().collect();
     let middle = ops.iter().position(|(op, _)| op.id == centre).unwrap_or(ops.len());
     let (from, to) = (middle.saturating_sub(AROUND), (middle + AROUND + 1).min(ops.len()));

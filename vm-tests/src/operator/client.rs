@@ -26,15 +26,20 @@ impl Client {
     /// Attaches a volume for writing.
     pub(super) async fn attach(config: ClusterConfig, name: &str, steal: bool) -> Result<Self> {
         let sdk = Sdk::connect(config).await?;
-        let volume = Volume::open(&sdk, &VolumeRef::parse(name)?, OpenMode::ReadWrite { steal }).await?;
+        let volume =
+            Volume::open(&sdk, &VolumeRef::parse(name)?, OpenMode::ReadWrite { steal }).await?;
         let (written, stop) = (Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
         let (device, count, end) = (volume.clone(), written.clone(), stop.clone());
         let task = tokio::spawn(async move {
             // The connections live as long as the client.
             let _sdk = sdk;
             while !end.load(Ordering::SeqCst) {
-                let data = page_bytes(u32::try_from(count.load(Ordering::SeqCst) % 1000).unwrap_or(0) + 1);
-                device.write(u64::from(NOISE) * PAGE, data).await.context("a guest lost its disk")?;
+                let data =
+                    page_bytes(u32::try_from(count.load(Ordering::SeqCst) % 1000).unwrap_or(0) + 1);
+                device
+                    .write(u64::from(NOISE) * PAGE, data)
+                    .await
+                    .context("a guest lost its disk")?;
                 count.fetch_add(1, Ordering::SeqCst);
                 tokio::time::sleep(PAUSE).await;
             }
@@ -47,7 +52,11 @@ impl Client {
     pub(super) async fn goes_on(&self) -> Result<()> {
         let (before, began) = (self.written.load(Ordering::SeqCst), clock::now());
         while self.written.load(Ordering::SeqCst) < before + 2 {
-            ensure!(!self.task.is_finished(), "a guest lost its disk, or a write of it failed: {:?}", self.volume.attach_info());
+            ensure!(
+                !self.task.is_finished(),
+                "a guest lost its disk, or a write of it failed: {:?}",
+                self.volume.attach_info()
+            );
             ensure!(began.elapsed() < PATIENCE, "a guest's write waits for more than {PATIENCE:?}");
             tokio::time::sleep(PAUSE).await;
         }
@@ -58,7 +67,10 @@ impl Client {
     pub(super) async fn grows_to(&self, size_bytes: u64) -> Result<()> {
         let began = clock::now();
         while self.volume.info().size_bytes != size_bytes {
-            ensure!(began.elapsed() < PATIENCE, "a guest does not see that its disk grew to {size_bytes} bytes");
+            ensure!(
+                began.elapsed() < PATIENCE,
+                "a guest does not see that its disk grew to {size_bytes} bytes"
+            );
             tokio::time::sleep(PAUSE).await;
         }
         Ok(())

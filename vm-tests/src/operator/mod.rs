@@ -8,9 +8,9 @@
 //! | `steps` | what an operator types, and what must come of it |
 //!
 //! Invariants: everything random follows from the seed; a refused command changed nothing, and no
-//! client noticed it; a command whose answer was lost did all it should or nothing. What a guest has
-//! under way when a snapshot is taken is the business of [`crate::torture`]: here it writes a page
-//! apart, which is not compared.
+//! client noticed it; a command whose answer was lost did all it should or nothing. What a guest
+//! has under way when a snapshot is taken is the business of [`crate::torture`]: here it writes a
+//! page apart, which is not compared.
 
 mod client;
 mod model;
@@ -108,7 +108,9 @@ pub async fn run(plan: Plan) -> Result<Report> {
     let history = crate::places::logs()?.join(format!("operator-{}.history", plan.seed));
     std::fs::write(&history, operator.said.join("\n"))?;
     let told = operator.said.len().saturating_sub(TOLD);
-    outcome.with_context(|| format!("seed {}, after:\n  {}", plan.seed, operator.said[told..].join("\n  ")))?;
+    outcome.with_context(|| {
+        format!("seed {}, after:\n  {}", plan.seed, operator.said[told..].join("\n  "))
+    })?;
     for client in std::mem::take(&mut operator.clients).into_values() {
         client.detach().await?;
     }
@@ -130,7 +132,12 @@ impl Operator {
             }
             self.compare().await?;
             if step.is_multiple_of(100) {
-                println!("{step} steps in {:?}, {} pages compared, {} kills", began.elapsed(), self.report.pages, self.report.kills);
+                println!(
+                    "{step} steps in {:?}, {} pages compared, {} kills",
+                    began.elapsed(),
+                    self.report.pages,
+                    self.report.kills
+                );
             }
         }
         Ok(())
@@ -144,7 +151,8 @@ impl Operator {
                 self.said.push(format!("{} is back", self.dead.take().unwrap_or_default()));
             }
         } else if self.rng.random_range(0..12) == 0 {
-            let names: Vec<String> = self.cluster.daemons().iter().map(|d| d.name.clone()).collect();
+            let names: Vec<String> =
+                self.cluster.daemons().iter().map(|d| d.name.clone()).collect();
             let name = names[self.rng.random_range(0..names.len())].clone();
             self.cluster.kill(&name)?;
             self.said.push(format!("kill -9 {name}"));
@@ -154,7 +162,8 @@ impl Operator {
         Ok(())
     }
 
-    /// Runs a command of the operator; whether it was done (`None`: nobody knows), and what it printed.
+    /// Runs a command of the operator; whether it was done (`None`: nobody knows), and what it
+    /// printed.
     fn ogee(&mut self, arguments: &[String]) -> Result<(Option<bool>, Value)> {
         let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
         let done = self.cluster.ogee(&words)?;

@@ -55,11 +55,18 @@ impl Content {
     /// Compares every page; their count.
     async fn compare(&self, device: &Volume, name: &str) -> Result<u64> {
         let size_bytes = device.info().size_bytes;
-        ensure!(size_bytes == self.size_bytes, "{name} has {size_bytes} bytes, not {}", self.size_bytes);
+        ensure!(
+            size_bytes == self.size_bytes,
+            "{name} has {size_bytes} bytes, not {}",
+            self.size_bytes
+        );
         let mut at = 0;
         while at < size_bytes {
             let len = PIECE.min(size_bytes - at);
-            let data = device.read(at, u32::try_from(len)?).await.with_context(|| format!("read {name}"))?;
+            let data = device
+                .read(at, u32::try_from(len)?)
+                .await
+                .with_context(|| format!("read {name}"))?;
             let (first, end) = (u32::try_from(at / PAGE)?, u32::try_from((at + len) / PAGE)?);
             at += len;
             let is_zero = data.pieces.iter().all(|piece| matches!(piece, ReadPiece::Zeros(_)));
@@ -68,8 +75,13 @@ impl Content {
             }
             for (page, bytes) in (first..).zip(data.to_vec().chunks(4096)) {
                 let number = self.pages.get(&page).copied().unwrap_or(0);
-                let is_right = page == NOISE || if number == 0 { bytes == ZEROS } else { bytes == page_bytes(number) };
-                ensure!(is_right, "{name}, page {page}: not {number:#x} but {:02x?}...", &bytes[..16]);
+                let is_right = page == NOISE
+                    || if number == 0 { bytes == ZEROS } else { bytes == page_bytes(number) };
+                ensure!(
+                    is_right,
+                    "{name}, page {page}: not {number:#x} but {:02x?}...",
+                    &bytes[..16]
+                );
             }
         }
         Ok(size_bytes / PAGE)
@@ -80,12 +92,22 @@ impl Model {
     /// Adds a volume.
     pub(super) fn add(&mut self, path: &str, now: Content) {
         self.next += 1;
-        self.volumes.insert(self.next, Disk { path: path.to_owned(), now, snapshots: BTreeMap::new() });
+        self.volumes
+            .insert(self.next, Disk { path: path.to_owned(), now, snapshots: BTreeMap::new() });
     }
 
     /// Volumes with their snapshots, and whether a client has them, for people.
-    pub(super) fn outline(&self, clients: &BTreeMap<u64, Client>) -> Vec<(String, Vec<String>, bool)> {
-        let one = |(number, disk): (&u64, &Disk)| (disk.path.clone(), disk.snapshots.keys().cloned().collect(), clients.contains_key(number));
+    pub(super) fn outline(
+        &self,
+        clients: &BTreeMap<u64, Client>,
+    ) -> Vec<(String, Vec<String>, bool)> {
+        let one = |(number, disk): (&u64, &Disk)| {
+            (
+                disk.path.clone(),
+                disk.snapshots.keys().cloned().collect(),
+                clients.contains_key(number),
+            )
+        };
         self.volumes.iter().map(one).collect()
     }
 
@@ -114,16 +136,27 @@ impl Model {
     pub(super) async fn compare_names(&self, sdk: &Sdk) -> Result<()> {
         let request = m::ListVolumesRequest { recursive: true, limit: 1000, ..Default::default() };
         let list = sdk.mds().list_volumes(request).await.context("list volumes")?;
-        let found = list.volumes.into_iter().filter(|v| !v.directory).map(|v| (v.path, v.size_bytes));
+        let found =
+            list.volumes.into_iter().filter(|v| !v.directory).map(|v| (v.path, v.size_bytes));
         let mut found: Vec<_> = found.collect();
-        let mut wanted: Vec<_> = self.volumes.values().map(|d| (d.path.clone(), d.now.size_bytes)).collect();
+        let mut wanted: Vec<_> =
+            self.volumes.values().map(|d| (d.path.clone(), d.now.size_bytes)).collect();
         found.sort();
         wanted.sort();
         ensure!(found == wanted, "there are {found:?}, not {wanted:?}");
         for disk in self.volumes.values() {
-            let list = sdk.mds().list_snapshots(m::ListSnapshotsRequest { path: disk.path.clone() }).await.context("list snapshots")?;
-            let mut found: Vec<_> = list.snapshots.into_iter().map(|s| (s.name, s.size_bytes)).collect();
-            let wanted: Vec<_> = disk.snapshots.iter().map(|(name, content)| (name.clone(), content.size_bytes)).collect();
+            let list = sdk
+                .mds()
+                .list_snapshots(m::ListSnapshotsRequest { path: disk.path.clone() })
+                .await
+                .context("list snapshots")?;
+            let mut found: Vec<_> =
+                list.snapshots.into_iter().map(|s| (s.name, s.size_bytes)).collect();
+            let wanted: Vec<_> = disk
+                .snapshots
+                .iter()
+                .map(|(name, content)| (name.clone(), content.size_bytes))
+                .collect();
             found.sort();
             ensure!(found == wanted, "{} has snapshots {found:?}, not {wanted:?}", disk.path);
         }
@@ -132,7 +165,9 @@ impl Model {
 }
 
 async fn read_only(sdk: &Sdk, name: &str, content: &Content) -> Result<u64> {
-    let device = Volume::open(sdk, &VolumeRef::parse(name)?, OpenMode::ReadOnly).await.with_context(|| format!("open {name}"))?;
+    let device = Volume::open(sdk, &VolumeRef::parse(name)?, OpenMode::ReadOnly)
+        .await
+        .with_context(|| format!("open {name}"))?;
     let pages = content.compare(&device, name).await?;
     device.detach().await?;
     Ok(pages)

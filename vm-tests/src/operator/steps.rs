@@ -42,7 +42,11 @@ impl Operator {
     /// One random command.
     pub(super) async fn step(&mut self) -> Result<()> {
         if self.model.volumes.len() > VOLUMES_MAX {
-            return if self.rng.random_bool(0.5) { self.remove().await } else { self.remove_snapshot().await };
+            return if self.rng.random_bool(0.5) {
+                self.remove().await
+            } else {
+                self.remove_snapshot().await
+            };
         }
         match self.rng.random_range(0..100) {
             _ if self.model.volumes.is_empty() => self.create().await,
@@ -71,7 +75,8 @@ impl Operator {
 
     /// A volume that exists, mostly.
     fn volume(&mut self) -> String {
-        let paths: Vec<String> = self.model.volumes.values().map(|disk| disk.path.clone()).collect();
+        let paths: Vec<String> =
+            self.model.volumes.values().map(|disk| disk.path.clone()).collect();
         match paths.choose(&mut self.rng) {
             Some(path) if self.rng.random_range(0..20) != 0 => path.clone(),
             _ => self.name(),
@@ -79,7 +84,9 @@ impl Operator {
     }
 
     fn snapshot_of(&mut self, path: &str) -> String {
-        let names = self.model.named(path).map(|number| self.model.volumes[&number].snapshots.keys().cloned().collect::<Vec<_>>());
+        let names = self.model.named(path).map(|number| {
+            self.model.volumes[&number].snapshots.keys().cloned().collect::<Vec<_>>()
+        });
         match names.unwrap_or_default().choose(&mut self.rng) {
             Some(name) if self.rng.random_range(0..20) != 0 => name.clone(),
             _ => format!("s{}", self.rng.random_range(0..9)),
@@ -87,7 +94,9 @@ impl Operator {
     }
 
     fn content(&self, path: &str, snapshot: &str) -> Option<Content> {
-        self.model.named(path).and_then(|number| self.model.volumes[&number].snapshots.get(snapshot).cloned())
+        self.model
+            .named(path)
+            .and_then(|number| self.model.volumes[&number].snapshots.get(snapshot).cloned())
     }
 
     /// Types a command and has the model follow; what it printed, if it was done.
@@ -104,9 +113,17 @@ impl Operator {
         let count = self.report.commands.entry(kind).or_default();
         let done = match done {
             Some(done) => {
-                if done { count.0 += 1 } else { count.1 += 1 }
+                if done {
+                    count.0 += 1
+                } else {
+                    count.1 += 1
+                }
                 let is_right = expected == Expected::Either || done == (expected == Expected::Done);
-                ensure!(is_right, "{text}: should be {expected:?}; there were {:?}", self.model.outline(&self.clients));
+                ensure!(
+                    is_right,
+                    "{text}: should be {expected:?}; there were {:?}",
+                    self.model.outline(&self.clients)
+                );
                 done
             }
             None => {
@@ -127,7 +144,14 @@ impl Operator {
         let now = Content { size_bytes: mib * MIB, ..Content::default() };
         let is_free = self.model.named(&path).is_none();
         let effect = |model: &mut Model| model.add(&path, now.clone());
-        self.command("volume create", &format!("volume create {path} --size {mib}M"), expected(is_free), effect).await.map(drop)
+        self.command(
+            "volume create",
+            &format!("volume create {path} --size {mib}M"),
+            expected(is_free),
+            effect,
+        )
+        .await
+        .map(drop)
     }
 
     /// Writes and zeroes pages at the beginning, around the bound of two chunks and at the end.
@@ -136,14 +160,30 @@ impl Operator {
         let Some(number) = self.model.named(&path) else { return Ok(()) };
         let temporary = match self.clients.get(&number) {
             Some(_) => None,
-            None => Some(Client::attach(connect(&self.cluster, "a guest"), &path, false).await.with_context(|| format!("attach {path}"))?),
+            None => Some(
+                Client::attach(connect(&self.cluster, "a guest"), &path, false)
+                    .await
+                    .with_context(|| format!("attach {path}"))?,
+            ),
         };
-        let device = temporary.as_ref().or_else(|| self.clients.get(&number)).context("a client")?.volume.clone();
+        let device = temporary
+            .as_ref()
+            .or_else(|| self.clients.get(&number))
+            .context("a client")?
+            .volume
+            .clone();
         let end = u32::try_from(device.info().size_bytes / PAGE)?;
         for _ in 0..self.rng.random_range(1..8) {
-            let (from, room) = *[(0, 128), (4096 - 32, 64), (end - 32, 32)].choose(&mut self.rng).context("a place")?;
-            let (from, count) = (from + self.rng.random_range(0..room - 8), self.rng.random_range(1..=8));
-            let value = if self.rng.random_range(0..4) == 0 { 0 } else { self.rng.random_range(1 << 16..u32::MAX) };
+            let (from, room) = *[(0, 128), (4096 - 32, 64), (end - 32, 32)]
+                .choose(&mut self.rng)
+                .context("a place")?;
+            let (from, count) =
+                (from + self.rng.random_range(0..room - 8), self.rng.random_range(1..=8));
+            let value = if self.rng.random_range(0..4) == 0 {
+                0
+            } else {
+                self.rng.random_range(1 << 16..u32::MAX)
+            };
             if from + count > end || (from..from + count).contains(&NOISE) {
                 continue;
             }
@@ -151,7 +191,11 @@ impl Operator {
             let done = match value {
                 0 if self.rng.random_bool(0.5) => device.discard(offset, len).await,
                 0 => device.write_zeroes(offset, len).await,
-                _ => device.write(offset, page_bytes(value).repeat(usize::try_from(count)?).into()).await,
+                _ => {
+                    device
+                        .write(offset, page_bytes(value).repeat(usize::try_from(count)?).into())
+                        .await
+                }
             };
             done.with_context(|| format!("write to {path}"))?;
             let disk = self.model.volumes.get_mut(&number).context("a volume")?;
@@ -168,13 +212,21 @@ impl Operator {
     async fn snapshot(&mut self) -> Result<()> {
         let (first, second) = (self.volume(), self.volume());
         let name = format!("s{}", self.rng.random_range(0..9));
-        let paths = if first != second && self.rng.random_range(0..4) == 0 { vec![first, second] } else { vec![first] };
-        let disk = |path: &String| self.model.named(path).map(|number| &self.model.volumes[&number]);
+        let paths = if first != second && self.rng.random_range(0..4) == 0 {
+            vec![first, second]
+        } else {
+            vec![first]
+        };
+        let disk =
+            |path: &String| self.model.named(path).map(|number| &self.model.volumes[&number]);
         if paths.iter().filter_map(disk).any(|disk| disk.snapshots.len() >= SNAPSHOTS_MAX) {
             return self.remove_snapshot().await;
         }
-        let can = paths.iter().all(|path| disk(path).is_some_and(|disk| !disk.snapshots.contains_key(&name)));
-        let targets = paths.iter().map(|path| format!("{path}@{name}")).collect::<Vec<_>>().join(" ");
+        let can = paths
+            .iter()
+            .all(|path| disk(path).is_some_and(|disk| !disk.snapshots.contains_key(&name)));
+        let targets =
+            paths.iter().map(|path| format!("{path}@{name}")).collect::<Vec<_>>().join(" ");
         let effect = |model: &mut Model| {
             for number in paths.iter().filter_map(|path| model.named(path)).collect::<Vec<_>>() {
                 if let Some(disk) = model.volumes.get_mut(&number) {
@@ -182,32 +234,48 @@ impl Operator {
                 }
             }
         };
-        self.command("snapshot create", &format!("snapshot create {targets}"), expected(can), effect).await.map(drop)
+        self.command(
+            "snapshot create",
+            &format!("snapshot create {targets}"),
+            expected(can),
+            effect,
+        )
+        .await
+        .map(drop)
     }
 
     async fn remove_snapshot(&mut self) -> Result<()> {
         let path = self.volume();
         let name = self.snapshot_of(&path);
-        let wanted = if self.content(&path, &name).is_some() { Expected::Either } else { Expected::Refused };
+        let wanted =
+            if self.content(&path, &name).is_some() { Expected::Either } else { Expected::Refused };
         let effect = |model: &mut Model| {
             let number = model.named(&path).unwrap_or_default();
-            let content = model.volumes.get_mut(&number).and_then(|disk| disk.snapshots.remove(&name));
+            let content =
+                model.volumes.get_mut(&number).and_then(|disk| disk.snapshots.remove(&name));
             model.deleted_snapshots.extend(content.map(|content| (number, name.clone(), content)));
         };
-        self.command("snapshot rm", &format!("snapshot rm {path}@{name}"), wanted, effect).await.map(drop)
+        self.command("snapshot rm", &format!("snapshot rm {path}@{name}"), wanted, effect)
+            .await
+            .map(drop)
     }
 
     async fn clone_volume(&mut self) -> Result<()> {
         let (path, new_path) = (self.volume(), self.name());
         let (source, content) = if self.rng.random_bool(0.3) {
-            (path.clone(), self.model.named(&path).map(|number| self.model.volumes[&number].now.clone()))
+            (
+                path.clone(),
+                self.model.named(&path).map(|number| self.model.volumes[&number].now.clone()),
+            )
         } else {
             let name = self.snapshot_of(&path);
             (format!("{path}@{name}"), self.content(&path, &name))
         };
         let can = content.is_some() && self.model.named(&new_path).is_none();
         let effect = |model: &mut Model| model.add(&new_path, content.clone().unwrap_or_default());
-        self.command("clone", &format!("clone {source} {new_path}"), expected(can), effect).await.map(drop)
+        self.command("clone", &format!("clone {source} {new_path}"), expected(can), effect)
+            .await
+            .map(drop)
     }
 
     async fn rollback(&mut self) -> Result<()> {
@@ -217,7 +285,9 @@ impl Operator {
         let is_attached = number.is_some_and(|number| self.clients.contains_key(&number));
         let can = content.is_some() && (takes || !is_attached);
         let effect = |model: &mut Model| {
-            if let (Some(disk), Some(content)) = (number.and_then(|number| model.volumes.get_mut(&number)), &content) {
+            if let (Some(disk), Some(content)) =
+                (number.and_then(|number| model.volumes.get_mut(&number)), &content)
+            {
                 disk.now = content.clone();
             }
         };
@@ -225,7 +295,9 @@ impl Operator {
             self.take_first(&path).await?;
         }
         let option = if takes { " --detach" } else { "" };
-        let done = self.command("rollback", &format!("rollback {path}@{name}{option}"), expected(can), effect).await?;
+        let done = self
+            .command("rollback", &format!("rollback {path}@{name}{option}"), expected(can), effect)
+            .await?;
         self.taken(done.is_some(), number).await
     }
 
@@ -240,7 +312,12 @@ impl Operator {
     /// The planted fault: as if a volume were taken before the command is known to succeed.
     async fn take_first(&self, path: &str) -> Result<()> {
         if self.plan.plant == Some(Plant::TakeFirst)
-            && let Ok(volume) = Volume::open(&self.sdk, &VolumeRef::parse(path)?, OpenMode::ReadWrite { steal: true }).await
+            && let Ok(volume) = Volume::open(
+                &self.sdk,
+                &VolumeRef::parse(path)?,
+                OpenMode::ReadWrite { steal: true },
+            )
+            .await
         {
             volume.detach().await?;
         }
@@ -249,26 +326,45 @@ impl Operator {
 
     async fn flatten(&mut self) -> Result<()> {
         let path = self.volume();
-        let (exists, option) = (self.model.named(&path).is_some(), if self.rng.random_bool(0.2) { " --cancel" } else { "" });
-        self.command("volume flatten", &format!("volume flatten {path}{option}"), expected(exists), |_| ()).await.map(drop)
+        let (exists, option) = (
+            self.model.named(&path).is_some(),
+            if self.rng.random_bool(0.2) { " --cancel" } else { "" },
+        );
+        self.command(
+            "volume flatten",
+            &format!("volume flatten {path}{option}"),
+            expected(exists),
+            |_| (),
+        )
+        .await
+        .map(drop)
     }
 
     async fn rename(&mut self) -> Result<()> {
         let (path, new_path) = (self.volume(), self.name());
         let can = self.model.named(&path).is_some() && self.model.named(&new_path).is_none();
         let effect = |model: &mut Model| {
-            if let Some(disk) = model.named(&path).and_then(|number| model.volumes.get_mut(&number)) {
+            if let Some(disk) = model.named(&path).and_then(|number| model.volumes.get_mut(&number))
+            {
                 disk.path = new_path.clone();
             }
         };
-        self.command("volume rename", &format!("volume rename {path} {new_path}"), expected(can), effect).await.map(drop)
+        self.command(
+            "volume rename",
+            &format!("volume rename {path} {new_path}"),
+            expected(can),
+            effect,
+        )
+        .await
+        .map(drop)
     }
 
     async fn remove(&mut self) -> Result<()> {
         let (path, takes) = (self.volume(), self.rng.random_bool(0.4));
         let number = self.model.named(&path);
         let is_attached = number.is_some_and(|number| self.clients.contains_key(&number));
-        let has_snapshots = number.is_some_and(|number| !self.model.volumes[&number].snapshots.is_empty());
+        let has_snapshots =
+            number.is_some_and(|number| !self.model.volumes[&number].snapshots.is_empty());
         let can = number.is_some() && !has_snapshots && (takes || !is_attached);
         // A clone of the volume as it was keeps it.
         let wanted = if can { Expected::Either } else { Expected::Refused };
@@ -280,7 +376,8 @@ impl Operator {
             model.deleted.extend(disk);
         };
         let option = if takes { " --force" } else { "" };
-        let done = self.command("volume rm", &format!("volume rm {path}{option}"), wanted, effect).await?;
+        let done =
+            self.command("volume rm", &format!("volume rm {path}{option}"), wanted, effect).await?;
         self.taken(done.is_some(), number).await
     }
 
@@ -303,7 +400,11 @@ impl Operator {
 
     async fn detach(&mut self) -> Result<()> {
         let numbers: Vec<u64> = self.clients.keys().copied().collect();
-        let Some(client) = numbers.choose(&mut self.rng).and_then(|number| self.clients.remove(number)) else { return Ok(()) };
+        let Some(client) =
+            numbers.choose(&mut self.rng).and_then(|number| self.clients.remove(number))
+        else {
+            return Ok(());
+        };
         self.said.push("a guest ends".to_owned());
         client.detach().await
     }
@@ -311,7 +412,8 @@ impl Operator {
     async fn resize(&mut self) -> Result<()> {
         let (path, more) = (self.volume(), self.rng.random_range(0..4) * MIB);
         let number = self.model.named(&path);
-        let size_bytes = number.map_or(2 * MIB, |number| self.model.volumes[&number].now.size_bytes) + more;
+        let size_bytes =
+            number.map_or(2 * MIB, |number| self.model.volumes[&number].now.size_bytes) + more;
         let effect = |model: &mut Model| {
             if let Some(disk) = number.and_then(|number| model.volumes.get_mut(&number)) {
                 disk.now.size_bytes = size_bytes;
@@ -319,7 +421,9 @@ impl Operator {
         };
         let text = format!("volume resize {path} --size {size_bytes}");
         let done = self.command("volume resize", &text, expected(number.is_some()), effect).await?;
-        if let Some(client) = number.filter(|_| done.is_some()).and_then(|number| self.clients.get(&number)) {
+        if let Some(client) =
+            number.filter(|_| done.is_some()).and_then(|number| self.clients.get(&number))
+        {
             client.grows_to(size_bytes).await?;
         }
         Ok(())
@@ -328,13 +432,21 @@ impl Operator {
     async fn set_limits(&mut self) -> Result<()> {
         let (path, iops) = (self.volume(), self.rng.random_range(500..5000));
         let exists = self.model.named(&path).is_some();
-        self.command("volume set", &format!("volume set {path} --iops {iops}"), expected(exists), |_| ()).await.map(drop)
+        self.command(
+            "volume set",
+            &format!("volume set {path} --iops {iops}"),
+            expected(exists),
+            |_| (),
+        )
+        .await
+        .map(drop)
     }
 
     /// Brings a volume or a snapshot back that was deleted.
     async fn undo(&mut self) -> Result<()> {
         if self.rng.random_bool(0.5) {
-            let paths: Vec<String> = self.model.deleted.iter().map(|(_, disk)| disk.path.clone()).collect();
+            let paths: Vec<String> =
+                self.model.deleted.iter().map(|(_, disk)| disk.path.clone()).collect();
             let path = paths.choose(&mut self.rng).cloned().unwrap_or_else(|| "nothing".to_owned());
             let can = paths.contains(&path) && self.model.named(&path).is_none();
             let effect = |model: &mut Model| {
@@ -343,19 +455,38 @@ impl Operator {
                     model.volumes.insert(number, disk);
                 }
             };
-            return self.command("trash restore", &format!("trash restore {path}"), expected(can), effect).await.map(drop);
+            return self
+                .command("trash restore", &format!("trash restore {path}"), expected(can), effect)
+                .await
+                .map(drop);
         }
-        let of = |(number, name, _): &(u64, String, Content)| Some((self.model.volumes.get(number)?.path.clone(), *number, name.clone()));
+        let of = |(number, name, _): &(u64, String, Content)| {
+            Some((self.model.volumes.get(number)?.path.clone(), *number, name.clone()))
+        };
         let names: Vec<_> = self.model.deleted_snapshots.iter().filter_map(of).collect();
-        let Some((path, number, name)) = names.choose(&mut self.rng).cloned() else { return Ok(()) };
+        let Some((path, number, name)) = names.choose(&mut self.rng).cloned() else {
+            return Ok(());
+        };
         let can = !self.model.volumes[&number].snapshots.contains_key(&name);
         let effect = |model: &mut Model| {
-            if let Some(at) = model.deleted_snapshots.iter().rposition(|(of, n, _)| (*of, n) == (number, &name)) {
+            if let Some(at) =
+                model.deleted_snapshots.iter().rposition(|(of, n, _)| (*of, n) == (number, &name))
+            {
                 let (_, name, content) = model.deleted_snapshots.remove(at);
-                model.volumes.entry(number).and_modify(|disk| drop(disk.snapshots.insert(name, content)));
+                model
+                    .volumes
+                    .entry(number)
+                    .and_modify(|disk| drop(disk.snapshots.insert(name, content)));
             }
         };
-        self.command("trash restore", &format!("trash restore {path}@{name}"), expected(can), effect).await.map(drop)
+        self.command(
+            "trash restore",
+            &format!("trash restore {path}@{name}"),
+            expected(can),
+            effect,
+        )
+        .await
+        .map(drop)
     }
 
     pub(super) fn repository(&self) -> String {
@@ -367,7 +498,8 @@ impl Operator {
         let name = self.snapshot_of(&path);
         let content = self.content(&path, &name);
         let text = format!("backup create {path}@{name} --repo {}", self.repository());
-        let made = self.command("backup create", &text, expected(content.is_some()), |_| ()).await?;
+        let made =
+            self.command("backup create", &text, expected(content.is_some()), |_| ()).await?;
         if let (Some(answer), Some(content)) = (made, content)
             && let Some(backup) = answer["backup"].as_str()
         {
@@ -378,16 +510,30 @@ impl Operator {
 
     /// As a new volume, or in place of one.
     async fn restore(&mut self) -> Result<()> {
-        let backups: Vec<_> = self.model.backups.iter().map(|(id, content)| (id.clone(), content.clone())).collect();
-        let Some((backup, content)) = backups.choose(&mut self.rng).cloned() else { return self.back_up().await };
+        let backups: Vec<_> =
+            self.model.backups.iter().map(|(id, content)| (id.clone(), content.clone())).collect();
+        let Some((backup, content)) = backups.choose(&mut self.rng).cloned() else {
+            return self.back_up().await;
+        };
         let replaces = self.rng.random_bool(0.4);
         let path = if replaces { self.volume() } else { self.name() };
         let old = self.model.named(&path);
-        let can = if replaces { old.is_some_and(|number| !self.clients.contains_key(&number)) } else { old.is_none() };
-        let text = format!("restore {backup} {path} --repo {}{}", self.repository(), if replaces { " --replace" } else { "" });
+        let can = if replaces {
+            old.is_some_and(|number| !self.clients.contains_key(&number))
+        } else {
+            old.is_none()
+        };
+        let text = format!(
+            "restore {backup} {path} --repo {}{}",
+            self.repository(),
+            if replaces { " --replace" } else { "" }
+        );
         let done = self.command("restore", &text, expected(can), |_| ()).await?;
         let Some(answer) = done else { return Ok(()) };
-        if let (Some(disk), Some(aside)) = (old.and_then(|number| self.model.volumes.get_mut(&number)), answer["replaced"].as_str()) {
+        if let (Some(disk), Some(aside)) = (
+            old.and_then(|number| self.model.volumes.get_mut(&number)),
+            answer["replaced"].as_str(),
+        ) {
             disk.path = aside.to_owned();
         }
         self.model.add(&path, content);

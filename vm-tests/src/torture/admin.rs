@@ -1,9 +1,12 @@
-//! The administrator of the torture: a process that makes volumes, snapshots, clones, rollbacks and flattens under load, reads snapshots back, and
-//! at the end reads everything and compares the replicas.
+//! The administrator of the torture: a process that makes volumes, snapshots, clones, rollbacks and
+//! flattens under load, reads snapshots back, and at the end reads everything and compares the
+//! replicas.
 //!
-//! Started by the director as `admin NUMBER MDS SEED FILE CHUNKSERVERS`. It says `ready` when the volumes exist; when its standard input ends
-//! it does the last part, and says what it compared. Invariants: operations on volumes are made one after the other, so the head layer
-//! of each is known; a snapshot counts as taken when it is ready; what a failed operation left behind is never used.
+//! Started by the director as `admin NUMBER MDS SEED FILE CHUNKSERVERS`. It says `ready` when the
+//! volumes exist; when its standard input ends it does the last part, and says what it compared.
+//! Invariants: operations on volumes are made one after the other, so the head layer of each is
+//! known; a snapshot counts as taken when it is ready; what a failed operation left behind is never
+//! used.
 
 use super::client::{WORKERS, connect, work};
 use super::replicas;
@@ -71,7 +74,16 @@ impl AdminArgs {
         let mds = next("MDS")?.split(',').map(str::to_owned).collect();
         let (seed, file) = (next("seed")?.parse().context("admin: seed")?, next("file")?);
         let chunkservers = next("chunkservers")?.parse().context("admin: chunkservers")?;
-        Ok(Self { number, mds, seed, file, chunkservers, size_bytes: SIZE, copysets: 16, speaks: true })
+        Ok(Self {
+            number,
+            mds,
+            seed,
+            file,
+            chunkservers,
+            size_bytes: SIZE,
+            copysets: 16,
+            speaks: true,
+        })
     }
 }
 
@@ -117,7 +129,8 @@ fn say(args: &AdminArgs, what: impl Display) {
 /// What must not happen; a cluster that does not become healthy; replicas that differ.
 pub async fn run(args: AdminArgs, stop: Arc<AtomicBool>) -> Result<()> {
     let recorder = Recorder::to_file(args.number, Path::new(&args.file))?;
-    let rollbacks = std::fs::File::create(format!("{}.rollbacks", args.file)).context("note rollbacks")?;
+    let rollbacks =
+        std::fs::File::create(format!("{}.rollbacks", args.file)).context("note rollbacks")?;
     let cluster = connect_for_sure(&args.mds).await?;
     let rng = StdRng::seed_from_u64(args.seed);
     let mut admin = Admin { cluster, recorder, rng, volumes: vec![], names: 0, rollbacks, stop };
@@ -135,7 +148,13 @@ pub async fn run(args: AdminArgs, stop: Arc<AtomicBool>) -> Result<()> {
         say(&args, admin.scrub().await?);
     }
     let compared = replicas::compare(&admin.cluster).await?;
-    say(&args, format_args!("compared {} rows of {} replicas of {} copysets", compared.rows, compared.replicas, compared.copysets));
+    say(
+        &args,
+        format_args!(
+            "compared {} rows of {} replicas of {} copysets",
+            compared.rows, compared.replicas, compared.copysets
+        ),
+    );
     Ok(())
 }
 
@@ -159,14 +178,22 @@ impl Admin {
             if up == chunkservers {
                 break;
             }
-            ensure!(clock::now() < patience, "{up} of {chunkservers} chunkservers are up after a minute");
+            ensure!(
+                clock::now() < patience,
+                "{up} of {chunkservers} chunkservers are up after a minute"
+            );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        let request = m::CreatePoolRequest { name: "default".into(), replicas: 3, copysets: args.copysets };
+        let request =
+            m::CreatePoolRequest { name: "default".into(), replicas: 3, copysets: args.copysets };
         self.cluster.mds().create_pool(request).await?;
         self.wait_healthy(chunkservers).await?;
         for path in VOLUMES {
-            let request = m::CreateVolumeRequest { path: path.into(), size_bytes: args.size_bytes, ..Default::default() };
+            let request = m::CreateVolumeRequest {
+                path: path.into(),
+                size_bytes: args.size_bytes,
+                ..Default::default()
+            };
             let made = self.cluster.mds().create_volume(request).await?;
             self.note(&made, None, false)?;
         }
@@ -184,7 +211,10 @@ impl Admin {
             {
                 return Ok(began.elapsed());
             }
-            ensure!(began.elapsed() < HEALTHY_LIMIT, "the cluster is not healthy after {HEALTHY_LIMIT:?}: {status:?}");
+            ensure!(
+                began.elapsed() < HEALTHY_LIMIT,
+                "the cluster is not healthy after {HEALTHY_LIMIT:?}: {status:?}"
+            );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
@@ -211,7 +241,8 @@ impl Admin {
     /// One random operation.
     async fn step(&mut self) -> Result<()> {
         let v = self.rng.random_range(0..self.volumes.len());
-        let some = (!self.volumes[v].snaps.is_empty()).then(|| self.rng.random_range(0..self.volumes[v].snaps.len().max(1)));
+        let some = (!self.volumes[v].snaps.is_empty())
+            .then(|| self.rng.random_range(0..self.volumes[v].snaps.len().max(1)));
         match (self.rng.random_range(0..15), some) {
             (0..=3, _) => self.snapshot(v).await,
             (4..=5, Some(s)) => self.read_snapshot(v, s).await,
@@ -231,12 +262,20 @@ impl Admin {
         let cut = self.recorder.invoke(Action::Cut, Target::Layer(head), 0, (0, 0))?;
         let request = m::CreateSnapshotRequest { path: path.clone(), name: name.clone() };
         let Ok(taken) = self.cluster.mds().create_snapshot(request).await else { return Ok(()) };
-        ensure!(taken.layer == head, "{path}@{name} is a snapshot of layer {}, the head is {head}", taken.layer);
+        ensure!(
+            taken.layer == head,
+            "{path}@{name} is a snapshot of layer {}, the head is {head}",
+            taken.layer
+        );
         let patience = clock::now() + READY_LIMIT;
         let mut ready = taken.ready;
         while !ready && clock::now() < patience && !self.stop.load(Ordering::Relaxed) {
             tokio::time::sleep(Duration::from_millis(50)).await;
-            let list = self.cluster.mds().list_snapshots(m::ListSnapshotsRequest { path: path.clone() }).await;
+            let list = self
+                .cluster
+                .mds()
+                .list_snapshots(m::ListSnapshotsRequest { path: path.clone() })
+                .await;
             ready = list.is_ok_and(|l| l.snapshots.iter().any(|s| s.name == name && s.ready));
         }
         if ready {
@@ -252,9 +291,17 @@ impl Admin {
 
     async fn read_snapshot(&mut self, v: usize, s: usize) -> Result<()> {
         let (path, snap) = (&self.volumes[v].path, &self.volumes[v].snaps[s]);
-        let name = VolumeRef::parse(&format!("{path}@{}", snap.name)).context("the snapshot's name")?;
-        let Ok(device) = Volume::open(&self.cluster, &name, OpenMode::ReadOnly).await else { return Ok(()) };
-        let disk = Recorded { device, recorder: self.recorder.clone(), target: Target::Cut(snap.cut), epoch: 0 };
+        let name =
+            VolumeRef::parse(&format!("{path}@{}", snap.name)).context("the snapshot's name")?;
+        let Ok(device) = Volume::open(&self.cluster, &name, OpenMode::ReadOnly).await else {
+            return Ok(());
+        };
+        let disk = Recorded {
+            device,
+            recorder: self.recorder.clone(),
+            target: Target::Cut(snap.cut),
+            epoch: 0,
+        };
         read_all(&disk).await.map(drop)
     }
 
@@ -264,12 +311,16 @@ impl Admin {
         }
         let (new_path, path) = (self.new_name("clone"), self.volumes[v].path.clone());
         let source_snapshot = s.map_or_else(String::new, |s| self.volumes[v].snaps[s].name.clone());
-        // A clone of the live volume takes a snapshot, of which nobody says when it is ready; the first read of the clone does.
+        // A clone of the live volume takes a snapshot, of which nobody says when it is ready; the
+        // first read of the clone does.
         let cut = match s {
             Some(s) => self.volumes[v].snaps[s].cut,
-            None => self.recorder.invoke(Action::Cut, Target::Layer(self.volumes[v].head), 0, (0, 0))?,
+            None => {
+                self.recorder.invoke(Action::Cut, Target::Layer(self.volumes[v].head), 0, (0, 0))?
+            }
         };
-        let request = m::CloneVolumeRequest { path, source_snapshot, new_path, ..Default::default() };
+        let request =
+            m::CloneVolumeRequest { path, source_snapshot, new_path, ..Default::default() };
         if let Some(s) = s {
             self.volumes[v].snaps[s].clones += 1;
         }
@@ -278,13 +329,17 @@ impl Admin {
     }
 
     async fn use_clone(&mut self) -> Result<()> {
-        let clones: Vec<usize> = (0..self.volumes.len()).filter(|v| self.volumes[*v].clone).collect();
+        let clones: Vec<usize> =
+            (0..self.volumes.len()).filter(|v| self.volumes[*v].clone).collect();
         if clones.is_empty() {
             return Ok(());
         }
         let v = clones[self.rng.random_range(0..clones.len())];
         let Some(disk) = self.attach(v).await? else { return Ok(()) };
-        let (mut rng, stint) = (StdRng::seed_from_u64(self.rng.random()), Duration::from_millis(self.rng.random_range(300..2_000)));
+        let (mut rng, stint) = (
+            StdRng::seed_from_u64(self.rng.random()),
+            Duration::from_millis(self.rng.random_range(300..2_000)),
+        );
         work(&disk, &mut rng, (stint, WORKERS), &self.stop).await?;
         drop(tokio::time::timeout(Duration::from_secs(8), disk.device.detach()).await);
         Ok(())
@@ -292,36 +347,57 @@ impl Admin {
 
     async fn attach(&mut self, v: usize) -> Result<Option<Recorded<Volume>>> {
         let name = VolumeRef::parse(&self.volumes[v].path).context("the volume's name")?;
-        let Ok(device) = Volume::open(&self.cluster, &name, OpenMode::ReadWrite { steal: true }).await else { return Ok(None) };
+        let Ok(device) =
+            Volume::open(&self.cluster, &name, OpenMode::ReadWrite { steal: true }).await
+        else {
+            return Ok(None);
+        };
         let info = device.attach_info();
         let (target, epoch) = (Target::Layer(info.layer.0), info.epoch.0);
-        ensure!(info.layer.0 == self.volumes[v].head, "{name} has head layer {}, not {}", info.layer.0, self.volumes[v].head);
+        ensure!(
+            info.layer.0 == self.volumes[v].head,
+            "{name} has head layer {}, not {}",
+            info.layer.0,
+            self.volumes[v].head
+        );
         Ok(Some(Recorded { device, recorder: self.recorder.clone(), target, epoch }))
     }
 
-    /// Rolls back, taking the volume from its client. Tried until it is done: a try that failed may have been carried out, or be so later.
+    /// Rolls back, taking the volume from its client. Tried until it is done: a try that failed may
+    /// have been carried out, or be so later.
     async fn roll_back(&mut self, v: usize, s: usize) -> Result<()> {
         let (path, snap) = (self.volumes[v].path.clone(), self.volumes[v].snaps[s].clone());
         let (id, old) = (self.volumes[v].id, self.volumes[v].head);
         let patience = clock::now() + Duration::from_secs(300);
         loop {
-            let request = m::RollbackVolumeRequest { path: path.clone(), snapshot: snap.name.clone(), detach: true };
+            let request = m::RollbackVolumeRequest {
+                path: path.clone(),
+                snapshot: snap.name.clone(),
+                detach: true,
+            };
             match self.cluster.mds().rollback_volume(request).await {
                 Ok(volume) => {
                     let new = volume.layer;
-                    writeln!(self.rollbacks, "{id} {} {old} {new}", snap.cut).context("note a rollback")?;
+                    writeln!(self.rollbacks, "{id} {} {old} {new}", snap.cut)
+                        .context("note a rollback")?;
                     self.volumes[v].snaps[s].clones += 1;
                     return self.note(&volume, Some(snap.cut), self.volumes[v].clone);
                 }
-                Err(error) if clock::now() > patience => bail!("{path} cannot be rolled back to {}: {error}", snap.name),
+                Err(error) if clock::now() > patience => {
+                    bail!("{path} cannot be rolled back to {}: {error}", snap.name)
+                }
                 Err(_) => tokio::time::sleep(Duration::from_millis(200)).await,
             }
         }
     }
 
-    /// Has a volume flattened in the background, or stops that. When it is done, the snapshot that it stood on may go.
+    /// Has a volume flattened in the background, or stops that. When it is done, the snapshot that
+    /// it stood on may go.
     async fn flatten(&mut self, v: usize) -> Result<()> {
-        let request = m::FlattenVolumeRequest { path: self.volumes[v].path.clone(), cancel: self.rng.random_bool(0.2) };
+        let request = m::FlattenVolumeRequest {
+            path: self.volumes[v].path.clone(),
+            cancel: self.rng.random_bool(0.2),
+        };
         let Ok(volume) = self.cluster.mds().flatten_volume(request).await else { return Ok(()) };
         if volume.depth == 0
             && volume.layer == self.volumes[v].head
@@ -338,9 +414,12 @@ impl Admin {
         if self.volumes[v].snaps.len() <= SNAPSHOTS_MAX {
             return Ok(());
         }
-        let Some(s) = self.volumes[v].snaps.iter().position(|s| s.clones == 0) else { return Ok(()) };
+        let Some(s) = self.volumes[v].snaps.iter().position(|s| s.clones == 0) else {
+            return Ok(());
+        };
         let snap = self.volumes[v].snaps.remove(s);
-        let request = m::DeleteSnapshotRequest { path: self.volumes[v].path.clone(), name: snap.name };
+        let request =
+            m::DeleteSnapshotRequest { path: self.volumes[v].path.clone(), name: snap.name };
         // Deleted or not, it is not used any more.
         drop(self.cluster.mds().delete_snapshot(request).await);
         Ok(())
@@ -348,27 +427,40 @@ impl Admin {
 
     /// Reads a clone a last time and deletes it.
     async fn drop_clone(&mut self) -> Result<()> {
-        let Some(v) = self.volumes.iter().position(|v| v.clone && v.snaps.is_empty()) else { return Ok(()) };
+        let Some(v) = self.volumes.iter().position(|v| v.clone && v.snaps.is_empty()) else {
+            return Ok(());
+        };
         if let Some(disk) = self.attach(v).await? {
             read_all(&disk).await?;
             drop(tokio::time::timeout(Duration::from_secs(8), disk.device.detach()).await);
         }
         let volume = self.volumes.remove(v);
-        drop(self.cluster.mds().delete_volume(m::DeleteVolumeRequest { path: volume.path, ..Default::default() }).await);
+        drop(
+            self.cluster
+                .mds()
+                .delete_volume(m::DeleteVolumeRequest { path: volume.path, ..Default::default() })
+                .await,
+        );
         Ok(())
     }
 
-    /// Has all replicas read and mended. What was damaged by a disk that could not be read is mended by then.
+    /// Has all replicas read and mended. What was damaged by a disk that could not be read is
+    /// mended by then.
     async fn scrub(&self) -> Result<String> {
         let patience = clock::now() + SCRUB_LIMIT;
         let mds = self.cluster.mds();
         let order = mds.order_scrub(m::OrderScrubRequest::default()).await?.order;
         loop {
-            let reports: Vec<m::ScrubReport> = mds.list_scrubs().await?.scrubs.into_iter().filter_map(|s| s.report).collect();
+            let reports: Vec<m::ScrubReport> =
+                mds.list_scrubs().await?.scrubs.into_iter().filter_map(|s| s.report).collect();
             if reports.iter().all(|r| r.order >= order && !r.running) {
                 let sum = |of: fn(&m::ScrubReport) -> u64| reports.iter().map(of).sum::<u64>();
-                let (pages, bad, mended, skipped) = (sum(|r| r.pages), sum(|r| r.bad), sum(|r| r.mended), sum(|r| r.skipped));
-                ensure!(bad == mended && skipped == 0, "scrubbed, {bad} pages bad, {mended} mended, {skipped} copysets skipped");
+                let (pages, bad, mended, skipped) =
+                    (sum(|r| r.pages), sum(|r| r.bad), sum(|r| r.mended), sum(|r| r.skipped));
+                ensure!(
+                    bad == mended && skipped == 0,
+                    "scrubbed, {bad} pages bad, {mended} mended, {skipped} copysets skipped"
+                );
                 return Ok(format!("scrubbed {pages} pages, {bad} bad"));
             }
             ensure!(clock::now() < patience, "the scrub has no end: {reports:?}");
@@ -376,11 +468,15 @@ impl Admin {
         }
     }
 
-    /// Reads every volume and every snapshot. Nobody else is there any more, and everything works: so nothing may fail.
+    /// Reads every volume and every snapshot. Nobody else is there any more, and everything works:
+    /// so nothing may fail.
     async fn read_everything(&mut self) -> Result<()> {
         for v in 0..self.volumes.len() {
             let path = self.volumes[v].path.clone();
-            let disk = self.attach(v).await?.with_context(|| format!("{path} cannot be attached in a healthy cluster"))?;
+            let disk = self
+                .attach(v)
+                .await?
+                .with_context(|| format!("{path} cannot be attached in a healthy cluster"))?;
             ensure!(read_all(&disk).await?, "{path} cannot be read in a healthy cluster");
             for s in 0..self.volumes[v].snaps.len() {
                 self.read_snapshot(v, s).await?;

@@ -1,8 +1,11 @@
-//! A client of the torture: a process that attaches a volume, reads and writes it at random, loses it or lets it go, and begins again.
+//! A client of the torture: a process that attaches a volume, reads and writes it at random, loses
+//! it or lets it go, and begins again.
 //!
-//! Started by the director as `client NUMBER MDS VOLUME SEED FILE`; ends when its standard input does. Every request is appended to FILE
-//! before it is made. Invariants: everything random follows from the seed, but for the order in which answers come; an error that
-//! the promises allow (fenced, timed out, closed) is recorded and life goes on, any other ends the process with a message.
+//! Started by the director as `client NUMBER MDS VOLUME SEED FILE`; ends when its standard input
+//! does. Every request is appended to FILE before it is made. Invariants: everything random follows
+//! from the seed, but for the order in which answers come; an error that the promises allow
+//! (fenced, timed out, closed) is recorded and life goes on, any other ends the process with a
+//! message.
 
 use crate::history::{Recorded, Recorder, Target};
 use anyhow::{Context, Result, bail};
@@ -72,7 +75,12 @@ pub(super) fn stop_flag() -> Arc<AtomicBool> {
 
 /// Connects; `None` if nobody answers.
 pub(super) async fn connect(mds: &[String], timeout: Option<Duration>) -> Option<Cluster> {
-    let config = ClusterConfig { mds: mds.to_vec(), description: "torture".to_owned(), io_timeout: timeout, ..ClusterConfig::default() };
+    let config = ClusterConfig {
+        mds: mds.to_vec(),
+        description: "torture".to_owned(),
+        io_timeout: timeout,
+        ..ClusterConfig::default()
+    };
     Cluster::connect(config).await.ok()
 }
 
@@ -84,20 +92,28 @@ pub async fn run(args: ClientArgs, stop: Arc<AtomicBool>) -> Result<()> {
     let mut rng = StdRng::seed_from_u64(args.seed);
     let recorder = Recorder::to_file(args.number, Path::new(&args.file))?;
     let name = VolumeRef::parse(&args.volume).context("the volume's name")?;
-    let mut attached = std::fs::File::create(format!("{}.attached", args.file)).context("note attaches")?;
+    let mut attached =
+        std::fs::File::create(format!("{}.attached", args.file)).context("note attaches")?;
     while !stop.load(Ordering::Relaxed) {
         // Half of them wait for ever, as guests do.
         let timeout = rng.random_bool(0.5).then_some(Duration::from_secs(6));
         let pause = Duration::from_millis(rng.random_range(0..2_500));
         let opened = match connect(&args.mds, timeout).await {
-            Some(cluster) => Volume::open(&cluster, &name, OpenMode::ReadWrite { steal: true }).await.ok(),
+            Some(cluster) => {
+                Volume::open(&cluster, &name, OpenMode::ReadWrite { steal: true }).await.ok()
+            }
             None => None,
         };
         if let Some(volume) = opened {
             let info = volume.attach_info().clone();
             writeln!(attached, "{} {}", info.volume.0, info.layer.0).context("note an attach")?;
             let target = Target::Layer(info.layer.0);
-            let disk = Recorded { device: volume.clone(), recorder: recorder.clone(), target, epoch: info.epoch.0 };
+            let disk = Recorded {
+                device: volume.clone(),
+                recorder: recorder.clone(),
+                target,
+                epoch: info.epoch.0,
+            };
             let stint = Duration::from_millis(rng.random_range(1_500..14_000));
             work(&disk, &mut rng, (stint, args.workers), &stop).await?;
             if rng.random_bool(0.6) {
@@ -110,7 +126,8 @@ pub async fn run(args: ClientArgs, stop: Arc<AtomicBool>) -> Result<()> {
     Ok(())
 }
 
-/// Reads and writes at random until the time is over, the volume is lost or the process is to end. Requests that hang then are dropped.
+/// Reads and writes at random until the time is over, the volume is lost or the process is to end.
+/// Requests that hang then are dropped.
 ///
 /// # Errors
 /// What must not happen.
@@ -121,10 +138,17 @@ pub(super) async fn work(
     stop: &Arc<AtomicBool>,
 ) -> Result<()> {
     let over = Arc::new(AtomicBool::new(false));
-    let sectors = u32::try_from(ogee_client::BlockDevice::info(&disk.device).size_bytes / 512).context("a small volume")?;
+    let sectors = u32::try_from(ogee_client::BlockDevice::info(&disk.device).size_bytes / 512)
+        .context("a small volume")?;
     let deadline = clock::now() + stint;
     let start = |_| {
-        let worker = Worker { disk: disk.for_thread(), rng: StdRng::seed_from_u64(rng.random()), sectors, over: over.clone(), stop: stop.clone() };
+        let worker = Worker {
+            disk: disk.for_thread(),
+            rng: StdRng::seed_from_u64(rng.random()),
+            sectors,
+            over: over.clone(),
+            stop: stop.clone(),
+        };
         tokio::spawn(worker.run(deadline))
     };
     let workers: Vec<_> = (0..workers).map(start).collect();
@@ -148,9 +172,16 @@ struct Worker {
 
 impl Worker {
     async fn run(mut self, deadline: clock::Instant) -> Result<()> {
-        while clock::now() < deadline && !self.over.load(Ordering::Relaxed) && !self.stop.load(Ordering::Relaxed) {
+        while clock::now() < deadline
+            && !self.over.load(Ordering::Relaxed)
+            && !self.stop.load(Ordering::Relaxed)
+        {
             // Sometimes nobody waits for the answer, which makes the outcome unknown.
-            let patience = if self.rng.random_range(0..40) == 0 { self.rng.random_range(0..30) } else { 3_600_000 };
+            let patience = if self.rng.random_range(0..40) == 0 {
+                self.rng.random_range(0..30)
+            } else {
+                3_600_000
+            };
             let (first, count) = self.place();
             let (disk, kind) = (&self.disk, self.rng.random_range(0..20));
             let io = async {
@@ -192,9 +223,13 @@ impl Worker {
 
     fn failed(&self, error: &IoError) -> Result<()> {
         match error.kind {
-            IoErrorKind::Fenced | IoErrorKind::Closed | IoErrorKind::Gone => self.over.store(true, Ordering::Relaxed),
+            IoErrorKind::Fenced | IoErrorKind::Closed | IoErrorKind::Gone => {
+                self.over.store(true, Ordering::Relaxed)
+            }
             IoErrorKind::TimedOut | IoErrorKind::NoSpace => {}
-            IoErrorKind::Corrupt | IoErrorKind::InvalidInput | IoErrorKind::ReadOnly => bail!("{error}: {:?}", error.source),
+            IoErrorKind::Corrupt | IoErrorKind::InvalidInput | IoErrorKind::ReadOnly => {
+                bail!("{error}: {:?}", error.source)
+            }
         }
         Ok(())
     }

@@ -1,8 +1,9 @@
 //! What goes wrong, when and for how long: a schedule by seed, carried out on the fleet.
 //!
-//! Used by the director. Invariants: every fault that is injected is undone, at its time or by [`Faults::heal`]; no process suffers
-//! two faults at once, so that each can be undone by itself. A frozen disk thaws by a process of its own, should this one die. A daemon
-//! whose disk failed may end by itself, at once or a little later; it is then started again, as an operator would.
+//! Used by the director. Invariants: every fault that is injected is undone, at its time or by
+//! [`Faults::heal`]; no process suffers two faults at once, so that each can be undone by itself. A
+//! frozen disk thaws by a process of its own, should this one die. A daemon whose disk failed may
+//! end by itself, at once or a little later; it is then started again, as an operator would.
 
 use super::fleet::Fleet;
 use anyhow::{Context, Result};
@@ -33,7 +34,8 @@ enum Undo {
     SetClock(String),
 }
 
-/// What a disk does wrong: operations are those of `server/disk/src/fault_file.rs`. Paths: log, data files, metadata store.
+/// What a disk does wrong: operations are those of `server/disk/src/fault_file.rs`. Paths: log,
+/// data files, metadata store.
 const DISK_FAULTS: [(&str, &str); 12] = [
     ("disk: flush of the log fails", "sync segment- {skip} 1 errno:5"),
     ("disk: short write of the log", "write segment- {skip} 1 torn:{bytes}"),
@@ -71,7 +73,15 @@ impl Faults {
     #[must_use]
     pub(super) fn new(mut rng: StdRng) -> Self {
         let seed = rng.random();
-        Self { rng, seed, began: clock::now(), active: vec![], shaken: HashMap::new(), counts: BTreeMap::new(), log: vec![] }
+        Self {
+            rng,
+            seed,
+            began: clock::now(),
+            active: vec![],
+            shaken: HashMap::new(),
+            counts: BTreeMap::new(),
+            log: vec![],
+        }
     }
 
     fn note(&mut self, kind: &'static str, what: &str) {
@@ -100,8 +110,15 @@ impl Faults {
         if self.active.len() >= ACTIVE_MAX {
             return Ok(());
         }
-        let free: Vec<String> = fleet.processes.iter().map(|p| p.name.clone()).filter(|n| n != "admin" && !self.suffers(n)).collect();
-        let of = |prefix: &str| free.iter().filter(|n| n.starts_with(prefix)).cloned().collect::<Vec<_>>();
+        let free: Vec<String> = fleet
+            .processes
+            .iter()
+            .map(|p| p.name.clone())
+            .filter(|n| n != "admin" && !self.suffers(n))
+            .collect();
+        let of = |prefix: &str| {
+            free.iter().filter(|n| n.starts_with(prefix)).cloned().collect::<Vec<_>>()
+        };
         let (mds, chunkservers, clients) = (of("mds-"), of("cs-"), of("client-"));
         let daemons: Vec<String> = mds.iter().chain(&chunkservers).cloned().collect();
         let kind = self.rng.random_range(0..28);
@@ -125,7 +142,10 @@ impl Faults {
             13 => self.fill(fleet, victim),
             14 => self.freeze(fleet, victim),
             15 | 26 => self.end(fleet, victim),
-            16 if free.len() == fleet.processes.len() - 1 => self.roll(fleet, [("rolling restart", &chunkservers[..]), ("rolling restart of the MDS", &mds[..])]),
+            16 if free.len() == fleet.processes.len() - 1 => self.roll(
+                fleet,
+                [("rolling restart", &chunkservers[..]), ("rolling restart of the MDS", &mds[..])],
+            ),
             17 if self.active.is_empty() => self.kill_all(fleet, &chunkservers),
             18 => self.kill_leader(fleet, &mds),
             19 => self.lose_mds(fleet, &clients),
@@ -155,9 +175,16 @@ impl Faults {
     fn kill_leader(&mut self, fleet: &mut Fleet, free: &[String]) -> Result<()> {
         let (hub, mds) = (super::network::HUB, fleet.mds.clone());
         let mut command = fleet.network.command(hub, &crate::cluster::binary()?)?;
-        let output = command.args(["status", "--json"]).env("OGEE_MDS", mds).output().context("ask for the leader")?;
+        let output = command
+            .args(["status", "--json"])
+            .env("OGEE_MDS", mds)
+            .output()
+            .context("ask for the leader")?;
         let status: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        let leader = status["mds"].as_array().and_then(|list| list.iter().find(|m| m["leader"] == true)).and_then(|m| m["id"].as_u64());
+        let leader = status["mds"]
+            .as_array()
+            .and_then(|list| list.iter().find(|m| m["leader"] == true))
+            .and_then(|m| m["id"].as_u64());
         let victim = format!("mds-{}", leader.unwrap_or(0));
         if !free.contains(&victim) {
             return Ok(());
@@ -218,7 +245,10 @@ impl Faults {
     fn stop(&mut self, fleet: &mut Fleet, victim: String) -> Result<()> {
         fleet.process(&victim)?.stop(true)?;
         let length = self.millis(100, 20_000);
-        self.note(if victim.starts_with("client") { "stop client" } else { "stop daemon" }, &format!("{victim} for {length:.1?}"));
+        self.note(
+            if victim.starts_with("client") { "stop client" } else { "stop daemon" },
+            &format!("{victim} for {length:.1?}"),
+        );
         self.add(length, [victim.clone()], Undo::Continue(victim));
         Ok(())
     }
@@ -241,9 +271,11 @@ impl Faults {
         Ok(())
     }
 
-    /// Packets from or to everybody get lost, or all that the process sends, or all that it is sent.
+    /// Packets from or to everybody get lost, or all that the process sends, or all that it is
+    /// sent.
     fn cut_off(&mut self, fleet: &mut Fleet, victim: String) -> Result<()> {
-        let others: Vec<String> = fleet.network.names().filter(|n| *n != victim).map(str::to_owned).collect();
+        let others: Vec<String> =
+            fleet.network.names().filter(|n| *n != victim).map(str::to_owned).collect();
         let way = self.rng.random_range(0..4);
         let mut ways = vec![];
         for other in others.into_iter().chain([super::network::HUB.to_owned()]) {
@@ -262,10 +294,12 @@ impl Faults {
         Ok(())
     }
 
-    /// A client reaches the chunkservers and no MDS: it hears of no hold, no takeover and no rollback.
+    /// A client reaches the chunkservers and no MDS: it hears of no hold, no takeover and no
+    /// rollback.
     fn lose_mds(&mut self, fleet: &mut Fleet, clients: &[String]) -> Result<()> {
         let Some(victim) = clients.choose(&mut self.rng).cloned() else { return Ok(()) };
-        let ways: Vec<_> = fleet.names("mds-").into_iter().map(|mds| (victim.clone(), mds)).collect();
+        let ways: Vec<_> =
+            fleet.names("mds-").into_iter().map(|mds| (victim.clone(), mds)).collect();
         self.block(fleet, &ways)?;
         let length = self.millis(1_000, 20_000);
         self.note("client loses the MDS", &format!("{victim} for {length:.1?}"));
@@ -279,7 +313,8 @@ impl Faults {
 
     fn fill(&mut self, fleet: &mut Fleet, victim: String) -> Result<()> {
         let path = fleet.disk(&victim)?.join("filler");
-        let space = rustix::fs::statvfs(&fleet.disk(&victim)?).context("look at the disk's space")?;
+        let space =
+            rustix::fs::statvfs(&fleet.disk(&victim)?).context("look at the disk's space")?;
         let bytes = (space.f_bavail * space.f_frsize).saturating_sub(FULL_LEFT);
         let file = std::fs::File::create(&path).context("fill the disk")?;
         // The chunkserver may take some at the same time; then it is full all the same.
@@ -292,11 +327,13 @@ impl Faults {
 
     fn freeze(&mut self, fleet: &mut Fleet, victim: String) -> Result<()> {
         let (path, length) = (fleet.disk(&victim)?, self.millis(50, 6_000));
-        // It stands in the folder: should the director die meanwhile, and the namespace's holder with it, the path would be gone.
+        // It stands in the folder: should the director die meanwhile, and the namespace's holder
+        // with it, the path would be gone.
         let script = r#"cd "$1" && fsfreeze -f . || exit 1; sleep "$2"; fsfreeze -u ."#;
         let mut command = Command::new("sh");
         command.args(["-c", script, "sh"]).arg(path).arg(format!("{:.3}", length.as_secs_f64()));
-        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().context("freeze a disk")?;
+        let child =
+            command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().context("freeze a disk")?;
         self.note("freeze disk", &format!("{victim} for {length:.1?}"));
         self.add(length, [victim], Undo::Thaw(child));
         Ok(())
@@ -307,9 +344,19 @@ impl Faults {
         let Some((kind, rule)) = DISK_FAULTS.choose(&mut self.rng).copied() else { return Ok(()) };
         let mut number = |below: u64| self.rng.random_range(0..below).to_string();
         let (skip, few, bytes) = (number(400), number(6), number(8_192));
-        let (times, delay) = ((1 + self.rng.random_range(0..20)).to_string(), self.millis(10, 400).as_millis().to_string());
-        let words = [("{skip}", skip), ("{few}", few), ("{bytes}", bytes), ("{times}", times), ("{delay}", delay)];
-        let rule = words.iter().fold(rule.to_owned(), |rule, (word, value)| rule.replace(word, value));
+        let (times, delay) = (
+            (1 + self.rng.random_range(0..20)).to_string(),
+            self.millis(10, 400).as_millis().to_string(),
+        );
+        let words = [
+            ("{skip}", skip),
+            ("{few}", few),
+            ("{bytes}", bytes),
+            ("{times}", times),
+            ("{delay}", delay),
+        ];
+        let rule =
+            words.iter().fold(rule.to_owned(), |rule, (word, value)| rule.replace(word, value));
         fleet.plant(&victim, &rule)?;
         let length = self.millis(500, 15_000);
         self.note(kind, &format!("{victim} ({rule}) for {length:.1?}"));
@@ -347,7 +394,8 @@ impl Faults {
     }
 
     fn undo(&mut self, fleet: &mut Fleet, now: Instant) -> Result<()> {
-        let (over, active) = std::mem::take(&mut self.active).into_iter().partition(|(until, _, _)| *until <= now);
+        let (over, active) =
+            std::mem::take(&mut self.active).into_iter().partition(|(until, _, _)| *until <= now);
         self.active = active;
         let over: Vec<_> = over;
         for (_, _, undo) in over {
@@ -355,7 +403,9 @@ impl Faults {
                 Undo::Start(name) => fleet.start_daemon(&name)?,
                 Undo::StartClient(name, volume) => fleet.start_client(&name, &volume, self.seed)?,
                 Undo::Continue(name) => fleet.process(&name)?.stop(false)?,
-                Undo::Open(ways) => ways.iter().try_for_each(|(from, to)| fleet.network.open(from, to))?,
+                Undo::Open(ways) => {
+                    ways.iter().try_for_each(|(from, to)| fleet.network.open(from, to))?
+                }
                 Undo::Empty(path) => std::fs::remove_file(&path).context("empty the disk")?,
                 Undo::Thaw(mut child) => drop(child.wait().context("thaw a disk")?),
                 Undo::MendDisk(name) => fleet.plant(&name, "")?,
@@ -382,7 +432,8 @@ impl Faults {
     /// Whether a process is dead on purpose.
     #[must_use]
     pub(super) fn is_dead(&self, name: &str) -> bool {
-        let dead = |undo: &Undo| matches!(undo, Undo::Start(n) | Undo::StartClient(n, _) if n == name);
+        let dead =
+            |undo: &Undo| matches!(undo, Undo::Start(n) | Undo::StartClient(n, _) if n == name);
         self.shaken.contains_key(name) || self.active.iter().any(|(_, _, undo)| dead(undo))
     }
 }

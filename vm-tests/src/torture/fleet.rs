@@ -1,7 +1,9 @@
-//! The processes of the torture: daemons with their folders and addresses, clients and the administrator with their histories.
+//! The processes of the torture: daemons with their folders and addresses, clients and the
+//! administrator with their histories.
 //!
-//! Used by the director. Invariants: a process runs in the namespaces of its member of the network and dies with the thread that started it;
-//! a killed daemon is started again with the same data and address, a killed client as a new one with a new number and history.
+//! Used by the director. Invariants: a process runs in the namespaces of its member of the network
+//! and dies with the thread that started it; a killed daemon is started again with the same data
+//! and address, a killed client as a new one with a new number and history.
 
 use super::network::{Network, wait_gone};
 use crate::process::{send, tied};
@@ -21,12 +23,18 @@ const DISK_BYTES: u64 = 3 << 30;
 /// Sets the wall clock of each daemon, as its file says. Debian's package `libfaketime`.
 const LIBFAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 /// The wall clock alone, looked up once a second.
-const FAKETIME: [(&str, &str); 3] = [("FAKETIME_DONT_FAKE_MONOTONIC", "1"), ("FAKETIME_CACHE_DURATION", "1"), ("FAKETIME_DISABLE_SHM", "1")];
+const FAKETIME: [(&str, &str); 3] = [
+    ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+    ("FAKETIME_CACHE_DURATION", "1"),
+    ("FAKETIME_DISABLE_SHM", "1"),
+];
 
 /// A file is either the old or the new one for whoever reads it.
 fn replace(path: &Path, text: &str) -> Result<()> {
     let temp = path.with_extension("new");
-    std::fs::write(&temp, format!("{text}\n")).and_then(|()| std::fs::rename(&temp, path)).with_context(|| format!("write {}", path.display()))
+    std::fs::write(&temp, format!("{text}\n"))
+        .and_then(|()| std::fs::rename(&temp, path))
+        .with_context(|| format!("write {}", path.display()))
 }
 
 /// A daemon, a client or the administrator.
@@ -73,7 +81,9 @@ impl Fleet {
         for (n, addr) in (1u32..).zip(&list) {
             let data = folder.join(format!("mds-{n}"));
             std::fs::create_dir_all(&data)?;
-            let mut text = format!("node = {n}\ncluster = \"torture\"\ndata_dir = {data:?}\nlisten = \"{addr}\"\nbootstrap = true\n");
+            let mut text = format!(
+                "node = {n}\ncluster = \"torture\"\ndata_dir = {data:?}\nlisten = \"{addr}\"\nbootstrap = true\n"
+            );
             for (id, addr) in (1..).zip(&list) {
                 text += &format!("[[peers]]\nid = {id}\naddr = \"{addr}\"\n");
             }
@@ -84,11 +94,16 @@ impl Fleet {
             let mount = folder.join(&name);
             std::fs::create_dir_all(&mount)?;
             File::create(&disk)?.set_len(DISK_BYTES)?;
-            super::network::run(tied("mkfs.ext4").args(["-q", "-E", "lazy_itable_init=1,lazy_journal_init=1"]).arg(&disk))?;
+            super::network::run(
+                tied("mkfs.ext4")
+                    .args(["-q", "-E", "lazy_itable_init=1,lazy_journal_init=1"])
+                    .arg(&disk),
+            )?;
             let addr = SocketAddr::from((network.join(&name, Some((&disk, &mount)))?, PORT));
             let data = mount.join("data");
             std::fs::create_dir_all(network.path(&name, &data)?)?;
-            // Every other one writes whole pages to their place first, however few; the others do so with large writes only.
+            // Every other one writes whole pages to their place first, however few; the others do
+            // so with large writes only.
             let large_write_kib = if n % 2 == 1 { 4 } else { 256 };
             let text = format!(
                 "data_dir = {data:?}\nlisten = \"{addr}\"\nmds = {list:?}\npool = \"default\"\nzone = \"zone-{n}\"\nhost = \"host-{n}\"\nmetadata_cache_mib = 16\nscrub_mib_per_second = 1024\nlarge_write_kib = {large_write_kib}\n"
@@ -98,9 +113,19 @@ impl Fleet {
         for n in 1..=clients {
             network.join(&format!("client-{n}"), None)?;
         }
-        let mut fleet =
-            Self { network, folder: folder.to_owned(), binary, mds: list.join(","), processes: vec![], next_client: 1, histories: vec![] };
-        ensure!(Path::new(LIBFAKETIME).exists(), "{LIBFAKETIME} is missing: run .ci/install-deps.sh");
+        let mut fleet = Self {
+            network,
+            folder: folder.to_owned(),
+            binary,
+            mds: list.join(","),
+            processes: vec![],
+            next_client: 1,
+            histories: vec![],
+        };
+        ensure!(
+            Path::new(LIBFAKETIME).exists(),
+            "{LIBFAKETIME} is missing: run .ci/install-deps.sh"
+        );
         for (kind, count) in [("mds", mds), ("cs", chunkservers)] {
             (1..=count).try_for_each(|n| fleet.set_clock(&format!("{kind}-{n}"), "+0"))?;
             (1..=count).try_for_each(|n| fleet.start_daemon(&format!("{kind}-{n}")))?;
@@ -115,7 +140,10 @@ impl Fleet {
     pub(super) fn settle(&self) -> Result<()> {
         for name in self.names("mds-") {
             let path = self.folder.join(format!("{name}.toml"));
-            std::fs::write(&path, std::fs::read_to_string(&path)?.replace("bootstrap = true", "bootstrap = false"))?;
+            std::fs::write(
+                &path,
+                std::fs::read_to_string(&path)?.replace("bootstrap = true", "bootstrap = false"),
+            )?;
         }
         Ok(())
     }
@@ -123,7 +151,11 @@ impl Fleet {
     /// Names of the processes whose names begin so.
     #[must_use]
     pub(super) fn names(&self, prefix: &str) -> Vec<String> {
-        self.processes.iter().map(|p| p.name.clone()).filter(|name| name.starts_with(prefix)).collect()
+        self.processes
+            .iter()
+            .map(|p| p.name.clone())
+            .filter(|name| name.starts_with(prefix))
+            .collect()
     }
 
     /// The folder of a chunkserver's disk, as seen from here.
@@ -142,7 +174,10 @@ impl Fleet {
         let kind = if name.starts_with("mds") { "mds" } else { "chunkserver" };
         let mut command = self.network.command(name, &self.binary)?;
         command.arg(kind).arg("--config").arg(self.folder.join(format!("{name}.toml")));
-        command.env(FAULTS_VARIABLE, self.faults_of(name)).env("LD_PRELOAD", LIBFAKETIME).envs(FAKETIME.iter().copied());
+        command
+            .env(FAULTS_VARIABLE, self.faults_of(name))
+            .env("LD_PRELOAD", LIBFAKETIME)
+            .envs(FAKETIME.iter().copied());
         command.env("FAKETIME_TIMESTAMP_FILE", self.clock_of(name));
         self.spawn(name, command)
     }
@@ -155,7 +190,8 @@ impl Fleet {
         self.folder.join(format!("{name}.clock"))
     }
 
-    /// What the disk of a daemon does wrong from now on: a rule as in `server/disk/src/fault_file.rs`, or nothing.
+    /// What the disk of a daemon does wrong from now on: a rule as in
+    /// `server/disk/src/fault_file.rs`, or nothing.
     ///
     /// # Errors
     /// When it cannot be told.
@@ -178,7 +214,15 @@ impl Fleet {
     pub(super) fn start_client(&mut self, name: &str, volume: &str, seed: u64) -> Result<()> {
         let (number, file) = self.next_history();
         let mut command = self.network.command(name, &std::env::current_exe()?)?;
-        command.args(["client", &number.to_string(), &self.mds, volume, &(seed ^ u64::from(number)).to_string()]).arg(file);
+        command
+            .args([
+                "client",
+                &number.to_string(),
+                &self.mds,
+                volume,
+                &(seed ^ u64::from(number)).to_string(),
+            ])
+            .arg(file);
         command.stdin(Stdio::piped());
         self.spawn(name, command)
     }
@@ -187,11 +231,22 @@ impl Fleet {
     ///
     /// # Errors
     /// When it cannot be started.
-    pub(super) fn start_admin(&mut self, seed: u64, chunkservers: u32) -> Result<std::process::ChildStdout> {
+    pub(super) fn start_admin(
+        &mut self,
+        seed: u64,
+        chunkservers: u32,
+    ) -> Result<std::process::ChildStdout> {
         let (number, file) = self.next_history();
         let mut command = self.network.command(super::network::HUB, &std::env::current_exe()?)?;
-        command.args(["admin", &number.to_string(), &self.mds, &seed.to_string()]).arg(file).arg(chunkservers.to_string());
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(self.log("admin")?).env("RUST_BACKTRACE", "0");
+        command
+            .args(["admin", &number.to_string(), &self.mds, &seed.to_string()])
+            .arg(file)
+            .arg(chunkservers.to_string());
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(self.log("admin")?)
+            .env("RUST_BACKTRACE", "0");
         let mut child = command.spawn().context("start the administrator")?;
         let says = child.stdout.take().context("no output of the administrator")?;
         self.processes.push(Process { name: "admin".to_owned(), child, stopped: false });
@@ -208,7 +263,11 @@ impl Fleet {
 
     fn log(&self, name: &str) -> Result<File> {
         let path = self.folder.join(format!("{name}.log"));
-        File::options().append(true).create(true).open(&path).with_context(|| format!("open {}", path.display()))
+        File::options()
+            .append(true)
+            .create(true)
+            .open(&path)
+            .with_context(|| format!("open {}", path.display()))
     }
 
     fn spawn(&mut self, name: &str, mut command: Command) -> Result<()> {
@@ -227,20 +286,30 @@ impl Fleet {
     /// # Errors
     /// When there is none.
     pub(super) fn process(&mut self, name: &str) -> Result<&mut Process> {
-        self.processes.iter_mut().find(|p| p.name == name).with_context(|| format!("no process {name}"))
+        self.processes
+            .iter_mut()
+            .find(|p| p.name == name)
+            .with_context(|| format!("no process {name}"))
     }
 
-    /// Says which process ended by itself, with the end of what it said; `is_dead` names those that are dead on purpose.
+    /// Says which process ended by itself, with the end of what it said; `is_dead` names those that
+    /// are dead on purpose.
     ///
     /// # Errors
     /// That it did.
     pub(super) fn check_alive(&mut self, is_dead: impl Fn(&str) -> bool) -> Result<()> {
         for process in self.processes.iter_mut().filter(|p| !is_dead(&p.name)) {
             if let Some(status) = process.child.try_wait().context("look at a process")? {
-                let log = std::fs::read_to_string(self.folder.join(format!("{}.log", process.name))).unwrap_or_default();
+                let log =
+                    std::fs::read_to_string(self.folder.join(format!("{}.log", process.name)))
+                        .unwrap_or_default();
                 let mut end: Vec<&str> = log.lines().rev().take(8).collect();
                 end.reverse();
-                bail!("{} ended by itself with {status}; it said last:\n  {}", process.name, end.join("\n  "));
+                bail!(
+                    "{} ended by itself with {status}; it said last:\n  {}",
+                    process.name,
+                    end.join("\n  ")
+                );
             }
         }
         Ok(())

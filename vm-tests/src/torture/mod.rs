@@ -1,5 +1,6 @@
-//! Torture of real processes: a cluster of MDS nodes and chunkservers, clients that fight over volumes, an administrator that takes
-//! snapshots, clones and rolls back, and faults by seed; at the end the whole history is checked and the replicas are compared.
+//! Torture of real processes: a cluster of MDS nodes and chunkservers, clients that fight over
+//! volumes, an administrator that takes snapshots, clones and rolls back, and faults by seed; at
+//! the end the whole history is checked and the replicas are compared.
 //!
 //! | file | what it is |
 //! | --- | --- |
@@ -10,11 +11,12 @@
 //! | `admin.rs` | the administrator |
 //! | `replicas.rs` | whether all replicas hold the same |
 //!
-//! [`run`] is the director. The same program is started again as client and as administrator ([`play`]), so whoever calls `run` must call
-//! `play` first thing in `main`. Invariants: all randomness follows from the seed (but not the timing, so a seed is a scenario, not a
-//! replay bit by bit); after the last fault everything is healed, and then IO goes on and the cluster is healthy within a bounded
-//! time; of a run that found something, the folder stays. Needs root. Absent: moves of replicas
-//! between chunkservers (`vm-tests/tests/process/lost_disk.rs` has them).
+//! [`run`] is the director. The same program is started again as client and as administrator
+//! ([`play`]), so whoever calls `run` must call `play` first thing in `main`. Invariants: all
+//! randomness follows from the seed (but not the timing, so a seed is a scenario, not a replay bit
+//! by bit); after the last fault everything is healed, and then IO goes on and the cluster is
+//! healthy within a bounded time; of a run that found something, the folder stays. Needs root.
+//! Absent: moves of replicas between chunkservers (`vm-tests/tests/process/lost_disk.rs` has them).
 
 pub mod admin;
 pub mod client;
@@ -77,11 +79,16 @@ pub fn play() -> Result<bool> {
     if role != "client" && role != "admin" {
         return Ok(false);
     }
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().context("start the runtime")?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .context("start the runtime")?;
     if role == "client" {
         runtime.block_on(client::run(client::ClientArgs::parse(words)?, client::stop_flag()))?;
     } else {
-        runtime.block_on(Box::pin(admin::run(admin::AdminArgs::parse(words)?, client::stop_flag())))?;
+        runtime
+            .block_on(Box::pin(admin::run(admin::AdminArgs::parse(words)?, client::stop_flag())))?;
     }
     Ok(true)
 }
@@ -94,22 +101,32 @@ fn volume_of(client: &str) -> &'static str {
 /// One whole run.
 ///
 /// # Errors
-/// A violation of the promises, with the folder that stays and how to repeat it; anything else that must not happen.
+/// A violation of the promises, with the folder that stays and how to repeat it; anything else that
+/// must not happen.
 pub fn run(options: Options) -> Result<Outcome> {
     let folder = places::scratch_folder()?;
     let reaper = Reaper::of_folder(&folder)?;
     let mut faults = Faults::new(StdRng::seed_from_u64(options.seed));
     let result = direct(options, &folder, &mut faults);
-    std::fs::write(folder.join("faults.log"), faults.log.join("\n") + "\n").context("write the log of faults")?;
+    std::fs::write(folder.join("faults.log"), faults.log.join("\n") + "\n")
+        .context("write the log of faults")?;
     match result {
-        Ok((checked, said)) => Ok(Outcome { checked, faults: std::mem::take(&mut faults.counts), said }),
+        Ok((checked, said)) => {
+            Ok(Outcome { checked, faults: std::mem::take(&mut faults.counts), said })
+        }
         Err(error) => {
             // What clients saw may tell more than what ended the run.
             let error = match check_folder(&folder) {
-                Err(also) if !error.to_string().contains("violations") => error.context(format!("{also:#}")),
+                Err(also) if !error.to_string().contains("violations") => {
+                    error.context(format!("{also:#}"))
+                }
                 _ => error,
             };
-            let kept = places::logs()?.join(format!("torture-{}-{}", options.seed, ogee_common::clock::unix_ms()));
+            let kept = places::logs()?.join(format!(
+                "torture-{}-{}",
+                options.seed,
+                ogee_common::clock::unix_ms()
+            ));
             keep(&folder, &kept).with_context(|| format!("keep {}", folder.display()))?;
             drop(reaper);
             let (seed, seconds) = (options.seed, options.length.as_secs());
@@ -125,7 +142,10 @@ pub fn run(options: Options) -> Result<Outcome> {
 
 /// Copies what tells the story; the disks keep their holes.
 fn keep(folder: &Path, kept: &Path) -> Result<()> {
-    network::run(std::process::Command::new("cp").args(["-a", "--sparse=always"]).arg(folder).arg(kept)).map(drop)
+    network::run(
+        std::process::Command::new("cp").args(["-a", "--sparse=always"]).arg(folder).arg(kept),
+    )
+    .map(drop)
 }
 
 fn direct(options: Options, folder: &Path, faults: &mut Faults) -> Result<(Checked, Vec<String>)> {
@@ -156,12 +176,16 @@ fn direct(options: Options, folder: &Path, faults: &mut Faults) -> Result<(Check
     fleet.process("admin")?.finish();
     let mut said = vec![];
     loop {
-        said.push(hear(&says, END_LIMIT, &mut fleet).with_context(|| format!("the end; so far: {said:?}"))?);
+        said.push(
+            hear(&says, END_LIMIT, &mut fleet)
+                .with_context(|| format!("the end; so far: {said:?}"))?,
+        );
         if said.last().is_some_and(|line| line.starts_with("compared")) {
             break;
         }
     }
-    let is_clean = said.iter().any(|line| line.starts_with("scrubbed") && line.ends_with(", 0 bad"));
+    let is_clean =
+        said.iter().any(|line| line.starts_with("scrubbed") && line.ends_with(", 0 bad"));
     let is_excused = faults.counts.keys().any(|kind| kind.starts_with("disk: reads"));
     ensure!(is_clean || is_excused, "pages are bad although no disk refused to be read: {said:?}");
     let histories = std::mem::take(&mut fleet.histories);
@@ -197,18 +221,28 @@ fn hear(says: &Receiver<String>, limit: Duration, fleet: &mut Fleet) -> Result<S
 /// Waits until every client has had a success since now.
 fn resume(fleet: &mut Fleet) -> Result<()> {
     let newest = |fleet: &Fleet| -> Result<BTreeMap<PathBuf, u64>> {
-        fleet.histories.iter().map(|path| Ok((path.clone(), std::fs::metadata(path).map_or(0, |m| m.len())))).collect()
+        fleet
+            .histories
+            .iter()
+            .map(|path| Ok((path.clone(), std::fs::metadata(path).map_or(0, |m| m.len()))))
+            .collect()
     };
     let before = newest(fleet)?;
     let began = clock::now();
     // The newest three histories but the administrator's are those of the clients that run.
     loop {
         fleet.check_alive(|_| false)?;
-        let going = newest(fleet)?.iter().filter(|(path, len)| before.get(*path).is_none_or(|b| **len > *b + 2_000)).count();
+        let going = newest(fleet)?
+            .iter()
+            .filter(|(path, len)| before.get(*path).is_none_or(|b| **len > *b + 2_000))
+            .count();
         if going >= 3 {
             return Ok(());
         }
-        ensure!(began.elapsed() < RESUME_LIMIT, "only {going} histories grow {RESUME_LIMIT:?} after the last fault was healed");
+        ensure!(
+            began.elapsed() < RESUME_LIMIT,
+            "only {going} histories grow {RESUME_LIMIT:?} after the last fault was healed"
+        );
         std::thread::sleep(Duration::from_millis(100));
     }
 }
@@ -248,11 +282,14 @@ pub fn check_files(histories: &[PathBuf]) -> Result<Checked> {
     })
 }
 
-/// A rollback that was tried twice may have made a layer that only a client saw: it was forked from the same cut.
+/// A rollback that was tried twice may have made a layer that only a client saw: it was forked from
+/// the same cut.
 fn name_strangers(history: &mut History, histories: &[PathBuf]) -> Result<()> {
     let numbers = |path: PathBuf| -> Result<Vec<Vec<u64>>> {
         let text = std::fs::read_to_string(path).unwrap_or_default();
-        text.lines().map(|line| line.split(' ').map(|word| word.parse().context("no number")).collect()).collect()
+        text.lines()
+            .map(|line| line.split(' ').map(|word| word.parse().context("no number")).collect())
+            .collect()
     };
     let with = |path: &PathBuf, end: &str| PathBuf::from(format!("{}{end}", path.display()));
     let (mut attached, mut rollbacks) = (vec![], vec![]);
@@ -266,7 +303,9 @@ fn name_strangers(history: &mut History, histories: &[PathBuf]) -> Result<()> {
         if history.layers.contains_key(&layer) {
             continue;
         }
-        let rollback = rollbacks.iter().find(of).with_context(|| format!("nobody knows where layer {layer} of volume {volume} comes from"))?;
+        let rollback = rollbacks.iter().find(of).with_context(|| {
+            format!("nobody knows where layer {layer} of volume {volume} comes from")
+        })?;
         let sectors = history.layers.values().find(|l| l.volume == volume).map_or(0, |l| l.sectors);
         history.layers.insert(layer, Layer { volume, sectors, parent: Some(rollback[1]) });
     }

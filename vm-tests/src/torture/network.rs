@@ -1,8 +1,11 @@
-//! A network of its own for each process: a network and mount namespace per member, joined by a bridge in one more namespace.
+//! A network of its own for each process: a network and mount namespace per member, joined by a
+//! bridge in one more namespace.
 //!
-//! Used by the director of the torture. Needs root, `unshare`, `nsenter` and `ip`. Invariants: a namespace lives as long as its holder, a
-//! process that the kernel kills with this one, so nothing outlives the run, however it ends; a block drops packets in one direction
-//! without a word, as a broken network does: the member's neighbour entry for the other points to an address that nobody has.
+//! Used by the director of the torture. Needs root, `unshare`, `nsenter` and `ip`. Invariants: a
+//! namespace lives as long as its holder, a process that the kernel kills with this one, so nothing
+//! outlives the run, however it ends; a block drops packets in one direction without a word, as a
+//! broken network does: the member's neighbour entry for the other points to an address that nobody
+//! has.
 
 use crate::deadline::wait_for;
 use crate::process::{kill_now, tied};
@@ -35,7 +38,8 @@ pub(super) struct Network {
 /// # Errors
 /// When it cannot be started or fails; what it said is told.
 pub(super) fn run(command: &mut Command) -> Result<String> {
-    let output = command.stdin(Stdio::null()).output().with_context(|| format!("run {command:?}"))?;
+    let output =
+        command.stdin(Stdio::null()).output().with_context(|| format!("run {command:?}"))?;
     let said = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{command:?} ended with {}: {said}", output.status);
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
@@ -48,8 +52,15 @@ impl Network {
     /// When namespaces cannot be made: it needs root.
     pub(super) fn new() -> Result<Self> {
         let mut network = Self { members: vec![] };
-        network.hold(HUB, Ipv4Addr::new(10, 77, 0, 254), None).context("make a network namespace (this needs root)")?;
-        for arguments in ["link add br0 type bridge", "link set br0 up", "link set lo up", "addr add 10.77.0.254/24 dev br0"] {
+        network
+            .hold(HUB, Ipv4Addr::new(10, 77, 0, 254), None)
+            .context("make a network namespace (this needs root)")?;
+        for arguments in [
+            "link add br0 type bridge",
+            "link set br0 up",
+            "link set lo up",
+            "addr add 10.77.0.254/24 dev br0",
+        ] {
             network.ip(HUB, arguments)?;
         }
         Ok(network)
@@ -66,7 +77,11 @@ impl Network {
         let pid = self.member(name)?.holder.id();
         self.ip(HUB, &format!("link add v{number} type veth peer name eth0 netns {pid}"))?;
         self.ip(HUB, &format!("link set v{number} master br0 up"))?;
-        for arguments in ["link set lo up".to_owned(), format!("addr add {addr}/24 dev eth0"), "link set eth0 up".to_owned()] {
+        for arguments in [
+            "link set lo up".to_owned(),
+            format!("addr add {addr}/24 dev eth0"),
+            "link set eth0 up".to_owned(),
+        ] {
             self.ip(name, &arguments)?;
         }
         Ok(addr)
@@ -79,7 +94,11 @@ impl Network {
     pub(super) fn command(&self, member: &str, program: &Path) -> Result<Command> {
         let pid = self.member(member)?.holder.id();
         let mut command = tied("nsenter");
-        command.arg(format!("--net=/proc/{pid}/ns/net")).arg(format!("--mount=/proc/{pid}/ns/mnt")).arg("--").arg(program);
+        command
+            .arg(format!("--net=/proc/{pid}/ns/net"))
+            .arg(format!("--mount=/proc/{pid}/ns/mnt"))
+            .arg("--")
+            .arg(program);
         Ok(command)
     }
 
@@ -99,7 +118,10 @@ impl Network {
     /// When `ip` fails.
     pub(super) fn block(&self, from: &str, to: &str) -> Result<()> {
         let addr = self.member(to)?.addr;
-        self.ip(from, &format!("neigh replace {addr} lladdr {NOBODY} dev {} nud permanent", device(from)))
+        self.ip(
+            from,
+            &format!("neigh replace {addr} lladdr {NOBODY} dev {} nud permanent", device(from)),
+        )
     }
 
     /// Packets arrive again. Fine if they did.
@@ -118,7 +140,13 @@ impl Network {
     /// # Errors
     /// When there is no such member.
     pub(super) fn reset(&self, member: &str) -> Result<()> {
-        run(self.command(member, Path::new("ss"))?.args(["--kill", "--tcp", "state", "established"])).map(drop)
+        run(self.command(member, Path::new("ss"))?.args([
+            "--kill",
+            "--tcp",
+            "state",
+            "established",
+        ]))
+        .map(drop)
     }
 
     /// Names of all members but the bridge's.
@@ -127,7 +155,10 @@ impl Network {
     }
 
     fn member(&self, name: &str) -> Result<&Member> {
-        self.members.iter().find(|m| m.name == name).with_context(|| format!("no member {name} of the network"))
+        self.members
+            .iter()
+            .find(|m| m.name == name)
+            .with_context(|| format!("no member {name} of the network"))
     }
 
     fn ip(&self, member: &str, arguments: &str) -> Result<()> {
@@ -140,15 +171,23 @@ impl Network {
         command.args(["--net", "--mount", "sh", "-c"]);
         match disk {
             None => command.arg("echo ready; exec sleep infinity"),
-            Some((image, folder)) => {
-                command.arg(r#"mount -o loop "$1" "$2" && echo ready && exec sleep infinity"#).arg("sh").arg(image).arg(folder)
-            }
+            Some((image, folder)) => command
+                .arg(r#"mount -o loop "$1" "$2" && echo ready && exec sleep infinity"#)
+                .arg("sh")
+                .arg(image)
+                .arg(folder),
         };
-        let mut holder = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().context("start unshare")?;
+        let mut holder = command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .context("start unshare")?;
         let mut said = holder.stdout.take().context("no output of unshare")?;
         self.members.push(Member { name: name.to_owned(), addr, holder });
         let mut word = [0u8; 6];
-        std::io::Read::read_exact(&mut said, &mut word).with_context(|| format!("the namespaces of {name} cannot be made; are we root?"))?;
+        std::io::Read::read_exact(&mut said, &mut word)
+            .with_context(|| format!("the namespaces of {name} cannot be made; are we root?"))?;
         Ok(())
     }
 }
@@ -171,5 +210,7 @@ impl Drop for Network {
 /// # Errors
 /// When it takes longer than half a minute.
 pub(super) fn wait_gone(pid: u32) -> Result<()> {
-    wait_for(&format!("the end of process {pid}"), Duration::from_secs(30), || Ok((!crate::process::is_alive(pid)).then_some(())))
+    wait_for(&format!("the end of process {pid}"), Duration::from_secs(30), || {
+        Ok((!crate::process::is_alive(pid)).then_some(()))
+    })
 }

@@ -1,5 +1,5 @@
-//! Whether all replicas of all copysets hold the same: versions, page maps, checksums and bytes, asked of each as a replica that installs a
-//! Raft snapshot would. To be called when nobody writes.
+//! Whether all replicas of all copysets hold the same: versions, page maps, checksums and bytes,
+//! asked of each as a replica that installs a Raft snapshot would. To be called when nobody writes.
 
 use anyhow::{Context, Result, bail, ensure};
 use ogee_chunkserver::copyset::fetch::{FetchRequest, FetchedRow, ListAnswer, RowsAnswer};
@@ -50,15 +50,28 @@ impl Peer {
             cluster,
         };
         let addr: SocketAddr = replica.addr.parse().context("a replica's address")?;
-        Ok(Self { link: Link::connect(&Network::default(), addr, &hello).await?, group: u64::from(copyset.id), replica: replica.replica })
+        Ok(Self {
+            link: Link::connect(&Network::default(), addr, &hello).await?,
+            group: u64::from(copyset.id),
+            replica: replica.replica,
+        })
     }
 
     async fn fetch(&self, request: FetchRequest) -> Result<bytes::Bytes> {
-        let head = RaftHead { group: self.group, target: self.replica, message: request.encode() }.encode();
-        let frame = tokio::time::timeout(Duration::from_secs(20), self.link.call(Opcode::FetchPages, &head, Default::default()));
+        let head = RaftHead { group: self.group, target: self.replica, message: request.encode() }
+            .encode();
+        let frame = tokio::time::timeout(
+            Duration::from_secs(20),
+            self.link.call(Opcode::FetchPages, &head, Default::default()),
+        );
         let frame = frame.await.context("no answer of a replica")??;
         let status = Status::parse(frame.header.status);
-        ensure!(status == Status::Ok, "replica {} of copyset {} answered {status:?}", self.replica, self.group);
+        ensure!(
+            status == Status::Ok,
+            "replica {} of copyset {} answered {status:?}",
+            self.replica,
+            self.group
+        );
         Ok(frame.payload())
     }
 
@@ -66,19 +79,31 @@ impl Peer {
     async fn content(&self) -> Result<Option<(u64, Content)>> {
         let (mut content, mut from, mut applied) = (Content::new(), Some(ChunkIndex(0)), None);
         while let Some(begin) = from {
-            let list = ListAnswer::decode(&self.fetch(FetchRequest::List { from: begin, to: ChunkIndex(u32::MAX) }).await?)?;
+            let list = ListAnswer::decode(
+                &self.fetch(FetchRequest::List { from: begin, to: ChunkIndex(u32::MAX) }).await?,
+            )?;
             if *applied.get_or_insert(list.applied) != list.applied {
                 return Ok(None);
             }
             for (version, _) in list.columns.values().flat_map(|column| column.versions.iter()) {
                 let mut row = 0;
                 while u32::from(row) < ROWS_PER_CHUNK {
-                    let request = FetchRequest::Rows { version: *version, from_index: 0, from_row: row, takes_ahead: false };
+                    let request = FetchRequest::Rows {
+                        version: *version,
+                        from_index: 0,
+                        from_row: row,
+                        takes_ahead: false,
+                    };
                     let rows = RowsAnswer::decode(&self.fetch(request).await?)?;
                     if rows.gone || Some(rows.applied) != applied {
                         return Ok(None);
                     }
-                    ensure!(rows.next_row > row, "replica {} of copyset {} does not go on", self.replica, self.group);
+                    ensure!(
+                        rows.next_row > row,
+                        "replica {} of copyset {} does not go on",
+                        self.replica,
+                        self.group
+                    );
                     row = rows.next_row;
                     content.extend(rows.rows.into_iter().map(|r| ((*version, r.row), r)));
                 }
@@ -92,10 +117,12 @@ impl Peer {
 /// Compares all replicas.
 ///
 /// # Errors
-/// The first difference; a replica that does not answer; replicas that are not at the same entry after a minute.
+/// The first difference; a replica that does not answer; replicas that are not at the same entry
+/// after a minute.
 pub async fn compare(cluster: &Cluster) -> Result<Compared> {
     let status = cluster.mds().cluster_status().await?;
-    let identity: [u8; 16] = status.cluster.as_ref().try_into().context("the cluster's identity")?;
+    let identity: [u8; 16] =
+        status.cluster.as_ref().try_into().context("the cluster's identity")?;
     let mut compared = Compared::default();
     for mut copyset in cluster.mds().list_copysets().await?.copysets {
         let patience = clock::now() + Duration::from_secs(60);
@@ -103,7 +130,9 @@ pub async fn compare(cluster: &Cluster) -> Result<Compared> {
             match gather(identity, &copyset).await {
                 Ok(Some(contents)) => break contents,
                 Ok(None) if clock::now() < patience => {}
-                Ok(None) => bail!("the replicas of copyset {} do not come to the same entry", copyset.id),
+                Ok(None) => {
+                    bail!("the replicas of copyset {} do not come to the same entry", copyset.id)
+                }
                 Err(_) if clock::now() < patience => {}
                 Err(error) => return Err(error.context(format!("copyset {}", copyset.id))),
             }
@@ -129,7 +158,11 @@ pub async fn compare(cluster: &Cluster) -> Result<Compared> {
 async fn gather(identity: [u8; 16], copyset: &Copyset) -> Result<Option<Vec<Content>>> {
     let (mut contents, mut applied) = (vec![], None);
     for replica in &copyset.replicas {
-        let Some((index, content)) = Peer::connect(identity, copyset, replica).await?.content().await? else { return Ok(None) };
+        let Some((index, content)) =
+            Peer::connect(identity, copyset, replica).await?.content().await?
+        else {
+            return Ok(None);
+        };
         if *applied.get_or_insert(index) != index {
             return Ok(None);
         }

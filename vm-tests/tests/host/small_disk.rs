@@ -1,9 +1,12 @@
-//! One disk is much smaller than the others and really fills up: new data is refused with a clear word although the leaders have room, what is
-//! there can be read and overwritten for as long as one likes, and when a snapshot or a volume goes everything goes on by itself. Needs root.
+//! One disk is much smaller than the others and really fills up: new data is refused with a clear
+//! word although the leaders have room, what is there can be read and overwritten for as long as
+//! one likes, and when a snapshot or a volume goes everything goes on by itself. Needs root.
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use ogee_client::{BlockDevice as _, Cluster as Sdk, ClusterConfig, IoError, IoErrorKind, OpenMode, Volume};
+use ogee_client::{
+    BlockDevice as _, Cluster as Sdk, ClusterConfig, IoError, IoErrorKind, OpenMode, Volume,
+};
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
 use ogee_vm_tests::cluster::Cluster;
@@ -70,18 +73,24 @@ async fn fill(volume: &Volume, mut offset: u64, piece: &Bytes) -> Result<u64> {
     Ok(offset)
 }
 
-/// Writes new data soon after there is space again: each leader hears of it with its next heartbeat.
+/// Writes new data soon after there is space again: each leader hears of it with its next
+/// heartbeat.
 async fn patiently(volume: &Volume, offset: u64, piece: &Bytes) -> Result<()> {
     let patience = clock::now() + LIMIT;
     while let Err(error) = volume.write(offset, piece.clone()).await {
-        ensure!(error.kind == IoErrorKind::NoSpace && clock::now() < patience, "new data is refused although there is space: {error}");
+        ensure!(
+            error.kind == IoErrorKind::NoSpace && clock::now() < patience,
+            "new data is refused although there is space: {error}"
+        );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     Ok(())
 }
 
 fn full(cluster: &Cluster) -> Result<u64> {
-    cluster.json(&["status", "--json"])?["chunkservers_full"].as_u64().context("a number of full chunkservers")
+    cluster.json(&["status", "--json"])?["chunkservers_full"]
+        .as_u64()
+        .context("a number of full chunkservers")
 }
 
 async fn open(sdk: &Sdk, name: &str) -> Result<Volume> {
@@ -119,13 +128,18 @@ async fn a_disk_that_is_full_before_the_others_holds_up_new_data_only() -> Resul
     cluster.kill("cs-2")?;
     let _disk = SmallDisk::under(&cluster.folder().join("cluster/cs-2/data"))?;
     cluster.revive()?;
-    let config = ClusterConfig { mds: cluster.mds(), description: "small disk test".to_owned(), ..ClusterConfig::default() };
+    let config = ClusterConfig {
+        mds: cluster.mds(),
+        description: "small disk test".to_owned(),
+        ..ClusterConfig::default()
+    };
     let sdk = Sdk::connect(config).await?;
     let (kept, large) = (open(&sdk, "kept").await?, open(&sdk, "large").await?);
     overwrite(&kept, 1).await?;
 
     let piece = Bytes::from(vec![7; PIECE]);
-    // Half of what a snapshot holds is written over: to delete it, the other half has to be copied, on a full disk.
+    // Half of what a snapshot holds is written over: to delete it, the other half has to be copied,
+    // on a full disk.
     for at in 0..SNAPPED {
         large.write(at * PIECE as u64, piece.clone()).await?;
     }
@@ -138,14 +152,20 @@ async fn a_disk_that_is_full_before_the_others_holds_up_new_data_only() -> Resul
     for round in 2..=ROUNDS {
         overwrite(&kept, round).await?;
     }
-    ensure!(large.read(written / 2, u32::try_from(PIECE)?).await?.to_vec() == piece, "old data is not what it was");
+    ensure!(
+        large.read(written / 2, u32::try_from(PIECE)?).await?.to_vec() == piece,
+        "old data is not what it was"
+    );
 
     cluster.ok(&["snapshot", "rm", "large@s", "--now"])?;
     wait_for("space from a deleted snapshot", LIMIT, || Ok((full(&cluster)? == 0).then_some(())))?;
     patiently(&large, written, &piece).await?;
     let written = fill(&large, written + PIECE as u64, &piece).await?;
     for at in (0..written).step_by(PIECE) {
-        ensure!(large.read(at, u32::try_from(PIECE)?).await?.to_vec() == piece, "what lies at {at} is not what was written");
+        ensure!(
+            large.read(at, u32::try_from(PIECE)?).await?.to_vec() == piece,
+            "what lies at {at} is not what was written"
+        );
     }
 
     large.detach().await?;

@@ -1,5 +1,5 @@
-//! A clone and a rollback of a 64 GiB volume, written in every segment, allocate no data. How long they take is told here and measured by
-//! `make bench-scale`.
+//! A clone and a rollback of a 64 GiB volume, written in every segment, allocate no data. How long
+//! they take is told here and measured by `make bench-scale`.
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -39,7 +39,9 @@ fn median_ms(cluster: &Cluster, commands: &[Vec<String>]) -> Result<f64> {
     for command in commands {
         let arguments: Vec<&str> = command.iter().map(String::as_str).collect();
         let answer = cluster.json(&arguments)?;
-        all.push(answer["elapsed_ms"].as_f64().with_context(|| format!("no elapsed_ms in {answer}"))?);
+        all.push(
+            answer["elapsed_ms"].as_f64().with_context(|| format!("no elapsed_ms in {answer}"))?,
+        );
     }
     all.sort_unstable_by(f64::total_cmp);
     Ok(all[all.len() / 2])
@@ -53,9 +55,14 @@ fn words(text: &str) -> Vec<String> {
 async fn clone_and_rollback_cost_the_same_for_any_size() -> Result<()> {
     let cluster = Cluster::start("clone-cost", 3, 1)?;
     cluster.ok(&["volume", "create", "big", "--size", "64G"])?;
-    let config = ClusterConfig { mds: cluster.mds(), description: "clone cost".to_owned(), ..ClusterConfig::default() };
+    let config = ClusterConfig {
+        mds: cluster.mds(),
+        description: "clone cost".to_owned(),
+        ..ClusterConfig::default()
+    };
     let sdk = Sdk::connect(config).await?;
-    let volume = Volume::open(&sdk, &VolumeRef::parse("big")?, OpenMode::ReadWrite { steal: false }).await?;
+    let volume =
+        Volume::open(&sdk, &VolumeRef::parse("big")?, OpenMode::ReadWrite { steal: false }).await?;
     for segment in 0..SEGMENTS {
         volume.write(segment * SEGMENT_BYTES, Bytes::from(vec![7; 4096])).await?;
     }
@@ -72,11 +79,17 @@ async fn clone_and_rollback_cost_the_same_for_any_size() -> Result<()> {
     let rollback = median_ms(&cluster, &rollbacks)?;
     let after = chunk_bytes(&cluster)?;
     eprintln!("64 GiB, {SEGMENTS} segments: clone {clone:.1} ms, rollback {rollback:.1} ms");
-    ensure!(after == before, "clones and rollbacks allocated data: {before} bytes before, {after} after");
+    ensure!(
+        after == before,
+        "clones and rollbacks allocated data: {before} bytes before, {after} after"
+    );
     let copy = Volume::open(&sdk, &VolumeRef::parse("copy-4")?, OpenMode::ReadOnly).await?;
     for segment in [0, 31, SEGMENTS - 1] {
         let data = copy.read(segment * SEGMENT_BYTES, 8192).await?.to_vec();
-        ensure!(data[..4096] == [7; 4096] && data[4096..] == [0; 4096], "segment {segment} of the clone is wrong");
+        ensure!(
+            data[..4096] == [7; 4096] && data[4096..] == [0; 4096],
+            "segment {segment} of the clone is wrong"
+        );
     }
     cluster.shut_down()
 }

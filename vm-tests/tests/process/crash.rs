@@ -1,8 +1,8 @@
 //! Every acknowledged write survives kill -9 of all processes at any moment.
 //!
-//! Each round runs a verified load, kills every daemon at a random moment (every third round also the client, in the middle of its
-//! requests), starts the cluster again and compares every sector. `OGEE_CRASH_ROUNDS` (default 15) and `OGEE_SEED` choose how long
-//! and which.
+//! Each round runs a verified load, kills every daemon at a random moment (every third round also
+//! the client, in the middle of its requests), starts the cluster again and compares every sector.
+//! `OGEE_CRASH_ROUNDS` (default 15) and `OGEE_SEED` choose how long and which.
 
 use anyhow::{Context, Result, ensure};
 use ogee_client::{Cluster as Sdk, ClusterConfig, OpenMode, Volume};
@@ -15,10 +15,12 @@ use rand::{Rng, SeedableRng};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Four chunks, so that several copysets take part, and small enough to be compared whole each round.
+/// Four chunks, so that several copysets take part, and small enough to be compared whole each
+/// round.
 const SIZE: u64 = 64 << 20;
 const WORKERS: usize = 8;
-/// After the start of all daemons the cluster must serve within this time, also on a machine that others use.
+/// After the start of all daemons the cluster must serve within this time, also on a machine that
+/// others use.
 const RESTART_MAX: Duration = Duration::from_secs(30);
 
 fn variable(name: &str, default: u64) -> Result<u64> {
@@ -29,7 +31,11 @@ fn variable(name: &str, default: u64) -> Result<u64> {
 }
 
 async fn open(cluster: &Cluster) -> Result<Volume> {
-    let config = ClusterConfig { mds: cluster.mds(), description: "crash test".to_owned(), ..ClusterConfig::default() };
+    let config = ClusterConfig {
+        mds: cluster.mds(),
+        description: "crash test".to_owned(),
+        ..ClusterConfig::default()
+    };
     let sdk = Sdk::connect(config).await?;
     Ok(Volume::open(&sdk, &VolumeRef::parse("crash")?, OpenMode::ReadWrite { steal: true }).await?)
 }
@@ -50,7 +56,10 @@ async fn acknowledged_writes_survive_the_death_of_every_process() -> Result<()> 
         let running = load.start(&volume, round);
         let target = before + 50;
         let patience = clock::now() + Duration::from_secs(60);
-        while load.operations.load(Ordering::Relaxed) < target && !running.has_failed() && clock::now() < patience {
+        while load.operations.load(Ordering::Relaxed) < target
+            && !running.has_failed()
+            && clock::now() < patience
+        {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         tokio::time::sleep(Duration::from_millis(rng.random_range(0..600))).await;
@@ -71,11 +80,20 @@ async fn acknowledged_writes_survive_the_death_of_every_process() -> Result<()> 
         }
         load.verify(&volume).await.with_context(|| format!("round {round} of seed {seed}"))?;
         let done = load.operations.load(Ordering::Relaxed);
-        ensure!(done >= target || client_dies, "round {round}: the load did not get going ({done} operations in all)");
+        ensure!(
+            done >= target || client_dies,
+            "round {round}: the load did not get going ({done} operations in all)"
+        );
     }
-    eprintln!("{} operations verified; slowest restart {slowest:?}", load.operations.load(Ordering::Relaxed));
+    eprintln!(
+        "{} operations verified; slowest restart {slowest:?}",
+        load.operations.load(Ordering::Relaxed)
+    );
     volume.detach().await?;
     cluster.shut_down()?;
-    ensure!(slowest <= RESTART_MAX, "the slowest restart took {slowest:?}, {RESTART_MAX:?} are allowed");
+    ensure!(
+        slowest <= RESTART_MAX,
+        "the slowest restart took {slowest:?}, {RESTART_MAX:?} are allowed"
+    );
     Ok(())
 }

@@ -1,5 +1,6 @@
-//! A clone under verified load is flattened while chunkservers are killed: nobody notices but the parent, which can be deleted then.
-//! What the clone and its own snapshots hold stays the same all the time, also after the parent is gone and its chunks with it.
+//! A clone under verified load is flattened while chunkservers are killed: nobody notices but the
+//! parent, which can be deleted then. What the clone and its own snapshots hold stays the same all
+//! the time, also after the parent is gone and its chunks with it.
 
 use anyhow::{Context, Result, ensure};
 use ogee_client::{Cluster as Sdk, ClusterConfig, OpenMode, Volume};
@@ -49,7 +50,11 @@ async fn a_flattened_clone_outlives_its_parent() -> Result<()> {
     let mut cluster = Cluster::start("flatten", 3, 1)?;
     slow_down(&mut cluster)?;
     cluster.ok(&["volume", "create", "golden", "--size", "64M"])?;
-    let config = ClusterConfig { mds: cluster.mds(), description: "flatten test".to_owned(), ..ClusterConfig::default() };
+    let config = ClusterConfig {
+        mds: cluster.mds(),
+        description: "flatten test".to_owned(),
+        ..ClusterConfig::default()
+    };
     let sdk = Sdk::connect(config).await?;
     let golden = open(&sdk, "golden").await?;
     let load = Load::new(SIZE, 4, 31);
@@ -70,7 +75,10 @@ async fn a_flattened_clone_outlives_its_parent() -> Result<()> {
     let early = cluster.checksum("clone@early")?;
 
     let started = cluster.json(&["volume", "flatten", "clone", "--json"])?;
-    ensure!(started["flatten_total"].as_u64().is_some_and(|total| total > 0), "it did not start: {started}");
+    ensure!(
+        started["flatten_total"].as_u64().is_some_and(|total| total > 0),
+        "it did not start: {started}"
+    );
     for victim in ["cs-2", "cs-1"] {
         let (done, total) = progress(&cluster)?;
         ensure!(done < total, "it was over before {victim} died: {done} of {total}; slow it down");
@@ -84,9 +92,15 @@ async fn a_flattened_clone_outlives_its_parent() -> Result<()> {
     cluster.ok(&["volume", "flatten", "clone", "--cancel"])?;
     ensure!(progress(&cluster)? == (0, 0), "it is cancelled");
     let refused = cluster.refused(&["snapshot", "rm", "golden@s"])?;
-    ensure!(refused.contains("clone"), "the parent is in use as long as the flatten is not over: {refused}");
+    ensure!(
+        refused.contains("clone"),
+        "the parent is in use as long as the flatten is not over: {refused}"
+    );
     let flat = cluster.json(&["volume", "flatten", "clone", "--wait", "--json"])?;
-    ensure!(flat["depth"] == 0 && flat["parent"] == "" && flat["flatten_total"] == 0, "it is not flat: {flat}");
+    ensure!(
+        flat["depth"] == 0 && flat["parent"] == "" && flat["flatten_total"] == 0,
+        "it is not flat: {flat}"
+    );
     load.goes_on(&running, 100).await?;
 
     cluster.ok(&["snapshot", "rm", "golden@s", "--now"])?;
@@ -99,7 +113,9 @@ async fn a_flattened_clone_outlives_its_parent() -> Result<()> {
     clone.detach().await?;
     let clone = open(&sdk, "clone").await?;
     load.verify(&clone).await?;
-    for (name, sum) in [("clone@empty", &before_all), ("clone@early", &early), ("clone@middle", &middle)] {
+    for (name, sum) in
+        [("clone@empty", &before_all), ("clone@early", &early), ("clone@middle", &middle)]
+    {
         ensure!(cluster.checksum(name)? == *sum, "{name} changed");
     }
     let compared = replicas::compare(&sdk).await?;

@@ -1,4 +1,5 @@
-//! Every fuzz target over its corpus and over changes of it, by seed: a smoke run for the gate. `make fuzz` looks for new paths.
+//! Every fuzz target over its corpus and over changes of it, by seed: a smoke run for the gate.
+//! `make fuzz` looks for new paths.
 
 use ogee_vm_tests::fuzz::{TARGETS, Target};
 use rand::rngs::StdRng;
@@ -13,11 +14,13 @@ const INPUT_MAX: usize = 4096;
 /// The runs of a target take place so many times.
 const ROUNDS: u32 = 10;
 /// Values that decoders stumble over.
-const EDGES: [&[u8]; 8] = [&[0], &[0xff], &[0x7f], &[0x80], &[0xff; 4], &[0xff; 8], &[0, 0, 0, 0x80], &[0, 0, 1, 0]];
+const EDGES: [&[u8]; 8] =
+    [&[0], &[0xff], &[0x7f], &[0x80], &[0xff; 4], &[0xff; 8], &[0, 0, 0, 0x80], &[0, 0, 1, 0]];
 
 fn corpus(target: &Target) -> Vec<Vec<u8>> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(target.name);
-    let entries = fs::read_dir(&folder).unwrap_or_else(|e| panic!("the corpus {}: {e}", folder.display()));
+    let entries =
+        fs::read_dir(&folder).unwrap_or_else(|e| panic!("the corpus {}: {e}", folder.display()));
     let mut files: Vec<_> = entries.map(|e| e.expect("an entry").path()).collect();
     files.sort();
     assert!(!files.is_empty(), "the corpus of {} is empty", target.name);
@@ -62,7 +65,12 @@ fn no_target_breaks_a_promise() {
             (0..rng.random_range(1..6)).for_each(|_| change(&mut input, &other, &mut rng));
             goes_on = goes_on && feed(&input);
         }
-        println!("{}: {} inputs of the corpus, {} changes of them", target.name, corpus.len(), target.smoke_runs * ROUNDS);
+        println!(
+            "{}: {} inputs of the corpus, {} changes of them",
+            target.name,
+            corpus.len(),
+            target.smoke_runs * ROUNDS
+        );
     }
     assert!(broken.is_empty(), "targets broke on:\n{}", broken.join("\n"));
 }

@@ -1,7 +1,8 @@
-//! Group snapshots of a real cluster are one cut. Writers count in two volumes, each volume with a client of its own; a number
-//! goes to the second volume when the first has acknowledged it. So a cut that has a number in the second volume has it
-//! in the first, and the first is ahead by one at most. The same while the MDS cannot reach one of the clients,
-//! which goes on writing: then the copysets seal it off, each at another moment.
+//! Group snapshots of a real cluster are one cut. Writers count in two volumes, each volume with a
+//! client of its own; a number goes to the second volume when the first has acknowledged it. So a
+//! cut that has a number in the second volume has it in the first, and the first is ahead by one at
+//! most. The same while the MDS cannot reach one of the clients, which goes on writing: then the
+//! copysets seal it off, each at another moment.
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -26,7 +27,11 @@ const BYPASSED_ROUNDS: u32 = 3;
 const PATIENCE: Duration = Duration::from_secs(60);
 
 async fn connect(addr: String) -> Result<Sdk> {
-    let config = ClusterConfig { mds: vec![addr], description: "group cut".to_owned(), ..ClusterConfig::default() };
+    let config = ClusterConfig {
+        mds: vec![addr],
+        description: "group cut".to_owned(),
+        ..ClusterConfig::default()
+    };
     Sdk::connect(config).await.context("connect")
 }
 
@@ -39,7 +44,12 @@ fn place(writer: u64, number: u64) -> u64 {
 }
 
 /// Counts until it is stopped: in the first volume, then in the second.
-async fn count(writer: u64, volumes: [Volume; 2], counted: Arc<AtomicU64>, stop: Arc<AtomicBool>) -> Result<()> {
+async fn count(
+    writer: u64,
+    volumes: [Volume; 2],
+    counted: Arc<AtomicU64>,
+    stop: Arc<AtomicBool>,
+) -> Result<()> {
     let mut number = 0u64;
     while !stop.load(Ordering::Relaxed) {
         number += 1;
@@ -74,7 +84,10 @@ async fn last(volume: &Volume, writer: u64) -> Result<u64> {
         // The highest number up to the last one that goes to this slot; none yet at the start.
         let expected = (last + 1).saturating_sub(CHUNKS).max(1)..=last;
         let expected = expected.rev().find(|n| n % CHUNKS == slot).unwrap_or(0);
-        ensure!(*found == expected, "writer {writer}, slot {slot}: {found} instead of {expected} with last {last}: {numbers:?}");
+        ensure!(
+            *found == expected,
+            "writer {writer}, slot {slot}: {found} instead of {expected} with last {last}: {numbers:?}"
+        );
     }
     Ok(last)
 }
@@ -103,8 +116,12 @@ fn holds(answer: &serde_json::Value) -> Vec<&str> {
 }
 
 async fn take(cluster: &Arc<Cluster>, name: &str) -> Result<serde_json::Value> {
-    let (cluster, members) = (cluster.clone(), [format!("db/data@{name}"), format!("db/log@{name}")]);
-    tokio::task::spawn_blocking(move || cluster.json(&["snapshot", "create", &members[0], &members[1], "--json"])).await?
+    let (cluster, members) =
+        (cluster.clone(), [format!("db/data@{name}"), format!("db/log@{name}")]);
+    tokio::task::spawn_blocking(move || {
+        cluster.json(&["snapshot", "create", &members[0], &members[1], "--json"])
+    })
+    .await?
 }
 
 fn refusals(cluster: &Cluster) -> Result<()> {
@@ -130,13 +147,16 @@ async fn a_group_snapshot_is_one_cut_under_load() -> Result<()> {
         cluster.ok(&["volume", "create", name, "--size", &SIZE.to_string()])?;
     }
     let gates = [Gate::before(mds.clone()).await?, Gate::before(mds.clone()).await?];
-    let (of_data, of_log) = (connect(gates[0].addr.clone()).await?, connect(gates[1].addr.clone()).await?);
+    let (of_data, of_log) =
+        (connect(gates[0].addr.clone()).await?, connect(gates[1].addr.clone()).await?);
     let data = open(&of_data, "db/data", OpenMode::ReadWrite { steal: false }).await?;
     let log = open(&of_log, "db/log", OpenMode::ReadWrite { steal: false }).await?;
     let (counted, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
     let orders = [[data.clone(), log.clone()], [log.clone(), data.clone()]];
-    let writers: Vec<_> =
-        (0..).zip(orders).map(|(n, v)| tokio::spawn(count(n, v, counted.clone(), stop.clone()))).collect();
+    let writers: Vec<_> = (0..)
+        .zip(orders)
+        .map(|(n, v)| tokio::spawn(count(n, v, counted.clone(), stop.clone())))
+        .collect();
     more(&counted, 4 * CHUNKS).await?;
     let mut names = vec![];
     for round in 0..HELD_ROUNDS {
@@ -160,7 +180,10 @@ async fn a_group_snapshot_is_one_cut_under_load() -> Result<()> {
     gates.iter().for_each(|gate| gate.shut(true));
     let said = {
         let cluster = cluster.clone();
-        tokio::task::spawn_blocking(move || cluster.refused(&["snapshot", "create", "db/data@two", "db/log@two"])).await??
+        tokio::task::spawn_blocking(move || {
+            cluster.refused(&["snapshot", "create", "db/data@two", "db/log@two"])
+        })
+        .await??
     };
     ensure!(said.contains("the clients of \"db/data\", \"db/log\" do not answer"), "{said}");
     gates.iter().for_each(|gate| gate.shut(false));
@@ -175,7 +198,12 @@ async fn a_group_snapshot_is_one_cut_under_load() -> Result<()> {
         let seen = check(&reader, name).await?;
         between += seen.iter().filter(|(first, second)| first != second).count();
     }
-    eprintln!("{} cuts of {} numbers, {between} of {} between the two volumes", names.len(), counted.load(Ordering::Relaxed), names.len() * 2);
+    eprintln!(
+        "{} cuts of {} numbers, {between} of {} between the two volumes",
+        names.len(),
+        counted.load(Ordering::Relaxed),
+        names.len() * 2
+    );
     data.detach().await?;
     log.detach().await?;
     Arc::into_inner(cluster).context("the cluster is still in use")?.shut_down()

@@ -1,5 +1,6 @@
-//! Storage hosts that are not who they say: a copy of a running one, a disk restored from an older copy, a folder whose disk
-//! is not mounted. Each is refused or rebuilt; what clients read never changes.
+//! Storage hosts that are not who they say: a copy of a running one, a disk restored from an older
+//! copy, a folder whose disk is not mounted. Each is refused or rebuilt; what clients read never
+//! changes.
 
 use anyhow::{Context, Result, ensure};
 use ogee_client::{Cluster as Sdk, ClusterConfig, OpenMode, Volume};
@@ -30,7 +31,11 @@ impl ByHand {
         let log = config.with_extension("by-hand");
         let mut command = tied(binary()?);
         command.arg("chunkserver").arg("--config").arg(config).args(words);
-        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log)?).spawn()?;
+        let child = command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(File::create(&log)?)
+            .spawn()?;
         Ok(Self { child, log })
     }
 
@@ -40,12 +45,15 @@ impl ByHand {
 
     /// Waits until it says `text`.
     fn says(&self, text: &str) -> Result<()> {
-        wait_for(&format!("a chunkserver to say {text:?}"), LIMIT, || Ok(self.said()?.contains(text).then_some(())))
+        wait_for(&format!("a chunkserver to say {text:?}"), LIMIT, || {
+            Ok(self.said()?.contains(text).then_some(()))
+        })
     }
 
     /// Its last line, after it has ended by itself with an error.
     fn refusal(&mut self) -> Result<String> {
-        let status = wait_exit(&mut self.child, "the refused chunkserver", LIMIT).with_context(|| self.said().unwrap_or_default())?;
+        let status = wait_exit(&mut self.child, "the refused chunkserver", LIMIT)
+            .with_context(|| self.said().unwrap_or_default())?;
         ensure!(!status.success(), "it ended as if all were well: {}", self.said()?);
         Ok(self.said()?.lines().last().context("not a word")?.to_owned())
     }
@@ -70,7 +78,8 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A host that was cloned from that of `cs-1`: the same disk and configuration, but for the address.
+/// A host that was cloned from that of `cs-1`: the same disk and configuration, but for the
+/// address.
 fn cloned_host(cluster: &Cluster) -> Result<PathBuf> {
     let folder = cluster.folder().join("clone");
     std::fs::create_dir_all(&folder)?;
@@ -85,20 +94,26 @@ fn cloned_host(cluster: &Cluster) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Waits for a heartbeat sent from now on: from it the metadata service knows what this disk has promised.
+/// Waits for a heartbeat sent from now on: from it the metadata service knows what this disk has
+/// promised.
 fn wait_heard(cluster: &Cluster, id: u32) -> Result<()> {
     let since = ogee_common::clock::now();
     wait_for("a heartbeat", LIMIT, || {
         let asked = since.elapsed().as_millis();
         let list = cluster.json(&["cluster", "chunkservers", "--json"])?;
-        let server = list.as_array().context("a list")?.iter().find(|c| c["id"] == id).context("known")?;
+        let server =
+            list.as_array().context("a list")?.iter().find(|c| c["id"] == id).context("known")?;
         let silent = server["silent_ms"].as_u64().context("silent_ms")?;
         Ok((u128::from(silent) < asked).then_some(()))
     })
 }
 
 async fn connect(cluster: &Cluster) -> Result<Sdk> {
-    let config = ClusterConfig { mds: cluster.mds(), description: "identity test".to_owned(), ..ClusterConfig::default() };
+    let config = ClusterConfig {
+        mds: cluster.mds(),
+        description: "identity test".to_owned(),
+        ..ClusterConfig::default()
+    };
     Ok(Sdk::connect(config).await?)
 }
 
@@ -113,7 +128,9 @@ async fn a_cloned_host_and_an_unmounted_disk_are_refused() -> Result<()> {
     let mut cluster = Cluster::start("clones", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
     let sdk = connect(&cluster).await?;
-    let volume = Volume::open(&sdk, &VolumeRef::parse("disk")?, OpenMode::ReadWrite { steal: false }).await?;
+    let volume =
+        Volume::open(&sdk, &VolumeRef::parse("disk")?, OpenMode::ReadWrite { steal: false })
+            .await?;
     let load = Load::new(SIZE, 4, 41);
     let running = load.start(&volume, 0);
     load.goes_on(&running, 300).await?;
@@ -122,10 +139,14 @@ async fn a_cloned_host_and_an_unmounted_disk_are_refused() -> Result<()> {
     let clone = cloned_host(&cluster)?;
     cluster.revive()?;
     let line = ByHand::start(&clone, &[])?.refusal()?;
-    ensure!(line.contains("runs already at") && line.contains("set data_dir to an empty folder"), "{line}");
+    ensure!(
+        line.contains("runs already at") && line.contains("set data_dir to an empty folder"),
+        "{line}"
+    );
     load.goes_on(&running, 200).await?;
 
-    // The same while nobody can say who lives: it must not take part, and ends when the MDS is back.
+    // The same while nobody can say who lives: it must not take part, and ends when the MDS is
+    // back.
     cluster.kill("mds-1")?;
     let mut early = ByHand::start(&clone, &[])?;
     early.says("waiting for the MDS")?;
@@ -141,7 +162,8 @@ async fn a_cloned_host_and_an_unmounted_disk_are_refused() -> Result<()> {
     std::fs::rename(&mounted, &away)?;
     std::fs::create_dir(&mounted)?;
     let line = ByHand::start(&config_of(&cluster, 3), &[])?.refusal()?;
-    let advice = format!("ogee chunkserver --config {} --new-disk", config_of(&cluster, 3).display());
+    let advice =
+        format!("ogee chunkserver --config {} --new-disk", config_of(&cluster, 3).display());
     ensure!(line.contains("Is its disk mounted?") && line.contains(&advice), "{line}");
     ensure!(std::fs::read_dir(&mounted)?.next().is_none(), "the folder was touched");
     ensure!(cluster.revive().is_err(), "it starts without its disk");
@@ -154,7 +176,10 @@ async fn a_cloned_host_and_an_unmounted_disk_are_refused() -> Result<()> {
     load.verify(&volume).await?;
     replicas::compare(&sdk).await?;
     let servers = cluster.json(&["cluster", "chunkservers", "--json"])?;
-    ensure!(servers.as_array().is_some_and(|all| all.len() == 3), "somebody else was let in: {servers}");
+    ensure!(
+        servers.as_array().is_some_and(|all| all.len() == 3),
+        "somebody else was let in: {servers}"
+    );
     volume.detach().await?;
     cluster.shut_down()
 }
@@ -164,7 +189,9 @@ async fn a_disk_restored_from_an_older_copy_is_rebuilt() -> Result<()> {
     let mut cluster = Cluster::start("old-copy", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
     let sdk = connect(&cluster).await?;
-    let volume = Volume::open(&sdk, &VolumeRef::parse("disk")?, OpenMode::ReadWrite { steal: false }).await?;
+    let volume =
+        Volume::open(&sdk, &VolumeRef::parse("disk")?, OpenMode::ReadWrite { steal: false })
+            .await?;
     let load = Load::new(SIZE, 4, 42);
     let running = load.start(&volume, 0);
     load.goes_on(&running, 300).await?;
@@ -183,7 +210,10 @@ async fn a_disk_restored_from_an_older_copy_is_rebuilt() -> Result<()> {
     load.goes_on(&running, 200).await?;
     wait_whole(&cluster)?;
     let after = replicas_on(&sdk, id).await?;
-    ensure!(after.is_disjoint(&before) && after.len() == before.len(), "old replicas are back: {before:?}, {after:?}");
+    ensure!(
+        after.is_disjoint(&before) && after.len() == before.len(),
+        "old replicas are back: {before:?}, {after:?}"
+    );
     load.goes_on(&running, 200).await?;
     running.finish().await?;
     load.verify(&volume).await?;
@@ -196,7 +226,8 @@ async fn a_disk_restored_from_an_older_copy_is_rebuilt() -> Result<()> {
 fn when_all_disks_are_older_copies_one_word_brings_them_back() -> Result<()> {
     let mut cluster = Cluster::start("all-old", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "16M"])?;
-    let write = ["bench", "disk", "--rw", "randwrite", "--bs", "64k", "--iodepth", "4", "--runtime", "1"];
+    let write =
+        ["bench", "disk", "--rw", "randwrite", "--bs", "64k", "--iodepth", "4", "--runtime", "1"];
     cluster.ok(&write)?;
     let old = cluster.checksum("disk")?;
     let kill = |cluster: &Cluster| (1..=3).try_for_each(|n| cluster.kill(&format!("cs-{n}")));
@@ -210,7 +241,8 @@ fn when_all_disks_are_older_copies_one_word_brings_them_back() -> Result<()> {
     (1..=3).try_for_each(|n| copy(&copy_of(&cluster, n), &data(&cluster, n)))?;
 
     // Nobody can tell what was lost, so they do nothing and say what an operator may do.
-    let plain = (1..=3).map(|n| ByHand::start(&config_of(&cluster, n), &[])).collect::<Result<Vec<_>>>()?;
+    let plain =
+        (1..=3).map(|n| ByHand::start(&config_of(&cluster, n), &[])).collect::<Result<Vec<_>>>()?;
     for server in &plain {
         server.says("--accept-older-copy")?;
         server.says("chunkserver serves")?;
@@ -235,7 +267,8 @@ fn when_all_disks_are_older_copies_one_word_brings_them_back() -> Result<()> {
 fn a_disk_that_knows_more_than_the_accepted_copies_takes_over_their_content() -> Result<()> {
     let mut cluster = Cluster::start("newer-third", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "16M"])?;
-    let write = ["bench", "disk", "--rw", "randwrite", "--bs", "2k", "--iodepth", "4", "--runtime", "1"];
+    let write =
+        ["bench", "disk", "--rw", "randwrite", "--bs", "2k", "--iodepth", "4", "--runtime", "1"];
     cluster.ok(&write)?;
     let copy_of = |cluster: &Cluster, n: u64| cluster.folder().join(format!("old-{n}"));
     let kill = |cluster: &Cluster| (1..=3).try_for_each(|n| cluster.kill(&format!("cs-{n}")));
@@ -263,7 +296,10 @@ fn a_disk_that_knows_more_than_the_accepted_copies_takes_over_their_content() ->
     // Without each of them in turn, so that the third one leads as well.
     for n in 1..=3 {
         cluster.kill(&format!("cs-{n}"))?;
-        ensure!(cluster.checksum("disk")? == now, "without chunkserver {n} the content is another one");
+        ensure!(
+            cluster.checksum("disk")? == now,
+            "without chunkserver {n} the content is another one"
+        );
         cluster.revive()?;
         wait_whole(&cluster)?;
     }

@@ -1,4 +1,5 @@
-//! Lost and drained chunkservers: every copyset gets back its three replicas, under verified load and without an error.
+//! Lost and drained chunkservers: every copyset gets back its three replicas, under verified load
+//! and without an error.
 
 use anyhow::{Context, Result, ensure};
 use ogee_client::{Cluster as Sdk, ClusterConfig, OpenMode, Volume};
@@ -52,15 +53,21 @@ fn hosts(cluster: &Cluster) -> Result<Vec<BTreeSet<u64>>> {
 /// How many copysets each chunkserver leads.
 fn leads(cluster: &Cluster) -> Result<Vec<u64>> {
     let list = cluster.json(&["cluster", "chunkservers", "--json"])?;
-    list.as_array().context("a list")?.iter().map(|c| c["leaders"].as_u64().context("a number")).collect()
+    list.as_array()
+        .context("a list")?
+        .iter()
+        .map(|c| c["leaders"].as_u64().context("a number"))
+        .collect()
 }
 
-/// Waits until nothing is left to move and nobody is on `gone`; what the rest of the cluster looks like then is checked.
+/// Waits until nothing is left to move and nobody is on `gone`; what the rest of the cluster looks
+/// like then is checked.
 fn wait_whole(cluster: &Cluster, gone: u64) -> Result<Duration> {
     let start = clock::now();
     wait_for("the rebuild", REBUILD_MAX, || {
         let status = cluster.json(&["status", "--json"])?;
-        let left = status["moves"].as_u64().context("moves")? + status["moves_waiting"].as_u64().context("waiting")?;
+        let left = status["moves"].as_u64().context("moves")?
+            + status["moves_waiting"].as_u64().context("waiting")?;
         let whole = left == 0 && status["copysets_degraded"] == 0;
         Ok((whole && hosts(cluster)?.iter().all(|on| !on.contains(&gone))).then_some(()))
     })?;
@@ -75,10 +82,15 @@ fn wait_balanced(cluster: &Cluster) -> Result<Duration> {
     let start = clock::now();
     wait_for("the balance of replicas", REBUILD_MAX, || {
         let balance = cluster.json(&["cluster", "rebalance", "--json"])?;
-        let shares: Option<Vec<u64>> =
-            balance["disks"].as_array().context("disks")?.iter().map(|d| d["replicas"].as_u64()).collect();
+        let shares: Option<Vec<u64>> = balance["disks"]
+            .as_array()
+            .context("disks")?
+            .iter()
+            .map(|d| d["replicas"].as_u64())
+            .collect();
         let shares = shares.context("replicas")?;
-        let (least, most) = (shares.iter().min().context("some")?, shares.iter().max().context("some")?);
+        let (least, most) =
+            (shares.iter().min().context("some")?, shares.iter().max().context("some")?);
         Ok((balance["running"] == 0 && most - least <= 1).then_some(()))
     })?;
     Ok(start.elapsed())
@@ -104,10 +116,27 @@ async fn a_lost_disk_is_rebuilt_and_a_good_one_drained() -> Result<()> {
     cluster.ok(&["volume", "create", "rebuild", "--size", "64M"])?;
     // Logs without their beginnings: the new replicas have to be copied, not replayed.
     cluster.ok(&["volume", "create", "bulk", "--size", "1G"])?;
-    cluster.ok(&["bench", "bulk", "--rw", "write", "--bs", "1M", "--iodepth", "4", "--runtime", "3"])?;
-    let config = ClusterConfig { mds: cluster.mds(), description: "rebuild test".to_owned(), ..ClusterConfig::default() };
+    cluster.ok(&[
+        "bench",
+        "bulk",
+        "--rw",
+        "write",
+        "--bs",
+        "1M",
+        "--iodepth",
+        "4",
+        "--runtime",
+        "3",
+    ])?;
+    let config = ClusterConfig {
+        mds: cluster.mds(),
+        description: "rebuild test".to_owned(),
+        ..ClusterConfig::default()
+    };
     let sdk = Sdk::connect(config).await?;
-    let volume = Volume::open(&sdk, &VolumeRef::parse("rebuild")?, OpenMode::ReadWrite { steal: false }).await?;
+    let volume =
+        Volume::open(&sdk, &VolumeRef::parse("rebuild")?, OpenMode::ReadWrite { steal: false })
+            .await?;
     let load = Load::new(SIZE, WORKERS, 11);
     let running = load.start(&volume, 0);
     load.goes_on(&running, 500).await?;
@@ -115,7 +144,9 @@ async fn a_lost_disk_is_rebuilt_and_a_good_one_drained() -> Result<()> {
     // The disk goes under the running process, which has to notice.
     let (lost, pid) = (id_of(&cluster, "cs-2")?, cluster.daemon("cs-2")?.pid);
     std::fs::remove_dir_all(data(&cluster, "cs-2")?)?;
-    wait_for("the end of a chunkserver without a disk", Duration::from_secs(30), || Ok((!is_alive(pid)).then_some(())))?;
+    wait_for("the end of a chunkserver without a disk", Duration::from_secs(30), || {
+        Ok((!is_alive(pid)).then_some(()))
+    })?;
     load.goes_on(&running, 200).await?;
     cluster.ok(&["cluster", "out", &lost.to_string()])?;
     let rebuilt = wait_whole(&cluster, lost)?;
@@ -132,7 +163,9 @@ async fn a_lost_disk_is_rebuilt_and_a_good_one_drained() -> Result<()> {
     cluster.ok(&["cluster", "out", &drained.to_string()])?;
     let moved = wait_whole(&cluster, drained)?;
     let (folder, new) = (data(&cluster, "cs-3")?, data(&cluster, "cs-2")?);
-    let plain = |f: &Path| -> Result<usize> { Ok(std::fs::read_dir(f)?.filter(|e| e.as_ref().is_ok_and(|e| e.path().is_file())).count()) };
+    let plain = |f: &Path| -> Result<usize> {
+        Ok(std::fs::read_dir(f)?.filter(|e| e.as_ref().is_ok_and(|e| e.path().is_file())).count())
+    };
     let gone = || Ok((data_files(&folder)? == plain(&folder)?).then_some(()));
     wait_for("the data of a drained chunkserver to go", REBUILD_MAX, gone)?;
     ensure!(data_files(&new)? > plain(&new)?, "no data is where it should have gone");
@@ -147,13 +180,17 @@ async fn a_lost_disk_is_rebuilt_and_a_good_one_drained() -> Result<()> {
     // An empty disk gets its share without being asked for.
     cluster.ok(&["cluster", "in", &fresh.to_string()])?;
     let spread = wait_balanced(&cluster)?;
-    ensure!(hosts(&cluster)?.iter().any(|on| on.contains(&fresh)), "nothing moved to an empty disk");
+    ensure!(
+        hosts(&cluster)?.iter().any(|on| on.contains(&fresh)),
+        "nothing moved to an empty disk"
+    );
     load.goes_on(&running, 200).await?;
 
     // Whoever is in leads about as much as the others, and nobody notices how that came about.
     let even = wait_for("leads to be even", REBUILD_MAX, || {
         let leads = leads(&cluster)?;
-        let (least, most) = (leads.iter().min().context("some")?, leads.iter().max().context("some")?);
+        let (least, most) =
+            (leads.iter().min().context("some")?, leads.iter().max().context("some")?);
         Ok((most - least <= 1).then(|| leads.clone()))
     })?;
     load.goes_on(&running, 200).await?;
@@ -169,6 +206,8 @@ async fn a_lost_disk_is_rebuilt_and_a_good_one_drained() -> Result<()> {
     volume.detach().await?;
     cluster.revive()?;
     cluster.shut_down()?;
-    eprintln!("lost disk rebuilt in {rebuilt:?}, good one drained in {moved:?}, and back in {back:?}; balanced in {spread:?}; leads {even:?}");
+    eprintln!(
+        "lost disk rebuilt in {rebuilt:?}, good one drained in {moved:?}, and back in {back:?}; balanced in {spread:?}; leads {even:?}"
+    );
     Ok(())
 }

@@ -1,5 +1,6 @@
-//! A snapshot is deleted under verified load, and its pages are merged into the next version in steps while chunkservers are killed: the guest goes on,
-//! the snapshots around it keep their content, and all replicas are equal in the end.
+//! A snapshot is deleted under verified load, and its pages are merged into the next version in
+//! steps while chunkservers are killed: the guest goes on, the snapshots around it keep their
+//! content, and all replicas are equal in the end.
 
 use crate::flatten::{no_tasks, open, slow_down};
 use anyhow::{Context, Result, ensure};
@@ -15,7 +16,11 @@ async fn a_merge_goes_on_with_whoever_leads_next() -> Result<()> {
     let mut cluster = Cluster::start("merge", 3, 1)?;
     slow_down(&mut cluster)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
-    let config = ClusterConfig { mds: cluster.mds(), description: "merge test".to_owned(), ..ClusterConfig::default() };
+    let config = ClusterConfig {
+        mds: cluster.mds(),
+        description: "merge test".to_owned(),
+        ..ClusterConfig::default()
+    };
     let sdk = Sdk::connect(config).await?;
     let disk = open(&sdk, "disk").await?;
     let load = Load::new(SIZE, 4, 43);

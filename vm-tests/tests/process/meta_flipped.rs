@@ -1,6 +1,8 @@
-//! Single bytes flip in the metadata store (RocksDB: the checkpoints of the page maps) of a chunkserver that was killed. It refuses to start and
-//! says why, or ends as soon as it meets the damage, or the byte meant nothing; what clients read never changes. A disk that was found
-//! damaged comes back empty and the others rebuild what it had. `server/disk/tests/meta_flips.rs` has many more flips, without a cluster.
+//! Single bytes flip in the metadata store (RocksDB: the checkpoints of the page maps) of a
+//! chunkserver that was killed. It refuses to start and says why, or ends as soon as it meets the
+//! damage, or the byte meant nothing; what clients read never changes. A disk that was found
+//! damaged comes back empty and the others rebuild what it had. `server/disk/tests/meta_flips.rs`
+//! has many more flips, without a cluster.
 
 use anyhow::{Context, Result, ensure};
 use ogee_client::{Cluster as Sdk, ClusterConfig, OpenMode, Volume};
@@ -32,7 +34,10 @@ fn store_files(meta: &Path) -> Result<Vec<PathBuf>> {
     files(meta, &mut all)?;
     all.retain(|path| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let is_text = name.starts_with("LOG") || name.starts_with("OPTIONS") || name == "LOCK" || name == "IDENTITY";
+        let is_text = name.starts_with("LOG")
+            || name.starts_with("OPTIONS")
+            || name == "LOCK"
+            || name == "IDENTITY";
         !is_text && path.metadata().is_ok_and(|m| m.len() > 0)
     });
     Ok(all)
@@ -52,7 +57,11 @@ fn start_flipped(cluster: &mut Cluster) -> Result<End> {
     let before = log_of(cluster, VICTIM)?.len();
     let says = |cluster: &Cluster| -> Result<()> {
         let log = log_of(cluster, VICTIM)?;
-        ensure!(log[before..].contains(SAYS), "it does not say that its metadata is damaged: {}", &log[before..]);
+        ensure!(
+            log[before..].contains(SAYS),
+            "it does not say that its metadata is damaged: {}",
+            &log[before..]
+        );
         Ok(())
     };
     if cluster.revive().is_err() {
@@ -63,11 +72,15 @@ fn start_flipped(cluster: &mut Cluster) -> Result<End> {
     let pid = cluster.daemon(&name)?.pid;
     let id = id_of(cluster, VICTIM);
     let scrubbed = id.and_then(|id| scrub(cluster, id));
-    if is_alive(pid) && let Ok(scrubbed) = scrubbed {
+    if is_alive(pid)
+        && let Ok(scrubbed) = scrubbed
+    {
         ensure!(scrubbed[1] == 0, "pages are bad though only metadata was flipped: {scrubbed:?}");
         return Ok(End::MeantNothing);
     }
-    wait_for("the end of the damaged chunkserver", Duration::from_secs(60), || Ok((!is_alive(pid)).then_some(())))?;
+    wait_for("the end of the damaged chunkserver", Duration::from_secs(60), || {
+        Ok((!is_alive(pid)).then_some(()))
+    })?;
     says(cluster)?;
     Ok(End::MetLater)
 }
@@ -86,9 +99,15 @@ async fn flipped_metadata_is_refused_and_rebuilt_and_never_changes_what_is_read(
     let mut rng = StdRng::seed_from_u64(SEED);
     let mut cluster = Cluster::start("meta-flips", 4, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
-    let config = ClusterConfig { mds: cluster.mds(), description: "flip test".to_owned(), ..ClusterConfig::default() };
+    let config = ClusterConfig {
+        mds: cluster.mds(),
+        description: "flip test".to_owned(),
+        ..ClusterConfig::default()
+    };
     let sdk = Sdk::connect(config).await?;
-    let volume = Volume::open(&sdk, &VolumeRef::parse("disk")?, OpenMode::ReadWrite { steal: false }).await?;
+    let volume =
+        Volume::open(&sdk, &VolumeRef::parse("disk")?, OpenMode::ReadWrite { steal: false })
+            .await?;
     let load = Load::new(SIZE, 4, 31);
     let meta = data(&cluster, VICTIM).join("meta");
     let mut ends = vec![];
@@ -111,11 +130,14 @@ async fn flipped_metadata_is_refused_and_rebuilt_and_never_changes_what_is_read(
         // Bytes of any file, or those of the small ones too.
         let path = match ends.len() % 3 {
             0 => all.choose(&mut rng).context("a file of the store")?,
-            _ => all.choose_weighted(&mut rng, |path| path.metadata().map_or(0, |m| m.len())).context("a file of the store")?,
+            _ => all
+                .choose_weighted(&mut rng, |path| path.metadata().map_or(0, |m| m.len()))
+                .context("a file of the store")?,
         };
         let (at, bit) = (rng.random_range(0..path.metadata()?.len()), 1 << rng.random_range(0..8));
         flip(path, at, bit)?;
-        let end = start_flipped(&mut cluster).with_context(|| format!("byte {at} of {} flipped", path.display()))?;
+        let end = start_flipped(&mut cluster)
+            .with_context(|| format!("byte {at} of {} flipped", path.display()))?;
         eprintln!("byte {at} of {}: {end:?}", path.display());
         load.verify(&volume).await?;
         ends.push(end);

@@ -1,4 +1,5 @@
-//! Real NBD clients against `ogee nbd serve` over a real cluster: libnbd's tools and its Python module, QEMU's tools, fio, nbd-client.
+//! Real NBD clients against `ogee nbd serve` over a real cluster: libnbd's tools and its Python
+//! module, QEMU's tools, fio, nbd-client.
 //!
 //! `docs/guide/nbd.md` names the versions that passed.
 
@@ -46,14 +47,24 @@ fn libnbd_tools_list_map_and_copy_both_ways() -> Result<()> {
     client("nbdcopy", &[text(&source), &server.unix("team/a")?])?;
     client("nbdcopy", &[&server.tcp("team/a")?, text(&back)])?;
     client("cmp", &[&source, &back])?;
-    let list: serde_json::Value = serde_json::from_str(&client("nbdinfo", &["--list", "--json", &server.tcp("b")?])?)?;
-    let names: Vec<_> = list["exports"].as_array().context("exports")?.iter().map(|e| &e["export-name"]).collect();
+    let list: serde_json::Value =
+        serde_json::from_str(&client("nbdinfo", &["--list", "--json", &server.tcp("b")?])?)?;
+    let names: Vec<_> =
+        list["exports"].as_array().context("exports")?.iter().map(|e| &e["export-name"]).collect();
     ensure!(names == ["team/a", "b"], "{list}");
     ensure!(list["exports"][1]["export-size"] == 3_221_225_472_u64, "{list}");
-    let map: serde_json::Value = serde_json::from_str(&client("nbdinfo", &["--map", "--json", &server.unix("b")?])?)?;
-    ensure!(map[0]["length"] == 3_221_225_472_u64 && map[0]["type"] == 3, "nothing was written: {map}");
+    let map: serde_json::Value =
+        serde_json::from_str(&client("nbdinfo", &["--map", "--json", &server.unix("b")?])?)?;
+    ensure!(
+        map[0]["length"] == 3_221_225_472_u64 && map[0]["type"] == 3,
+        "nothing was written: {map}"
+    );
     let port = server.tcp("b")?;
-    let port = port.rsplit_once(':').and_then(|(_, rest)| rest.split('/').next()).context("port")?.to_owned();
+    let port = port
+        .rsplit_once(':')
+        .and_then(|(_, rest)| rest.split('/').next())
+        .context("port")?
+        .to_owned();
     let listed = client("nbd-client", &["-l", "127.0.0.1", &port])?;
     ensure!(listed.contains("team/a") && listed.contains('b'), "{listed}");
     server.stop()?;
@@ -140,14 +151,35 @@ fn fio_verifies_while_chunkservers_are_killed() -> Result<()> {
     let out = tempfile::NamedTempFile::new()?;
     let mut fio = tied("fio");
     let uri = format!("--uri={}", server.unix("disk")?);
-    fio.args(["--name=kill", "--ioengine=nbd", &uri, "--rw=randrw", "--bs=4k", "--iodepth=16", "--size=128m"]);
-    fio.args(["--verify=crc32c", "--verify_state_save=0", "--time_based", "--runtime=25", "--output-format=json"]);
-    let mut fio = fio.stdin(Stdio::null()).stdout(out.reopen()?).stderr(Stdio::inherit()).spawn().context("start fio")?;
+    fio.args([
+        "--name=kill",
+        "--ioengine=nbd",
+        &uri,
+        "--rw=randrw",
+        "--bs=4k",
+        "--iodepth=16",
+        "--size=128m",
+    ]);
+    fio.args([
+        "--verify=crc32c",
+        "--verify_state_save=0",
+        "--time_based",
+        "--runtime=25",
+        "--output-format=json",
+    ]);
+    let mut fio = fio
+        .stdin(Stdio::null())
+        .stdout(out.reopen()?)
+        .stderr(Stdio::inherit())
+        .spawn()
+        .context("start fio")?;
     let written = || -> Result<u64> {
         let info = cluster.json(&["volume", "info", "disk", "--json"])?;
         info["allocated_segments"].as_u64().context("allocated_segments")
     };
-    wait_for("the first write of fio", Duration::from_secs(20), || Ok((written()? > 0).then_some(())))?;
+    wait_for("the first write of fio", Duration::from_secs(20), || {
+        Ok((written()? > 0).then_some(()))
+    })?;
     for victim in ["cs-1", "cs-2", "cs-3"] {
         cluster.kill(victim)?;
         ensure!(fio.try_wait()?.is_none(), "fio ended when {victim} was killed");
@@ -157,9 +189,13 @@ fn fio_verifies_while_chunkservers_are_killed() -> Result<()> {
     kill_now(&mut fio);
     let report = std::fs::read_to_string(out.path())?;
     ensure!(status?.success(), "fio failed: {report}");
-    let report: serde_json::Value = serde_json::from_str(&report[report.find('{').context("a report")?..])?;
+    let report: serde_json::Value =
+        serde_json::from_str(&report[report.find('{').context("a report")?..])?;
     let job = &report["jobs"][0];
-    eprintln!("fio under kills: {} reads, {} writes", job["read"]["total_ios"], job["write"]["total_ios"]);
+    eprintln!(
+        "fio under kills: {} reads, {} writes",
+        job["read"]["total_ios"], job["write"]["total_ios"]
+    );
     ensure!(job["error"] == 0 && job["write"]["total_ios"].as_u64() > Some(100), "{job}");
     ensure!(!server.output().text().contains("WARN"), "{}", server.output().text());
     server.stop()?;
@@ -171,8 +207,11 @@ fn a_stop_under_load_loses_no_acknowledged_write() -> Result<()> {
     let cluster = Cluster::start("nbd-stop", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "4G"])?;
     let server = NbdServer::start(&cluster, "nbd-stop-1", &["disk"])?;
-    let (file, acknowledged, out) =
-        (script("nbd-until-closed.py"), cluster.folder().join("acknowledged"), tempfile::NamedTempFile::new()?);
+    let (file, acknowledged, out) = (
+        script("nbd-until-closed.py"),
+        cluster.folder().join("acknowledged"),
+        tempfile::NamedTempFile::new()?,
+    );
     let mut writer = tied("/usr/bin/python3");
     writer.arg(&file).args(["write", &server.tcp("disk")?]).arg(&acknowledged).stdin(Stdio::null());
     let mut writer = writer.stdout(out.reopen()?).spawn().context("start the writer")?;
@@ -185,7 +224,10 @@ fn a_stop_under_load_loses_no_acknowledged_write() -> Result<()> {
     ensure!(status?.success(), "{}", std::fs::read_to_string(out.path())?);
     // The volume was given back: nothing has to be stolen.
     let server = NbdServer::start(&cluster, "nbd-stop-2", &["disk"])?;
-    let said = client("/usr/bin/python3", &[text(&file), "check", &server.unix("disk")?, text(&acknowledged)])?;
+    let said = client(
+        "/usr/bin/python3",
+        &[text(&file), "check", &server.unix("disk")?, text(&acknowledged)],
+    )?;
     eprintln!("after SIGTERM under load: {said}");
     server.stop()?;
     cluster.shut_down()
@@ -196,10 +238,19 @@ fn sockets_of_systemd_are_served_and_stay() -> Result<()> {
     let cluster = Cluster::start("nbd-activation", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
     let socket = cluster.folder().join("activated");
-    let process = VhostBackend::start("nbd-activation", Path::new("/usr/bin/python3"), &socket, Readiness::Says, |command| {
-        command.env("OGEE_MDS", cluster.mds().join(",")).arg(script("with-listen-fds.py")).arg(&socket);
-        command.arg(binary().expect("the cluster runs it")).args(["nbd", "serve", "disk"]);
-    })?;
+    let process = VhostBackend::start(
+        "nbd-activation",
+        Path::new("/usr/bin/python3"),
+        &socket,
+        Readiness::Says,
+        |command| {
+            command
+                .env("OGEE_MDS", cluster.mds().join(","))
+                .arg(script("with-listen-fds.py"))
+                .arg(&socket);
+            command.arg(binary().expect("the cluster runs it")).args(["nbd", "serve", "disk"]);
+        },
+    )?;
     let uri = format!("nbd+unix:///disk?socket={}", text(&socket));
     ensure!(client("nbdinfo", &["--size", &uri])? == "67108864\n", "size");
     process.stop()?;
@@ -230,7 +281,11 @@ fn refusals_are_one_line_that_says_what_to_do() -> Result<()> {
     // Killed, it leaves its volume attached; the next one takes it after a moment.
     let pid = server.pid();
     send(pid, Signal::KILL)?;
-    wait_for("death of the server", Duration::from_secs(10), || Ok((!is_alive(pid)).then_some(())))?;
+    wait_for(
+        "death of the server",
+        Duration::from_secs(10),
+        || Ok((!is_alive(pid)).then_some(())),
+    )?;
     drop(server);
     NbdServer::start(&cluster, "nbd-refusals-2", &["disk", "--steal"])?.stop()?;
     cluster.shut_down()

@@ -1,5 +1,5 @@
-//! What real NBD clients are told of a volume's pages: which hold anything, and which changed since a snapshot. nbdinfo, libnbd and
-//! qemu-img against `ogee nbd serve` over a real cluster.
+//! What real NBD clients are told of a volume's pages: which hold anything, and which changed since
+//! a snapshot. nbdinfo, libnbd and qemu-img against `ogee nbd serve` over a real cluster.
 
 use anyhow::{Context, Result, ensure};
 use ogee_vm_tests::cluster::Cluster;
@@ -28,7 +28,8 @@ fn nbdinfo(uri: &str, context: &str) -> Result<Map> {
     let map: Value = serde_json::from_str(&map).with_context(|| map.clone())?;
     let mut joined: Map = vec![];
     for entry in map.as_array().context("a list")? {
-        let number = |field: &str| entry[field].as_u64().with_context(|| format!("{field} in {entry}"));
+        let number =
+            |field: &str| entry[field].as_u64().with_context(|| format!("{field} in {entry}"));
         let (len, flags) = (number("length")?, number("type")?);
         match joined.last_mut().filter(|(_, last)| *last == flags) {
             Some((sum, _)) => *sum += len,
@@ -39,7 +40,8 @@ fn nbdinfo(uri: &str, context: &str) -> Result<Map> {
     Ok(joined)
 }
 
-/// What qemu-img says is dirty when a context stands for a dirty bitmap: it shows dirty ranges as those without data.
+/// What qemu-img says is dirty when a context stands for a dirty bitmap: it shows dirty ranges as
+/// those without data.
 fn qemu_dirty(server: &NbdServer, export: &str, context: &str) -> Result<Vec<(u64, u64)>> {
     let uri = server.tcp(export)?;
     let port = uri.rsplit_once(':').and_then(|(_, rest)| rest.split('/').next()).context("port")?;
@@ -50,7 +52,10 @@ fn qemu_dirty(server: &NbdServer, export: &str, context: &str) -> Result<Vec<(u6
     let map: Value = serde_json::from_str(&map).with_context(|| map.clone())?;
     let entries = map.as_array().context("a list")?.iter();
     let dirty = entries.filter(|entry| entry["data"] == false).map(|entry| {
-        anyhow::Ok((entry["start"].as_u64().context("start")?, entry["length"].as_u64().context("length")?))
+        anyhow::Ok((
+            entry["start"].as_u64().context("start")?,
+            entry["length"].as_u64().context("length")?,
+        ))
     });
     dirty.collect()
 }
@@ -75,7 +80,13 @@ fn allocation_and_changes_are_told_by_page() -> Result<()> {
     let (page, rest) = (4 * KIB, SIZE - 40 * MIB - 4 * KIB);
     let allocated: Map = vec![(64 * KIB, 0), (40 * MIB - 64 * KIB, 3), (page, 0), (rest, 3)];
     let changed: Map = vec![
-        (page, 0), (2 * page, 1), (20 * MIB - 3 * page, 0), (page, 1), (20 * MIB - page, 0), (page, 1), (rest, 0),
+        (page, 0),
+        (2 * page, 1),
+        (20 * MIB - 3 * page, 0),
+        (page, 1),
+        (20 * MIB - page, 0),
+        (page, 1),
+        (rest, 0),
     ];
     let later = |mut map: Map, at: u64, flags: (u64, u64)| {
         map.pop();
@@ -89,16 +100,27 @@ fn allocation_and_changes_are_told_by_page() -> Result<()> {
     };
     is("the snapshot", told("a@s2", "base:allocation")?, &allocated)?;
     is("the volume", told("a", "base:allocation")?, &later(allocated.clone(), 50 * MIB, (3, 0)))?;
-    is("the clone, through its parent", told("c", "base:allocation")?, &later(allocated, 60 * MIB, (3, 0)))?;
+    is(
+        "the clone, through its parent",
+        told("c", "base:allocation")?,
+        &later(allocated, 60 * MIB, (3, 0)),
+    )?;
     is("between snapshots", told("a@s2", "ogee:changed:s1")?, &changed)?;
     is("since a snapshot", told("a", "ogee:changed:s1")?, &later(changed, 50 * MIB, (0, 1)))?;
-    is("since the last", told("a", "ogee:changed:s2")?, &vec![(50 * MIB, 0), (page, 1), (SIZE - 50 * MIB - page, 0)])?;
+    is(
+        "since the last",
+        told("a", "ogee:changed:s2")?,
+        &vec![(50 * MIB, 0), (page, 1), (SIZE - 50 * MIB - page, 0)],
+    )?;
 
     let dirty = qemu_dirty(&server, "a@s2", "ogee:changed:s1")?;
     ensure!(dirty == [(page, 2 * page), (20 * MIB, page), (40 * MIB, page)], "{dirty:?}");
     let file = script("nbd-contexts.py");
     let file = file.to_str().context("a plain path")?;
-    let said = client("/usr/bin/python3", &[file, &server.unix("a@s2")?, &server.unix("a")?, &server.unix("a@s1")?])?;
+    let said = client(
+        "/usr/bin/python3",
+        &[file, &server.unix("a@s2")?, &server.unix("a")?, &server.unix("a@s1")?],
+    )?;
     ensure!(said.ends_with("ok\n"), "{said}");
     ensure!(!server.output().text().contains("WARN"), "{}", server.output().text());
     server.stop()?;

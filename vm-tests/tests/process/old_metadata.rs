@@ -1,4 +1,5 @@
-//! Metadata that went back in time, or is gone: nothing is deleted or mixed up, guests go on, and one command mends it.
+//! Metadata that went back in time, or is gone: nothing is deleted or mixed up, guests go on, and
+//! one command mends it.
 
 use anyhow::{Context, Result, ensure};
 use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, OpenMode, Volume};
@@ -34,10 +35,14 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 fn hosts(cluster: &Cluster) -> Result<Vec<String>> {
     let list = cluster.json(&["cluster", "copysets", "--json"])?;
     let replicas = list[0]["replicas"].as_array().context("replicas")?;
-    replicas.iter().map(|r| Ok(r["chunkserver"].as_u64().context("a chunkserver")?.to_string())).collect()
+    replicas
+        .iter()
+        .map(|r| Ok(r["chunkserver"].as_u64().context("a chunkserver")?.to_string()))
+        .collect()
 }
 
-/// Waits until the chunkservers keep a copy of the metadata as it is now: they ask for it every two seconds.
+/// Waits until the chunkservers keep a copy of the metadata as it is now: they ask for it every two
+/// seconds.
 fn wait_for_copies(cluster: &Cluster) -> Result<()> {
     let backup = cluster.folder().join("metadata");
     cluster.ok(&["mds", "backup", &backup.display().to_string()])?;
@@ -53,7 +58,10 @@ fn wait_for_copies(cluster: &Cluster) -> Result<()> {
 
 fn recover(cluster: &Cluster, volumes: u64) -> Result<Value> {
     let done = cluster.json(&["mds", "recover", "--json"])?;
-    ensure!(done["volumes"] == volumes && done["unknown"].as_array().is_some_and(Vec::is_empty), "{done}");
+    ensure!(
+        done["volumes"] == volumes && done["unknown"].as_array().is_some_and(Vec::is_empty),
+        "{done}"
+    );
     Ok(done)
 }
 
@@ -61,9 +69,15 @@ fn recover(cluster: &Cluster, volumes: u64) -> Result<Value> {
 async fn yesterdays_metadata_deletes_nothing_and_is_recovered_under_load() -> Result<()> {
     let mut cluster = Cluster::start_with("old-metadata", 6, 1, &["--copysets", "1"])?;
     cluster.ok(&["volume", "create", "guest", "--size", "16M"])?;
-    let config = ClusterConfig { mds: cluster.mds(), description: "a guest".to_owned(), ..ClusterConfig::default() };
+    let config = ClusterConfig {
+        mds: cluster.mds(),
+        description: "a guest".to_owned(),
+        ..ClusterConfig::default()
+    };
     let sdk = Sdk::connect(config).await?;
-    let volume = Volume::open(&sdk, &VolumeRef::parse("guest")?, OpenMode::ReadWrite { steal: false }).await?;
+    let volume =
+        Volume::open(&sdk, &VolumeRef::parse("guest")?, OpenMode::ReadWrite { steal: false })
+            .await?;
     let load = Load::new(SIZE, 2, 5);
     let running = load.start(&volume, 0);
     load.goes_on(&running, 100).await?;
@@ -75,7 +89,9 @@ async fn yesterdays_metadata_deletes_nothing_and_is_recovered_under_load() -> Re
     // Every replica moves elsewhere, and volumes are made that the copy does not know.
     for host in hosts(&cluster)? {
         cluster.ok(&["cluster", "out", &host])?;
-        wait_for("a drained chunkserver", WAIT, || Ok((!hosts(&cluster)?.contains(&host)).then_some(())))?;
+        wait_for("a drained chunkserver", WAIT, || {
+            Ok((!hosts(&cluster)?.contains(&host)).then_some(()))
+        })?;
     }
     cluster.ok(&["volume", "create", "secret", "--size", "16M"])?;
     cluster.ok(&["bench", "secret", "--rw", "write", "--bs", "1M", "--runtime", "1"])?;
@@ -97,7 +113,10 @@ async fn yesterdays_metadata_deletes_nothing_and_is_recovered_under_load() -> Re
     load.goes_on(&running, 100).await?;
     cluster.ok(&["volume", "create", "new", "--size", "16M"])?;
     cluster.ok(&["volume", "create", "zeros", "--size", "16M"])?;
-    ensure!(cluster.checksum("new")? == cluster.checksum("zeros")?, "a new volume shows what is not its own");
+    ensure!(
+        cluster.checksum("new")? == cluster.checksum("zeros")?,
+        "a new volume shows what is not its own"
+    );
     running.finish().await?;
     load.verify(&volume).await?;
     volume.detach().await?;
@@ -107,17 +126,30 @@ async fn yesterdays_metadata_deletes_nothing_and_is_recovered_under_load() -> Re
 /// Volumes of [`tenants`], and clones of them.
 const PAIRS: u32 = 100;
 
-/// Makes volumes, each with a snapshot, a clone of it, and writes after both. Gives all their names.
+/// Makes volumes, each with a snapshot, a clone of it, and writes after both. Gives all their
+/// names.
 async fn tenants(sdk: &Sdk) -> Result<Vec<VolumeRef>> {
     let mut names = vec![];
     for n in 0..PAIRS {
         let (path, new_path) = (format!("tenant-{}/vm-{n}", n % 10), format!("clone-{n}"));
-        let request = CreateVolumeRequest { path: path.clone(), size_bytes: 1 << 20, create_parents: true, ..Default::default() };
+        let request = CreateVolumeRequest {
+            path: path.clone(),
+            size_bytes: 1 << 20,
+            create_parents: true,
+            ..Default::default()
+        };
         sdk.mds().create_volume(request).await?;
         write(sdk, &path, 0, n).await?;
-        sdk.mds().create_snapshot(CreateSnapshotRequest { path: path.clone(), name: "first".into() }).await?;
+        sdk.mds()
+            .create_snapshot(CreateSnapshotRequest { path: path.clone(), name: "first".into() })
+            .await?;
         write(sdk, &path, 32 << 10, n + 1).await?;
-        let clone = CloneVolumeRequest { path: path.clone(), source_snapshot: "first".into(), new_path: new_path.clone(), ..Default::default() };
+        let clone = CloneVolumeRequest {
+            path: path.clone(),
+            source_snapshot: "first".into(),
+            new_path: new_path.clone(),
+            ..Default::default()
+        };
         sdk.mds().clone_volume(clone).await?;
         write(sdk, &new_path, 48 << 10, n + 2).await?;
         for name in [format!("{path}@first"), path, new_path] {
@@ -128,7 +160,8 @@ async fn tenants(sdk: &Sdk) -> Result<Vec<VolumeRef>> {
 }
 
 async fn write(sdk: &Sdk, path: &str, offset: u64, fill: u32) -> Result<()> {
-    let volume = Volume::open(sdk, &VolumeRef::parse(path)?, OpenMode::ReadWrite { steal: false }).await?;
+    let volume =
+        Volume::open(sdk, &VolumeRef::parse(path)?, OpenMode::ReadWrite { steal: false }).await?;
     let data: Vec<u8> = fill.to_le_bytes().into_iter().cycle().take(64 << 10).collect();
     volume.write(offset, data.into()).await?;
     Ok(volume.detach().await?)
@@ -148,9 +181,15 @@ async fn contents(sdk: &Sdk, names: &[VolumeRef]) -> Result<Vec<u32>> {
 async fn all_metadata_is_lost_and_comes_back_from_the_chunkservers() -> Result<()> {
     let mut cluster = Cluster::start("lost-metadata", 3, 1)?;
     cluster.ok(&["volume", "create", "guest", "--size", "16M"])?;
-    let config = ClusterConfig { mds: cluster.mds(), description: "a guest".to_owned(), ..ClusterConfig::default() };
+    let config = ClusterConfig {
+        mds: cluster.mds(),
+        description: "a guest".to_owned(),
+        ..ClusterConfig::default()
+    };
     let sdk = Sdk::connect(config).await?;
-    let volume = Volume::open(&sdk, &VolumeRef::parse("guest")?, OpenMode::ReadWrite { steal: false }).await?;
+    let volume =
+        Volume::open(&sdk, &VolumeRef::parse("guest")?, OpenMode::ReadWrite { steal: false })
+            .await?;
     let load = Load::new(SIZE, 2, 6);
     let running = load.start(&volume, 0);
     load.goes_on(&running, 100).await?;
@@ -168,7 +207,8 @@ async fn all_metadata_is_lost_and_comes_back_from_the_chunkservers() -> Result<(
     ensure!(cluster.revive().is_err(), "an empty MDS must not look well");
     load.goes_on(&running, 100).await?;
 
-    // One copy is damaged and the others are away: nothing is put in their place. With one that is whole it goes on.
+    // One copy is damaged and the others are away: nothing is put in their place. With one that is
+    // whole it goes on.
     let kept = |n: u64| data(&cluster, n).join("metadata-copy");
     let away = |n: u64| kept(n).with_extension("away");
     let mut damaged = std::fs::read(kept(1))?;
@@ -177,7 +217,10 @@ async fn all_metadata_is_lost_and_comes_back_from_the_chunkservers() -> Result<(
     std::fs::write(kept(1), damaged)?;
     (2..=3).try_for_each(|n| std::fs::rename(kept(n), away(n)))?;
     let refused = cluster.refused(&["mds", "recover"])?;
-    ensure!(refused.contains("nothing was changed") && refused.contains("--from FILE"), "{refused}");
+    ensure!(
+        refused.contains("nothing was changed") && refused.contains("--from FILE"),
+        "{refused}"
+    );
     std::fs::rename(away(2), kept(2))?;
 
     recover(&cluster, 1 + u64::from(2 * PAIRS))?;
@@ -200,11 +243,21 @@ struct ByHand(Child);
 
 impl ByHand {
     fn start(cluster: &Cluster, node: u32) -> Result<(Self, PathBuf)> {
-        let folder = cluster.daemon(&format!("mds-{node}"))?.log.parent().context("a folder per daemon")?.to_owned();
+        let folder = cluster
+            .daemon(&format!("mds-{node}"))?
+            .log
+            .parent()
+            .context("a folder per daemon")?
+            .to_owned();
         let log = folder.join("by-hand.log");
         let mut command = tied(binary()?);
-        command.args(["mds", "--config"]).arg(folder.join("mds.toml")).stdin(Stdio::null()).stdout(Stdio::null());
-        let child = command.stderr(std::fs::File::create(&log)?).spawn().context("start an MDS node")?;
+        command
+            .args(["mds", "--config"])
+            .arg(folder.join("mds.toml"))
+            .stdin(Stdio::null())
+            .stdout(Stdio::null());
+        let child =
+            command.stderr(std::fs::File::create(&log)?).spawn().context("start an MDS node")?;
         Ok((Self(child), log))
     }
 }
@@ -215,26 +268,37 @@ impl Drop for ByHand {
     }
 }
 
-/// It knows more than the other two, so Raft would let it lead, and with it the time before the recovery.
+/// It knows more than the other two, so Raft would let it lead, and with it the time before the
+/// recovery.
 #[test]
 fn an_mds_node_that_was_down_during_the_recovery_does_not_undo_it() -> Result<()> {
     let cluster = Cluster::start("absent-node", 3, 3)?;
     cluster.ok(&["volume", "create", "before", "--size", "16M"])?;
     let data = |node: u32| -> Result<PathBuf> {
-        Ok(cluster.daemon(&format!("mds-{node}"))?.log.parent().context("a folder per daemon")?.join("data"))
+        Ok(cluster
+            .daemon(&format!("mds-{node}"))?
+            .log
+            .parent()
+            .context("a folder per daemon")?
+            .join("data"))
     };
-    let start = |nodes: &[u32]| nodes.iter().map(|node| Ok(ByHand::start(&cluster, *node)?.0)).collect::<Result<Vec<_>>>();
+    let start = |nodes: &[u32]| {
+        nodes.iter().map(|node| Ok(ByHand::start(&cluster, *node)?.0)).collect::<Result<Vec<_>>>()
+    };
     for node in 1..=3 {
         cluster.kill(&format!("mds-{node}"))?;
     }
     for node in [1, 2] {
         copy(&data(node)?, &data(node)?.with_extension("old"))?;
     }
-    // Each round has an election, so the log of the newest node ends in a later term than the copies will have.
+    // Each round has an election, so the log of the newest node ends in a later term than the
+    // copies will have.
     for round in 0..5 {
         let nodes = start(&[1, 2, 3])?;
         let volume = format!("after-{round}");
-        wait_for("a volume", WAIT, || Ok(cluster.ok(&["volume", "create", &volume, "--size", "16M"]).ok()))?;
+        wait_for("a volume", WAIT, || {
+            Ok(cluster.ok(&["volume", "create", &volume, "--size", "16M"]).ok())
+        })?;
         if round == 4 {
             wait_for_copies(&cluster)?;
         }
@@ -252,13 +316,19 @@ fn an_mds_node_that_was_down_during_the_recovery_does_not_undo_it() -> Result<()
     recover(&cluster, 6)?;
     // While the voters change, the second would elect the third.
     let nodes = cluster.json(&["mds", "ls", "--json"])?;
-    let mut roles: Vec<&str> = nodes.as_array().into_iter().flatten().filter_map(|n| n["role"].as_str()).collect();
+    let mut roles: Vec<&str> =
+        nodes.as_array().into_iter().flatten().filter_map(|n| n["role"].as_str()).collect();
     roles.sort_unstable();
     ensure!(roles == ["leader", "removed", "standby"], "{nodes}");
 
     let (mut third, log) = ByHand::start(&cluster, 3)?;
-    wait_for("the third node to end", WAIT, || Ok(third.0.try_wait()?))
-        .with_context(|| format!("{}{}", std::fs::read_to_string(&log).unwrap_or_default(), cluster.ok(&["mds", "ls"]).unwrap_or_default()))?;
+    wait_for("the third node to end", WAIT, || Ok(third.0.try_wait()?)).with_context(|| {
+        format!(
+            "{}{}",
+            std::fs::read_to_string(&log).unwrap_or_default(),
+            cluster.ok(&["mds", "ls"]).unwrap_or_default()
+        )
+    })?;
     let said = std::fs::read_to_string(log)?;
     ensure!(said.contains("delete ") || said.contains("move "), "{said}");
     // As it says: without its folder it is a new node.

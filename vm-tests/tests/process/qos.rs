@@ -1,5 +1,6 @@
-//! Limits, sector sizes and serials of volumes in a real cluster: set by the command line, told to clients that are
-//! attached, obeyed by them at once. Rates are asserted from above only, over seconds, so that a slow machine passes.
+//! Limits, sector sizes and serials of volumes in a real cluster: set by the command line, told to
+//! clients that are attached, obeyed by them at once. Rates are asserted from above only, over
+//! seconds, so that a slow machine passes.
 
 #![allow(clippy::unwrap_used, missing_docs, unreachable_pub, reason = "test code")]
 
@@ -37,9 +38,15 @@ fn iops(rate: u64) -> VolumeLimits {
 }
 
 async fn open(cluster: &Cluster, volume: &str, mode: OpenMode) -> Result<Volume> {
-    let config = ClusterConfig { mds: cluster.mds(), description: "qos".to_owned(), ..ClusterConfig::default() };
+    let config = ClusterConfig {
+        mds: cluster.mds(),
+        description: "qos".to_owned(),
+        ..ClusterConfig::default()
+    };
     let sdk = Sdk::connect(config).await.context("connect")?;
-    Volume::open(&sdk, &VolumeRef::parse(volume)?, mode).await.with_context(|| format!("open {volume}"))
+    Volume::open(&sdk, &VolumeRef::parse(volume)?, mode)
+        .await
+        .with_context(|| format!("open {volume}"))
 }
 
 async fn until(what: &str, mut holds: impl FnMut() -> bool) -> Result<()> {
@@ -52,7 +59,12 @@ async fn until(what: &str, mut holds: impl FnMut() -> bool) -> Result<()> {
 }
 
 /// One lane of a writer: writes 1, 2, 3, ... to its page.
-async fn count(volume: Volume, lane: u64, acknowledged: Arc<AtomicU64>, stop: Arc<AtomicBool>) -> Result<()> {
+async fn count(
+    volume: Volume,
+    lane: u64,
+    acknowledged: Arc<AtomicU64>,
+    stop: Arc<AtomicBool>,
+) -> Result<()> {
     let mut number = 0_u64;
     while !stop.load(Ordering::Relaxed) {
         number += 1;
@@ -77,7 +89,12 @@ impl Writers {
             let handle = volume.for_thread();
             for lane in writer * DEPTH..(writer + 1) * DEPTH {
                 let acknowledged = Arc::new(AtomicU64::new(0));
-                tasks.push(tokio::spawn(count(handle.clone(), lane, acknowledged.clone(), stop.clone())));
+                tasks.push(tokio::spawn(count(
+                    handle.clone(),
+                    lane,
+                    acknowledged.clone(),
+                    stop.clone(),
+                )));
                 lanes.push(acknowledged);
             }
         }
@@ -97,7 +114,8 @@ impl Writers {
         until("more writes", || self.writes() >= target).await
     }
 
-    /// Waits until the client obeys these limits, then for a while: no more than `rate` writes a second pass.
+    /// Waits until the client obeys these limits, then for a while: no more than `rate` writes a
+    /// second pass.
     async fn stay_below(&self, limits: VolumeLimits, rate: u64, window: Duration) -> Result<()> {
         until("the new limits", || self.volume.limits() == limits).await?;
         let (began, before) = (clock::now(), self.writes());
@@ -106,7 +124,10 @@ impl Writers {
         let elapsed_ms = u64::try_from(began.elapsed().as_millis())? + 1;
         // What 100 ms give may have been saved up, and what was let in before may have ended now.
         let allowed = rate * elapsed_ms / 1000 + rate / 10 + 1 + WRITERS * DEPTH;
-        ensure!(done <= allowed, "{done} writes in {elapsed_ms} ms at {rate} a second, {allowed} allowed");
+        ensure!(
+            done <= allowed,
+            "{done} writes in {elapsed_ms} ms at {rate} a second, {allowed} allowed"
+        );
         Ok(())
     }
 
@@ -119,7 +140,8 @@ impl Writers {
     }
 }
 
-/// A snapshot under limits: the hold is acknowledged while writes wait, and the snapshot has what was acknowledged before.
+/// A snapshot under limits: the hold is acknowledged while writes wait, and the snapshot has what
+/// was acknowledged before.
 async fn snapshot_of(cluster: &Cluster, writers: &Writers, name: &str) -> Result<String> {
     let before = writers.acknowledged();
     let made = cluster.json(&["snapshot", "create", name, "--json"])?;
@@ -133,7 +155,10 @@ async fn snapshot_of(cluster: &Cluster, writers: &Writers, name: &str) -> Result
         let page = snapshot.read(lane * PAGE, 4096).await?.to_vec();
         let found = u64::from_le_bytes(page[..8].try_into()?);
         ensure!(page == found.to_le_bytes().repeat(512), "lane {lane}: a torn write");
-        ensure!((*before..=after + 1).contains(&found), "lane {lane}: {found} in the snapshot, {before} before, {after} after");
+        ensure!(
+            (*before..=after + 1).contains(&found),
+            "lane {lane}: {found} in the snapshot, {before} before, {after} after"
+        );
     }
     Ok(hold)
 }
@@ -146,7 +171,9 @@ async fn limits_set_live_hold_and_are_lifted() -> Result<()> {
     let writers = Writers::start(&volume);
     writers.more(100).await?;
     ensure!(volume.stats().throttled == 0, "nothing is limited yet");
-    let set = |limits: &[&str]| cluster.json(&[&["volume", "set", "disk", "--json"][..], limits].concat());
+    let set = |limits: &[&str]| {
+        cluster.json(&[&["volume", "set", "disk", "--json"][..], limits].concat())
+    };
     let shown = set(&["--write-iops", "40"])?;
     ensure!(shown["limits"] == json!({"write_iops": {"rate": 40}}), "{shown}");
     writers.stay_below(iops(40), 40, Duration::from_secs(4)).await?;
@@ -161,7 +188,13 @@ async fn limits_set_live_hold_and_are_lifted() -> Result<()> {
     ensure!(hold == "held", "ten snapshots, and the client never held its writes in time");
     set(&["--write-iops", "10000", "--write-mib", "1:2:1"])?;
     let bytes = RateLimit { rate: 1 << 20, burst: 2 << 20, burst_seconds: 1 };
-    writers.stay_below(iops(10_000).with(LimitKind::WriteBytes, bytes), (2 << 20) / PAGE, Duration::from_secs(3)).await?;
+    writers
+        .stay_below(
+            iops(10_000).with(LimitKind::WriteBytes, bytes),
+            (2 << 20) / PAGE,
+            Duration::from_secs(3),
+        )
+        .await?;
     set(&["--write-iops", "1", "--write-mib", "none"])?;
     writers.stay_below(iops(1), 1, Duration::from_secs(2)).await?;
     let info = cluster.json(&["volume", "info", "disk", "--json"])?;
@@ -171,30 +204,55 @@ async fn limits_set_live_hold_and_are_lifted() -> Result<()> {
     writers.more(600).await?;
     writers.end().await?;
     volume.detach().await?;
-    ensure!(cluster.json(&["volume", "info", "disk", "--json"])?["limits"] == json!({}), "nothing is left of them");
+    ensure!(
+        cluster.json(&["volume", "info", "disk", "--json"])?["limits"] == json!({}),
+        "nothing is left of them"
+    );
     ensure!(cluster.refused(&["volume", "set", "disk"])?.contains("--iops"), "nothing to set");
-    ensure!(cluster.refused(&["volume", "set", "disk", "--iops", "0"])?.contains("none"), "zero would stop it");
-    ensure!(cluster.ogee(&["volume", "set", "nobody", "--iops", "5"])?.code == 3, "there is no such volume");
+    ensure!(
+        cluster.refused(&["volume", "set", "disk", "--iops", "0"])?.contains("none"),
+        "zero would stop it"
+    );
+    ensure!(
+        cluster.ogee(&["volume", "set", "nobody", "--iops", "5"])?.code == 3,
+        "there is no such volume"
+    );
     cluster.shut_down()
 }
 
 fn serve(cluster: &Cluster, volume: &str, socket: &Path, more: &[&str]) -> Result<VhostBackend> {
     let name = socket.file_stem().and_then(|name| name.to_str()).context("a name")?;
     VhostBackend::start(&format!("qos-{name}"), &binary()?, socket, Readiness::Says, |command| {
-        command.env("OGEE_MDS", cluster.mds().join(",")).args(["vhost-blk", volume, "--socket"]).arg(socket).args(more);
+        command
+            .env("OGEE_MDS", cluster.mds().join(","))
+            .args(["vhost-blk", volume, "--socket"])
+            .arg(socket)
+            .args(more);
     })
 }
 
 /// IOs that ended, and in how many seconds.
 fn load(cluster: &Cluster, socket: &Path, seconds: &str) -> Result<(f64, f64)> {
     let socket = socket.to_str().context("UTF-8")?;
-    let arguments = ["bench", "--vhost-socket", socket, "--rw", "randwrite", "--iodepth", "16", "--size", "16M"];
-    let report: Value = cluster.json(&[&arguments[..], &["--ramp", "0", "--runtime", seconds, "--json"]].concat())?;
+    let arguments = [
+        "bench",
+        "--vhost-socket",
+        socket,
+        "--rw",
+        "randwrite",
+        "--iodepth",
+        "16",
+        "--size",
+        "16M",
+    ];
+    let report: Value = cluster
+        .json(&[&arguments[..], &["--ramp", "0", "--runtime", seconds, "--json"]].concat())?;
     ensure!(report["errors"] == 0, "{report}");
     Ok((report["ios"].as_f64().context("ios")?, report["seconds"].as_f64().context("seconds")?))
 }
 
-/// The daemon that serves a guest obeys limits from its start on, and lets go of them without a restart.
+/// The daemon that serves a guest obeys limits from its start on, and lets go of them without a
+/// restart.
 #[test]
 fn a_served_volume_is_limited() -> Result<()> {
     let cluster = Cluster::start("qos-served", 3, 1)?;
@@ -205,7 +263,10 @@ fn a_served_volume_is_limited() -> Result<()> {
     ensure!(ios <= 4.0 * (seconds + 1.0) + 1.0, "{ios} IOs in {seconds} s at 4 a second");
     cluster.ok(&["volume", "set", "disk", "--iops", "none"])?;
     let (ios, seconds) = load(&cluster, &socket, "10")?;
-    ensure!(ios > 4.0 * (seconds + 1.0) + 16.0, "{ios} IOs in {seconds} s: the limit is still there");
+    ensure!(
+        ios > 4.0 * (seconds + 1.0) + 16.0,
+        "{ios} IOs in {seconds} s: the limit is still there"
+    );
     backend.stop()?;
     cluster.shut_down()
 }
@@ -220,13 +281,27 @@ fn read(ring: &mut Ring<'_>, guest: &Guest, sector: u64) -> (u8, Vec<u8>) {
 #[test]
 fn sectors_serials_and_shared_read_only_disks() -> Result<()> {
     let cluster = Cluster::start("qos-sectors", 3, 1)?;
-    let made = cluster.json(&["volume", "create", "disk", "--size", "64M", "--sector-size", "4096", "--json"])?;
+    let made = cluster.json(&[
+        "volume",
+        "create",
+        "disk",
+        "--size",
+        "64M",
+        "--sector-size",
+        "4096",
+        "--json",
+    ])?;
     ensure!(made["sector_bytes"] == 4096, "{made}");
-    let sockets: Vec<_> = ["writer", "reader-1", "reader-2"].map(|n| cluster.folder().join(format!("{n}.sock"))).to_vec();
+    let sockets: Vec<_> = ["writer", "reader-1", "reader-2"]
+        .map(|n| cluster.folder().join(format!("{n}.sock")))
+        .to_vec();
     let writer = serve(&cluster, "disk", &sockets[0], &["--serial", "SN-0123456789ABCDEF"])?;
     let guest = Guest::new();
     let mut front = connect(&sockets[0], &guest, VERSION_1);
-    ensure!(config(&mut front, 20, 8)? == [0, 16, 0, 0, 0, 0, 1, 0], "4,096 bytes, physical blocks as large");
+    ensure!(
+        config(&mut front, 20, 8)? == [0, 16, 0, 0, 0, 0, 1, 0],
+        "4,096 bytes, physical blocks as large"
+    );
     let mut ring = Ring::start(&mut front, &guest, 0, VERSION_1);
     let data = ring.data();
     guest.put_bytes(data, &[7; 4096]);
@@ -242,13 +317,21 @@ fn sectors_serials_and_shared_read_only_disks() -> Result<()> {
     let served = [("disk@s", &sockets[1]), ("disk", &sockets[2])];
     let readers = served.map(|(what, socket)| serve(&cluster, what, socket, &["--read-only"]));
     let guests = [Guest::new(), Guest::new()];
-    for ((reader, socket), (guest, expected)) in readers.iter().zip(&sockets[1..]).zip(guests.iter().zip([7, 8])) {
+    for ((reader, socket), (guest, expected)) in
+        readers.iter().zip(&sockets[1..]).zip(guests.iter().zip([7, 8]))
+    {
         ensure!(reader.is_ok(), "{reader:?}");
         let mut front = connect(socket, guest, VERSION_1);
-        ensure!(config(&mut front, 20, 4)? == 4096_u32.to_le_bytes(), "readers have its sectors too");
+        ensure!(
+            config(&mut front, 20, 4)? == 4096_u32.to_le_bytes(),
+            "readers have its sectors too"
+        );
         let mut ring = Ring::start(&mut front, guest, 0, VERSION_1);
         ensure!(read(&mut ring, guest, 8) == (0, vec![expected; 4096]), "what {socket:?} shows");
-        ensure!(ring.call(OUT, 8, &[(ring.data(), 4096, 0)], false).0 == 1, "a write to {socket:?}");
+        ensure!(
+            ring.call(OUT, 8, &[(ring.data(), 4096, 0)], false).0 == 1,
+            "a write to {socket:?}"
+        );
         ensure!(ring.call(GET_ID, 0, &[(ring.data(), 20, WRITE)], false).0 == 0, "the serial");
         ensure!(guest.bytes(ring.data(), 4) == b"ogee", "its own serial");
     }
@@ -268,7 +351,8 @@ fn nbd_says_them(cluster: &Cluster) -> Result<()> {
     cluster.ok(&["volume", "create", "small", "--size", "64M"])?;
     let server = NbdServer::start(cluster, "qos", &["clone", "small"])?;
     for (export, sector) in [("clone", 4096), ("small", 512)] {
-        let info: Value = serde_json::from_str(&client("nbdinfo", &["--json", &server.unix(export)?])?)?;
+        let info: Value =
+            serde_json::from_str(&client("nbdinfo", &["--json", &server.unix(export)?])?)?;
         ensure!(info["exports"][0]["block_size_minimum"] == sector, "{info}");
     }
     server.stop()

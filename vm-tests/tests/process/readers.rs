@@ -27,7 +27,11 @@ const LIMIT: Duration = Duration::from_secs(60);
 async fn start(name: &str) -> Result<(Cluster, Sdk, Volume)> {
     let cluster = Cluster::start(name, 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", &SIZE.to_string()])?;
-    let config = ClusterConfig { mds: cluster.mds(), description: "readers test".to_owned(), ..ClusterConfig::default() };
+    let config = ClusterConfig {
+        mds: cluster.mds(),
+        description: "readers test".to_owned(),
+        ..ClusterConfig::default()
+    };
     let sdk = Sdk::connect(config).await?;
     let disk = open(&sdk, "disk").await?;
     Ok((cluster, sdk, disk))
@@ -92,7 +96,9 @@ async fn a_snapshot_that_is_deleted_while_it_is_read_gives_errors_and_no_backup(
     cluster.ok(&["backup", "init", "--repo", repo])?;
     let mut backup = tied(binary()?);
     backup.env("OGEE_MDS", cluster.mds().join(",")).stdout(Stdio::null()).stderr(Stdio::piped());
-    let mut backup = backup.args(["backup", "create", "disk@s", "--repo", repo, "--throttle", "4MiB"]).spawn()?;
+    let mut backup = backup
+        .args(["backup", "create", "disk@s", "--repo", repo, "--throttle", "4MiB"])
+        .spawn()?;
     wait_for("the first blocks of the backup", LIMIT, || {
         ensure!(backup.try_wait()?.is_none(), "the backup has ended");
         Ok((stored(&folder) > MIB).then_some(()))
@@ -101,11 +107,17 @@ async fn a_snapshot_that_is_deleted_while_it_is_read_gives_errors_and_no_backup(
     cluster.ok(&["snapshot", "rm", "disk@s", "--now"])?;
     no_tasks(&cluster)?;
     ends_as_gone(&reader, &before).await?;
-    ensure!(client("qemu-io", &["-r", "-f", "raw", "-c", "read 0 1M", &uri]).is_err(), "an NBD client got something");
+    ensure!(
+        client("qemu-io", &["-r", "-f", "raw", "-c", "read 0 1M", &uri]).is_err(),
+        "an NBD client got something"
+    );
     let status = wait_exit(&mut backup, "the backup", LIMIT)?;
     let mut said = String::new();
     backup.stderr.take().context("stderr")?.read_to_string(&mut said)?;
-    ensure!(status.code() == Some(3) && said.contains("deleted") && said.lines().count() == 1, "{status}: {said}");
+    ensure!(
+        status.code() == Some(3) && said.contains("deleted") && said.lines().count() == 1,
+        "{status}: {said}"
+    );
     let backups = cluster.json(&["backup", "ls", "--repo", repo, "--json"])?;
     ensure!(backups.as_array().is_some_and(Vec::is_empty), "a damaged backup is listed: {backups}");
     ensure!(cluster.checksum("disk")? == now, "the volume has changed");
@@ -115,7 +127,8 @@ async fn a_snapshot_that_is_deleted_while_it_is_read_gives_errors_and_no_backup(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_a_rollback_readers_of_the_live_volume_see_what_it_brought_back_or_an_error() -> Result<()> {
+async fn after_a_rollback_readers_of_the_live_volume_see_what_it_brought_back_or_an_error()
+-> Result<()> {
     let (cluster, sdk, disk) = start("readers-rollback").await?;
     fill(&disk, 1).await?;
     cluster.ok(&["snapshot", "create", "disk@first"])?;
@@ -135,7 +148,10 @@ async fn after_a_rollback_readers_of_the_live_volume_see_what_it_brought_back_or
         // At once, and without a restart of the server.
         client("nbdcopy", &[&uri, copy])?;
         let copied = client("sha256sum", &[copy])?;
-        ensure!(copied.starts_with(&cluster.checksum(snapshot)?), "a new NBD client does not see {snapshot}");
+        ensure!(
+            copied.starts_with(&cluster.checksum(snapshot)?),
+            "a new NBD client does not see {snapshot}"
+        );
         ends_as_gone(&reader, &before).await?;
     }
     server.stop()?;

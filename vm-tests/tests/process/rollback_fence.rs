@@ -1,5 +1,6 @@
-//! A rollback that takes the volume from a client which the MDS cannot reach: from the moment it is answered, that client is told of no
-//! success any more, in no copyset, whether it wrote there before or not; and what it wrote after the snapshot is gone.
+//! A rollback that takes the volume from a client which the MDS cannot reach: from the moment it is
+//! answered, that client is told of no success any more, in no copyset, whether it wrote there
+//! before or not; and what it wrote after the snapshot is gone.
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -11,13 +12,20 @@ use ogee_vm_tests::gate::Gate;
 use std::time::Duration;
 
 const CHUNKS: u64 = 8;
-/// The client asks the MDS what became of its attach when a copyset fences it, and hears nothing: it may go on asking.
+/// The client asks the MDS what became of its attach when a copyset fences it, and hears nothing:
+/// it may go on asking.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 async fn open(mds: String) -> Result<Volume> {
-    let config = ClusterConfig { mds: vec![mds], description: "rollback fence".to_owned(), ..ClusterConfig::default() };
+    let config = ClusterConfig {
+        mds: vec![mds],
+        description: "rollback fence".to_owned(),
+        ..ClusterConfig::default()
+    };
     let sdk = Sdk::connect(config).await?;
-    Volume::open(&sdk, &VolumeRef::parse("disk")?, OpenMode::ReadWrite { steal: false }).await.context("open")
+    Volume::open(&sdk, &VolumeRef::parse("disk")?, OpenMode::ReadWrite { steal: false })
+        .await
+        .context("open")
 }
 
 fn block(byte: u8) -> Bytes {
@@ -28,7 +36,13 @@ fn block(byte: u8) -> Bytes {
 async fn a_client_that_hears_of_no_mds_is_fenced_by_a_rollback() -> Result<()> {
     let cluster = Cluster::start("rollback-fence", 3, 1)?;
     let mds = cluster.mds().first().context("an address of the MDS")?.clone();
-    cluster.ok(&["volume", "create", "disk", "--size", &(CHUNKS * u64::from(CHUNK_BYTES)).to_string()])?;
+    cluster.ok(&[
+        "volume",
+        "create",
+        "disk",
+        "--size",
+        &(CHUNKS * u64::from(CHUNK_BYTES)).to_string(),
+    ])?;
     let gate = Gate::before(mds.clone()).await?;
     let lost = open(gate.addr.clone()).await?;
     let place = |chunk: u64| chunk * u64::from(CHUNK_BYTES);
@@ -46,7 +60,10 @@ async fn a_client_that_hears_of_no_mds_is_fenced_by_a_rollback() -> Result<()> {
     cluster.ok(&["rollback", "disk@first", "--detach"])?;
     for chunk in 0..CHUNKS {
         let late = tokio::time::timeout(PATIENCE, lost.write(place(chunk), block(4))).await;
-        ensure!(!matches!(late, Ok(Ok(()))), "chunk {chunk}: a write after the rollback was acknowledged to the client that lost the volume");
+        ensure!(
+            !matches!(late, Ok(Ok(()))),
+            "chunk {chunk}: a write after the rollback was acknowledged to the client that lost the volume"
+        );
         if chunk == 0 {
             eprintln!("the client hears: {late:?}");
         }
@@ -55,7 +72,11 @@ async fn a_client_that_hears_of_no_mds_is_fenced_by_a_rollback() -> Result<()> {
     for chunk in 0..CHUNKS {
         let expected = u8::from(chunk < CHUNKS / 2);
         let found = now.read(place(chunk), 4096).await?.to_vec();
-        ensure!(found.iter().all(|b| *b == expected), "chunk {chunk} holds {}, not {expected}", found[0]);
+        ensure!(
+            found.iter().all(|b| *b == expected),
+            "chunk {chunk} holds {}, not {expected}",
+            found[0]
+        );
         now.write(place(chunk), block(5)).await?;
     }
     gate.shut(false);

@@ -1,5 +1,6 @@
-//! Silent corruption under load: bytes of data files are flipped behind the back of the chunkservers, each page on one replica only. Nobody
-//! ever reads wrong data or an error, and what is read is mended in place.
+//! Silent corruption under load: bytes of data files are flipped behind the back of the
+//! chunkservers, each page on one replica only. Nobody ever reads wrong data or an error, and what
+//! is read is mended in place.
 
 use anyhow::{Context, Result, ensure};
 use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, OpenMode, Volume};
@@ -64,9 +65,15 @@ async fn verify_all(load: &Load, volume: &Volume, what: &str) -> Result<()> {
 async fn rot_is_never_read_and_is_mended_from_the_other_replicas() -> Result<()> {
     let mut cluster = Cluster::start("rot", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
-    let config = ClusterConfig { mds: cluster.mds(), description: "rot test".to_owned(), ..ClusterConfig::default() };
+    let config = ClusterConfig {
+        mds: cluster.mds(),
+        description: "rot test".to_owned(),
+        ..ClusterConfig::default()
+    };
     let sdk = Sdk::connect(config).await?;
-    let volume = Volume::open(&sdk, &VolumeRef::parse("disk")?, OpenMode::ReadWrite { steal: false }).await?;
+    let volume =
+        Volume::open(&sdk, &VolumeRef::parse("disk")?, OpenMode::ReadWrite { steal: false })
+            .await?;
     let load = Load::new(SIZE, 4, 23);
     let running = load.start(&volume, 0);
     load.goes_on(&running, 3000).await?;
@@ -80,7 +87,8 @@ async fn rot_is_never_read_and_is_mended_from_the_other_replicas() -> Result<()>
     verify_all(&load, &volume, "after all three rotted").await?;
     let before = volume.stats();
     verify_all(&load, &volume, "once more").await?;
-    // Those that led have mended what was read of them; whoever takes over has only one other to ask.
+    // Those that led have mended what was read of them; whoever takes over has only one other to
+    // ask.
     for number in 1..=3 {
         let victim = format!("cs-{number}");
         cluster.kill(&victim)?;
@@ -91,7 +99,11 @@ async fn rot_is_never_read_and_is_mended_from_the_other_replicas() -> Result<()>
         running.finish().await?;
     }
     verify_all(&load, &volume, "at the end").await?;
-    eprintln!("checksum mismatches that the client saw: {} before, {} in all", before.checksum_mismatches, volume.stats().checksum_mismatches);
+    eprintln!(
+        "checksum mismatches that the client saw: {} before, {} in all",
+        before.checksum_mismatches,
+        volume.stats().checksum_mismatches
+    );
     volume.flush().await?;
     volume.detach().await?;
     cluster.shut_down()

@@ -28,7 +28,9 @@ async fn fill(disk: &Volume, byte: u8) -> Result<()> {
 fn stored(folder: &Path, in_chunks: bool) -> u64 {
     let Ok(entries) = std::fs::read_dir(folder) else { return 0 };
     let size = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(meta) if meta.is_dir() => stored(&entry.path(), in_chunks || entry.file_name() == "chunks"),
+        Ok(meta) if meta.is_dir() => {
+            stored(&entry.path(), in_chunks || entry.file_name() == "chunks")
+        }
         Ok(meta) if in_chunks => meta.blocks() * 512,
         _ => 0,
     };
@@ -41,11 +43,16 @@ fn shrinks_to(cluster: &Cluster, copies: u64, what: &str) -> Result<()> {
     let began = clock::now();
     let before = stored(cluster.folder(), false) / MIB;
     wait_for(what, LIMIT, || Ok((stored(cluster.folder(), false) <= wanted).then_some(())))?;
-    eprintln!("{what}: {before} MiB became {} in {:?}", stored(cluster.folder(), false) / MIB, began.elapsed());
+    eprintln!(
+        "{what}: {before} MiB became {} in {:?}",
+        stored(cluster.folder(), false) / MIB,
+        began.elapsed()
+    );
     Ok(())
 }
 
-/// Waits until `ogee status` and `ogee volume info` account for every byte of the data files, `trash` bytes of them in the trash.
+/// Waits until `ogee status` and `ogee volume info` account for every byte of the data files,
+/// `trash` bytes of them in the trash.
 fn accounted(cluster: &Cluster, trash: u64, what: &str) -> Result<()> {
     let parts = ["volume_bytes", "snapshot_bytes", "trash_bytes", "to_be_freed_bytes"];
     let told = |command: &[&str]| -> Result<[u64; 4]> {
@@ -56,18 +63,26 @@ fn accounted(cluster: &Cluster, trash: u64, what: &str) -> Result<()> {
     let looked = wait_for(what, LIMIT, || {
         let all = told(&["status", "--json"])?;
         let same = told(&["volume", "info", "disk", "--json"])? == all;
-        let right = all[0] == SIZE * REPLICAS && all[2] == trash && all.iter().sum::<u64>() == stored(cluster.folder(), false);
+        let right = all[0] == SIZE * REPLICAS
+            && all[2] == trash
+            && all.iter().sum::<u64>() == stored(cluster.folder(), false);
         seen = Some((all, same));
         Ok((same && right).then_some(()))
     });
-    looked.with_context(|| format!("{parts:?} are {seen:?}, on the disks are {}", stored(cluster.folder(), false)))
+    looked.with_context(|| {
+        format!("{parts:?} are {seen:?}, on the disks are {}", stored(cluster.folder(), false))
+    })
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_nobody_can_reach_leaves_the_disks() -> Result<()> {
     let cluster = Cluster::start("space", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", &SIZE.to_string()])?;
-    let config = ClusterConfig { mds: cluster.mds(), description: "space test".to_owned(), ..ClusterConfig::default() };
+    let config = ClusterConfig {
+        mds: cluster.mds(),
+        description: "space test".to_owned(),
+        ..ClusterConfig::default()
+    };
     let sdk = Sdk::connect(config).await?;
     let disk = open(&sdk, "disk").await?;
     fill(&disk, 1).await?;
@@ -78,16 +93,23 @@ async fn what_nobody_can_reach_leaves_the_disks() -> Result<()> {
         no_tasks(&cluster)?;
         fill(&disk, night).await?;
     }
-    ensure!(stored(cluster.folder(), false) > 3 * SIZE * REPLICAS, "each night wrote a version of its own");
+    ensure!(
+        stored(cluster.folder(), false) > 3 * SIZE * REPLICAS,
+        "each night wrote a version of its own"
+    );
     shrinks_to(&cluster, 1, "nights of backups")?;
     accounted(&cluster, 0, "the count of a volume without snapshots")?;
 
-    // A rollback leaves behind what was written since the snapshot; it can be taken back until the trash is emptied.
+    // A rollback leaves behind what was written since the snapshot; it can be taken back until the
+    // trash is emptied.
     cluster.ok(&["snapshot", "create", "disk@good"])?;
     fill(&disk, 6).await?;
     disk.detach().await?;
     cluster.ok(&["rollback", "disk@good"])?;
-    ensure!(cluster.ok(&["trash", "ls"])?.contains("before rollback to good"), "a rollback cannot be taken back");
+    ensure!(
+        cluster.ok(&["trash", "ls"])?.contains("before rollback to good"),
+        "a rollback cannot be taken back"
+    );
     accounted(&cluster, SIZE * REPLICAS, "the count of what can be taken back")?;
     let listed = cluster.json(&["trash", "ls", "--json"])?;
     ensure!(listed[0]["held_bytes"] == SIZE * REPLICAS, "{listed}");

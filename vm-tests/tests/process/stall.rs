@@ -1,7 +1,9 @@
-//! How long IO stands still when a chunkserver dies or hangs: the median of some runs, with every read verified.
+//! How long IO stands still when a chunkserver dies or hangs: the median of some runs, with every
+//! read verified.
 //!
-//! On a machine that others use as well a time says as much about them as about us. So the test asserts what is a defect on any machine
-//! ([`KILL_CAP`], [`STOP_CAP`]: nobody took over) and prints the medians; `make stalls`, on a quiet machine, holds them to the bars.
+//! On a machine that others use as well a time says as much about them as about us. So the test
+//! asserts what is a defect on any machine ([`KILL_CAP`], [`STOP_CAP`]: nobody took over) and
+//! prints the medians; `make stalls`, on a quiet machine, holds them to the bars.
 
 use anyhow::{Result, ensure};
 use ogee_client::{Cluster as Sdk, ClusterConfig, OpenMode, Volume};
@@ -19,7 +21,8 @@ const RUNS_WITHOUT_BARS: u64 = 3;
 /// Bars of the medians on a quiet machine.
 const KILL_BAR: Duration = Duration::from_secs(2);
 const STOP_BAR: Duration = Duration::from_secs(4);
-/// No machine is slow enough to excuse more: a stopped chunkserver stays so for [`STOP_FOR`], and nobody may wait for its return.
+/// No machine is slow enough to excuse more: a stopped chunkserver stays so for [`STOP_FOR`], and
+/// nobody may wait for its return.
 const KILL_CAP: Duration = Duration::from_secs(8);
 const STOP_CAP: Duration = Duration::from_secs(12);
 /// Set by `make stalls`: the medians have to hold the bars.
@@ -36,9 +39,15 @@ fn median(mut all: Vec<Duration>) -> Duration {
 async fn a_killed_or_hung_chunkserver_costs_a_short_stall_and_nothing_else() -> Result<()> {
     let mut cluster = Cluster::start("stall", 3, 1)?;
     cluster.ok(&["volume", "create", "stall", "--size", "64M"])?;
-    let config = ClusterConfig { mds: cluster.mds(), description: "stall test".to_owned(), ..ClusterConfig::default() };
+    let config = ClusterConfig {
+        mds: cluster.mds(),
+        description: "stall test".to_owned(),
+        ..ClusterConfig::default()
+    };
     let sdk = Sdk::connect(config).await?;
-    let volume = Volume::open(&sdk, &VolumeRef::parse("stall")?, OpenMode::ReadWrite { steal: false }).await?;
+    let volume =
+        Volume::open(&sdk, &VolumeRef::parse("stall")?, OpenMode::ReadWrite { steal: false })
+            .await?;
     let load = Load::new(SIZE, WORKERS, 7);
     let running = load.start(&volume, 0);
     load.goes_on(&running, 500).await?;
@@ -50,7 +59,10 @@ async fn a_killed_or_hung_chunkserver_costs_a_short_stall_and_nothing_else() -> 
         killed.push(longest(&mut cluster, &victim(run), Strike::Killed, (&load, &running)).await?);
     }
     for run in 0..runs {
-        stopped.push(longest(&mut cluster, &victim(run), Strike::Stopped(STOP_FOR), (&load, &running)).await?);
+        stopped.push(
+            longest(&mut cluster, &victim(run), Strike::Stopped(STOP_FOR), (&load, &running))
+                .await?,
+        );
     }
     running.finish().await?;
     load.verify(&volume).await?;

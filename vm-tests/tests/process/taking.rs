@@ -1,7 +1,10 @@
-//! Taking a volume from another client is a part of the command that succeeds: a refused command takes nothing.
+//! Taking a volume from another client is a part of the command that succeeds: a refused command
+//! takes nothing.
 //!
-//! A table of every command that takes volumes × every reason to refuse it, against one cluster. A client writes all the while and must not notice: no write
-//! fails, and its attach is the same at the end. `the_commands_that_take_volumes_are_known` in `cli/src/args/tests.rs` says which commands there are.
+//! A table of every command that takes volumes × every reason to refuse it, against one cluster. A
+//! client writes all the while and must not notice: no write fails, and its attach is the same at
+//! the end. `the_commands_that_take_volumes_are_known` in `cli/src/args/tests.rs` says which
+//! commands there are.
 
 use crate::vhost_many::Many;
 use anyhow::{Context, Result, ensure};
@@ -30,9 +33,15 @@ struct Writer {
 
 impl Writer {
     async fn start(cluster: &Cluster, name: &str) -> Result<Self> {
-        let config = ClusterConfig { mds: cluster.mds(), description: "the guest".to_owned(), ..ClusterConfig::default() };
+        let config = ClusterConfig {
+            mds: cluster.mds(),
+            description: "the guest".to_owned(),
+            ..ClusterConfig::default()
+        };
         let sdk = Sdk::connect(config).await?;
-        let volume = Volume::open(&sdk, &VolumeRef::parse(name)?, OpenMode::ReadWrite { steal: false }).await?;
+        let volume =
+            Volume::open(&sdk, &VolumeRef::parse(name)?, OpenMode::ReadWrite { steal: false })
+                .await?;
         let (written, stop) = (Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
         let (device, count, end) = (volume.clone(), written.clone(), stop.clone());
         let task = tokio::spawn(async move {
@@ -40,7 +49,10 @@ impl Writer {
             let _sdk = sdk;
             while !end.load(Ordering::SeqCst) {
                 let n = count.load(Ordering::SeqCst);
-                device.write(n % 1024 * 4096, Bytes::from(n.to_le_bytes().repeat(512))).await.context("a write")?;
+                device
+                    .write(n % 1024 * 4096, Bytes::from(n.to_le_bytes().repeat(512)))
+                    .await
+                    .context("a write")?;
                 count.fetch_add(1, Ordering::SeqCst);
             }
             Ok(())
@@ -69,7 +81,11 @@ type Refused<'a> = (&'a [&'a str], &'a str);
 fn check(cluster: &Cluster, writer: &Writer, table: &[Refused<'_>]) -> Result<()> {
     for (arguments, why) in table {
         let said = cluster.refused(arguments)?;
-        ensure!(said.contains(why), "ogee {}: refused for another reason: {said}", arguments.join(" "));
+        ensure!(
+            said.contains(why),
+            "ogee {}: refused for another reason: {said}",
+            arguments.join(" ")
+        );
         writer.goes_on().with_context(|| format!("after ogee {}: {said}", arguments.join(" ")))?;
     }
     Ok(())
@@ -91,12 +107,21 @@ struct Taken {
 
 impl Taken {
     fn new(cluster: &Cluster) -> Result<Self> {
-        let path = |name: &str| cluster.folder().join(name).to_str().map(str::to_owned).context("a plain path");
+        let path = |name: &str| {
+            cluster.folder().join(name).to_str().map(str::to_owned).context("a plain path")
+        };
         let (socket, file) = (path("taken.sock")?, path("file")?);
         let listeners = (TcpListener::bind("127.0.0.1:0")?, UnixListener::bind(&socket)?);
         std::fs::write(&file, "data")?;
         let address = listeners.0.local_addr()?.to_string();
-        Ok(Self { address, socket, file, nowhere: path("nowhere/s")?, free: path("free.sock")?, _listeners: listeners })
+        Ok(Self {
+            address,
+            socket,
+            file,
+            nowhere: path("nowhere/s")?,
+            free: path("free.sock")?,
+            _listeners: listeners,
+        })
     }
 }
 
@@ -115,41 +140,65 @@ async fn a_refused_command_takes_no_volume_from_its_client() -> Result<()> {
     cluster.ok(&["backup", "init", "--repo", &repository])?;
     cluster.ok(&["backup", "create", "guest@s", "--repo", &repository])?;
 
-    check(&cluster, &writer, &[
-        (&["restore", "guest@s", "guest", "--repo", &repository, "--replace"], "in use by the guest"),
-        (&["volume", "rm", "guest", "--force", "--owner", "ann"], "it has snapshots"),
-        (&["volume", "rm", "guest", "--force", "--owner", "bob"], "another owner"),
-        (&["volume", "rm", "guest", "--force"], "another owner"),
-        (&["volume", "rm", "guest", "--owner", "ann"], "attached by"),
-        (&["rollback", "guest@none", "--detach"], "no snapshot"),
-        (&["rollback", "guest@s"], "attached by"),
-    ])?;
-    check(&cluster, &writer, &[
-        (&["vhost-blk", "guest", "--steal", "--socket", socket], "another process serves"),
-        (&["vhost-blk", "guest", "--steal", "--socket", file], "not a socket"),
-        (&["vhost-blk", "guest", "--steal", "--socket", nowhere], "no such directory"),
-        (&["vhost-blk", "guest", "--steal", "--socket", free, "--queues", "65"], "65 queues"),
-        (&["vhost-blk", "guest", "--steal", "--socket", free, "--metrics", address], "metrics"),
-        (&["vhost-blk", "guest", "--socket", free], "attached by"),
-        (&["vhost-blk", "guest@s", "--steal", "--socket", free], "snapshot"),
-    ])?;
-    check(&cluster, &writer, &[
-        (&["nbd", "serve", "guest", "nobody", "--steal", "--socket", free], "no volume"),
-        (&["nbd", "serve", "guest", "other@none", "--steal", "--socket", free], "no such snapshot"),
-        (&["nbd", "serve", "guest", "guest", "--steal", "--socket", free], "twice"),
-        (&["nbd", "serve", "guest", "--steal", "--socket", socket], "another process serves"),
-        (&["nbd", "serve", "guest", "--steal", "--socket", file], "not a socket"),
-        (&["nbd", "serve", "guest", "--steal", "--socket", nowhere], "no such directory"),
-        (&["nbd", "serve", "guest", "--steal", "--listen", address], "in use"),
-        (&["nbd", "serve", "guest", "--steal", "--socket", free, "--metrics", address], "metrics"),
-        (&["nbd", "serve", "guest", "--steal", "--socket", free, "--threads", "0"], "threads"),
-        (&["nbd", "serve", "guest", "--steal", "--socket", free, "--connections", "0"], "connections"),
-        (&["nbd", "serve", "guest", "--steal", "--socket", free, "--tls", nowhere], "nowhere"),
-        (&["nbd", "serve", "guest", "--steal"], "LISTEN_FDS"),
-        (&["nbd", "serve", "other", "guest", "--socket", free], "attached by"),
-        // Without the kernel's module this is refused earlier.
-        (&["nbd", "map", "guest", "--steal", "--socket-dir", file], ""),
-    ])?;
+    check(
+        &cluster,
+        &writer,
+        &[
+            (
+                &["restore", "guest@s", "guest", "--repo", &repository, "--replace"],
+                "in use by the guest",
+            ),
+            (&["volume", "rm", "guest", "--force", "--owner", "ann"], "it has snapshots"),
+            (&["volume", "rm", "guest", "--force", "--owner", "bob"], "another owner"),
+            (&["volume", "rm", "guest", "--force"], "another owner"),
+            (&["volume", "rm", "guest", "--owner", "ann"], "attached by"),
+            (&["rollback", "guest@none", "--detach"], "no snapshot"),
+            (&["rollback", "guest@s"], "attached by"),
+        ],
+    )?;
+    check(
+        &cluster,
+        &writer,
+        &[
+            (&["vhost-blk", "guest", "--steal", "--socket", socket], "another process serves"),
+            (&["vhost-blk", "guest", "--steal", "--socket", file], "not a socket"),
+            (&["vhost-blk", "guest", "--steal", "--socket", nowhere], "no such directory"),
+            (&["vhost-blk", "guest", "--steal", "--socket", free, "--queues", "65"], "65 queues"),
+            (&["vhost-blk", "guest", "--steal", "--socket", free, "--metrics", address], "metrics"),
+            (&["vhost-blk", "guest", "--socket", free], "attached by"),
+            (&["vhost-blk", "guest@s", "--steal", "--socket", free], "snapshot"),
+        ],
+    )?;
+    check(
+        &cluster,
+        &writer,
+        &[
+            (&["nbd", "serve", "guest", "nobody", "--steal", "--socket", free], "no volume"),
+            (
+                &["nbd", "serve", "guest", "other@none", "--steal", "--socket", free],
+                "no such snapshot",
+            ),
+            (&["nbd", "serve", "guest", "guest", "--steal", "--socket", free], "twice"),
+            (&["nbd", "serve", "guest", "--steal", "--socket", socket], "another process serves"),
+            (&["nbd", "serve", "guest", "--steal", "--socket", file], "not a socket"),
+            (&["nbd", "serve", "guest", "--steal", "--socket", nowhere], "no such directory"),
+            (&["nbd", "serve", "guest", "--steal", "--listen", address], "in use"),
+            (
+                &["nbd", "serve", "guest", "--steal", "--socket", free, "--metrics", address],
+                "metrics",
+            ),
+            (&["nbd", "serve", "guest", "--steal", "--socket", free, "--threads", "0"], "threads"),
+            (
+                &["nbd", "serve", "guest", "--steal", "--socket", free, "--connections", "0"],
+                "connections",
+            ),
+            (&["nbd", "serve", "guest", "--steal", "--socket", free, "--tls", nowhere], "nowhere"),
+            (&["nbd", "serve", "guest", "--steal"], "LISTEN_FDS"),
+            (&["nbd", "serve", "other", "guest", "--socket", free], "attached by"),
+            // Without the kernel's module this is refused earlier.
+            (&["nbd", "map", "guest", "--steal", "--socket-dir", file], ""),
+        ],
+    )?;
     attach_to_a_daemon(&cluster, &writer, &taken)?;
     steal_two(&cluster, &writer, free).await?;
 
@@ -162,7 +211,9 @@ async fn a_refused_command_takes_no_volume_from_its_client() -> Result<()> {
     cluster.ok(&["snapshot", "rm", "guest@s"])?;
     writer.goes_on()?;
     cluster.ok(&["volume", "rm", "guest", "--force", "--owner", "ann"])?;
-    wait_for("the client to lose its volume", PATIENCE, || Ok(writer.task.is_finished().then_some(())))?;
+    wait_for("the client to lose its volume", PATIENCE, || {
+        Ok(writer.task.is_finished().then_some(()))
+    })?;
     ensure!(writer.stop().await.is_err(), "its writes fail");
     cluster.shut_down()
 }
@@ -199,11 +250,19 @@ fn attach_to_a_daemon(cluster: &Cluster, writer: &Writer, taken: &Taken) -> Resu
     let blocked = many.state.with_file_name("many.state.new");
     std::fs::create_dir(&blocked)?;
     attach(&[], "many.state.new")?;
-    check(cluster, writer, &[(&many.arguments(&["detach", "other", "--force"]), "many.state.new")])?;
+    check(
+        cluster,
+        writer,
+        &[(&many.arguments(&["detach", "other", "--force"]), "many.state.new")],
+    )?;
     ensure!(many.json(&["ls"])?[0]["state"] == "serving", "a refused detach changes nothing");
     std::fs::remove_dir(&blocked)?;
     check(cluster, writer, &[(&many.arguments(&["attach", "guest"]), "attached by")])?;
-    check(cluster, writer, &[(&many.arguments(&["detach", "guest", "--force"]), "not attached here")])?;
+    check(
+        cluster,
+        writer,
+        &[(&many.arguments(&["detach", "guest", "--force"]), "not attached here")],
+    )?;
     many.json(&["detach", "other"])?;
     daemon.stop()
 }

@@ -150,7 +150,9 @@ impl Upgrade {
             // Two nodes of the MDS are enough, so the command may well succeed.
             drop(self.cluster.revive());
             let pid = self.cluster.daemon(daemon)?.pid;
-            wait_for(&format!("the old {daemon} to refuse"), WAIT, || Ok((!is_alive(pid)).then_some(())))?;
+            wait_for(&format!("the old {daemon} to refuse"), WAIT, || {
+                Ok((!is_alive(pid)).then_some(()))
+            })?;
             self.install(true)?;
             self.cluster.revive()?;
         }

@@ -1,5 +1,6 @@
-//! `ogee vhost-blk serve`: one daemon with many volumes, asked by its control socket. Front ends without guests, which verify every
-//! byte, work on all volumes while volumes come and go, the daemon is killed, and others send it what they should not.
+//! `ogee vhost-blk serve`: one daemon with many volumes, asked by its control socket. Front ends
+//! without guests, which verify every byte, work on all volumes while volumes come and go, the
+//! daemon is killed, and others send it what they should not.
 
 #![allow(clippy::unwrap_used, missing_docs, unreachable_pub, reason = "test code")]
 
@@ -35,7 +36,8 @@ const IN: u32 = 0;
 const OUT: u32 = 1;
 const PAGE: u64 = 4096;
 const PAGE_LEN: usize = 4096;
-/// Requests in flight of a front end: as many as the driver has slots. Each has a page of the volume of its own.
+/// Requests in flight of a front end: as many as the driver has slots. Each has a page of the
+/// volume of its own.
 const DEPTH: usize = 16;
 const VOLUMES: usize = 8;
 const SIZE_SECTORS: u64 = (64 << 20) / 512;
@@ -53,7 +55,8 @@ pub(crate) struct Many<'a> {
 
 impl<'a> Many<'a> {
     pub(crate) fn new(cluster: &'a Cluster, name: &'static str) -> Self {
-        let (control, state) = (cluster.folder().join("many.control"), cluster.folder().join("many.state"));
+        let (control, state) =
+            (cluster.folder().join("many.control"), cluster.folder().join("many.state"));
         Self { cluster, name, control, state, starts: 0 }
     }
 
@@ -61,8 +64,17 @@ impl<'a> Many<'a> {
         self.starts += 1;
         let name = format!("{}-{}", self.name, self.starts);
         VhostBackend::start(&name, &binary()?, &self.control, Readiness::Says, |command| {
-            command.env("OGEE_MDS", self.cluster.mds().join(",")).args(["vhost-blk", "serve", "--metrics", "127.0.0.1:0"]);
-            command.args(["--socket-mode", "600", "--control"]).arg(&self.control).arg("--state").arg(&self.state);
+            command.env("OGEE_MDS", self.cluster.mds().join(",")).args([
+                "vhost-blk",
+                "serve",
+                "--metrics",
+                "127.0.0.1:0",
+            ]);
+            command
+                .args(["--socket-mode", "600", "--control"])
+                .arg(&self.control)
+                .arg("--state")
+                .arg(&self.state);
         })
     }
 
@@ -90,12 +102,15 @@ impl<'a> Many<'a> {
     /// The entry of a volume in the listing.
     fn listed(&self, volume: &str) -> Result<Value> {
         let list = self.json(&["ls"])?;
-        let found = list.as_array().context("a list")?.iter().find(|entry| entry["volume"] == volume);
+        let found =
+            list.as_array().context("a list")?.iter().find(|entry| entry["volume"] == volume);
         Ok(found.cloned().unwrap_or(Value::Null))
     }
 
     fn wait_listed(&self, volume: &str, field: &str, value: &Value) -> Result<()> {
-        wait_for(&format!("{volume}: {field} {value}"), PATIENCE, || Ok((self.listed(volume)?[field] == *value).then_some(())))
+        wait_for(&format!("{volume}: {field} {value}"), PATIENCE, || {
+            Ok((self.listed(volume)?[field] == *value).then_some(()))
+        })
     }
 
     /// One line on the control socket, as somebody without our command would send it.
@@ -142,7 +157,15 @@ struct Disk<'a> {
 impl<'a> Disk<'a> {
     fn new(guest: &'a Guest, ring: Ring<'a>, number: u64) -> Self {
         let rng = SmallRng::seed_from_u64(number);
-        Self { guest, ring, number, open: [None; DEPTH], versions: [0; DEPTH], next_version: 1, rng }
+        Self {
+            guest,
+            ring,
+            number,
+            open: [None; DEPTH],
+            versions: [0; DEPTH],
+            next_version: 1,
+            rng,
+        }
     }
 
     /// A page of another volume, another place or another time is none of these.
@@ -155,11 +178,13 @@ impl<'a> Disk<'a> {
         let at = self.ring.data() + slot as u64 * PAGE;
         let version = write.then_some(self.next_version);
         self.next_version += u64::from(write);
-        let filled = version.map_or_else(|| vec![0xdd; PAGE_LEN], |version| self.contents(slot, version));
+        let filled =
+            version.map_or_else(|| vec![0xdd; PAGE_LEN], |version| self.contents(slot, version));
         self.guest.put_bytes(at, &filled);
         self.ring.choose_slot(u16::try_from(slot).unwrap());
         let (kind, flags) = if write { (OUT, 0) } else { (IN, WRITE) };
-        let (status, _) = self.ring.submit(kind, slot as u64 * PAGE / 512, &[(at, 4096, flags)], slot % 2 == 1);
+        let (status, _) =
+            self.ring.submit(kind, slot as u64 * PAGE / 512, &[(at, 4096, flags)], slot % 2 == 1);
         self.open[slot] = Some(Open { writes: version, status });
     }
 
@@ -173,18 +198,31 @@ impl<'a> Disk<'a> {
         self.ring.kick_if_wanted();
     }
 
-    /// Takes what was answered: each a request in flight, without an error, a read with what was written last.
+    /// Takes what was answered: each a request in flight, without an error, a read with what was
+    /// written last.
     fn reap(&mut self) -> Result<u64> {
         let mut count = 0;
         while let Some((head, _)) = self.ring.poll_used() {
             let slot = usize::try_from(head / 8)?;
-            let open = self.open.get_mut(slot).and_then(Option::take).with_context(|| format!("head {head} answered twice"))?;
-            ensure!(self.guest.get::<u8>(open.status) == 0, "volume {}: status of {open:?}", self.number);
+            let open = self
+                .open
+                .get_mut(slot)
+                .and_then(Option::take)
+                .with_context(|| format!("head {head} answered twice"))?;
+            ensure!(
+                self.guest.get::<u8>(open.status) == 0,
+                "volume {}: status of {open:?}",
+                self.number
+            );
             match open.writes {
                 Some(version) => self.versions[slot] = version,
                 None => {
                     let got = self.guest.bytes(self.ring.data() + slot as u64 * PAGE, PAGE_LEN);
-                    ensure!(got == self.contents(slot, self.versions[slot]), "volume {} page {slot}: wrong data", self.number);
+                    ensure!(
+                        got == self.contents(slot, self.versions[slot]),
+                        "volume {} page {slot}: wrong data",
+                        self.number
+                    );
                 }
             }
             count += 1;
@@ -239,7 +277,8 @@ fn work(number: usize, socket: &Path, post: &Post) -> Result<()> {
                 // Whatever was in flight is answered now, without anything new.
                 disk.drain()?;
                 // Unless it was told to finish meanwhile.
-                let _ = post.order.compare_exchange(RECONNECT, GO, Ordering::SeqCst, Ordering::SeqCst);
+                let _ =
+                    post.order.compare_exchange(RECONNECT, GO, Ordering::SeqCst, Ordering::SeqCst);
             }
             _ => break,
         }
@@ -251,7 +290,8 @@ fn work(number: usize, socket: &Path, post: &Post) -> Result<()> {
 fn all_go_on(posts: &[Post]) -> Result<()> {
     let before: Vec<u64> = posts.iter().map(|post| post.answered.load(Ordering::SeqCst)).collect();
     for (number, (post, before)) in posts.iter().zip(before).enumerate() {
-        let goes_on = || Ok((post.answered.load(Ordering::SeqCst) >= before + GOES_ON).then_some(()));
+        let goes_on =
+            || Ok((post.answered.load(Ordering::SeqCst) >= before + GOES_ON).then_some(()));
         wait_for(&format!("volume {number} to go on"), PATIENCE, goes_on)?;
     }
     Ok(())
@@ -259,12 +299,19 @@ fn all_go_on(posts: &[Post]) -> Result<()> {
 
 fn finish(post: &Post, thread: ScopedJoinHandle<'_, Result<()>>, number: usize) -> Result<()> {
     post.order.store(FINISH, Ordering::SeqCst);
-    thread.join().map_err(|_| anyhow::anyhow!("front end {number} panicked"))?.with_context(|| format!("front end {number}"))
+    thread
+        .join()
+        .map_err(|_| anyhow::anyhow!("front end {number} panicked"))?
+        .with_context(|| format!("front end {number}"))
 }
 
 fn metrics(daemon: &VhostBackend) -> Result<String> {
     let said = daemon.output().text();
-    let addr = said.split("metrics: http://").nth(1).and_then(|rest| rest.split('/').next()).context("the address of the metrics")?;
+    let addr = said
+        .split("metrics: http://")
+        .nth(1)
+        .and_then(|rest| rest.split('/').next())
+        .context("the address of the metrics")?;
     let mut stream = TcpStream::connect(addr)?;
     write!(stream, "GET /metrics HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n")?;
     let mut page = String::new();
@@ -290,7 +337,10 @@ fn break_ring(socket: &Path) -> Result<()> {
     }
     ring.set_avail_idx(30_000);
     ring.kick();
-    ensure!(config(&mut front, 0, 8)? == SIZE_SECTORS.to_le_bytes(), "its connection is still answered");
+    ensure!(
+        config(&mut front, 0, 8)? == SIZE_SECTORS.to_le_bytes(),
+        "its connection is still answered"
+    );
     Ok(())
 }
 
@@ -321,8 +371,9 @@ fn hostile_lines(many: &Many<'_>) -> Result<()> {
     ensure!(answers.next().context("an error")??.contains("\"error\""), "the first line");
     ensure!(answers.next().context("a list")??.contains("\"list\""), "the second line");
     drop((answers, stream));
-    // More connections than there may be: some are turned away, and room is found when they are gone. One of those above may still be counted when these
-    // come, and leave its place to the next one; then more of them take it.
+    // More connections than there may be: some are turned away, and room is found when they are
+    // gone. One of those above may still be counted when these come, and leave its place to the
+    // next one; then more of them take it.
     let mut open = vec![];
     let refused = wait_for("no room for a connection", PATIENCE, || {
         for _ in 0..40 {
@@ -333,7 +384,9 @@ fn hostile_lines(many: &Many<'_>) -> Result<()> {
     })?;
     ensure!(refused.code == 5 && refused.stderr.contains("limit"), "{refused:?}");
     drop(open);
-    wait_for("room for a connection", PATIENCE, || Ok((many.cluster.ogee(&many.arguments(&["ls"]))?.code == 0).then_some(())))
+    wait_for("room for a connection", PATIENCE, || {
+        Ok((many.cluster.ogee(&many.arguments(&["ls"]))?.code == 0).then_some(()))
+    })
 }
 
 #[test]
@@ -343,20 +396,35 @@ fn many_volumes_in_one_daemon() -> Result<()> {
     let mut many = Many::new(&cluster, "vhost-many-daemon");
     ensure!(many.refused(&["ls"])?.0 == 3, "nobody is there");
     let daemon = many.start()?;
-    ensure!(std::fs::metadata(&many.control)?.permissions().mode() & 0o777 == 0o600, "the control socket is its owner's");
+    ensure!(
+        std::fs::metadata(&many.control)?.permissions().mode() & 0o777 == 0o600,
+        "the control socket is its owner's"
+    );
     for name in &names {
         cluster.ok(&["volume", "create", name, "--size", "64M"])?;
         let attached = many.json(&["attach", name, "--queues", "1"])?;
         ensure!(attached["socket"] == json!(many.socket(name)), "{attached}");
-        ensure!(std::fs::metadata(many.socket(name))?.permissions().mode() & 0o777 == 0o600, "the daemon's default");
+        ensure!(
+            std::fs::metadata(many.socket(name))?.permissions().mode() & 0o777 == 0o600,
+            "the daemon's default"
+        );
     }
-    for (arguments, code) in [(&["attach", "nobody"][..], 3), (&["attach", "v0", "--socket", "/tmp/other"], 4), (&["detach", "nobody"], 3)] {
+    for (arguments, code) in [
+        (&["attach", "nobody"][..], 3),
+        (&["attach", "v0", "--socket", "/tmp/other"], 4),
+        (&["detach", "nobody"], 3),
+    ] {
         let (found, said) = many.refused(arguments)?;
         ensure!(found == code, "{arguments:?}: {found}: {said}");
     }
     let list = many.json(&["ls"])?;
     ensure!(list.as_array().is_some_and(|list| list.len() == VOLUMES), "{list}");
-    ensure!(list.as_array().is_some_and(|list| list.iter().all(|it| it["state"] == "serving" && it["connected"] == false)), "{list}");
+    ensure!(
+        list.as_array().is_some_and(|list| list
+            .iter()
+            .all(|it| it["state"] == "serving" && it["connected"] == false)),
+        "{list}"
+    );
     let posts: Vec<Post> = names.iter().map(|_| Post::default()).collect();
     let daemon = std::thread::scope(|scope| -> Result<VhostBackend> {
         let mut threads = vec![];
@@ -376,13 +444,22 @@ fn many_volumes_in_one_daemon() -> Result<()> {
         under_load
     })?;
     daemon.stop()?;
-    ensure!(names.iter().all(|name| !many.socket(name).exists()) && !many.control.exists(), "no socket is left");
+    ensure!(
+        names.iter().all(|name| !many.socket(name).exists()) && !many.control.exists(),
+        "no socket is left"
+    );
     for name in &names {
-        ensure!(cluster.json(&["volume", "info", name, "--json"])?["attached"] == false, "{name} was given back");
+        ensure!(
+            cluster.json(&["volume", "info", name, "--json"])?["attached"] == false,
+            "{name} was given back"
+        );
     }
     // The state file outlives the end too; a damaged one is not started on.
     let daemon = many.start()?;
-    ensure!(many.listed("v0")?["state"] == "serving" && many.listed("v7")? == Value::Null, "all but the one that was detached");
+    ensure!(
+        many.listed("v0")?["state"] == "serving" && many.listed("v7")? == Value::Null,
+        "all but the one that was detached"
+    );
     daemon.stop()?;
     let state = std::fs::read(&many.state)?;
     std::fs::write(&many.state, &state[..state.len() / 2])?;
@@ -394,21 +471,33 @@ fn many_volumes_in_one_daemon() -> Result<()> {
 
 /// Everything that happens while front ends work.
 fn daemon_under_load(
-    many: &mut Many<'_>, daemon: VhostBackend, posts: &[Post], threads: &mut Vec<ScopedJoinHandle<'_, Result<()>>>,
+    many: &mut Many<'_>,
+    daemon: VhostBackend,
+    posts: &[Post],
+    threads: &mut Vec<ScopedJoinHandle<'_, Result<()>>>,
 ) -> Result<VhostBackend> {
     all_go_on(posts)?;
     let page = metrics(&daemon)?;
     for number in 0..VOLUMES {
-        let writes = figure(&page, &format!("ogee_volume_ios_total{{volume=\"v{number}\",kind=\"write\"}}"));
+        let writes =
+            figure(&page, &format!("ogee_volume_ios_total{{volume=\"v{number}\",kind=\"write\"}}"));
         ensure!(writes.is_some_and(|writes| writes > 0), "v{number}: {page}");
         many.wait_listed(&format!("v{number}"), "connected", &json!(true))?;
     }
-    ensure!(figure(&page, "ogee_vhost_volumes{state=\"serving\"}") == Some(VOLUMES as u64), "{page}");
+    ensure!(
+        figure(&page, "ogee_vhost_volumes{state=\"serving\"}") == Some(VOLUMES as u64),
+        "{page}"
+    );
     ensure!(figure(&page, "ogee_vhost_connections_total{volume=\"v0\"}") == Some(1), "{page}");
     ensure!(figure(&page, "ogee_vhost_front_ends{volume=\"v0\"}") == Some(1), "{page}");
     let stats = many.json(&["stats"])?;
     let writes = &stats[0]["kinds"][1];
-    let timed: u64 = writes["latency_us_log2"].as_array().context("latencies")?.iter().filter_map(Value::as_u64).sum();
+    let timed: u64 = writes["latency_us_log2"]
+        .as_array()
+        .context("latencies")?
+        .iter()
+        .filter_map(Value::as_u64)
+        .sum();
     ensure!(writes["kind"] == "write" && timed > 0 && writes["errors"] == 0, "{stats}");
 
     // One goes, under the eyes of the others.
@@ -419,7 +508,10 @@ fn daemon_under_load(
     many.wait_listed("v7", "connected", &json!(false))?;
     many.json(&["detach", "v7"])?;
     ensure!(!many.socket("v7").exists() && many.listed("v7")? == Value::Null, "it is gone");
-    ensure!(many.cluster.json(&["volume", "info", "v7", "--json"])?["attached"] == false, "and given back");
+    ensure!(
+        many.cluster.json(&["volume", "info", "v7", "--json"])?["attached"] == false,
+        "and given back"
+    );
     all_go_on(others)?;
 
     // One has a guest that breaks its ring; and the control socket is abused.
@@ -432,7 +524,10 @@ fn daemon_under_load(
     let mut front = driver::connect(&many.socket("v6"), &guest, VERSION_1);
     let mut ring = Ring::start(&mut front, &guest, 0, VERSION_1);
     let data = ring.data();
-    ensure!(ring.call(IN, 0, &[(data, 4096, WRITE)], false).0 == 0, "the next front end of that volume is served");
+    ensure!(
+        ring.call(IN, 0, &[(data, 4096, WRITE)], false).0 == 0,
+        "the next front end of that volume is served"
+    );
     many.wait_listed("v6", "connected", &json!(true))?;
     many.json(&["detach", "v6", "--force"])?;
     drop(front);
@@ -450,10 +545,13 @@ fn daemon_under_load(
     others.iter().for_each(|post| post.order.store(RECONNECT, Ordering::SeqCst));
     all_go_on(others)?;
     let stats = many.json(&["stats"])?;
-    let again: u64 = stats.as_array().context("stats")?.iter().filter_map(|it| it["resubmitted"].as_u64()).sum();
+    let again: u64 =
+        stats.as_array().context("stats")?.iter().filter_map(|it| it["resubmitted"].as_u64()).sum();
     ensure!(again > 0, "nothing was in flight at the kill: nothing was tested");
     let page = metrics(&daemon)?;
-    let shown = (0..VOLUMES).filter_map(|number| figure(&page, &format!("ogee_vhost_resubmitted_requests_total{{volume=\"v{number}\"}}")));
+    let shown = (0..VOLUMES).filter_map(|number| {
+        figure(&page, &format!("ogee_vhost_resubmitted_requests_total{{volume=\"v{number}\"}}"))
+    });
     ensure!(shown.sum::<u64>() == again, "{page}");
     Ok(daemon)
 }
@@ -471,11 +569,15 @@ fn read_status(socket: &Path) -> u8 {
 fn thief(cluster: &Cluster, name: &str, volume: &str) -> Result<VhostBackend> {
     let socket = cluster.folder().join("thief.sock");
     VhostBackend::start(name, &binary()?, &socket, Readiness::Says, |command| {
-        command.env("OGEE_MDS", cluster.mds().join(",")).args(["vhost-blk", volume, "--steal", "--socket"]).arg(&socket);
+        command
+            .env("OGEE_MDS", cluster.mds().join(","))
+            .args(["vhost-blk", volume, "--steal", "--socket"])
+            .arg(&socket);
     })
 }
 
-/// A volume that another client takes, and a socket that somebody removes: the others do not notice, and what can come back does.
+/// A volume that another client takes, and a socket that somebody removes: the others do not
+/// notice, and what can come back does.
 #[test]
 fn what_goes_wrong_with_one_volume_stays_there() -> Result<()> {
     let cluster = Cluster::start("vhost-many-apart", 3, 1)?;
@@ -491,7 +593,10 @@ fn what_goes_wrong_with_one_volume_stays_there() -> Result<()> {
     ensure!(reads(&many, "stolen") == 0 && reads(&many, "well") == 0, "all is well");
     let first = thief(&cluster, "vhost-many-thief", "stolen")?;
     many.wait_listed("stolen", "state", &json!("fenced"))?;
-    ensure!(reads(&many, "stolen") == 1 && reads(&many, "well") == 0, "only the one that was taken fails");
+    ensure!(
+        reads(&many, "stolen") == 1 && reads(&many, "well") == 0,
+        "only the one that was taken fails"
+    );
     std::fs::remove_file(many.socket("unlinked"))?;
     ensure!(reads(&many, "well") == 0, "a removed socket is that volume's affair");
     many.json(&["detach", "unlinked"])?;
@@ -509,7 +614,10 @@ fn what_goes_wrong_with_one_volume_stays_there() -> Result<()> {
     daemon.kill();
     let daemon = many.start()?;
     waits_because(&many, "stolen", "another client")?;
-    ensure!(cluster.json(&["volume", "info", "stolen", "--json"])?["attached"] == false, "it was not touched");
+    ensure!(
+        cluster.json(&["volume", "info", "stolen", "--json"])?["attached"] == false,
+        "it was not touched"
+    );
     many.json(&["detach", "stolen"])?;
     many.json(&["attach", "stolen", "--queues", "1"])?;
     ensure!(reads(&many, "stolen") == 0, "it was asked for");
@@ -519,7 +627,13 @@ fn what_goes_wrong_with_one_volume_stays_there() -> Result<()> {
     many.wait_listed("stolen", "connected", &json!(false))?;
     many.json(&["detach", "stolen"])?;
     let nowhere = cluster.folder().join("nowhere/s");
-    let (code, said) = many.refused(&["attach", "stolen", "--steal", "--socket", nowhere.to_str().context("a plain path")?])?;
+    let (code, said) = many.refused(&[
+        "attach",
+        "stolen",
+        "--steal",
+        "--socket",
+        nowhere.to_str().context("a plain path")?,
+    ])?;
     ensure!(code == 3 && said.contains("directory"), "{code}: {said}");
     ensure!(read_status(&cluster.folder().join("thief.sock")) == 0, "it has it still");
     second.stop()?;
@@ -534,7 +648,8 @@ fn waits_because(many: &Many<'_>, volume: &str, why: &str) -> Result<()> {
     Ok(())
 }
 
-/// A volume is renamed under its guest, and another one gets its name: the guest keeps its disk whatever happens to the daemon, and whatever is typed then.
+/// A volume is renamed under its guest, and another one gets its name: the guest keeps its disk
+/// whatever happens to the daemon, and whatever is typed then.
 #[test]
 fn a_volume_is_known_by_more_than_its_name() -> Result<()> {
     let cluster = Cluster::start("vhost-many-names", 3, 1)?;
@@ -554,22 +669,34 @@ fn a_volume_is_known_by_more_than_its_name() -> Result<()> {
         Ok::<_, anyhow::Error>(daemon)
     })?;
 
-    // The volume is deleted while the daemon is dead. A guest may wait for the socket, so the advice begins with its end.
+    // The volume is deleted while the daemon is dead. A guest may wait for the socket, so the
+    // advice begins with its end.
     many.wait_listed("old", "connected", &json!(false))?;
     daemon.kill();
     cluster.ok(&["volume", "rm", "old", "--force"])?;
     let daemon = many.start()?;
-    waits_because(&many, "old", "was deleted; end the virtual machine that has this socket, then: ogee vhost-blk detach --socket")?;
+    waits_because(
+        &many,
+        "old",
+        "was deleted; end the virtual machine that has this socket, then: ogee vhost-blk detach --socket",
+    )?;
     let reason = many.listed("old")?["reason"].as_str().context("a reason")?.to_owned();
     let command = reason.split("then: ogee ").nth(1).context("a command")?;
     cluster.ok(&command.split(' ').collect::<Vec<_>>())?;
-    ensure!(many.listed("old")? == Value::Null && many.listed("vm1")?["state"] == "serving", "the right one is gone");
+    ensure!(
+        many.listed("old")? == Value::Null && many.listed("vm1")?["state"] == "serving",
+        "the right one is gone"
+    );
     daemon.stop()?;
     cluster.shut_down()
 }
 
 /// A guest works on what was `vm1` when it started.
-fn under_a_renamed_guest(many: &mut Many<'_>, daemon: VhostBackend, posts: &[Post]) -> Result<VhostBackend> {
+fn under_a_renamed_guest(
+    many: &mut Many<'_>,
+    daemon: VhostBackend,
+    posts: &[Post],
+) -> Result<VhostBackend> {
     all_go_on(posts)?;
     many.cluster.ok(&["volume", "rename", "vm1", "old"])?;
     let (code, said) = many.refused(&["attach", "old"])?;
@@ -591,7 +718,14 @@ fn under_a_renamed_guest(many: &mut Many<'_>, daemon: VhostBackend, posts: &[Pos
     let (code, said) = many.refused(&["attach", "vm1"])?;
     ensure!(code == 4 && said.contains("old on"), "the socket has that name still: {code}: {said}");
     let other = many.control.with_file_name("vm1-new.sock");
-    many.json(&["attach", "vm1", "--queues", "1", "--socket", other.to_str().context("a plain path")?])?;
+    many.json(&[
+        "attach",
+        "vm1",
+        "--queues",
+        "1",
+        "--socket",
+        other.to_str().context("a plain path")?,
+    ])?;
     ensure!(read_status(&other) == 0, "the new one is served beside it");
     all_go_on(posts).context("beside the new volume")?;
     Ok(daemon)
@@ -605,10 +739,14 @@ fn a_daemon_with_one_volume_follows_it_as_long_as_its_guest_runs() -> Result<()>
     let socket = cluster.folder().join("vm1.sock");
     let claim = cluster.folder().join("vm1.sock.client");
     let noted = |pid: u32| {
-        let is_noted = || Ok(std::fs::read_to_string(&claim)?.contains(&format!("guest {pid} ")).then_some(()));
+        let is_noted = || {
+            Ok(std::fs::read_to_string(&claim)?.contains(&format!("guest {pid} ")).then_some(()))
+        };
         wait_for("the guest in the claim", PATIENCE, is_noted)
     };
-    let is_attached = |cluster: &Cluster| -> Result<bool> { Ok(cluster.json(&["volume", "info", "vm1", "--json"])?["attached"] == true) };
+    let is_attached = |cluster: &Cluster| -> Result<bool> {
+        Ok(cluster.json(&["volume", "info", "vm1", "--json"])?["attached"] == true)
+    };
     let daemon = cluster.serve_on("vm1", &socket)?;
     let guest = Guest::new();
     let inflight = Inflight::get(&mut connect(&socket, &guest), 1);
@@ -617,11 +755,16 @@ fn a_daemon_with_one_volume_follows_it_as_long_as_its_guest_runs() -> Result<()>
     cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
     daemon.kill();
     let daemon = cluster.serve_on("vm1", &socket)?;
-    ensure!(goes_on(&socket, &guest, &inflight) && !is_attached(&cluster)?, "the guest lost its volume");
+    ensure!(
+        goes_on(&socket, &guest, &inflight) && !is_attached(&cluster)?,
+        "the guest lost its volume"
+    );
 
     // Once the last front end has ended, the name counts.
-    let script = "import socket, sys; s = socket.socket(socket.AF_UNIX); s.connect(sys.argv[1]); s.recv(1)";
-    let mut last = std::process::Command::new("python3").args(["-c", script]).arg(&socket).spawn()?;
+    let script =
+        "import socket, sys; s = socket.socket(socket.AF_UNIX); s.connect(sys.argv[1]); s.recv(1)";
+    let mut last =
+        std::process::Command::new("python3").args(["-c", script]).arg(&socket).spawn()?;
     noted(last.id())?;
     daemon.kill();
     last.wait()?;

@@ -1,8 +1,10 @@
-//! The actors of a scripted race (`races.rs`): a witness, who reads and takes snapshots, and a writer, each a client on a host of its own. They have a
-//! volume that nobody else uses, so its layer never has an unclean attach but theirs, and no write of it is given up.
+//! The actors of a scripted race (`races.rs`): a witness, who reads and takes snapshots, and a
+//! writer, each a client on a host of its own. They have a volume that nobody else uses, so its
+//! layer never has an unclean attach but theirs, and no write of it is given up.
 //!
-//! Everything is recorded and checked like the requests of all other clients. Invariants: what happens in the volume follows from the scene and
-//! the seed; an error that the promises allow is recorded and life goes on, any other ends the process; the witness ends with reading everything.
+//! Everything is recorded and checked like the requests of all other clients. Invariants: what
+//! happens in the volume follows from the scene and the seed; an error that the promises allow is
+//! recorded and life goes on, any other ends the process; the witness ends with reading everything.
 
 use crate::races::{Flavour, Scene, Script};
 use anyhow::{Context, Result, bail, ensure};
@@ -63,7 +65,9 @@ fn goes_on(error: &IoError) -> Result<bool> {
     match error.kind {
         IoErrorKind::Fenced | IoErrorKind::Closed | IoErrorKind::Gone => Ok(false),
         IoErrorKind::TimedOut | IoErrorKind::NoSpace => Ok(true),
-        IoErrorKind::Corrupt | IoErrorKind::InvalidInput | IoErrorKind::ReadOnly => bail!("{error}: {:?}", error.source),
+        IoErrorKind::Corrupt | IoErrorKind::InvalidInput | IoErrorKind::ReadOnly => {
+            bail!("{error}: {:?}", error.source)
+        }
     }
 }
 
@@ -104,10 +108,20 @@ pub(crate) async fn writer(args: ActorArgs) -> Result<()> {
 
 impl Actor {
     fn enter(args: ActorArgs) -> Result<Self> {
-        let config = ClusterConfig { mds: args.mds, description: "actor".to_owned(), ..ClusterConfig::default() };
+        let config = ClusterConfig {
+            mds: args.mds,
+            description: "actor".to_owned(),
+            ..ClusterConfig::default()
+        };
         let cluster = Cluster::connect_lazy(config).context("start a client")?;
         let recorder = Recorder::to_file(args.number, &args.file)?;
-        Ok(Self { cluster, recorder, rng: StdRng::seed_from_u64(args.seed), script: args.script, snaps: vec![] })
+        Ok(Self {
+            cluster,
+            recorder,
+            rng: StdRng::seed_from_u64(args.seed),
+            script: args.script,
+            snaps: vec![],
+        })
     }
 
     /// Opens the volume; `None` if that does not work now.
@@ -115,7 +129,12 @@ impl Actor {
         let name = VolumeRef::parse(VOLUME).context("the volume's name")?;
         let Ok(device) = Volume::open(&self.cluster, &name, mode).await else { return Ok(None) };
         let (layer, epoch) = (device.attach_info().layer.0, device.attach_info().epoch.0);
-        Ok(Some(Recorded { device, recorder: self.recorder.clone(), target: Target::Layer(layer), epoch }))
+        Ok(Some(Recorded {
+            device,
+            recorder: self.recorder.clone(),
+            target: Target::Layer(layer),
+            epoch,
+        }))
     }
 
     /// Opens it for sure.
@@ -130,21 +149,32 @@ impl Actor {
         }
     }
 
-    /// Makes the volume and gives every sector that is used a first value, so that a reader need not ask the MDS where it lies.
+    /// Makes the volume and gives every sector that is used a first value, so that a reader need
+    /// not ask the MDS where it lies.
     async fn make_volume(&mut self) -> Result<()> {
-        let request = m::CreateVolumeRequest { path: VOLUME.into(), size_bytes: SIZE_BYTES, ..Default::default() };
+        let request = m::CreateVolumeRequest {
+            path: VOLUME.into(),
+            size_bytes: SIZE_BYTES,
+            ..Default::default()
+        };
         self.cluster.mds().create_volume(request).await.context("make the actors' volume")?;
         let disk = self.open_at_last(OpenMode::ReadWrite { steal: false }).await?;
         let info = disk.device.attach_info();
         let sectors = u32::try_from(SIZE_BYTES / 512).context("a small volume")?;
-        self.recorder.layer(info.layer.0, Layer { volume: info.volume.0, sectors, parent: None })?;
+        self.recorder
+            .layer(info.layer.0, Layer { volume: info.volume.0, sectors, parent: None })?;
         disk.write(0, HOT).await?.context("the first write")?;
         disk.device.detach().await.context("detach")
     }
 
-    /// Reads until a race is over, or the volume is taken over: sometimes as its holder, sometimes as somebody who looks on.
+    /// Reads until a race is over, or the volume is taken over: sometimes as its holder, sometimes
+    /// as somebody who looks on.
     async fn watch(&mut self) -> Result<()> {
-        let mode = if self.rng.random_bool(0.5) { OpenMode::ReadOnly } else { OpenMode::ReadWrite { steal: true } };
+        let mode = if self.rng.random_bool(0.5) {
+            OpenMode::ReadOnly
+        } else {
+            OpenMode::ReadWrite { steal: true }
+        };
         let Some(disk) = self.open(mode).await? else {
             tokio::time::sleep(RETRY).await;
             return Ok(());
@@ -164,7 +194,8 @@ impl Actor {
             if good >= 3 && !raced {
                 self.script.advance(Scene::Rest, Scene::Ready);
             }
-            let pause = if raced { self.rng.random_range(10..40) } else { self.rng.random_range(60..120) };
+            let pause =
+                if raced { self.rng.random_range(10..40) } else { self.rng.random_range(60..120) };
             tokio::time::sleep(Duration::from_millis(pause)).await;
         }
         self.script.advance(Scene::Ready, Scene::Rest);
@@ -192,12 +223,14 @@ impl Actor {
         Ok(())
     }
 
-    /// Holds the volume as long as the world lasts, and writes with several writes under way whenever a race goes on.
+    /// Holds the volume as long as the world lasts, and writes with several writes under way
+    /// whenever a race goes on.
     async fn write_in_lanes(&mut self) -> Result<()> {
         let disk = self.open_at_last(OpenMode::ReadWrite { steal: false }).await?;
         self.script.advance(Scene::Made, Scene::Rest);
         let start = |lane| {
-            let (disk, script, rng) = (disk.for_thread(), self.script.clone(), StdRng::seed_from_u64(self.rng.random()));
+            let (disk, script, rng) =
+                (disk.for_thread(), self.script.clone(), StdRng::seed_from_u64(self.rng.random()));
             tokio::spawn(write_lane(disk, script, rng, lane))
         };
         let lanes: Vec<_> = (0..WRITERS).map(start).collect();
@@ -240,7 +273,11 @@ impl Actor {
                 return Ok(None);
             }
             tokio::time::sleep(RETRY).await;
-            let list = self.cluster.mds().list_snapshots(m::ListSnapshotsRequest { path: VOLUME.into() }).await;
+            let list = self
+                .cluster
+                .mds()
+                .list_snapshots(m::ListSnapshotsRequest { path: VOLUME.into() })
+                .await;
             ready = list.is_ok_and(|l| l.snapshots.iter().any(|s| s.name == name && s.ready));
         }
         self.recorder.complete(cut, Outcome::Ok(vec![]))?;
@@ -250,8 +287,15 @@ impl Actor {
     /// Reads a snapshot, if that works now.
     async fn look(&self, name: &str, cut: u64) -> Result<bool> {
         let name = VolumeRef::parse(&format!("{VOLUME}@{name}")).context("the snapshot's name")?;
-        let Ok(device) = Volume::open(&self.cluster, &name, OpenMode::ReadOnly).await else { return Ok(false) };
-        let disk = Recorded { device, recorder: self.recorder.clone(), target: Target::Cut(cut), epoch: 0 };
+        let Ok(device) = Volume::open(&self.cluster, &name, OpenMode::ReadOnly).await else {
+            return Ok(false);
+        };
+        let disk = Recorded {
+            device,
+            recorder: self.recorder.clone(),
+            target: Target::Cut(cut),
+            epoch: 0,
+        };
         match disk.read(0, HOT).await? {
             Ok(()) => Ok(true),
             Err(error) => goes_on(&error).map(|_| false),
@@ -274,9 +318,15 @@ impl Actor {
 }
 
 /// Writes to one place, one write after the other, while a race goes on.
-async fn write_lane(disk: Recorded<Volume>, script: Arc<Script>, mut rng: StdRng, lane: u32) -> Result<()> {
+async fn write_lane(
+    disk: Recorded<Volume>,
+    script: Arc<Script>,
+    mut rng: StdRng,
+    lane: u32,
+) -> Result<()> {
     let width = HOT / WRITERS;
-    while script.until(|scene| scene != Scene::Rest && scene != Scene::Ready).await? != Scene::Over {
+    while script.until(|scene| scene != Scene::Rest && scene != Scene::Ready).await? != Scene::Over
+    {
         let count = rng.random_range(1..=width);
         let first = lane * width + rng.random_range(0..=width - count);
         if let Err(error) = disk.write(first, count).await?

@@ -1,5 +1,6 @@
-//! Disasters: hosts whose disks come back old, empty or twice, and replicas that move away. Each is a script that the director
-//! follows from its first to its last line, while clients go on and every byte is checked.
+//! Disasters: hosts whose disks come back old, empty or twice, and replicas that move away. Each is
+//! a script that the director follows from its first to its last line, while clients go on and
+//! every byte is checked.
 //!
 //! | disaster | what happens | what must hold |
 //! | --- | --- | --- |
@@ -10,9 +11,10 @@
 //! | cloned host | a copy of a chunkserver's disk is started beside it; then the other members that know the newest writes go away | what was acknowledged is read, or nothing |
 //! | old disk | a chunkserver comes back with a disk of some seconds ago, and only it and a member that was away are there | the same |
 //!
-//! A world has a few of them in random order, with faults by chance between them, or a single one and no other faults
-//! ([`Profile`]). Those who act inside the world are the operator and the holder (`staff.rs`). Invariants: a script begins with
-//! a cluster that is whole, so that only one disk lies at a time; it gives every host its own newest disk back.
+//! A world has a few of them in random order, with faults by chance between them, or a single one
+//! and no other faults ([`Profile`]). Those who act inside the world are the operator and the
+//! holder (`staff.rs`). Invariants: a script begins with a cluster that is whole, so that only one
+//! disk lies at a time; it gives every host its own newest disk back.
 
 use crate::faults::Faults;
 use crate::hosts::DiskCopy;
@@ -71,14 +73,19 @@ impl Profile {
         match self {
             Self::Faults => "faults",
             Self::Disasters => "disasters",
-            Self::Only(disaster) => ALL.iter().find(|(_, d)| *d == disaster).map_or("", |(name, _)| name),
+            Self::Only(disaster) => {
+                ALL.iter().find(|(_, d)| *d == disaster).map_or("", |(name, _)| name)
+            }
         }
     }
 
     /// The profile of a name.
     pub(crate) fn parse(name: &str) -> Option<Self> {
         let only = ALL.iter().map(|(_, disaster)| Self::Only(*disaster));
-        [Self::Faults, Self::Disasters].into_iter().chain(only).find(|profile| profile.name() == name)
+        [Self::Faults, Self::Disasters]
+            .into_iter()
+            .chain(only)
+            .find(|profile| profile.name() == name)
     }
 }
 
@@ -167,7 +174,11 @@ impl Director<'_> {
     fn make_whole(&mut self) -> Result<()> {
         let plan = self.world.plan();
         self.faults.heal(&mut self.world.hosts, &plan)?;
-        ensure!(self.ask(Errand::Mend, PATIENCE_MS, false)?, "the cluster is not whole within {PATIENCE_MS} simulated ms: {}", self.world.desk().news());
+        ensure!(
+            self.ask(Errand::Mend, PATIENCE_MS, false)?,
+            "the cluster is not whole within {PATIENCE_MS} simulated ms: {}",
+            self.world.desk().news()
+        );
         Ok(())
     }
 
@@ -182,9 +193,14 @@ impl Director<'_> {
     fn old_metadata(&mut self) -> Result<()> {
         let nodes = self.world.plan().mds;
         let yesterday = self.copies(&nodes)?;
-        // What happens after the copy: a guest starts, a volume is made, a copyset moves as a whole.
+        // What happens after the copy: a guest starts, a volume is made, a copyset moves as a
+        // whole.
         for errand in [Errand::Reattach, Errand::NewVolume, Errand::MoveReplicas { count: 3 }] {
-            ensure!(self.ask(errand, PATIENCE_MS, false)?, "{errand:?} is not done: {}", self.world.desk().news());
+            ensure!(
+                self.ask(errand, PATIENCE_MS, false)?,
+                "{errand:?} is not done: {}",
+                self.world.desk().news()
+            );
         }
         self.kill(&nodes)?;
         let newest = self.copies(&nodes)?;
@@ -198,7 +214,10 @@ impl Director<'_> {
             self.pass(length, false)?;
             let before = self.world.desk().requests();
             self.pass(2_000, false)?;
-            ensure!(self.world.desk().requests() > before, "a guest that runs stands still while the metadata is old");
+            ensure!(
+                self.world.desk().requests() > before,
+                "a guest that runs stands still while the metadata is old"
+            );
         }
         self.say("newest metadata", &nodes);
         self.kill(&nodes)?;
@@ -214,7 +233,11 @@ impl Director<'_> {
         let yesterday = self.world.hosts.copy_disk(forgetful)?;
         self.say("away", &away);
         self.kill(&[away])?;
-        ensure!(self.ask(Errand::NewVolume, PATIENCE_MS, false)?, "two of three nodes make no volume: {}", self.world.desk().news());
+        ensure!(
+            self.ask(Errand::NewVolume, PATIENCE_MS, false)?,
+            "two of three nodes make no volume: {}",
+            self.world.desk().news()
+        );
         // What no chunkserver heard of within a second is lost with the nodes that knew it.
         self.pass(1_500, false)?;
         self.say(if has_old_copy { "gets an old disk" } else { "gets an empty disk" }, &forgetful);
@@ -222,7 +245,8 @@ impl Director<'_> {
         let newest = self.copies(&nodes)?;
         self.world.hosts.replace_disk(forgetful, has_old_copy.then_some(&yesterday))?;
         if has_old_copy {
-            // Two that forgot are a majority. Chunkservers notice; the third node stops when it hears of it.
+            // Two that forgot are a majority. Chunkservers notice; the third node stops when it
+            // hears of it.
             self.world.invariants.forget(MDS_GROUP);
         }
         self.may_refuse(&[forgetful, knows], true)?;
@@ -259,7 +283,11 @@ impl Director<'_> {
             }
             self.say("is taken out", &node);
             let done = self.ask(Errand::RemoveNode { host: node }, PATIENCE_MS / 2, chance)?;
-            ensure!(done || chance, "MDS node {node} is not taken out: {}", self.world.desk().news());
+            ensure!(
+                done || chance,
+                "MDS node {node} is not taken out: {}",
+                self.world.desk().news()
+            );
             self.kill(&[node])?;
             if self.rng.random_bool(0.5) {
                 self.say("comes back although it was taken out", &node);
@@ -298,7 +326,8 @@ impl Director<'_> {
         self.world.hosts.start(clone)?;
         // Long enough for the original to be heard of after its clone.
         self.pass(4_000, false)?;
-        // Of the two, the one that has heard of the newest writes goes away with the other member that has.
+        // Of the two, the one that has heard of the newest writes goes away with the other member
+        // that has.
         let heard = |d: &Self| [original, clone].map(|h| d.world.hosts.net.carried(knows, h));
         let before = heard(self);
         self.pass(1_000, false)?;
@@ -364,7 +393,11 @@ impl Director<'_> {
     fn isolate(&mut self, host: Host, off: bool) {
         for other in (1..Host::MAX).filter(|other| *other != host) {
             for (from, to) in [(host, other), (other, host)] {
-                if off { self.world.hosts.net.hold(from, to) } else { self.world.hosts.net.let_go(from, to) }
+                if off {
+                    self.world.hosts.net.hold(from, to)
+                } else {
+                    self.world.hosts.net.let_go(from, to)
+                }
             }
         }
     }

@@ -1,8 +1,10 @@
-//! Random bytes and time of day of the simulation's thread: replaces the two functions of the C library that everything asks, so that hash
-//! maps, `rand`, openraft, tokio and hyper repeat themselves with a seed.
+//! Random bytes and time of day of the simulation's thread: replaces the two functions of the C
+//! library that everything asks, so that hash maps, `rand`, openraft, tokio and hyper repeat
+//! themselves with a seed.
 //!
-//! Invariants: on a thread that was not seeded both functions do what the system does; a seeded thread draws from one stream, in the
-//! order of execution, which is the same in every run because the simulation has one thread. Absent: cryptography, of which the simulation has none.
+//! Invariants: on a thread that was not seeded both functions do what the system does; a seeded
+//! thread draws from one stream, in the order of execution, which is the same in every run because
+//! the simulation has one thread. Absent: cryptography, of which the simulation has none.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -28,7 +30,8 @@ fn next(state: u64) -> (u64, u64) {
 ///
 /// # Safety
 /// `buf` is writable for `len` bytes.
-// SAFETY: it has the C library's signature and keeps its promise: it writes at most `len` bytes to `buf` and says how many.
+// SAFETY: it has the C library's signature and keeps its promise: it writes at most `len` bytes to
+// `buf` and says how many.
 #[unsafe(no_mangle)]
 pub(crate) unsafe extern "C" fn getrandom(buf: *mut u8, len: usize, flags: u32) -> isize {
     let Some(mut state) = STATE.get() else {
@@ -50,9 +53,13 @@ pub(crate) unsafe extern "C" fn getrandom(buf: *mut u8, len: usize, flags: u32) 
 ///
 /// # Safety
 /// `time` is writable.
-// SAFETY: it has the C library's signature and keeps its promise: it fills `time` and gives 0, or fails.
+// SAFETY: it has the C library's signature and keeps its promise: it fills `time` and gives 0, or
+// fails.
 #[unsafe(no_mangle)]
-pub(crate) unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::timespec) -> libc::c_int {
+pub(crate) unsafe extern "C" fn clock_gettime(
+    clock: libc::clockid_t,
+    time: *mut libc::timespec,
+) -> libc::c_int {
     let simulated = STATE.get().and_then(|_| ogee_common::sim::tick_ns());
     let Some(now) = simulated else {
         // SAFETY: the caller's promise is the system call's.
@@ -61,6 +68,9 @@ pub(crate) unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut
     };
     let part = |n: u64| i64::try_from(n).unwrap_or(0);
     // SAFETY: `time` is writable.
-    unsafe { *time = libc::timespec { tv_sec: part(now / 1_000_000_000), tv_nsec: part(now % 1_000_000_000) } };
+    unsafe {
+        *time =
+            libc::timespec { tv_sec: part(now / 1_000_000_000), tv_nsec: part(now % 1_000_000_000) }
+    };
     0
 }

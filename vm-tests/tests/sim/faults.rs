@@ -1,6 +1,7 @@
 //! What goes wrong, when, and how it is healed. Everything follows from the seed.
 //!
-//! Invariant: at most one fault of a kind that lasts is open per host or link; healing ends all of them and starts every host.
+//! Invariant: at most one fault of a kind that lasts is open per host or link; healing ends all of
+//! them and starts every host.
 
 use crate::hosts::Hosts;
 use crate::net::Host;
@@ -41,7 +42,8 @@ impl Faults {
     /// Does what is due.
     pub(crate) fn step(&mut self, hosts: &mut Hosts, plan: &Plan, rng: &mut StdRng) -> Result<()> {
         let now = hosts.now / 1_000_000;
-        let (due, later) = std::mem::take(&mut self.later).into_iter().partition(|(at, _)| *at <= now);
+        let (due, later) =
+            std::mem::take(&mut self.later).into_iter().partition(|(at, _)| *at <= now);
         self.later = later;
         let due: Vec<(u64, Later)> = due;
         for (_, what) in due {
@@ -74,7 +76,8 @@ impl Faults {
 
     fn one(&mut self, hosts: &mut Hosts, plan: &Plan, rng: &mut StdRng, now: u64) -> Result<()> {
         let servers: Vec<Host> = plan.mds.iter().chain(&plan.chunkservers).copied().collect();
-        let everybody: Vec<Host> = servers.iter().chain(&plan.clients).copied().chain([plan.admin]).collect();
+        let everybody: Vec<Host> =
+            servers.iter().chain(&plan.clients).copied().chain([plan.admin]).collect();
         let server = servers[rng.random_range(0..servers.len())];
         let other = everybody[rng.random_range(0..everybody.len())];
         let storage = plan.chunkservers[rng.random_range(0..plan.chunkservers.len())];
@@ -82,7 +85,13 @@ impl Faults {
         if plan.flavour != Flavour::Plain && rng.random_bool(0.6) {
             let client = plan.clients[rng.random_range(0..plan.clients.len())];
             return match plan.flavour {
-                Flavour::OldLeaders => self.old_leader(hosts, plan, (storage, client), now, now + rng.random_range(2_500..6_000)),
+                Flavour::OldLeaders => self.old_leader(
+                    hosts,
+                    plan,
+                    (storage, client),
+                    now,
+                    now + rng.random_range(2_500..6_000),
+                ),
                 _ => self.slow_client(hosts, plan, client, now, now + rng.random_range(100..1_800)),
             };
         }
@@ -93,7 +102,8 @@ impl Faults {
             6..=8 => self.power(hosts, &servers, rng, now),
             9..=10 => self.hold(hosts, &[(server, other)], now, back),
             11 => {
-                let links: Vec<(Host, Host)> = everybody.iter().flat_map(|o| [(server, *o), (*o, server)]).collect();
+                let links: Vec<(Host, Host)> =
+                    everybody.iter().flat_map(|o| [(server, *o), (*o, server)]).collect();
                 self.hold(hosts, &links, now, back)
             }
             12..=13 => {
@@ -109,22 +119,49 @@ impl Faults {
                 }
                 Ok(())
             }
-            17 => self.disk(hosts, storage, (DiskOp::Sync, libc::EIO), ("EIO", now), rng.random_range(0..4)),
-            18 => self.disk(hosts, storage, (DiskOp::Write, libc::EIO), ("EIO", now), rng.random_range(0..4)),
+            17 => self.disk(
+                hosts,
+                storage,
+                (DiskOp::Sync, libc::EIO),
+                ("EIO", now),
+                rng.random_range(0..4),
+            ),
+            18 => self.disk(
+                hosts,
+                storage,
+                (DiskOp::Write, libc::EIO),
+                ("EIO", now),
+                rng.random_range(0..4),
+            ),
             _ => self.disk(hosts, storage, (DiskOp::Create, libc::ENOSPC), ("ENOSPC", now), 0),
         }
     }
 
     /// Servers hear nothing of a chunkserver, nor it of them; a client hears nothing of the MDS.
-    fn old_leader(&mut self, hosts: &mut Hosts, plan: &Plan, (storage, client): (Host, Host), now: u64, back: u64) -> Result<()> {
+    fn old_leader(
+        &mut self,
+        hosts: &mut Hosts,
+        plan: &Plan,
+        (storage, client): (Host, Host),
+        now: u64,
+        back: u64,
+    ) -> Result<()> {
         let others = plan.chunkservers.iter().chain(&plan.mds).filter(|o| **o != storage);
-        let mut links: Vec<(Host, Host)> = others.flat_map(|o| [(storage, *o), (*o, storage)]).collect();
+        let mut links: Vec<(Host, Host)> =
+            others.flat_map(|o| [(storage, *o), (*o, storage)]).collect();
         links.extend(plan.mds.iter().flat_map(|m| [(client, *m), (*m, client)]));
         self.hold_named(hosts, "old leader", &links, now, back)
     }
 
     /// Nothing of what a client sends gets to a chunkserver for a while; then all of it does.
-    fn slow_client(&mut self, hosts: &mut Hosts, plan: &Plan, client: Host, now: u64, back: u64) -> Result<()> {
+    fn slow_client(
+        &mut self,
+        hosts: &mut Hosts,
+        plan: &Plan,
+        client: Host,
+        now: u64,
+        back: u64,
+    ) -> Result<()> {
         let links: Vec<(Host, Host)> = plan.chunkservers.iter().map(|c| (client, *c)).collect();
         self.hold_named(hosts, "slow client", &links, now, back)
     }
@@ -138,7 +175,13 @@ impl Faults {
         Ok(())
     }
 
-    fn power(&mut self, hosts: &mut Hosts, whom: &[Host], rng: &mut StdRng, now: u64) -> Result<()> {
+    fn power(
+        &mut self,
+        hosts: &mut Hosts,
+        whom: &[Host],
+        rng: &mut StdRng,
+        now: u64,
+    ) -> Result<()> {
         self.note(now, if whom.len() > 1 { "power-all" } else { "power" }, &whom);
         for host in whom.iter().filter(|h| hosts.is_up(**h)).copied().collect::<Vec<_>>() {
             hosts.power_off(host, &mut |n| rng.random_range(0..=n))?;
@@ -147,11 +190,24 @@ impl Faults {
         Ok(())
     }
 
-    fn hold(&mut self, hosts: &mut Hosts, links: &[(Host, Host)], now: u64, back: u64) -> Result<()> {
+    fn hold(
+        &mut self,
+        hosts: &mut Hosts,
+        links: &[(Host, Host)],
+        now: u64,
+        back: u64,
+    ) -> Result<()> {
         self.hold_named(hosts, if links.len() > 1 { "isolate" } else { "hold" }, links, now, back)
     }
 
-    fn hold_named(&mut self, hosts: &mut Hosts, kind: &'static str, links: &[(Host, Host)], now: u64, back: u64) -> Result<()> {
+    fn hold_named(
+        &mut self,
+        hosts: &mut Hosts,
+        kind: &'static str,
+        links: &[(Host, Host)],
+        now: u64,
+        back: u64,
+    ) -> Result<()> {
         self.note(now, kind, &links[0]);
         for (from, to) in links {
             hosts.net.hold(*from, *to);
@@ -160,13 +216,26 @@ impl Faults {
         Ok(())
     }
 
-    fn disk(&mut self, hosts: &mut Hosts, host: Host, what: (DiskOp, i32), (kind, now): (&'static str, u64), skip: u64) -> Result<()> {
+    fn disk(
+        &mut self,
+        hosts: &mut Hosts,
+        host: Host,
+        what: (DiskOp, i32),
+        (kind, now): (&'static str, u64),
+        skip: u64,
+    ) -> Result<()> {
         if !hosts.is_up(host) {
             return Ok(());
         }
         let (op, errno) = what;
         let times = if errno == libc::ENOSPC { u64::MAX } else { 1 };
-        hosts.faults(host)?.add(FaultRule { op, path_contains: String::new(), skip, times, fault: Fault::Errno(errno) });
+        hosts.faults(host)?.add(FaultRule {
+            op,
+            path_contains: String::new(),
+            skip,
+            times,
+            fault: Fault::Errno(errno),
+        });
         hosts.machine(host)?.may_end = true;
         self.note(now, kind, &(host, op));
         self.later.push((now + 1_500, Later::Replace(host)));

@@ -1,8 +1,10 @@
-//! Hosts: each a process on a tokio runtime of its own with a paused clock, all on one thread, one after the other, a millisecond at a time.
+//! Hosts: each a process on a tokio runtime of its own with a paused clock, all on one thread, one
+//! after the other, a millisecond at a time.
 //!
-//! Invariants: a host runs only in [`Hosts::step`], with its own network and disk; ending its runtime drops every task at once, which is
-//! a SIGKILL; loss of power is that and the loss of what was not flushed. Clocks of hosts run at slightly different paces.
-//! A disk can be copied at any moment, since nobody runs then, and put back while its host is down.
+//! Invariants: a host runs only in [`Hosts::step`], with its own network and disk; ending its
+//! runtime drops every task at once, which is a SIGKILL; loss of power is that and the loss of what
+//! was not flushed. Clocks of hosts run at slightly different paces. A disk can be copied at any
+//! moment, since nobody runs then, and put back while its host is down.
 
 use crate::net::{self, Host, Net};
 use anyhow::{Context, Result, ensure};
@@ -47,11 +49,13 @@ pub(crate) struct Machine {
     pub(crate) frozen: bool,
     /// An injected failure may end its process.
     pub(crate) may_end: bool,
-    /// Its process may refuse to start or to go on, in this run and in later ones: its disk is not what it should be.
+    /// Its process may refuse to start or to go on, in this run and in later ones: its disk is not
+    /// what it should be.
     pub(crate) may_refuse: bool,
 }
 
-/// A host's disk as it was at some moment. Taking another copy or putting it back does not change it.
+/// A host's disk as it was at some moment. Taking another copy or putting it back does not change
+/// it.
 pub(crate) struct DiskCopy {
     files: PathBuf,
     meta: MemStore,
@@ -92,7 +96,17 @@ impl Hosts {
     pub(crate) fn place(&mut self, host: Host, pace: f64, begin: Begin) {
         let disk = SimulatedDisk { faults: new_plan(), meta: Arc::new(MemStore::new()) };
         let (frozen, may_end, may_refuse) = (false, false, false);
-        let machine = Machine { begin, begun: 0, running: None, disk, pace, behind: 0.0, frozen, may_end, may_refuse };
+        let machine = Machine {
+            begin,
+            begun: 0,
+            running: None,
+            disk,
+            pace,
+            behind: 0.0,
+            frozen,
+            may_end,
+            may_refuse,
+        };
         self.machines.insert(host, machine);
     }
 
@@ -165,7 +179,11 @@ impl Hosts {
     }
 
     /// Takes its power away: of what was not flushed, `survive(n)` of `n` changes remain.
-    pub(crate) fn power_off(&mut self, host: Host, survive: &mut dyn FnMut(usize) -> usize) -> Result<()> {
+    pub(crate) fn power_off(
+        &mut self,
+        host: Host,
+        survive: &mut dyn FnMut(usize) -> usize,
+    ) -> Result<()> {
         self.net.power(host, false);
         self.kill(host)?;
         let machine = self.machine(host)?;
@@ -186,7 +204,9 @@ impl Hosts {
         let mut ended = vec![];
         for (host, machine) in &mut self.machines {
             machine.behind += machine.pace;
-            let Some(running) = machine.running.as_mut().filter(|_| !machine.frozen) else { continue };
+            let Some(running) = machine.running.as_mut().filter(|_| !machine.frozen) else {
+                continue;
+            };
             let (wire, disk) = (self.net.wire(*host), machine.disk.clone());
             let turns = machine.behind.floor();
             machine.behind -= turns;
@@ -217,7 +237,9 @@ impl Hosts {
         let allowed = machine.may_end || machine.may_refuse;
         self.kill(host)?;
         match result.context("a process panicked")? {
-            Err(error) if !allowed => Err(error.context(format!("the process of host {host} ended"))),
+            Err(error) if !allowed => {
+                Err(error.context(format!("the process of host {host} ended")))
+            }
             _ => Ok(()),
         }
     }
@@ -233,7 +255,11 @@ fn turns_of(turns: f64) -> u64 {
     turns as u64
 }
 
-fn inside<T>(wire: Arc<dyn ogee_proto::net::Wire>, disk: &SimulatedDisk, work: impl FnOnce() -> T) -> T {
+fn inside<T>(
+    wire: Arc<dyn ogee_proto::net::Wire>,
+    disk: &SimulatedDisk,
+    work: impl FnOnce() -> T,
+) -> T {
     ogee_proto::net::use_wire(Some(wire));
     ogee_disk::simulate(Some(disk.clone()));
     let out = work();
@@ -244,7 +270,11 @@ fn inside<T>(wire: Arc<dyn ogee_proto::net::Wire>, disk: &SimulatedDisk, work: i
 
 /// Copies a folder; holes of files stay holes.
 fn copy_folder(from: &Path, to: &Path) -> Result<()> {
-    let done = Command::new("cp").args(["-a", "--sparse=always"]).args([from, to]).status().context("start cp")?;
+    let done = Command::new("cp")
+        .args(["-a", "--sparse=always"])
+        .args([from, to])
+        .status()
+        .context("start cp")?;
     ensure!(done.success(), "cp {} {}: {done}", from.display(), to.display());
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Deterministic simulation of a whole cluster: MDS, chunkservers, clients and an administrator in one thread, on a simulated network, clock and disk,
-//! repeatable by seed.
+//! Deterministic simulation of a whole cluster: MDS, chunkservers, clients and an administrator in
+//! one thread, on a simulated network, clock and disk, repeatable by seed.
 //!
 //! | file | what |
 //! | --- | --- |
@@ -13,8 +13,8 @@
 //! | `invariants/` | what must hold |
 //! | `runs.rs` | many seeds, each in a process of its own; canaries; what CI runs |
 //!
-//! It has a `main` of its own because each seed gets a fresh process (this program again): counters that a process has once, tokio's
-//! among them, would else carry over from one seed to the next.
+//! It has a `main` of its own because each seed gets a fresh process (this program again): counters
+//! that a process has once, tokio's among them, would else carry over from one seed to the next.
 
 mod actors;
 mod disasters;

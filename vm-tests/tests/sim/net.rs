@@ -1,8 +1,10 @@
-//! The simulated network: connections between hosts, with delays, one-way holds, cuts, and hosts that go away with or without a word.
+//! The simulated network: connections between hosts, with delays, one-way holds, cuts, and hosts
+//! that go away with or without a word.
 //!
-//! Invariants, those of TCP: bytes of one direction arrive in order, once, or the connection ends; nothing is promised between
-//! connections. A held link delays what is on it until it is let go, as retransmission does; a cut loses what is under way. Time
-//! passes only by [`Net::step`]. Absent: bandwidth.
+//! Invariants, those of TCP: bytes of one direction arrive in order, once, or the connection ends;
+//! nothing is promised between connections. A held link delays what is on it until it is let go, as
+//! retransmission does; a cut loses what is under way. Time passes only by [`Net::step`]. Absent:
+//! bandwidth.
 
 use bytes::{Buf, Bytes};
 use ogee_proto::net::{Connecting, Pipe, Port, Wire};
@@ -82,7 +84,11 @@ struct State {
 impl State {
     fn arrival(&mut self) -> u64 {
         let spike = self.spikes;
-        let us = if self.rng.random_bool(spike) { self.rng.random_range(2_000..60_000) } else { self.rng.random_range(50..1_500) };
+        let us = if self.rng.random_bool(spike) {
+            self.rng.random_range(2_000..60_000)
+        } else {
+            self.rng.random_range(50..1_500)
+        };
         self.now + us * 1_000
     }
 
@@ -153,14 +159,22 @@ impl Net {
             for side in 0..2 {
                 let link = (connection.ends[side], connection.ends[1 - side]);
                 let way = &mut connection.ways[side];
-                if way.flying.is_empty() || state.held.contains(&link) || state.dark.contains(&link.1) {
+                if way.flying.is_empty()
+                    || state.held.contains(&link)
+                    || state.dark.contains(&link.1)
+                {
                     continue;
                 }
                 let mut news = false;
                 while way.flying.front().is_some_and(|(at, _)| *at <= now) {
                     let Some((_, bytes)) = way.flying.pop_front() else { break };
                     news = true;
-                    notes.push([now, *id, side as u64, bytes.as_ref().map_or(u64::MAX, |b| b.len() as u64)]);
+                    notes.push([
+                        now,
+                        *id,
+                        side as u64,
+                        bytes.as_ref().map_or(u64::MAX, |b| b.len() as u64),
+                    ]);
                     match bytes {
                         Some(bytes) => {
                             way.carried += bytes.len() as u64;
@@ -186,7 +200,10 @@ impl Net {
     /// Bytes that got from one host to another on the connections that are open.
     pub(crate) fn carried(&self, from: Host, to: Host) -> u64 {
         let state = self.lock();
-        let ways = state.connections.values().flat_map(|c| [(c.ends, &c.ways[0]), ([c.ends[1], c.ends[0]], &c.ways[1])]);
+        let ways = state
+            .connections
+            .values()
+            .flat_map(|c| [(c.ends, &c.ways[0]), ([c.ends[1], c.ends[0]], &c.ways[1])]);
         ways.filter(|(ends, _)| *ends == [from, to]).map(|(_, way)| way.carried).sum()
     }
 
@@ -198,12 +215,15 @@ impl Net {
     /// Breaks the connections between two hosts; what is under way is lost.
     pub(crate) fn cut(&self, a: Host, b: Host) {
         let mut state = self.lock();
-        for connection in state.connections.values_mut().filter(|c| c.ends == [a, b] || c.ends == [b, a]) {
+        for connection in
+            state.connections.values_mut().filter(|c| c.ends == [a, b] || c.ends == [b, a])
+        {
             connection.ways.iter_mut().for_each(Direction::break_off);
         }
     }
 
-    /// The host loses power, or has it again; then whoever still speaks to it learns that it had gone.
+    /// The host loses power, or has it again; then whoever still speaks to it learns that it had
+    /// gone.
     pub(crate) fn power(&self, host: Host, on: bool) {
         let mut state = self.lock();
         if !on {
@@ -241,7 +261,8 @@ impl Wire for HostWire {
             let delay = loop {
                 {
                     let mut state = net.lock();
-                    let blocked = state.held.contains(&(from, other)) || state.held.contains(&(other, from));
+                    let blocked =
+                        state.held.contains(&(from, other)) || state.held.contains(&(other, from));
                     if !blocked && !state.dark.contains(&other) {
                         break state.arrival() - state.now;
                     }
@@ -251,13 +272,18 @@ impl Wire for HostWire {
             tokio::time::sleep(Duration::from_nanos(2 * delay)).await;
             let mut state = net.lock();
             let id = state.next;
-            let Some(port) = state.ports.get_mut(&to) else { return Err(io::ErrorKind::ConnectionRefused.into()) };
+            let Some(port) = state.ports.get_mut(&to) else {
+                return Err(io::ErrorKind::ConnectionRefused.into());
+            };
             port.waiting.push_back((End { net: net.clone(), id, side: 1 }, addr(from)));
             if let Some(waker) = port.waker.take() {
                 waker.wake();
             }
             state.next += 1;
-            state.connections.insert(id, Connection { ends: [from, other], ways: Default::default(), open: [true; 2] });
+            state.connections.insert(
+                id,
+                Connection { ends: [from, other], ways: Default::default(), open: [true; 2] },
+            );
             Ok(Box::new(End { net: net.clone(), id, side: 0 }) as Box<dyn Pipe>)
         })
     }
@@ -279,7 +305,9 @@ struct HostPort {
 impl Port for HostPort {
     fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<(Box<dyn Pipe>, SocketAddr)>> {
         let mut state = self.net.lock();
-        let Some(port) = state.ports.get_mut(&self.at) else { return Poll::Ready(Err(io::ErrorKind::NotConnected.into())) };
+        let Some(port) = state.ports.get_mut(&self.at) else {
+            return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
+        };
         if let Some((end, from)) = port.waiting.pop_front() {
             return Poll::Ready(Ok((Box::new(end), from)));
         }
@@ -319,7 +347,9 @@ impl Drop for End {
 impl Pipe for End {
     fn poll_first(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Option<u8>>> {
         let mut state = self.net.lock();
-        let Some(connection) = state.connections.get_mut(&self.id) else { return Poll::Ready(Ok(None)) };
+        let Some(connection) = state.connections.get_mut(&self.id) else {
+            return Poll::Ready(Ok(None));
+        };
         let way = &mut connection.ways[1 - self.side];
         match way.arrived.front() {
             Some(bytes) => Poll::Ready(Ok(bytes.first().copied())),
@@ -334,9 +364,15 @@ impl Pipe for End {
 }
 
 impl AsyncRead for End {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let mut state = self.net.lock();
-        let Some(connection) = state.connections.get_mut(&self.id) else { return Poll::Ready(Ok(())) };
+        let Some(connection) = state.connections.get_mut(&self.id) else {
+            return Poll::Ready(Ok(()));
+        };
         let way = &mut connection.ways[1 - self.side];
         let Some(bytes) = way.arrived.front_mut() else {
             if way.reset {
@@ -363,7 +399,11 @@ impl AsyncRead for End {
 }
 
 impl AsyncWrite for End {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let mut state = self.net.lock();
         let Some(connection) = state.connections.get_mut(&self.id) else {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));

@@ -1,20 +1,22 @@
-//! Scripted races: links that are held at the one moment that matters, which chance alone hardly ever meets. Half of the worlds have one of two
-//! kinds; faults by chance go on between the races.
+//! Scripted races: links that are held at the one moment that matters, which chance alone hardly
+//! ever meets. Half of the worlds have one of two kinds; faults by chance go on between the races.
 //!
 //! | race | what the director does | what it is for |
 //! | --- | --- | --- |
 //! | old leader | the chunkserver that serves a reader is cut off from everybody else, and the reader from all other servers; meanwhile another client attaches and writes through a new leader | leases, fences of readers that hear of no takeover |
 //! | slow writes | all that a writer sends to chunkservers is under way for long, then a snapshot is taken and read, then the writes arrive, then it is read again | holds, seals |
 //!
-//! Those who read, write and take snapshots are the two actors (`actors.rs`), with a volume of their own. They and the director agree on the scene:
+//! Those who read, write and take snapshots are the two actors (`actors.rs`), with a volume of
+//! their own. They and the director agree on the scene:
 //!
 //! ```text
 //!   Begin ─witness─> Made ─writer─> Rest ─witness─> Ready ─director─> Run ──────────────────director─> Rest   (old leader)
 //!                                                   Ready ─director─> Warm ─director─> Run ─witness─> Shown ─director─> Again ─witness─> Rest   (slow writes)
 //!   any but Begin and Made ─whoever gives up─> Rest;   any ─the world heals─> Over
 //! ```
-//! Invariants: a race begins only when no fault is open and none has been for [`CALM_MS`]; no fault is injected while one runs; everything it holds
-//! is let go at its end. So what makes a race come out is the protocol, not luck.
+//! Invariants: a race begins only when no fault is open and none has been for [`CALM_MS`]; no fault
+//! is injected while one runs; everything it holds is let go at its end. So what makes a race come
+//! out is the protocol, not luck.
 
 use crate::faults::Faults;
 use crate::hosts::Hosts;
@@ -27,7 +29,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Nothing has gone wrong for so long when a race begins: leaders are elected, replicas have caught up.
+/// Nothing has gone wrong for so long when a race begins: leaders are elected, replicas have caught
+/// up.
 const CALM_MS: u64 = 500;
 /// A race that cannot begin by then is put off.
 const PATIENCE_MS: u64 = 7_000;
@@ -161,11 +164,22 @@ pub(crate) struct Races {
 impl Races {
     /// The director; the first race comes soon.
     pub(crate) fn new(script: Arc<Script>, now: u64, rng: &mut StdRng) -> Self {
-        Self { script, phase: Phase::Chance { until: now + rng.random_range(100..1_000) }, links: vec![], heard: BTreeMap::new() }
+        Self {
+            script,
+            phase: Phase::Chance { until: now + rng.random_range(100..1_000) },
+            links: vec![],
+            heard: BTreeMap::new(),
+        }
     }
 
     /// Does what is due.
-    pub(crate) fn step(&mut self, hosts: &mut Hosts, plan: &Plan, faults: &mut Faults, rng: &mut StdRng) -> Result<()> {
+    pub(crate) fn step(
+        &mut self,
+        hosts: &mut Hosts,
+        plan: &Plan,
+        faults: &mut Faults,
+        rng: &mut StdRng,
+    ) -> Result<()> {
         let Some([witness, writer]) = plan.actors else { return Ok(()) };
         let now = hosts.now / 1_000_000;
         match self.phase {
@@ -174,7 +188,11 @@ impl Races {
                 self.calm(hosts, plan, witness, now + PATIENCE_MS);
             }
             Phase::Calm { patience, .. } if now >= patience => self.give_way(faults, now, rng),
-            Phase::Calm { patience, .. } if faults.is_open() || self.script.scene() != Scene::Ready => self.calm(hosts, plan, witness, patience),
+            Phase::Calm { patience, .. }
+                if faults.is_open() || self.script.scene() != Scene::Ready =>
+            {
+                self.calm(hosts, plan, witness, patience)
+            }
             Phase::Calm { since, .. } if now >= since + CALM_MS => match self.script.flavour {
                 Flavour::OldLeaders => self.part(hosts, plan, faults, rng)?,
                 _ => {
@@ -203,8 +221,13 @@ impl Races {
             }
             Phase::Piles { until } if now >= until => {
                 self.script.advance(Scene::Warm, Scene::Run);
-                // A hold that waits for these writes ends well when they come within its 2 s; sometimes it is to end otherwise.
-                let longest = if rng.random_bool(0.7) { rng.random_range(900..1_400) } else { rng.random_range(1_400..3_000) };
+                // A hold that waits for these writes ends well when they come within its 2 s;
+                // sometimes it is to end otherwise.
+                let longest = if rng.random_bool(0.7) {
+                    rng.random_range(900..1_400)
+                } else {
+                    rng.random_range(1_400..3_000)
+                };
                 self.phase = Phase::Taken { until: now + longest };
             }
             Phase::Taken { until } if now >= until || scene != Scene::Run => {
@@ -217,7 +240,9 @@ impl Races {
             }
             Phase::Ends { patience } => match scene {
                 // It gives up; the witness finds that out by itself.
-                Scene::Run | Scene::Shown | Scene::Again if now >= patience => self.script.set(Scene::Rest),
+                Scene::Run | Scene::Shown | Scene::Again if now >= patience => {
+                    self.script.set(Scene::Rest)
+                }
                 // The snapshot came after the writes, as it should.
                 Scene::Shown => self.script.set(Scene::Again),
                 Scene::Run | Scene::Again => {}
@@ -228,12 +253,25 @@ impl Races {
     }
 
     /// Cuts off the chunkserver that serves the witness, together with the witness.
-    fn part(&mut self, hosts: &Hosts, plan: &Plan, faults: &mut Faults, rng: &mut StdRng) -> Result<()> {
+    fn part(
+        &mut self,
+        hosts: &Hosts,
+        plan: &Plan,
+        faults: &mut Faults,
+        rng: &mut StdRng,
+    ) -> Result<()> {
         let Some([witness, writer]) = plan.actors else { return Ok(()) };
         let now = hosts.now / 1_000_000;
-        let news = |c: &Host| hosts.net.carried(*c, witness).saturating_sub(self.heard.get(c).copied().unwrap_or(0));
-        let leader = *plan.chunkservers.iter().max_by_key(|c| news(c)).context("a world without chunkservers")?;
-        let servers: Vec<Host> = plan.mds.iter().chain(&plan.chunkservers).copied().filter(|s| *s != leader).collect();
+        let news = |c: &Host| {
+            hosts.net.carried(*c, witness).saturating_sub(self.heard.get(c).copied().unwrap_or(0))
+        };
+        let leader = *plan
+            .chunkservers
+            .iter()
+            .max_by_key(|c| news(c))
+            .context("a world without chunkservers")?;
+        let servers: Vec<Host> =
+            plan.mds.iter().chain(&plan.chunkservers).copied().filter(|s| *s != leader).collect();
         let others = servers.iter().chain(&plan.clients).copied().chain([plan.admin, writer]);
         let apart = others.map(|o| (leader, o)).chain(servers.iter().map(|s| (witness, *s)));
         let both: Vec<(Host, Host)> = apart.flat_map(|(a, b)| [(a, b), (b, a)]).collect();
@@ -245,7 +283,8 @@ impl Races {
     }
 
     fn calm(&mut self, hosts: &Hosts, plan: &Plan, witness: Host, patience: u64) {
-        self.heard = plan.chunkservers.iter().map(|c| (*c, hosts.net.carried(*c, witness))).collect();
+        self.heard =
+            plan.chunkservers.iter().map(|c| (*c, hosts.net.carried(*c, witness))).collect();
         self.phase = Phase::Calm { since: hosts.now / 1_000_000, patience };
     }
 

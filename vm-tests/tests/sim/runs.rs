@@ -1,7 +1,9 @@
-//! Many seeds: each in a process of its own, several at a time; canaries; the words of the command line.
+//! Many seeds: each in a process of its own, several at a time; canaries; the words of the command
+//! line.
 //!
-//! `one SEED [CANARY] [PROFILE]` runs one world here; `--seeds N [--from M] [--jobs J] [--canary NAME] [--profile NAME]` runs many;
-//! without words: what CI runs. A canary has a profile of its own, in which its guard matters.
+//! `one SEED [CANARY] [PROFILE]` runs one world here; `--seeds N [--from M] [--jobs J] [--canary
+//! NAME] [--profile NAME]` runs many; without words: what CI runs. A canary has a profile of its
+//! own, in which its guard matters.
 
 use crate::disasters::Profile;
 use crate::faults::Faults;
@@ -29,7 +31,8 @@ const CANARIES: [(&str, Canary, Profile); 8] = [
     ("cloned-identity", Canary::ClonedIdentity, Profile::Disasters),
 ];
 
-/// Profile and canary of a world, from their names in any order; without a profile that of the canary.
+/// Profile and canary of a world, from their names in any order; without a profile that of the
+/// canary.
 fn cast(names: &[&str]) -> Result<(Profile, Option<Canary>)> {
     let (mut profile, mut planted) = (None, None);
     for name in names {
@@ -37,7 +40,9 @@ fn cast(names: &[&str]) -> Result<(Profile, Option<Canary>)> {
             Some(canary) => planted = Some(canary),
             None => {
                 let known = CANARIES.map(|(n, ..)| n);
-                let found = Profile::parse(name).with_context(|| format!("no canary and no profile {name:?}; canaries are {known:?}"))?;
+                let found = Profile::parse(name).with_context(|| {
+                    format!("no canary and no profile {name:?}; canaries are {known:?}")
+                })?;
                 profile = Some(found);
             }
         }
@@ -57,24 +62,33 @@ pub(crate) fn main() -> Result<()> {
         return Ok(());
     }
     if words.first().is_some_and(|w| w == "one") {
-        let seed = words.get(1).context("one: which seed?")?.parse().context("one: the seed is a number")?;
+        let seed = words
+            .get(1)
+            .context("one: which seed?")?
+            .parse()
+            .context("one: the seed is a number")?;
         let names: Vec<&str> = words.iter().skip(2).map(String::as_str).collect();
         return one(seed, cast(&names)?);
     }
     let number = |name: &str, default: u64| -> Result<u64> {
         let at = words.iter().position(|w| w == name);
         let value = at.and_then(|i| words.get(i + 1));
-        value.map_or(Ok(default), |v| v.parse().with_context(|| format!("{name}: {v:?} is no number")))
+        value.map_or(Ok(default), |v| {
+            v.parse().with_context(|| format!("{name}: {v:?} is no number"))
+        })
     };
     let jobs = number("--jobs", 2)?;
     let (from, seeds) = (number("--from", 1)?, number("--seeds", SEEDS)?);
-    let after = |name: &str| words.iter().position(|w| w == name).and_then(|i| words.get(i + 1)).map(String::as_str);
+    let after = |name: &str| {
+        words.iter().position(|w| w == name).and_then(|i| words.get(i + 1)).map(String::as_str)
+    };
     let profile = after("--profile");
     cast(profile.as_slice())?;
     if let Some(name) = after("--canary") {
         let names: Vec<&str> = [name].into_iter().chain(profile).collect();
         cast(&names)?;
-        return find(&names, from, seeds, jobs).map(|seed| println!("canary {name}: found by seed {seed}"));
+        return find(&names, from, seeds, jobs)
+            .map(|seed| println!("canary {name}: found by seed {seed}"));
     }
     let traces = many(from, seeds, jobs, profile.as_slice())?;
     if words.iter().any(|w| w == "--seeds") {
@@ -94,21 +108,30 @@ pub(crate) fn main() -> Result<()> {
 fn one(seed: u64, (profile, canary): (Profile, Option<Canary>)) -> Result<()> {
     let filter = std::env::var("RUST_LOG").is_ok();
     if filter {
-        tracing_subscriber::fmt().with_env_filter(tracing_subscriber::EnvFilter::from_default_env()).with_writer(std::io::stderr).init();
+        tracing_subscriber::fmt()
+            .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
+            .with_writer(std::io::stderr)
+            .init();
     }
     let memory = std::path::Path::new("/dev/shm");
     let parent = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };
-    let root = tempfile::Builder::new().prefix("ogee-sim-").tempdir_in(parent).context("make a folder")?;
+    let root =
+        tempfile::Builder::new().prefix("ogee-sim-").tempdir_in(parent).context("make a folder")?;
     let path = root.path().to_owned();
-    let thread = std::thread::Builder::new().name("sim".to_owned()).stack_size(64 << 20).spawn(move || {
-        let mut faults = Faults::default();
-        let result = world::run(seed, profile, canary, &path, &mut faults);
-        (result, faults.log)
-    })?;
+    let thread = std::thread::Builder::new().name("sim".to_owned()).stack_size(64 << 20).spawn(
+        move || {
+            let mut faults = Faults::default();
+            let result = world::run(seed, profile, canary, &path, &mut faults);
+            (result, faults.log)
+        },
+    )?;
     let Ok((result, log)) = thread.join() else { bail!("the simulation itself panicked") };
     match result {
         Ok(shown) => {
-            println!("trace {:016x} operations {} cuts {} ms {} faults {:?}", shown.trace, shown.operations, shown.cuts, shown.steps, shown.faults);
+            println!(
+                "trace {:016x} operations {} cuts {} ms {} faults {:?}",
+                shown.trace, shown.operations, shown.cuts, shown.steps, shown.faults
+            );
             Ok(())
         }
         Err(error) => {
@@ -121,13 +144,23 @@ fn one(seed: u64, (profile, canary): (Profile, Option<Canary>)) -> Result<()> {
     }
 }
 
-/// Runs a seed in a process of its own, with the named profile and canary: whether it held, and what was said.
+/// Runs a seed in a process of its own, with the named profile and canary: whether it held, and
+/// what was said.
 fn start(seed: u64, names: &[&str]) -> Result<(bool, String)> {
     let program = std::env::current_exe().context("find this program")?;
     let mut command = Command::new(program);
-    command.arg("one").arg(seed.to_string()).args(names).stdin(Stdio::null()).env("RUST_BACKTRACE", "0");
+    command
+        .arg("one")
+        .arg(seed.to_string())
+        .args(names)
+        .stdin(Stdio::null())
+        .env("RUST_BACKTRACE", "0");
     let done = command.output().context("start a simulation")?;
-    let text = format!("{}{}", String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
+    let text = format!(
+        "{}{}",
+        String::from_utf8_lossy(&done.stdout),
+        String::from_utf8_lossy(&done.stderr)
+    );
     Ok((done.status.success(), text))
 }
 
@@ -137,7 +170,13 @@ fn trace_of(text: &str) -> Option<u64> {
 }
 
 /// Runs seeds until all are done or one of them ends the search.
-fn each(from: u64, seeds: u64, jobs: u64, names: &[&str], see: &(dyn Fn(u64, bool, &str) -> bool + Sync)) -> Result<()> {
+fn each(
+    from: u64,
+    seeds: u64,
+    jobs: u64,
+    names: &[&str],
+    see: &(dyn Fn(u64, bool, &str) -> bool + Sync),
+) -> Result<()> {
     let next = AtomicU64::new(from);
     let work = || -> Result<()> {
         loop {
@@ -153,7 +192,9 @@ fn each(from: u64, seeds: u64, jobs: u64, names: &[&str], see: &(dyn Fn(u64, boo
     };
     std::thread::scope(|scope| {
         let workers: Vec<_> = (0..jobs).map(|_| scope.spawn(work)).collect();
-        workers.into_iter().try_for_each(|w| w.join().unwrap_or_else(|_| bail!("a worker panicked")))
+        workers
+            .into_iter()
+            .try_for_each(|w| w.join().unwrap_or_else(|_| bail!("a worker panicked")))
     })
 }
 
@@ -165,10 +206,17 @@ fn many(from: u64, seeds: u64, jobs: u64, names: &[&str]) -> Result<BTreeMap<u64
     each(from, seeds, jobs, names, &|seed, held, text| {
         if let Some(trace) = trace_of(text).filter(|_| held) {
             traces.lock().unwrap_or_else(PoisonError::into_inner).insert(seed, trace);
-            let count = text.split("operations ").nth(1).and_then(|t| t.split(' ').next()).and_then(|t| t.parse().ok());
+            let count = text
+                .split("operations ")
+                .nth(1)
+                .and_then(|t| t.split(' ').next())
+                .and_then(|t| t.parse().ok());
             operations.fetch_add(count.unwrap_or(0), Ordering::Relaxed);
         } else {
-            println!("seed {seed} failed; replay: make sim SEED={seed}{}\n{text}", names.iter().map(|n| format!(" PROFILE={n}")).collect::<String>());
+            println!(
+                "seed {seed} failed; replay: make sim SEED={seed}{}\n{text}",
+                names.iter().map(|n| format!(" PROFILE={n}")).collect::<String>()
+            );
             failed.lock().unwrap_or_else(PoisonError::into_inner).insert(seed, ());
         }
         let n = done.fetch_add(1, Ordering::Relaxed) + 1;
@@ -177,7 +225,8 @@ fn many(from: u64, seeds: u64, jobs: u64, names: &[&str]) -> Result<BTreeMap<u64
         }
         true
     })?;
-    let failed: Vec<u64> = failed.into_inner().unwrap_or_else(PoisonError::into_inner).into_keys().collect();
+    let failed: Vec<u64> =
+        failed.into_inner().unwrap_or_else(PoisonError::into_inner).into_keys().collect();
     ensure!(failed.is_empty(), "{} of {seeds} seeds failed: {failed:?}", failed.len());
     println!("{seeds} seeds from {from}: no violation in {} operations", operations.into_inner());
     Ok(traces.into_inner().unwrap_or_else(PoisonError::into_inner))
@@ -194,9 +243,13 @@ fn find(names: &[&str], from: u64, seeds: u64, jobs: u64) -> Result<u64> {
         held
     })?;
     let found = found.into_inner().unwrap_or_else(PoisonError::into_inner);
-    let seed = found.with_context(|| format!("canary {} was not found by {seeds} seeds", names[0]))?;
+    let seed =
+        found.with_context(|| format!("canary {} was not found by {seeds} seeds", names[0]))?;
     // The same profile, without the canary.
-    let profile = CANARIES.iter().find(|(known, ..)| *known == names[0]).map_or("faults", |(_, _, profile)| profile.name());
+    let profile = CANARIES
+        .iter()
+        .find(|(known, ..)| *known == names[0])
+        .map_or("faults", |(_, _, profile)| profile.name());
     let (held, text) = start(seed, &[names.get(1).copied().unwrap_or(profile)])?;
     ensure!(held, "seed {seed} fails without the canary {} as well\n{text}", names[0]);
     Ok(seed)

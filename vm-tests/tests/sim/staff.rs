@@ -1,9 +1,11 @@
-//! Those who act inside a world with disasters (`disasters.rs`), each a client on a host of its own: the operator, who does what the
-//! director asks for, and the holder, a guest that runs all the time.
+//! Those who act inside a world with disasters (`disasters.rs`), each a client on a host of its
+//! own: the operator, who does what the director asks for, and the holder, a guest that runs all
+//! the time.
 //!
-//! Invariants: the holder's volume is never lost and never read wrong: its requests are recorded and checked like those of all
-//! other clients. A volume that the operator made was empty, and what it wrote there is read until the end. A refused call is no error; one that
-//! was answered is never taken back. A new errand ends the one before.
+//! Invariants: the holder's volume is never lost and never read wrong: its requests are recorded
+//! and checked like those of all other clients. A volume that the operator made was empty, and what
+//! it wrote there is read until the end. A refused call is no error; one that was answered is never
+//! taken back. A new errand ends the one before.
 
 use crate::net::Host;
 use anyhow::{Context, Result, bail, ensure};
@@ -44,7 +46,8 @@ pub(crate) enum Errand {
     Nothing,
     /// Operator: take everybody back and wait until the cluster is whole.
     Mend,
-    /// Operator: empty some of the chunkservers that have the replicas of a copyset, then take them back.
+    /// Operator: empty some of the chunkservers that have the replicas of a copyset, then take them
+    /// back.
     MoveReplicas { count: usize },
     /// Operator: make a volume, if that is not refused.
     NewVolume,
@@ -70,7 +73,13 @@ pub(crate) struct Desk {
 impl Default for Desk {
     fn default() -> Self {
         let errand = watch::Sender::new((0, Errand::Nothing));
-        Self { errand, done: AtomicU32::new(0), requests: AtomicU64::new(0), copysets: Mutex::default(), news: Mutex::default() }
+        Self {
+            errand,
+            done: AtomicU32::new(0),
+            requests: AtomicU64::new(0),
+            copysets: Mutex::default(),
+            news: Mutex::default(),
+        }
     }
 }
 
@@ -132,7 +141,8 @@ pub(crate) struct StaffArgs {
 }
 
 fn connect(mds: Vec<String>, description: &str) -> Result<Cluster> {
-    let config = ClusterConfig { mds, description: description.to_owned(), ..ClusterConfig::default() };
+    let config =
+        ClusterConfig { mds, description: description.to_owned(), ..ClusterConfig::default() };
     Cluster::connect_lazy(config).context("start a client")
 }
 
@@ -142,7 +152,10 @@ async fn open_at_last(cluster: &Cluster, path: &str, mode: OpenMode) -> Result<V
     loop {
         match Volume::open(cluster, &name, mode).await {
             Ok(volume) => return Ok(volume),
-            Err(error) => ensure!(clock::now() < patience, "{path} cannot be opened within {LIMIT:?}: {error}"),
+            Err(error) => ensure!(
+                clock::now() < patience,
+                "{path} cannot be opened within {LIMIT:?}: {error}"
+            ),
         }
         tokio::time::sleep(RETRY).await;
     }
@@ -156,14 +169,16 @@ pub(crate) async fn holder(args: StaffArgs) -> Result<()> {
     let cluster = connect(args.mds, "holder")?;
     let recorder = Recorder::to_file(args.number, &args.file)?;
     let mut rng = StdRng::seed_from_u64(args.seed);
-    let request = m::CreateVolumeRequest { path: HELD.into(), size_bytes: SIZE_BYTES, ..Default::default() };
+    let request =
+        m::CreateVolumeRequest { path: HELD.into(), size_bytes: SIZE_BYTES, ..Default::default() };
     let made = cluster.mds().create_volume(request).await.context("make the holder's volume")?;
     let sectors = u32::try_from(SIZE_BYTES / 512).context("a small volume")?;
     recorder.layer(made.layer, Layer { volume: made.id, sectors, parent: None })?;
     let mut seen = 0;
     loop {
         let device = open_at_last(&cluster, HELD, OpenMode::ReadWrite { steal: false }).await?;
-        let (target, epoch) = (Target::Layer(device.attach_info().layer.0), device.attach_info().epoch.0);
+        let (target, epoch) =
+            (Target::Layer(device.attach_info().layer.0), device.attach_info().epoch.0);
         let disk = Recorded { device, recorder: recorder.clone(), target, epoch };
         if seen != 0 {
             args.desk.done.fetch_max(seen, Ordering::Relaxed);
@@ -192,13 +207,19 @@ pub(crate) async fn holder(args: StaffArgs) -> Result<()> {
 async fn request_once(disk: &Recorded<Volume>, rng: &mut StdRng) -> Result<()> {
     let count = rng.random_range(1..=16);
     let first = rng.random_range(0..=HOT - count);
-    kept(if rng.random_bool(0.6) { disk.write(first, count).await? } else { disk.read(0, HOT).await? })
+    kept(if rng.random_bool(0.6) {
+        disk.write(first, count).await?
+    } else {
+        disk.read(0, HOT).await?
+    })
 }
 
 /// Nobody else attaches the volume, and its requests wait for ever: so no error is allowed.
 fn kept(result: Result<(), ogee_client::IoError>) -> Result<()> {
     match result {
-        Err(error) if error.kind != IoErrorKind::NoSpace => bail!("a guest that runs lost its volume: {error}: {:?}", error.source),
+        Err(error) if error.kind != IoErrorKind::NoSpace => {
+            bail!("a guest that runs lost its volume: {error}: {:?}", error.source)
+        }
         _ => Ok(()),
     }
 }
@@ -225,7 +246,8 @@ struct Operator {
 pub(crate) async fn operator(args: StaffArgs) -> Result<()> {
     let (cluster, rng) = (connect(args.mds, "operator")?, StdRng::seed_from_u64(args.seed));
     let (desk, chunkservers) = (args.desk, args.chunkservers);
-    let mut operator = Operator { cluster, rng, desk: desk.clone(), chunkservers, names: 0, made: vec![] };
+    let mut operator =
+        Operator { cluster, rng, desk: desk.clone(), chunkservers, names: 0, made: vec![] };
     let mut number = 0;
     loop {
         let (next, errand) = desk.after(number).await?;
@@ -271,15 +293,27 @@ impl Operator {
             // Tried again.
             drop(mds.set_out(m::SetOutRequest { chunkserver: out.id, out: false }).await);
         }
-        let (Ok(status), Ok(copysets)) = (mds.cluster_status().await, mds.list_copysets().await) else { return false };
+        let (Ok(status), Ok(copysets)) = (mds.cluster_status().await, mds.list_copysets().await)
+        else {
+            return false;
+        };
         self.desk.note(&status);
-        let hosts = copysets.copysets.iter().map(|c| c.replicas.iter().filter_map(|r| host_of(&r.addr)).collect()).collect();
+        let hosts = copysets
+            .copysets
+            .iter()
+            .map(|c| c.replicas.iter().filter_map(|r| host_of(&r.addr)).collect())
+            .collect();
         *self.desk.copysets.lock().unwrap_or_else(PoisonError::into_inner) = hosts;
         let has_leaders = status.copysets > 0 && status.copysets_with_leader == status.copysets;
         let has_moves = status.moves + status.moves_waiting + status.copysets_degraded > 0;
         let Ok(nodes) = mds.list_mds_nodes().await else { return false };
-        let voters = nodes.nodes.iter().filter(|n| n.up && ["leader", "voter"].contains(&n.role.as_str())).count();
-        // Between two sets of voters they are three already, and one may still be all that the older set has.
+        let voters = nodes
+            .nodes
+            .iter()
+            .filter(|n| n.up && ["leader", "voter"].contains(&n.role.as_str()))
+            .count();
+        // Between two sets of voters they are three already, and one may still be all that the
+        // older set has.
         let may_fail = voters == MDS_NODES && nodes.may_fail > 0;
         if has_leaders && !has_moves && !may_fail {
             self.desk.note(&nodes);
@@ -292,7 +326,8 @@ impl Operator {
         let mds = self.cluster.mds();
         loop {
             let nodes = mds.list_mds_nodes().await.map(|list| list.nodes).unwrap_or_default();
-            let left = nodes.iter().filter(|n| host_of(&n.addr) == Some(host) && n.role != "removed");
+            let left =
+                nodes.iter().filter(|n| host_of(&n.addr) == Some(host) && n.role != "removed");
             let left: Vec<u32> = left.map(|n| n.id).collect();
             if !nodes.is_empty() && left.is_empty() {
                 return Ok(());
@@ -336,13 +371,21 @@ impl Operator {
     async fn new_volume(&mut self) -> Result<()> {
         self.names += 1;
         let path = format!("new-{}", self.names);
-        let request = m::CreateVolumeRequest { path: path.clone(), size_bytes: SIZE_BYTES, ..Default::default() };
+        let request = m::CreateVolumeRequest {
+            path: path.clone(),
+            size_bytes: SIZE_BYTES,
+            ..Default::default()
+        };
         if let Err(error) = self.cluster.mds().create_volume(request).await {
             self.desk.note(&error);
             return Ok(());
         }
         let name = VolumeRef::parse(&path).context("a name")?;
-        let Ok(disk) = Volume::open(&self.cluster, &name, OpenMode::ReadWrite { steal: false }).await else { return Ok(()) };
+        let Ok(disk) =
+            Volume::open(&self.cluster, &name, OpenMode::ReadWrite { steal: false }).await
+        else {
+            return Ok(());
+        };
         let fill = self.rng.random_range(1..=255);
         // The first write gives the volume its place, where something else may lie.
         if disk.write(0, Bytes::from(vec![fill; WRITTEN])).await.is_ok() {
@@ -358,7 +401,10 @@ impl Operator {
     async fn read_everything(&self) -> Result<()> {
         for (path, fill) in &self.made {
             let disk = open_at_last(&self.cluster, path, OpenMode::ReadOnly).await?;
-            let data = disk.read(0, u32::try_from(SIZE_BYTES)?).await.with_context(|| format!("read {path}"))?;
+            let data = disk
+                .read(0, u32::try_from(SIZE_BYTES)?)
+                .await
+                .with_context(|| format!("read {path}"))?;
             check(path, *fill, &data.to_vec())?;
         }
         Ok(())

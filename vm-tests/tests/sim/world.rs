@@ -1,7 +1,8 @@
-//! One simulated world: the hosts that a seed asks for, its time, its faults, and the judgement at the end.
+//! One simulated world: the hosts that a seed asks for, its time, its faults, and the judgement at
+//! the end.
 //!
-//! Clients and the administrator are those of the torture (`vm-tests/src/torture`), with the same checker. Invariant: everything that
-//! happens follows from the seed.
+//! Clients and the administrator are those of the torture (`vm-tests/src/torture`), with the same
+//! checker. Invariant: everything that happens follows from the seed.
 
 use crate::actors::{self, ActorArgs};
 use crate::disasters::{CLONE, Director, Profile};
@@ -111,7 +112,8 @@ fn plan(rng: &mut StdRng) -> Plan {
     }
 }
 
-/// With disasters there are chunkservers to move to, and three MDS nodes, of which one can be spared.
+/// With disasters there are chunkservers to move to, and three MDS nodes, of which one can be
+/// spared.
 fn plan_of(profile: Profile, rng: &mut StdRng) -> Plan {
     let plan = plan(rng);
     if profile == Profile::Faults {
@@ -129,7 +131,8 @@ fn plan_of(profile: Profile, rng: &mut StdRng) -> Plan {
 }
 
 async fn run_mds(stage: Arc<Stage>, host: Host, begun: u32) -> Result<()> {
-    let peers = stage.plan.mds.iter().map(|h| PeerConfig { id: u32::from(*h), addr: addr(*h) }).collect();
+    let peers =
+        stage.plan.mds.iter().map(|h| PeerConfig { id: u32::from(*h), addr: addr(*h) }).collect();
     let config = MdsConfig {
         node: u32::from(host),
         cluster: "sim".to_owned(),
@@ -177,12 +180,22 @@ async fn run_client(stage: Arc<Stage>, host: Host, begun: u32) -> Result<()> {
     let seed = stage.seed ^ (u64::from(host) << 32) ^ u64::from(begun);
     // Disasters take long, and what they hurt shows with few requests too.
     let workers = if stage.plan.staff.is_some() { 2 } else { client::WORKERS };
-    client::run(ClientArgs { number, mds: stage.mds(), volume, seed, file, workers }, stage.clients_stop.clone()).await
+    client::run(
+        ClientArgs { number, mds: stage.mds(), volume, seed, file, workers },
+        stage.clients_stop.clone(),
+    )
+    .await
 }
 
 async fn run_actor(stage: Arc<Stage>, host: Host) -> Result<()> {
     let (number, file) = stage.history();
-    let args = ActorArgs { number, mds: stage.mds(), seed: stage.seed ^ (u64::from(host) << 32), file: file.into(), script: stage.script.clone() };
+    let args = ActorArgs {
+        number,
+        mds: stage.mds(),
+        seed: stage.seed ^ (u64::from(host) << 32),
+        file: file.into(),
+        script: stage.script.clone(),
+    };
     let is_witness = stage.plan.actors.is_some_and(|[witness, _]| witness == host);
     if is_witness { actors::witness(args).await } else { actors::writer(args).await }
 }
@@ -191,8 +204,16 @@ async fn run_staff(stage: Arc<Stage>, host: Host) -> Result<()> {
     let is_operator = stage.plan.staff.is_some_and(|[operator, _]| operator == host);
     // The operator records nothing.
     let (number, file) = if is_operator { Default::default() } else { stage.history() };
-    let (seed, chunkservers) = (stage.seed ^ (u64::from(host) << 32), u32::try_from(stage.plan.chunkservers.len())?);
-    let args = StaffArgs { number, mds: stage.mds(), seed, file: file.into(), chunkservers, desk: stage.desk.clone() };
+    let (seed, chunkservers) =
+        (stage.seed ^ (u64::from(host) << 32), u32::try_from(stage.plan.chunkservers.len())?);
+    let args = StaffArgs {
+        number,
+        mds: stage.mds(),
+        seed,
+        file: file.into(),
+        chunkservers,
+        desk: stage.desk.clone(),
+    };
     if is_operator { staff::operator(args).await } else { staff::holder(args).await }
 }
 
@@ -248,7 +269,11 @@ impl World {
     /// Makes room for the clone of a chunkserver, which is not started.
     pub(crate) fn place_clone(&mut self, host: Host) {
         let stage = self.stage.clone();
-        self.hosts.place(host, 1.0, Box::new(move |_| Box::pin(run_chunkserver(stage.clone(), host))));
+        self.hosts.place(
+            host,
+            1.0,
+            Box::new(move |_| Box::pin(run_chunkserver(stage.clone(), host))),
+        );
     }
 
     fn steps(&self) -> u64 {
@@ -257,14 +282,24 @@ impl World {
 
     fn start(&mut self, rng: &mut StdRng) -> Result<()> {
         let plan = self.stage.plan.clone();
-        let pace = |rng: &mut StdRng| if rng.random_bool(0.5) { 1.0 } else { rng.random_range(0.98..1.02) };
+        let pace = |rng: &mut StdRng| {
+            if rng.random_bool(0.5) { 1.0 } else { rng.random_range(0.98..1.02) }
+        };
         for host in plan.mds {
             let stage = self.stage.clone();
-            self.hosts.add(host, pace(rng), Box::new(move |begun| Box::pin(run_mds(stage.clone(), host, begun))))?;
+            self.hosts.add(
+                host,
+                pace(rng),
+                Box::new(move |begun| Box::pin(run_mds(stage.clone(), host, begun))),
+            )?;
         }
         for host in plan.chunkservers {
             let stage = self.stage.clone();
-            self.hosts.add(host, pace(rng), Box::new(move |_| Box::pin(run_chunkserver(stage.clone(), host))))?;
+            self.hosts.add(
+                host,
+                pace(rng),
+                Box::new(move |_| Box::pin(run_chunkserver(stage.clone(), host))),
+            )?;
         }
         let stage = self.stage.clone();
         self.hosts.add(plan.admin, 1.0, Box::new(move |_| Box::pin(run_admin(stage.clone()))))
@@ -273,7 +308,11 @@ impl World {
     fn start_clients(&mut self) -> Result<()> {
         for host in self.stage.plan.clients.clone() {
             let stage = self.stage.clone();
-            self.hosts.add(host, 1.0, Box::new(move |begun| Box::pin(run_client(stage.clone(), host, begun))))?;
+            self.hosts.add(
+                host,
+                1.0,
+                Box::new(move |begun| Box::pin(run_client(stage.clone(), host, begun))),
+            )?;
         }
         Ok(())
     }
@@ -283,16 +322,26 @@ impl World {
         let Some(actors) = self.stage.plan.actors else { return Ok(()) };
         for host in actors {
             let stage = self.stage.clone();
-            self.hosts.add(host, 1.0, Box::new(move |_| Box::pin(run_actor(stage.clone(), host))))?;
+            self.hosts.add(
+                host,
+                1.0,
+                Box::new(move |_| Box::pin(run_actor(stage.clone(), host))),
+            )?;
         }
-        self.until("set the stage", |w| !matches!(w.stage.script.scene(), Scene::Begin | Scene::Made))
+        self.until("set the stage", |w| {
+            !matches!(w.stage.script.scene(), Scene::Begin | Scene::Made)
+        })
     }
 
     /// Starts operator and holder, if there are any.
     fn start_staff(&mut self) -> Result<()> {
         for host in self.stage.plan.staff.into_iter().flatten() {
             let stage = self.stage.clone();
-            self.hosts.add(host, 1.0, Box::new(move |_| Box::pin(run_staff(stage.clone(), host))))?;
+            self.hosts.add(
+                host,
+                1.0,
+                Box::new(move |_| Box::pin(run_staff(stage.clone(), host))),
+            )?;
         }
         Ok(())
     }
@@ -301,7 +350,11 @@ impl World {
     fn until(&mut self, what: &str, mut done: impl FnMut(&Self) -> bool) -> Result<()> {
         let limit = self.steps() + STEPS_MAX;
         while !done(self) {
-            ensure!(self.steps() < limit, "{what}: not within {} simulated seconds", STEPS_MAX / 1000);
+            ensure!(
+                self.steps() < limit,
+                "{what}: not within {} simulated seconds",
+                STEPS_MAX / 1000
+            );
             self.step()?;
         }
         Ok(())
@@ -314,9 +367,15 @@ fn volumes_exist(root: &Path) -> bool {
 }
 
 /// Some time with faults by chance and scripted races.
-fn faults_and_races(world: &mut World, plan: &Plan, faults: &mut Faults, rng: &mut StdRng) -> Result<()> {
+fn faults_and_races(
+    world: &mut World,
+    plan: &Plan,
+    faults: &mut Faults,
+    rng: &mut StdRng,
+) -> Result<()> {
     let end = world.steps() + rng.random_range(8_000..16_000);
-    let mut races = Races::new(world.stage.script.clone(), world.hosts.now / crate::hosts::STEP_NS, rng);
+    let mut races =
+        Races::new(world.stage.script.clone(), world.hosts.now / crate::hosts::STEP_NS, rng);
     while world.steps() < end {
         races.step(&mut world.hosts, plan, faults, rng)?;
         faults.step(&mut world.hosts, plan, rng)?;
@@ -330,7 +389,13 @@ fn faults_and_races(world: &mut World, plan: &Plan, faults: &mut Faults, rng: &m
 ///
 /// # Errors
 /// A violation.
-pub(crate) fn run(seed: u64, profile: Profile, canary: Option<Canary>, root: &Path, faults: &mut Faults) -> Result<Shown> {
+pub(crate) fn run(
+    seed: u64,
+    profile: Profile,
+    canary: Option<Canary>,
+    root: &Path,
+    faults: &mut Faults,
+) -> Result<Shown> {
     entropy::seed(seed);
     let mut rng = StdRng::seed_from_u64(seed);
     let plan = plan_of(profile, &mut rng);
@@ -367,7 +432,12 @@ pub(crate) fn run(seed: u64, profile: Profile, canary: Option<Canary>, root: &Pa
     faults.heal(&mut world.hosts, &plan)?;
     world.stage.desk.ask(Errand::End);
     world.stage.clients_stop.store(true, Ordering::Relaxed);
-    let clients: Vec<Host> = plan.clients.iter().copied().chain(plan.actors.into_iter().chain(plan.staff).flatten()).collect();
+    let clients: Vec<Host> = plan
+        .clients
+        .iter()
+        .copied()
+        .chain(plan.actors.into_iter().chain(plan.staff).flatten())
+        .collect();
     world.until("end the clients", |w| clients.iter().all(|c| !w.hosts.is_up(*c)))?;
     world.stage.admin_stop.store(true, Ordering::Relaxed);
     world.until("read everything", |w| w.stage.admin_done.load(Ordering::Relaxed))?;
@@ -379,11 +449,22 @@ pub(crate) fn run(seed: u64, profile: Profile, canary: Option<Canary>, root: &Pa
     let checked = crate::invariants::history::explained(|| check_files(&histories))?;
     for path in &histories {
         let text = std::fs::read(path).context("read a history")?;
-        world.hosts.net.note([u64::from(ogee_common::checksum::crc32c(&text)), text.len() as u64, 0, 0]);
+        world.hosts.net.note([
+            u64::from(ogee_common::checksum::crc32c(&text)),
+            text.len() as u64,
+            0,
+            0,
+        ]);
     }
     if checked.operations < 20 {
         bail!("only {} operations: the load did not get going", checked.operations);
     }
     let faults = std::mem::take(&mut faults.counts);
-    Ok(Shown { trace: world.hosts.net.trace(), operations: checked.operations, cuts: checked.cuts, faults, steps })
+    Ok(Shown {
+        trace: world.hosts.net.trace(),
+        operations: checked.operations,
+        cuts: checked.cuts,
+        faults,
+        steps,
+    })
 }

@@ -1,5 +1,6 @@
-//! A guest boots from a clone of an imported image, through its own boot loader, and what it wrote survives its own reboot, the
-//! death of every daemon under it, and in the end the death of everything.
+//! A guest boots from a clone of an imported image, through its own boot loader, and what it wrote
+//! survives its own reboot, the death of every daemon under it, and in the end the death of
+//! everything.
 
 use anyhow::{Result, ensure};
 use ogee_vm_tests::cluster::Cluster;
@@ -23,16 +24,26 @@ fn guest_writes_survive_reboots_and_the_death_of_every_daemon() -> Result<()> {
     assert!(vm.console().has_heard("SYSLINUX") && vm.console().has_heard(DATA_MARKER));
     let first = write_file(&mut vm, "first")?;
     vm.reboot()?;
-    ensure!(sum(&mut vm, "first")? == first, "the file written before the guest's reboot is not the same after it");
+    ensure!(
+        sum(&mut vm, "first")? == first,
+        "the file written before the guest's reboot is not the same after it"
+    );
 
     // Every daemon dies while the guest writes; the guest waits and notices no error.
     vm.spawn("dd if=/dev/urandom of=/mnt/flight bs=4k count=1500 oflag=direct conv=fsync; echo $? >/tmp/flight")?;
     vm.wait_until("test -s /mnt/flight", RECOVERY_LIMIT)?;
     cluster.kill_all()?;
-    ensure!(vm.run("test -e /tmp/flight")?.code == 1, "the write was over before the daemons died: nothing was tested");
+    ensure!(
+        vm.run("test -e /tmp/flight")?.code == 1,
+        "the write was over before the daemons died: nothing was tested"
+    );
     cluster.revive()?;
     vm.wait_until("test -s /tmp/flight", RECOVERY_LIMIT)?;
-    assert_eq!(vm.run_ok("cat /tmp/flight")?, "0", "the write under way when the daemons died failed");
+    assert_eq!(
+        vm.run_ok("cat /tmp/flight")?,
+        "0",
+        "the write under way when the daemons died failed"
+    );
     vm.run_ok("echo 3 >/proc/sys/vm/drop_caches")?;
     ensure!(sum(&mut vm, "first")? == first, "an old file changed when the daemons died");
     let flight = sum(&mut vm, "flight")?;
@@ -59,7 +70,9 @@ fn guest_writes_survive_reboots_and_the_death_of_every_daemon() -> Result<()> {
 
 /// Writes 2 MiB of random bytes, durably, and gives their checksum.
 fn write_file(vm: &mut Vm, name: &str) -> Result<String> {
-    vm.run_ok(&format!("dd if=/dev/urandom of=/mnt/{name} bs=64k count=32 conv=fsync 2>&1 && sync"))?;
+    vm.run_ok(&format!(
+        "dd if=/dev/urandom of=/mnt/{name} bs=64k count=32 conv=fsync 2>&1 && sync"
+    ))?;
     sum(vm, name)
 }
 

@@ -1,5 +1,6 @@
-//! Chunkservers die under a guest that verifies everything it writes: no error reaches it, nothing is lost, and the pause is short.
-//! Each of the three is killed in turn, so whichever leads the guest's copysets is among them.
+//! Chunkservers die under a guest that verifies everything it writes: no error reaches it, nothing
+//! is lost, and the pause is short. Each of the three is killed in turn, so whichever leads the
+//! guest's copysets is among them.
 
 use anyhow::{Result, ensure};
 use ogee_vm_tests::cluster::Cluster;
@@ -8,8 +9,9 @@ use ogee_vm_tests::image::Image;
 use ogee_vm_tests::vm::Vm;
 use std::time::Duration;
 
-/// Longest round of the guest (write, flush, read back) with a chunkserver killed. 2 s are promised on a quiet machine (`make stalls`);
-/// beyond this nobody took over, however slow the machine and the guest's own work under translation.
+/// Longest round of the guest (write, flush, read back) with a chunkserver killed. 2 s are promised
+/// on a quiet machine (`make stalls`); beyond this nobody took over, however slow the machine and
+/// the guest's own work under translation.
 const STALL_MAX: Duration = Duration::from_secs(10);
 
 #[test]
@@ -34,6 +36,9 @@ fn killed_chunkservers_cost_a_verifying_guest_no_error_and_a_short_pause() -> Re
     vm.power_off()?;
     backend.stop()?;
     cluster.shut_down()?;
-    ensure!(worst <= STALL_MAX, "the longest pause of the guest was {worst:?}, {STALL_MAX:?} are allowed; {longest:?}");
+    ensure!(
+        worst <= STALL_MAX,
+        "the longest pause of the guest was {worst:?}, {STALL_MAX:?} are allowed; {longest:?}"
+    );
     Ok(())
 }

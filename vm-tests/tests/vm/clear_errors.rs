@@ -1,4 +1,5 @@
-//! What cannot work is refused with one line that names the thing, and an exit code; nothing is left behind.
+//! What cannot work is refused with one line that names the thing, and an exit code; nothing is
+//! left behind.
 
 use anyhow::{Result, ensure};
 use ogee_vm_tests::cluster::Cluster;
@@ -41,7 +42,10 @@ fn wrong_sockets_unknown_volumes_and_unwritable_targets_are_named() -> Result<()
     }
     ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
 
-    ensure!(std::fs::read(&occupied)? == b"a file of somebody", "a file was overwritten by a socket");
+    ensure!(
+        std::fs::read(&occupied)? == b"a file of somebody",
+        "a file was overwritten by a socket"
+    );
     ensure!(!std::path::Path::new(&fine).exists(), "a refused command left its file behind");
     let volumes = cluster.json(&["volume", "ls", "--json"])?.to_string();
     ensure!(!volumes.contains("copy"), "a refused command left a volume behind: {volumes}");

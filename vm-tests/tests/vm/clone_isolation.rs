@@ -1,4 +1,5 @@
-//! Two guests that run at the same time from clones of one image do not see each other's writes, and the image stays as it was.
+//! Two guests that run at the same time from clones of one image do not see each other's writes,
+//! and the image stays as it was.
 
 use anyhow::{Result, ensure};
 use ogee_vm_tests::cluster::Cluster;
@@ -24,14 +25,20 @@ fn two_clones_and_their_image_are_independent() -> Result<()> {
     red.wait_ready()?;
     blue.wait_ready()?;
 
-    // The same places of both disks: a raw sector range in the boot partition's free end, and the same file name.
+    // The same places of both disks: a raw sector range in the boot partition's free end, and the
+    // same file name.
     for (vm, word) in [(&mut red, "red"), (&mut blue, "blue")] {
         vm.run_ok(&format!("yes {word} | head -c 65536 | dd of=/dev/vda bs=64k seek=320 iflag=fullblock conv=fsync,notrunc 2>&1"))?;
-        vm.run_ok(&format!("echo {word} >/mnt/colour && sync && echo 3 >/proc/sys/vm/drop_caches"))?;
+        vm.run_ok(&format!(
+            "echo {word} >/mnt/colour && sync && echo 3 >/proc/sys/vm/drop_caches"
+        ))?;
     }
     for (vm, word) in [(&mut red, "red"), (&mut blue, "blue")] {
         let written = vm.run_ok(&format!("yes {word} | head -c 65536 | sha256sum"))?;
-        ensure!(vm.run_ok("dd if=/dev/vda bs=64k skip=320 count=1 2>/dev/null | sha256sum")? == written, "{word} does not read its own words");
+        ensure!(
+            vm.run_ok("dd if=/dev/vda bs=64k skip=320 count=1 2>/dev/null | sha256sum")? == written,
+            "{word} does not read its own words"
+        );
         assert_eq!(vm.run_ok("cat /mnt/colour")?, word);
         assert_eq!(vm.disk_errors()?, "");
     }
@@ -42,7 +49,10 @@ fn two_clones_and_their_image_are_independent() -> Result<()> {
 
     ensure!(cluster.checksum("golden")? == original, "the image's volume changed");
     ensure!(cluster.checksum("golden@released")? == original, "the image's snapshot changed");
-    ensure!(cluster.checksum("red")? != cluster.checksum("blue")?, "the clones have the same contents");
+    ensure!(
+        cluster.checksum("red")? != cluster.checksum("blue")?,
+        "the clones have the same contents"
+    );
     let exported = cluster.folder().join("exported.raw");
     cluster.ok(&["export", "golden@released", &exported.to_string_lossy(), "--format", "raw"])?;
     ensure!(sha256(&exported)? == original, "the exported image is not the image");

@@ -1,5 +1,5 @@
-//! A guest whose daemon was away comes back: it goes on with what it left, or not at all. Asked of a front end without a
-//! guest, which keeps the memory of requests in flight as QEMU does.
+//! A guest whose daemon was away comes back: it goes on with what it left, or not at all. Asked of
+//! a front end without a guest, which keeps the memory of requests in flight as QEMU does.
 
 #![allow(clippy::unwrap_used, missing_docs, unreachable_pub, reason = "test code")]
 
@@ -12,7 +12,12 @@ use vhost::vhost_user::Frontend;
 use vhost::vhost_user::message::VhostUserProtocolFeatures;
 
 fn connect(socket: &Path, guest: &Guest) -> Frontend {
-    driver::connect_with(socket, guest, VERSION_1 | EVENT_IDX, VhostUserProtocolFeatures::INFLIGHT_SHMFD)
+    driver::connect_with(
+        socket,
+        guest,
+        VERSION_1 | EVENT_IDX,
+        VhostUserProtocolFeatures::INFLIGHT_SHMFD,
+    )
 }
 
 /// What happens to the volume while its daemon is away.
@@ -29,7 +34,8 @@ fn a_guest_goes_on_only_with_the_volume_as_it_left_it() -> Result<()> {
     let mut cluster = Cluster::start("vhost-comes-back", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
     cluster.ok(&["snapshot", "create", "disk@clean"])?;
-    let (socket, elsewhere) = (cluster.folder().join("disk.sock"), cluster.folder().join("elsewhere.sock"));
+    let (socket, elsewhere) =
+        (cluster.folder().join("disk.sock"), cluster.folder().join("elsewhere.sock"));
     let guest = Guest::new();
     let mut daemon = cluster.serve_on("disk", &socket)?;
     let mut front = connect(&socket, &guest);

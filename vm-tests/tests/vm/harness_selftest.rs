@@ -1,14 +1,15 @@
-//! The harness and the golden image, checked without any of our daemons: the disk is a raw file, or that file behind
-//! `qemu-storage-daemon`. When these pass and another test fails, the daemon under test is to blame.
+//! The harness and the golden image, checked without any of our daemons: the disk is a raw file, or
+//! that file behind `qemu-storage-daemon`. When these pass and another test fails, the daemon under
+//! test is to blame.
 
 use anyhow::{Context, Result, ensure};
 use ogee_vm_tests::hammer::Hammer;
 use ogee_vm_tests::image::{BOOT_MIB, DATA_MARKER, Image};
+use ogee_vm_tests::places;
 use ogee_vm_tests::process::is_alive;
 use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::vhost::VhostBackend;
 use ogee_vm_tests::vm::{BOOT_LIMIT, Vm};
-use ogee_vm_tests::places;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
@@ -88,7 +89,10 @@ fn the_image_boots_from_a_plain_file_and_not_after_its_boot_area_is_wiped() -> R
 /// Changes one byte of `file` in the last place where it contains `text`.
 fn spoil(file: &Path, text: &[u8]) -> Result<()> {
     let contents = std::fs::read(file)?;
-    let at = contents.windows(text.len()).rposition(|window| window == text).context("the text is not in the file")?;
+    let at = contents
+        .windows(text.len())
+        .rposition(|window| window == text)
+        .context("the text is not in the file")?;
     std::fs::File::options().write(true).open(file)?.write_all_at(b"!", u64::try_from(at)?)?;
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! One daemon for all disks of a host, and nobody who starts anything for a machine: `virsh start` attaches its volumes, its end gives them
-//! back, whoever was dead at the time.
+//! One daemon for all disks of a host, and nobody who starts anything for a machine: `virsh start`
+//! attaches its volumes, its end gives them back, whoever was dead at the time.
 
 use anyhow::{Context, Result, ensure};
 use ogee_vm_tests::cluster::{Cluster, binary};
@@ -27,17 +27,32 @@ impl Host<'_> {
         let folder = self.libvirt.folder();
         let control = folder.join("vhost-blk.control");
         let access = self.libvirt.socket_access();
-        VhostBackend::start(&format!("{}-{}", self.name, self.starts), &binary()?, &control, Readiness::Says, |command| {
-            command.env("OGEE_MDS", self.cluster.mds().join(",")).args(["vhost-blk", "serve", "--control"]).arg(&control);
-            command.arg("--state").arg(folder.join("state")).args(&access).args(["--control-group", &access[3]]);
-        })
+        VhostBackend::start(
+            &format!("{}-{}", self.name, self.starts),
+            &binary()?,
+            &control,
+            Readiness::Says,
+            |command| {
+                command
+                    .env("OGEE_MDS", self.cluster.mds().join(","))
+                    .args(["vhost-blk", "serve", "--control"])
+                    .arg(&control);
+                command
+                    .arg("--state")
+                    .arg(folder.join("state"))
+                    .args(&access)
+                    .args(["--control-group", &access[3]]);
+            },
+        )
     }
 
     /// The disk of a domain, as `ogee libvirt-xml` prints it.
     fn xml(&self, volume: &str, arguments: &[&str]) -> Result<String> {
         let socket = self.libvirt.folder().join(format!("{volume}.sock"));
         let socket = socket.to_str().context("a plain path")?;
-        self.cluster.ok(&[&["libvirt-xml", volume, "--socket", socket, "--queues", "2"], arguments].concat())
+        self.cluster
+            .ok(&[&["libvirt-xml", volume, "--socket", socket, "--queues", "2"], arguments]
+                .concat())
     }
 
     fn plug(&self, arguments: &[&str]) -> Result<String> {
@@ -48,12 +63,15 @@ impl Host<'_> {
     }
 
     fn is_attached(&self, volume: &str) -> Result<bool> {
-        let info = self.cluster.json(&["volume", "info", volume, "--space-timeout", "0", "--json"])?;
+        let info =
+            self.cluster.json(&["volume", "info", volume, "--space-timeout", "0", "--json"])?;
         info["attached"].as_bool().context("attached or not")
     }
 
     fn wait_given_back(&self, volume: &str) -> Result<()> {
-        wait_for(&format!("{volume} to be given back"), PATIENCE, || Ok((!self.is_attached(volume)?).then_some(())))
+        wait_for(&format!("{volume} to be given back"), PATIENCE, || {
+            Ok((!self.is_attached(volume)?).then_some(()))
+        })
     }
 }
 
@@ -69,7 +87,8 @@ fn hook(folder: &Path) -> String {
     script.replace("/usr/local/bin/ogee", &program.display().to_string())
 }
 
-/// The machine ends while the daemon is dead, with the whole host. The next daemon, which is given, gives its volumes back.
+/// The machine ends while the daemon is dead, with the whole host. The next daemon, which is given,
+/// gives its volumes back.
 fn ends_with_its_host(host: &mut Host<'_>, daemon: VhostBackend) -> Result<VhostBackend> {
     let libvirt = host.libvirt;
     drop(libvirt.start_domain("one")?);
@@ -84,7 +103,9 @@ fn ends_with_its_host(host: &mut Host<'_>, daemon: VhostBackend) -> Result<Vhost
     let daemon = host.daemon()?;
     host.wait_given_back("vm1")?;
     host.wait_given_back("team/data")?;
-    wait_for("an empty state file", PATIENCE, || Ok((!std::fs::read_to_string(&state)?.contains("vm1")).then_some(())))?;
+    wait_for("an empty state file", PATIENCE, || {
+        Ok((!std::fs::read_to_string(&state)?.contains("vm1")).then_some(()))
+    })?;
     Ok(daemon)
 }
 
@@ -103,21 +124,43 @@ fn starting_a_domain_is_enough() -> Result<()> {
     }
     let libvirt = Libvirt::start_with("host-daemon", Some(&hook))?;
     let mut host = Host { name: "host-daemon", cluster: &cluster, libvirt: &libvirt, starts: 0 };
-    let domain = |name: &str| host.xml("vm1", &["--domain", "--name", name, "--virt-type", "qemu", "--memory", "256M", "--vcpus", "2"]);
+    let domain = |name: &str| {
+        host.xml(
+            "vm1",
+            &[
+                "--domain",
+                "--name",
+                name,
+                "--virt-type",
+                "qemu",
+                "--memory",
+                "256M",
+                "--vcpus",
+                "2",
+            ],
+        )
+    };
     libvirt.define("one", &domain("one")?)?;
     libvirt.define("other", &domain("other")?)?;
 
-    let refused = libvirt.virsh(&["start", "one"]).err().context("a machine started without its disk")?;
+    let refused =
+        libvirt.virsh(&["start", "one"]).err().context("a machine started without its disk")?;
     ensure!(format!("{refused:#}").contains("is it running?"), "{refused:#}");
     let daemon = host.daemon()?;
     host.plug(&["team/data"])?;
     let mut guest = libvirt.start_domain("one")?;
     ensure!(guest.console().has_heard(DATA_MARKER), "the guest does not see its data");
-    ensure!(host.is_attached("vm1")? && host.is_attached("team/data")?, "a disk is served and not attached");
+    ensure!(
+        host.is_attached("vm1")? && host.is_attached("team/data")?,
+        "a disk is served and not attached"
+    );
 
     // The disk has one machine, whatever else starts and ends meanwhile.
     let refused = libvirt.virsh(&["start", "other"]).err().context("two machines with one disk")?;
-    ensure!(format!("{refused:#}").contains("is the disk of the virtual machine one"), "{refused:#}");
+    ensure!(
+        format!("{refused:#}").contains("is the disk of the virtual machine one"),
+        "{refused:#}"
+    );
     guest.run_ok("echo one >/dev/vdb && sync")?;
     daemon.kill();
     let daemon = host.daemon()?;
@@ -171,19 +214,31 @@ fn a_machine_migrates_with_its_disk() -> Result<()> {
     let image = Image::golden()?;
     let cluster = Cluster::start("host-migrate", 3, 1)?;
     cluster.ok(&["image", "import", &image.qcow2.to_string_lossy(), "vm1"])?;
-    let (here, there) = (Libvirt::start_with("migrate-here", Some(&hook))?, Libvirt::start_with("migrate-there", Some(&hook))?);
+    let (here, there) = (
+        Libvirt::start_with("migrate-here", Some(&hook))?,
+        Libvirt::start_with("migrate-there", Some(&hook))?,
+    );
     let mut source = Host { name: "migrate-here", cluster: &cluster, libvirt: &here, starts: 0 };
-    let mut destination = Host { name: "migrate-there", cluster: &cluster, libvirt: &there, starts: 0 };
+    let mut destination =
+        Host { name: "migrate-there", cluster: &cluster, libvirt: &there, starts: 0 };
     let (first, second) = (source.daemon()?, destination.daemon()?);
-    here.define("vm1", &source.xml("vm1", &["--domain", "--virt-type", "qemu", "--memory", "256M", "--vcpus", "2"])?)?;
+    here.define(
+        "vm1",
+        &source
+            .xml("vm1", &["--domain", "--virt-type", "qemu", "--memory", "256M", "--vcpus", "2"])?,
+    )?;
     let mut guest = here.start_domain("vm1")?;
     guest.run_ok("echo before >/mnt/note && sync")?;
     drop(guest);
 
     // A machine that is started there gets nothing as long as this one runs.
-    let twin = destination.xml("vm1", &["--domain", "--name", "twin", "--virt-type", "qemu", "--memory", "256M"])?;
+    let twin = destination
+        .xml("vm1", &["--domain", "--name", "twin", "--virt-type", "qemu", "--memory", "256M"])?;
     there.define("twin", &twin)?;
-    let refused = there.virsh(&["start", "twin"]).err().context("a disk was taken from a machine that runs")?;
+    let refused = there
+        .virsh(&["start", "twin"])
+        .err()
+        .context("a disk was taken from a machine that runs")?;
     ensure!(format!("{refused:#}").contains("attached"), "{refused:#}");
 
     let mut guest = here.migrate("vm1", &there)?;

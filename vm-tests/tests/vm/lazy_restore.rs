@@ -1,5 +1,6 @@
-//! A golden image is backed up, its cluster goes away for ever, and a guest boots at once from a volume of a new cluster that stands on the
-//! backup. The repository goes away for a while under the running guest; then snapclone fills the volume and the backup is needed no more.
+//! A golden image is backed up, its cluster goes away for ever, and a guest boots at once from a
+//! volume of a new cluster that stands on the backup. The repository goes away for a while under
+//! the running guest; then snapclone fills the volume and the backup is needed no more.
 
 use anyhow::{Context, Result, ensure};
 use ogee_common::clock;
@@ -14,7 +15,8 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-/// The bar is 5 s later than from a local clone, in the same run; both are printed. A machine that others use differs by more between two boots.
+/// The bar is 5 s later than from a local clone, in the same run; both are printed. A machine that
+/// others use differs by more between two boots.
 const SLOWER: Duration = Duration::from_secs(25);
 /// How long the repository is away.
 const OUTAGE: Duration = Duration::from_secs(30);
@@ -25,12 +27,26 @@ fn text(path: &Path) -> Result<&str> {
     path.to_str().context("a path that is no text")
 }
 
-/// A drill checks the backup and boots it, in a volume that is gone afterwards. Under translation a boot may hang (`Vm::boot`): then once more.
+/// A drill checks the backup and boots it, in a volume that is gone afterwards. Under translation a
+/// boot may hang (`Vm::boot`): then once more.
 fn drill(cluster: &Cluster, access: &[&str]) -> Result<()> {
     let qemu = Qemu::find()?;
     let accelerator = if qemu.accelerator == Accelerator::Kvm { "kvm" } else { "tcg" };
-    let machine = ["--boot", "--expect", READY_MARKER, "--boot-timeout", "60", "--memory", "256", "--accel", accelerator, "--qemu", text(&qemu.binary)?];
-    let arguments = [&["backup", "drill", "golden", "--repo", "main", "--json"][..], &machine, access].concat();
+    let machine = [
+        "--boot",
+        "--expect",
+        READY_MARKER,
+        "--boot-timeout",
+        "60",
+        "--memory",
+        "256",
+        "--accel",
+        accelerator,
+        "--qemu",
+        text(&qemu.binary)?,
+    ];
+    let arguments =
+        [&["backup", "drill", "golden", "--repo", "main", "--json"][..], &machine, access].concat();
     let report = cluster.json(&arguments).or_else(|error| {
         eprintln!("the drill failed; once more. {error:#}");
         cluster.json(&arguments)
@@ -47,7 +63,8 @@ fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
     // Removed when the guard is dropped.
     let folder = places::scratch_folder()?;
     let _guard = ogee_vm_tests::reaper::Reaper::of_folder(&folder)?;
-    let (repo, away, config) = (folder.join("repo"), folder.join("away"), folder.join("snapclone.toml"));
+    let (repo, away, config) =
+        (folder.join("repo"), folder.join("away"), folder.join("snapclone.toml"));
     let url = format!("file://{}", repo.display());
 
     let mut first = Cluster::start("lazy-restore-1", 3, 1)?;
@@ -66,12 +83,20 @@ fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
 
     let mut cluster = Cluster::start("lazy-restore-2", 3, 1)?;
     let mds: Vec<String> = cluster.mds().iter().map(|addr| format!("{addr:?}")).collect();
-    let text_of = format!("mds = [{}]\n[[repository]]\nname = \"main\"\nurl = \"{url}\"\n", mds.join(", "));
+    let text_of =
+        format!("mds = [{}]\n[[repository]]\nname = \"main\"\nurl = \"{url}\"\n", mds.join(", "));
     std::fs::write(&config, text_of).context("write the configuration")?;
     let access = ["--repo-config", text(&config)?];
-    cluster.ok(&[&["restore", "golden", "vm1", "--lazy", "--no-hydrate", "--repo", "main"][..], &access].concat())?;
+    cluster.ok(&[
+        &["restore", "golden", "vm1", "--lazy", "--no-hydrate", "--repo", "main"][..],
+        &access,
+    ]
+    .concat())?;
     let refused = cluster.refused(&["checksum", "vm1"])?;
-    ensure!(refused.contains("--repo-config"), "who has no access should be told how to get it: {refused}");
+    ensure!(
+        refused.contains("--repo-config"),
+        "who has no access should be told how to get it: {refused}"
+    );
 
     drill(&cluster, &access)?;
 
@@ -88,21 +113,32 @@ fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
     std::fs::rename(&repo, &away).context("take the repository away")?;
     vm.spawn("(dd if=/dev/vda of=/dev/null bs=1M && touch /tmp/read) 2>/tmp/dd")?;
     std::thread::sleep(OUTAGE);
-    ensure!(vm.run("test -e /tmp/read")?.code == 1, "all of the disk was read without the repository");
+    ensure!(
+        vm.run("test -e /tmp/read")?.code == 1,
+        "all of the disk was read without the repository"
+    );
     std::fs::rename(&away, &repo).context("bring the repository back")?;
     vm.wait_until("test -e /tmp/read", LIMIT)?;
     assert_eq!(vm.disk_errors()?, "");
 
     // The volume is filled under the guest, and needs the repository no more.
-    let log = std::fs::File::create(places::logs()?.join("lazy-restore-snapclone.log")).context("make a log")?;
+    let log = std::fs::File::create(places::logs()?.join("lazy-restore-snapclone.log"))
+        .context("make a log")?;
     let mut snapclone = tied(binary()?);
-    snapclone.args(["snapclone", "--config", text(&config)?]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+    snapclone
+        .args(["snapclone", "--config", text(&config)?])
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(log);
     let mut snapclone = snapclone.spawn().context("start snapclone")?;
     let hydrate = cluster.json(&["volume", "hydrate", "vm1", "--json"])?;
     let task = hydrate["task"].to_string();
     let state = || -> Result<Option<String>> {
         let task = cluster.json(&["task", "show", &task, "--json"])?;
-        Ok(task["state"].as_str().filter(|state| ["done", "failed", "cancelled"].contains(state)).map(str::to_owned))
+        Ok(task["state"]
+            .as_str()
+            .filter(|state| ["done", "failed", "cancelled"].contains(state))
+            .map(str::to_owned))
     };
     let ended = wait_for("the hydrate task", LIMIT, state);
     kill_now(&mut snapclone);

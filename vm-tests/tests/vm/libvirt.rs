@@ -1,5 +1,6 @@
-//! libvirt runs a guest on volumes, from what `ogee libvirt-xml` prints: start, reset, reboot, a second disk plugged in, grown and
-//! taken out, both daemons killed with -9 on the way, and the end.
+//! libvirt runs a guest on volumes, from what `ogee libvirt-xml` prints: start, reset, reboot, a
+//! second disk plugged in, grown and taken out, both daemons killed with -9 on the way, and the
+//! end.
 
 use anyhow::{Context, Result, ensure};
 use ogee_vm_tests::cluster::Cluster;
@@ -10,7 +11,8 @@ use ogee_vm_tests::shell::Shell;
 use ogee_vm_tests::vhost::VhostBackend;
 use std::time::Duration;
 
-/// For what the guest notices by itself: a disk that comes, grows or goes; IO that goes on after a daemon's restart.
+/// For what the guest notices by itself: a disk that comes, grows or goes; IO that goes on after a
+/// daemon's restart.
 const PATIENCE: Duration = Duration::from_secs(120);
 /// Writes in the guest until told to stop: rounds that were durable, and any that failed.
 const WRITER: &str = "while test ! -e /tmp/stop; do dd if=/dev/urandom of=/mnt/flight bs=4k count=20 oflag=direct conv=fsync \
@@ -51,7 +53,11 @@ impl Disk {
 
     /// What `ogee libvirt-xml` prints for it.
     fn xml(&self, cluster: &Cluster, arguments: &[&str]) -> Result<String> {
-        cluster.ok(&[&["libvirt-xml", self.volume, "--socket", &self.socket, "--queues", "2"], arguments].concat())
+        cluster.ok(&[
+            &["libvirt-xml", self.volume, "--socket", &self.socket, "--queues", "2"],
+            arguments,
+        ]
+        .concat())
     }
 }
 
@@ -68,7 +74,8 @@ fn a_domain_of_the_printed_xml_lives_through_plugging_growing_and_killed_daemons
     cluster.ok(&["volume", "create", "data", "--size", "64M"])?;
     let libvirt = Libvirt::start("libvirt")?;
     let mut boot = Disk::serve(&mut cluster, &libvirt, "vm1")?;
-    let domain = boot.xml(&cluster, &["--domain", "--virt-type", "qemu", "--memory", "256M", "--vcpus", "2"])?;
+    let domain = boot
+        .xml(&cluster, &["--domain", "--virt-type", "qemu", "--memory", "256M", "--vcpus", "2"])?;
     libvirt.define("vm1", &domain)?;
     let mut guest = libvirt.start_domain("vm1")?;
     ensure!(guest.console().has_heard(DATA_MARKER), "the guest does not see its data");
@@ -78,10 +85,14 @@ fn a_domain_of_the_printed_xml_lives_through_plugging_growing_and_killed_daemons
     libvirt.wait_ready("vm1", &mut guest)?;
     guest.type_keys("reboot -f\n")?;
     libvirt.wait_ready("vm1", &mut guest)?;
-    ensure!(guest.run_ok("cat /mnt/note")? == "written", "the file is not the same after a reset and a reboot");
+    ensure!(
+        guest.run_ok("cat /mnt/note")? == "written",
+        "the file is not the same after a reset and a reboot"
+    );
 
     let mut data = Disk::serve(&mut cluster, &libvirt, "data")?;
-    let element = libvirt.file("data.xml", &data.xml(&cluster, &["--device", "--target", "vdb"])?)?;
+    let element =
+        libvirt.file("data.xml", &data.xml(&cluster, &["--device", "--target", "vdb"])?)?;
     libvirt.virsh(&["attach-device", "vm1", &element, "--live", "--config"])?;
     sees_sectors(&mut guest, 64 << 11)?;
     page_survives(&mut guest, 0, "plugged in")?;
@@ -91,7 +102,8 @@ fn a_domain_of_the_printed_xml_lives_through_plugging_growing_and_killed_daemons
 
     guest.run_ok("sync")?;
 
-    // A disk that libvirt 9.0 plugged in is not connected again, whatever its element says (docs/guide/libvirt.md); from a start on it is.
+    // A disk that libvirt 9.0 plugged in is not connected again, whatever its element says
+    // (docs/guide/libvirt.md); from a start on it is.
     libvirt.destroy("vm1")?;
     let mut guest = libvirt.start_domain("vm1")?;
     sees_sectors(&mut guest, 128 << 11)?;
@@ -99,21 +111,32 @@ fn a_domain_of_the_printed_xml_lives_through_plugging_growing_and_killed_daemons
     more_rounds(&mut guest)?;
     boot.kill();
     data.kill();
-    ensure!(libvirt.virsh(&["domstate", "vm1"])?.trim() == "running", "the domain did not outlive its daemons");
+    ensure!(
+        libvirt.virsh(&["domstate", "vm1"])?.trim() == "running",
+        "the domain did not outlive its daemons"
+    );
     boot.start(&mut cluster)?;
     data.start(&mut cluster)?;
     more_rounds(&mut guest)?;
     page_survives(&mut guest, 1, "after the daemons died")?;
     guest.run_ok("touch /tmp/stop")?;
     guest.wait_until("test -e /tmp/over", PATIENCE)?;
-    ensure!(guest.run_ok("test ! -e /tmp/bad; echo $?")? == "0", "a write failed when the daemons died");
+    ensure!(
+        guest.run_ok("test ! -e /tmp/bad; echo $?")? == "0",
+        "a write failed when the daemons died"
+    );
     ensure!(guest.disk_errors()?.is_empty(), "{}", guest.disk_errors()?);
 
     libvirt.virsh(&["detach-device", "vm1", &element, "--live", "--config"])?;
     guest.wait_until("test ! -e /sys/block/vdb", PATIENCE)?;
-    wait_for("libvirt's disk to go", PATIENCE, || Ok((!libvirt.virsh(&["domblklist", "vm1"])?.contains("vdb")).then_some(())))?;
+    wait_for("libvirt's disk to go", PATIENCE, || {
+        Ok((!libvirt.virsh(&["domblklist", "vm1"])?.contains("vdb")).then_some(()))
+    })?;
     data.stop()?;
-    holds(&cluster, &[(0, "plugged in"), (1, "after the daemons died"), ((128 << 8) - 1, "grown")])?;
+    holds(
+        &cluster,
+        &[(0, "plugged in"), (1, "after the daemons died"), ((128 << 8) - 1, "grown")],
+    )?;
 
     guest.run_ok("umount /mnt && sync")?;
     libvirt.destroy("vm1")?;
@@ -125,15 +148,21 @@ fn a_domain_of_the_printed_xml_lives_through_plugging_growing_and_killed_daemons
 
 /// Waits until the guest sees its second disk with that many sectors.
 fn sees_sectors(guest: &mut Shell, sectors: u64) -> Result<()> {
-    guest.wait_until(&format!("test \"$(cat /sys/block/vdb/size 2>/dev/null)\" = {sectors}"), PATIENCE)
+    guest.wait_until(
+        &format!("test \"$(cat /sys/block/vdb/size 2>/dev/null)\" = {sectors}"),
+        PATIENCE,
+    )
 }
 
 /// Writes a page of the second disk, durably, and reads it back from the disk.
 fn page_survives(guest: &mut Shell, page: u64, text: &str) -> Result<()> {
-    let write = format!("echo {text} >/tmp/page; dd if=/tmp/page of=/dev/vdb bs=4k seek={page} conv=sync,fsync,notrunc 2>&1");
+    let write = format!(
+        "echo {text} >/tmp/page; dd if=/tmp/page of=/dev/vdb bs=4k seek={page} conv=sync,fsync,notrunc 2>&1"
+    );
     guest.run_ok(&write)?;
     guest.run_ok("echo 3 >/proc/sys/vm/drop_caches")?;
-    let back = guest.run_ok(&format!("dd if=/dev/vdb bs=4k skip={page} count=1 2>/dev/null | head -n 1"))?;
+    let back = guest
+        .run_ok(&format!("dd if=/dev/vdb bs=4k skip={page} count=1 2>/dev/null | head -n 1"))?;
     ensure!(back == text, "page {page} holds {back:?}, {text:?} was written");
     Ok(())
 }
@@ -152,7 +181,10 @@ fn holds(cluster: &Cluster, pages: &[(usize, &str)]) -> Result<()> {
     ensure!(bytes.len() == 128 << 20, "the volume has {} bytes", bytes.len());
     for (page, text) in pages {
         let line = format!("{text}\n");
-        ensure!(bytes[page * 4096..].starts_with(line.as_bytes()), "page {page} of the volume does not hold {text:?}");
+        ensure!(
+            bytes[page * 4096..].starts_with(line.as_bytes()),
+            "page {page} of the volume does not hold {text:?}"
+        );
     }
     Ok(())
 }

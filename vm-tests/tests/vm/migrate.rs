@@ -1,5 +1,6 @@
-//! Live migration: a guest that verifies what it writes moves between two QEMUs, each with a daemon of its own on the same volume. Migrations
-//! that fail leave it where it was; a source that comes back after a migration gets nothing.
+//! Live migration: a guest that verifies what it writes moves between two QEMUs, each with a daemon
+//! of its own on the same volume. Migrations that fail leave it where it was; a source that comes
+//! back after a migration gets nothing.
 //!
 //! `OGEE_MIGRATIONS` is the number of moves; by default ten, five there and five back.
 
@@ -35,7 +36,8 @@ fn socket(cluster: &Cluster, turn: u32) -> PathBuf {
 
 #[test]
 fn a_verifying_guest_moves_there_and_back() -> Result<()> {
-    let moves = std::env::var("OGEE_MIGRATIONS").ok().and_then(|n| n.parse().ok()).unwrap_or(10_u32);
+    let moves =
+        std::env::var("OGEE_MIGRATIONS").ok().and_then(|n| n.parse().ok()).unwrap_or(10_u32);
     let mut cluster = cluster_with_guest("migrate")?;
     let stream = cluster.folder().join("stream");
     let mut backend = cluster.serve_on("vm1", &socket(&cluster, 0))?;
@@ -48,18 +50,25 @@ fn a_verifying_guest_moves_there_and_back() -> Result<()> {
     for turn in 1..=moves {
         let next = cluster.serve_with("vm1", &socket(&cluster, turn), &INCOMING)?;
         let mut there = Vm::start_incoming(&format!("migrate-{turn}"), &next.disk())?;
-        stopped.push(move_guest(&mut vm, &mut there, &stream).with_context(|| format!("move {turn}"))?);
+        stopped.push(
+            move_guest(&mut vm, &mut there, &stream).with_context(|| format!("move {turn}"))?,
+        );
         hammer.goes_on(&mut there).with_context(|| format!("after move {turn}"))?;
         vm.quit()?;
         backend.stop()?;
         (vm, backend) = (there, next);
     }
     vm.run_ok("touch /tmp/flood.stop")?;
-    vm.wait_until("test -f /tmp/flood.over.0 -a -f /tmp/flood.over.1 -a -f /tmp/flood.over.2", PATIENCE)?;
+    vm.wait_until(
+        "test -f /tmp/flood.over.0 -a -f /tmp/flood.over.1 -a -f /tmp/flood.over.2",
+        PATIENCE,
+    )?;
     ensure!(vm.run("cat /tmp/flood.bad")?.code != 0, "{}", vm.run("cat /tmp/flood.bad")?.output);
     let rounds = vm.run_ok("cat /tmp/flood.0 /tmp/flood.1 /tmp/flood.2")?;
     let longest = hammer.finish(&mut vm)?;
-    eprintln!("{moves} moves: stopped for {stopped:?}, longest verified round {longest:?}, rounds of the other writers {rounds:?}");
+    eprintln!(
+        "{moves} moves: stopped for {stopped:?}, longest verified round {longest:?}, rounds of the other writers {rounds:?}"
+    );
     vm.power_off()?;
     backend.stop()?;
     cluster.shut_down()
@@ -74,7 +83,8 @@ fn failed_migrations_fall_back_and_a_source_that_comes_back_gets_nothing() -> Re
     let hammer = Hammer::start(&mut vm, "migrate-fails")?;
     let daemon = cluster.serve_with("vm1", &socket(&cluster, 1), &INCOMING)?;
 
-    // The destination dies half-way; then a migration is given up. The same daemon waits for the next one.
+    // The destination dies half-way; then a migration is given up. The same daemon waits for the
+    // next one.
     let mut doomed = Vm::start_incoming("migrate-fails-1", &daemon.disk())?;
     let mut migration = Migration::begin(&mut vm, &mut doomed, &stream, SLOW)?;
     migration.wait_under_way()?;
@@ -90,7 +100,10 @@ fn failed_migrations_fall_back_and_a_source_that_comes_back_gets_nothing() -> Re
     drop(migration);
     unwanted.kill();
     hammer.goes_on(&mut vm).context("after a migration that was cancelled")?;
-    ensure!(!daemon.output().has_heard("volume attached"), "the volume was taken by a migration that failed");
+    ensure!(
+        !daemon.output().has_heard("volume attached"),
+        "the volume was taken by a migration that failed"
+    );
 
     // Stopped and continued, and moved, without an MDS: IO that needs it waits.
     cluster.kill("mds-1")?;
@@ -106,7 +119,8 @@ fn failed_migrations_fall_back_and_a_source_that_comes_back_gets_nothing() -> Re
     cluster.revive()?;
     hammer.goes_on(&mut there).context("with the MDS again")?;
 
-    // The source's QEMU is still there, stopped, and its daemon is started again: its rings start, and must not be served.
+    // The source's QEMU is still there, stopped, and its daemon is started again: its rings start,
+    // and must not be served.
     source_daemon.kill();
     let stale = cluster.serve_with("vm1", &socket(&cluster, 0), &INCOMING)?;
     wait_for("the stopped source to be refused", PATIENCE, || {

@@ -1,4 +1,5 @@
-//! A volume grows under a running guest, which is told and sees the new size, and can use the new space.
+//! A volume grows under a running guest, which is told and sees the new size, and can use the new
+//! space.
 
 use anyhow::{Result, ensure};
 use ogee_vm_tests::cluster::Cluster;
@@ -26,7 +27,8 @@ fn a_running_guest_sees_and_uses_the_new_size() -> Result<()> {
         let last = sectors / 8 - 1;
         vm.run_ok(&format!("echo at {gib} GiB >/tmp/page; dd if=/tmp/page of=/dev/vda bs=4k seek={last} conv=sync,fsync 2>&1"))?;
         vm.run_ok("echo 3 >/proc/sys/vm/drop_caches")?;
-        let back = vm.run_ok(&format!("dd if=/dev/vda bs=4k skip={last} count=1 2>/dev/null | head -n 1"))?;
+        let back = vm
+            .run_ok(&format!("dd if=/dev/vda bs=4k skip={last} count=1 2>/dev/null | head -n 1"))?;
         ensure!(back == format!("at {gib} GiB"), "the last page holds {back:?}");
     }
     assert_eq!(vm.disk_errors()?, "");

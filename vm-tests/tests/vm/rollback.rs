@@ -1,11 +1,12 @@
-//! A rollback brings back a boot disk that the guest has destroyed, and takes away what was written after the snapshot.
+//! A rollback brings back a boot disk that the guest has destroyed, and takes away what was written
+//! after the snapshot.
 
 use anyhow::{Result, ensure};
 use ogee_common::clock;
 use ogee_vm_tests::cluster::Cluster;
+use ogee_vm_tests::deadline::wait_for;
 use ogee_vm_tests::image::{BOOT_MIB, Image};
 use ogee_vm_tests::vm::{BOOT_LIMIT, Vm};
-use ogee_vm_tests::deadline::wait_for;
 use serde_json::json;
 
 use crate::vhost_killed::PATIENCE;
@@ -29,7 +30,10 @@ fn a_wiped_boot_disk_boots_again_after_a_rollback() -> Result<()> {
     vm.expect("No bootable device", BOOT_LIMIT)?;
     vm.quit()?;
     backend.stop()?;
-    ensure!(cluster.checksum("vm1@good")? == good, "the snapshot changed when its volume was damaged");
+    ensure!(
+        cluster.checksum("vm1@good")? == good,
+        "the snapshot changed when its volume was damaged"
+    );
     ensure!(cluster.checksum("vm1")? != good, "the damage did not reach the volume");
 
     let start = clock::now();
@@ -40,15 +44,22 @@ fn a_wiped_boot_disk_boots_again_after_a_rollback() -> Result<()> {
     let backend = cluster.serve("vm1")?;
     let mut vm = Vm::boot("rollback-2", &backend.disk())?;
     assert_eq!(vm.run_ok("cat /mnt/before")?, "precious");
-    ensure!(vm.run("test -e /mnt/after")?.code == 1, "a file written after the snapshot is still there");
+    ensure!(
+        vm.run("test -e /mnt/after")?.code == 1,
+        "a file written after the snapshot is still there"
+    );
     assert_eq!(vm.disk_errors()?, "");
     vm.power_off()?;
     backend.stop()?;
-    ensure!(cluster.checksum("vm1@good")? == good, "the snapshot changed when the volume was used after the rollback");
+    ensure!(
+        cluster.checksum("vm1@good")? == good,
+        "the snapshot changed when the volume was used after the rollback"
+    );
     cluster.shut_down()
 }
 
-/// Only its daemon was stopped for the rollback: the guest remembers what is not on the disk any more.
+/// Only its daemon was stopped for the rollback: the guest remembers what is not on the disk any
+/// more.
 #[test]
 fn a_guest_that_waited_over_a_rollback_goes_on_after_a_reset_only() -> Result<()> {
     let image = Image::golden()?;
@@ -66,12 +77,17 @@ fn a_guest_that_waited_over_a_rollback_goes_on_after_a_reset_only() -> Result<()
 
     let backend = cluster.serve_on("vm1", &socket)?;
     vm.type_keys("echo stale >/mnt/after; sync; echo written\n")?;
-    wait_for("the guest to be refused", PATIENCE, || Ok(backend.output().has_heard("reset the guest").then_some(())))?;
+    wait_for("the guest to be refused", PATIENCE, || {
+        Ok(backend.output().has_heard("reset the guest").then_some(()))
+    })?;
     ensure!(cluster.checksum("vm1")? == good, "a guest wrote what it remembered over the snapshot");
     vm.qmp()?.execute("system_reset", &json!({}))?;
     vm.wait_ready()?;
     assert_eq!(vm.run_ok("cat /mnt/before")?, "precious");
-    ensure!(vm.run("test -e /mnt/after")?.code == 1, "a file written after the snapshot is still there");
+    ensure!(
+        vm.run("test -e /mnt/after")?.code == 1,
+        "a file written after the snapshot is still there"
+    );
     vm.power_off()?;
     backend.stop()?;
     cluster.shut_down()

@@ -1,14 +1,16 @@
-//! A connection of an NBD client without its socket: requests in flight, bytes to send, bytes that came.
+//! A connection of an NBD client without its socket: requests in flight, bytes to send, bytes that
+//! came.
 //!
 //! ```text
 //!            submit                last byte sent               reply                  take
 //!   Free ───────────────> Queued ────────────────> Sent ──────────────────> Answered ────────> Free
 //! ```
 //!
-//! Source: proto.md of the NBD project, "Request message" and "Simple reply message". Invariants: pure; data is sent from and
-//! received into the memory that came with the request, but for what was received in one piece with the head of its reply;
-//! nothing a server says is trusted: a reply has to name a request that was sent and is not answered. Absent: bounds of
-//! their own; there are as many requests as the load has in flight.
+//! Source: proto.md of the NBD project, "Request message" and "Simple reply message". Invariants:
+//! pure; data is sent from and received into the memory that came with the request, but for what
+//! was received in one piece with the head of its reply; nothing a server says is trusted: a reply
+//! has to name a request that was sent and is not answered. Absent: bounds of their own; there are
+//! as many requests as the load has in flight.
 
 use ogee_nbd::wire::{Fields, REQUEST_BYTES, REQUEST_MAGIC, SIMPLE_REPLY_MAGIC, command};
 use smallvec::SmallVec;
@@ -115,7 +117,8 @@ pub(super) struct Link {
     /// Bytes of the first of them that were sent.
     sent: usize,
     input: Vec<u8>,
-    /// Bytes of the input that hold something: less than the head of a reply, and nothing while there is a body.
+    /// Bytes of the input that hold something: less than the head of a reply, and nothing while
+    /// there is a body.
     held: usize,
     body: Option<Body>,
 }
@@ -137,7 +140,10 @@ impl Link {
     /// Queues a request; gives its place.
     pub(super) fn submit(&mut self, request: Request, data: Vec<u8>) -> usize {
         let carries = matches!(request.kind, command::READ | command::WRITE);
-        assert!(!carries || data.len() >= request.len as usize, "a request came with too little memory");
+        assert!(
+            !carries || data.len() >= request.len as usize,
+            "a request came with too little memory"
+        );
         let place = Place { request, progress: Progress::Queued, data, waker: None };
         let number = match self.free.pop() {
             Some(number) => {
@@ -165,7 +171,11 @@ impl Link {
 
     fn payload(&self, outgoing: &Outgoing) -> &[u8] {
         let place = &self.places[outgoing.place];
-        if place.request.kind == command::WRITE { &place.data[..place.request.len as usize] } else { &[] }
+        if place.request.kind == command::WRITE {
+            &place.data[..place.request.len as usize]
+        } else {
+            &[]
+        }
     }
 
     /// What is sent next.
@@ -284,7 +294,8 @@ impl Link {
         }
     }
 
-    /// The answer in a place and the memory that went with the request, once all of it is there; the place is free then.
+    /// The answer in a place and the memory that went with the request, once all of it is there;
+    /// the place is free then.
     pub(super) fn take(&mut self, number: usize) -> Option<(u32, Vec<u8>)> {
         let is_coming = self.body.is_some_and(|body| body.place == number);
         let place = &mut self.places[number];
@@ -303,14 +314,16 @@ mod tests {
     use super::*;
 
     fn reply(cookie: u64, errno: u32, data: &[u8]) -> Vec<u8> {
-        [&SIMPLE_REPLY_MAGIC.to_be_bytes()[..], &errno.to_be_bytes(), &cookie.to_be_bytes(), data].concat()
+        [&SIMPLE_REPLY_MAGIC.to_be_bytes()[..], &errno.to_be_bytes(), &cookie.to_be_bytes(), data]
+            .concat()
     }
 
     /// What the link wants to send, in steps of so many bytes.
     fn send_all(link: &mut Link, step: usize) -> Vec<u8> {
         let mut all = vec![];
         while link.has_output() {
-            let next: Vec<u8> = link.output().iter().flat_map(|slice| slice.to_vec()).take(step).collect();
+            let next: Vec<u8> =
+                link.output().iter().flat_map(|slice| slice.to_vec()).take(step).collect();
             assert!(!next.is_empty());
             link.sent(next.len());
             all.extend(next);
@@ -341,9 +354,13 @@ mod tests {
     fn the_transcript_is_golden() {
         for step in [1, 7, 1000] {
             let mut link = Link::new(0);
-            assert_eq!((link.submit(READ, vec![0; 3]), link.submit(WRITE, vec![b'a', b'b', b'c'])), (0, 1));
+            assert_eq!(
+                (link.submit(READ, vec![0; 3]), link.submit(WRITE, vec![b'a', b'b', b'c'])),
+                (0, 1)
+            );
             let read = b"\x25\x60\x95\x13\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x20\0\0\0\0\x03";
-            let write = b"\x25\x60\x95\x13\0\0\0\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\x02\0\0\0\0\x02ab";
+            let write =
+                b"\x25\x60\x95\x13\0\0\0\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\x02\0\0\0\0\x02ab";
             assert_eq!(send_all(&mut link, step), [&read[..], write].concat());
         }
     }
@@ -373,8 +390,12 @@ mod tests {
         send_all(&mut link, 1000);
         receive_all(&mut link, &reply(0, 0, b"ab"), 1000).expect("a part of a reply");
         assert_eq!(link.take(one), None);
-        receive_all(&mut link, &[b"c".to_vec(), reply(1, 5, b"")].concat(), 1000).expect("the rest");
-        assert_eq!((link.take(one), link.take(two)), (Some((0, b"abc".to_vec())), Some((5, vec![0; 3]))));
+        receive_all(&mut link, &[b"c".to_vec(), reply(1, 5, b"")].concat(), 1000)
+            .expect("the rest");
+        assert_eq!(
+            (link.take(one), link.take(two)),
+            (Some((0, b"abc".to_vec())), Some((5, vec![0; 3])))
+        );
     }
 
     #[test]

@@ -20,13 +20,22 @@ struct Server {
 impl Server {
     fn start() -> Self {
         let dir = tempfile::tempdir().expect("a folder");
-        let config = NbdConfig::new(vec![ListenOn::Unix { path: dir.path().join("s"), mode: None }]);
+        let config =
+            NbdConfig::new(vec![ListenOn::Unix { path: dir.path().join("s"), mode: None }]);
         let (stop, stopped) = oneshot::channel();
         let (say_bound, bound) = std::sync::mpsc::sync_channel(1);
         let thread = std::thread::spawn(move || {
             let device = MemoryDevice::new(usize::try_from(DEVICE_BYTES).expect("small"));
-            let export = Export { name: "disk".to_owned(), description: String::new(), device, changed_since: vec![] };
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+            let export = Export {
+                name: "disk".to_owned(),
+                description: String::new(),
+                device,
+                changed_since: vec![],
+            };
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .expect("a runtime");
             runtime.block_on(async {
                 let server = NbdServer::bind(vec![export], config).expect("bound");
                 say_bound.send(()).expect("waited for");
@@ -73,7 +82,8 @@ async fn what_is_written_on_one_connection_is_read_on_another() {
     for len in [8192, 1 << 20] {
         let source = server.source(len);
         assert_eq!(source.size_bytes(), DEVICE_BYTES);
-        let (one, two) = (source.open().await.expect("a connection"), source.open().await.expect("another"));
+        let (one, two) =
+            (source.open().await.expect("a connection"), source.open().await.expect("another"));
         let mut buffer = one.buffer(len).expect("memory");
         for (i, byte) in buffer.fill().iter_mut().enumerate() {
             *byte = u8::try_from(i % 251).expect("small");
@@ -86,7 +96,10 @@ async fn what_is_written_on_one_connection_is_read_on_another() {
         drive(&one, one.flush()).await.expect("flushed");
         drive(&one, one.discard(4096, 4096)).await.expect("discarded");
         drive(&two, two.read(4096, len, &mut back)).await.expect("read");
-        assert!(back.contents()[..4096].iter().all(|byte| *byte == 0) && back.contents()[4096..] == want[4096..]);
+        assert!(
+            back.contents()[..4096].iter().all(|byte| *byte == 0)
+                && back.contents()[4096..] == want[4096..]
+        );
     }
 }
 
@@ -105,7 +118,10 @@ async fn many_are_in_flight_and_every_one_is_answered() {
                     target.write(i * len as u64, len, &mut buffer).await.expect("written");
                     buffer.fill().fill(255);
                     target.read(i * len as u64, len, &mut buffer).await.expect("read");
-                    assert!(buffer.contents().iter().all(|byte| *byte == value), "IO {i}, round {round}");
+                    assert!(
+                        buffer.contents().iter().all(|byte| *byte == value),
+                        "IO {i}, round {round}"
+                    );
                 }
             }
         };
@@ -119,20 +135,26 @@ async fn an_error_of_one_request_is_not_the_end_and_a_dead_server_is() {
     let mut server = Server::start();
     let target = server.source(512).open().await.expect("a connection");
     let mut buffer = target.buffer(512).expect("memory");
-    let error = drive(&target, target.read(DEVICE_BYTES, 512, &mut buffer)).await.expect_err("behind the end");
+    let error = drive(&target, target.read(DEVICE_BYTES, 512, &mut buffer))
+        .await
+        .expect_err("behind the end");
     assert!(!error.is_final, "{error:?}");
     drive(&target, target.read(0, 512, &mut buffer)).await.expect("still alive");
     server.end();
-    let error = drive(&target, target.read(0, 512, &mut buffer)).await.expect_err("nobody is there");
+    let error =
+        drive(&target, target.read(0, 512, &mut buffer)).await.expect_err("nobody is there");
     assert!(error.is_final, "{error:?}");
 }
 
 #[test]
 fn nobody_at_the_socket_and_unknown_exports_are_told_apart() {
     let dir = tempfile::tempdir().expect("a folder");
-    let kind = |socket: &Path, export: &str| NbdSource::connect(socket, export, 512).map(drop).expect_err("refused").kind();
+    let kind = |socket: &Path, export: &str| {
+        NbdSource::connect(socket, export, 512).map(drop).expect_err("refused").kind()
+    };
     assert_eq!(kind(&dir.path().join("s"), ""), ErrorKind::Unavailable);
     let server = Server::start();
     assert_eq!(kind(&server.dir.path().join("s"), "none"), ErrorKind::NotFound);
-    NbdSource::connect(&server.dir.path().join("s"), "", 512).expect("the only export has the empty name as well");
+    NbdSource::connect(&server.dir.path().join("s"), "", 512)
+        .expect("the only export has the empty name as well");
 }

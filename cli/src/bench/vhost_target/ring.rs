@@ -1,8 +1,10 @@
-//! One virtqueue of a vhost-user-blk device, from the driver's side, and the guest memory that it lies in.
+//! One virtqueue of a vhost-user-blk device, from the driver's side, and the guest memory that it
+//! lies in.
 //!
-//! A request has a slot: its header, status, indirect table and data have fixed places, and its head is the descriptor of the
-//! same number, so nothing is allocated and no free list is kept. It behaves like Linux's virtio-blk driver: one indirect
-//! descriptor per request, event index, a kick only if the device asks for one.
+//! A request has a slot: its header, status, indirect table and data have fixed places, and its
+//! head is the descriptor of the same number, so nothing is allocated and no free list is kept. It
+//! behaves like Linux's virtio-blk driver: one indirect descriptor per request, event index, a kick
+//! only if the device asks for one.
 //!
 //! | bytes of a queue's part | what |
 //! | --- | --- |
@@ -12,7 +14,8 @@
 //! | then, page-aligned | slots of 256 bytes: header at 0, status at 64, indirect table at 128 |
 //! | then, page-aligned | data of the slots |
 //!
-//! Invariants: a slot is in flight at most once; what a device writes is checked before it is used as a number of a slot.
+//! Invariants: a slot is in flight at most once; what a device writes is checked before it is used
+//! as a number of a slot.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -20,7 +23,8 @@ use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 use vhost::{VhostUserMemoryRegionInfo, VringConfigData};
 use vm_memory::{
-    Bytes, FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryError, GuestMemoryMmap, GuestMemoryRegion,
+    Bytes, FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryError, GuestMemoryMmap,
+    GuestMemoryRegion,
 };
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
@@ -31,7 +35,8 @@ const TABLE_AT: u64 = 128;
 const HEADER_BYTES: u32 = 16;
 /// Entries of the smallest ring, as with QEMU's default.
 const ENTRIES_MIN: u16 = 128;
-/// Entries of the largest ring that every device takes (virtio 1.2 allows 32,768; vhost-user devices 1,024).
+/// Entries of the largest ring that every device takes (virtio 1.2 allows 32,768; vhost-user
+/// devices 1,024).
 pub(super) const ENTRIES_MAX: u16 = 1024;
 /// Where the front end says it sees guest memory; only ring addresses are told in these terms.
 const USER_BASE: u64 = 0x7000_0000_0000;
@@ -200,7 +205,11 @@ impl Ring {
     ///
     /// # Errors
     /// No file descriptors.
-    pub(super) fn new(memory: Arc<SharedMemory>, shape: QueueShape, index: u16) -> std::io::Result<Self> {
+    pub(super) fn new(
+        memory: Arc<SharedMemory>,
+        shape: QueueShape,
+        index: u16,
+    ) -> std::io::Result<Self> {
         Ok(Self {
             memory,
             shape,
@@ -263,7 +272,12 @@ impl Ring {
     ///
     /// # Panics
     /// The slot is in flight: the caller's mistake.
-    pub(super) fn submit(&mut self, slot: u16, request: Request, sector: u64) -> Result<(), RingError> {
+    pub(super) fn submit(
+        &mut self,
+        slot: u16,
+        request: Request,
+        sector: u64,
+    ) -> Result<(), RingError> {
         let busy = std::mem::replace(&mut self.in_flight[usize::from(slot)], true);
         assert!(!busy, "slot {slot} is in flight");
         let at = self.slot_at(slot);
@@ -276,12 +290,17 @@ impl Ring {
         let table_at = at + TABLE_AT;
         self.memory.put(table_at, &table)?;
         let len = u32::try_from(table.len()).unwrap_or(u32::MAX);
-        self.memory.put(self.base + u64::from(slot) * 16, &descriptor(table_at, len, F_INDIRECT, 0))?;
+        self.memory
+            .put(self.base + u64::from(slot) * 16, &descriptor(table_at, len, F_INDIRECT, 0))?;
         let avail = self.base + self.shape.avail();
         let entry = avail + 4 + u64::from(self.avail_idx % self.shape.entries()) * 2;
         self.memory.put(entry, &slot.to_le_bytes())?;
         self.avail_idx = self.avail_idx.wrapping_add(1);
-        self.memory.map.store(self.avail_idx.to_le(), GuestAddress(avail + 2), Ordering::Release)?;
+        self.memory.map.store(
+            self.avail_idx.to_le(),
+            GuestAddress(avail + 2),
+            Ordering::Release,
+        )?;
         Ok(())
     }
 
@@ -297,8 +316,8 @@ impl Ring {
         table
     }
 
-    /// Kicks the device if something was submitted since the last call and the device asked to be told
-    /// (virtio 1.2, 2.7.10.1).
+    /// Kicks the device if something was submitted since the last call and the device asked to be
+    /// told (virtio 1.2, 2.7.10.1).
     ///
     /// # Errors
     /// [`RingError`].
@@ -306,12 +325,13 @@ impl Ring {
         if self.kicked_idx == self.avail_idx {
             return Ok(());
         }
-        // The device stores its event before it looks at our index; we stored the index before we look at its event.
+        // The device stores its event before it looks at our index; we stored the index before we
+        // look at its event.
         fence(Ordering::SeqCst);
         let event_at = self.base + self.shape.used() + 4 + u64::from(self.shape.entries()) * 8;
         let event = u16::from_le(self.memory.map.load(GuestAddress(event_at), Ordering::Relaxed)?);
-        let wanted =
-            self.avail_idx.wrapping_sub(event).wrapping_sub(1) < self.avail_idx.wrapping_sub(self.kicked_idx);
+        let wanted = self.avail_idx.wrapping_sub(event).wrapping_sub(1)
+            < self.avail_idx.wrapping_sub(self.kicked_idx);
         self.kicked_idx = self.avail_idx;
         if wanted { self.kick.write(1).map_err(RingError::Kick) } else { Ok(()) }
     }
@@ -322,13 +342,18 @@ impl Ring {
     /// [`RingError`]; the queue is of no use any more.
     pub(super) fn next_used(&mut self) -> Result<Option<(u16, u8)>, RingError> {
         let used = self.base + self.shape.used();
-        if u16::from_le(self.memory.map.load(GuestAddress(used + 2), Ordering::Acquire)?) == self.seen_used {
+        if u16::from_le(self.memory.map.load(GuestAddress(used + 2), Ordering::Acquire)?)
+            == self.seen_used
+        {
             return Ok(None);
         }
         let mut head = [0; 4];
-        self.memory.get(used + 4 + u64::from(self.seen_used % self.shape.entries()) * 8, &mut head)?;
+        self.memory
+            .get(used + 4 + u64::from(self.seen_used % self.shape.entries()) * 8, &mut head)?;
         let head = u32::from_le_bytes(head);
-        let slot = u16::try_from(head).ok().filter(|slot| self.in_flight.get(usize::from(*slot)) == Some(&true));
+        let slot = u16::try_from(head)
+            .ok()
+            .filter(|slot| self.in_flight.get(usize::from(*slot)) == Some(&true));
         let Some(slot) = slot else { return Err(RingError::Head { head }) };
         let mut status = [NO_STATUS];
         self.memory.get(self.slot_at(slot) + STATUS_AT, &mut status)?;
@@ -337,7 +362,8 @@ impl Ring {
         Ok(Some((slot, status[0])))
     }
 
-    /// Asks for an interrupt at the next answer. True if there is one already: then there may be no interrupt for it.
+    /// Asks for an interrupt at the next answer. True if there is one already: then there may be no
+    /// interrupt for it.
     ///
     /// # Errors
     /// [`RingError::Memory`].
@@ -374,8 +400,13 @@ mod tests {
     /// The device's side: answers a head.
     fn answer(ring: &Ring, nth: u16, head: u32) {
         let used = ring.base + SHAPE.used();
-        ring.memory.put(used + 4 + u64::from(nth % SHAPE.entries()) * 8, &head.to_le_bytes()).expect("inside");
-        ring.memory.map.store(nth.wrapping_add(1), GuestAddress(used + 2), Ordering::Release).expect("inside");
+        ring.memory
+            .put(used + 4 + u64::from(nth % SHAPE.entries()) * 8, &head.to_le_bytes())
+            .expect("inside");
+        ring.memory
+            .map
+            .store(nth.wrapping_add(1), GuestAddress(used + 2), Ordering::Release)
+            .expect("inside");
     }
 
     fn set_status(ring: &Ring, slot: u16, status: u8) {
@@ -388,10 +419,15 @@ mod tests {
             let shape = QueueShape { slots, data_bytes: PAGE };
             let entries = u64::from(shape.entries());
             assert!(entries >= u64::from(slots) && entries <= u64::from(ENTRIES_MAX));
-            assert!(shape.avail() >= 16 * entries && shape.used() >= shape.avail() + 6 + 2 * entries);
+            assert!(
+                shape.avail() >= 16 * entries && shape.used() >= shape.avail() + 6 + 2 * entries
+            );
             assert!(shape.first_slot() >= shape.used() + 6 + 8 * entries);
             assert!(shape.first_data() >= shape.first_slot() + u64::from(slots) * SLOT_BYTES);
-            assert_eq!((shape.used() % 4, shape.first_data() % PAGE, shape.bytes() % PAGE), (0, 0, 0));
+            assert_eq!(
+                (shape.used() % 4, shape.first_data() % PAGE, shape.bytes() % PAGE),
+                (0, 0, 0)
+            );
         }
     }
 
@@ -408,7 +444,11 @@ mod tests {
             answer(&ring, nth, 2);
             answer(&ring, nth.wrapping_add(1), 0);
             assert_eq!(ring.next_used().expect("well"), Some((second, 0)));
-            assert_eq!(ring.next_used().expect("well"), Some((first, NO_STATUS)), "no status was written");
+            assert_eq!(
+                ring.next_used().expect("well"),
+                Some((first, NO_STATUS)),
+                "no status was written"
+            );
             assert!(ring.next_used().expect("well").is_none() && ring.is_idle());
         }
     }
@@ -419,7 +459,9 @@ mod tests {
             let mut ring = ring();
             ring.submit(0, Request::Flush, 0).expect("submitted");
             answer(&ring, 0, head);
-            assert!(matches!(ring.next_used(), Err(RingError::Head { head: found }) if found == head));
+            assert!(
+                matches!(ring.next_used(), Err(RingError::Head { head: found }) if found == head)
+            );
         }
     }
 

@@ -29,7 +29,12 @@ impl Server {
     }
 
     fn options(&self) -> VhostOptions {
-        VhostOptions { socket: self.dir.path().join("s"), num_queues: 2, depth: 4, io_bytes_max: 8192 }
+        VhostOptions {
+            socket: self.dir.path().join("s"),
+            num_queues: 2,
+            depth: 4,
+            io_bytes_max: 8192,
+        }
     }
 
     fn end(&mut self) {
@@ -59,7 +64,8 @@ async fn what_is_written_on_one_queue_is_read_on_another() {
     let server = Server::start();
     let source = VhostSource::connect(&server.options()).expect("connected");
     assert_eq!(source.size_bytes(), DEVICE_BYTES);
-    let (one, two) = (source.open().await.expect("a queue"), source.open().await.expect("both on one thread"));
+    let (one, two) =
+        (source.open().await.expect("a queue"), source.open().await.expect("both on one thread"));
     assert_eq!(source.open().await.map(drop).expect_err("no third").kind(), ErrorKind::Usage);
     let mut buffer = one.buffer(8192).expect("a slot");
     buffer.fill().fill(7);
@@ -81,7 +87,8 @@ async fn many_are_in_flight_and_every_one_is_answered() {
     let server = Server::start();
     let source = VhostSource::connect(&server.options()).expect("connected");
     let target = source.open().await.expect("a queue");
-    let mut buffers: Vec<VhostBuffer> = (0..4).map(|_| target.buffer(512).expect("a slot")).collect();
+    let mut buffers: Vec<VhostBuffer> =
+        (0..4).map(|_| target.buffer(512).expect("a slot")).collect();
     assert!(target.buffer(512).is_err(), "the depth is 4");
     let one = async |i: u64, buffer: &mut VhostBuffer| {
         for round in 0..500_u64 {
@@ -92,7 +99,8 @@ async fn many_are_in_flight_and_every_one_is_answered() {
             assert_eq!(buffer.contents(), [value; 512]);
         }
     };
-    let all: FuturesUnordered<_> = (0..).zip(&mut buffers).map(|(i, buffer)| one(i, buffer)).collect();
+    let all: FuturesUnordered<_> =
+        (0..).zip(&mut buffers).map(|(i, buffer)| one(i, buffer)).collect();
     drive(&target, all.for_each(|()| std::future::ready(()))).await;
 }
 
@@ -101,7 +109,8 @@ async fn a_queue_is_used_again_by_the_next_load() {
     let server = Server::start();
     let source = VhostSource::connect(&server.options()).expect("connected");
     for value in 1..4 {
-        let (target, _other) = (source.open().await.expect("a queue"), source.open().await.expect("a queue"));
+        let (target, _other) =
+            (source.open().await.expect("a queue"), source.open().await.expect("a queue"));
         let mut buffer = target.buffer(512).expect("a slot");
         buffer.fill().fill(value);
         drive(&target, target.write(0, 512, &mut buffer)).await.expect("written");
@@ -116,19 +125,25 @@ async fn a_bad_status_is_an_error_and_a_dead_device_ends_it() {
     let source = VhostSource::connect(&server.options()).expect("connected");
     let target = source.open().await.expect("a queue");
     let mut buffer = target.buffer(512).expect("a slot");
-    let error = drive(&target, target.read(DEVICE_BYTES, 512, &mut buffer)).await.expect_err("behind the end");
+    let error = drive(&target, target.read(DEVICE_BYTES, 512, &mut buffer))
+        .await
+        .expect_err("behind the end");
     assert!(!error.is_final, "{error:?}");
     drive(&target, target.read(0, 512, &mut buffer)).await.expect("still alive");
     server.end();
-    let error = drive(&target, target.read(0, 512, &mut buffer)).await.expect_err("nobody is there");
+    let error =
+        drive(&target, target.read(0, 512, &mut buffer)).await.expect_err("nobody is there");
     assert!(error.is_final, "{error:?}");
 }
 
 #[test]
 fn nobody_at_the_socket_and_bad_depths_are_refused() {
     let dir = tempfile::tempdir().expect("a folder");
-    let options = VhostOptions { socket: dir.path().join("s"), num_queues: 1, depth: 1, io_bytes_max: 512 };
-    let kind = |options: &VhostOptions| VhostSource::connect(options).map(drop).expect_err("refused").kind();
+    let options =
+        VhostOptions { socket: dir.path().join("s"), num_queues: 1, depth: 1, io_bytes_max: 512 };
+    let kind = |options: &VhostOptions| {
+        VhostSource::connect(options).map(drop).expect_err("refused").kind()
+    };
     assert_eq!(kind(&options), ErrorKind::Unavailable);
     assert_eq!(kind(&VhostOptions { depth: 0, ..options.clone() }), ErrorKind::Usage);
     assert_eq!(kind(&VhostOptions { depth: DEPTH_MAX + 1, ..options }), ErrorKind::Usage);

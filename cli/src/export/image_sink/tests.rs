@@ -39,7 +39,8 @@ fn qemu_img(args: &[&str]) {
 async fn both_formats_hold_the_device_and_are_sparse() {
     let dir = tempfile::tempdir_in("/var/tmp").expect("a folder");
     let expected = dir.path().join("expected");
-    let bytes = device().await.read(0, u32::try_from(SIZE).expect("fits")).await.expect("read").to_vec();
+    let bytes =
+        device().await.read(0, u32::try_from(SIZE).expect("fits")).await.expect("read").to_vec();
     std::fs::write(&expected, &bytes).expect("written");
     let (raw, qcow2) = (dir.path().join("a.raw"), dir.path().join("a.qcow2"));
 

@@ -44,7 +44,10 @@ async fn holes_are_not_read_and_zeros_are_not_written() {
     let (copied, device) = copy(&path, 40 << 20).await;
     assert!(copied.read_bytes >= 5 << 20 && copied.read_bytes < 8 << 20, "{copied:?}");
     // The ten bytes lie in one file-system block, whose run of data is at most a cell.
-    assert!(copied.written_bytes > 3 << 20 && copied.written_bytes <= (3 << 20) + (64 << 10), "{copied:?}");
+    assert!(
+        copied.written_bytes > 3 << 20 && copied.written_bytes <= (3 << 20) + (64 << 10),
+        "{copied:?}"
+    );
     assert!(content(&device).await == std::fs::read(&path).expect("read"));
     assert_eq!(device.counters().flushes.load(Ordering::Relaxed), 1);
 }
@@ -74,7 +77,8 @@ async fn an_image_that_shrinks_is_an_error() {
 
 #[test]
 fn a_device_too_small_is_an_error() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let dir = tempfile::tempdir_in("/var/tmp").expect("a folder");
     let path = dir.path().join("a.raw");
     std::fs::write(&path, vec![5; 2 << 20]).expect("written");

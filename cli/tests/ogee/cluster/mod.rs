@@ -1,4 +1,5 @@
-//! A cluster of real processes in a folder of its own, driven by the built `ogee`, with a repository and snapclones. For `backup.rs` and `tasks.rs`.
+//! A cluster of real processes in a folder of its own, driven by the built `ogee`, with a
+//! repository and snapclones. For `backup.rs` and `tasks.rs`.
 //!
 //! It is destroyed with its owner, however the test ends.
 
@@ -23,19 +24,24 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// On a real disk: chunkservers use direct IO. The arguments are those of `dev up`.
     pub(crate) fn up(args: &[&str]) -> Self {
-        let folder = tempfile::Builder::new().prefix("ogee-cli-").tempdir_in("/var/tmp").expect("a folder");
+        let folder =
+            tempfile::Builder::new().prefix("ogee-cli-").tempdir_in("/var/tmp").expect("a folder");
         let mut cluster = Self { folder, mds: vec![] };
         let up = cluster.json(&[&["dev", "up"], args].concat());
         let addrs = up["mds"].as_array().expect("addresses");
-        cluster.mds = addrs.iter().map(|addr| addr.as_str().expect("an address").to_owned()).collect();
+        cluster.mds =
+            addrs.iter().map(|addr| addr.as_str().expect("an address").to_owned()).collect();
         cluster.configure("snapclone.toml", ("main", 16));
         cluster
     }
 
-    /// Writes a configuration of snapclone that calls the repository so and does so many tasks at once.
+    /// Writes a configuration of snapclone that calls the repository so and does so many tasks at
+    /// once.
     pub(crate) fn configure(&self, name: &str, (repository, tasks): (&str, usize)) {
         let (mds, url) = (&self.mds, self.url());
-        let config = format!("mds = {mds:?}\ntasks = {tasks}\n[[repository]]\nname = \"{repository}\"\nurl = \"{url}\"\n");
+        let config = format!(
+            "mds = {mds:?}\ntasks = {tasks}\n[[repository]]\nname = \"{repository}\"\nurl = \"{url}\"\n"
+        );
         std::fs::write(self.path(name), config).expect("written");
     }
 
@@ -54,7 +60,8 @@ impl Cluster {
         for name in ["OGEE_MDS", "OGEE_LOG", "OGEE_REPO", "OGEE_REPO_CONFIG"] {
             command.env_remove(name);
         }
-        // A leader of the MDS dies when there is a file in this folder, and nobody but a test makes it.
+        // A leader of the MDS dies when there is a file in this folder, and nobody but a test makes
+        // it.
         command.stdin(Stdio::null()).env("OGEE_MDS_DIE_AFTER", self.path("last"));
         command
     }
@@ -129,8 +136,16 @@ impl Cluster {
     }
 
     /// A snapclone with this configuration and variable.
-    pub(crate) fn snapclone_with(&self, config: &str, (variable, value): (&str, &Path)) -> Snapclone {
-        let log = std::fs::OpenOptions::new().create(true).append(true).open(self.path("snapclone.log")).expect("a log");
+    pub(crate) fn snapclone_with(
+        &self,
+        config: &str,
+        (variable, value): (&str, &Path),
+    ) -> Snapclone {
+        let log = std::fs::OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(self.path("snapclone.log"))
+            .expect("a log");
         let mut command = self.command(&["snapclone", "--config", config]);
         command.env(variable, value).stdout(Stdio::null()).stderr(log);
         Snapclone(command.spawn().expect("ogee runs"))

@@ -1,8 +1,10 @@
-//! Tasks whose daemon lives while others die: the leader of the MDS, and a chunkserver, with tasks held at each of their steps; and leaders of the MDS that
-//! have carried a command of a task out and told nobody. The end is the same as if nobody had died, and nothing is left.
+//! Tasks whose daemon lives while others die: the leader of the MDS, and a chunkserver, with tasks
+//! held at each of their steps; and leaders of the MDS that have carried a command of a task out
+//! and told nobody. The end is the same as if nobody had died, and nothing is left.
 //!
-//! One cluster of three MDS nodes. A task of each step has a snapclone of its own, which alone knows the repository by the step's name, holds it there and
-//! renews its lease; so one death is met at all steps. Then all go on.
+//! One cluster of three MDS nodes. A task of each step has a snapclone of its own, which alone
+//! knows the repository by the step's name, holds it there and renews its lease; so one death is
+//! met at all steps. Then all go on.
 
 use crate::cluster::{Cluster, LIMIT, Snapclone, count_files, noise};
 use ogee_common::clock::now;
@@ -12,7 +14,17 @@ use std::process::Command;
 use std::time::Duration;
 
 /// Steps at which others may find a task.
-const BACKUP: [&str; 9] = ["snapshot", "run", "noted", "stored", "buried", "published", "retained", "forgotten", "tidied"];
+const BACKUP: [&str; 9] = [
+    "snapshot",
+    "run",
+    "noted",
+    "stored",
+    "buried",
+    "published",
+    "retained",
+    "forgotten",
+    "tidied",
+];
 const GROUP: [&str; 5] = ["cut", "published", "noted", "retained", "tidied"];
 const RESTORE: [&str; 5] = ["resolved", "created", "noted", "filled", "renamed"];
 const HYDRATE: [&str; 3] = ["proved", "pass", "completed"];
@@ -70,24 +82,43 @@ impl World {
     fn is_clean(&self, volumes: &[String], backups: usize) {
         let cluster = &self.cluster;
         for volume in ["golden", "log"] {
-            assert_eq!(cluster.json(&["snapshot", "ls", volume]), Value::Array(vec![]), "snapshots of tasks");
+            assert_eq!(
+                cluster.json(&["snapshot", "ls", volume]),
+                Value::Array(vec![]),
+                "snapshots of tasks"
+            );
         }
         let mut wanted = [volumes, &["golden", "log"].map(str::to_owned)].concat();
         wanted.sort();
         assert_eq!(cluster.volumes(), wanted);
         for volume in volumes {
             assert_eq!(cluster.checksum(volume), self.sum, "{volume}");
-            assert_eq!(cluster.json(&["volume", "info", volume])["backup"], "", "{volume} needs its backup still");
+            assert_eq!(
+                cluster.json(&["volume", "info", volume])["backup"],
+                "",
+                "{volume} needs its backup still"
+            );
         }
         let made = cluster.backups();
         assert_eq!(made.len(), backups, "{made:?}");
-        assert!(made.iter().filter(|b| b["volume"] == "golden").all(|b| b["root"] == made[0]["root"]), "{made:?}");
+        assert!(
+            made.iter().filter(|b| b["volume"] == "golden").all(|b| b["root"] == made[0]["root"]),
+            "{made:?}"
+        );
         cluster.json(&["backup", "gc", "--repo", &cluster.url(), "--abandon-after", "0"]);
-        let left = ["blocks", "runs", "removals"].map(|kind| count_files(&cluster.path("repo").join(kind)));
-        assert_eq!(left, [self.blocks, 0, 0], "objects that nothing refers to, or that are missing");
+        let left = ["blocks", "runs", "removals"]
+            .map(|kind| count_files(&cluster.path("repo").join(kind)));
+        assert_eq!(
+            left,
+            [self.blocks, 0, 0],
+            "objects that nothing refers to, or that are missing"
+        );
         for backup in &made {
             let id = backup["backup"].as_str().expect("an identity");
-            assert_eq!(cluster.json(&["backup", "verify", id, "--repo", &cluster.url()])["damaged"], 0);
+            assert_eq!(
+                cluster.json(&["backup", "verify", id, "--repo", &cluster.url()])["damaged"],
+                0
+            );
         }
     }
 }
@@ -123,7 +154,8 @@ impl<'a> Held<'a> {
         let task = self.cluster.json(&[args, &["--repo", step], how].concat());
         self.tasks.push(task["task"].to_string());
         let file = self.cluster.path("held").join(step);
-        self.snapclones.push((self.cluster.snapclone_with(&config, ("OGEE_SNAPCLONE_HOLD_AT", &file)), file));
+        self.snapclones
+            .push((self.cluster.snapclone_with(&config, ("OGEE_SNAPCLONE_HOLD_AT", &file)), file));
     }
 
     /// Waits until all are at their steps.
@@ -131,7 +163,12 @@ impl<'a> Held<'a> {
         let deadline = now() + LIMIT;
         for (snapclone, file) in &mut self.snapclones {
             while !file.exists() {
-                assert!(!snapclone.has_ended() && now() < deadline, "nobody came to step {}\n{}", file.display(), self.cluster.log());
+                assert!(
+                    !snapclone.has_ended() && now() < deadline,
+                    "nobody came to step {}\n{}",
+                    file.display(),
+                    self.cluster.log()
+                );
                 std::thread::sleep(Duration::from_millis(5));
             }
         }
@@ -195,7 +232,10 @@ fn hold_all<'a>(world: &'a World, round: &str, volumes: &mut Vec<String>) -> Hel
     let mut others = world.cluster.backups();
     others.retain(|b| b["backup"] != *world.base && b["volume"] == "golden");
     for (step, backup) in REMOVE.iter().zip(&others) {
-        held.at(&format!("remove-{step}"), &["backup", "rm", backup["backup"].as_str().expect("an identity")]);
+        held.at(
+            &format!("remove-{step}"),
+            &["backup", "rm", backup["backup"].as_str().expect("an identity")],
+        );
     }
     for step in BACKUP {
         held.at(&format!("backup-{step}"), &["backup", "create", "golden", "--full"]);
@@ -210,18 +250,32 @@ fn hold_all<'a>(world: &'a World, round: &str, volumes: &mut Vec<String>) -> Hel
     }
     for step in HYDRATE {
         let (step, volume) = (format!("hydrate-{step}"), format!("{round}/lazy-{step}"));
-        held.leave(&step, &["restore", &world.base, &volume], &["--lazy", "--repo-config", &config_of(&step)]);
+        held.leave(
+            &step,
+            &["restore", &world.base, &volume],
+            &["--lazy", "--repo-config", &config_of(&step)],
+        );
         volumes.push(volume);
     }
     held.at("gc-collected", &["backup", "gc"]);
     held.all()
 }
 
-/// One leader after the other carries a command out and dies, so that a snapclone repeats what is done already.
+/// One leader after the other carries a command out and dies, so that a snapclone repeats what is
+/// done already.
 fn leaders_die_before_they_answer(world: &World, volumes: &mut Vec<String>) {
     let (cluster, start) = (&world.cluster, now());
     let made = ["last/restored", "last/lazy"].map(str::to_owned);
-    let lazy = ["restore", &world.base, &made[1], "--lazy", "--repo", "main", "--repo-config", "snapclone.toml"];
+    let lazy = [
+        "restore",
+        &world.base,
+        &made[1],
+        "--lazy",
+        "--repo",
+        "main",
+        "--repo-config",
+        "snapclone.toml",
+    ];
     let tasks = [
         cluster.leave(&["backup", "create", "golden", "--full"]),
         cluster.leave(&["restore", &world.base, &made[0]]),
@@ -246,16 +300,25 @@ fn leaders_die_before_they_answer(world: &World, volumes: &mut Vec<String>) {
     cluster.json(&["task", "cancel", &given_up]);
     revive_until_all_died(cluster, &folder);
     cluster.until("it to be undone", &given_up, |t| t["state"] == "cancelled");
-    println!("{} leaders died before they answered, all ended after {:?}", COMMANDS.len() + 1, now() - start);
+    println!(
+        "{} leaders died before they answered, all ended after {:?}",
+        COMMANDS.len() + 1,
+        now() - start
+    );
 }
 
-/// Starts dead daemons again until the last file is gone, and with it the last leader that was to die.
+/// Starts dead daemons again until the last file is gone, and with it the last leader that was to
+/// die.
 fn revive_until_all_died(cluster: &Cluster, folder: &Path) {
     let deadline = now() + LIMIT;
     while count_files(folder) > 0 {
         // It fails when the next one dies while it waits.
         cluster.run(&["dev", "up", "--timeout", "5"]);
-        let left: Vec<_> = std::fs::read_dir(folder).expect("a folder").flatten().map(|file| file.file_name()).collect();
+        let left: Vec<_> = std::fs::read_dir(folder)
+            .expect("a folder")
+            .flatten()
+            .map(|file| file.file_name())
+            .collect();
         assert!(now() < deadline, "nobody has the MDS do this: {left:?}\n{}", cluster.log());
     }
     cluster.json(&["dev", "up"]);

@@ -1,6 +1,8 @@
-//! A cluster of real processes with real snapclones that serve their APIs, and a small HTTP client. For `rest.rs` and `curve_api.rs`.
+//! A cluster of real processes with real snapclones that serve their APIs, and a small HTTP client.
+//! For `rest.rs` and `curve_api.rs`.
 //!
-//! The client is written here, so that malformed requests can be sent as they are and no test waits for a pool of connections: one request, one connection.
+//! The client is written here, so that malformed requests can be sent as they are and no test waits
+//! for a pool of connections: one request, one connection.
 
 #![allow(dead_code, reason = "each test uses its part")]
 
@@ -24,7 +26,10 @@ pub(crate) struct Served {
 impl Served {
     /// On a real disk: chunkservers use direct IO.
     pub(crate) fn up() -> Self {
-        let folder = tempfile::Builder::new().prefix("ogee-served-").tempdir_in("/var/tmp").expect("a folder");
+        let folder = tempfile::Builder::new()
+            .prefix("ogee-served-")
+            .tempdir_in("/var/tmp")
+            .expect("a folder");
         let mut served = Self { folder, mds: String::new() };
         let up = served.json(&["dev", "up"]);
         up["mds"][0].as_str().expect("an address").clone_into(&mut served.mds);
@@ -44,7 +49,11 @@ impl Served {
     fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_ogee"));
         command.args(args).current_dir(self.folder.path()).env("OGEE_DIR", self.path("cluster"));
-        command.stdin(Stdio::null()).env_remove("OGEE_MDS").env_remove("OGEE_LOG").env_remove("OGEE_REPO");
+        command
+            .stdin(Stdio::null())
+            .env_remove("OGEE_MDS")
+            .env_remove("OGEE_LOG")
+            .env_remove("OGEE_REPO");
         command
     }
 
@@ -62,7 +71,10 @@ impl Served {
     /// Writes a configuration with the repository `main` and this.
     pub(crate) fn configure(&self, name: &str, more: &str) {
         let (mds, repo) = (&self.mds, self.path("repo"));
-        let text = format!("mds = [\"{mds}\"]\n{more}\n[[repository]]\nname = \"main\"\nurl = \"file://{}\"\n", repo.display());
+        let text = format!(
+            "mds = [\"{mds}\"]\n{more}\n[[repository]]\nname = \"main\"\nurl = \"file://{}\"\n",
+            repo.display()
+        );
         std::fs::write(self.path(name), text).expect("written");
     }
 
@@ -72,7 +84,11 @@ impl Served {
 
     /// A snapclone that answers at this address.
     pub(crate) fn snapclone(&self, config: &str, addr: SocketAddr) -> Snapclone {
-        let log = std::fs::OpenOptions::new().create(true).append(true).open(self.path("snapclone.log")).expect("a log");
+        let log = std::fs::OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(self.path("snapclone.log"))
+            .expect("a log");
         let mut command = self.command(&["snapclone", "--config", config]);
         command.stdout(Stdio::null()).stderr(log);
         let mut snapclone = Snapclone(command.spawn().expect("ogee runs"));
@@ -128,15 +144,30 @@ impl Answer {
 }
 
 /// Sends one request and reads the answer to its end.
-pub(crate) fn http(addr: SocketAddr, method: &str, target: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
+pub(crate) fn http(
+    addr: SocketAddr,
+    method: &str,
+    target: &str,
+    headers: &[(&str, &str)],
+    body: &[u8],
+) -> Answer {
     let stream = TcpStream::connect(addr).expect("connected");
     stream.set_read_timeout(Some(LIMIT)).expect("set");
     exchange(stream, method, target, headers, body)
 }
 
 /// The same over any stream.
-pub(crate) fn exchange(mut stream: impl Read + Write, method: &str, target: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
-    let mut request = format!("{method} {target} HTTP/1.1\r\nHost: ogee\r\nConnection: close\r\nContent-Length: {}\r\n", body.len());
+pub(crate) fn exchange(
+    mut stream: impl Read + Write,
+    method: &str,
+    target: &str,
+    headers: &[(&str, &str)],
+    body: &[u8],
+) -> Answer {
+    let mut request = format!(
+        "{method} {target} HTTP/1.1\r\nHost: ogee\r\nConnection: close\r\nContent-Length: {}\r\n",
+        body.len()
+    );
     for (name, value) in headers {
         request.push_str(&format!("{name}: {value}\r\n"));
     }
@@ -146,6 +177,10 @@ pub(crate) fn exchange(mut stream: impl Read + Write, method: &str, target: &str
     stream.read_to_end(&mut answer).expect("answered");
     let text = String::from_utf8(answer).expect("UTF-8");
     let (head, body) = text.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no answer: {text:?}"));
-    let status = head.split(' ').nth(1).and_then(|s| s.parse().ok()).unwrap_or_else(|| panic!("no status: {head:?}"));
+    let status = head
+        .split(' ')
+        .nth(1)
+        .and_then(|s| s.parse().ok())
+        .unwrap_or_else(|| panic!("no status: {head:?}"));
     Answer { status, head: head.to_owned(), body: body.to_owned() }
 }

@@ -13,15 +13,23 @@ fn usage(line: &[u8]) -> String {
 
 #[test]
 fn lines_are_these() {
-    let attach = |steal| Request::Attach(Attach { spec: spec("team/a", "/run/ogee/a.sock"), steal, guest: None });
+    let attach = |steal| {
+        Request::Attach(Attach { spec: spec("team/a", "/run/ogee/a.sock"), steal, guest: None })
+    };
     let detach = |of, force| Request::Detach(Detach { of, force, guest: None });
     let golden = [
         (
             attach(false),
             r#"{"version":1,"request":{"attach":{"spec":{"volume":"team/a","socket":"/run/ogee/a.sock","read_only":false,"queues":2},"steal":false}}}"#,
         ),
-        (detach(Which::Volume("a".to_owned()), false), r#"{"version":1,"request":{"detach":{"of":{"volume":"a"},"force":false}}}"#),
-        (detach(Which::Socket("/s".into()), true), r#"{"version":1,"request":{"detach":{"of":{"socket":"/s"},"force":true}}}"#),
+        (
+            detach(Which::Volume("a".to_owned()), false),
+            r#"{"version":1,"request":{"detach":{"of":{"volume":"a"},"force":false}}}"#,
+        ),
+        (
+            detach(Which::Socket("/s".into()), true),
+            r#"{"version":1,"request":{"detach":{"of":{"socket":"/s"},"force":true}}}"#,
+        ),
         (Request::List, r#"{"version":1,"request":"list"}"#),
         (Request::Stats, r#"{"version":1,"request":"stats"}"#),
     ];
@@ -31,14 +39,21 @@ fn lines_are_these() {
         assert_eq!(parse_request(format!("{line}\r\n").as_bytes()).expect("with its end"), request);
     }
     let short = br#"{"version":1,"request":{"attach":{"spec":{"volume":"team/a","socket":"/s"}}}}"#;
-    let Request::Attach(Attach { spec, steal: false, guest: None }) = parse_request(short).expect("defaults") else { panic!("an attach") };
+    let Request::Attach(Attach { spec, steal: false, guest: None }) =
+        parse_request(short).expect("defaults")
+    else {
+        panic!("an attach")
+    };
     assert_eq!((spec.queues, spec.read_only), (ogee_vhost_blk::NUM_QUEUES_DEFAULT, false));
 }
 
 #[test]
 fn answers_are_these() {
     let error = Reply::Error(Refusal::new(ErrorKind::Conflict, "a \"b\"\n"));
-    assert_eq!(reply_line(error.clone()), "{\"version\":1,\"reply\":{\"error\":{\"kind\":\"conflict\",\"message\":\"a \\\"b\\\"\\n\"}}}\n");
+    assert_eq!(
+        reply_line(error.clone()),
+        "{\"version\":1,\"reply\":{\"error\":{\"kind\":\"conflict\",\"message\":\"a \\\"b\\\"\\n\"}}}\n"
+    );
     let refused = parse_reply(reply_line(error).as_bytes()).expect_err("an error");
     assert_eq!(refused.kind(), ErrorKind::Conflict);
     let listed = Listed {
@@ -52,7 +67,13 @@ fn answers_are_these() {
         since_unix_ms: 0,
         reason: Some("why".to_owned()),
     };
-    let kind = KindFigures { kind: "read".to_owned(), ios: 1, errors: 0, bytes: 512, latency_us_log2: vec![0, 1] };
+    let kind = KindFigures {
+        kind: "read".to_owned(),
+        ios: 1,
+        errors: 0,
+        bytes: 512,
+        latency_us_log2: vec![0, 1],
+    };
     let figures = Figures {
         volume: "a".to_owned(),
         socket: "/s".into(),
@@ -66,7 +87,13 @@ fn answers_are_these() {
         assert_eq!(parse_reply(reply_line(reply.clone()).as_bytes()).expect("read again"), reply);
     }
     assert_eq!(reply_line(Reply::Done), "{\"version\":1,\"reply\":\"done\"}\n");
-    for bad in ["", "{}", "{\"version\":2,\"reply\":\"done\"}", "{\"version\":1}", "{\"version\":1,\"reply\":\"later\"}"] {
+    for bad in [
+        "",
+        "{}",
+        "{\"version\":2,\"reply\":\"done\"}",
+        "{\"version\":1}",
+        "{\"version\":1,\"reply\":\"later\"}",
+    ] {
         assert_eq!(parse_reply(bad.as_bytes()).expect_err(bad).kind(), ErrorKind::Failure, "{bad}");
     }
     let newer = br#"{"version":1,"reply":{"error":{"kind":"weather","message":"rain"}}}"#;
@@ -87,8 +114,14 @@ fn what_is_no_request_is_refused_with_a_reason() {
         ("{\"version\":1,\"request\":\"list\",\"more\":1}", "more"),
         ("{\"version\":1,\"request\":\"list\"} {}", "trailing"),
         ("{\"version\":1,\"request\":{\"attach\":{}}}", "spec"),
-        ("{\"version\":1,\"request\":{\"attach\":{\"spec\":{\"volume\":\"a\",\"socket\":\"/s\",\"colour\":1}}}}", "colour"),
-        ("{\"version\":1,\"request\":{\"attach\":{\"spec\":{\"volume\":\"a\",\"socket\":\"/s\",\"queues\":65536}}}}", "65536"),
+        (
+            "{\"version\":1,\"request\":{\"attach\":{\"spec\":{\"volume\":\"a\",\"socket\":\"/s\",\"colour\":1}}}}",
+            "colour",
+        ),
+        (
+            "{\"version\":1,\"request\":{\"attach\":{\"spec\":{\"volume\":\"a\",\"socket\":\"/s\",\"queues\":65536}}}}",
+            "65536",
+        ),
         ("{\"version\":1,\"request\":{\"detach\":{\"of\":{\"uuid\":\"a\"}}}}", "uuid"),
     ] {
         let message = usage(line.as_bytes());

@@ -1,7 +1,10 @@
-//! An authority, a server and clients with certificates of it, for tests of TLS. The server is called `localhost`.
+//! An authority, a server and clients with certificates of it, for tests of TLS. The server is
+//! called `localhost`.
 
 use ogee_proto::net::{CA_FILE, CERTIFICATE_FILE, ClientProof, KEY_FILE, ServerTls};
-use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose as Usage, IsCa, Issuer, KeyPair};
+use rcgen::{
+    BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose as Usage, IsCa, Issuer, KeyPair,
+};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
@@ -33,7 +36,9 @@ impl Authority {
     pub(crate) fn server(&self, proof: ClientProof) -> ServerTls {
         let dir = tempfile::tempdir().unwrap();
         let (certificate, key) = self.issue(Usage::ServerAuth);
-        for (file, text) in [(CA_FILE, &self.pem), (CERTIFICATE_FILE, &certificate), (KEY_FILE, &key)] {
+        for (file, text) in
+            [(CA_FILE, &self.pem), (CERTIFICATE_FILE, &certificate), (KEY_FILE, &key)]
+        {
             std::fs::write(dir.path().join(file), text).unwrap();
         }
         ServerTls::load(dir.path(), proof).unwrap()
@@ -61,6 +66,9 @@ impl Authority {
         roots.add(CertificateDer::from_pem_slice(self.pem.as_bytes()).unwrap()).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder = ClientConfig::builder_with_provider(provider);
-        builder.with_protocol_versions(&[&rustls::version::TLS13]).unwrap().with_root_certificates(roots)
+        builder
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .unwrap()
+            .with_root_certificates(roots)
     }
 }

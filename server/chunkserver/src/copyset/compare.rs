@@ -1,20 +1,24 @@
-//! Comparing what replicas say of their pages: bitmaps and checksums, row by row, while entries are applied.
+//! Comparing what replicas say of their pages: bitmaps and checksums, row by row, while entries are
+//! applied.
 //!
-//! A row is a function of the log, so two replicas that have applied the same entries to it must say the same. Which rows may be
-//! compared follows from indexes alone. Each side says what it had applied *before* it looked at its rows (they hold all of that)
-//! and *after* (they hold nothing later), and of each row an index at or above its last change:
+//! A row is a function of the log, so two replicas that have applied the same entries to it must
+//! say the same. Which rows may be compared follows from indexes alone. Each side says what it had
+//! applied *before* it looked at its rows (they hold all of that) and *after* (they hold nothing
+//! later), and of each row an index at or above its last change:
 //!
-//! - Both have the row: each had applied, before it looked, at least the other's last change of it. Then neither lacks an entry that
-//!   the other's row holds, and they must be equal.
-//! - Only we have it: the other had applied our last change, and we had applied, before we looked, everything it had when it was
-//!   done: so a removal there would be one here too. Then it must have it.
+//! - Both have the row: each had applied, before it looked, at least the other's last change of it.
+//!   Then neither lacks an entry that the other's row holds, and they must be equal.
+//! - Only we have it: the other had applied our last change, and we had applied, before we looked,
+//!   everything it had when it was done: so a removal there would be one here too. Then it must
+//!   have it.
 //! - Only the other has it: left to the other's own comparison, because we look after it.
 //!
-//! Anything else is not judged now; the next round does. Rows with damaged pages are not judged: mending them is
-//! [`super::repair`]'s. A row without any page is as good as none.
+//! Anything else is not judged now; the next round does. Rows with damaged pages are not judged:
+//! mending them is [`super::repair`]'s. A row without any page is as good as none.
 //!
-//! Who is wrong is for the majority to say: when others, more than half of the group and two at least, agree with each other and not with us, this replica's records are
-//! damaged, and it is to be rebuilt from them. A difference that no majority decides is reported and left alone.
+//! Who is wrong is for the majority to say: when others, more than half of the group and two at
+//! least, agree with each other and not with us, this replica's records are damaged, and it is to
+//! be rebuilt from them. A difference that no majority decides is reported and left alone.
 
 use super::fetch::{DigestsAnswer, FetchRequest, RowDigest};
 use crate::store::CopysetStore;
@@ -42,10 +46,15 @@ impl CopysetStore {
     ///
     /// # Errors
     /// When a metadata row cannot be read.
-    pub(crate) async fn digests(self: &Arc<Self>, after: Option<RowKey>, to: Option<RowKey>) -> Result<DigestsAnswer, ChunkStoreError> {
+    pub(crate) async fn digests(
+        self: &Arc<Self>,
+        after: Option<RowKey>,
+        to: Option<RowKey>,
+    ) -> Result<DigestsAnswer, ChunkStoreError> {
         let before = self.state().applied_index();
         let mut keys = self.rows_after(after, COMPARE_ROWS_MAX + 1);
-        let complete = keys.len() <= COMPARE_ROWS_MAX || to.is_some_and(|to| keys[COMPARE_ROWS_MAX] > to);
+        let complete =
+            keys.len() <= COMPARE_ROWS_MAX || to.is_some_and(|to| keys[COMPARE_ROWS_MAX] > to);
         keys.truncate(COMPARE_ROWS_MAX);
         keys.retain(|key| to.is_none_or(|to| *key <= to));
         let mut loaded = Loaded::new();
@@ -58,23 +67,34 @@ impl CopysetStore {
                         Known::Absent => {}
                         Known::Unknown => missing.push(*key),
                         Known::Row(row) if row.held().is_empty() => {}
-                        Known::Row(row) => rows.push(RowDigest { key: *key, last_index: row.last_index, crc: row.digest() }),
+                        Known::Row(row) => rows.push(RowDigest {
+                            key: *key,
+                            last_index: row.last_index,
+                            crc: row.digest(),
+                        }),
                     }
                 }
                 if missing.is_empty() {
-                    return Ok(DigestsAnswer { before, after: state.applied_index(), complete, rows });
+                    return Ok(DigestsAnswer {
+                        before,
+                        after: state.applied_index(),
+                        complete,
+                        rows,
+                    });
                 }
             }
             self.load_rows(missing, &mut loaded).await?;
         }
     }
 
-    /// The other replicas agree with each other and not with this one: it ends, and is rebuilt from them.
+    /// The other replicas agree with each other and not with this one: it ends, and is rebuilt from
+    /// them.
     pub fn give_up_outvoted(&self) {
         self.note(&ChunkStoreError::Record { what: "a record that the other replicas agree on" });
     }
 
-    /// Compares the rows of a range with those of the other replicas. The range holds at most [`COMPARE_ROWS_MAX`] rows of ours.
+    /// Compares the rows of a range with those of the other replicas. The range holds at most
+    /// [`COMPARE_ROWS_MAX`] rows of ours.
     ///
     /// # Errors
     /// When an own metadata row cannot be read.
@@ -87,10 +107,14 @@ impl CopysetStore {
         let mut answers = vec![];
         for other in others {
             let answer = other.fetch(FetchRequest::Digests { after, to }.encode()).await;
-            let answer = answer.map_err(|e| e.to_string()).and_then(|a| DigestsAnswer::decode(&a).map_err(|e| e.to_string()));
+            let answer = answer
+                .map_err(|e| e.to_string())
+                .and_then(|a| DigestsAnswer::decode(&a).map_err(|e| e.to_string()));
             match answer {
                 Ok(answer) => answers.push(answer),
-                Err(error) => tracing::debug!(target: "scrub", copyset = self.id().0, error, "a replica is not compared"),
+                Err(error) => {
+                    tracing::debug!(target: "scrub", copyset = self.id().0, error, "a replica is not compared")
+                }
             }
         }
         let mut own = self.digests(after, to).await?;
@@ -108,17 +132,22 @@ impl CopysetStore {
 
 /// Judges our rows by those of others that answered, of a group of so many replicas.
 fn judge(own: &DigestsAnswer, others: &[DigestsAnswer], replicas: usize) -> Comparison {
-    let rows: Vec<BTreeMap<RowKey, RowDigest>> = others.iter().map(|o| o.rows.iter().map(|r| (r.key, *r)).collect()).collect();
+    let rows: Vec<BTreeMap<RowKey, RowDigest>> =
+        others.iter().map(|o| o.rows.iter().map(|r| (r.key, *r)).collect()).collect();
     let mut result = Comparison::default();
     for ours in &own.rows {
         let Some(crc) = ours.crc else { continue };
         // What each other that may be judged says: `Some(None)` that there is no such row.
         let said = others.iter().zip(&rows).filter_map(|(other, rows)| match rows.get(&ours.key) {
-            Some(theirs) if own.before >= theirs.last_index && other.before >= ours.last_index => theirs.crc.map(Some),
+            Some(theirs) if own.before >= theirs.last_index && other.before >= ours.last_index => {
+                theirs.crc.map(Some)
+            }
             Some(_) => None,
             None => {
-                let covered = other.complete || other.rows.last().is_some_and(|last| last.key > ours.key);
-                (covered && other.before >= ours.last_index && own.before >= other.after).then_some(None)
+                let covered =
+                    other.complete || other.rows.last().is_some_and(|last| last.key > ours.key);
+                (covered && other.before >= ours.last_index && own.before >= other.after)
+                    .then_some(None)
             }
         });
         let said: Vec<Option<u32>> = said.collect();
@@ -128,7 +157,11 @@ fn judge(own: &DigestsAnswer, others: &[DigestsAnswer], replicas: usize) -> Comp
             continue;
         }
         result.different.push(ours.key);
-        if against.len() == said.len() && against.len() >= 2 && against.len() * 2 > replicas && against.windows(2).all(|w| w[0] == w[1]) {
+        if against.len() == said.len()
+            && against.len() >= 2
+            && against.len() * 2 > replicas
+            && against.windows(2).all(|w| w[0] == w[1])
+        {
             result.outvoted.push(ours.key);
         }
     }

@@ -1,16 +1,18 @@
-//! What travels when a Raft snapshot is installed: the manifest, the requests for pages and their answers. Pure. The side
-//! that answers is [`super::serving`], the side that asks [`super::install`]. Byte tables: `docs/internals/formats/chunkserver.md`.
+//! What travels when a Raft snapshot is installed: the manifest, the requests for pages and their
+//! answers. Pure. The side that answers is [`super::serving`], the side that asks
+//! [`super::install`]. Byte tables: `docs/internals/formats/chunkserver.md`.
 //!
-//! Invariants: every message ends with a CRC32C over all before it and starts with a format version; decoders are
-//! total and bounded; a decoded answer holds no page whose bytes do not match its checksum, except those it names as ahead.
+//! Invariants: every message ends with a CRC32C over all before it and starts with a format
+//! version; decoders are total and bounded; a decoded answer holds no page whose bytes do not match
+//! its checksum, except those it names as ahead.
 
+use crate::store::ChunkKey;
 use crate::store::error::ChunkStoreError;
 use crate::store::key::{RowKey, VersionKey};
 use crate::store::layers::{LayerInfo, LayerTable};
 use crate::store::pages::PageSet;
 use crate::store::record::{FORMAT, Fields, seal};
 use crate::store::row::Row;
-use crate::store::ChunkKey;
 use bytes::Bytes;
 use ogee_common::checksum::{PAGE, crc32c};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
@@ -35,7 +37,8 @@ pub enum FetchRequest {
         /// Last chunk.
         to: ChunkIndex,
     },
-    /// Rows of a version from `from_row` on that were changed by an entry at or above `from_index`, with their pages.
+    /// Rows of a version from `from_row` on that were changed by an entry at or above `from_index`,
+    /// with their pages.
     Rows {
         /// The version.
         version: VersionKey,
@@ -43,7 +46,8 @@ pub enum FetchRequest {
         from_index: u64,
         /// First row.
         from_row: u8,
-        /// Whether pages whose file may be newer than their row are taken as they are ([`FetchedRow::ahead`]).
+        /// Whether pages whose file may be newer than their row are taken as they are
+        /// ([`FetchedRow::ahead`]).
         takes_ahead: bool,
     },
     /// One row of a version with its pages, to repair a page of ours (see [`super::repair`]).
@@ -69,7 +73,8 @@ pub struct RowDigest {
     pub key: RowKey,
     /// Index of the last entry that changed it, or a higher one.
     pub last_index: u64,
-    /// CRC32C over which pages are data and which zero, and their checksums; `None` while a page of it is damaged.
+    /// CRC32C over which pages are data and which zero, and their checksums; `None` while a page of
+    /// it is damaged.
     pub crc: Option<u32>,
 }
 
@@ -113,15 +118,16 @@ pub struct FetchedRow {
     pub meta: Row,
     /// Data pages that are not damaged, in order.
     pub data: Bytes,
-    /// Of these, pages that do not match their checksums, because the sender has yet to replay its log. With the log behind them they are
-    /// what they are at the sender.
+    /// Of these, pages that do not match their checksums, because the sender has yet to replay its
+    /// log. With the log behind them they are what they are at the sender.
     pub ahead: PageSet,
 }
 
 /// Answer to [`FetchRequest::Rows`] and [`FetchRequest::Row`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RowsAnswer {
-    /// Index applied by the sender: after the rows were gathered for `Rows`, before the row was for `Row`.
+    /// Index applied by the sender: after the rows were gathered for `Rows`, before the row was for
+    /// `Row`.
     pub applied: u64,
     /// Entries up to this index may have written the pages that are ahead; 0 when there are none.
     pub ahead_until: u64,
@@ -164,7 +170,9 @@ fn take_row_key(f: &mut Fields<'_>) -> Result<RowKey, ChunkStoreError> {
 }
 
 fn put_count(n: usize, out: &mut Vec<u8>) {
-    out.extend_from_slice(&u32::try_from(n).expect("messages are bounded by their size").to_le_bytes());
+    out.extend_from_slice(
+        &u32::try_from(n).expect("messages are bounded by their size").to_le_bytes(),
+    );
 }
 
 impl FetchRequest {
@@ -191,7 +199,12 @@ impl FetchRequest {
                 out.push(4);
                 for bound in [after, to] {
                     out.push(u8::from(bound.is_some()));
-                    put_row_key(&bound.unwrap_or_else(|| VersionKey::new(LayerId(0), ChunkIndex(0), VolumeSeq(0)).row(0)), &mut out);
+                    put_row_key(
+                        &bound.unwrap_or_else(|| {
+                            VersionKey::new(LayerId(0), ChunkIndex(0), VolumeSeq(0)).row(0)
+                        }),
+                        &mut out,
+                    );
                 }
             }
         }
@@ -209,14 +222,21 @@ impl FetchRequest {
                 1 => Self::List { from: ChunkIndex(f.u32()?), to: ChunkIndex(f.u32()?) },
                 kind @ (2 | 5) => {
                     let from_row = f.u8()?;
-                    Self::Rows { version: take_version(&mut f)?, from_index: f.u64()?, from_row, takes_ahead: kind == 5 }
+                    Self::Rows {
+                        version: take_version(&mut f)?,
+                        from_index: f.u64()?,
+                        from_row,
+                        takes_ahead: kind == 5,
+                    }
                 }
                 3 => {
                     let row = f.u8()?;
                     Self::Row { version: take_version(&mut f)?, row }
                 }
                 4 => {
-                    let bound = |f: &mut Fields<'_>| Ok::<_, ChunkStoreError>((f.u8()? == 1, take_row_key(f)?));
+                    let bound = |f: &mut Fields<'_>| {
+                        Ok::<_, ChunkStoreError>((f.u8()? == 1, take_row_key(f)?))
+                    };
                     let (after, to) = (bound(&mut f)?, bound(&mut f)?);
                     Self::Digests { after: after.0.then_some(after.1), to: to.0.then_some(to.1) }
                 }
@@ -274,7 +294,8 @@ impl ListAnswer {
                 let key = VersionKey::new(LayerId(f.u64()?), chunk, VolumeSeq(f.u64()?));
                 Ok((key, f.u64()?))
             };
-            let versions = (0..count).map(|_| version(f)).collect::<Result<Vec<_>, ChunkStoreError>>()?;
+            let versions =
+                (0..count).map(|_| version(f)).collect::<Result<Vec<_>, ChunkStoreError>>()?;
             if versions.is_empty() || !versions.windows(2).all(|w| w[0].0 < w[1].0) {
                 return Err(f.error());
             }
@@ -334,9 +355,14 @@ impl RowsAnswer {
                 crate::store::row::PageState::Data { crc, .. } => Some(crc),
                 _ => None,
             };
-            let is_good = |(p, bytes): (u32, &[u8])| ahead.contains(p) || crc_of(p) == Some(crc32c(bytes));
-            let good = ahead.minus(pages).is_empty() && pages.iter().zip(data.chunks_exact(PAGE)).all(is_good);
-            if !good || u32::from(row) >= ROWS_PER_CHUNK || rows.last().is_some_and(|last| last.row >= row) {
+            let is_good =
+                |(p, bytes): (u32, &[u8])| ahead.contains(p) || crc_of(p) == Some(crc32c(bytes));
+            let good = ahead.minus(pages).is_empty()
+                && pages.iter().zip(data.chunks_exact(PAGE)).all(is_good);
+            if !good
+                || u32::from(row) >= ROWS_PER_CHUNK
+                || rows.last().is_some_and(|last| last.row >= row)
+            {
                 return Err(f.error());
             }
             rows.push(FetchedRow { row, meta, data, ahead });
@@ -448,7 +474,9 @@ pub fn decode_manifest(manifest: &[u8]) -> Result<LayerTable, ChunkStoreError> {
 }
 
 /// The column of a chunk in a store, by layer, as the receiver compares it with the sender's.
-pub(crate) fn by_layer(versions: impl Iterator<Item = VersionKey>) -> BTreeMap<ChunkKey, Vec<VolumeSeq>> {
+pub(crate) fn by_layer(
+    versions: impl Iterator<Item = VersionKey>,
+) -> BTreeMap<ChunkKey, Vec<VolumeSeq>> {
     let mut out: BTreeMap<ChunkKey, Vec<VolumeSeq>> = BTreeMap::new();
     for key in versions {
         out.entry(key.at).or_default().push(key.seq);

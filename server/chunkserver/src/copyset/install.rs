@@ -1,44 +1,53 @@
 //! Installing a Raft snapshot: the receiving side.
 //!
-//! A Raft snapshot at position S carries only the layers at S. The chunk data is fetched from the sender as it is *now*,
-//! column by column (a column: all versions of all layers with one chunk index), while the sender goes on applying. Rows
-//! that the receiver holds and that no entry above its own position changed are not fetched again.
+//! A Raft snapshot at position S carries only the layers at S. The chunk data is fetched from the
+//! sender as it is *now*, column by column (a column: all versions of all layers with one chunk
+//! index), while the sender goes on applying. Rows that the receiver holds and that no entry above
+//! its own position changed are not fetched again.
 //!
 //! # Why replay from S converges
 //!
-//! A column that was fetched when the sender had applied S' >= S holds the effects of entries up to S'. The log is then
-//! replayed from S. Refusals repeat exactly, because fences, minimum seqs and tombstones are those of S. For a page of a
-//! version, the argument of the module docs of `store` holds word for word: the fetched page is "a file that is newer".
-//! What remains is the version structure, which may be newer too:
-//! - A version that S' had merged away (`DropVersion` at d, S < d <= S') is made again by replayed writes below d, with
-//!   nothing right beneath it; but its taker already holds every page it ever gave, and the replayed `DropVersion` at d
-//!   gives only what the taker lacks: nothing. So what it held is never seen at or above d.
+//! A column that was fetched when the sender had applied S' >= S holds the effects of entries up to
+//! S'. The log is then replayed from S. Refusals repeat exactly, because fences, minimum seqs and
+//! tombstones are those of S. For a page of a version, the argument of the module docs of `store`
+//! holds word for word: the fetched page is "a file that is newer". What remains is the version
+//! structure, which may be newer too:
+//! - A version that S' had merged away (`DropVersion` at d, S < d <= S') is made again by replayed
+//!   writes below d, with nothing right beneath it; but its taker already holds every page it ever
+//!   gave, and the replayed `DropVersion` at d gives only what the taker lacks: nothing. So what it
+//!   held is never seen at or above d.
 //! - A layer that S' had dropped is made again and dropped again at its entry.
-//! - A partial write of a child reads its parent, which may be gone at S'. Then the child is gone too, or it holds all its
-//!   pages. The child's column and the parent's are the *same* column, and it is fetched as one: if a version of it went
-//!   between the first and the last fetch, it is fetched again. So "the child does not hold the page yet, but the
-//!   parent is gone" cannot arise. A version that came meanwhile is left to the log: all that it holds was written
-//!   after the list was made, hence above S, and what it reads through to is there.
+//! - A partial write of a child reads its parent, which may be gone at S'. Then the child is gone
+//!   too, or it holds all its pages. The child's column and the parent's are the *same* column, and
+//!   it is fetched as one: if a version of it went between the first and the last fetch, it is
+//!   fetched again. So "the child does not hold the page yet, but the parent is gone" cannot arise.
+//!   A version that came meanwhile is left to the log: all that it holds was written after the list
+//!   was made, hence above S, and what it reads through to is there.
 //!
-//! Versions that the sender lacks are removed; if they were merged away, their pages came with the taker: if the
-//! receiver's versions of a layer are not a prefix of the sender's, everything of that layer in the column is fetched,
-//! whatever its last change.
+//! Versions that the sender lacks are removed; if they were merged away, their pages came with the
+//! taker: if the receiver's versions of a layer are not a prefix of the sender's, everything of
+//! that layer in the column is fetched, whatever its last change.
 //!
-//! A sender that was restarted and has no majority without the receiver cannot replay its log first. Its files are then newer than its
-//! rows. They come as they are, and with them how far that may go, which raises the receiver's recovery horizon: it replays the same
-//! log over the same files (module docs of `store`).
+//! A sender that was restarted and has no majority without the receiver cannot replay its log
+//! first. Its files are then newer than its rows. They come as they are, and with them how far that
+//! may go, which raises the receiver's recovery horizon: it replays the same log over the same
+//! files (module docs of `store`).
 //!
 //! # Crashes
 //!
-//! Before the first byte the install is marked durably; before the data of an answer is written, the sender's position
-//! is written as `install_high`. The column's rows follow in one batch after its data was flushed. The applied position
-//! and the layers change only at the end. So after a crash the position is still the old one, A, and the log from A on is
-//! still there (openraft purges it only after the install). The state is then one in which some columns, or some files,
-//! are ahead of the rows, up to `install_high`: the log or the next install brings it forward, by the same argument.
-//! The replica votes and appends as before; it answers no read until its position reached `install_high`. Whoever leads
-//! has applied all that was committed, hence `install_high`, before its first lease read.
+//! Before the first byte the install is marked durably; before the data of an answer is written,
+//! the sender's position is written as `install_high`. The column's rows follow in one batch after
+//! its data was flushed. The applied position and the layers change only at the end. So after a
+//! crash the position is still the old one, A, and the log from A on is still there (openraft
+//! purges it only after the install). The state is then one in which some columns, or some files,
+//! are ahead of the rows, up to `install_high`: the log or the next install brings it forward, by
+//! the same argument. The replica votes and appends as before; it answers no read until its
+//! position reached `install_high`. Whoever leads has applied all that was committed, hence
+//! `install_high`, before its first lease read.
 
-use super::fetch::{Column, FetchRequest, FetchedRow, ListAnswer, RowsAnswer, by_layer, decode_manifest};
+use super::fetch::{
+    Column, FetchRequest, FetchedRow, ListAnswer, RowsAnswer, by_layer, decode_manifest,
+};
 use crate::store::CopysetStore;
 use crate::store::column::ColumnDraft;
 use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind};
@@ -66,12 +75,15 @@ impl InstallError {
     pub fn is_fatal(&self) -> bool {
         match self {
             Self::Source(_) => false,
-            Self::Store(e) => !matches!(e.kind(), ChunkStoreErrorKind::Fetch | ChunkStoreErrorKind::Busy),
+            Self::Store(e) => {
+                !matches!(e.kind(), ChunkStoreErrorKind::Fetch | ChunkStoreErrorKind::Busy)
+            }
         }
     }
 }
 
-/// Replaces the state of a copyset by a Raft snapshot's. The state before must be checkpointed. Durable on return.
+/// Replaces the state of a copyset by a Raft snapshot's. The state before must be checkpointed.
+/// Durable on return.
 ///
 /// # Errors
 /// [`InstallError`]. What was fetched stays and saves fetching it again.
@@ -127,7 +139,8 @@ impl<S: SnapshotSource> Install<'_, S> {
         for _ in 0..COLUMN_FETCH_ATTEMPTS {
             let draft = self.fetch_column(chunk, &column).await?;
             let now = self.list(chunk, chunk).await?;
-            // What the check saw may be newer than the rows that were fetched, but no row fetched is newer than it.
+            // What the check saw may be newer than the rows that were fetched, but no row fetched
+            // is newer than it.
             self.store.raise_install_high(now.applied).await?;
             let now = now.columns.get(&chunk).cloned().unwrap_or_default();
             let remains = |v: &VersionKey| now.versions.binary_search_by_key(v, |n| n.0).is_ok();
@@ -142,8 +155,13 @@ impl<S: SnapshotSource> Install<'_, S> {
         Err(ChunkStoreError::Fetch { what: "column (its versions keep going)" }.into())
     }
 
-    /// The column's rows, with their data written to the files; `None` when a version vanished meanwhile.
-    async fn fetch_column(&self, chunk: ChunkIndex, column: &Column) -> Result<Option<ColumnDraft>, InstallError> {
+    /// The column's rows, with their data written to the files; `None` when a version vanished
+    /// meanwhile.
+    async fn fetch_column(
+        &self,
+        chunk: ChunkIndex,
+        column: &Column,
+    ) -> Result<Option<ColumnDraft>, InstallError> {
         let ours = by_layer(self.store.column_versions(chunk).into_iter());
         let theirs = by_layer(column.versions.iter().map(|v| v.0));
         let mut draft = ColumnDraft::new(chunk, column.versions.iter().map(|v| v.0).collect());
@@ -171,7 +189,9 @@ impl<S: SnapshotSource> Install<'_, S> {
     ) -> Result<bool, InstallError> {
         let mut from_row = 0;
         while u32::from(from_row) < ROWS_PER_CHUNK {
-            let rows = |takes_ahead| self.ask(FetchRequest::Rows { version, from_index, from_row, takes_ahead });
+            let rows = |takes_ahead| {
+                self.ask(FetchRequest::Rows { version, from_index, from_row, takes_ahead })
+            };
             let answer = match rows(true).await {
                 // A sender of an older build does not know the request.
                 Err(InstallError::Source(_)) => rows(false).await?,

@@ -1,11 +1,15 @@
-//! [`CopysetMachine`]: the replicated state machine of a copyset. Driven by the Raft layer, one call at a time.
+//! [`CopysetMachine`]: the replicated state machine of a copyset. Driven by the Raft layer, one
+//! call at a time.
 //!
-//! It decodes a log entry, asks the rules ([`crate::store::LayerTable`]) and gives what they admit to the chunk store.
-//! Invariants: entries are applied one after the other and each is all or nothing for the rules; a refusal is a reply and
-//! the same on every replica; after the first disk failure, or an entry that this build does not know, nothing is attempted any more. The store's own checkpoint
-//! runs between two entries when too much is dirty, so memory is bounded whatever the Raft layer does.
+//! It decodes a log entry, asks the rules ([`crate::store::LayerTable`]) and gives what they admit
+//! to the chunk store. Invariants: entries are applied one after the other and each is all or
+//! nothing for the rules; a refusal is a reply and the same on every replica; after the first disk
+//! failure, or an entry that this build does not know, nothing is attempted any more. The store's
+//! own checkpoint runs between two entries when too much is dirty, so memory is bounded whatever
+//! the Raft layer does.
 //!
-//! Reply of a command: status (u16, little-endian), then the head of the reply ([`Refusal::reply`]).
+//! Reply of a command: status (u16, little-endian), then the head of the reply
+//! ([`Refusal::reply`]).
 
 use super::install::InstallError;
 use crate::store::error::{ChunkStoreError, blocking};
@@ -18,7 +22,8 @@ use ogee_common::id::CopysetId;
 use ogee_common::limits::{CHUNK_BYTES, WRITEBACK_LAG_MAX};
 use ogee_proto::data::{Command, MergeHead, Status};
 use ogee_raft::api::{
-    Applied, ApplyEntry, EntryKind, LogPos, Placer, RaftSnapshot, SnapshotSource, StateMachine, StateMachineError,
+    Applied, ApplyEntry, EntryKind, LogPos, Placer, RaftSnapshot, SnapshotSource, StateMachine,
+    StateMachineError,
 };
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,14 +33,15 @@ use tokio::task::JoinHandle;
 #[derive(Debug)]
 pub struct CopysetMachine {
     store: Arc<CopysetStore>,
-    /// Write-back that was started last; joined before the next one, so at most one is under way, and an entry waits for
-    /// it only when it lags far behind.
+    /// Write-back that was started last; joined before the next one, so at most one is under way,
+    /// and an entry waits for it only when it lags far behind.
     writeback: Option<JoinHandle<Result<(), ChunkStoreError>>>,
     failed: bool,
 }
 
 impl CopysetMachine {
-    /// The state machine over a copyset's store, which reads share. At most one may live per copyset.
+    /// The state machine over a copyset's store, which reads share. At most one may live per
+    /// copyset.
     #[must_use]
     pub const fn new(store: Arc<CopysetStore>) -> Self {
         Self { store, writeback: None, failed: false }
@@ -50,11 +56,18 @@ impl CopysetMachine {
                 Bytes::new()
             }
             EntryKind::Command(command) => {
-                // Whoever proposed it could decode it. To skip what this build does not know would make this replica another one than the others.
-                let unknown = |source| ChunkStoreError::UnknownEntry { index: entry.pos.index, source };
+                // Whoever proposed it could decode it. To skip what this build does not know would
+                // make this replica another one than the others.
+                let unknown =
+                    |source| ChunkStoreError::UnknownEntry { index: entry.pos.index, source };
                 let command = Command::decode(&command).map_err(unknown)?;
                 let placement = self.store.placement(entry.pos).await;
-                self.apply_command(entry.pos, command, placement.as_deref().map(|placed| (placed, false))).await?
+                self.apply_command(
+                    entry.pos,
+                    command,
+                    placement.as_deref().map(|placed| (placed, false)),
+                )
+                .await?
             }
             EntryKind::Placed(reference) => {
                 let placement = Placement::decode(&reference)?;
@@ -74,8 +87,14 @@ impl CopysetMachine {
         Ok(reply)
     }
 
-    /// `placed`: where the data of a Write lie already, and whether an earlier process put them there.
-    async fn apply_command(&mut self, pos: LogPos, command: Command, placed: Option<(&Placement, bool)>) -> Result<Bytes, ChunkStoreError> {
+    /// `placed`: where the data of a Write lie already, and whether an earlier process put them
+    /// there.
+    async fn apply_command(
+        &mut self,
+        pos: LogPos,
+        command: Command,
+        placed: Option<(&Placement, bool)>,
+    ) -> Result<Bytes, ChunkStoreError> {
         let in_place = match &command {
             Command::Write(head, _) if placed.is_none() => Some(&head.at),
             Command::Zero(head) => Some(&head.at),
@@ -96,7 +115,9 @@ impl CopysetMachine {
         }
         match command {
             Command::Write(head, data) => match placed {
-                Some((placement, replayed)) => self.store.turn(pos.index, placement, replayed).await?,
+                Some((placement, replayed)) => {
+                    self.store.turn(pos.index, placement, replayed).await?
+                }
                 None => self.store.write(pos.index, &head, &data).await?,
             },
             Command::Zero(head) => self.store.zero(pos.index, &head).await?,
@@ -114,14 +135,24 @@ impl CopysetMachine {
     /// Asks the rules, which record what the command raises.
     fn admit(&self, command: &Command, pos: LogPos) -> Result<(), Refusal> {
         let mut state = self.store.state();
-        let own = |copyset: CopysetId| if copyset == self.store.id() { Ok(()) } else { Err(Refusal::BadRequest) };
+        let own = |copyset: CopysetId| {
+            if copyset == self.store.id() { Ok(()) } else { Err(Refusal::BadRequest) }
+        };
         match command {
-            Command::Write(head, _) => own(head.at.copyset).and_then(|()| state.layers.admit_write(&head.at, pos.term)),
-            Command::Zero(head) => own(head.at.copyset).and_then(|()| state.layers.admit_write(&head.at, pos.term)),
-            Command::OpenLayer(head) => own(head.copyset).and_then(|()| state.layers.open(head, pos.term)),
+            Command::Write(head, _) => {
+                own(head.at.copyset).and_then(|()| state.layers.admit_write(&head.at, pos.term))
+            }
+            Command::Zero(head) => {
+                own(head.at.copyset).and_then(|()| state.layers.admit_write(&head.at, pos.term))
+            }
+            Command::OpenLayer(head) => {
+                own(head.copyset).and_then(|()| state.layers.open(head, pos.term))
+            }
             Command::Seal(head) => state.layers.seal(head),
             Command::Flatten(head) => state.layers.flatten(head.layer, &head.chain),
-            Command::Paste(head, _) => own(head.copyset).and_then(|()| state.layers.admit_paste(head.layer)),
+            Command::Paste(head, _) => {
+                own(head.copyset).and_then(|()| state.layers.admit_paste(head.layer))
+            }
             Command::DropLayer(layer) => {
                 state.layers.drop_layer(*layer);
                 Ok(())
@@ -172,7 +203,11 @@ impl CopysetMachine {
     }
 
     /// Runs nothing after a failure, and remembers one.
-    fn judge<T>(&mut self, verb: &'static str, result: Result<T, ChunkStoreError>) -> Result<T, StateMachineError> {
+    fn judge<T>(
+        &mut self,
+        verb: &'static str,
+        result: Result<T, ChunkStoreError>,
+    ) -> Result<T, StateMachineError> {
         result.map_err(|e| {
             self.failed = true;
             self.store.note(&e);
@@ -244,8 +279,8 @@ impl StateMachine for CopysetMachine {
         source: &(impl SnapshotSource + 'static),
     ) -> Result<(), StateMachineError> {
         let verb = "install a Raft snapshot";
-        // What was applied before becomes durable first: the fetch replaces checkpointed rows. From here on no repair
-        // makes anything dirty.
+        // What was applied before becomes durable first: the fetch replaces checkpointed rows. From
+        // here on no repair makes anything dirty.
         self.store.set_installing(true).await;
         let result = match self.checkpoint().await {
             Ok(_) => crate::copyset::install::install(&self.store, &snapshot, source).await,

@@ -1,27 +1,33 @@
-//! Page maps for clients: what a chunk holds, page by page, and which of its pages may differ from an earlier moment.
+//! Page maps for clients: what a chunk holds, page by page, and which of its pages may differ from
+//! an earlier moment.
 //!
-//! Only metadata rows are looked at, no data. Each row of the answer is as it was at one moment; the caller has taken a
-//! read barrier before, so of what is written no more the answer is exact.
+//! Only metadata rows are looked at, no data. Each row of the answer is as it was at one moment;
+//! the caller has taken a read barrier before, so of what is written no more the answer is exact.
 //!
 //! # Why no change is missed
 //!
-//! The moment is `(layer, seq)`: of the layer that is seen, or of an ancestor at or below the seq at which that is seen. What
-//! is seen now and was not seen then lies in versions that are *newer*: those of layers nearer than that layer, and those of
-//! the layer itself above that seq. **INV: a page that no newer version holds reads the same at both moments**, as data or as
-//! zeros. When the moment was there, and nothing was merged or flattened since, this is the rule of lookup. From then on:
+//! The moment is `(layer, seq)`: of the layer that is seen, or of an ancestor at or below the seq
+//! at which that is seen. What is seen now and was not seen then lies in versions that are *newer*:
+//! those of layers nearer than that layer, and those of the layer itself above that seq. **INV: a
+//! page that no newer version holds reads the same at both moments**, as data or as zeros. When the
+//! moment was there, and nothing was merged or flattened since, this is the rule of lookup. From
+//! then on:
 //!
-//! - *A merge* (`DropVersion`) moves pages up within their layer, from `(after, seq]` to a version in `(seq, next]`. What is
-//!   seen now is needed, so that `next` is at most its seq: a page does not leave the newer versions. It may enter them, if
-//!   the moment itself is needed no more; then it is said to have changed although it has not. That is why the snapshot
-//!   of the moment may be deleted.
-//! - *A flatten* puts pages into the base version (seq 0). Of the moment's own layer it is not newer than any moment, and both
-//!   moments see it alike (`crate::store::flatten`). Of a nearer layer it is newer: all it holds is said to have changed. A
-//!   reader with the ancestry from before the flatten finds that of an ancestor merges may have moved pages out of reach
-//!   meanwhile; but then the base version holds what was seen of it, or a version above it that is newer as well.
+//! - *A merge* (`DropVersion`) moves pages up within their layer, from `(after, seq]` to a version
+//!   in `(seq, next]`. What is seen now is needed, so that `next` is at most its seq: a page does
+//!   not leave the newer versions. It may enter them, if the moment itself is needed no more; then
+//!   it is said to have changed although it has not. That is why the snapshot of the moment may be
+//!   deleted.
+//! - *A flatten* puts pages into the base version (seq 0). Of the moment's own layer it is not
+//!   newer than any moment, and both moments see it alike (`crate::store::flatten`). Of a nearer
+//!   layer it is newer: all it holds is said to have changed. A reader with the ancestry from
+//!   before the flatten finds that of an ancestor merges may have moved pages out of reach
+//!   meanwhile; but then the base version holds what was seen of it, or a version above it that is
+//!   newer as well.
 //! - *A zero* marks pages, it never takes them out of a version.
 //!
-//! A moment that is no such one (of a foreign layer, or later than what is seen) has every page changed: of a later one a
-//! merge could have moved pages out of what lies between.
+//! A moment that is no such one (of a foreign layer, or later than what is seen) has every page
+//! changed: of a later one a merge could have moved pages out of what lies between.
 
 use super::reading::{ReadChain, ReadError, seq_seen};
 use crate::store::CopysetStore;
@@ -91,8 +97,8 @@ impl CopysetStore {
         map
     }
 
-    /// What a view of a chunk holds, and what of it may have changed since a moment. Without a read barrier only of
-    /// immutable versions.
+    /// What a view of a chunk holds, and what of it may have changed since a moment. Without a read
+    /// barrier only of immutable versions.
     ///
     /// # Errors
     /// [`ReadError::NotReady`], [`ReadError::Store`].
@@ -102,7 +108,8 @@ impl CopysetStore {
         since: Option<Ancestor>,
     ) -> Result<PageMapReply, ReadError> {
         let newer = since.map(|moment| Newer::than(view, moment));
-        let (mut data, mut zero, mut changed) = (ChunkPages::none(), ChunkPages::none(), ChunkPages::none());
+        let (mut data, mut zero, mut changed) =
+            (ChunkPages::none(), ChunkPages::none(), ChunkPages::none());
         for row in (0..16u8).take(ROWS_PER_CHUNK as usize) {
             let map = self.row_map(view, newer.as_ref(), row).await?;
             data.set_row(row, &map.data.encode());
@@ -113,11 +120,17 @@ impl CopysetStore {
         if !self.servable() {
             return Err(ReadError::NotReady);
         }
-        let changed = newer.map(|newer| if newer == Newer::All { ChunkPages::all() } else { changed });
+        let changed =
+            newer.map(|newer| if newer == Newer::All { ChunkPages::all() } else { changed });
         Ok(PageMapReply { data, zero, changed })
     }
 
-    async fn row_map(self: &Arc<Self>, view: &View, newer: Option<&Newer>, row: u8) -> Result<RowMap, ReadError> {
+    async fn row_map(
+        self: &Arc<Self>,
+        view: &View,
+        newer: Option<&Newer>,
+        row: u8,
+    ) -> Result<RowMap, ReadError> {
         let mut loaded = Loaded::new();
         loop {
             let missing = match self.plan_row_map(&self.state(), &loaded, (view, newer), row) {
@@ -173,7 +186,8 @@ mod tests {
     #[test]
     fn newer_is_what_is_nearer_or_above_in_the_same_layer() {
         let at = ChunkKey { layer: LayerId(3), chunk: ChunkIndex(0) };
-        let view = View::Layer { at, seq: VolumeSeq(8), chain: Arc::new([moment(2, 5), moment(1, 3)]) };
+        let view =
+            View::Layer { at, seq: VolumeSeq(8), chain: Arc::new([moment(2, 5), moment(1, 3)]) };
         let newer = |since: Ancestor| {
             let newer = Newer::than(&view, since);
             let all = [(3, 8), (3, 4), (3, 0), (2, 5), (2, 4), (2, 0), (1, 3), (1, 0)];
@@ -181,7 +195,11 @@ mod tests {
             all.into_iter().filter(|v| newer.has(key(*v))).count()
         };
         assert_eq!(newer(moment(3, 8)), 0);
-        assert_eq!(newer(moment(3, 4)), 1, "a base version is older than every moment of its layer");
+        assert_eq!(
+            newer(moment(3, 4)),
+            1,
+            "a base version is older than every moment of its layer"
+        );
         assert_eq!(newer(moment(2, 5)), 3);
         assert_eq!(newer(moment(2, 4)), 4);
         assert_eq!(newer(moment(1, 2)), 7);

@@ -1,8 +1,9 @@
 //! Reads for clients.
 //!
-//! INV: every page is verified against its checksum before it is returned; a mismatch is [`ReadError::Corrupt`], never
-//! data; [`super::repair`] then mends the page from another replica. Cost: nothing but memory copies and checksums when the pages are cached by the kernel
-//! and the rows by us; otherwise one hand-off to the blocking pool for rows and one for pages.
+//! INV: every page is verified against its checksum before it is returned; a mismatch is
+//! [`ReadError::Corrupt`], never data; [`super::repair`] then mends the page from another replica.
+//! Cost: nothing but memory copies and checksums when the pages are cached by the kernel and the
+//! rows by us; otherwise one hand-off to the blocking pool for rows and one for pages.
 
 use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind};
 use crate::store::key::{ChunkKey, VersionKey};
@@ -169,19 +170,27 @@ impl CopysetStore {
     ///
     /// # Errors
     /// [`ReadError::NotReady`].
-    pub(crate) fn view(&self, at: ChunkKey, seq: VolumeSeq, chain: &ReadChain) -> Result<View, ReadError> {
+    pub(crate) fn view(
+        &self,
+        at: ChunkKey,
+        seq: VolumeSeq,
+        chain: &ReadChain,
+    ) -> Result<View, ReadError> {
         let state = self.state();
         if !state.servable() {
             return Err(ReadError::NotReady);
         }
         let chain = match chain {
             ReadChain::Given(chain) => Arc::clone(chain),
-            ReadChain::Known => state.layers.get(at.layer).map(|l| Arc::clone(&l.chain)).unwrap_or_default(),
+            ReadChain::Known => {
+                state.layers.get(at.layer).map(|l| Arc::clone(&l.chain)).unwrap_or_default()
+            }
         };
         Ok(View::Layer { at, seq, chain })
     }
 
-    /// Reads a range of a chunk, verified. Without a read barrier only immutable versions may be read.
+    /// Reads a range of a chunk, verified. Without a read barrier only immutable versions may be
+    /// read.
     ///
     /// # Errors
     /// [`ReadError`], never `Refused`.
@@ -216,11 +225,12 @@ fn outcome(range: &ReadRange, read: PagesRead) -> ReadOutcome {
     let start = (range.offset - first * PAGE_BYTES) as usize;
     let len = range.len as usize;
     let bytes = read.bytes.freeze().slice(start..start + len);
-    let crcs = page_fragments(range.offset, len).map(|f| match read.sources[(f.page - first) as usize] {
-        PageSource::Data { crc, .. } if f.range.len() == PAGE => crc,
-        _ if f.range.len() == PAGE => ZERO_PAGE_CRC,
-        _ => crc32c(&bytes[f.range]),
-    });
+    let crcs =
+        page_fragments(range.offset, len).map(|f| match read.sources[(f.page - first) as usize] {
+            PageSource::Data { crc, .. } if f.range.len() == PAGE => crc,
+            _ if f.range.len() == PAGE => ZERO_PAGE_CRC,
+            _ => crc32c(&bytes[f.range]),
+        });
     let crcs = crcs.collect();
     ReadOutcome::Data { bytes, crcs }
 }

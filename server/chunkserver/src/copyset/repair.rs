@@ -1,20 +1,23 @@
-//! Mending damaged pages from other replicas: what a read does when a page does not match its checksum.
+//! Mending damaged pages from other replicas: what a read does when a page does not match its
+//! checksum.
 //!
-//! The replica asks each of the others for the *row* (256 pages of one version) that holds the page, and takes from the
-//! answer what it can prove to be its own content:
-//! - A page whose checksum is known here is taken if the other's page has the same checksum; the decoder has verified
-//!   the bytes against it.
-//! - A *damaged* page has no checksum here. It is taken if both rows are the effect of the same entries: the other had
-//!   applied everything up to our row's last change before it gathered its row, and its row holds nothing later. Rows
-//!   are a function of the log, so equal prefixes mean equal pages.
+//! The replica asks each of the others for the *row* (256 pages of one version) that holds the
+//! page, and takes from the answer what it can prove to be its own content:
+//! - A page whose checksum is known here is taken if the other's page has the same checksum; the
+//!   decoder has verified the bytes against it.
+//! - A *damaged* page has no checksum here. It is taken if both rows are the effect of the same
+//!   entries: the other had applied everything up to our row's last change before it gathered its
+//!   row, and its row holds nothing later. Rows are a function of the log, so equal prefixes mean
+//!   equal pages.
 //!
-//! Otherwise (the other lags, is ahead, or its page is bad as well) nothing is taken, and the read stays `Corrupt`: the
-//! client tries again.
+//! Otherwise (the other lags, is ahead, or its page is bad as well) nothing is taken, and the read
+//! stays `Corrupt`: the client tries again.
 //!
-//! Why it may change files and rows beside the task that applies: it holds the gate, writes bytes that the current row
-//! already stands for (so replay converges as before: module docs of `store`), and never changes which pages a row holds
-//! nor its last index. Nothing here is flushed: the file is dirty and the next checkpoint flushes it, whose failure ends
-//! the replica as always. After a crash before that, the page is found bad once more and repaired again.
+//! Why it may change files and rows beside the task that applies: it holds the gate, writes bytes
+//! that the current row already stands for (so replay converges as before: module docs of `store`),
+//! and never changes which pages a row holds nor its last index. Nothing here is flushed: the file
+//! is dirty and the next checkpoint flushes it, whose failure ends the replica as always. After a
+//! crash before that, the page is found bad once more and repaired again.
 
 use super::fetch::{FetchRequest, FetchedRow, RowsAnswer, pages_sent};
 use super::reading::{ReadAnswer, ReadError};
@@ -49,7 +52,8 @@ struct Mended {
 }
 
 impl CopysetStore {
-    /// As [`CopysetStore::read`]; a page that does not match its checksum is mended from the other replicas first.
+    /// As [`CopysetStore::read`]; a page that does not match its checksum is mended from the other
+    /// replicas first.
     ///
     /// # Errors
     /// [`ReadError`]; `Corrupt` when no other replica could prove what the page holds.
@@ -71,9 +75,9 @@ impl CopysetStore {
         self.read(head).await
     }
 
-    /// Mends the page, and whatever else is bad in its row, from the first of the others that can; they are asked again
-    /// for a while, because one that lags or is ahead may be neither a moment later. One repair at a time per copyset.
-    /// Returns whether the page matches its checksum now.
+    /// Mends the page, and whatever else is bad in its row, from the first of the others that can;
+    /// they are asked again for a while, because one that lags or is ahead may be neither a moment
+    /// later. One repair at a time per copyset. Returns whether the page matches its checksum now.
     ///
     /// # Errors
     /// When the own disk failed.
@@ -85,7 +89,11 @@ impl CopysetStore {
     ) -> Result<bool, ChunkStoreError> {
         let _one_at_a_time = self.repairing.lock().await;
         let row = row_of(page).0;
-        let is_good = async || Ok::<_, ChunkStoreError>(self.bad_pages(version, row).await?.is_none_or(|b| !b.contains(&page)));
+        let is_good = async || {
+            Ok::<_, ChunkStoreError>(
+                self.bad_pages(version, row).await?.is_none_or(|b| !b.contains(&page)),
+            )
+        };
         for round in 0..READ_REPAIR_ROUNDS {
             for other in others {
                 if is_good().await? {
@@ -108,12 +116,19 @@ impl CopysetStore {
         Ok(false)
     }
 
-    /// Waits until our row is the effect of the entries that theirs is, if it is about to be. A row under constant writes is the same
-    /// on both sides for moments only.
-    async fn gets_to(self: &Arc<Self>, version: VersionKey, theirs: &FetchedRow, applied: u64) -> Result<bool, ChunkStoreError> {
+    /// Waits until our row is the effect of the entries that theirs is, if it is about to be. A row
+    /// under constant writes is the same on both sides for moments only.
+    async fn gets_to(
+        self: &Arc<Self>,
+        version: VersionKey,
+        theirs: &FetchedRow,
+        applied: u64,
+    ) -> Result<bool, ChunkStoreError> {
         for _ in 0..CATCH_UP_LOOKS {
             match self.last_index(version, theirs.row).await? {
-                Some(ours) if ours < theirs.meta.last_index => tokio::time::sleep(CATCH_UP_PAUSE).await,
+                Some(ours) if ours < theirs.meta.last_index => {
+                    tokio::time::sleep(CATCH_UP_PAUSE).await
+                }
                 ours => return Ok(ours.is_some_and(|ours| ours <= applied)),
             }
         }
@@ -121,10 +136,17 @@ impl CopysetStore {
     }
 
     /// Another replica's row, and the index it had applied before it looked.
-    async fn ask(&self, other: &impl SnapshotSource, version: VersionKey, row: u8) -> Option<(FetchedRow, u64)> {
+    async fn ask(
+        &self,
+        other: &impl SnapshotSource,
+        version: VersionKey,
+        row: u8,
+    ) -> Option<(FetchedRow, u64)> {
         let request = FetchRequest::Row { version, row }.encode();
         let answer = match other.fetch(request).await {
-            Ok(answer) => RowsAnswer::decode(&answer).map_err(|e| Box::new(e) as Box<dyn Error + Send + Sync>),
+            Ok(answer) => {
+                RowsAnswer::decode(&answer).map_err(|e| Box::new(e) as Box<dyn Error + Send + Sync>)
+            }
             Err(error) => Err(error.into()),
         };
         match answer {
@@ -133,20 +155,35 @@ impl CopysetStore {
                 Some((theirs, answer.applied))
             }
             Err(error) => {
-                tracing::warn!(copyset = self.id().0, ?version, row, error = &*error as &dyn Error, "no help to repair");
+                tracing::warn!(
+                    copyset = self.id().0,
+                    ?version,
+                    row,
+                    error = &*error as &dyn Error,
+                    "no help to repair"
+                );
                 None
             }
         }
     }
 
     /// Pages of a row that do not match their checksums now; `None` when the version is gone.
-    async fn bad_pages(self: &Arc<Self>, version: VersionKey, row: u8) -> Result<Option<Vec<u32>>, ChunkStoreError> {
+    async fn bad_pages(
+        self: &Arc<Self>,
+        version: VersionKey,
+        row: u8,
+    ) -> Result<Option<Vec<u32>>, ChunkStoreError> {
         if self.state().version(version).is_none() {
             return Ok(None);
         }
         let first = first_page(row);
         let read = self.read_pages(&View::Version(version), first..first + PAGES_PER_ROW).await?;
-        Ok(Some(read.bad.into_iter().map(|i| first + u32::try_from(i).expect("a row has 256 pages")).collect()))
+        Ok(Some(
+            read.bad
+                .into_iter()
+                .map(|i| first + u32::try_from(i).expect("a row has 256 pages"))
+                .collect(),
+        ))
     }
 
     /// Writes back what another replica's row proves.
@@ -173,12 +210,15 @@ impl CopysetStore {
                 return Ok(());
             }
         }
-        let pieces: Vec<(u32, &[u8])> = mended.iter().map(|m| (first + m.page, m.bytes.as_ref())).collect();
+        let pieces: Vec<(u32, &[u8])> =
+            mended.iter().map(|m| (first + m.page, m.bytes.as_ref())).collect();
         let pieces = self.at_places(version, &loaded, &pieces);
-        // Not `write_file`: it waits for space, and with the gate held the copyset would wait as well. A lost file is made
-        // again when there is space.
+        // Not `write_file`: it waits for space, and with the gate held the copyset would wait as
+        // well. A lost file is made again when there is space.
         let file = self.file_to_write(version);
-        match file.and_then(|file| pieces.iter().try_for_each(|(offset, bytes)| Ok(file.write_at(bytes, *offset)?))) {
+        match file.and_then(|file| {
+            pieces.iter().try_for_each(|(offset, bytes)| Ok(file.write_at(bytes, *offset)?))
+        }) {
             Ok(()) => {}
             Err(e) if e.kind() == ChunkStoreErrorKind::NoSpace => return Ok(()),
             Err(e) => {
@@ -187,14 +227,23 @@ impl CopysetStore {
                 return Err(e);
             }
         }
-        let changed: Vec<(u32, NewPage)> =
-            mended.iter().filter(|m| m.was_damaged).map(|m| (first + m.page, NewPage::Data(m.crc))).collect();
+        let changed: Vec<(u32, NewPage)> = mended
+            .iter()
+            .filter(|m| m.was_damaged)
+            .map(|m| (first + m.page, NewPage::Data(m.crc)))
+            .collect();
         if !changed.is_empty() {
             // Index 0: the row keeps the index of its last change.
             self.set_pages(0, version, &changed, &loaded);
         }
         self.process().counters.repaired_pages.fetch_add(mended.len() as u64, Ordering::Relaxed);
-        tracing::warn!(copyset = self.id().0, ?version, row = theirs.row, pages = mended.len(), "pages repaired");
+        tracing::warn!(
+            copyset = self.id().0,
+            ?version,
+            row = theirs.row,
+            pages = mended.len(),
+            "pages repaired"
+        );
         Ok(())
     }
 
@@ -204,15 +253,19 @@ impl CopysetStore {
         self.state().has_found()
     }
 
-    /// Mends some of the rows in which pages were found damaged; what cannot be mended now stays for the next call. The caller has
-    /// called [`CopysetStore::caught_up`] with reason.
+    /// Mends some of the rows in which pages were found damaged; what cannot be mended now stays
+    /// for the next call. The caller has called [`CopysetStore::caught_up`] with reason.
     ///
     /// # Errors
     /// When a metadata row cannot be read or the own disk failed; the replica is out.
-    pub async fn mend_found(self: &Arc<Self>, others: &[impl SnapshotSource]) -> Result<(), ChunkStoreError> {
+    pub async fn mend_found(
+        self: &Arc<Self>,
+        others: &[impl SnapshotSource],
+    ) -> Result<(), ChunkStoreError> {
         let found = {
             let mut state = self.state();
-            if !state.servable() || state.installing || state.applied_index() < state.lenient_until {
+            if !state.servable() || state.installing || state.applied_index() < state.lenient_until
+            {
                 return Ok(());
             }
             state.take_found()
@@ -244,11 +297,19 @@ impl CopysetStore {
 }
 
 /// The bad pages of our row whose content the other's row proves.
-fn provable(ours: &Row, theirs: &FetchedRow, applied: u64, sources: &[PageSource], bad: &[usize]) -> Vec<Mended> {
+fn provable(
+    ours: &Row,
+    theirs: &FetchedRow,
+    applied: u64,
+    sources: &[PageSource],
+    bad: &[usize],
+) -> Vec<Mended> {
     let same_entries = applied >= ours.last_index && theirs.meta.last_index <= ours.last_index;
     let mut mended = vec![];
     for (nth, page) in pages_sent(&theirs.meta).iter().enumerate() {
-        let (index, PageState::Data { crc, .. }) = (page as usize, theirs.meta.page(page)) else { continue };
+        let (index, PageState::Data { crc, .. }) = (page as usize, theirs.meta.page(page)) else {
+            continue;
+        };
         if theirs.ahead.contains(page) {
             continue;
         }
@@ -259,7 +320,12 @@ fn provable(ours: &Row, theirs: &FetchedRow, applied: u64, sources: &[PageSource
         };
         if is_proven && bad.contains(&index) {
             let was_damaged = matches!(sources[index], PageSource::Damaged { .. });
-            mended.push(Mended { page, crc, bytes: theirs.data.slice(nth * PAGE..(nth + 1) * PAGE), was_damaged });
+            mended.push(Mended {
+                page,
+                crc,
+                bytes: theirs.data.slice(nth * PAGE..(nth + 1) * PAGE),
+                was_damaged,
+            });
         }
     }
     mended

@@ -1,10 +1,13 @@
-//! Scrubbing: reading what nobody asks for, so that rot is found while another replica can still mend it.
+//! Scrubbing: reading what nobody asks for, so that rot is found while another replica can still
+//! mend it.
 //!
-//! Called by the daemon's scrub, row after row, on leaders and followers alike. Invariants: a page is called bad only if
-//! it does not match its checksum while nothing changes it *and* the replica has applied all that an earlier process of
-//! it may have applied (else its file may rightly be newer than its row); it is mended by [`super::repair`] alone, with
-//! its proofs. Deliberately absent: pace and order, which are the caller's; pages that lie in the kernel's cache are
-//! read from there, so what rots below a cached page is found by the next scrub after it has left the cache.
+//! Called by the daemon's scrub, row after row, on leaders and followers alike. Invariants: a page
+//! is called bad only if it does not match its checksum while nothing changes it *and* the replica
+//! has applied all that an earlier process of it may have applied (else its file may rightly be
+//! newer than its row); it is mended by [`super::repair`] alone, with its proofs. Deliberately
+//! absent: pace and order, which are the caller's; pages that lie in the kernel's cache are read
+//! from there, so what rots below a cached page is found by the next scrub after it has left the
+//! cache.
 
 use crate::store::CopysetStore;
 use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind};
@@ -40,8 +43,9 @@ impl CopysetStore {
         self.state().row_count(meant)
     }
 
-    /// Reads and verifies the pages of a row and mends what is bad from `others`. The caller has called
-    /// [`CopysetStore::caught_up`] with reason. `None` when this replica is not in order now; ask again later.
+    /// Reads and verifies the pages of a row and mends what is bad from `others`. The caller has
+    /// called [`CopysetStore::caught_up`] with reason. `None` when this replica is not in order
+    /// now; ask again later.
     ///
     /// # Errors
     /// When a metadata row cannot be read or the own disk failed; the replica is out.
@@ -58,11 +62,18 @@ impl CopysetStore {
             return Ok(None);
         }
         let first = first_page(key.row);
-        let read = match self.read_pages(&View::Version(key.version), first..first + PAGES_PER_ROW).await {
+        let read = match self
+            .read_pages(&View::Version(key.version), first..first + PAGES_PER_ROW)
+            .await
+        {
             Err(e) if e.kind() == ChunkStoreErrorKind::Busy => return Ok(None),
             other => other?,
         };
-        let pages = read.sources.iter().filter(|s| matches!(s, PageSource::Data { .. } | PageSource::Damaged { .. })).count();
+        let pages = read
+            .sources
+            .iter()
+            .filter(|s| matches!(s, PageSource::Data { .. } | PageSource::Damaged { .. }))
+            .count();
         let count = |n: usize| u32::try_from(n).expect("a row has 256 pages");
         let mut done = RowScrubbed { pages: count(pages), bad: count(read.bad.len()), mended: 0 };
         for bad in &read.bad {

@@ -1,14 +1,18 @@
 //! The side that answers a replica which installs a Raft snapshot of ours.
 //!
-//! It works while entries are applied. Invariants: a page whose bytes do not match its checksum is told as damaged or named
-//! as ahead; an answer tells the index that was applied *after* it was gathered: nothing in it is newer, except what is ahead.
+//! It works while entries are applied. Invariants: a page whose bytes do not match its checksum is
+//! told as damaged or named as ahead; an answer tells the index that was applied *after* it was
+//! gathered: nothing in it is newer, except what is ahead.
 //!
-//! After a restart files are newer than rows until the log is replayed, and that needs a majority. If the majority needs
-//! a snapshot from here, waiting for the log would be a deadlock. So such pages travel as they are, *ahead* of their rows, and
-//! with them up to where that may be so: the receiver replays the same log over the same files, by the same rules.
-//! Told as damaged, a page would stay so until a write covers it as a whole, and with the sender's disk its last copy could go.
+//! After a restart files are newer than rows until the log is replayed, and that needs a majority.
+//! If the majority needs a snapshot from here, waiting for the log would be a deadlock. So such
+//! pages travel as they are, *ahead* of their rows, and with them up to where that may be so: the
+//! receiver replays the same log over the same files, by the same rules. Told as damaged, a page
+//! would stay so until a write covers it as a whole, and with the sender's disk its last copy could
+//! go.
 //!
-//! A receiver of an older build cannot take them. It is refused, after [`PUT_OFF_MAX`] told of damage.
+//! A receiver of an older build cannot take them. It is refused, after [`PUT_OFF_MAX`] told of
+//! damage.
 
 use super::fetch::{Column, FetchRequest, FetchedRow, ListAnswer, RowsAnswer, encode_manifest};
 use crate::store::CopysetStore;
@@ -32,7 +36,8 @@ use std::time::Duration;
 /// Bytes that one row may add to an answer.
 const ROW_ANSWER_BYTES_MAX: usize = PAGES_PER_ROW as usize * (PAGE + 4) + 128;
 
-/// Receivers that take nothing ahead are refused for so long until the log is replayed; with a majority that takes a moment.
+/// Receivers that take nothing ahead are refused for so long until the log is replayed; with a
+/// majority that takes a moment.
 const PUT_OFF_MAX: Duration = Duration::from_secs(5);
 
 /// What a page is told as while the file may be newer than its row.
@@ -83,8 +88,9 @@ impl CopysetStore {
         Ok(RaftSnapshot { applied: state.checkpointed.clone(), manifest })
     }
 
-    /// The log has been applied up to everything that was ever committed before this process started: say so after
-    /// a successful read barrier. It ends the leniency of the recovery horizon. Costs a lock and a comparison.
+    /// The log has been applied up to everything that was ever committed before this process
+    /// started: say so after a successful read barrier. It ends the leniency of the recovery
+    /// horizon. Costs a lock and a comparison.
     pub fn caught_up(&self) {
         let mut state = self.state();
         // What an install brings is ahead of the position of now.
@@ -95,11 +101,12 @@ impl CopysetStore {
         state.put_off = None;
     }
 
-    /// Answers a request of a replica that installs a Raft snapshot of ours. May be called while entries are applied.
+    /// Answers a request of a replica that installs a Raft snapshot of ours. May be called while
+    /// entries are applied.
     ///
     /// # Errors
-    /// [`ChunkStoreError::Fetch`] for a malformed request; [`ChunkStoreError::Busy`] while this replica is itself not in
-    /// order; otherwise the disk failed.
+    /// [`ChunkStoreError::Fetch`] for a malformed request; [`ChunkStoreError::Busy`] while this
+    /// replica is itself not in order; otherwise the disk failed.
     pub async fn serve_fetch(self: &Arc<Self>, request: &[u8]) -> Result<Bytes, ChunkStoreError> {
         let request = FetchRequest::decode(request)?;
         if !self.servable() {
@@ -111,7 +118,10 @@ impl CopysetStore {
                 let process = self.process();
                 process.serving.pass(0).await;
                 let _portion = process.serving.work(&process.guests);
-                Ok(self.rows_since(version, from_row, (from_index, self.ahead(takes_ahead))).await?.encode())
+                Ok(self
+                    .rows_since(version, from_row, (from_index, self.ahead(takes_ahead)))
+                    .await?
+                    .encode())
             }
             FetchRequest::Row { version, row } => Ok(self.row_now(version, row).await?.encode()),
             FetchRequest::Digests { after, to } => Ok(self.digests(after, to).await?.encode()),
@@ -121,8 +131,14 @@ impl CopysetStore {
     fn list(&self, from: ChunkIndex, to: ChunkIndex) -> ListAnswer {
         let state = self.state();
         let mut columns: BTreeMap<ChunkIndex, Column> = BTreeMap::new();
-        for (key, version) in state.all_versions().filter(|(key, _)| (from..=to).contains(&key.at.chunk)) {
-            columns.entry(key.at.chunk).or_default().versions.push((key, version.record.last_index));
+        for (key, version) in
+            state.all_versions().filter(|(key, _)| (from..=to).contains(&key.at.chunk))
+        {
+            columns
+                .entry(key.at.chunk)
+                .or_default()
+                .versions
+                .push((key, version.record.last_index));
         }
         let mut next = None;
         let mut bytes = 0;
@@ -180,8 +196,13 @@ impl CopysetStore {
         Ok(answer)
     }
 
-    /// One row, for a repair. It holds the effects of all entries up to `applied` and of none above its `last_index`.
-    async fn row_now(self: &Arc<Self>, version: VersionKey, row: u8) -> Result<RowsAnswer, ChunkStoreError> {
+    /// One row, for a repair. It holds the effects of all entries up to `applied` and of none above
+    /// its `last_index`.
+    async fn row_now(
+        self: &Arc<Self>,
+        version: VersionKey,
+        row: u8,
+    ) -> Result<RowsAnswer, ChunkStoreError> {
         if u32::from(row) >= ROWS_PER_CHUNK {
             return Err(ChunkStoreError::Fetch { what: "request for a row" });
         }
@@ -191,7 +212,8 @@ impl CopysetStore {
         Ok(RowsAnswer { applied, gone, next_row: row + 1, rows, ..RowsAnswer::default() })
     }
 
-    /// A row as it is at one moment, with its verified pages; `None` when it does not exist or is older.
+    /// A row as it is at one moment, with its verified pages; `None` when it does not exist or is
+    /// older.
     async fn fetched_row(
         self: &Arc<Self>,
         version: VersionKey,
@@ -205,11 +227,14 @@ impl CopysetStore {
         }
         let read = self.read_pages(&View::Version(version), pages).await?;
         let mut meta = Row::default();
-        // The row may have been changed between the two looks; an index that is too high does no harm.
+        // The row may have been changed between the two looks; an index that is too high does no
+        // harm.
         meta.changed_by(before.max(self.last_index(version, row).await?.unwrap_or(0)));
         let mut data = Vec::with_capacity(read.bytes.len());
         let mut sent_ahead = PageSet::EMPTY;
-        for (i, (source, bytes)) in read.sources.iter().zip(read.bytes.chunks_exact(PAGE)).enumerate() {
+        for (i, (source, bytes)) in
+            read.sources.iter().zip(read.bytes.chunks_exact(PAGE)).enumerate()
+        {
             let page = u32::try_from(i).expect("a row has 256 pages");
             match source {
                 PageSource::Absent => {}
@@ -218,20 +243,22 @@ impl CopysetStore {
                     meta.set_data(page, *crc);
                     data.extend_from_slice(bytes);
                 }
-                PageSource::Data { touched: false, crc, .. } if self.may_be_ahead() => match ahead {
-                    // What the disk did not give is nobody's.
-                    Ahead::Sent if !read.unread.contains(&i) => {
-                        meta.set_data(page, *crc);
-                        data.extend_from_slice(bytes);
-                        sent_ahead.insert(page);
+                PageSource::Data { touched: false, crc, .. } if self.may_be_ahead() => {
+                    match ahead {
+                        // What the disk did not give is nobody's.
+                        Ahead::Sent if !read.unread.contains(&i) => {
+                            meta.set_data(page, *crc);
+                            data.extend_from_slice(bytes);
+                            sent_ahead.insert(page);
+                        }
+                        Ahead::Sent => meta.set_damaged(page),
+                        Ahead::Damaged => meta.set_damaged(page),
+                        Ahead::Refused => {
+                            self.state().put_off.get_or_insert_with(clock::now);
+                            return Err(ChunkStoreError::Busy);
+                        }
                     }
-                    Ahead::Sent => meta.set_damaged(page),
-                    Ahead::Damaged => meta.set_damaged(page),
-                    Ahead::Refused => {
-                        self.state().put_off.get_or_insert_with(clock::now);
-                        return Err(ChunkStoreError::Busy);
-                    }
-                },
+                }
                 PageSource::Data { .. } | PageSource::Damaged { .. } => {
                     self.report_damage(source, version.at.chunk.0, first_page(row) + page);
                     meta.set_damaged(page);
@@ -241,13 +268,18 @@ impl CopysetStore {
         Ok(Some(FetchedRow { row, meta, data: data.into(), ahead: sent_ahead }))
     }
 
-    /// Whether files may be newer than rows, because the log of an earlier process is still being replayed.
+    /// Whether files may be newer than rows, because the log of an earlier process is still being
+    /// replayed.
     fn may_be_ahead(&self) -> bool {
         let state = self.state();
         state.applied_index() < state.lenient_until
     }
 
-    pub(super) async fn last_index(self: &Arc<Self>, version: VersionKey, row: u8) -> Result<Option<u64>, ChunkStoreError> {
+    pub(super) async fn last_index(
+        self: &Arc<Self>,
+        version: VersionKey,
+        row: u8,
+    ) -> Result<Option<u64>, ChunkStoreError> {
         let first = first_page(row);
         let loaded = self.rows_to_change(version, first..first + 1).await?;
         let state = self.state();

@@ -1,10 +1,10 @@
 //! Which process speaks for this disk: how a start asks the MDS for its identity, and how a running
 //! process learns that it has lost it.
 //!
-//! Invariants: a disk that comes from another address than before opens no replica until the MDS has
-//! said that nobody else has its identity, so a copy that is started while the MDS is away does
-//! nothing; a disk at its old address goes on without the MDS, since nobody else can listen there; an
-//! empty folder is not touched before the MDS has agreed to a new chunkserver at this address; a
+//! Invariants: a disk that comes from another address than before opens no replica until the MDS
+//! has said that nobody else has its identity, so a copy that is started while the MDS is away does
+//! nothing; a disk at its old address goes on without the MDS, since nobody else can listen there;
+//! an empty folder is not touched before the MDS has agreed to a new chunkserver at this address; a
 //! process that is told that another one has the identity ends. What makes a disk an older copy:
 //! [`super::older_copy`].
 
@@ -48,7 +48,9 @@ enum ClaimRefusal {
          empty folder, and this becomes a new chunkserver. If the copy is there: stop it, then start this one again"
     )]
     Elsewhere { id: ChunkserverId, addr: String, host: String },
-    #[error("another process with the identity of this disk runs at the same address {addr}: do two hosts have this IP address?")]
+    #[error(
+        "another process with the identity of this disk runs at the same address {addr}: do two hosts have this IP address?"
+    )]
     SameAddress { addr: String },
     #[error(
         "{id} (host {host}) served at {addr}, but this folder is empty. Is its disk mounted? Mount it and start again. Only if that disk is \
@@ -89,12 +91,20 @@ pub(super) struct Claim {
 
 fn refuses(status: &tonic::Status) -> bool {
     let kind = status.metadata().get(ERROR_METADATA).and_then(|v| v.to_str().ok());
-    matches!(kind.and_then(MdsErrorKind::parse), Some(MdsErrorKind::WrongCluster | MdsErrorKind::InvalidArgument))
+    matches!(
+        kind.and_then(MdsErrorKind::parse),
+        Some(MdsErrorKind::WrongCluster | MdsErrorKind::InvalidArgument)
+    )
 }
 
 impl Claim {
     /// A claim on the identity of `superblock`.
-    pub(super) fn new(config: &ChunkserverConfig, options: StartOptions, superblock: &Superblock, mds: Arc<MdsChannel>) -> Self {
+    pub(super) fn new(
+        config: &ChunkserverConfig,
+        options: StartOptions,
+        superblock: &Superblock,
+        mds: Arc<MdsChannel>,
+    ) -> Self {
         let is_new = superblock.id.0 == 0;
         let request = mds::RegisterChunkserverRequest {
             uuid: Bytes::copy_from_slice(&superblock.uuid),
@@ -104,7 +114,11 @@ impl Claim {
             zone: config.zone.clone(),
             host: config.host.clone(),
             capacity_bytes: config.capacity_bytes.unwrap_or(0),
-            cluster: if is_new { Bytes::new() } else { Bytes::copy_from_slice(&superblock.cluster) },
+            cluster: if is_new {
+                Bytes::new()
+            } else {
+                Bytes::copy_from_slice(&superblock.cluster)
+            },
             incarnation: rng::nonzero_u64(),
             promised: 0,
             new_disk: options.new_disk,
@@ -129,8 +143,17 @@ impl Claim {
         }
     }
 
-    fn fail(&self, verb: &'static str, source: Box<dyn std::error::Error + Send + Sync>) -> DaemonError {
-        DaemonError { kind: DaemonErrorKind::Identity, verb, path: self.config.data_dir.clone(), source }
+    fn fail(
+        &self,
+        verb: &'static str,
+        source: Box<dyn std::error::Error + Send + Sync>,
+    ) -> DaemonError {
+        DaemonError {
+            kind: DaemonErrorKind::Identity,
+            verb,
+            path: self.config.data_dir.clone(),
+            source,
+        }
     }
 
     fn refused(&self, status: &tonic::Status) -> DaemonError {
@@ -143,9 +166,16 @@ impl Claim {
         let id = ChunkserverId(chunkserver);
         if self.request.id == 0 {
             let command = self.options.command.clone();
-            return self.fail("use empty data directory", ClaimRefusal::Empty { id, addr, host, command }.into());
+            return self.fail(
+                "use empty data directory",
+                ClaimRefusal::Empty { id, addr, host, command }.into(),
+            );
         }
-        let why = if addr == self.request.addr { ClaimRefusal::SameAddress { addr } } else { ClaimRefusal::Elsewhere { id, addr, host } };
+        let why = if addr == self.request.addr {
+            ClaimRefusal::SameAddress { addr }
+        } else {
+            ClaimRefusal::Elsewhere { id, addr, host }
+        };
         self.fail("use data directory", why.into())
     }
 
@@ -166,15 +196,22 @@ impl Claim {
         Ok(Answer::Granted(Grant { id, cluster, older_than, accepted }))
     }
 
-    async fn ask_until_known(&self, request: &mds::RegisterChunkserverRequest) -> Result<Grant, DaemonError> {
+    async fn ask_until_known(
+        &self,
+        request: &mds::RegisterChunkserverRequest,
+    ) -> Result<Grant, DaemonError> {
         let mut said = false;
         loop {
             match self.ask(request.clone()).await {
                 Ok(Answer::Granted(grant)) => return Ok(grant),
                 Ok(Answer::Held(holder)) => return Err(self.held(holder)),
-                Ok(Answer::Wait) if !said => tracing::info!("the MDS finds out whether another process has the identity of this disk"),
+                Ok(Answer::Wait) if !said => tracing::info!(
+                    "the MDS finds out whether another process has the identity of this disk"
+                ),
                 Err(status) if refuses(&status) => return Err(self.refused(&status)),
-                Err(status) if !said => tracing::info!(%status, "waiting for the MDS to register this disk"),
+                Err(status) if !said => {
+                    tracing::info!(%status, "waiting for the MDS to register this disk")
+                }
                 Ok(Answer::Wait) | Err(_) => {}
             }
             said = true;
@@ -195,11 +232,16 @@ impl Claim {
     ///
     /// # Errors
     /// [`DaemonErrorKind::Identity`], [`DaemonErrorKind::DataDir`].
-    pub(super) async fn register_new(&mut self, dir: &DataDir, superblock: Superblock) -> Result<Superblock, DaemonError> {
+    pub(super) async fn register_new(
+        &mut self,
+        dir: &DataDir,
+        superblock: Superblock,
+    ) -> Result<Superblock, DaemonError> {
         let grant = self.ask_until_known(&self.request).await?;
         let known = Superblock { id: grant.id, cluster: grant.cluster, ..superblock };
         known.store(dir, &self.config.data_dir)?;
-        (self.request.id, self.request.cluster) = (known.id.0, Bytes::copy_from_slice(&known.cluster));
+        (self.request.id, self.request.cluster) =
+            (known.id.0, Bytes::copy_from_slice(&known.cluster));
         Ok(known)
     }
 }
@@ -218,13 +260,25 @@ pub(super) struct Identity {
 }
 
 impl Identity {
-    /// Has the MDS agree that this process speaks for a known disk. `home` is where the disk served last.
+    /// Has the MDS agree that this process speaks for a known disk. `home` is where the disk served
+    /// last.
     ///
     /// # Errors
     /// [`DaemonErrorKind::Identity`]: another process has the identity; [`DaemonErrorKind::Disk`].
-    pub(super) async fn establish(claim: Claim, promises: Promises, home: Option<SocketAddr>) -> Result<Self, DaemonError> {
+    pub(super) async fn establish(
+        claim: Claim,
+        promises: Promises,
+        home: Option<SocketAddr>,
+    ) -> Result<Self, DaemonError> {
         let started = promises.at_start().map_err(|e| disk(&claim, e))?;
-        let identity = Self { claim, promises, started, is_seen: AtomicBool::new(false), lost: Mutex::default(), ended: Notify::new() };
+        let identity = Self {
+            claim,
+            promises,
+            started,
+            is_seen: AtomicBool::new(false),
+            lost: Mutex::default(),
+            ended: Notify::new(),
+        };
         let claim = &identity.claim;
         let may_go_on = home == Some(claim.config.listen) && !claim.options.accept_older_copy;
         let request = identity.request();
@@ -249,7 +303,11 @@ impl Identity {
     /// What this process registers with.
     pub(super) fn request(&self) -> mds::RegisterChunkserverRequest {
         let accept_older = self.claim.request.accept_older && !self.is_seen.load(Ordering::Relaxed);
-        mds::RegisterChunkserverRequest { promised: self.promised(), accept_older, ..self.claim.request.clone() }
+        mds::RegisterChunkserverRequest {
+            promised: self.promised(),
+            accept_older,
+            ..self.claim.request.clone()
+        }
     }
 
     /// Takes note of what the MDS found, before any replica opens.
@@ -259,14 +317,19 @@ impl Identity {
         if grant.older_than > 0 {
             let aside = self.promises.put_aside(grant.older_than, &grant.accepted)?;
             tracing::error!(
-                aside, used,
+                aside,
+                used,
                 "the disk was restored from an older copy: replicas that are aside answer nobody and are rebuilt from the others. If the others \
                  were restored too, nobody can rebuild them; then stop this chunkserver and type: {command} --accept-older-copy. Whatever \
                  was written after the copies were made is lost then"
             );
         } else if self.claim.options.accept_older_copy {
             let aside = self.promises.accept(&grant.accepted)?;
-            tracing::warn!(aside, used, "older replicas are used where no majority of others works; the rest is rebuilt");
+            tracing::warn!(
+                aside,
+                used,
+                "older replicas are used where no majority of others works; the rest is rebuilt"
+            );
         }
         self.promises.note_seen()?;
         self.is_seen.store(true, Ordering::Relaxed);
@@ -289,13 +352,14 @@ impl Identity {
         self.claim.incarnation()
     }
 
-    /// What the MDS is told that the disk has promised. Until it has judged the disk, that is what it will judge: if it
-    /// remembered more, it would take the same disk for an older copy.
+    /// What the MDS is told that the disk has promised. Until it has judged the disk, that is what
+    /// it will judge: if it remembered more, it would take the same disk for an older copy.
     pub(super) fn promised(&self) -> u64 {
         if self.is_seen.load(Ordering::Relaxed) { self.promises.now() } else { self.started }
     }
 
-    /// The MDS knows this process, but perhaps its judgement of the disk was lost on the way. Then it is asked once more.
+    /// The MDS knows this process, but perhaps its judgement of the disk was lost on the way. Then
+    /// it is asked once more.
     pub(super) async fn is_known(&self) {
         if !self.is_seen.load(Ordering::Relaxed) {
             self.register_again().await;
@@ -318,7 +382,9 @@ impl Identity {
             Ok(Answer::Granted(grant)) if grant.older_than > 0 => {
                 // Its replicas have answered already. From now on they are aside.
                 let why = match self.promises.put_aside(grant.older_than, &[]) {
-                    Ok(_) => self.claim.fail("go on with data directory", ClaimRefusal::OlderCopy.into()),
+                    Ok(_) => {
+                        self.claim.fail("go on with data directory", ClaimRefusal::OlderCopy.into())
+                    }
                     Err(error) => disk(&self.claim, error),
                 };
                 self.end(why);
@@ -346,7 +412,12 @@ impl Identity {
 
 fn disk(claim: &Claim, error: StoreError) -> DaemonError {
     let path = claim.config.data_dir.clone();
-    DaemonError { kind: DaemonErrorKind::Disk, verb: "note what was promised in", path, source: error.into() }
+    DaemonError {
+        kind: DaemonErrorKind::Disk,
+        verb: "note what was promised in",
+        path,
+        source: error.into(),
+    }
 }
 
 #[cfg(test)]
@@ -356,8 +427,8 @@ mod tests {
     use ogee_proto::net::Network;
     use ogee_raft::{Wal, WalOptions};
 
-    /// If the answer to a registration is lost, the MDS knows the process and hears its heartbeats. What it is told there
-    /// it remembers, and holds against the disk when it is asked again.
+    /// If the answer to a registration is lost, the MDS knows the process and hears its heartbeats.
+    /// What it is told there it remembers, and holds against the disk when it is asked again.
     #[tokio::test]
     async fn the_mds_hears_of_no_promise_before_it_has_judged_the_disk() {
         let tmp = tempfile::tempdir().expect("a temporary directory");
@@ -371,9 +442,12 @@ mod tests {
             host = "h""#;
         let config: ChunkserverConfig = toml::from_str(text).expect("valid");
         let superblock = Superblock { id: ChunkserverId(3), cluster: [7; 16], uuid: [9; 16] };
-        let mds = Arc::new(MdsChannel::new(config.mds.clone(), Network::new(None).expect("without TLS")));
+        let mds =
+            Arc::new(MdsChannel::new(config.mds.clone(), Network::new(None).expect("without TLS")));
         let claim = Claim::new(&config, StartOptions::default(), &superblock, mds);
-        let identity = Identity::establish(claim, promises, Some(config.listen)).await.expect("the MDS is away");
+        let identity = Identity::establish(claim, promises, Some(config.listen))
+            .await
+            .expect("the MDS is away");
         identity.promises.put_aside(500, &[]).expect("it promises more");
         assert_eq!((identity.promised(), identity.request().promised), (0, 0));
         identity.is_seen.store(true, Ordering::Relaxed);

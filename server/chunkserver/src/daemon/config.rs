@@ -1,5 +1,5 @@
-//! Configuration of a chunkserver: a TOML file. Unknown keys are errors; [`ChunkserverConfig::validate`] reports
-//! everything that is wrong at once.
+//! Configuration of a chunkserver: a TOML file. Unknown keys are errors;
+//! [`ChunkserverConfig::validate`] reports everything that is wrong at once.
 
 use ogee_common::name::check_name;
 use ogee_proto::net::TlsConfig;
@@ -21,7 +21,8 @@ use std::path::{Path, PathBuf};
 pub struct ChunkserverConfig {
     /// Where everything is kept. Empty at the first start.
     pub data_dir: PathBuf,
-    /// Address of the data protocol, for clients and other chunkservers. Not a wildcard: it is what others connect to.
+    /// Address of the data protocol, for clients and other chunkservers. Not a wildcard: it is what
+    /// others connect to.
     pub listen: SocketAddr,
     /// gRPC addresses of the MDS nodes.
     pub mds: Vec<SocketAddr>,
@@ -35,33 +36,39 @@ pub struct ChunkserverConfig {
     /// Bytes of the disk to use; default: what the file system has.
     #[serde(default)]
     pub capacity_bytes: Option<u64>,
-    /// Bytes that stay free: below them writes that need new space are refused (default 1 GiB, or 5 % if less).
+    /// Bytes that stay free: below them writes that need new space are refused (default 1 GiB, or 5
+    /// % if less).
     #[serde(default)]
     pub reserve_bytes: Option<u64>,
     /// Megabytes of page metadata kept in memory (default 256; a written TiB has 1 GiB of it).
     #[serde(default = "default_metadata_cache_mib")]
     pub metadata_cache_mib: u32,
-    /// Kilobytes of a write from which its data go straight to their place and the log only names them, so that the disk writes them once (default 256,
-    /// docs/adr/0017-large-writes-once.md); 0: everything goes through the log.
+    /// Kilobytes of a write from which its data go straight to their place and the log only names
+    /// them, so that the disk writes them once (default 256, docs/adr/0017-large-writes-once.md);
+    /// 0: everything goes through the log.
     #[serde(default = "default_large_write_kib")]
     pub large_write_kib: u32,
-    /// Where `GET /metrics` is answered, for Prometheus: `ip:port`; by default nowhere. It shows no names of volumes and
-    /// asks for no password.
+    /// Where `GET /metrics` is answered, for Prometheus: `ip:port`; by default nowhere. It shows no
+    /// names of volumes and asks for no password.
     #[serde(default)]
     pub metrics: Option<SocketAddr>,
-    /// Megabytes per second that replicas on this disk fetch from others while they are rebuilt (default 128); 0: no limit.
+    /// Megabytes per second that replicas on this disk fetch from others while they are rebuilt
+    /// (default 128); 0: no limit.
     #[serde(default = "default_rebuild_mib_per_second")]
     pub rebuild_mib_per_second: u32,
-    /// Hours from the begin of one scrub of all data on this disk to the next (default 168, a week); 0: only when ordered.
+    /// Hours from the begin of one scrub of all data on this disk to the next (default 168, a
+    /// week); 0: only when ordered.
     #[serde(default = "default_scrub_interval_hours")]
     pub scrub_interval_hours: u32,
-    /// Hours from the begin of one comparison of this disk's records with those of the other replicas to the next (default 24); 0: only with a scrub.
+    /// Hours from the begin of one comparison of this disk's records with those of the other
+    /// replicas to the next (default 24); 0: only with a scrub.
     #[serde(default = "default_compare_interval_hours")]
     pub compare_interval_hours: u32,
     /// Megabytes per second that a scrub reads (default 32); 0: no limit.
     #[serde(default = "default_scrub_mib_per_second")]
     pub scrub_mib_per_second: u32,
-    /// Megabytes per second that the copysets led here copy from parents into clones that are flattened (default 32); 0: no limit.
+    /// Megabytes per second that the copysets led here copy from parents into clones that are
+    /// flattened (default 32); 0: no limit.
     #[serde(default = "default_flatten_mib_per_second")]
     pub flatten_mib_per_second: u32,
     /// TLS with other hosts, for both planes; by default none. See [`TlsConfig`].
@@ -119,7 +126,9 @@ pub enum ConfigError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigProblem {
     /// A wildcard or port 0.
-    #[error("listen = \"{0}\": give the address and port that others connect to, not 0.0.0.0, [::] or port 0")]
+    #[error(
+        "listen = \"{0}\": give the address and port that others connect to, not 0.0.0.0, [::] or port 0"
+    )]
     Listen(SocketAddr),
     /// No MDS.
     #[error("mds is empty: name at least one MDS address")]
@@ -234,7 +243,9 @@ mod tests {
         config.zone = "a b".to_owned();
         config.data_dir = "x".into();
         config.metadata_cache_mib = 1;
-        let Err(ConfigError::Invalid(problems)) = config.validate() else { panic!("must be refused") };
+        let Err(ConfigError::Invalid(problems)) = config.validate() else {
+            panic!("must be refused")
+        };
         assert_eq!(problems.len(), 5, "{problems:?}");
     }
 }

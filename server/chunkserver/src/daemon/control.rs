@@ -1,8 +1,8 @@
 //! What this process tells the MDS and what it is told: registration, heartbeats, layer tasks.
 //!
-//! Invariants: a heartbeat goes out every [`HEARTBEAT_INTERVAL`], and at once when a layer task was done; a task is
-//! reported as done only after its command was applied by a leader here; a report that got lost is repeated, because
-//! the MDS hands the task out again.
+//! Invariants: a heartbeat goes out every [`HEARTBEAT_INTERVAL`], and at once when a layer task was
+//! done; a task is reported as done only after its command was applied by a leader here; a report
+//! that got lost is repeated, because the MDS hands the task out again.
 
 use super::claim::Identity;
 use super::copying::{Copying, Ended, drop_version, merge_of, order_of};
@@ -38,14 +38,20 @@ impl AddressBook for PeerBook {
 
 impl PeerBook {
     fn replace(&self, peers: &[mds::Peer]) {
-        let known = peers.iter().filter_map(|p| Some((p.chunkserver, p.addr.parse().ok()?))).collect();
+        let known =
+            peers.iter().filter_map(|p| Some((p.chunkserver, p.addr.parse().ok()?))).collect();
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = known;
     }
 
     /// Addresses as a map, to be kept over a restart without MDS.
     pub(super) fn all(&self) -> Vec<(u32, SocketAddr)> {
-        let mut all: Vec<_> =
-            self.0.read().unwrap_or_else(PoisonError::into_inner).iter().map(|(k, v)| (*k, *v)).collect();
+        let mut all: Vec<_> = self
+            .0
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .iter()
+            .map(|(k, v)| (*k, *v))
+            .collect();
         all.sort_unstable();
         all
     }
@@ -106,7 +112,22 @@ pub(super) struct ControlParts {
 
 impl Control {
     pub(super) fn new(parts: ControlParts) -> Arc<Self> {
-        let ControlParts { own, uuid, identity, addr, capacity_bytes, dir, mds, copysets, store, book, keeper, scrub, verify, copying } = parts;
+        let ControlParts {
+            own,
+            uuid,
+            identity,
+            addr,
+            capacity_bytes,
+            dir,
+            mds,
+            copysets,
+            store,
+            book,
+            keeper,
+            scrub,
+            verify,
+            copying,
+        } = parts;
         let wake = Arc::new(Notify::new());
         let tasks = Mutex::default();
         let moves = Arc::default();
@@ -246,8 +267,8 @@ impl Control {
         Ok(())
     }
 
-    /// Takes an answer of the MDS, unless its metadata is older than what this disk has seen. How new it is is remembered before anything
-    /// of the answer is done.
+    /// Takes an answer of the MDS, unless its metadata is older than what this disk has seen. How
+    /// new it is is remembered before anything of the answer is done.
     async fn believe(
         self: &Arc<Self>,
         reply: Result<mds::HeartbeatReply, tonic::Status>,
@@ -255,7 +276,9 @@ impl Control {
         let reply = reply?;
         self.report_to(reply.recovery);
         if reply.outdated {
-            return Err(tonic::Status::unavailable("its metadata is older than the cluster; nothing it says is done: ogee mds recover"));
+            return Err(tonic::Status::unavailable(
+                "its metadata is older than the cluster; nothing it says is done: ogee mds recover",
+            ));
         }
         if let Some(mark) = &reply.mark {
             self.keeper.remember(mark).await?;
@@ -308,19 +331,26 @@ impl Control {
             let order = Arc::new(order);
             for (hosted, done) in self.to_start(task) {
                 let (control, order) = (self.clone(), order.clone());
-                tokio::spawn(async move { control.copied(control.copying.flatten(&hosted, done.task, &order).await, done) });
+                tokio::spawn(async move {
+                    control.copied(control.copying.flatten(&hosted, done.task, &order).await, done)
+                });
             }
             return;
         }
         if let Some(order) = merge_of(task) {
             for (hosted, done) in self.to_start(task) {
                 let control = self.clone();
-                tokio::spawn(async move { control.copied(control.copying.merge(&hosted, done.task, &order).await, done) });
+                tokio::spawn(async move {
+                    control.copied(control.copying.merge(&hosted, done.task, &order).await, done)
+                });
             }
             return;
         }
         let Some(command) = command_of(task) else {
-            tracing::error!(task = task.id, "a layer task of an unknown kind; this version is too old");
+            tracing::error!(
+                task = task.id,
+                "a layer task of an unknown kind; this version is too old"
+            );
             return;
         };
         let encoded = command.encode();
@@ -352,7 +382,12 @@ impl Control {
         }
     }
 
-    async fn carry_out(self: Arc<Self>, hosted: Hosted, command: bytes::Bytes, done: mds::TaskDone) {
+    async fn carry_out(
+        self: Arc<Self>,
+        hosted: Hosted,
+        command: bytes::Bytes,
+        done: mds::TaskDone,
+    ) {
         match hosted.group.propose(command, None).await {
             Ok(_) => {
                 self.tasks().done.push(done);
@@ -397,10 +432,17 @@ mod tests {
         assert_eq!(command_of(&task(None)), None);
         let seal = Command::Seal(SealHead { layer, seq: VolumeSeq(5) });
         assert_eq!(command_of(&task(Some(Kind::Seal(5)))), Some(seal));
-        assert_eq!(command_of(&task(Some(Kind::DropLayer(mds::Empty {})))), Some(Command::DropLayer(layer)));
-        let merge = DropVersionHead { layer, after: VolumeSeq(1), seq: VolumeSeq(2), next: VolumeSeq(3) };
+        assert_eq!(
+            command_of(&task(Some(Kind::DropLayer(mds::Empty {})))),
+            Some(Command::DropLayer(layer))
+        );
+        let merge =
+            DropVersionHead { layer, after: VolumeSeq(1), seq: VolumeSeq(2), next: VolumeSeq(3) };
         let wire = mds::DropVersion { after: 1, seq: 2, next: 3, steps: false };
-        assert_eq!(command_of(&task(Some(Kind::DropVersion(wire)))), Some(Command::DropVersion(merge)));
+        assert_eq!(
+            command_of(&task(Some(Kind::DropVersion(wire)))),
+            Some(Command::DropVersion(merge))
+        );
     }
 
     #[test]

@@ -1,10 +1,11 @@
-//! Layer tasks that copy pages: flattens (`crate::store::flatten`) and merges of versions that no snapshot needs any more (`crate::store::merge`).
-//! What the leader of a copyset does for them.
+//! Layer tasks that copy pages: flattens (`crate::store::flatten`) and merges of versions that no
+//! snapshot needs any more (`crate::store::merge`). What the leader of a copyset does for them.
 //!
-//! Invariants: of each kind one copyset has its turn at a time in this process, all at one configured pace; it goes on
-//! only while heartbeats repeat the order and this replica leads; it is reported done only when nothing was left to copy
-//! after everything from before the order was applied here. It keeps no state: whoever leads next looks at what is there
-//! and goes on behind it. While the disk is full nothing is flattened; merges go on slowly, because they give space.
+//! Invariants: of each kind one copyset has its turn at a time in this process, all at one
+//! configured pace; it goes on only while heartbeats repeat the order and this replica leads; it is
+//! reported done only when nothing was left to copy after everything from before the order was
+//! applied here. It keeps no state: whoever leads next looks at what is there and goes on behind
+//! it. While the disk is full nothing is flattened; merges go on slowly, because they give space.
 
 use super::config::ChunkserverConfig;
 use super::copysets::Hosted;
@@ -52,8 +53,14 @@ pub(super) fn order_of(task: &mds::LayerTask) -> Option<FlattenOrder> {
     let Some(mds::layer_task::Kind::Flatten(order)) = &task.kind else { return None };
     let ancestor = |a: &mds::Ancestor| Ancestor { layer: LayerId(a.layer), seq: VolumeSeq(a.seq) };
     let chain: Vec<Ancestor> = order.chain.iter().map(ancestor).collect();
-    let sound = !chain.is_empty() && chain.len() <= ogee_common::limits::ANCESTRY_DEPTH_MAX && task.layer != 0;
-    sound.then(|| FlattenOrder { layer: LayerId(task.layer), needed: VolumeSeq(order.needed), chain: chain.into() })
+    let sound = !chain.is_empty()
+        && chain.len() <= ogee_common::limits::ANCESTRY_DEPTH_MAX
+        && task.layer != 0;
+    sound.then(|| FlattenOrder {
+        layer: LayerId(task.layer),
+        needed: VolumeSeq(order.needed),
+        chain: chain.into(),
+    })
 }
 
 /// What is to be merged step by step, from the wire; `None` for every other task.
@@ -64,7 +71,12 @@ pub(super) fn merge_of(task: &mds::LayerTask) -> Option<DropVersionHead> {
 
 /// The order as the log has it.
 pub(super) const fn drop_version(layer: u64, order: &mds::DropVersion) -> DropVersionHead {
-    DropVersionHead { layer: LayerId(layer), after: VolumeSeq(order.after), seq: VolumeSeq(order.seq), next: VolumeSeq(order.next) }
+    DropVersionHead {
+        layer: LayerId(layer),
+        after: VolumeSeq(order.after),
+        seq: VolumeSeq(order.seq),
+        next: VolumeSeq(order.next),
+    }
 }
 
 impl Copying {
@@ -86,8 +98,11 @@ impl Copying {
     /// What the MDS wants now; everything else stops.
     pub(super) fn follow(&self, tasks: &[mds::LayerTask], reclaims: bool) {
         self.reclaims.store(reclaims, Ordering::Relaxed);
-        let wanted = tasks.iter().filter(|task| order_of(task).is_some() || merge_of(task).is_some());
-        let wanted = wanted.flat_map(|task| task.copysets.iter().map(|copyset| (task.id, *copyset))).collect();
+        let wanted =
+            tasks.iter().filter(|task| order_of(task).is_some() || merge_of(task).is_some());
+        let wanted = wanted
+            .flat_map(|task| task.copysets.iter().map(|copyset| (task.id, *copyset)))
+            .collect();
         *self.ordered.lock().unwrap_or_else(PoisonError::into_inner) = wanted;
     }
 
@@ -99,7 +114,8 @@ impl Copying {
     pub(super) async fn flatten(&self, hosted: &Hosted, task: u64, order: &FlattenOrder) -> Ended {
         let _turn = self.flattens.lock().await;
         let goes_on = || self.is_ordered(task, hosted.copyset.0) && hosted.group.is_leader();
-        // Everything below it in the log is applied here when this has been, and the ancestors change no more.
+        // Everything below it in the log is applied here when this has been, and the ancestors
+        // change no more.
         if !goes_on() || !propose(hosted, order, (ChunkIndex(0), 0), PageSet::EMPTY).await {
             return Ended::Broken;
         }
@@ -107,7 +123,9 @@ impl Copying {
             while !hosted.store.may_flatten() && goes_on() {
                 tokio::time::sleep(PAUSE).await;
             }
-            let Some(pages) = self.pages(hosted, order, at, &goes_on).await else { return Ended::Broken };
+            let Some(pages) = self.pages(hosted, order, at, &goes_on).await else {
+                return Ended::Broken;
+            };
             if pages.is_empty() {
                 tokio::task::yield_now().await;
                 continue;
@@ -137,7 +155,9 @@ impl Copying {
         }
         // First of all, and also where nothing is to be merged: nobody reads the deleted snapshot
         // any more.
-        if !hosted.store.is_merged(order) && !proposed(hosted, Command::Merge(announcement(order))).await {
+        if !hosted.store.is_merged(order)
+            && !proposed(hosted, Command::Merge(announcement(order))).await
+        {
             return Ended::Broken;
         }
         if order.next == NOBODY_READS {
@@ -162,7 +182,8 @@ impl Copying {
             drop(portion);
             self.pace.pass(pages * PAGE_BYTES as usize).await;
             if head.row.is_none() && hosted.store.space_state() == SpaceState::Full {
-                // What went gives its space back with the next checkpoint. Until then each chunk takes some of what the disks have left.
+                // What went gives its space back with the next checkpoint. Until then each chunk
+                // takes some of what the disks have left.
                 tokio::time::sleep(PAUSE).await;
             }
         }
@@ -170,7 +191,12 @@ impl Copying {
     }
 
     /// Frees everything behind the last snapshot of a layer that is no head.
-    async fn free_behind(&self, hosted: &Hosted, order: &DropVersionHead, goes_on: &impl Fn() -> bool) -> Ended {
+    async fn free_behind(
+        &self,
+        hosted: &Hosted,
+        order: &DropVersionHead,
+        goes_on: &impl Fn() -> bool,
+    ) -> Ended {
         for head in hosted.store.unread_behind(order) {
             if !goes_on() || !proposed(hosted, Command::Reclaim(head)).await {
                 return Ended::Broken;
@@ -212,14 +238,23 @@ fn is_passing(error: &ChunkStoreError) -> bool {
     error.kind() == ChunkStoreErrorKind::Busy
 }
 
-/// Whether the entry was applied. A layer that is gone has nothing to copy: the MDS takes the order back.
-async fn propose(hosted: &Hosted, order: &FlattenOrder, (chunk, row): (ChunkIndex, u8), pages: PageSet) -> bool {
+/// Whether the entry was applied. A layer that is gone has nothing to copy: the MDS takes the order
+/// back.
+async fn propose(
+    hosted: &Hosted,
+    order: &FlattenOrder,
+    (chunk, row): (ChunkIndex, u8),
+    pages: PageSet,
+) -> bool {
     proposed(hosted, Command::Flatten(order.head(chunk, row, pages))).await
 }
 
 pub(super) async fn proposed(hosted: &Hosted, command: Command) -> bool {
     match hosted.group.propose(command.encode(), None).await {
-        Ok(done) => done.reply.first_chunk().is_some_and(|code| Status::parse(u16::from_le_bytes(*code)) == Status::Ok),
+        Ok(done) => done
+            .reply
+            .first_chunk()
+            .is_some_and(|code| Status::parse(u16::from_le_bytes(*code)) == Status::Ok),
         Err(error) => {
             tracing::debug!(copyset = %hosted.copyset, %error, "copying is tried again with the next heartbeat");
             false
@@ -243,12 +278,26 @@ mod tests {
         let flatten = task(7, Kind::Flatten(mds::Flatten { needed: 4, chain }));
         let order = order_of(&flatten).expect("an order");
         assert_eq!((order.layer, order.needed, order.chain.len()), (LayerId(2), VolumeSeq(4), 1));
-        assert!(order_of(&task(7, Kind::Flatten(mds::Flatten::default()))).is_none(), "no ancestors");
-        let many = vec![mds::Ancestor { layer: 1, seq: 3 }; ogee_common::limits::ANCESTRY_DEPTH_MAX + 1];
-        assert!(order_of(&task(7, Kind::Flatten(mds::Flatten { needed: 4, chain: many }))).is_none(), "too many");
-        let merge = |steps| Kind::DropVersion(mds::DropVersion { after: 1, seq: 2, next: 3, steps });
-        copying.follow(&[flatten, task(8, Kind::Seal(1)), task(9, merge(true)), task(10, merge(false))], true);
-        assert!(copying.is_ordered(9, 5) && !copying.is_ordered(10, 5), "what is one entry needs no order that stands");
+        assert!(
+            order_of(&task(7, Kind::Flatten(mds::Flatten::default()))).is_none(),
+            "no ancestors"
+        );
+        let many =
+            vec![mds::Ancestor { layer: 1, seq: 3 }; ogee_common::limits::ANCESTRY_DEPTH_MAX + 1];
+        assert!(
+            order_of(&task(7, Kind::Flatten(mds::Flatten { needed: 4, chain: many }))).is_none(),
+            "too many"
+        );
+        let merge =
+            |steps| Kind::DropVersion(mds::DropVersion { after: 1, seq: 2, next: 3, steps });
+        copying.follow(
+            &[flatten, task(8, Kind::Seal(1)), task(9, merge(true)), task(10, merge(false))],
+            true,
+        );
+        assert!(
+            copying.is_ordered(9, 5) && !copying.is_ordered(10, 5),
+            "what is one entry needs no order that stands"
+        );
         assert!(copying.is_ordered(7, 5) && copying.is_ordered(7, 6));
         assert!(!copying.is_ordered(8, 5) && !copying.is_ordered(7, 4));
         copying.follow(&[], false);

@@ -1,11 +1,13 @@
 //! The copyset replicas that this process hosts.
 //!
-//! Invariants: a replica is made from nothing only when the MDS lists it as to be created, and its row in the table
-//! `replica` is durable before its Raft group opens; a replica that the MDS believes to exist but that is not in the
-//! table is **not** made again: it was lost with its disk, and is reported as an error (INV: a replica id is never
-//! reused). A replica is reported to the MDS only once its group has been initialised, because the report takes away
-//! the permission to create it. A replica whose own records are damaged, or that is missing, is *failed*: it takes part no
-//! more, everything else of the disk goes on, and the MDS has it deleted and rebuilt under a new id.
+//! Invariants: a replica is made from nothing only when the MDS lists it as to be created, and its
+//! row in the table `replica` is durable before its Raft group opens; a replica that the MDS
+//! believes to exist but that is not in the table is **not** made again: it was lost with its disk,
+//! and is reported as an error (INV: a replica id is never reused). A replica is reported to the
+//! MDS only once its group has been initialised, because the report takes away the permission to
+//! create it. A replica whose own records are damaged, or that is missing, is *failed*: it takes
+//! part no more, everything else of the disk goes on, and the MDS has it deleted and rebuilt under
+//! a new id.
 
 use super::error::{DaemonError, DaemonErrorKind};
 use super::older_copy::{self, TABLE_ASIDE};
@@ -20,17 +22,19 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Replicas of this process: key copyset id (4 bytes, big endian), value format version (1 byte) and replica id (8
-/// bytes, little endian).
+/// Replicas of this process: key copyset id (4 bytes, big endian), value format version (1 byte)
+/// and replica id (8 bytes, little endian).
 pub(super) const TABLE_REPLICA: Table = Table::new(32, "replica");
-/// Replicas that are being deleted, rows as in [`TABLE_REPLICA`]: what a crash leaves is deleted at the next start.
+/// Replicas that are being deleted, rows as in [`TABLE_REPLICA`]: what a crash leaves is deleted at
+/// the next start.
 const TABLE_DROPPING: Table = Table::new(34, "dropping");
 /// Format version of a row.
 const ROW_VERSION: u8 = 1;
 /// How often a closing replica is looked at.
 const CLOSE_POLL: std::time::Duration = std::time::Duration::from_millis(20);
-/// Replicas are made one after the other, with several flushes each, and no heartbeat goes out meanwhile. After this long
-/// the others wait for the next one: the MDS must not take a slow disk for a dead one.
+/// Replicas are made one after the other, with several flushes each, and no heartbeat goes out
+/// meanwhile. After this long the others wait for the next one: the MDS must not take a slow disk
+/// for a dead one.
 const MAKING: std::time::Duration = std::time::Duration::from_secs(1);
 /// More rows than a chunkserver may ever have.
 const ROWS_MAX: usize = 65_536;
@@ -47,7 +51,8 @@ pub(super) struct Hosted {
 impl Hosted {
     /// Whether the replica's log or state machine failed.
     pub(super) fn has_failed(&self) -> bool {
-        self.store.fault().is_some() || matches!(self.group.state().borrow().status, GroupStatus::Failed(_))
+        self.store.fault().is_some()
+            || matches!(self.group.state().borrow().status, GroupStatus::Failed(_))
     }
 
     /// Ends a replica that has failed in a way that Raft does not know of.
@@ -60,7 +65,8 @@ impl Hosted {
     }
 }
 
-/// A replica that could not be opened because its records are damaged, or must not be because they are older than what it promised.
+/// A replica that could not be opened because its records are damaged, or must not be because they
+/// are older than what it promised.
 struct Broken {
     replica: ReplicaId,
     why: String,
@@ -89,7 +95,12 @@ pub(super) struct Copysets {
 }
 
 impl Copysets {
-    pub(super) fn new(process: Arc<RaftProcess>, store: Arc<ChunkStore>, meta: Arc<dyn MetaStore>, path: PathBuf) -> Self {
+    pub(super) fn new(
+        process: Arc<RaftProcess>,
+        store: Arc<ChunkStore>,
+        meta: Arc<dyn MetaStore>,
+        path: PathBuf,
+    ) -> Self {
         Self { process, store, meta, path, table: Mutex::default() }
     }
 
@@ -97,7 +108,11 @@ impl Copysets {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn fail(&self, verb: &'static str, source: Box<dyn std::error::Error + Send + Sync>) -> DaemonError {
+    fn fail(
+        &self,
+        verb: &'static str,
+        source: Box<dyn std::error::Error + Send + Sync>,
+    ) -> DaemonError {
         DaemonError { kind: DaemonErrorKind::Disk, verb, path: self.path.clone(), source }
     }
 
@@ -111,7 +126,8 @@ impl Copysets {
         self.table().open.values().cloned().collect()
     }
 
-    /// Replicas that stopped for another reason than damage; when it is the disk, the process is about to end.
+    /// Replicas that stopped for another reason than damage; when it is the disk, the process is
+    /// about to end.
     pub(super) fn stopped(&self) -> usize {
         self.table().open.values().filter(|h| h.has_failed() && !self.is_damaged(h)).count()
     }
@@ -126,22 +142,29 @@ impl Copysets {
         };
         let open = table.open.values().filter(|h| self.is_damaged(h));
         let open = open.map(|h| match h.group.taken_back() {
-            Some(_) => failed(&h.copyset, h.replica, "it holds entries that its group has taken back"),
+            Some(_) => {
+                failed(&h.copyset, h.replica, "it holds entries that its group has taken back")
+            }
             None => failed(&h.copyset, h.replica, "its log or its metadata is damaged"),
         });
         let broken = table.broken.iter().map(|(id, b)| failed(id, b.replica, &b.why));
-        let lost = table.lost.iter().map(|(id, replica)| failed(id, *replica, "missing from the disk"));
+        let lost =
+            table.lost.iter().map(|(id, replica)| failed(id, *replica, "missing from the disk"));
         // A leader speaks for followers that cannot know it.
         let short = table.open.values().flat_map(|h| {
             let short = h.group.short_logs().into_iter();
-            short.map(|replica| failed(&h.copyset, replica, "it has lost entries that it had acknowledged"))
+            short.map(|replica| {
+                failed(&h.copyset, replica, "it has lost entries that it had acknowledged")
+            })
         });
         open.chain(broken).chain(lost).chain(short).collect()
     }
 
     fn is_damaged(&self, hosted: &Hosted) -> bool {
         let log = self.process.wal().group(u64::from(hosted.copyset.0));
-        hosted.store.fault() == Some(Fault::Damaged) || log.damaged || hosted.group.taken_back().is_some()
+        hosted.store.fault() == Some(Fault::Damaged)
+            || log.damaged
+            || hosted.group.taken_back().is_some()
     }
 
     /// Opens every replica that the table names.
@@ -151,18 +174,19 @@ impl Copysets {
     pub(super) async fn open_all(&self) -> Result<(), DaemonError> {
         let left = self.meta.scan_prefix(TABLE_DROPPING, &[], ROWS_MAX);
         for (key, value) in left.map_err(|e| self.fail("list deleted replicas in", e.into()))? {
-            let (copyset, replica) =
-                decode_row(&key, &value).ok_or_else(|| self.fail("decode replica row in", BadRow.into()))?;
+            let (copyset, replica) = decode_row(&key, &value)
+                .ok_or_else(|| self.fail("decode replica row in", BadRow.into()))?;
             self.delete(copyset, replica).await?;
         }
-        let aside = older_copy::aside(&*self.meta).map_err(|e| self.fail("list replicas that are aside in", e.into()))?;
+        let aside = older_copy::aside(&*self.meta)
+            .map_err(|e| self.fail("list replicas that are aside in", e.into()))?;
         let rows = self
             .meta
             .scan_prefix(TABLE_REPLICA, &[], ROWS_MAX)
             .map_err(|e| self.fail("list replicas in", e.into()))?;
         for (key, value) in rows {
-            let (copyset, replica) =
-                decode_row(&key, &value).ok_or_else(|| self.fail("decode replica row in", BadRow.into()))?;
+            let (copyset, replica) = decode_row(&key, &value)
+                .ok_or_else(|| self.fail("decode replica row in", BadRow.into()))?;
             if aside.get(&copyset) == Some(&value) {
                 let why = "the disk was restored from an older copy".to_owned();
                 self.table().broken.insert(copyset, Broken { replica, why });
@@ -173,8 +197,14 @@ impl Copysets {
         Ok(())
     }
 
-    /// Goes on without a replica whose records are damaged. A disk that fails, or a damaged metadata store, is the end of all.
-    fn set_aside(&self, copyset: CopysetId, replica: ReplicaId, error: DaemonError) -> Result<(), DaemonError> {
+    /// Goes on without a replica whose records are damaged. A disk that fails, or a damaged
+    /// metadata store, is the end of all.
+    fn set_aside(
+        &self,
+        copyset: CopysetId,
+        replica: ReplicaId,
+        error: DaemonError,
+    ) -> Result<(), DaemonError> {
         if self.store.damage().borrow().is_some() || !is_damage(&error) {
             return Err(error);
         }
@@ -198,19 +228,27 @@ impl Copysets {
         Ok(hosted)
     }
 
-    /// Makes what the MDS wants here and is not yet; what takes longer than [`MAKING`] is left for the next heartbeat.
+    /// Makes what the MDS wants here and is not yet; what takes longer than [`MAKING`] is left for
+    /// the next heartbeat.
     ///
     /// # Errors
     /// [`DaemonErrorKind::Disk`].
-    pub(super) async fn follow(&self, own: u32, reply: &mds::HeartbeatReply) -> Result<(), DaemonError> {
+    pub(super) async fn follow(
+        &self,
+        own: u32,
+        reply: &mds::HeartbeatReply,
+    ) -> Result<(), DaemonError> {
         // A replica that is rebuilt in its place: the row still names the old one.
         let joining: HashSet<u32> = reply.join.iter().map(|j| j.copyset).collect();
-        let wanted: Vec<&mds::Copyset> = reply.host.iter().filter(|c| !joining.contains(&c.id)).collect();
+        let wanted: Vec<&mds::Copyset> =
+            reply.host.iter().filter(|c| !joining.contains(&c.id)).collect();
         self.table().lost.retain(|id, _| wanted.iter().any(|c| c.id == id.0));
         let began = clock::now();
         for copyset in wanted {
             let id = CopysetId(copyset.id);
-            let Some(mine) = copyset.replicas.iter().find(|r| r.chunkserver == own) else { continue };
+            let Some(mine) = copyset.replicas.iter().find(|r| r.chunkserver == own) else {
+                continue;
+            };
             let may_create = reply.create.contains(&mine.replica);
             if self.is_going(id) {
                 continue;
@@ -231,8 +269,11 @@ impl Copysets {
                 }
             };
             if may_create {
-                let members: Members =
-                    copyset.replicas.iter().map(|r| (ReplicaId(r.replica), r.chunkserver)).collect();
+                let members: Members = copyset
+                    .replicas
+                    .iter()
+                    .map(|r| (ReplicaId(r.replica), r.chunkserver))
+                    .collect();
                 if let Err(error) = hosted.group.initialize(members).await {
                     tracing::warn!(copyset = %id, %error, "initialise copyset");
                     continue;
@@ -246,10 +287,17 @@ impl Copysets {
     /// The MDS says which copysets have a replica on a full disk, this one's or another's.
     pub(super) fn note_full(&self, full: &[u32]) {
         let table = self.table();
-        let changed = table.open.values().filter(|h| h.store.note_full_replica(full.contains(&h.copyset.0))).count();
+        let changed = table
+            .open
+            .values()
+            .filter(|h| h.store.note_full_replica(full.contains(&h.copyset.0)))
+            .count();
         drop(table);
         if changed > 0 {
-            tracing::warn!(copysets = full.len(), "copysets with a replica on a full disk: they take no new data");
+            tracing::warn!(
+                copysets = full.len(),
+                "copysets with a replica on a full disk: they take no new data"
+            );
         }
     }
 
@@ -292,13 +340,17 @@ impl Copysets {
 
     /// Everything on the disk: copysets and replicas.
     pub(super) fn held(&self) -> Vec<mds::HeldReplica> {
-        let held = |copyset: CopysetId, replica: ReplicaId| mds::HeldReplica { copyset: copyset.0, replica: replica.0 };
+        let held = |copyset: CopysetId, replica: ReplicaId| mds::HeldReplica {
+            copyset: copyset.0,
+            replica: replica.0,
+        };
         let table = self.table();
         let open = table.open.values().map(|h| held(h.copyset, h.replica));
         open.chain(table.broken.iter().map(|(copyset, b)| held(*copyset, b.replica))).collect()
     }
 
-    /// Deletes a replica that is nobody's any more. Until its data is gone, no other replica of its copyset is made here.
+    /// Deletes a replica that is nobody's any more. Until its data is gone, no other replica of its
+    /// copyset is made here.
     pub(super) async fn drop_replica(self: Arc<Self>, copyset: CopysetId, replica: ReplicaId) {
         let damaged = self.damaged().iter().any(|failed| failed.replica == replica.0);
         let hosted = {
@@ -322,13 +374,20 @@ impl Copysets {
         tracing::info!(%copyset, %replica, "replica deleted");
     }
 
-    async fn take_down(&self, copyset: CopysetId, replica: ReplicaId, hosted: Option<Hosted>) -> Result<(), DaemonError> {
+    async fn take_down(
+        &self,
+        copyset: CopysetId,
+        replica: ReplicaId,
+        hosted: Option<Hosted>,
+    ) -> Result<(), DaemonError> {
         // From here on a restart deletes it instead of opening it.
         let (key, value) = encode_row(copyset, replica);
         let mut batch = Batch::new();
         batch.delete(TABLE_REPLICA, &key);
         batch.put(TABLE_DROPPING, &key, &value);
-        self.meta.write(batch, Durability::Synced).map_err(|e| self.fail("record deleted replica in", e.into()))?;
+        self.meta
+            .write(batch, Durability::Synced)
+            .map_err(|e| self.fail("record deleted replica in", e.into()))?;
         self.process.close_group(u64::from(copyset.0)).await;
         if let Some(hosted) = hosted {
             let store = Arc::downgrade(&hosted.store);
@@ -347,13 +406,16 @@ impl Copysets {
         removed.map_err(|e| self.fail("delete the log of a replica in", e.into()))?;
         let store = self.store.clone();
         let removed = sim::spawn_blocking(move || store.remove_copyset(copyset)).await;
-        let removed = removed.map_err(|e| self.fail("delete the data of a replica in", e.into()))?;
+        let removed =
+            removed.map_err(|e| self.fail("delete the data of a replica in", e.into()))?;
         removed.map_err(|e| self.fail("delete the data of a replica in", e.into()))?;
         let (key, _) = encode_row(copyset, replica);
         let mut batch = Batch::new();
         batch.delete(TABLE_DROPPING, &key);
         batch.delete(TABLE_ASIDE, &key);
-        self.meta.write(batch, Durability::Synced).map_err(|e| self.fail("record deleted replica in", e.into()))
+        self.meta
+            .write(batch, Durability::Synced)
+            .map_err(|e| self.fail("record deleted replica in", e.into()))
     }
 
     async fn create(&self, copyset: CopysetId, replica: ReplicaId) -> Result<Hosted, DaemonError> {
@@ -396,7 +458,9 @@ impl Copysets {
 fn is_damage(error: &DaemonError) -> bool {
     let sources = std::iter::successors(std::error::Error::source(error), |e| e.source());
     sources.into_iter().any(|e| {
-        let store = e.downcast_ref::<ChunkStoreError>().is_some_and(|e| e.kind() == ChunkStoreErrorKind::Corrupt);
+        let store = e
+            .downcast_ref::<ChunkStoreError>()
+            .is_some_and(|e| e.kind() == ChunkStoreErrorKind::Corrupt);
         let log = e.downcast_ref::<WalError>().is_some_and(|e| e.kind() == WalErrorKind::Corrupt);
         store || log || e.downcast_ref::<OpenError>().is_some_and(OpenError::is_gap)
     })
@@ -433,7 +497,10 @@ mod tests {
         let (key, value) = encode_row(CopysetId(0x0102_0304), ReplicaId(0x1112_1314_1516_1718));
         assert_eq!(key, [1, 2, 3, 4]);
         assert_eq!(value, [1, 0x18, 0x17, 0x16, 0x15, 0x14, 0x13, 0x12, 0x11]);
-        assert_eq!(decode_row(&key, &value), Some((CopysetId(0x0102_0304), ReplicaId(0x1112_1314_1516_1718))));
+        assert_eq!(
+            decode_row(&key, &value),
+            Some((CopysetId(0x0102_0304), ReplicaId(0x1112_1314_1516_1718)))
+        );
         assert_eq!(decode_row(&key, &value[..8]), None);
         assert_eq!(decode_row(&key, &[9; 9]), None);
     }

@@ -1,9 +1,9 @@
 //! The mark on a disk whose metadata store was found damaged: the file `damaged`, text for people.
 //!
-//! Every replica on the disk depends on the metadata store, and damage in it may be met again at any time, or hidden by
-//! what is written later. So the process ends when it is found, and the mark keeps it from starting again: the disk can
-//! only come back empty, as a new one, and the MDS rebuilds its replicas from the others. Invariant: a mark is never
-//! removed by this program.
+//! Every replica on the disk depends on the metadata store, and damage in it may be met again at
+//! any time, or hidden by what is written later. So the process ends when it is found, and the mark
+//! keeps it from starting again: the disk can only come back empty, as a new one, and the MDS
+//! rebuilds its replicas from the others. Invariant: a mark is never removed by this program.
 
 use super::error::{DaemonError, DaemonErrorKind, Reason};
 use ogee_disk::DataDir;
@@ -21,7 +21,12 @@ const FILE: &str = "damaged";
 pub(super) fn refuse_damaged(dir: &DataDir, path: &Path) -> Result<(), DaemonError> {
     if dir.holds(FILE) {
         let source = Reason::Condemned.into();
-        return Err(DaemonError { kind: DaemonErrorKind::DataDir, verb: "use data directory with", path: path.join(FILE), source });
+        return Err(DaemonError {
+            kind: DaemonErrorKind::DataDir,
+            verb: "use data directory with",
+            path: path.join(FILE),
+            source,
+        });
     }
     Ok(())
 }
@@ -43,7 +48,12 @@ pub(super) fn condemn(dir: &DataDir, path: PathBuf, why: &str) -> DaemonError {
         tracing::error!(error = &error as &dyn std::error::Error, "mark the damaged disk");
     }
     tracing::error!(target: "scrub", finding = "metadata", why, "the metadata of this disk is damaged; it can only come back empty, as a new one");
-    DaemonError { kind: DaemonErrorKind::Disk, verb: "trust the metadata of", path, source: why.into() }
+    DaemonError {
+        kind: DaemonErrorKind::Disk,
+        verb: "trust the metadata of",
+        path,
+        source: why.into(),
+    }
 }
 
 #[cfg(test)]

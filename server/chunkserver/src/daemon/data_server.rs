@@ -1,8 +1,9 @@
 //! The data protocol served: one handler per connection.
 //!
-//! Invariants: a client's writes are proposed in the order in which they arrived on their connection (the proposal is
-//! queued inside [`Handler::handle`], before the next frame is looked at); a payload that does not match its checksums is
-//! refused before it reaches the log; nothing is read for a client before the lease barrier.
+//! Invariants: a client's writes are proposed in the order in which they arrived on their
+//! connection (the proposal is queued inside [`Handler::handle`], before the next frame is looked
+//! at); a payload that does not match its checksums is refused before it reaches the log; nothing
+//! is read for a client before the lease barrier.
 
 use super::copysets::{Copysets, Hosted};
 use super::sessions::{Session, Sessions};
@@ -12,8 +13,8 @@ use bytes::Bytes;
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::id::{CopysetId, Term};
 use ogee_proto::data::{
-    Command, DecodeError, Frame, HelloHead, Opcode, OpenLayerHead, PageMapHead, PasteHead, ReadHead, ReadReply, Redirect, Role,
-    Status, StatusHead, StatusReply, ThinReply, ZeroHead,
+    Command, DecodeError, Frame, HelloHead, Opcode, OpenLayerHead, PageMapHead, PasteHead,
+    ReadHead, ReadReply, Redirect, Role, Status, StatusHead, StatusReply, ThinReply, ZeroHead,
 };
 use ogee_proto::link::{Handler, Responder};
 use ogee_raft::{LeaderHint, Proposed, RaftError, RaftProcess};
@@ -58,7 +59,10 @@ impl Handler for Connection {
     fn handle(&self, frame: Frame, responder: Responder) {
         match (&self.session, frame.header.opcode) {
             (None, Opcode::RaftAppend | Opcode::RaftVote | Opcode::RaftPreVote)
-            | (None, Opcode::RaftSnapshot | Opcode::RaftTransfer | Opcode::RaftBeat | Opcode::FetchPages) => {
+            | (
+                None,
+                Opcode::RaftSnapshot | Opcode::RaftTransfer | Opcode::RaftBeat | Opcode::FetchPages,
+            ) => {
                 self.server.process.handle(frame, responder);
             }
             (Some(session), _) if !session.is_current() => responder.status(Status::OldGeneration),
@@ -69,7 +73,9 @@ impl Handler for Connection {
             (Some(_), Opcode::PageMap) => self.page_map(&frame, responder),
             (Some(_), Opcode::Paste) => self.paste(&frame, responder),
             (Some(_), Opcode::Status) => self.status(&frame, responder),
-            (_, opcode) => responder.bad_request(&format_args!("{opcode:?} is not for this connection")),
+            (_, opcode) => {
+                responder.bad_request(&format_args!("{opcode:?} is not for this connection"))
+            }
         }
     }
 }
@@ -80,7 +86,9 @@ fn redirect(hint: LeaderHint) -> Bytes {
 
 fn answer_error(error: RaftError, hint: LeaderHint, responder: Responder) {
     match error {
-        RaftError::NotLeader(hint) => responder.send(Status::NotLeader, &redirect(hint), Bytes::new()),
+        RaftError::NotLeader(hint) => {
+            responder.send(Status::NotLeader, &redirect(hint), Bytes::new())
+        }
         RaftError::Unknown => responder.send(Status::NotLeader, &redirect(hint), Bytes::new()),
         RaftError::NoQuorum => responder.status(Status::NotReady),
         RaftError::TooLong => responder.bad_request(&error),
@@ -112,7 +120,10 @@ impl Connection {
     }
 
     fn write(&self, frame: &Frame, responder: Responder) {
-        let Some((command, responder)) = Self::decoded(Command::decode(&frame.body), responder) else { return };
+        let Some((command, responder)) = Self::decoded(Command::decode(&frame.body), responder)
+        else {
+            return;
+        };
         let Command::Write(head, data) = command else {
             return responder.bad_request(&"the body is not a write");
         };
@@ -127,13 +138,24 @@ impl Connection {
     }
 
     fn zero(&self, frame: &Frame, responder: Responder) {
-        let Some((head, responder)) = Self::decoded(ZeroHead::decode(frame.head()), responder) else { return };
+        let Some((head, responder)) = Self::decoded(ZeroHead::decode(frame.head()), responder)
+        else {
+            return;
+        };
         let Some((hosted, responder)) = self.hosted(head.at.copyset, responder) else { return };
-        Self::propose(&hosted, frame.body.slice(..frame.head().len()), Some(head.at.term), responder);
+        Self::propose(
+            &hosted,
+            frame.body.slice(..frame.head().len()),
+            Some(head.at.term),
+            responder,
+        );
     }
 
     fn open_layer(&self, frame: &Frame, responder: Responder) {
-        let Some((head, responder)) = Self::decoded(OpenLayerHead::decode(frame.head()), responder) else { return };
+        let Some((head, responder)) = Self::decoded(OpenLayerHead::decode(frame.head()), responder)
+        else {
+            return;
+        };
         let Some((hosted, responder)) = self.hosted(head.copyset, responder) else { return };
         Self::propose(&hosted, frame.body.slice(..frame.head().len()), Some(head.term), responder);
     }
@@ -151,20 +173,29 @@ impl Connection {
     }
 
     fn read(&self, frame: &Frame, responder: Responder) {
-        let Some((head, responder)) = Self::decoded(ReadHead::decode(frame.head()), responder) else { return };
+        let Some((head, responder)) = Self::decoded(ReadHead::decode(frame.head()), responder)
+        else {
+            return;
+        };
         let Some((hosted, responder)) = self.hosted(head.at.copyset, responder) else { return };
         tokio::spawn(read(hosted, head, responder));
     }
 
     fn page_map(&self, frame: &Frame, responder: Responder) {
-        let Some((head, responder)) = Self::decoded(PageMapHead::decode(frame.head()), responder) else { return };
+        let Some((head, responder)) = Self::decoded(PageMapHead::decode(frame.head()), responder)
+        else {
+            return;
+        };
         let Some((hosted, responder)) = self.hosted(head.at.copyset, responder) else { return };
         tokio::spawn(page_map(hosted, head, responder));
     }
 
     /// No term: a paste may land whenever it likes.
     fn paste(&self, frame: &Frame, responder: Responder) {
-        let Some((command, responder)) = Self::decoded(Command::decode(&frame.body), responder) else { return };
+        let Some((command, responder)) = Self::decoded(Command::decode(&frame.body), responder)
+        else {
+            return;
+        };
         let Command::Paste(PasteHead { copyset, pages, .. }, data) = command else {
             return responder.bad_request(&"the body is not a paste");
         };
@@ -179,7 +210,10 @@ impl Connection {
     }
 
     fn status(&self, frame: &Frame, responder: Responder) {
-        let Some((head, responder)) = Self::decoded(StatusHead::decode(frame.head()), responder) else { return };
+        let Some((head, responder)) = Self::decoded(StatusHead::decode(frame.head()), responder)
+        else {
+            return;
+        };
         let Some((hosted, responder)) = self.hosted(head.copyset, responder) else { return };
         let hint = hosted.group.leader();
         let at = Redirect { leader: hint.process, term: hint.term };
@@ -204,7 +238,9 @@ async fn read(hosted: Hosted, head: ReadHead, responder: Responder) {
     }
     let outcome = match hosted.store.read(&head).await {
         // Boxed: rare, and it would make every read's task larger.
-        Err(ReadError::Corrupt { .. }) => Box::pin(hosted.store.read_or_repair(&head, &hosted.group.others())).await,
+        Err(ReadError::Corrupt { .. }) => {
+            Box::pin(hosted.store.read_or_repair(&head, &hosted.group.others())).await
+        }
         other => other,
     };
     match outcome {
@@ -214,7 +250,11 @@ async fn read(hosted: Hosted, head: ReadHead, responder: Responder) {
                 ReadOutcome::Data { bytes, crcs } => (crcs, bytes),
             };
             let read = ReadReply { crcs };
-            let reply = if head.tells_missing { ThinReply { read, missing }.encode() } else { read.encode() };
+            let reply = if head.tells_missing {
+                ThinReply { read, missing }.encode()
+            } else {
+                read.encode()
+            };
             responder.send(Status::Ok, &reply, bytes);
         }
         Err(error) => refuse(&hosted, &error, responder),

@@ -1,7 +1,9 @@
-//! Calls to the MDS leader: tries the known addresses in turn and follows the leader named by a refusal.
+//! Calls to the MDS leader: tries the known addresses in turn and follows the leader named by a
+//! refusal.
 //!
 //! Invariant: where the MDS said that its nodes listen is kept in the file `mds-nodes` (one address
-//! a line), so that all nodes of the configuration may be replaced, also while this process is away.
+//! a line), so that all nodes of the configuration may be replaced, also while this process is
+//! away.
 
 use ogee_common::rng;
 use ogee_disk::DataDir;
@@ -39,14 +41,22 @@ pub(super) struct MdsChannel {
 impl MdsChannel {
     /// Knows the configured addresses.
     pub(super) fn new(configured: Vec<SocketAddr>, network: Network) -> Self {
-        Self { configured, told: Mutex::default(), dir: OnceLock::new(), network, current: Mutex::new(None) }
+        Self {
+            configured,
+            told: Mutex::default(),
+            dir: OnceLock::new(),
+            network,
+            current: Mutex::new(None),
+        }
     }
 
-    /// The data directory is open: from now on it also knows what the MDS told an earlier process, and keeps what it is told.
+    /// The data directory is open: from now on it also knows what the MDS told an earlier process,
+    /// and keeps what it is told.
     pub(super) fn keep_in(&self, dir: DataDir) {
         // Without the file, or with a damaged one, the configuration has to do.
         let kept = dir.read_small(FILE, FILE_BYTES_MAX).ok().flatten().unwrap_or_default();
-        let told = String::from_utf8_lossy(&kept).lines().filter_map(|line| line.parse().ok()).collect();
+        let told =
+            String::from_utf8_lossy(&kept).lines().filter_map(|line| line.parse().ok()).collect();
         *self.told.lock().unwrap_or_else(PoisonError::into_inner) = told;
         // Called once.
         let _ = self.dir.set(dir);
@@ -60,9 +70,12 @@ impl MdsChannel {
         }
         let text: String = new.iter().map(|addr| format!("{addr}\n")).collect();
         let Some(dir) = self.dir.get().cloned() else { return };
-        match ogee_common::sim::spawn_blocking(move || dir.write_small(FILE, text.as_bytes())).await {
+        match ogee_common::sim::spawn_blocking(move || dir.write_small(FILE, text.as_bytes())).await
+        {
             Ok(Ok(())) => *self.told.lock().unwrap_or_else(PoisonError::into_inner) = new,
-            Ok(Err(error)) => tracing::warn!(%error, "keep the addresses of the MDS; tried again with the next heartbeat"),
+            Ok(Err(error)) => {
+                tracing::warn!(%error, "keep the addresses of the MDS; tried again with the next heartbeat")
+            }
             Err(error) => tracing::warn!(%error, "keep the addresses of the MDS"),
         }
     }
@@ -70,13 +83,17 @@ impl MdsChannel {
     /// Every address that is known, each once.
     fn addresses(&self) -> Vec<SocketAddr> {
         let mut all = self.told.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        all.extend(self.configured.iter().filter(|addr| !all.contains(addr)).copied().collect::<Vec<_>>());
+        all.extend(
+            self.configured.iter().filter(|addr| !all.contains(addr)).copied().collect::<Vec<_>>(),
+        );
         all
     }
 
     fn client(&self, addr: SocketAddr) -> Result<MdsClient<Channel>, Status> {
         let channel = channel(&self.network, &addr.to_string(), CALL_TIMEOUT);
-        channel.map(MdsClient::new).ok_or_else(|| Status::invalid_argument(format!("{addr} makes no URI")))
+        channel
+            .map(MdsClient::new)
+            .ok_or_else(|| Status::invalid_argument(format!("{addr} makes no URI")))
     }
 
     fn cached(&self) -> Option<(SocketAddr, MdsClient<Channel>)> {
@@ -90,7 +107,8 @@ impl MdsChannel {
     /// Calls the leader; goes once through every address and every leader named on the way.
     ///
     /// # Errors
-    /// The last status, when no node could answer as the leader; any other status of the leader at once.
+    /// The last status, when no node could answer as the leader; any other status of the leader at
+    /// once.
     pub(super) async fn call<T, F>(&self, op: impl Fn(MdsClient<Channel>) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -108,7 +126,9 @@ impl MdsChannel {
                 },
             };
             let attempt = tokio::time::timeout(CALL_TIMEOUT, op(client.clone())).await;
-            match attempt.unwrap_or_else(|_| Err(Status::deadline_exceeded("the MDS does not answer"))) {
+            match attempt
+                .unwrap_or_else(|_| Err(Status::deadline_exceeded("the MDS does not answer")))
+            {
                 Ok(reply) => {
                     self.remember(Some((addr, client)));
                     return Ok(reply.into_inner());
@@ -121,7 +141,15 @@ impl MdsChannel {
                     };
                     last = status;
                 }
-                Err(status) if matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Unknown | Code::Cancelled) => {
+                Err(status)
+                    if matches!(
+                        status.code(),
+                        Code::Unavailable
+                            | Code::DeadlineExceeded
+                            | Code::Unknown
+                            | Code::Cancelled
+                    ) =>
+                {
                     self.remember(None);
                     last = status;
                     tokio::time::sleep(rng::jitter(RETRY_PAUSE)).await;

@@ -1,9 +1,11 @@
-//! Mends in the background what was found damaged while entries were applied: a page that could not be read for a partial write is
-//! marked damaged, and nobody may read it for a long time, least of all on a follower.
+//! Mends in the background what was found damaged while entries were applied: a page that could not
+//! be read for a partial write is marked damaged, and nobody may read it for a long time, least of
+//! all on a follower.
 //!
-//! Invariants: pages are mended by [`crate::copyset::repair`] alone, with its proofs, and only on a replica that has caught up; what
-//! cannot be mended now (the others lag, or do not answer) stays in the bounded list of its copyset and is tried again. The list is
-//! in memory: what a restart forgets, the next reader or scrub finds.
+//! Invariants: pages are mended by [`crate::copyset::repair`] alone, with its proofs, and only on a
+//! replica that has caught up; what cannot be mended now (the others lag, or do not answer) stays
+//! in the bounded list of its copyset and is tried again. The list is in memory: what a restart
+//! forgets, the next reader or scrub finds.
 
 use super::copysets::Copysets;
 use std::sync::Arc;
@@ -17,7 +19,10 @@ pub(super) async fn run(copysets: Arc<Copysets>) {
     loop {
         tokio::time::sleep(LOOK).await;
         for hosted in copysets.all() {
-            if !hosted.store.has_found_damage() || hosted.has_failed() || !hosted.group.has_caught_up().await {
+            if !hosted.store.has_found_damage()
+                || hosted.has_failed()
+                || !hosted.group.has_caught_up().await
+            {
                 continue;
             }
             hosted.store.caught_up();

@@ -5,9 +5,9 @@
 //! | `metadata-mark` | the newest mark that the MDS told ([`encode_mark`]) | before an answer that brings a newer one is obeyed |
 //! | `metadata-copy` | the whole metadata ([`ogee_proto::metadata_copy`]) | when the MDS asks for it, at most every two seconds |
 //!
-//! An MDS whose metadata went back in time is recognised by the mark, and mended with the copy. Invariants: the mark is
-//! durable before anything that came with it is done; a mark of an outdated MDS is never remembered (the MDS says so);
-//! a copy is replaced whole.
+//! An MDS whose metadata went back in time is recognised by the mark, and mended with the copy.
+//! Invariants: the mark is durable before anything that came with it is done; a mark of an outdated
+//! MDS is never remembered (the MDS says so); a copy is replaced whole.
 
 use super::mds_channel::MdsChannel;
 use bytes::Bytes;
@@ -68,7 +68,8 @@ pub(super) struct MetadataKeeper {
 }
 
 impl MetadataKeeper {
-    /// Reads what the disk remembers. A damaged file counts as none: the next answer of the MDS replaces it.
+    /// Reads what the disk remembers. A damaged file counts as none: the next answer of the MDS
+    /// replaces it.
     ///
     /// # Errors
     /// [`DiskError`]: the disk cannot be read.
@@ -80,10 +81,14 @@ impl MetadataKeeper {
         let mark = read(MARK_FILE, MARK_BYTES as u64)?;
         let seen = mark.as_deref().and_then(decode_mark);
         if mark.is_some() && seen.is_none() {
-            tracing::warn!(file = MARK_FILE, "what this disk knew of the metadata's age is damaged; it learns it anew");
+            tracing::warn!(
+                file = MARK_FILE,
+                "what this disk knew of the metadata's age is damaged; it learns it anew"
+            );
         }
         let copy = read(COPY_FILE, COPY_BYTES_MAX)?;
-        let copy = copy.and_then(|bytes| MetadataCopy::decode(&bytes.into()).ok()).map(|copy| copy.mark);
+        let copy =
+            copy.and_then(|bytes| MetadataCopy::decode(&bytes.into()).ok()).map(|copy| copy.mark);
         let known = Mutex::new(Known { seen, copy });
         Ok(Arc::new(Self { dir, known, fetching: AtomicBool::new(false) }))
     }
@@ -111,32 +116,41 @@ impl MetadataKeeper {
     /// Remembers a mark, durably.
     ///
     /// # Errors
-    /// `Unavailable` when it cannot be written, but for want of room: nothing that came with it may be done.
+    /// `Unavailable` when it cannot be written, but for want of room: nothing that came with it may
+    /// be done.
     pub(super) async fn remember(&self, mark: &mds::MetadataMark) -> Result<(), Status> {
         if self.lock().seen.as_ref() == Some(mark) {
             return Ok(());
         }
         let (dir, bytes) = (self.dir.clone(), encode_mark(mark));
-        let written = ogee_common::sim::spawn_blocking(move || dir.write_small(MARK_FILE, &bytes)).await;
+        let written =
+            ogee_common::sim::spawn_blocking(move || dir.write_small(MARK_FILE, &bytes)).await;
         match written.map_err(|e| Status::unavailable(e.to_string()))? {
             Ok(()) => self.lock().seen = Some(mark.clone()),
             // The answer may bring what makes room. Other chunkservers remember the mark.
             Err(error) if error.kind() == DiskErrorKind::NoSpace => {
                 tracing::warn!(%error, "the disk has no room to remember how new the metadata is; tried again with the next heartbeat");
             }
-            Err(error) => return Err(Status::unavailable(format!("remember how new the metadata is: {error}"))),
+            Err(error) => {
+                return Err(Status::unavailable(format!(
+                    "remember how new the metadata is: {error}"
+                )));
+            }
         }
         Ok(())
     }
 
-    /// Fetches a copy of the metadata and keeps it instead of the old one. One at a time; a failure is tried again when the MDS asks again.
+    /// Fetches a copy of the metadata and keeps it instead of the old one. One at a time; a failure
+    /// is tried again when the MDS asks again.
     pub(super) async fn fetch(self: Arc<Self>, mds: Arc<MdsChannel>) {
         if self.fetching.swap(true, Ordering::AcqRel) {
             return;
         }
         match self.try_fetch(&mds).await {
             Ok(mark) => self.lock().copy = mark,
-            Err(error) => tracing::info!(%error, "a copy of the metadata was not fetched; tried again later"),
+            Err(error) => {
+                tracing::info!(%error, "a copy of the metadata was not fetched; tried again later")
+            }
         }
         self.fetching.store(false, Ordering::Release);
     }
@@ -151,11 +165,15 @@ impl MetadataKeeper {
         for page in 1..first.pages {
             pages.push(ask(first.copy, page).await?.page);
         }
-        let cluster = first.cluster[..].try_into().map_err(|_| Status::data_loss("a copy without cluster"))?;
+        let cluster = first.cluster[..]
+            .try_into()
+            .map_err(|_| Status::data_loss("a copy without cluster"))?;
         let mark = first.mark.clone().unwrap_or_default();
         let copy = MetadataCopy { cluster, mark, taken_unix_ms: first.taken_unix_ms, pages };
         let dir = self.dir.clone();
-        let written = ogee_common::sim::spawn_blocking(move || dir.write_small(COPY_FILE, &copy.encode())).await;
+        let written =
+            ogee_common::sim::spawn_blocking(move || dir.write_small(COPY_FILE, &copy.encode()))
+                .await;
         let written = written.map_err(|e| Status::unavailable(e.to_string()))?;
         written.map_err(|e| Status::unavailable(format!("keep a copy of the metadata: {e}")))?;
         Ok(first.mark)
@@ -183,7 +201,12 @@ mod tests {
     #[test]
     fn marks_are_pinned_and_damage_is_noticed() {
         let bytes = encode_mark(&mark(0x0102));
-        let golden = concat!("4f4745454d524b01", "0300000000000000", "07070707070707070707070707070707", "0201000000000000");
+        let golden = concat!(
+            "4f4745454d524b01",
+            "0300000000000000",
+            "07070707070707070707070707070707",
+            "0201000000000000"
+        );
         let hex: String = bytes.iter().map(|b| format!("{b:02x}")).collect();
         assert_eq!(hex[..golden.len()], *golden);
         assert_eq!(decode_mark(&bytes), Some(mark(0x0102)));
@@ -198,7 +221,8 @@ mod tests {
     async fn what_was_seen_survives_a_restart() {
         let tmp = tempfile::tempdir().expect("a temporary directory");
         {
-            let keeper = MetadataKeeper::open(DataDir::open(tmp.path()).expect("open")).expect("empty");
+            let keeper =
+                MetadataKeeper::open(DataDir::open(tmp.path()).expect("open")).expect("empty");
             assert_eq!(keeper.seen(), None);
             keeper.remember(&mark(9)).await.expect("written");
         }

@@ -1,7 +1,8 @@
-//! What a chunkserver shows at `/metrics`. The counters are kept by those who count; here they get their names.
+//! What a chunkserver shows at `/metrics`. The counters are kept by those who count; here they get
+//! their names.
 //!
-//! Invariant: a scrape takes no lock for longer than it takes to copy a list of replicas or to sum up sessions, so it
-//! does not hold up the daemon's loop.
+//! Invariant: a scrape takes no lock for longer than it takes to copy a list of replicas or to sum
+//! up sessions, so it does not hold up the daemon's loop.
 
 use super::copysets::Copysets;
 use super::scrub::Scrub;
@@ -75,17 +76,33 @@ impl Metrics {
         page.counter("wal_written_bytes", "Bytes written to the log, padding included", log.bytes)?;
         page.counter("wal_records", "Records in durable batches", log.records)?;
         page.counter("wal_entries", "Raft entries among the records", log.entries)?;
-        page.counter("wal_segments_created", "Log segments that were created", log.segments_created)?;
+        page.counter(
+            "wal_segments_created",
+            "Log segments that were created",
+            log.segments_created,
+        )?;
         page.counter("wal_segments_reused", "Log segments that were reused", log.segments_reused)?;
         let filled = log.segments_created * WAL_SEGMENT_BYTES;
-        page.counter("wal_filled_bytes", "Zeros written to new segments of the log, before their use", filled)?;
+        page.counter(
+            "wal_filled_bytes",
+            "Zeros written to new segments of the log, before their use",
+            filled,
+        )?;
         page.gauge("wal_bytes", "Bytes of the log that are still needed", pressure.bytes)?;
-        page.gauge("wal_queued_bytes", "Payload bytes that wait for the log's writer", count(pressure.queued_bytes))
+        page.gauge(
+            "wal_queued_bytes",
+            "Payload bytes that wait for the log's writer",
+            count(pressure.queued_bytes),
+        )
     }
 
     fn disk(&self, page: &mut Page<'_>) -> fmt::Result {
         let data = self.dir.data_counters();
-        page.counter("data_written_bytes", "Bytes written to data files", get(&data.written_bytes))?;
+        page.counter(
+            "data_written_bytes",
+            "Bytes written to data files",
+            get(&data.written_bytes),
+        )?;
         page.counter("data_syncs", "fdatasync calls on data files", get(&data.syncs))?;
         let Some(meta) = self.meta.counters() else { return Ok(()) };
         page.counter("meta_batches", "Batches applied to the metadata store", get(&meta.batches))?;
@@ -96,19 +113,63 @@ impl Metrics {
     fn chunks(&self, page: &mut Page<'_>) -> fmt::Result {
         let (store, c) = (&self.store, &self.store.counters);
         let gauge = |n: &AtomicUsize| count(n.load(Ordering::Relaxed));
-        page.counter("store_checkpoints", "Checkpoints of copysets that wrote something", get(&c.checkpoints))?;
-        page.counter("store_row_loads", "Metadata rows read from the metadata store", get(&c.row_loads))?;
-        page.counter("store_corrupt_pages", "Pages that failed their checksum when read", get(&c.corrupt_pages))?;
-        page.counter("store_flattened_pages", "Pages copied from ancestors into their layer", get(&c.flattened_pages))?;
-        page.counter("store_pasted_pages", "Pages pasted from backups into their layer", get(&c.pasted_pages))?;
-        page.counter("store_placed_pages", "Pages of large writes, written once", get(&c.placed_pages))?;
-        page.counter("store_repaired_pages", "Damaged pages mended from another replica", get(&c.repaired_pages))?;
+        page.counter(
+            "store_checkpoints",
+            "Checkpoints of copysets that wrote something",
+            get(&c.checkpoints),
+        )?;
+        page.counter(
+            "store_row_loads",
+            "Metadata rows read from the metadata store",
+            get(&c.row_loads),
+        )?;
+        page.counter(
+            "store_corrupt_pages",
+            "Pages that failed their checksum when read",
+            get(&c.corrupt_pages),
+        )?;
+        page.counter(
+            "store_flattened_pages",
+            "Pages copied from ancestors into their layer",
+            get(&c.flattened_pages),
+        )?;
+        page.counter(
+            "store_pasted_pages",
+            "Pages pasted from backups into their layer",
+            get(&c.pasted_pages),
+        )?;
+        page.counter(
+            "store_placed_pages",
+            "Pages of large writes, written once",
+            get(&c.placed_pages),
+        )?;
+        page.counter(
+            "store_repaired_pages",
+            "Damaged pages mended from another replica",
+            get(&c.repaired_pages),
+        )?;
         let unverified = "Partial writes of a replay onto pages that failed their checksum";
         page.counter("store_unverified_pages", unverified, get(&c.unverified_pages))?;
-        page.counter("store_no_space_pauses", "Pauses because of a full disk", get(&c.no_space_pauses))?;
-        page.gauge("store_dirty_rows", "Changed metadata rows in memory", gauge(&store.dirty_rows))?;
-        page.gauge("store_dirty_files", "Data files with unflushed writes", gauge(&store.dirty_files))?;
-        page.gauge("store_cached_rows", "Clean metadata rows in memory", count(store.cached_rows()))?;
+        page.counter(
+            "store_no_space_pauses",
+            "Pauses because of a full disk",
+            get(&c.no_space_pauses),
+        )?;
+        page.gauge(
+            "store_dirty_rows",
+            "Changed metadata rows in memory",
+            gauge(&store.dirty_rows),
+        )?;
+        page.gauge(
+            "store_dirty_files",
+            "Data files with unflushed writes",
+            gauge(&store.dirty_files),
+        )?;
+        page.gauge(
+            "store_cached_rows",
+            "Clean metadata rows in memory",
+            count(store.cached_rows()),
+        )?;
         page.gauge("store_open_files", "Clean data files kept open", count(store.cached_files()))?;
         let is_full = store.space_state() == SpaceState::Full;
         page.gauge("store_full", "1 if new data is refused for want of space", is_full.into())
@@ -116,9 +177,21 @@ impl Metrics {
 
     fn scrubs(&self, page: &mut Page<'_>) -> fmt::Result {
         let (c, now) = (&self.store.counters, self.scrub.report());
-        page.counter("scrub_pages", "Pages that scrubs have read and verified", get(&c.scrubbed_pages))?;
-        page.counter("scrub_bad_pages", "Pages that scrubs found not to match their checksum", get(&c.scrub_bad_pages))?;
-        page.counter("scrub_mended_pages", "Of these, those mended from another replica", get(&c.scrub_mended_pages))?;
+        page.counter(
+            "scrub_pages",
+            "Pages that scrubs have read and verified",
+            get(&c.scrubbed_pages),
+        )?;
+        page.counter(
+            "scrub_bad_pages",
+            "Pages that scrubs found not to match their checksum",
+            get(&c.scrub_bad_pages),
+        )?;
+        page.counter(
+            "scrub_mended_pages",
+            "Of these, those mended from another replica",
+            get(&c.scrub_mended_pages),
+        )?;
         let daily = self.compare.report();
         let of = "Records of pages that the deep scrub (or the daily comparison) that runs, or ran last, compared with another replica's";
         page.gauge("scrub_compared_records", of, now.compared)?;
@@ -126,13 +199,29 @@ impl Metrics {
         let of = "Own records that differ from another replica's, found by the deep scrub (or the daily comparison)";
         page.gauge("scrub_different_records", of, now.different)?;
         page.gauge("compare_different_records", of, daily.different)?;
-        page.gauge("compare_finished_seconds", "Unix time at which a comparison last came to its end; 0: never", daily.finished_unix_ms / 1000)?;
+        page.gauge(
+            "compare_finished_seconds",
+            "Unix time at which a comparison last came to its end; 0: never",
+            daily.finished_unix_ms / 1000,
+        )?;
         page.gauge("scrub_running", "1 while a scrub runs", now.running.into())?;
-        page.gauge("scrub_done_rows", "Rows of 256 pages that this or the last scrub has done", now.done_rows)?;
+        page.gauge(
+            "scrub_done_rows",
+            "Rows of 256 pages that this or the last scrub has done",
+            now.done_rows,
+        )?;
         page.gauge("scrub_total_rows", "Rows that there were when it began", now.total_rows)?;
-        page.gauge("scrub_finished_seconds", "Unix time at which a scrub last came to its end; 0: never", now.finished_unix_ms / 1000)?;
+        page.gauge(
+            "scrub_finished_seconds",
+            "Unix time at which a scrub last came to its end; 0: never",
+            now.finished_unix_ms / 1000,
+        )?;
         let damaged = count(self.copysets.damaged().len());
-        page.gauge("raft_groups_damaged", "Replicas that are damaged or missing here and are to be rebuilt", damaged)
+        page.gauge(
+            "raft_groups_damaged",
+            "Replicas that are damaged or missing here and are to be rebuilt",
+            damaged,
+        )
     }
 
     fn groups(&self, page: &mut Page<'_>) -> fmt::Result {
@@ -142,7 +231,15 @@ impl Metrics {
         let applied = all.iter().map(|hosted| hosted.group.applied_index()).sum();
         page.gauge("raft_groups", "Replicas of copysets that are open here", count(all.len()))?;
         page.gauge("raft_groups_led", "Of these, those that lead", count(led))?;
-        page.gauge("raft_groups_failed", "Of these, those that stopped because of an error", count(failed))?;
-        page.counter("raft_applied_entries", "Raft entries applied, all replicas, since they were made", applied)
+        page.gauge(
+            "raft_groups_failed",
+            "Of these, those that stopped because of an error",
+            count(failed),
+        )?;
+        page.counter(
+            "raft_applied_entries",
+            "Raft entries applied, all replicas, since they were made",
+            applied,
+        )
     }
 }

@@ -1,26 +1,28 @@
-//! The chunkserver process around the copysets: identity, configuration, data server, heartbeats, upkeep.
+//! The chunkserver process around the copysets: identity, configuration, data server, heartbeats,
+//! upkeep.
 //!
-//! Called by the `ogee chunkserver` command through [`run`]. Everything runs on one current-thread runtime: a request
-//! stays on the thread that received it (ADR 0003). Invariants: a data directory has one identity for life
-//! ([`superblock`]); a replica is made from nothing only when the MDS says that it never existed ([`copysets`]); a
-//! request of an older connection is dropped once a newer connection of its session said hello ([`sessions`]).
+//! Called by the `ogee chunkserver` command through [`run`]. Everything runs on one current-thread
+//! runtime: a request stays on the thread that received it (ADR 0003). Invariants: a data directory
+//! has one identity for life ([`superblock`]); a replica is made from nothing only when the MDS
+//! says that it never existed ([`copysets`]); a request of an older connection is dropped once a
+//! newer connection of its session said hello ([`sessions`]).
 
 mod claim;
 pub mod config;
 mod control;
+mod copying;
 mod copysets;
 mod damage;
 mod data_server;
 mod error;
-mod copying;
 mod mds_channel;
 mod mender;
 mod metadata_keeper;
 mod metrics;
 mod moves;
+mod older_copy;
 mod reclaiming;
 mod recovery_report;
-mod older_copy;
 mod run;
 mod schedule;
 mod scrub;

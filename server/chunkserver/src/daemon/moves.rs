@@ -1,9 +1,10 @@
 //! Changes of members that the MDS orders, for copysets that are led here.
 //!
-//! One step at a time: an order is repeated with every heartbeat until the MDS has seen its effect, so each step looks at
-//! what is and does what comes next. Invariants: a replica gets a vote only when it has caught up; at most one step per
-//! copyset is under way; a change that has begun is finished before the opposite is tried (a group between two
-//! configurations needs a majority of both).
+//! One step at a time: an order is repeated with every heartbeat until the MDS has seen its effect,
+//! so each step looks at what is and does what comes next. Invariants: a replica gets a vote only
+//! when it has caught up; at most one step per copyset is under way; a change that has begun is
+//! finished before the opposite is tried (a group between two configurations needs a majority of
+//! both).
 
 use super::copysets::Hosted;
 use ogee_common::id::{CopysetId, ReplicaId};
@@ -43,11 +44,16 @@ struct Group {
 }
 
 fn next(group: &Group, added: ReplicaId, removed: ReplicaId, cancel: bool) -> Step {
-    let mut after: BTreeSet<ReplicaId> = group.voters.iter().copied().filter(|r| *r != removed).collect();
+    let mut after: BTreeSet<ReplicaId> =
+        group.voters.iter().copied().filter(|r| *r != removed).collect();
     after.insert(added);
     if group.voters.contains(&added) {
         // Through, or begun and to be finished: that goes for a cancelled one as well.
-        return if group.settled && !group.voters.contains(&removed) { Step::Wait } else { Step::Vote(after) };
+        return if group.settled && !group.voters.contains(&removed) {
+            Step::Wait
+        } else {
+            Step::Vote(after)
+        };
     }
     match (cancel, group.learners.contains(&added)) {
         (true, true) => Step::Remove,
@@ -66,7 +72,8 @@ impl Moves {
             return;
         }
         let (process, this) = (added.chunkserver, self.clone());
-        let (added, removed, cancel) = (ReplicaId(added.replica), ReplicaId(order.removed), order.cancel);
+        let (added, removed, cancel) =
+            (ReplicaId(added.replica), ReplicaId(order.removed), order.cancel);
         tokio::spawn(async move {
             let step = next(&state(&hosted, added), added, removed, cancel);
             if step != Step::Wait {
@@ -93,7 +100,12 @@ fn state(hosted: &Hosted, added: ReplicaId) -> Group {
     }
 }
 
-async fn take(hosted: &Hosted, step: Step, added: ReplicaId, process: u32) -> Result<(), MembershipError> {
+async fn take(
+    hosted: &Hosted,
+    step: Step,
+    added: ReplicaId,
+    process: u32,
+) -> Result<(), MembershipError> {
     match step {
         Step::Add => hosted.group.add_learner(added, process).await,
         Step::Vote(voters) => hosted.group.change_voters(voters).await,
@@ -120,11 +132,22 @@ mod tests {
         let vote = Step::Vote(set(&[1, 3, 9]));
         assert_eq!(step(group(&[1, 2, 3], &[], true, None), false), Step::Add);
         assert_eq!(step(group(&[1, 2, 3], &[9], true, None), false), Step::Wait);
-        assert_eq!(step(group(&[1, 2, 3], &[9], true, Some(CAUGHT_UP_ENTRIES + 1)), false), Step::Wait);
+        assert_eq!(
+            step(group(&[1, 2, 3], &[9], true, Some(CAUGHT_UP_ENTRIES + 1)), false),
+            Step::Wait
+        );
         assert_eq!(step(group(&[1, 2, 3], &[9], true, Some(3)), false), vote);
         for cancel in [false, true] {
-            assert_eq!(step(group(&[1, 2, 3, 9], &[], false, Some(0)), cancel), vote, "between two configurations");
-            assert_eq!(step(group(&[1, 3, 9], &[], false, Some(0)), cancel), vote, "not committed yet");
+            assert_eq!(
+                step(group(&[1, 2, 3, 9], &[], false, Some(0)), cancel),
+                vote,
+                "between two configurations"
+            );
+            assert_eq!(
+                step(group(&[1, 3, 9], &[], false, Some(0)), cancel),
+                vote,
+                "not committed yet"
+            );
             assert_eq!(step(group(&[1, 3, 9], &[], true, Some(0)), cancel), Step::Wait, "through");
         }
         assert_eq!(step(group(&[1, 2, 3], &[9], true, Some(0)), true), Step::Remove);

@@ -1,14 +1,14 @@
 //! What a disk remembers of its own promises, so that one restored from an older copy is known.
 //!
-//! The log counts its batches, and that count grows with every entry and vote that was promised. The
-//! MDS remembers the highest count it heard. A disk that starts with less is an older copy: its
-//! replicas may have forgotten what they acknowledged, so they must neither answer nor vote. They are
-//! put *aside*, reported as failed, and rebuilt as new ones; what they hold is kept until then.
+//! The log counts its batches, and that count grows with every entry and vote that was promised.
+//! The MDS remembers the highest count it heard. A disk that starts with less is an older copy: its
+//! replicas may have forgotten what they acknowledged, so they must neither answer nor vote. They
+//! are put *aside*, reported as failed, and rebuilt as new ones; what they hold is kept until then.
 //!
-//! Invariants: before any replica of such a disk opens, the rows that keep it aside are durable; from
-//! that batch on the disk counts from above everything it had promised, so the MDS need not forget
-//! anything; a disk that starts without the MDS notes durably at which count, and is judged by that
-//! count whenever the MDS is back, however much it has written since.
+//! Invariants: before any replica of such a disk opens, the rows that keep it aside are durable;
+//! from that batch on the disk counts from above everything it had promised, so the MDS need not
+//! forget anything; a disk that starts without the MDS notes durably at which count, and is judged
+//! by that count whenever the MDS is back, however much it has written since.
 
 use super::copysets::TABLE_REPLICA;
 use ogee_common::id::CopysetId;
@@ -90,8 +90,8 @@ impl Promises {
         self.meta.write(batch, Durability::Synced)
     }
 
-    /// The disk had promised `known` before, so it is an older copy. Its replicas stay aside, but for
-    /// those of `accepted` copysets. Returns how many.
+    /// The disk had promised `known` before, so it is an older copy. Its replicas stay aside, but
+    /// for those of `accepted` copysets. Returns how many.
     ///
     /// # Errors
     /// The store fails.
@@ -159,7 +159,10 @@ mod tests {
         assert_eq!(promises.put_aside(500, &[2]).expect("written"), 2);
         assert!(promises.now() > 500);
         let again = Promises::load(meta.clone(), wal).expect("load");
-        assert_eq!((again.now(), again.at_start().expect("read")), (promises.now(), promises.now()));
+        assert_eq!(
+            (again.now(), again.at_start().expect("read")),
+            (promises.now(), promises.now())
+        );
         let mut known: Vec<CopysetId> = aside(&*meta).expect("read").into_keys().collect();
         known.sort_unstable();
         assert_eq!(known, [CopysetId(1), CopysetId(3)]);

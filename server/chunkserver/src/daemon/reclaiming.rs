@@ -1,10 +1,10 @@
-//! Gives back the space of what nobody can read any more (`crate::store::reclaim`), in every copyset
-//! that is led here.
+//! Gives back the space of what nobody can read any more (`crate::store::reclaim`), in every
+//! copyset that is led here.
 //!
-//! Invariants: only while the MDS says that all chunkservers know the entries; one copyset at a time,
-//! at the pace of everything that copies, so guests come first; never while a merge is under way in
-//! this process, which could move pages into what is being looked at. A chunk whose turn ends early
-//! is looked at again.
+//! Invariants: only while the MDS says that all chunkservers know the entries; one copyset at a
+//! time, at the pace of everything that copies, so guests come first; never while a merge is under
+//! way in this process, which could move pages into what is being looked at. A chunk whose turn
+//! ends early is looked at again.
 
 use super::copying::Copying;
 use super::copysets::{Copysets, Hosted};
@@ -62,7 +62,10 @@ async fn free(hosted: &Hosted, copying: &Copying, at: ChunkKey) -> bool {
     let is_busy = !entries.is_empty();
     for entry in entries {
         // Without a majority it would keep the merges of all other copysets waiting.
-        if !matches!(tokio::time::timeout(PATIENCE, super::copying::proposed(hosted, entry)).await, Ok(true)) {
+        if !matches!(
+            tokio::time::timeout(PATIENCE, super::copying::proposed(hosted, entry)).await,
+            Ok(true)
+        ) {
             return false;
         }
     }

@@ -1,4 +1,5 @@
-//! What this chunkserver tells a recovery of the metadata: who it is, its replicas, its layers, and its copy.
+//! What this chunkserver tells a recovery of the metadata: who it is, its replicas, its layers, and
+//! its copy.
 //!
 //! Reads only. A report that breaks off is sent again when the next heartbeat asks for it.
 
@@ -44,8 +45,13 @@ impl Control {
                 parts.last_mut().expect("there is one").layers.push(layer);
                 if bytes >= MESSAGE_BYTES {
                     // Parts behind the first name their chunkserver only.
-                    let identity = mds::RegisterChunkserverRequest { id: self.own, ..Default::default() };
-                    parts.push(mds::RecoveryFacts { recovery, identity: Some(identity), ..Default::default() });
+                    let identity =
+                        mds::RegisterChunkserverRequest { id: self.own, ..Default::default() };
+                    parts.push(mds::RecoveryFacts {
+                        recovery,
+                        identity: Some(identity),
+                        ..Default::default()
+                    });
                     bytes = 0;
                 }
             }
@@ -93,21 +99,36 @@ fn replica(hosted: &Hosted) -> mds::ReplicaFacts {
         term: hosted.group.leader().term.0,
         applied: hosted.group.applied_index(),
         leads: hosted.group.is_leader(),
-        voters: voters.into_iter().map(|(id, host)| mds::GroupMember { replica: id.0, chunkserver: host }).collect(),
+        voters: voters
+            .into_iter()
+            .map(|(id, host)| mds::GroupMember { replica: id.0, chunkserver: host })
+            .collect(),
     }
 }
 
 fn layers_of(hosted: &Hosted) -> Vec<mds::LayerFacts> {
-    let layer = |(id, layer): (ogee_common::id::LayerId, crate::store::LayerInventory)| mds::LayerFacts {
-        copyset: hosted.copyset.0,
-        layer: id.0,
-        fence: layer.info.fence.0,
-        min_seq: layer.info.min_seq.0,
-        gone: layer.info.gone,
-        chain: layer.info.chain.iter().map(|a| mds::Ancestor { layer: a.layer.0, seq: a.seq.0 }).collect(),
-        newest_seq: layer.newest_seq.0,
-        chunks: layer.chunks.iter().map(|chunk| chunk.0).collect(),
-        merged: layer.info.merged.spans().iter().map(|s| mds::SeqSpan { first: *s.start(), last: *s.end() }).collect(),
-    };
+    let layer =
+        |(id, layer): (ogee_common::id::LayerId, crate::store::LayerInventory)| mds::LayerFacts {
+            copyset: hosted.copyset.0,
+            layer: id.0,
+            fence: layer.info.fence.0,
+            min_seq: layer.info.min_seq.0,
+            gone: layer.info.gone,
+            chain: layer
+                .info
+                .chain
+                .iter()
+                .map(|a| mds::Ancestor { layer: a.layer.0, seq: a.seq.0 })
+                .collect(),
+            newest_seq: layer.newest_seq.0,
+            chunks: layer.chunks.iter().map(|chunk| chunk.0).collect(),
+            merged: layer
+                .info
+                .merged
+                .spans()
+                .iter()
+                .map(|s| mds::SeqSpan { first: *s.start(), last: *s.end() })
+                .collect(),
+        };
     hosted.store.inventory().into_iter().map(layer).collect()
 }

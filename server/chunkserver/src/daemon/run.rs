@@ -1,15 +1,16 @@
 //! Start, life and end of a chunkserver process.
 //!
-//! Order of the start: lock the directory, read the superblock, listen, open log and metadata, claim the identity of the
-//! disk from the MDS ([`super::claim`]), open every replica, send heartbeats. Order of the end: stop listening, checkpoint
-//! every replica, shut the groups down. A crash at any point is a normal restart.
+//! Order of the start: lock the directory, read the superblock, listen, open log and metadata,
+//! claim the identity of the disk from the MDS ([`super::claim`]), open every replica, send
+//! heartbeats. Order of the end: stop listening, checkpoint every replica, shut the groups down. A
+//! crash at any point is a normal restart.
 
 use super::claim::{Claim, Identity as DiskIdentity, StartOptions};
 use super::config::ChunkserverConfig;
-use super::damage;
 use super::control::{Control, ControlParts, PeerBook};
 use super::copying::Copying;
 use super::copysets::Copysets;
+use super::damage;
 use super::data_server::DataServer;
 use super::error::{DaemonError, DaemonErrorKind, Reason};
 use super::mds_channel::MdsChannel;
@@ -43,8 +44,9 @@ const DIRECTORY_LOOK: Duration = Duration::from_secs(1);
 /// Pause after a connection that could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(300);
 
-/// Runs a chunkserver until `shutdown` completes. Must be called on a current-thread runtime, which it has for itself.
-/// It is boxed, so that the chunkserver is compiled here and not in every caller.
+/// Runs a chunkserver until `shutdown` completes. Must be called on a current-thread runtime, which
+/// it has for itself. It is boxed, so that the chunkserver is compiled here and not in every
+/// caller.
 ///
 /// # Errors
 /// [`DaemonErrorKind`] says what an operator can act on.
@@ -75,7 +77,8 @@ fn run_process(
     Box::pin(async move {
         let process = tokio::select! {
             process = Process::start(&config, options) => process?,
-            // It may have waited for the MDS for long. To stop here is as good as a crash, which is a normal restart.
+            // It may have waited for the MDS for long. To stop here is as good as a crash, which is
+            // a normal restart.
             () = &mut shutdown => return Ok(()),
         };
         process.serve(shutdown).await
@@ -111,7 +114,8 @@ impl Process {
         let network = Network::new(config.tls.as_ref())
             .map_err(|e| fail(DaemonErrorKind::Certificate, "read certificates for", e.into()))?;
         let mds = Arc::new(MdsChannel::new(config.mds.clone(), network.clone()));
-        let (dir, superblock, listener, claim, keeper) = take_place(config, options, mds.clone()).await?;
+        let (dir, superblock, listener, claim, keeper) =
+            take_place(config, options, mds.clone()).await?;
         let own = superblock.id.0;
         let meta = ogee_disk::open_meta(&dir.path("meta"))
             .map_err(|e| fail(DaemonErrorKind::DataDir, "open metadata of", e.into()))?;
@@ -122,11 +126,18 @@ impl Process {
         book.restore(load_book(&*meta));
         let promises = Promises::load(meta.clone(), wal.clone())
             .map_err(|e| fail(DaemonErrorKind::DataDir, "read what was promised from", e.into()))?;
-        let disk_identity = Arc::new(DiskIdentity::establish(claim, promises, book.addr(own)).await?);
-        let identity = Identity { process: own, role: Role::Chunkserver, cluster: superblock.cluster, network: network.clone() };
+        let disk_identity =
+            Arc::new(DiskIdentity::establish(claim, promises, book.addr(own)).await?);
+        let identity = Identity {
+            process: own,
+            role: Role::Chunkserver,
+            cluster: superblock.cluster,
+            network: network.clone(),
+        };
         let raft = RaftProcess::new(identity, wal.clone(), book.clone(), RaftTuning::default());
         let store = store_of(config, &dir, meta.clone(), &keeper);
-        let copysets = Arc::new(Copysets::new(raft.clone(), store.clone(), meta.clone(), path.clone()));
+        let copysets =
+            Arc::new(Copysets::new(raft.clone(), store.clone(), meta.clone(), path.clone()));
         let (damaged, failed) = (store.damage(), store.failure());
         tokio::select! {
             opened = open_replicas(&copysets, &damaged, &dir, &path) => opened?,
@@ -153,14 +164,13 @@ impl Process {
             copysets: copysets.clone(),
             sessions,
         });
-        let own_dir = dir.clone();
         let control = Control::new(ControlParts {
             own,
             uuid: superblock.uuid,
             identity: disk_identity.clone(),
             addr: config.listen,
             capacity_bytes: config.capacity_bytes,
-            dir,
+            dir: dir.clone(),
             mds,
             copysets: copysets.clone(),
             store,
@@ -170,16 +180,41 @@ impl Process {
             verify: verify.clone(),
             copying: Arc::new(Copying::of_config(config)),
         });
-        let upkeep = Upkeep { copysets: copysets.clone(), control: control.clone(), book, meta, wal: wal.clone(), raft };
+        let upkeep = {
+            let (copysets, control, wal) = (copysets.clone(), control.clone(), wal.clone());
+            Upkeep { copysets, control, book, meta, wal, raft }
+        };
         tracing::info!(chunkserver = %superblock.id, listen = %config.listen, zone = config.zone, "chunkserver serves");
         let _metrics = config.metrics.and_then(|addr| metrics::serve(addr, metrics));
-        Ok(Self { own, path, dir: own_dir, listener, network, server, copysets, control, upkeep, scrub, compare, verify, wal, identity: disk_identity, damaged, failed, _metrics })
+        Ok(Self {
+            own,
+            path,
+            dir,
+            listener,
+            network,
+            server,
+            copysets,
+            control,
+            upkeep,
+            scrub,
+            compare,
+            verify,
+            wal,
+            identity: disk_identity,
+            damaged,
+            failed,
+            _metrics,
+        })
     }
 
     async fn serve(self, shutdown: impl Future<Output = ()>) -> Result<(), DaemonError> {
         let mut tasks = JoinSet::new();
         tasks.spawn(reclaiming::run(self.copysets.clone(), self.control.copying.clone()));
-        tasks.spawn(self.control.space.clone().run(self.dir.clone(), self.copysets.clone(), self.control.copying.clone()));
+        tasks.spawn(self.control.space.clone().run(
+            self.dir.clone(),
+            self.copysets.clone(),
+            self.control.copying.clone(),
+        ));
         tasks.spawn(self.control.run());
         tasks.spawn(self.upkeep.run());
         tasks.spawn(self.scrub.run());
@@ -239,7 +274,12 @@ async fn open_replicas(
     })
 }
 
-fn store_of(config: &ChunkserverConfig, dir: &DataDir, meta: Arc<dyn MetaStore>, keeper: &MetadataKeeper) -> Arc<ChunkStore> {
+fn store_of(
+    config: &ChunkserverConfig,
+    dir: &DataDir,
+    meta: Arc<dyn MetaStore>,
+    keeper: &MetadataKeeper,
+) -> Arc<ChunkStore> {
     let store = ChunkStore::new(dir.clone(), meta, store_tuning(config, dir));
     store.write_for_older(!keeper.is_finalised());
     store
@@ -250,7 +290,8 @@ fn store_tuning(config: &ChunkserverConfig, dir: &DataDir) -> StoreTuning {
     const ROW_BYTES: usize = 1280;
     let mib = usize::try_from(config.metadata_cache_mib).expect("32 bits fit");
     let disk_bytes = dir.usage().map_or(u64::MAX, |u| u.total_bytes);
-    let space_reserve_bytes = config.reserve_bytes.unwrap_or_else(|| limits::space_reserve_bytes(disk_bytes));
+    let space_reserve_bytes =
+        config.reserve_bytes.unwrap_or_else(|| limits::space_reserve_bytes(disk_bytes));
     StoreTuning {
         row_cache_rows: (mib << 20) / ROW_BYTES,
         space_reserve_bytes,
@@ -263,8 +304,8 @@ fn store_tuning(config: &ChunkserverConfig, dir: &DataDir) -> StoreTuning {
     }
 }
 
-/// The data directory with its superblock, the address, and the claim on the identity. A new disk has
-/// its identity when this returns.
+/// The data directory with its superblock, the address, and the claim on the identity. A new disk
+/// has its identity when this returns.
 async fn take_place(
     config: &ChunkserverConfig,
     options: StartOptions,
@@ -273,7 +314,12 @@ async fn take_place(
     let path = config.data_dir.clone();
     let listen = || async {
         let source = |e: std::io::Error| format!("{}: {e}", config.listen).into();
-        let fail = |e| DaemonError { kind: DaemonErrorKind::Listen, verb: "listen for the chunkserver of", path: path.clone(), source: source(e) };
+        let fail = |e| DaemonError {
+            kind: DaemonErrorKind::Listen,
+            verb: "listen for the chunkserver of",
+            path: path.clone(),
+            source: source(e),
+        };
         net::listen(config.listen).await.map_err(fail)
     };
     let fresh = Superblock::fresh();
@@ -284,7 +330,12 @@ async fn take_place(
         listener = Some(listen().await?);
         Claim::new(config, options.clone(), &fresh, mds.clone()).ask_for_new().await?;
     }
-    let fail = |verb, source| DaemonError { kind: DaemonErrorKind::DataDir, verb, path: path.clone(), source };
+    let fail = |verb, source| DaemonError {
+        kind: DaemonErrorKind::DataDir,
+        verb,
+        path: path.clone(),
+        source,
+    };
     let dir = DataDir::open(&path).map_err(|e| fail("open data directory", e.into()))?;
     mds.keep_in(dir.clone());
     damage::refuse_damaged(&dir, &path)?;
@@ -294,7 +345,8 @@ async fn take_place(
         None => listen().await?,
     };
     let mut claim = Claim::new(config, options, &superblock, mds);
-    let keeper = MetadataKeeper::open(dir.clone()).map_err(|e| fail("read what is known of the metadata in", e.into()))?;
+    let keeper = MetadataKeeper::open(dir.clone())
+        .map_err(|e| fail("read what is known of the metadata in", e.into()))?;
     claim.measure(&dir, keeper.seen());
     if superblock.id.0 == 0 {
         let is_fresh = superblock == fresh;
@@ -317,7 +369,9 @@ async fn directory_gone(dir: &DataDir) {
 }
 
 /// Waits until the log has ended and says why.
-async fn log_end(ended: &mut watch::Receiver<Option<WalError>>) -> Box<dyn std::error::Error + Send + Sync> {
+async fn log_end(
+    ended: &mut watch::Receiver<Option<WalError>>,
+) -> Box<dyn std::error::Error + Send + Sync> {
     match ended.wait_for(Option::is_some).await {
         Ok(why) => why.clone().map_or_else(|| Reason::LogPoisoned.into(), Into::into),
         Err(_) => Reason::LogPoisoned.into(),

@@ -1,11 +1,11 @@
 //! When which copyset is checkpointed. Pure; driven by [`super::upkeep`].
 //!
 //! What bounds what:
-//! - Replay after a crash: no copyset has entries without a checkpoint that lie more than [`UNCHECKPOINTED_BYTES_MAX`] back
-//!   in the log. Under load copysets come due at half of that, one in each turn, so that flushes are spread evenly
-//!   instead of meeting in one burst.
-//! - The log: what is older than the newest [`LOG_BYTES_MAX`] is purged; up to there it is kept for followers that were away. A copyset whose
-//!   last checkpoint is older than that gets a new one.
+//! - Replay after a crash: no copyset has entries without a checkpoint that lie more than
+//!   [`UNCHECKPOINTED_BYTES_MAX`] back in the log. Under load copysets come due at half of that,
+//!   one in each turn, so that flushes are spread evenly instead of meeting in one burst.
+//! - The log: what is older than the newest [`LOG_BYTES_MAX`] is purged; up to there it is kept for
+//!   followers that were away. A copyset whose last checkpoint is older than that gets a new one.
 //!
 //! Invariant: a copyset without new entries is never checkpointed for its age.
 
@@ -33,7 +33,11 @@ const LOG_BYTES_MAX_SIMULATED: u64 = 4 << 20;
 
 /// Log bytes that are kept on a disk of this size; what is older is purged.
 pub(super) fn log_bytes_max(disk_bytes: u64) -> u64 {
-    if sim::running() { LOG_BYTES_MAX_SIMULATED } else { (disk_bytes / 16).clamp(4 * WAL_SEGMENT_BYTES, LOG_BYTES_MAX) }
+    if sim::running() {
+        LOG_BYTES_MAX_SIMULATED
+    } else {
+        (disk_bytes / 16).clamp(4 * WAL_SEGMENT_BYTES, LOG_BYTES_MAX)
+    }
 }
 
 /// A copyset as it is now.
@@ -42,7 +46,8 @@ pub(super) struct Now {
     pub(super) copyset: CopysetId,
     /// Index applied.
     pub(super) applied: u64,
-    /// Its store asks for a checkpoint: memory for dirty metadata runs short, or large writes wait to be settled.
+    /// Its store asks for a checkpoint: memory for dirty metadata runs short, or large writes wait
+    /// to be settled.
     pub(super) asks: bool,
     /// Its last checkpoint keeps a log from being purged that is too long.
     pub(super) holds: bool,
@@ -62,8 +67,14 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    /// Decides which are due. `log_bytes`: written to the log since the process started. What it returns counts as done.
-    pub(super) fn turn(&mut self, now: Instant, log_bytes: u64, copysets: &[Now]) -> Vec<CopysetId> {
+    /// Decides which are due. `log_bytes`: written to the log since the process started. What it
+    /// returns counts as done.
+    pub(super) fn turn(
+        &mut self,
+        now: Instant,
+        log_bytes: u64,
+        copysets: &[Now],
+    ) -> Vec<CopysetId> {
         let mut due = vec![];
         let mut oldest: Option<(u64, Now)> = None;
         for c in copysets {
@@ -71,14 +82,19 @@ impl Schedule {
             let last = self.last.entry(c.copyset).or_insert(fresh);
             let entries = c.applied.saturating_sub(last.applied);
             let behind = log_bytes - last.log_bytes;
-            let interval = if sim::running() { CHECKPOINT_INTERVAL_SIMULATED } else { CHECKPOINT_INTERVAL };
-            let aged = now.saturating_duration_since(last.at) >= interval || behind >= UNCHECKPOINTED_BYTES_MAX;
+            let interval =
+                if sim::running() { CHECKPOINT_INTERVAL_SIMULATED } else { CHECKPOINT_INTERVAL };
+            let aged = now.saturating_duration_since(last.at) >= interval
+                || behind >= UNCHECKPOINTED_BYTES_MAX;
             if c.asks || c.holds || entries >= CHECKPOINT_ENTRIES || (entries > 0 && aged) {
                 due.push(c.copyset);
                 *last = Last { applied: c.applied, log_bytes, at: now };
                 continue;
             }
-            if entries > 0 && behind >= UNCHECKPOINTED_BYTES && oldest.is_none_or(|(most, _)| behind > most) {
+            if entries > 0
+                && behind >= UNCHECKPOINTED_BYTES
+                && oldest.is_none_or(|(most, _)| behind > most)
+            {
                 oldest = Some((behind, *c));
             }
         }
@@ -115,8 +131,8 @@ mod tests {
         assert_eq!(turn(1002, 101, 100 + CHECKPOINT_ENTRIES), []);
     }
 
-    /// 24 copysets under an even load that writes 10 MiB of log per turn: after a while one is checkpointed in each
-    /// turn or none, and none falls far behind.
+    /// 24 copysets under an even load that writes 10 MiB of log per turn: after a while one is
+    /// checkpointed in each turn or none, and none falls far behind.
     #[test]
     fn under_load_checkpoints_are_spread_evenly() {
         let (mut schedule, start) = (Schedule::default(), clock::now());
@@ -124,7 +140,8 @@ mod tests {
         let mut most = 0;
         for turn in 0..1000u64 {
             let all: Vec<Now> = (0..24).map(|id| copyset(id, turn * 10)).collect();
-            let due = schedule.turn(start + Duration::from_millis(250 * turn), turn * 10 * MIB, &all);
+            let due =
+                schedule.turn(start + Duration::from_millis(250 * turn), turn * 10 * MIB, &all);
             most = most.max(due.len());
             for c in due {
                 let behind = turn - checkpointed.insert(c.0, turn).unwrap_or(0);

@@ -1,17 +1,19 @@
-//! The scrubs of this disk, on leaders and followers alike. Both compare the records of all pages with those of the other replicas
-//! ([`crate::copyset::compare`]); a replica that two others outvote is given up, so that the MDS rebuilds it. The deep one also reads
-//! every page of every data file, verifies it and, if need be, mends it from another replica; once a week by itself, or when the MDS
-//! orders it. The light one runs once a day and reads no data. The one of a volume is as deep, runs when the MDS orders it, and looks only at
-//! the layers of the order.
+//! The scrubs of this disk, on leaders and followers alike. Both compare the records of all pages
+//! with those of the other replicas ([`crate::copyset::compare`]); a replica that two others
+//! outvote is given up, so that the MDS rebuilds it. The deep one also reads every page of every
+//! data file, verifies it and, if need be, mends it from another replica; once a week by itself, or
+//! when the MDS orders it. The light one runs once a day and reads no data. The one of a volume is
+//! as deep, runs when the MDS orders it, and looks only at the layers of the order.
 //!
 //! ```text
 //!  idle ── interval over, or order ──> running ── last row ──> idle (finished)
 //!                                         └── order to cancel ──> idle
 //! ```
-//! Invariants: it goes in the order of copyset and row, and keeps where it is in the metadata store, so that a restart
-//! goes on there; no more than the configured bytes per second are read; it waits for a replica that is not in order, but
-//! not for ever: the copyset is then skipped and counted. Times are those of the wall clock: when it jumps, a scrub comes
-//! early or late, nothing else.
+//! Invariants: it goes in the order of copyset and row, and keeps where it is in the metadata
+//! store, so that a restart goes on there; no more than the configured bytes per second are read;
+//! it waits for a replica that is not in order, but not for ever: the copyset is then skipped and
+//! counted. Times are those of the wall clock: when it jumps, a scrub comes early or late, nothing
+//! else.
 
 use super::config::ChunkserverConfig;
 use super::copysets::{Copysets, Hosted};
@@ -28,8 +30,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Key: the scrub's [`Depth::key`]; value: format version, then [`Progress`] as postcard. It is read again only by this program's restart;
-/// one that cannot be read is as good as none.
+/// Key: the scrub's [`Depth::key`]; value: format version, then [`Progress`] as postcard. It is
+/// read again only by this program's restart; one that cannot be read is as good as none.
 const TABLE_SCRUB: Table = Table::new(35, "scrub");
 const FORMAT: u8 = 2;
 /// Records that the light scrub compares in a second, bytes: about 6,000 rows, 6 GiB of data.
@@ -111,19 +113,37 @@ pub(super) struct Scrub {
 
 impl Scrub {
     /// A scrub as it was left, at the pace and interval of a configuration.
-    pub(super) fn of_config(depth: Depth, config: &ChunkserverConfig, copysets: Arc<Copysets>, meta: Arc<dyn MetaStore>) -> Arc<Self> {
+    pub(super) fn of_config(
+        depth: Depth,
+        config: &ChunkserverConfig,
+        copysets: Arc<Copysets>,
+        meta: Arc<dyn MetaStore>,
+    ) -> Arc<Self> {
         let (hours, bytes_per_second) = match depth {
             Depth::Light => (config.compare_interval_hours, COMPARE_BYTES_PER_SECOND),
-            Depth::Deep => (config.scrub_interval_hours, u64::from(config.scrub_mib_per_second) << 20),
+            Depth::Deep => {
+                (config.scrub_interval_hours, u64::from(config.scrub_mib_per_second) << 20)
+            }
             Depth::Volume => (0, u64::from(config.scrub_mib_per_second) << 20),
         };
         let interval = Duration::from_secs(u64::from(hours) * 3600);
         let kept = meta.get(TABLE_SCRUB, depth.key()).ok().flatten();
         let known = kept.and_then(|bytes| decode(&bytes));
         // A new disk has nothing to be scrubbed: its first scrub is due after one interval.
-        let progress = known.unwrap_or_else(|| Progress { started_unix_ms: clock::unix_ms(), ..Progress::default() });
+        let progress = known.unwrap_or_else(|| Progress {
+            started_unix_ms: clock::unix_ms(),
+            ..Progress::default()
+        });
         let pace = Pace::new(bytes_per_second);
-        Arc::new(Self { depth, copysets, meta, pace, interval, progress: Mutex::new(progress), wake: Notify::new() })
+        Arc::new(Self {
+            depth,
+            copysets,
+            meta,
+            pace,
+            interval,
+            progress: Mutex::new(progress),
+            wake: Notify::new(),
+        })
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
@@ -169,17 +189,27 @@ impl Scrub {
     fn begin(&self, order: u64, mut layers: Vec<u64>) {
         layers.sort_unstable();
         layers.dedup();
-        let meant = |layer: LayerId| self.depth != Depth::Volume || layers.binary_search(&layer.0).is_ok();
+        let meant =
+            |layer: LayerId| self.depth != Depth::Volume || layers.binary_search(&layer.0).is_ok();
         let total_rows = self.copysets.all().iter().map(|h| h.store.row_count(meant)).sum();
         let mut p = self.progress();
         let finished_unix_ms = p.finished_unix_ms;
         let started_unix_ms = clock::unix_ms();
-        *p = Progress { order, running: true, started_unix_ms, finished_unix_ms, total_rows, layers, ..Progress::default() };
+        *p = Progress {
+            order,
+            running: true,
+            started_unix_ms,
+            finished_unix_ms,
+            total_rows,
+            layers,
+            ..Progress::default()
+        };
         tracing::info!(target: "scrub", depth = ?self.depth, order, total_rows, "scrub begins");
     }
 
     fn is_due(&self) -> bool {
-        let since = Duration::from_millis(clock::unix_ms().saturating_sub(self.progress().started_unix_ms));
+        let since =
+            Duration::from_millis(clock::unix_ms().saturating_sub(self.progress().started_unix_ms));
         !self.interval.is_zero() && since >= self.interval
     }
 
@@ -189,7 +219,10 @@ impl Scrub {
         let mut batch = Batch::new();
         batch.put(TABLE_SCRUB, self.depth.key(), &value);
         if let Err(error) = self.meta.write(batch, Durability::Deferred) {
-            tracing::warn!(error = &error as &dyn std::error::Error, "keep the progress of the scrub");
+            tracing::warn!(
+                error = &error as &dyn std::error::Error,
+                "keep the progress of the scrub"
+            );
         }
     }
 
@@ -212,7 +245,9 @@ impl Scrub {
             }
             match self.step().await {
                 Step::Done => waiting = None,
-                Step::Wait if waiting.get_or_insert_with(clock::now).elapsed() < PATIENCE => tokio::time::sleep(LOOK).await,
+                Step::Wait if waiting.get_or_insert_with(clock::now).elapsed() < PATIENCE => {
+                    tokio::time::sleep(LOOK).await
+                }
                 Step::Wait => {
                     waiting = None;
                     self.skip();
@@ -240,15 +275,16 @@ impl Scrub {
         Some((hosted, after.filter(|_| same).map(row_at)))
     }
 
-    /// The next rows of a replica that this scrub looks at, and the place behind which they are all that there are: of one layer at most,
-    /// if it looks at layers.
+    /// The next rows of a replica that this scrub looks at, and the place behind which they are all
+    /// that there are: of one layer at most, if it looks at layers.
     fn rows_after(&self, hosted: &Hosted, after: Option<RowKey>) -> (Option<RowKey>, Vec<RowKey>) {
         if self.depth != Depth::Volume {
             return (after, hosted.store.rows_after(after, ROWS_AT_ONCE));
         }
         let layers = self.progress().layers.clone();
         for layer in layers {
-            let front = layer.checked_sub(1).map(|before| row_at((before, u32::MAX, u64::MAX, u8::MAX)));
+            let front =
+                layer.checked_sub(1).map(|before| row_at((before, u32::MAX, u64::MAX, u8::MAX)));
             let behind = after.max(front);
             let mut rows = hosted.store.rows_after(behind, ROWS_AT_ONCE);
             rows.retain(|row| row.version.at.layer.0 == layer);
@@ -324,7 +360,8 @@ impl Scrub {
         Step::Done
     }
 
-    /// Compares the records of some rows with those of the other replicas. False if this replica was outvoted, and is now given up.
+    /// Compares the records of some rows with those of the other replicas. False if this replica
+    /// was outvoted, and is now given up.
     async fn compare(&self, hosted: &Hosted, after: Option<RowKey>, to: Option<RowKey>) -> bool {
         let found = match hosted.store.compare(after, to, &hosted.group.others()).await {
             Ok(found) => found,
@@ -391,7 +428,14 @@ mod tests {
 
     #[test]
     fn progress_survives_and_garbage_is_none() {
-        let progress = Progress { order: 7, running: true, copyset: 3, after: Some((1, 2, 3, 4)), done_rows: 9, ..Progress::default() };
+        let progress = Progress {
+            order: 7,
+            running: true,
+            copyset: 3,
+            after: Some((1, 2, 3, 4)),
+            done_rows: 9,
+            ..Progress::default()
+        };
         let mut bytes = vec![FORMAT];
         bytes.extend(postcard::to_stdvec(&progress).expect("encodes"));
         assert_eq!(decode(&bytes), Some(progress.clone()));

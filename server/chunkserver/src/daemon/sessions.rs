@@ -1,8 +1,9 @@
 //! Connection generations: a newer connection of a session retires the older ones.
 //!
-//! Invariant: once `hello` returned for generation `g`, [`Session::is_current`] is false for every lower generation,
-//! as long as any connection of the session lives. Together with the term in each write this is why a retried write is
-//! never applied after a later write of the same session (`docs/internals/invariants.md`).
+//! Invariant: once `hello` returned for generation `g`, [`Session::is_current`] is false for every
+//! lower generation, as long as any connection of the session lives. Together with the term in each
+//! write this is why a retried write is never applied after a later write of the same session
+//! (`docs/internals/invariants.md`).
 
 use ogee_common::id::{ConnectionGeneration, SessionId};
 use std::collections::HashMap;
@@ -38,7 +39,11 @@ impl Sessions {
     }
 
     /// A connection says hello. `None`: a newer one exists already.
-    pub(super) fn hello(self: &Arc<Self>, id: SessionId, generation: ConnectionGeneration) -> Option<Session> {
+    pub(super) fn hello(
+        self: &Arc<Self>,
+        id: SessionId,
+        generation: ConnectionGeneration,
+    ) -> Option<Session> {
         let mut all = lock(&self.0);
         let entry = all.entry(id).or_default();
         if generation.0 == 0 || generation.0 <= entry.newest {
@@ -86,8 +91,14 @@ mod tests {
         let second = sessions.hello(SessionId(1), generation(2)).expect("second");
         assert!(!first.is_current() && second.is_current() && other.is_current());
         drop(second);
-        assert!(!first.is_current(), "the newest generation is remembered while an old connection lives");
-        assert!(sessions.hello(SessionId(1), generation(2)).is_none(), "the same generation cannot come twice");
+        assert!(
+            !first.is_current(),
+            "the newest generation is remembered while an old connection lives"
+        );
+        assert!(
+            sessions.hello(SessionId(1), generation(2)).is_none(),
+            "the same generation cannot come twice"
+        );
         drop(first);
         drop(other);
         assert!(lock(&sessions.0).is_empty(), "nothing is kept for sessions without connections");

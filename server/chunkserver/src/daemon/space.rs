@@ -1,7 +1,8 @@
 //! Counts what everything takes on the disk, again and again, and has it for the heartbeat.
 //!
-//! Invariants: counting takes at most a small share of the time, however large the disk; a count that fails leaves the one
-//! before, which says how old it is. Deliberately absent: whose the layers are, which only the MDS knows.
+//! Invariants: counting takes at most a small share of the time, however large the disk; a count
+//! that fails leaves the one before, which says how old it is. Deliberately absent: whose the
+//! layers are, which only the MDS knows.
 
 use super::copying::Copying;
 use super::copysets::Copysets;
@@ -19,7 +20,8 @@ use std::time::Duration;
 const PAUSE: Duration = Duration::from_secs(10);
 /// Counting may take this part of the time.
 const SHARE: u32 = 50;
-/// After so many counts everything is read anew: a discard may change what is read and the size of no file.
+/// After so many counts everything is read anew: a discard may change what is read and the size of
+/// no file.
 const COUNTS_FROM_BOOK: u32 = 100;
 /// A heartbeat in so many brings the count, so that a new leader of the MDS has it soon ...
 const BEATS: u64 = 5;
@@ -43,7 +45,12 @@ impl Space {
     }
 
     /// Counts until dropped.
-    pub(super) async fn run(self: Arc<Self>, dir: DataDir, copysets: Arc<Copysets>, copying: Arc<Copying>) {
+    pub(super) async fn run(
+        self: Arc<Self>,
+        dir: DataDir,
+        copysets: Arc<Copysets>,
+        copying: Arc<Copying>,
+    ) {
         if ogee_common::sim::running() {
             return;
         }
@@ -51,8 +58,12 @@ impl Space {
         for counts in 1_u32.. {
             let began = clock::now();
             match count(&dir, &copysets, &copying, &mut books).await {
-                Ok(report) => *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(report),
-                Err(error) => tracing::warn!(error = &*error, "count the space that everything takes"),
+                Ok(report) => {
+                    *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(report)
+                }
+                Err(error) => {
+                    tracing::warn!(error = &*error, "count the space that everything takes")
+                }
             }
             if counts.is_multiple_of(COUNTS_FROM_BOOK) {
                 books.clear();
@@ -63,7 +74,10 @@ impl Space {
 }
 
 async fn count(
-    dir: &DataDir, copysets: &Copysets, copying: &Copying, books: &mut HashMap<CopysetId, SpaceBook>,
+    dir: &DataDir,
+    copysets: &Copysets,
+    copying: &Copying,
+    books: &mut HashMap<CopysetId, SpaceBook>,
 ) -> Result<mds::SpaceReport, Box<dyn std::error::Error + Send + Sync>> {
     let mut layers: BTreeMap<LayerId, LayerSpace> = BTreeMap::new();
     let all = copysets.all();
@@ -71,13 +85,19 @@ async fn count(
     for hosted in all {
         let book = books.entry(hosted.copyset).or_default();
         match hosted.store.space(book, &copying.pace).await {
-            Ok(counted) => counted.into_iter().for_each(|(layer, space)| *layers.entry(layer).or_default() += space),
-            // A damaged replica is told of elsewhere and rebuilt; the others are counted all the same.
-            Err(error) => tracing::debug!(copyset = %hosted.copyset, error = &error as &dyn std::error::Error, "space not counted"),
+            Ok(counted) => counted
+                .into_iter()
+                .for_each(|(layer, space)| *layers.entry(layer).or_default() += space),
+            // A damaged replica is told of elsewhere and rebuilt; the others are counted all the
+            // same.
+            Err(error) => {
+                tracing::debug!(copyset = %hosted.copyset, error = &error as &dyn std::error::Error, "space not counted")
+            }
         }
     }
     let dir = dir.clone();
-    let others = move || Ok::<_, ogee_disk::DiskError>((dir.taken_bytes("wal")?, dir.taken_bytes("meta")?));
+    let others =
+        move || Ok::<_, ogee_disk::DiskError>((dir.taken_bytes("wal")?, dir.taken_bytes("meta")?));
     let (log_bytes, metadata_bytes) = ogee_common::sim::spawn_blocking(others).await??;
     let layer = |(layer, s): (LayerId, LayerSpace)| mds::LayerSpace {
         layer: layer.0,
@@ -85,5 +105,10 @@ async fn count(
         older_bytes: s.older_bytes,
         unread_bytes: s.unread_bytes,
     };
-    Ok(mds::SpaceReport { counted_unix_ms: clock::unix_ms(), layers: layers.into_iter().map(layer).collect(), log_bytes, metadata_bytes })
+    Ok(mds::SpaceReport {
+        counted_unix_ms: clock::unix_ms(),
+        layers: layers.into_iter().map(layer).collect(),
+        log_bytes,
+        metadata_bytes,
+    })
 }

@@ -10,9 +10,10 @@
 //! | 48 | 12 | zeros |
 //! | 60 | 4 | CRC32C of bytes 0 to 59 |
 //!
-//! Invariants: the uuid is written before the MDS is asked for an id, so that a crash in between gets the same id
-//! again; a directory with files but without a superblock is refused, so that a disk whose superblock was lost can only
-//! come back empty and thereby as a new chunkserver (INV: a replica id is never reused).
+//! Invariants: the uuid is written before the MDS is asked for an id, so that a crash in between
+//! gets the same id again; a directory with files but without a superblock is refused, so that a
+//! disk whose superblock was lost can only come back empty and thereby as a new chunkserver (INV: a
+//! replica id is never reused).
 
 use super::error::{DaemonError, DaemonErrorKind, Reason};
 use ogee_common::checksum::crc32c;
@@ -70,7 +71,8 @@ impl Superblock {
 
     fn decode(bytes: &[u8]) -> Result<Self, Reason> {
         let bytes: &[u8; BYTES] = bytes.try_into().map_err(|_| Reason::DamagedSuperblock)?;
-        let u32_at = |i: usize| u32::from_le_bytes([bytes[i], bytes[i + 1], bytes[i + 2], bytes[i + 3]]);
+        let u32_at =
+            |i: usize| u32::from_le_bytes([bytes[i], bytes[i + 1], bytes[i + 2], bytes[i + 3]]);
         if bytes[..8] != MAGIC || crc32c(&bytes[..60]) != u32_at(60) {
             return Err(Reason::DamagedSuperblock);
         }
@@ -95,13 +97,25 @@ impl Superblock {
     ///
     /// # Errors
     /// [`DaemonErrorKind::DataDir`] when the directory is foreign or the superblock damaged.
-    pub(super) fn load_or_create(dir: &DataDir, path: &Path, fresh: Self) -> Result<Self, DaemonError> {
-        let fail = |verb, source| DaemonError { kind: DaemonErrorKind::DataDir, verb, path: path.join(FILE), source };
-        if let Some(bytes) = dir.read_small(FILE, BYTES as u64).map_err(|e| fail("read superblock", e.into()))? {
+    pub(super) fn load_or_create(
+        dir: &DataDir,
+        path: &Path,
+        fresh: Self,
+    ) -> Result<Self, DaemonError> {
+        let fail = |verb, source| DaemonError {
+            kind: DaemonErrorKind::DataDir,
+            verb,
+            path: path.join(FILE),
+            source,
+        };
+        if let Some(bytes) =
+            dir.read_small(FILE, BYTES as u64).map_err(|e| fail("read superblock", e.into()))?
+        {
             return Self::decode(&bytes).map_err(|e| fail("read superblock", e.into()));
         }
         let names = dir.list("").map_err(|e| fail("list data directory of", e.into()))?;
-        // A crash while the very first superblock was written leaves its temporary file and nothing else.
+        // A crash while the very first superblock was written leaves its temporary file and nothing
+        // else.
         if names.iter().any(|n| n != "superblock.new") {
             return Err(fail("use data directory without", Reason::NotEmpty.into()));
         }
@@ -112,7 +126,10 @@ impl Superblock {
     /// Takes back a superblock that [`Superblock::load_or_create`] has just made.
     pub(super) fn take_back(dir: &DataDir) {
         if let Err(error) = dir.unlink(FILE).and_then(|()| dir.sync_dir_of(FILE)) {
-            tracing::warn!(error = &error as &dyn std::error::Error, "remove the superblock of a refused disk");
+            tracing::warn!(
+                error = &error as &dyn std::error::Error,
+                "remove the superblock of a refused disk"
+            );
         }
     }
 
@@ -144,8 +161,12 @@ mod tests {
         assert_eq!(
             &hex[..120],
             concat!(
-                "4f47454543530001", "01000000", "07000000", "abababababababababababababababab",
-                "cdcdcdcdcdcdcdcdcdcdcdcdcdcdcdcd", "000000000000000000000000"
+                "4f47454543530001",
+                "01000000",
+                "07000000",
+                "abababababababababababababababab",
+                "cdcdcdcdcdcdcdcdcdcdcdcdcdcdcdcd",
+                "000000000000000000000000"
             )
         );
         assert_eq!(Superblock::decode(&example().encode()), Ok(example()));
@@ -166,7 +187,8 @@ mod tests {
         let tmp = tempfile::tempdir().expect("a temporary directory");
         std::fs::write(tmp.path().join("chunk"), b"x").expect("a file");
         let dir = DataDir::open(tmp.path()).expect("open");
-        let error = Superblock::load_or_create(&dir, tmp.path(), Superblock::fresh()).expect_err("must be refused");
+        let error = Superblock::load_or_create(&dir, tmp.path(), Superblock::fresh())
+            .expect_err("must be refused");
         assert_eq!(error.kind, DaemonErrorKind::DataDir);
     }
 
@@ -178,6 +200,9 @@ mod tests {
             Superblock::load_or_create(&dir, tmp.path(), Superblock::fresh()).expect("create")
         };
         let dir = DataDir::open(tmp.path()).expect("open again");
-        assert_eq!(Superblock::load_or_create(&dir, tmp.path(), Superblock::fresh()).expect("load"), first);
+        assert_eq!(
+            Superblock::load_or_create(&dir, tmp.path(), Superblock::fresh()).expect("load"),
+            first
+        );
     }
 }

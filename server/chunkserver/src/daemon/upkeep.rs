@@ -1,7 +1,8 @@
-//! Work that nobody waits for: checkpoints, so that the log can be purged; the watch over free space; the address book
-//! kept over restarts.
+//! Work that nobody waits for: checkpoints, so that the log can be purged; the watch over free
+//! space; the address book kept over restarts.
 //!
-//! Invariant: one copyset is checkpointed at a time, so that flushes stay smooth. When which is due: [`super::schedule`].
+//! Invariant: one copyset is checkpointed at a time, so that flushes stay smooth. When which is
+//! due: [`super::schedule`].
 
 use super::control::{Control, PeerBook};
 use super::copysets::{Copysets, Hosted};
@@ -17,14 +18,15 @@ use std::time::Duration;
 
 /// The loop looks at everything this often.
 const TURN: Duration = Duration::from_millis(250);
-/// When nothing was written to the log in so many turns, copysets are looked at only once in as many: to look at a thousand that do nothing costs
-/// half a per cent of a core.
+/// When nothing was written to the log in so many turns, copysets are looked at only once in as
+/// many: to look at a thousand that do nothing costs half a per cent of a core.
 const QUIET_TURNS: u32 = 8;
 /// Of the planes that are due one in so many is freed in a turn.
 const PLANES_SPREAD: usize = 32;
 /// No more than so many, also on a full disk: checkpoints and the look at free space wait for it.
 const PLANES_AT_ONCE: usize = 64;
-/// Key and table of the address book: for each chunkserver 4 bytes id, then the address as text, postcard.
+/// Key and table of the address book: for each chunkserver 4 bytes id, then the address as text,
+/// postcard.
 const TABLE_BOOK: Table = Table::new(33, "address_book");
 const BOOK_KEY: &[u8] = b"book";
 
@@ -43,13 +45,15 @@ impl Upkeep {
     pub(super) async fn run(self) {
         let mut schedule = Schedule::default();
         let mut saved = self.book.all();
-        let log_bytes = log_bytes_max(self.control.dir.usage().map_or(u64::MAX, |usage| usage.total_bytes));
+        let log_bytes =
+            log_bytes_max(self.control.dir.usage().map_or(u64::MAX, |usage| usage.total_bytes));
         let (mut written, mut quiet) = (0, 0u32);
         loop {
             tokio::time::sleep(TURN).await;
             let space = self.control.refresh_space();
             let records = self.wal.stats().records;
-            let is_quiet = std::mem::replace(&mut written, records) == records && space == SpaceState::Roomy;
+            let is_quiet =
+                std::mem::replace(&mut written, records) == records && space == SpaceState::Roomy;
             quiet = if is_quiet { quiet.wrapping_add(1) } else { 0 };
             if quiet > QUIET_TURNS && !quiet.is_multiple_of(QUIET_TURNS) {
                 continue;
@@ -75,10 +79,16 @@ impl Upkeep {
         }
     }
 
-    /// Gives back the n-th part of what no page needs: a file system that tells the disk of it holds up everybody's flushes meanwhile.
+    /// Gives back the n-th part of what no page needs: a file system that tells the disk of it
+    /// holds up everybody's flushes meanwhile.
     async fn free_planes(&self, n: usize) {
         let all = self.copysets.all();
-        let mut most = all.iter().map(|hosted| hosted.store.planes_due()).sum::<usize>().div_ceil(n).min(PLANES_AT_ONCE);
+        let mut most = all
+            .iter()
+            .map(|hosted| hosted.store.planes_due())
+            .sum::<usize>()
+            .div_ceil(n)
+            .min(PLANES_AT_ONCE);
         for hosted in all {
             match hosted.store.free_planes(most).await {
                 Ok(freed) => most -= freed,
@@ -99,12 +109,15 @@ impl Upkeep {
         let now = |hosted: &Hosted| Now {
             copyset: hosted.copyset,
             applied: hosted.group.applied_index(),
-            asks: hosted.store.checkpoint_due() || hosted.store.should_settle() || hosted.store.should_unlink(),
+            asks: hosted.store.checkpoint_due()
+                || hosted.store.should_settle()
+                || hosted.store.should_unlink(),
             holds: held.contains(&u64::from(hosted.copyset.0)),
         };
         let copysets: Vec<Now> = self.copysets.all().iter().map(now).collect();
         let log = self.wal.stats();
-        // A place is free again only after a checkpoint, so what was placed counts as if it were in the log.
+        // A place is free again only after a checkpoint, so what was placed counts as if it were in
+        // the log.
         schedule.turn(clock::now(), log.bytes + log.placed_bytes, &copysets)
     }
 }

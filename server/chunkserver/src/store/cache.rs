@@ -1,7 +1,9 @@
-//! [`ClockCache`]: a bounded map that evicts what was not used for one round of its hand (second chance). Holds clean
-//! metadata rows and open data files; what is dirty lives elsewhere and is never evicted.
+//! [`ClockCache`]: a bounded map that evicts what was not used for one round of its hand (second
+//! chance). Holds clean metadata rows and open data files; what is dirty lives elsewhere and is
+//! never evicted.
 //!
-//! Invariant: never more than `capacity` entries, and an entry is found until it is evicted, replaced or removed.
+//! Invariant: never more than `capacity` entries, and an entry is found until it is evicted,
+//! replaced or removed.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -72,7 +74,8 @@ impl<K: Hash + Eq + Copy, V: Clone> ClockCache<K, V> {
         }
     }
 
-    /// Frees the first place whose entry was not used since the hand last passed; ends within two rounds.
+    /// Frees the first place whose entry was not used since the hand last passed; ends within two
+    /// rounds.
     fn evict(&mut self) -> usize {
         loop {
             let place = self.hand;

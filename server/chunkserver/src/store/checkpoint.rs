@@ -1,19 +1,21 @@
-//! Checkpoints: making everything applied durable. Order and reasons are in the module docs of `store`.
+//! Checkpoints: making everything applied durable. Order and reasons are in the module docs of
+//! `store`.
 //!
 //! ```text
 //!  between two entries          while entries are applied
 //!  gather: what is dirty ──> flush files ──> write rows, position ──> what was not changed since is clean ──> unlink
 //! ```
-//! What is written is the copyset as it was when it was gathered, at position P. Files may hold newer pages by then: that is what a
-//! crash a little later would have left as well, and the log repeats everything above P. Invariants: one checkpoint at a time; it begins
-//! with nothing half applied and no repair half done; a checkpoint that fails or is given up is the last one, because the kernel tells
-//! of a failed flush only once (INV), and what was gathered is gone.
+//! What is written is the copyset as it was when it was gathered, at position P. Files may hold
+//! newer pages by then: that is what a crash a little later would have left as well, and the log
+//! repeats everything above P. Invariants: one checkpoint at a time; it begins with nothing half
+//! applied and no repair half done; a checkpoint that fails or is given up is the last one, because
+//! the kernel tells of a failed flush only once (INV), and what was gathered is gone.
 
 use super::copyset_store::CopysetStore;
 use super::error::{ChunkStoreError, blocking};
 use super::key::{
-    KIND_APPLIED, KIND_RECOVERY, RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_ROW, TABLE_VERSION, VersionKey, copyset_key,
-    directory,
+    KIND_APPLIED, KIND_RECOVERY, RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_ROW, TABLE_VERSION,
+    VersionKey, copyset_key, directory,
 };
 use super::layers::LayerInfo;
 use super::process::count;
@@ -43,7 +45,8 @@ struct Work {
     removed: Vec<(VersionKey, u16)>,
 }
 
-/// A checkpoint whose content is settled. It becomes durable by [`Begun::finish`]; dropped before, it fails the copyset.
+/// A checkpoint whose content is settled. It becomes durable by [`Begun::finish`]; dropped before,
+/// it fails the copyset.
 pub(crate) struct Begun {
     store: Arc<CopysetStore>,
     applied: Applied,
@@ -75,7 +78,8 @@ impl Drop for Begun {
 }
 
 impl CopysetStore {
-    /// Makes everything applied durable and returns its position. The caller applies nothing meanwhile.
+    /// Makes everything applied durable and returns its position. The caller applies nothing
+    /// meanwhile.
     ///
     /// # Errors
     /// When the disk failed. A full disk is waited for.
@@ -87,8 +91,8 @@ impl CopysetStore {
         begun.finish().await
     }
 
-    /// Begins a checkpoint; entries may be applied while it is finished. The caller applies none during this call. `None` when another one
-    /// is under way, or a repair.
+    /// Begins a checkpoint; entries may be applied while it is finished. The caller applies none
+    /// during this call. `None` when another one is under way, or a repair.
     pub(crate) fn begin_checkpoint(self: &Arc<Self>) -> Option<Begun> {
         let turn = Arc::clone(&self.checkpointing).try_lock_owned().ok()?;
         let _gate = self.gate.try_lock().ok()?;
@@ -122,14 +126,18 @@ impl CopysetStore {
         for some in work.removed.chunks(UNLINK_TOGETHER) {
             // A version of the same name may have come since, with the same file.
             let _gate = self.gate.lock().await;
-            let gone = some.iter().map(|(key, _)| *key).filter(|key| self.state().version(*key).is_none()).collect();
+            let gone = some
+                .iter()
+                .map(|(key, _)| *key)
+                .filter(|key| self.state().version(*key).is_none())
+                .collect();
             self.unlink(gone).await?;
         }
         Ok(())
     }
 
-    /// The recovery record that goes with a position: the horizon ahead of it, never below what this or an earlier process may have
-    /// applied; an install that the log has overtaken is over.
+    /// The recovery record that goes with a position: the horizon ahead of it, never below what
+    /// this or an earlier process may have applied; an install that the log has overtaken is over.
     fn next_recovery(&self, applied: &Applied) -> Recovery {
         let state = self.state();
         let index = applied.pos.map_or(0, |p| p.index);
@@ -206,13 +214,20 @@ impl CopysetStore {
                 }
             }
         });
-        // Records name these files now, and their own names are durable. One whose version went meanwhile is still to be removed.
+        // Records name these files now, and their own names are durable. One whose version went
+        // meanwhile is still to be removed.
         let mut orphans = std::mem::take(&mut state.orphans);
-        orphans.retain(|orphan| state.version(*orphan).is_none() || !work.files.iter().any(|(key, ..)| key == orphan));
+        orphans.retain(|orphan| {
+            state.version(*orphan).is_none() || !work.files.iter().any(|(key, ..)| key == orphan)
+        });
         state.orphans = orphans;
         self.process.with_files(|cache| {
             for (key, written, file) in &work.files {
-                let Some(dirty) = state.dirty_files.get_mut(key).filter(|dirty| Arc::ptr_eq(&dirty.file, file)) else { continue };
+                let Some(dirty) =
+                    state.dirty_files.get_mut(key).filter(|dirty| Arc::ptr_eq(&dirty.file, file))
+                else {
+                    continue;
+                };
                 dirty.created = false;
                 if dirty.written == *written {
                     state.dirty_files.remove(key);
@@ -228,11 +243,16 @@ impl CopysetStore {
         self.process.dir.sync_dir_of(&format!("{}/x", directory(self.id)))
     }
 
-    /// Unlinks the files of removed versions. What a crash leaves behind goes at the next load, and what the log may be asked for when it no more is.
-    pub(crate) async fn unlink(self: &Arc<Self>, mut versions: Vec<VersionKey>) -> Result<(), ChunkStoreError> {
+    /// Unlinks the files of removed versions. What a crash leaves behind goes at the next load, and
+    /// what the log may be asked for when it no more is.
+    pub(crate) async fn unlink(
+        self: &Arc<Self>,
+        mut versions: Vec<VersionKey>,
+    ) -> Result<(), ChunkStoreError> {
         {
             let mut state = self.state();
-            let claimed = versions.extract_if(.., |version| state.is_claimed(*version)).collect::<Vec<_>>();
+            let claimed =
+                versions.extract_if(.., |version| state.is_claimed(*version)).collect::<Vec<_>>();
             state.orphans.extend(claimed);
         }
         if versions.is_empty() {
@@ -252,15 +272,26 @@ impl CopysetStore {
 impl Work {
     /// What is dirty now. What of it cannot be told from later changes is taken out of the state.
     fn take(state: &mut State) -> Self {
-        let (versions, layers) = (std::mem::take(&mut state.dirty_versions), state.layers.take_dirty());
+        let (versions, layers) =
+            (std::mem::take(&mut state.dirty_versions), state.layers.take_dirty());
         (state.unsubmitted, state.turned_since) = (0, None);
         Self {
             applied: state.applied.clone(),
-            files: state.dirty_files.iter().map(|(key, d)| (*key, d.written, Arc::clone(&d.file))).collect(),
+            files: state
+                .dirty_files
+                .iter()
+                .map(|(key, d)| (*key, d.written, Arc::clone(&d.file)))
+                .collect(),
             created: state.dirty_files.values().any(|d| d.created),
             rows: state.dirty_rows.iter().map(|(key, row)| (*key, Arc::clone(row))).collect(),
-            versions: versions.into_iter().filter_map(|key| Some((key, state.version(key)?.record))).collect(),
-            layers: layers.into_iter().filter_map(|id| Some((id, state.layers.get(id)?.clone()))).collect(),
+            versions: versions
+                .into_iter()
+                .filter_map(|key| Some((key, state.version(key)?.record)))
+                .collect(),
+            layers: layers
+                .into_iter()
+                .filter_map(|id| Some((id, state.layers.get(id)?.clone())))
+                .collect(),
             removed: std::mem::take(&mut state.removed).into_iter().collect(),
         }
     }

@@ -1,5 +1,5 @@
-//! The store's part of installing a Raft snapshot: marks, fetched data, and columns that change as one. Why this is
-//! right, and what a crash leaves, is in `crate::copyset::install`.
+//! The store's part of installing a Raft snapshot: marks, fetched data, and columns that change as
+//! one. Why this is right, and what a crash leaves, is in `crate::copyset::install`.
 
 use super::copyset_store::CopysetStore;
 use super::error::{ChunkStoreError, blocking};
@@ -63,20 +63,33 @@ impl ColumnDraft {
 
 impl CopysetStore {
     /// Chunks of any layer in a range.
-    pub(crate) fn chunks_between(&self, first: ChunkIndex, last: ChunkIndex) -> BTreeSet<ChunkIndex> {
+    pub(crate) fn chunks_between(
+        &self,
+        first: ChunkIndex,
+        last: ChunkIndex,
+    ) -> BTreeSet<ChunkIndex> {
         let state = self.state();
-        state.all_versions().map(|(key, _)| key.at.chunk).filter(|c| (first..=last).contains(c)).collect()
+        state
+            .all_versions()
+            .map(|(key, _)| key.at.chunk)
+            .filter(|c| (first..=last).contains(c))
+            .collect()
     }
 
     /// Our versions of a chunk index, of all layers, in order.
     pub(crate) fn column_versions(&self, chunk: ChunkIndex) -> Vec<VersionKey> {
-        self.state().all_versions().map(|(key, _)| key).filter(|key| key.at.chunk == chunk).collect()
+        self.state()
+            .all_versions()
+            .map(|(key, _)| key)
+            .filter(|key| key.at.chunk == chunk)
+            .collect()
     }
 
     /// Marks the copyset as being installed, durably. Nothing may be dirty.
     pub(crate) async fn begin_install(self: &Arc<Self>) -> Result<(), ChunkStoreError> {
         self.change_recovery(|now| Recovery { installing: true, ..now }).await?;
-        // From here on files may get ahead of rows: forget which pages this process knows to be equal.
+        // From here on files may get ahead of rows: forget which pages this process knows to be
+        // equal.
         let mut state = self.state();
         assert!(!state.is_dirty(), "an install begins from a checkpoint");
         let keys: Vec<_> = state.all_versions().map(|(key, v)| (key, v.record.rows)).collect();
@@ -90,17 +103,26 @@ impl CopysetStore {
     }
 
     /// Records durably that data up to an index of the sender may be written from now on.
-    pub(crate) async fn raise_install_high(self: &Arc<Self>, index: u64) -> Result<(), ChunkStoreError> {
+    pub(crate) async fn raise_install_high(
+        self: &Arc<Self>,
+        index: u64,
+    ) -> Result<(), ChunkStoreError> {
         if index <= self.state().recovery.install_high {
             return Ok(());
         }
-        self.change_recovery(|now| Recovery { install_high: index, horizon: now.horizon.max(index), ..now }).await?;
+        self.change_recovery(|now| Recovery {
+            install_high: index,
+            horizon: now.horizon.max(index),
+            ..now
+        })
+        .await?;
         let mut state = self.state();
         state.lenient_until = state.lenient_until.max(index);
         Ok(())
     }
 
-    /// Records durably that data may be written which entries up to an index have changed at the sender, but not in its rows.
+    /// Records durably that data may be written which entries up to an index have changed at the
+    /// sender, but not in its rows.
     pub(crate) async fn raise_horizon(self: &Arc<Self>, index: u64) -> Result<(), ChunkStoreError> {
         let known = {
             let state = self.state();
@@ -115,9 +137,13 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// Writes the pages of a fetched row into the version's file. The row itself follows with the column.
-    /// Returns the pages of the row whose place is in the second plane here.
-    pub(crate) async fn write_fetched(self: &Arc<Self>, version: VersionKey, row: &FetchedRow) -> Result<PageSet, ChunkStoreError> {
+    /// Writes the pages of a fetched row into the version's file. The row itself follows with the
+    /// column. Returns the pages of the row whose place is in the second plane here.
+    pub(crate) async fn write_fetched(
+        self: &Arc<Self>,
+        version: VersionKey,
+        row: &FetchedRow,
+    ) -> Result<PageSet, ChunkStoreError> {
         let _gate = self.gate.lock().await;
         let first = first_page(row.row);
         let loaded = self.rows_to_change(version, first..first + PAGES_PER_ROW).await?;
@@ -135,8 +161,12 @@ impl CopysetStore {
         Ok(second)
     }
 
-    /// Replaces a column by a fetched one: flushes its files, writes its rows in one batch, then removes what is no more.
-    pub(crate) async fn commit_column(self: &Arc<Self>, draft: ColumnDraft) -> Result<(), ChunkStoreError> {
+    /// Replaces a column by a fetched one: flushes its files, writes its rows in one batch, then
+    /// removes what is no more.
+    pub(crate) async fn commit_column(
+        self: &Arc<Self>,
+        draft: ColumnDraft,
+    ) -> Result<(), ChunkStoreError> {
         let _gate = self.gate.lock().await;
         let work = Arc::new((self.column_change(&draft), draft));
         let (store, flush) = (Arc::clone(self), Arc::clone(&work));
@@ -168,7 +198,8 @@ impl CopysetStore {
             record.rows |= 1 << key.row;
             record.last_index = record.last_index.max(row.last_index);
         }
-        let dirty: Vec<_> = draft.fetched.keys().filter_map(|key| state.dirty_files.get(key)).collect();
+        let dirty: Vec<_> =
+            draft.fetched.keys().filter_map(|key| state.dirty_files.get(key)).collect();
         ColumnChange {
             records: records.into_iter().collect(),
             removed,
@@ -216,7 +247,8 @@ impl CopysetStore {
             self.forget_version(&mut state, *key);
             state.removed.remove(key);
         }
-        // The sender may lose its disk next: what it could not send whole is not left to the next reader.
+        // The sender may lose its disk next: what it could not send whole is not left to the next
+        // reader.
         draft.doubtful.iter().for_each(|key| state.find(*key));
         for (key, record) in &change.records {
             state.set_record(*key, *record);
@@ -229,14 +261,17 @@ impl CopysetStore {
         }
         state.cleaned += 1;
         self.process.with_rows(|cache| {
-            change.dropped_rows.iter().chain(draft.rows.iter().map(|(key, _)| key)).for_each(|key| {
-                cache.remove(&(self.id, *key));
-            });
+            change.dropped_rows.iter().chain(draft.rows.iter().map(|(key, _)| key)).for_each(
+                |key| {
+                    cache.remove(&(self.id, *key));
+                },
+            );
         });
         self.recount(&mut state);
     }
 
-    /// Frees blocks of pages that fetched rows do not hold. A crash before it leaks the blocks until they are written.
+    /// Frees blocks of pages that fetched rows do not hold. A crash before it leaks the blocks
+    /// until they are written.
     async fn punch_unused(self: &Arc<Self>, draft: &ColumnDraft) -> Result<(), ChunkStoreError> {
         for (key, row) in &draft.rows {
             if row.data().is_empty() {
@@ -244,7 +279,9 @@ impl CopysetStore {
             }
             // In the plane that counts: the other one may hold what the log refers to.
             let unused = PageSet::range(0..PAGES_PER_ROW).minus(row.data());
-            for (plane, second) in [(unused.minus(row.second()), false), (unused.intersection(row.second()), true)] {
+            for (plane, second) in
+                [(unused.minus(row.second()), false), (unused.intersection(row.second()), true)]
+            {
                 for run in plane.runs() {
                     let first = first_page(key.row);
                     self.punch(key.version, first + run.start..first + run.end, second).await?;

@@ -1,14 +1,16 @@
-//! [`CopysetStore`]: the chunks of one copyset. One task changes it (the state machine); connections read it meanwhile.
+//! [`CopysetStore`]: the chunks of one copyset. One task changes it (the state machine);
+//! connections read it meanwhile.
 //!
-//! Concurrency. `state` is a short, uncontended lock that is never held over an await or a disk operation. `gate` is an
-//! async lock around every change of data files together with the rows that describe them; a reader takes it only to
-//! decide whether a failed checksum was a race with a change or damage. So a read never waits for a write, and damage
-//! is never reported because of a race.
+//! Concurrency. `state` is a short, uncontended lock that is never held over an await or a disk
+//! operation. `gate` is an async lock around every change of data files together with the rows that
+//! describe them; a reader takes it only to decide whether a failed checksum was a race with a
+//! change or damage. So a read never waits for a write, and damage is never reported because of a
+//! race.
 
 use super::error::{ChunkStoreError, ChunkStoreErrorKind, blocking};
 use super::key::{
-    KIND_APPLIED, KIND_RECOVERY, RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_ROW, TABLE_VERSION, VersionKey, copyset_key,
-    directory, layer_key,
+    KIND_APPLIED, KIND_RECOVERY, RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_ROW, TABLE_VERSION,
+    VersionKey, copyset_key, directory, layer_key,
 };
 use super::layers::{LayerInfo, Refusal};
 use super::process::{ChunkStore, SpaceState, count};
@@ -52,7 +54,8 @@ pub struct CopysetStore {
     full_replica: AtomicBool,
 }
 
-/// Why a replica must take part no more, whoever found it: the state machine, a read, a repair or the scrub.
+/// Why a replica must take part no more, whoever found it: the state machine, a read, a repair or
+/// the scrub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     /// The disk failed under it.
@@ -61,7 +64,8 @@ pub enum Fault {
     Damaged,
 }
 
-/// Rows that an operation has loaded, with their stamp then; so that a small cache cannot starve it.
+/// Rows that an operation has loaded, with their stamp then; so that a small cache cannot starve
+/// it.
 pub(crate) type Loaded = HashMap<RowKey, (RowStamp, Arc<Row>)>;
 
 /// What is known of a row without reading.
@@ -74,8 +78,8 @@ pub(crate) enum Known {
     Unknown,
 }
 
-/// The last one out takes along what the process keeps for it: whoever opens the copyset next may be another replica, whose
-/// rows and files have the same names.
+/// The last one out takes along what the process keeps for it: whoever opens the copyset next may
+/// be another replica, whose rows and files have the same names.
 impl Drop for CopysetStore {
     fn drop(&mut self) {
         let (rows, files) = self.state.get_mut().unwrap_or_else(PoisonError::into_inner).counted;
@@ -118,10 +122,15 @@ impl CopysetStore {
         &self.process
     }
 
-    /// Whether new data may be proposed: a committed entry must find room on every replica's disk, not on the leader's alone.
+    /// Whether new data may be proposed: a committed entry must find room on every replica's disk,
+    /// not on the leader's alone.
     #[must_use]
     pub fn space_state(&self) -> SpaceState {
-        if self.full_replica.load(Ordering::Relaxed) { SpaceState::Full } else { self.process.space_state() }
+        if self.full_replica.load(Ordering::Relaxed) {
+            SpaceState::Full
+        } else {
+            self.process.space_state()
+        }
     }
 
     /// Says whether a replica of the copyset lies on a full disk; returns whether that is news.
@@ -139,7 +148,8 @@ impl CopysetStore {
         self.fault.get().copied()
     }
 
-    /// Remembers a failure that the replica must not survive; one of the disk or of its metadata store ends the process.
+    /// Remembers a failure that the replica must not survive; one of the disk or of its metadata
+    /// store ends the process.
     pub(crate) fn note(&self, error: &ChunkStoreError) {
         let fault = match error.kind() {
             ChunkStoreErrorKind::Corrupt => Fault::Damaged,
@@ -151,15 +161,28 @@ impl CopysetStore {
                 self.process.note_damage(error);
                 Fault::Disk
             }
-            // Neither the data nor the disk: it is not rebuilt, and the heartbeat says that a replica stopped.
+            // Neither the data nor the disk: it is not rebuilt, and the heartbeat says that a
+            // replica stopped.
             ChunkStoreErrorKind::UnknownEntry => {
-                tracing::error!(copyset = self.id.0, error = error as &dyn std::error::Error, "a replica stops");
+                tracing::error!(
+                    copyset = self.id.0,
+                    error = error as &dyn std::error::Error,
+                    "a replica stops"
+                );
                 return;
             }
-            ChunkStoreErrorKind::NoSpace | ChunkStoreErrorKind::Busy | ChunkStoreErrorKind::Fetch | ChunkStoreErrorKind::Stopped => return,
+            ChunkStoreErrorKind::NoSpace
+            | ChunkStoreErrorKind::Busy
+            | ChunkStoreErrorKind::Fetch
+            | ChunkStoreErrorKind::Stopped => return,
         };
         if self.fault.set(fault).is_ok() {
-            tracing::error!(copyset = self.id.0, ?fault, error = error as &dyn std::error::Error, "a replica has failed");
+            tracing::error!(
+                copyset = self.id.0,
+                ?fault,
+                error = error as &dyn std::error::Error,
+                "a replica has failed"
+            );
         }
     }
 
@@ -169,8 +192,9 @@ impl CopysetStore {
         self.state().applied.clone()
     }
 
-    /// Whether the data may be read at all; the caller still needs a read barrier. False until loaded, and after a
-    /// crash in the middle of an install until the log has caught up with what was fetched.
+    /// Whether the data may be read at all; the caller still needs a read barrier. False until
+    /// loaded, and after a crash in the middle of an install until the log has caught up with what
+    /// was fetched.
     #[must_use]
     pub fn servable(&self) -> bool {
         self.state().servable()
@@ -188,7 +212,10 @@ impl CopysetStore {
     /// gone it refuses all.
     #[must_use]
     pub fn is_merged(&self, order: &DropVersionHead) -> bool {
-        self.state().layers.get(order.layer).is_some_and(|info| info.gone || info.merged.covers(order))
+        self.state()
+            .layers
+            .get(order.layer)
+            .is_some_and(|info| info.gone || info.merged.covers(order))
     }
 
     /// What is known of a layer here.
@@ -203,7 +230,8 @@ impl CopysetStore {
         self.state().all_versions().map(|(key, _)| key).collect()
     }
 
-    /// Reads the last checkpoint, removes files that it does not know, and returns its position. Called once.
+    /// Reads the last checkpoint, removes files that it does not know, and returns its position.
+    /// Called once.
     ///
     /// # Errors
     /// [`ChunkStoreError`] when a record is damaged or the disk fails.
@@ -236,12 +264,16 @@ impl CopysetStore {
         }
         state.lenient_until = state.recovery.horizon.max(state.recovery.install_high);
         self.scan(TABLE_LAYER, |(key, record)| {
-            let id: &[u8; 8] = key.last_chunk().ok_or(ChunkStoreError::Record { what: "layer key" })?;
-            state.layers.restore(LayerId(u64::from_be_bytes(*id)), LayerInfo::decode(&key, &record)?);
+            let id: &[u8; 8] =
+                key.last_chunk().ok_or(ChunkStoreError::Record { what: "layer key" })?;
+            state
+                .layers
+                .restore(LayerId(u64::from_be_bytes(*id)), LayerInfo::decode(&key, &record)?);
             Ok(())
         })?;
         self.scan(TABLE_VERSION, |(key, record)| {
-            let version = VersionKey::decode(&key).ok_or(ChunkStoreError::Record { what: "version key" })?;
+            let version =
+                VersionKey::decode(&key).ok_or(ChunkStoreError::Record { what: "version key" })?;
             state.ensure_version(version, VersionRecord::decode(&key, &record)?);
             Ok(())
         })?;
@@ -258,15 +290,21 @@ impl CopysetStore {
         let end = ogee_disk::meta::prefix_end(&start);
         let mut from = Bound::Included(start);
         loop {
-            let rows = self.process.meta.scan(table, from.as_ref().map(Vec::as_slice), end.as_deref(), SCAN_ROWS)?;
+            let rows = self.process.meta.scan(
+                table,
+                from.as_ref().map(Vec::as_slice),
+                end.as_deref(),
+                SCAN_ROWS,
+            )?;
             let Some((last, _)) = rows.last() else { return Ok(()) };
             from = Bound::Excluded(last.clone());
             rows.into_iter().try_for_each(&mut row)?;
         }
     }
 
-    /// Removes files of versions that the checkpoint does not hold: they were removed by it (and the process ended
-    /// before the unlink), or created after it, and then replay makes them anew. Those in which data were placed stay: the log may refer to them.
+    /// Removes files of versions that the checkpoint does not hold: they were removed by it (and
+    /// the process ended before the unlink), or created after it, and then replay makes them anew.
+    /// Those in which data were placed stay: the log may refer to them.
     fn sweep(&self, state: &State) -> Result<Vec<VersionKey>, ChunkStoreError> {
         let mut orphans = vec![];
         let dir = &self.process.dir;
@@ -283,7 +321,11 @@ impl CopysetStore {
                     }
                 }
                 Some(_) => {}
-                None => tracing::warn!(copyset = self.id.0, name, "foreign file in a copyset's directory"),
+                None => tracing::warn!(
+                    copyset = self.id.0,
+                    name,
+                    "foreign file in a copyset's directory"
+                ),
             }
         }
         Ok(orphans)
@@ -306,8 +348,8 @@ impl CopysetStore {
         self.process.with_rows(|rows| rows.get(&(self.id, key))).map_or(Known::Unknown, Known::Row)
     }
 
-    /// Reads rows into the cache and into `loaded`. A row that may have changed meanwhile is left out: what the metadata
-    /// store gave may then be older than what is in memory.
+    /// Reads rows into the cache and into `loaded`. A row that may have changed meanwhile is left
+    /// out: what the metadata store gave may then be older than what is in memory.
     pub(crate) async fn load_rows(
         self: &Arc<Self>,
         wanted: Vec<RowKey>,
@@ -319,7 +361,10 @@ impl CopysetStore {
         };
         let store = Arc::clone(self);
         let rows = blocking(move || {
-            stamps.into_iter().map(|(key, stamp)| Ok((key, stamp, store.read_row(key)?))).collect::<Result<Vec<_>, _>>()
+            stamps
+                .into_iter()
+                .map(|(key, stamp)| Ok((key, stamp, store.read_row(key)?)))
+                .collect::<Result<Vec<_>, _>>()
         })
         .await
         .inspect_err(|e| self.note(e))?;
@@ -339,7 +384,11 @@ impl CopysetStore {
     pub(crate) fn read_row(&self, key: RowKey) -> Result<Option<Row>, ChunkStoreError> {
         count(&self.process.counters.row_loads);
         let bytes = key.encode(self.id);
-        self.process.meta.get(TABLE_ROW, &bytes)?.map(|record| Row::decode(&bytes, &record)).transpose()
+        self.process
+            .meta
+            .get(TABLE_ROW, &bytes)?
+            .map(|record| Row::decode(&bytes, &record))
+            .transpose()
     }
 
     /// Removes a version from memory; its rows and file go with the next checkpoint.
@@ -358,9 +407,10 @@ impl CopysetStore {
     pub(crate) fn recount(&self, state: &mut State) {
         let now = (state.dirty_rows.len(), state.dirty_files.len());
         let before = std::mem::replace(&mut state.counted, now);
-        for (counter, now, before) in
-            [(&self.process.dirty_rows, now.0, before.0), (&self.process.dirty_files, now.1, before.1)]
-        {
+        for (counter, now, before) in [
+            (&self.process.dirty_rows, now.0, before.0),
+            (&self.process.dirty_files, now.1, before.1),
+        ] {
             if now >= before {
                 counter.fetch_add(now - before, Ordering::Relaxed);
             } else {
@@ -369,13 +419,17 @@ impl CopysetStore {
         }
     }
 
-    /// Whether the copyset should checkpoint now, because the process holds too much that is dirty and this copyset
-    /// has a fair share of it. Of any number of copysets one has: the fullest.
+    /// Whether the copyset should checkpoint now, because the process holds too much that is dirty
+    /// and this copyset has a fair share of it. Of any number of copysets one has: the fullest.
     #[must_use]
     pub fn checkpoint_due(&self) -> bool {
         let (rows, files) = self.state().counted;
         let tuning = &self.process.tuning;
-        let share = self.process.copysets.load(Ordering::Relaxed).max(ogee_common::limits::COPYSETS_PER_CHUNKSERVER_MAX as usize);
+        let share = self
+            .process
+            .copysets
+            .load(Ordering::Relaxed)
+            .max(ogee_common::limits::COPYSETS_PER_CHUNKSERVER_MAX as usize);
         let over = |all: usize, own: usize, max: usize| all > max && own > max / share;
         over(self.process.dirty_rows.load(Ordering::Relaxed), rows, tuning.dirty_rows)
             || over(self.process.dirty_files.load(Ordering::Relaxed), files, tuning.dirty_files)
@@ -388,7 +442,10 @@ impl CopysetStore {
     }
 
     /// Changes the recovery record, durably.
-    pub(crate) async fn change_recovery(self: &Arc<Self>, change: impl FnOnce(Recovery) -> Recovery) -> Result<(), ChunkStoreError> {
+    pub(crate) async fn change_recovery(
+        self: &Arc<Self>,
+        change: impl FnOnce(Recovery) -> Recovery,
+    ) -> Result<(), ChunkStoreError> {
         let _alone = self.recovering.lock().await;
         let recovery = change(self.state().recovery);
         let mut batch = Batch::new();
@@ -405,7 +462,9 @@ impl CopysetStore {
         loop {
             let (store, batch) = (Arc::clone(self), batch.clone());
             match blocking(move || Ok(store.process.meta.write(batch, Durability::Synced)?)).await {
-                Err(e) if e.kind() == ChunkStoreErrorKind::NoSpace => self.pause_for_space(&mut pauses, &e).await,
+                Err(e) if e.kind() == ChunkStoreErrorKind::NoSpace => {
+                    self.pause_for_space(&mut pauses, &e).await
+                }
                 other => return other,
             }
         }

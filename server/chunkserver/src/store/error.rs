@@ -1,8 +1,9 @@
-//! [`ChunkStoreError`]: why the chunk store cannot go on, and how blocking work is handed to other threads.
+//! [`ChunkStoreError`]: why the chunk store cannot go on, and how blocking work is handed to other
+//! threads.
 //!
-//! Every kind but [`ChunkStoreErrorKind::Busy`] and [`ChunkStoreErrorKind::Fetch`] ends the replica: nothing that
-//! failed on the disk is retried (a full disk is, by the caller that knows the operation). Damaged *pages* are not
-//! errors of this type: they are answers of a read.
+//! Every kind but [`ChunkStoreErrorKind::Busy`] and [`ChunkStoreErrorKind::Fetch`] ends the
+//! replica: nothing that failed on the disk is retried (a full disk is, by the caller that knows
+//! the operation). Damaged *pages* are not errors of this type: they are answers of a read.
 
 use ogee_disk::{DiskError, DiskErrorKind, StoreError, StoreErrorKind};
 use ogee_proto::data::DecodeError;
@@ -14,7 +15,8 @@ pub enum ChunkStoreErrorKind {
     Disk,
     /// The disk is full; the same operation may succeed later.
     NoSpace,
-    /// A metadata record or a log entry is damaged; the replica is out, and is rebuilt from the others.
+    /// A metadata record or a log entry is damaged; the replica is out, and is rebuilt from the
+    /// others.
     Corrupt,
     /// The metadata store itself is damaged: the whole disk is out.
     MetaCorrupt,
@@ -22,7 +24,8 @@ pub enum ChunkStoreErrorKind {
     Busy,
     /// What another replica sent cannot be used; the install fails and is tried again.
     Fetch,
-    /// A log entry is of a kind that this build does not know; the replica stops, and goes on where it was under a newer one.
+    /// A log entry is of a kind that this build does not know; the replica stops, and goes on where
+    /// it was under a newer one.
     UnknownEntry,
     /// The process is ending.
     Stopped,
@@ -50,7 +53,9 @@ pub enum ChunkStoreError {
         index: u64,
     },
     /// A committed entry cannot be decoded: the leader is of a newer build.
-    #[error("log entry {index} is of a kind that this build does not know; the replica stops until the chunkserver is upgraded")]
+    #[error(
+        "log entry {index} is of a kind that this build does not know; the replica stops until the chunkserver is upgraded"
+    )]
     UnknownEntry {
         /// Raft index.
         index: u64,
@@ -82,7 +87,9 @@ impl ChunkStoreError {
         match self {
             Self::Disk(e) if e.kind() == DiskErrorKind::NoSpace => ChunkStoreErrorKind::NoSpace,
             Self::Meta(e) if e.kind() == StoreErrorKind::NoSpace => ChunkStoreErrorKind::NoSpace,
-            Self::Meta(e) if e.kind() == StoreErrorKind::Corrupt => ChunkStoreErrorKind::MetaCorrupt,
+            Self::Meta(e) if e.kind() == StoreErrorKind::Corrupt => {
+                ChunkStoreErrorKind::MetaCorrupt
+            }
             Self::Disk(_) | Self::Meta(_) | Self::CheckpointFailed => ChunkStoreErrorKind::Disk,
             Self::Record { .. } | Self::Entry { .. } => ChunkStoreErrorKind::Corrupt,
             Self::UnknownEntry { .. } => ChunkStoreErrorKind::UnknownEntry,
@@ -93,7 +100,8 @@ impl ChunkStoreError {
     }
 }
 
-/// Runs `work` on the blocking pool: for flushes, cold reads and anything else that may wait for the device.
+/// Runs `work` on the blocking pool: for flushes, cold reads and anything else that may wait for
+/// the device.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ChunkStoreError> + Send + 'static,
 ) -> Result<T, ChunkStoreError> {

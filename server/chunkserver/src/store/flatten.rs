@@ -1,34 +1,41 @@
 //! The effect of Flatten entries, and what the leader that makes them must know.
 //!
-//! Flattening makes a layer independent of its ancestors. What an ancestor shows to the layer is copied, page by page with
-//! its checksum, into the layer's *base version*: the version with seq [`BASE_SEQ`], 0. No write has that seq, so nothing
-//! but Flatten entries ever changes it, and it lies below everything that the layer has or will have:
+//! Flattening makes a layer independent of its ancestors. What an ancestor shows to the layer is
+//! copied, page by page with its checksum, into the layer's *base version*: the version with seq
+//! [`BASE_SEQ`], 0. No write has that seq, so nothing but Flatten entries ever changes it, and it
+//! lies below everything that the layer has or will have:
 //!
-//! - **Every seq of the layer reads the same before, between and after any two entries.** A page of the base version is seen
-//!   exactly where the ancestors were seen before: where no version of the layer up to that seq holds the page. It is what the
-//!   ancestors show, zero marks included. So a racing write, zero or discard of a guest wins, and snapshots need no care.
-//! - **Left out is what nobody can see**: a page that a version up to `needed`, the lowest seq that is still read, holds
-//!   already. Versions never lose a page but by `DropVersion`, which gives it to a version that every needed seq above reads,
-//!   so a page that was left out rightly stays so. Only the leader looks at this, when it makes the entry: the entry names the pages.
-//! - **Reading on with the old ancestry is right for ever**, also after the parent's snapshot is gone and its versions merged:
-//!   pages that an ancestor held, as data or zero, never get that far any more; those that none held stay absent, because
-//!   versions up to the ancestor's seq are written no more and merging only takes pages from them. So clients, read-only
-//!   readers and children may learn the shorter ancestry whenever they attach the next time. For the same reason a late entry
-//!   of an old leader, applied when the ancestors have changed, does no harm: it fills only pages that the base version
-//!   lacks, and those are absent in the ancestors or masked for every seq that is read.
+//! - **Every seq of the layer reads the same before, between and after any two entries.** A page of
+//!   the base version is seen exactly where the ancestors were seen before: where no version of the
+//!   layer up to that seq holds the page. It is what the ancestors show, zero marks included. So a
+//!   racing write, zero or discard of a guest wins, and snapshots need no care.
+//! - **Left out is what nobody can see**: a page that a version up to `needed`, the lowest seq that
+//!   is still read, holds already. Versions never lose a page but by `DropVersion`, which gives it
+//!   to a version that every needed seq above reads, so a page that was left out rightly stays so.
+//!   Only the leader looks at this, when it makes the entry: the entry names the pages.
+//! - **Reading on with the old ancestry is right for ever**, also after the parent's snapshot is
+//!   gone and its versions merged: pages that an ancestor held, as data or zero, never get that far
+//!   any more; those that none held stay absent, because versions up to the ancestor's seq are
+//!   written no more and merging only takes pages from them. So clients, read-only readers and
+//!   children may learn the shorter ancestry whenever they attach the next time. For the same
+//!   reason a late entry of an old leader, applied when the ancestors have changed, does no harm:
+//!   it fills only pages that the base version lacks, and those are absent in the ancestors or
+//!   masked for every seq that is read.
 //!
 //! # Replay and replicas
 //!
-//! An entry reads ancestors at or below the seqs that its chain names. They are immutable, because the entry (as OpenLayer
-//! does) first raises the ancestors' minimum seqs; a merge in the log behind it takes effect behind it in each replay too,
-//! and removed files are unlinked only after the checkpoint that contains the removal. It fills only what the base
-//! version lacks, and writes there what any earlier run of it wrote. So replay from a checkpoint converges. After the
-//! installation of a Raft snapshot rows may be ahead of the log: then a column without the ancestor's versions holds the base
-//! version's pages already (`crate::copyset::install`), and the entry does nothing.
+//! An entry reads ancestors at or below the seqs that its chain names. They are immutable, because
+//! the entry (as OpenLayer does) first raises the ancestors' minimum seqs; a merge in the log
+//! behind it takes effect behind it in each replay too, and removed files are unlinked only after
+//! the checkpoint that contains the removal. It fills only what the base version lacks, and writes
+//! there what any earlier run of it wrote. So replay from a checkpoint converges. After the
+//! installation of a Raft snapshot rows may be ahead of the log: then a column without the
+//! ancestor's versions holds the base version's pages already (`crate::copyset::install`), and the
+//! entry does nothing.
 //!
-//! A page whose bytes do not match its checksum *here* gets the checksum that all replicas have for it nevertheless: the
-//! replicas' rows stay equal, and the copy is found bad and mended from another replica as its source would have been. The
-//! leader mends its own source first.
+//! A page whose bytes do not match its checksum *here* gets the checksum that all replicas have for
+//! it nevertheless: the replicas' rows stay equal, and the copy is found bad and mended from
+//! another replica as its source would have been. The leader mends its own source first.
 
 use super::copyset_store::{CopysetStore, Known};
 use super::error::ChunkStoreError;
@@ -67,14 +74,24 @@ impl FlattenOrder {
     /// The entry for some pages of a row; none: it only seals the ancestors.
     #[must_use]
     pub fn head(&self, chunk: ChunkIndex, row: u8, pages: PageSet) -> FlattenHead {
-        FlattenHead { layer: self.layer, chunk, row, pages: pages.encode(), chain: self.chain.to_vec() }
+        FlattenHead {
+            layer: self.layer,
+            chunk,
+            row,
+            pages: pages.encode(),
+            chain: self.chain.to_vec(),
+        }
     }
 }
 
 /// What the ancestors alone show; `None` when there are none.
 fn ancestors_view(chain: &[Ancestor], chunk: ChunkIndex) -> Option<View> {
     let (parent, rest) = chain.split_first()?;
-    Some(View::Layer { at: ChunkKey { layer: parent.layer, chunk }, seq: parent.seq, chain: rest.into() })
+    Some(View::Layer {
+        at: ChunkKey { layer: parent.layer, chunk },
+        seq: parent.seq,
+        chain: rest.into(),
+    })
 }
 
 fn pages_of_row(row: u8) -> Range<u32> {
@@ -82,8 +99,8 @@ fn pages_of_row(row: u8) -> Range<u32> {
 }
 
 impl CopysetStore {
-    /// Rows of chunks in which an ancestor has anything that it shows, in order. Complete once an entry of the order without
-    /// pages was applied here.
+    /// Rows of chunks in which an ancestor has anything that it shows, in order. Complete once an
+    /// entry of the order without pages was applied here.
     #[must_use]
     pub fn flatten_rows(&self, order: &FlattenOrder) -> Vec<(ChunkIndex, u8)> {
         let state = self.state();
@@ -94,11 +111,13 @@ impl CopysetStore {
                 *rows.entry(at.chunk).or_default() |= shown.fold(0, |mask, v| mask | v.record.rows);
             }
         }
-        rows.into_iter().flat_map(|(chunk, mask)| super::state::rows_of(mask).map(move |row| (chunk, row))).collect()
+        rows.into_iter()
+            .flat_map(|(chunk, mask)| super::state::rows_of(mask).map(move |row| (chunk, row)))
+            .collect()
     }
 
-    /// The pages of a row that are still to be copied. What is bad of them here is mended from `others` first, if any has
-    /// it.
+    /// The pages of a row that are still to be copied. What is bad of them here is mended from
+    /// `others` first, if any has it.
     ///
     /// # Errors
     /// When a metadata row cannot be read or the disk fails; [`ChunkStoreError::Busy`].
@@ -143,10 +162,15 @@ impl CopysetStore {
     ///
     /// # Errors
     /// When the disk failed.
-    pub(crate) async fn flatten(self: &Arc<Self>, index: u64, head: &FlattenHead) -> Result<(), ChunkStoreError> {
+    pub(crate) async fn flatten(
+        self: &Arc<Self>,
+        index: u64,
+        head: &FlattenHead,
+    ) -> Result<(), ChunkStoreError> {
         let Some(above) = ancestors_view(&head.chain, head.chunk) else { return Ok(()) };
         let _gate = self.gate.lock().await;
-        let target = VersionKey { at: ChunkKey { layer: head.layer, chunk: head.chunk }, seq: BASE_SEQ };
+        let target =
+            VersionKey { at: ChunkKey { layer: head.layer, chunk: head.chunk }, seq: BASE_SEQ };
         let loaded = self.rows_to_change(target, pages_of_row(head.row)).await?;
         let held = match self.known_row(&self.state(), &loaded, target.row(head.row)) {
             Known::Row(row) => row.held(),
@@ -157,14 +181,20 @@ impl CopysetStore {
             let run = first_page(head.row) + run.start..first_page(head.row) + run.end;
             let read = self.read_pages_gated(&above, run.clone()).await?;
             for bad in &read.bad {
-                self.report_damage(&read.sources[*bad], head.chunk.0, run.start + u32::try_from(*bad).unwrap_or(0));
+                self.report_damage(
+                    &read.sources[*bad],
+                    head.chunk.0,
+                    run.start + u32::try_from(*bad).unwrap_or(0),
+                );
             }
             let pieces = data_pieces(&read, run.start);
             if !pieces.is_empty() {
                 self.state().ensure_version(target, VersionRecord::default());
                 self.write_file(target, &self.at_places(target, &loaded, &pieces)).await?;
             }
-            pages.extend(run.zip(&read.sources).filter_map(|(page, source)| Some((page, copy_of(source)?))));
+            pages.extend(
+                run.zip(&read.sources).filter_map(|(page, source)| Some((page, copy_of(source)?))),
+            );
         }
         if !pages.is_empty() {
             self.state().ensure_version(target, VersionRecord::default());

@@ -1,4 +1,5 @@
-//! What a copyset holds, layer by layer: for a recovery of the metadata, which has nobody else to ask.
+//! What a copyset holds, layer by layer: for a recovery of the metadata, which has nobody else to
+//! ask.
 
 use super::copyset_store::CopysetStore;
 use super::layers::LayerInfo;
@@ -26,7 +27,8 @@ impl CopysetStore {
             let newest_seq = info.merged.next();
             (id, LayerInventory { info: info.clone(), newest_seq, ..LayerInventory::default() })
         };
-        let mut layers: BTreeMap<LayerId, LayerInventory> = state.layers.iter().map(known).collect();
+        let mut layers: BTreeMap<LayerId, LayerInventory> =
+            state.layers.iter().map(known).collect();
         for (key, _) in state.all_versions() {
             let layer = layers.entry(key.at.layer).or_default();
             layer.newest_seq = layer.newest_seq.max(key.seq);

@@ -1,9 +1,10 @@
-//! Names of things in the chunk store: chunk, chunk version, metadata row; their keys in the metadata store and their
-//! file names. Pure. Byte tables: `docs/internals/formats/chunkserver.md`.
+//! Names of things in the chunk store: chunk, chunk version, metadata row; their keys in the
+//! metadata store and their file names. Pure. Byte tables: `docs/internals/formats/chunkserver.md`.
 //!
-//! Invariant: keys are big-endian, so that the order of keys is the order (copyset, layer, chunk, seq, row), and all
-//! rows of a copyset, a layer or a version share a prefix. A key or file name is never reused for other content: layer
-//! ids are never reused and a version's seq is below the minimum seq for ever once the version was merged away.
+//! Invariant: keys are big-endian, so that the order of keys is the order (copyset, layer, chunk,
+//! seq, row), and all rows of a copyset, a layer or a version share a prefix. A key or file name is
+//! never reused for other content: layer ids are never reused and a version's seq is below the
+//! minimum seq for ever once the version was merged away.
 
 use ogee_common::id::{ChunkIndex, CopysetId, LayerId, VolumeSeq};
 use ogee_common::limits::{PAGES_PER_ROW, ROWS_PER_CHUNK};
@@ -66,7 +67,13 @@ impl VersionKey {
     /// Its data file below the data directory.
     #[must_use]
     pub fn file_name(&self, copyset: CopysetId) -> String {
-        format!("{}/{:08x}.{:016x}.{:016x}", directory(copyset), self.at.chunk.0, self.at.layer.0, self.seq.0)
+        format!(
+            "{}/{:08x}.{:016x}.{:016x}",
+            directory(copyset),
+            self.at.chunk.0,
+            self.at.layer.0,
+            self.seq.0
+        )
     }
 
     /// The version that a name in the copyset's directory belongs to; `None` for a foreign name.
@@ -167,10 +174,13 @@ mod tests {
         let name = KEY.file_name(copyset);
         assert_eq!(name, "chunks/000000ab/00000033.0000000000001122.0000000000000044");
         assert_eq!(VersionKey::parse_name(name.rsplit('/').next().expect("a name")), Some(KEY));
-        for foreign in ["", "x", "00000033.1122.44", "00000033.0000000000001122.0000000000000044.new"] {
+        for foreign in
+            ["", "x", "00000033.1122.44", "00000033.0000000000001122.0000000000000044.new"]
+        {
             assert_eq!(VersionKey::parse_name(foreign), None);
         }
-        let golden = [0, 0, 0, 0xAB, 0, 0, 0, 0, 0, 0, 0x11, 0x22, 0, 0, 0, 0x33, 0, 0, 0, 0, 0, 0, 0, 0x44];
+        let golden =
+            [0, 0, 0, 0xAB, 0, 0, 0, 0, 0, 0, 0x11, 0x22, 0, 0, 0, 0x33, 0, 0, 0, 0, 0, 0, 0, 0x44];
         assert_eq!(KEY.encode(copyset), golden);
         assert_eq!(VersionKey::decode(&golden), Some(KEY));
         assert_eq!(KEY.row(7).encode(copyset), [&golden[..], &[7]].concat());

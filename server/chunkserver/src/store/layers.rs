@@ -1,5 +1,5 @@
-//! [`LayerTable`]: the layers a copyset knows and the rules by which it refuses requests. Pure: the state machine calls
-//! it in log order, so every replica decides alike.
+//! [`LayerTable`]: the layers a copyset knows and the rules by which it refuses requests. Pure: the
+//! state machine calls it in log order, so every replica decides alike.
 //!
 //! ```text
 //!             OpenLayer, Seal, or being an ancestor            DropLayer
@@ -7,10 +7,11 @@
 //!      └───────────────────────────── DropLayer ─────────────────────────────^
 //! ```
 //!
-//! Invariants: fence and minimum seq never fall. A layer's versions with a seq below its minimum never change again
-//! except by merging, which keeps what every needed seq reads. Opening a layer with ancestor `(P, s)` raises P's
-//! minimum seq above s: from then on what the child reads through to is immutable *in this copyset*, whatever a late
-//! writer of P does, and replaying the child's partial-page writes reads the same bytes again.
+//! Invariants: fence and minimum seq never fall. A layer's versions with a seq below its minimum
+//! never change again except by merging, which keeps what every needed seq reads. Opening a layer
+//! with ancestor `(P, s)` raises P's minimum seq above s: from then on what the child reads through
+//! to is immutable *in this copyset*, whatever a late writer of P does, and replaying the child's
+//! partial-page writes reads the same bytes again.
 //!
 //! # Reading what is no more
 //!
@@ -35,7 +36,8 @@ use ogee_common::id::{AttachEpoch, LayerId, Term, VolumeSeq};
 use ogee_common::limits::ANCESTRY_DEPTH_MAX;
 use ogee_common::sim::{self, Canary};
 use ogee_proto::data::{
-    Ancestor, DropVersionHead, LIVE_READ_SEQ, LayerHead, OpenLayerHead, Redirect, SEALED_FOR_GOOD, SealHead, Status,
+    Ancestor, DropVersionHead, LIVE_READ_SEQ, LayerHead, OpenLayerHead, Redirect, SEALED_FOR_GOOD,
+    SealHead, Status,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -61,7 +63,13 @@ const FENCED_FOR_GOOD: AttachEpoch = AttachEpoch(u64::MAX);
 impl Default for LayerInfo {
     fn default() -> Self {
         let merged = MergedSeqs::default();
-        Self { fence: AttachEpoch(0), min_seq: VolumeSeq(0), chain: Arc::new([]), gone: false, merged }
+        Self {
+            fence: AttachEpoch(0),
+            min_seq: VolumeSeq(0),
+            chain: Arc::new([]),
+            gone: false,
+            merged,
+        }
     }
 }
 
@@ -195,7 +203,8 @@ impl LayerTable {
         }
     }
 
-    /// Whether a Write or Zero in an entry of `term` may be applied; raises the minimum seq to the request's.
+    /// Whether a Write or Zero in an entry of `term` may be applied; raises the minimum seq to the
+    /// request's.
     ///
     /// # Errors
     /// The refusal to answer with.
@@ -228,7 +237,9 @@ impl LayerTable {
         match self.layers.get(&at.layer) {
             Some(info) if info.gone => Err(Refusal::LayerGone),
             Some(info) if info.merged.contains(at.seq) => Err(Refusal::SeqGone(at.seq)),
-            Some(info) if info.fence == FENCED_FOR_GOOD && at.seq >= LIVE_READ_SEQ => Err(Refusal::LeftBehind),
+            Some(info) if info.fence == FENCED_FOR_GOOD && at.seq >= LIVE_READ_SEQ => {
+                Err(Refusal::LeftBehind)
+            }
             _ => Ok(()),
         }
     }
@@ -284,7 +295,8 @@ impl LayerTable {
         Ok(())
     }
 
-    /// Whether pages of the ancestors may be copied into a layer; makes what the layer sees of them immutable.
+    /// Whether pages of the ancestors may be copied into a layer; makes what the layer sees of them
+    /// immutable.
     ///
     /// # Errors
     /// [`Refusal::LayerGone`].
@@ -315,8 +327,9 @@ impl LayerTable {
         }
     }
 
-    /// Refuses lower seqs from now on. With [`SEALED_FOR_GOOD`] every attach, with whatever epoch: the volume has left
-    /// this layer behind (a rollback took it from its client), and only snapshots are read from it.
+    /// Refuses lower seqs from now on. With [`SEALED_FOR_GOOD`] every attach, with whatever epoch:
+    /// the volume has left this layer behind (a rollback took it from its client), and only
+    /// snapshots are read from it.
     ///
     /// # Errors
     /// [`Refusal::LayerGone`].
@@ -344,7 +357,8 @@ impl LayerTable {
 impl LayerInfo {
     /// Everything but the merged seqs.
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
-        let depth = u16::try_from(self.chain.len()).expect("a chain is bounded by ANCESTRY_DEPTH_MAX");
+        let depth =
+            u16::try_from(self.chain.len()).expect("a chain is bounded by ANCESTRY_DEPTH_MAX");
         out.push(u8::from(self.gone));
         out.extend_from_slice(&depth.to_le_bytes());
         out.extend_from_slice(&self.fence.0.to_le_bytes());
@@ -410,7 +424,10 @@ mod tests {
     }
 
     fn open(epoch: u64, seq: u64, chain: &[(u64, u64)]) -> OpenLayerHead {
-        let chain = chain.iter().map(|(l, s)| Ancestor { layer: LayerId(*l), seq: VolumeSeq(*s) }).collect();
+        let chain = chain
+            .iter()
+            .map(|(l, s)| Ancestor { layer: LayerId(*l), seq: VolumeSeq(*s) })
+            .collect();
         OpenLayerHead {
             copyset: CopysetId(1),
             layer: LayerId(7),
@@ -455,15 +472,26 @@ mod tests {
         assert_eq!(t.admit_write(&at(5, 1, 1), term), Err(Refusal::StaleSeq(VolumeSeq(2))));
         assert_eq!(t.admit_write(&at(5, 2, 1), term), Ok(()));
         assert_eq!(t.admit_write(&at(5, 4, 1), term), Ok(()));
-        assert_eq!(t.admit_write(&at(5, 3, 1), term), Err(Refusal::StaleSeq(VolumeSeq(4))), "a write raises the minimum");
+        assert_eq!(
+            t.admit_write(&at(5, 3, 1), term),
+            Err(Refusal::StaleSeq(VolumeSeq(4))),
+            "a write raises the minimum"
+        );
         assert_eq!(t.open(&open(4, 9, &[]), term), Err(Refusal::Fenced));
-        assert_eq!(t.get(LayerId(7)).expect("known").min_seq, VolumeSeq(4), "a refused open changes nothing");
+        assert_eq!(
+            t.get(LayerId(7)).expect("known").min_seq,
+            VolumeSeq(4),
+            "a refused open changes nothing"
+        );
         assert_eq!(t.open(&open(6, 9, &[]), Term(2)), Err(Refusal::NotLeader(Term(2))));
         t.drop_layer(LayerId(7));
         assert_eq!(t.admit_write(&at(5, 9, 1), term), Err(Refusal::LayerGone));
         assert_eq!(t.admit_read(&at(0, 9, 1)), Err(Refusal::LayerGone));
         assert_eq!(t.open(&open(9, 9, &[]), term), Err(Refusal::LayerGone));
-        assert_eq!(t.seal(&SealHead { layer: LayerId(7), seq: VolumeSeq(1) }), Err(Refusal::LayerGone));
+        assert_eq!(
+            t.seal(&SealHead { layer: LayerId(7), seq: VolumeSeq(1) }),
+            Err(Refusal::LayerGone)
+        );
         assert_eq!(t.admit_paste(LayerId(7)), Err(Refusal::LayerGone));
         assert_eq!(t.admit_paste(LayerId(8)), Ok(()), "nobody has opened it here");
     }

@@ -1,7 +1,7 @@
 //! Version lookup: which version a page is read from. Pure; property-tested against an oracle.
 //!
-//! Reading page p of a layer at seq s: the newest version with a seq up to s that holds p (as data or as zero); else
-//! the same in the parent `(layer', s')`, and so on along the chain; else zeros.
+//! Reading page p of a layer at seq s: the newest version with a seq up to s that holds p (as data
+//! or as zero); else the same in the parent `(layer', s')`, and so on along the chain; else zeros.
 
 use super::key::{ChunkKey, VersionKey};
 use super::pages::PageSet;
@@ -51,7 +51,9 @@ impl PageSource {
     #[must_use]
     pub const fn place(&self) -> Option<(VersionKey, bool)> {
         match self {
-            Self::Data { version, second, .. } | Self::Damaged { version, second } => Some((*version, *second)),
+            Self::Data { version, second, .. } | Self::Damaged { version, second } => {
+                Some((*version, *second))
+            }
             Self::Absent | Self::Zero => None,
         }
     }
@@ -91,9 +93,15 @@ impl View {
     }
 }
 
-/// Takes from one version what it holds of the wanted pages of a row; returns the pages to look for in the next. `out`
-/// has a place for each page from `first` on.
-pub fn resolve(wanted: PageSet, version: VersionKey, row: &Row, first: u32, out: &mut [PageSource]) -> PageSet {
+/// Takes from one version what it holds of the wanted pages of a row; returns the pages to look for
+/// in the next. `out` has a place for each page from `first` on.
+pub fn resolve(
+    wanted: PageSet,
+    version: VersionKey,
+    row: &Row,
+    first: u32,
+    out: &mut [PageSource],
+) -> PageSet {
     let hits = wanted.intersection(row.held());
     for page in hits.iter() {
         let second = row.second().contains(page);

@@ -1,15 +1,20 @@
-//! The effects of DropVersion, Merge and DropLayer entries, and what the leader that cuts a DropVersion into Merges must know.
+//! The effects of DropVersion, Merge and DropLayer entries, and what the leader that cuts a
+//! DropVersion into Merges must know.
 //!
-//! Merging: every version with a seq in `(after, seq]` gives the pages that the oldest version in `(seq, next]` lacks to
-//! that version, newest giver first, and is removed. A chunk without a version in `(seq, next]` keeps what it has: the
-//! older version is then what `next` reads. Invariant: every seq up to `after` and from `next` on reads the same before,
-//! after and between any two steps, because a page is copied before the giver is removed. Repeating an order that was
+//! Merging: every version with a seq in `(after, seq]` gives the pages that the oldest version in
+//! `(seq, next]` lacks to that version, newest giver first, and is removed. A chunk without a
+//! version in `(seq, next]` keeps what it has: the older version is then what `next` reads.
+//! Invariant: every seq up to `after` and from `next` on reads the same before, after and between
+//! any two steps, because a page is copied before the giver is removed. Repeating an order that was
 //! carried out finds no giver and does nothing.
 //!
-//! A DropVersion does all of that in one entry, and nothing else is applied meanwhile: of a volume of 3 GiB it held up a guest's write for 21 seconds. So a leader
-//! cuts the order into entries for single rows, at a pace that leaves the disk to the guests, with one at the end of each chunk that removes its
-//! givers. Copying ahead is seen by nobody, by the same invariant; so entries of an old leader, repeated ones and ones of an order that is done do no harm.
-//! An entry names nothing but positions: what it does depends only on the entries before it, and is the same on every replica.
+//! A DropVersion does all of that in one entry, and nothing else is applied meanwhile: of a volume
+//! of 3 GiB it held up a guest's write for 21 seconds. So a leader cuts the order into entries for
+//! single rows, at a pace that leaves the disk to the guests, with one at the end of each chunk
+//! that removes its givers. Copying ahead is seen by nobody, by the same invariant; so entries of
+//! an old leader, repeated ones and ones of an order that is done do no harm. An entry names
+//! nothing but positions: what it does depends only on the entries before it, and is the same on
+//! every replica.
 
 use super::copyset_store::{CopysetStore, Known, Loaded};
 use super::error::ChunkStoreError;
@@ -26,11 +31,22 @@ use ogee_proto::data::{DropVersionHead, MergeHead};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// What an order merges in a chunk: the versions that give, newest first, and the one that takes. `None`: nothing gives, or nobody takes.
-fn merging(state: &State, at: ChunkKey, order: &DropVersionHead) -> Option<(Vec<VersionKey>, VersionKey)> {
+/// What an order merges in a chunk: the versions that give, newest first, and the one that takes.
+/// `None`: nothing gives, or nobody takes.
+fn merging(
+    state: &State,
+    at: ChunkKey,
+    order: &DropVersionHead,
+) -> Option<(Vec<VersionKey>, VersionKey)> {
     let versions = state.versions(at);
     let key = |seq| VersionKey { at, seq };
-    let givers: Vec<_> = versions.iter().rev().map(|v| v.seq).filter(|s| *s > order.after && *s <= order.seq).map(key).collect();
+    let givers: Vec<_> = versions
+        .iter()
+        .rev()
+        .map(|v| v.seq)
+        .filter(|s| *s > order.after && *s <= order.seq)
+        .map(key)
+        .collect();
     let taker = versions.iter().map(|v| v.seq).find(|s| *s > order.seq && *s <= order.next)?;
     (!givers.is_empty()).then_some((givers, key(taker)))
 }
@@ -60,7 +76,8 @@ impl CopysetStore {
     ) -> Result<(), ChunkStoreError> {
         let chunks = self.state().chunks_of(order.layer);
         for at in chunks {
-            self.merge_part(index, &MergeHead { order: *order, chunk: at.chunk, row: None }).await?;
+            self.merge_part(index, &MergeHead { order: *order, chunk: at.chunk, row: None })
+                .await?;
         }
         Ok(())
     }
@@ -69,7 +86,11 @@ impl CopysetStore {
     ///
     /// # Errors
     /// When the disk failed.
-    pub(crate) async fn merge_part(self: &Arc<Self>, index: u64, head: &MergeHead) -> Result<(), ChunkStoreError> {
+    pub(crate) async fn merge_part(
+        self: &Arc<Self>,
+        index: u64,
+        head: &MergeHead,
+    ) -> Result<(), ChunkStoreError> {
         let at = ChunkKey { layer: head.order.layer, chunk: head.chunk };
         let merging = merging(&self.state(), at, &head.order);
         let Some((givers, taker)) = merging else { return Ok(()) };
@@ -82,31 +103,44 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// The Merges that an order comes to, in their order. Complete once everything that was admitted before the order is applied here.
+    /// The Merges that an order comes to, in their order. Complete once everything that was
+    /// admitted before the order is applied here.
     #[must_use]
     pub fn merges(&self, order: &DropVersionHead) -> Vec<MergeHead> {
         let state = self.state();
         let mut heads = vec![];
         for at in state.chunks_of(order.layer) {
             let Some((givers, _)) = merging(&state, at, order) else { continue };
-            let rows = givers.iter().filter_map(|giver| state.version(*giver)).fold(0, |mask, v| mask | v.record.rows);
+            let rows = givers
+                .iter()
+                .filter_map(|giver| state.version(*giver))
+                .fold(0, |mask, v| mask | v.record.rows);
             let head = |row| MergeHead { order: *order, chunk: at.chunk, row };
             heads.extend(rows_of(rows).map(|row| head(Some(row))).chain([head(None)]));
         }
         heads
     }
 
-    /// How many pages a Merge of one row would copy now; `None`: there is nothing to merge in the chunk any more.
+    /// How many pages a Merge of one row would copy now; `None`: there is nothing to merge in the
+    /// chunk any more.
     ///
     /// # Errors
     /// When a metadata row cannot be read.
-    pub async fn merge_pages(self: &Arc<Self>, head: &MergeHead) -> Result<Option<usize>, ChunkStoreError> {
+    pub async fn merge_pages(
+        self: &Arc<Self>,
+        head: &MergeHead,
+    ) -> Result<Option<usize>, ChunkStoreError> {
         let at = ChunkKey { layer: head.order.layer, chunk: head.chunk };
         let merging = merging(&self.state(), at, &head.order);
         let Some((givers, taker)) = merging else { return Ok(None) };
         let Some(row) = head.row else { return Ok(Some(0)) };
         let pages = first_page(row)..first_page(row) + PAGES_PER_ROW;
-        let mut lacking: Vec<bool> = self.sources_of(&View::Version(taker), pages.clone()).await?.iter().map(|s| *s == PageSource::Absent).collect();
+        let mut lacking: Vec<bool> = self
+            .sources_of(&View::Version(taker), pages.clone())
+            .await?
+            .iter()
+            .map(|s| *s == PageSource::Absent)
+            .collect();
         let mut copied = 0;
         for giver in givers {
             let given = self.sources_of(&View::Version(giver), pages.clone()).await?;
@@ -118,7 +152,12 @@ impl CopysetStore {
         Ok(Some(copied))
     }
 
-    async fn merge(self: &Arc<Self>, index: u64, giver: VersionKey, taker: VersionKey) -> Result<(), ChunkStoreError> {
+    async fn merge(
+        self: &Arc<Self>,
+        index: u64,
+        giver: VersionKey,
+        taker: VersionKey,
+    ) -> Result<(), ChunkStoreError> {
         let rows = self.state().version(giver).map_or(0, |v| v.record.rows);
         for row in rows_of(rows) {
             self.merge_row(index, giver, taker, row).await?;
@@ -153,9 +192,11 @@ impl CopysetStore {
             let lacking = PageSet::range(0..PAGES_PER_ROW).minus(to.held());
             (from.zero().intersection(lacking), from.data().intersection(lacking))
         };
-        let mut pages: Vec<(u32, NewPage)> = zero.iter().map(|p| (first + p, NewPage::Zero)).collect();
+        let mut pages: Vec<(u32, NewPage)> =
+            zero.iter().map(|p| (first + p, NewPage::Zero)).collect();
         for run in data.runs() {
-            self.copy_run((giver, taker), &loaded, first + run.start..first + run.end, &mut pages).await?;
+            self.copy_run((giver, taker), &loaded, first + run.start..first + run.end, &mut pages)
+                .await?;
         }
         if !pages.is_empty() {
             self.set_pages(index, taker, &pages, &loaded);

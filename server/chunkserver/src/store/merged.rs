@@ -60,7 +60,8 @@ impl MergedSeqs {
     #[must_use]
     pub fn covers(&self, order: &DropVersionHead) -> bool {
         let span = between(order);
-        span.is_empty() || self.0.iter().any(|known| known.contains(span.start()) && known.contains(span.end()))
+        span.is_empty()
+            || self.0.iter().any(|known| known.contains(span.start()) && known.contains(span.end()))
     }
 
     /// Adds what another replica knows of the layer.
@@ -109,7 +110,10 @@ impl MergedSeqs {
 
     /// The spans in the form of ancestors `(first, last)`, as a manifest has them.
     pub(crate) fn as_ancestors(&self) -> Vec<Ancestor> {
-        self.0.iter().map(|span| Ancestor { layer: LayerId(*span.start()), seq: VolumeSeq(*span.end()) }).collect()
+        self.0
+            .iter()
+            .map(|span| Ancestor { layer: LayerId(*span.start()), seq: VolumeSeq(*span.end()) })
+            .collect()
     }
 
     /// Adds spans that [`MergedSeqs::as_ancestors`] gave.
@@ -123,7 +127,8 @@ impl MergedSeqs {
 /// The seqs that an order makes unreadable. Where nobody reads behind them either, the layer has
 /// none behind the order's own.
 const fn between(order: &DropVersionHead) -> RangeInclusive<u64> {
-    let last = if order.next.0 == NOBODY_READS.0 { order.seq.0 } else { order.next.0.saturating_sub(1) };
+    let last =
+        if order.next.0 == NOBODY_READS.0 { order.seq.0 } else { order.next.0.saturating_sub(1) };
     order.after.0.saturating_add(1)..=last
 }
 

@@ -1,9 +1,12 @@
-//! [`Pace`]: how fast work in the background may go, so that it leaves processor, disk and network to the guests.
+//! [`Pace`]: how fast work in the background may go, so that it leaves processor, disk and network
+//! to the guests.
 //!
-//! One for each kind of work in a process, shared by all that do it. Two rules: no more bytes a second than are allowed, and after a
-//! [`Portion`] during which guests were served a rest of [`BACKGROUND_REST`] times as long. So the share that the work takes is bounded on
-//! any machine, and falls when it meets with a busy one; alone it goes as fast as it may. Invariant: nothing is dropped and nobody
-//! starves: portions go in the order in which they were asked for, and rests, also those of many at once, end within [`BACKGROUND_REST_MAX`].
+//! One for each kind of work in a process, shared by all that do it. Two rules: no more bytes a
+//! second than are allowed, and after a [`Portion`] during which guests were served a rest of
+//! [`BACKGROUND_REST`] times as long. So the share that the work takes is bounded on any machine,
+//! and falls when it meets with a busy one; alone it goes as fast as it may. Invariant: nothing is
+//! dropped and nobody starves: portions go in the order in which they were asked for, and rests,
+//! also those of many at once, end within [`BACKGROUND_REST_MAX`].
 
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{BACKGROUND_REST, BACKGROUND_REST_MAX};
@@ -45,7 +48,8 @@ pub(crate) struct Portion<'a> {
 impl Drop for Portion<'_> {
     fn drop(&mut self) {
         if self.guests.count() != self.served {
-            let rest = self.since.elapsed().saturating_mul(BACKGROUND_REST).min(BACKGROUND_REST_MAX);
+            let rest =
+                self.since.elapsed().saturating_mul(BACKGROUND_REST).min(BACKGROUND_REST_MAX);
             self.pace.rest(rest);
         }
     }
@@ -72,7 +76,8 @@ impl Pace {
         Portion { pace: self, guests, served: guests.count(), since: clock::now() }
     }
 
-    /// Lets nobody pass for `time` more, but not beyond [`BACKGROUND_REST_MAX`] from now: rests of many portions must not add up to a timeout.
+    /// Lets nobody pass for `time` more, but not beyond [`BACKGROUND_REST_MAX`] from now: rests of
+    /// many portions must not add up to a timeout.
     fn rest(&self, time: Duration) {
         let now = clock::now();
         let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
@@ -105,11 +110,18 @@ mod tests {
         tokio::join!(take(), take());
         // 20 portions of 1/16 s, of which the last is not waited for.
         let took = start.elapsed();
-        assert!(took >= Duration::from_millis(1180) && took <= Duration::from_millis(1200), "{took:?}");
+        assert!(
+            took >= Duration::from_millis(1180) && took <= Duration::from_millis(1200),
+            "{took:?}"
+        );
         tokio::time::advance(Duration::from_secs(60)).await;
         let start = clock::now();
         pace.pass(1 << 20).await;
-        assert_eq!(start.elapsed(), Duration::ZERO, "idle time is no credit, but the first portion waits for nobody");
+        assert_eq!(
+            start.elapsed(),
+            Duration::ZERO,
+            "idle time is no credit, but the first portion waits for nobody"
+        );
         pace.pass(1).await;
         assert!(start.elapsed() >= Duration::from_secs(1), "and the minute was not saved up");
     }
@@ -133,7 +145,10 @@ mod tests {
         let rest = work(true, time).await;
         assert!(rest >= time * BACKGROUND_REST && rest < time * (BACKGROUND_REST + 1), "{rest:?}");
         let rest = work(true, Duration::from_secs(3600)).await;
-        assert!(rest <= BACKGROUND_REST_MAX + Duration::from_millis(1), "{rest:?}: guests do not stop it altogether");
+        assert!(
+            rest <= BACKGROUND_REST_MAX + Duration::from_millis(1),
+            "{rest:?}: guests do not stop it altogether"
+        );
         let many: Vec<_> = (0..16).map(|_| pace.work(&guests)).collect();
         guests.served();
         tokio::time::advance(Duration::from_secs(1)).await;
@@ -141,7 +156,10 @@ mod tests {
         let start = clock::now();
         pace.pass(1).await;
         let rest = start.elapsed();
-        assert!(rest <= BACKGROUND_REST_MAX + Duration::from_millis(1), "{rest:?}: the rests of many do not add up");
+        assert!(
+            rest <= BACKGROUND_REST_MAX + Duration::from_millis(1),
+            "{rest:?}: the rests of many do not add up"
+        );
     }
 
     #[tokio::test(start_paused = true)]

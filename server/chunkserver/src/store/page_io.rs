@@ -1,7 +1,8 @@
 //! Verified page reads and writes that wait for space.
 //!
-//! Invariant: [`CopysetStore::read_pages`] says of every page whether its bytes match the checksum that belonged to them
-//! at one moment during the call; bytes that do not match are listed in [`PagesRead::bad`] and are never data.
+//! Invariant: [`CopysetStore::read_pages`] says of every page whether its bytes match the checksum
+//! that belonged to them at one moment during the call; bytes that do not match are listed in
+//! [`PagesRead::bad`] and are never data.
 
 use super::copyset_store::{CopysetStore, Known, Loaded};
 use super::error::{ChunkStoreError, ChunkStoreErrorKind, blocking};
@@ -17,7 +18,8 @@ use ogee_disk::{DataFile, DiskError, DiskErrorKind, Part};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Holes up to this many bytes are punched on the caller's thread; larger ones on the blocking pool.
+/// Holes up to this many bytes are punched on the caller's thread; larger ones on the blocking
+/// pool.
 const PUNCH_INLINE_BYTES: u64 = 256 << 10;
 /// Every so many pauses for space one line is logged.
 const NO_SPACE_LOG_EVERY: u64 = 60;
@@ -41,7 +43,8 @@ pub(crate) fn offset_of(page: u32, second: bool) -> u64 {
 }
 
 impl CopysetStore {
-    /// Reads and verifies pages of a chunk. Warm pages cost no thread switch; cold ones are waited for.
+    /// Reads and verifies pages of a chunk. Warm pages cost no thread switch; cold ones are waited
+    /// for.
     ///
     /// # Errors
     /// [`ChunkStoreError::Busy`], or when a metadata row cannot be read.
@@ -55,8 +58,11 @@ impl CopysetStore {
         if read.is_settled() {
             return Ok(read);
         }
-        // A race with a change, or damage. With the gate held nothing changes, so the second look decides.
-        let gate = tokio::time::timeout(BUSY_READ_WAIT, self.gate.lock()).await.map_err(|_| ChunkStoreError::Busy)?;
+        // A race with a change, or damage. With the gate held nothing changes, so the second look
+        // decides.
+        let gate = tokio::time::timeout(BUSY_READ_WAIT, self.gate.lock())
+            .await
+            .map_err(|_| ChunkStoreError::Busy)?;
         let read = self.read_pages_gated(view, pages).await?;
         drop(gate);
         Ok(read)
@@ -110,7 +116,9 @@ impl CopysetStore {
                 match self.known_row(state, loaded, version.row(row)) {
                     Known::Absent => {}
                     Known::Unknown => missing.push(version.row(row)),
-                    Known::Row(known) => wanted = resolve(wanted, *version, &known, first, &mut out[found..]),
+                    Known::Row(known) => {
+                        wanted = resolve(wanted, *version, &known, first, &mut out[found..])
+                    }
                 }
                 if wanted.is_empty() {
                     break;
@@ -122,7 +130,11 @@ impl CopysetStore {
     }
 
     /// Reads the bytes of planned pages and verifies them.
-    async fn fill(&self, sources: Vec<PageSource>, first: u32) -> Result<PagesRead, ChunkStoreError> {
+    async fn fill(
+        &self,
+        sources: Vec<PageSource>,
+        first: u32,
+    ) -> Result<PagesRead, ChunkStoreError> {
         // Zeros are written where nothing is read alone.
         let mut bytes = BytesMut::with_capacity(sources.len() * PAGE);
         let (mut cold, mut failed) = (vec![], vec![]);
@@ -132,24 +144,40 @@ impl CopysetStore {
                 Ok(true) => {}
                 Ok(false) => cold.push(run),
                 Err(e) => {
-                    tracing::warn!(copyset = self.id.0, error = &e as &dyn std::error::Error, "read of a page failed");
+                    tracing::warn!(
+                        copyset = self.id.0,
+                        error = &e as &dyn std::error::Error,
+                        "read of a page failed"
+                    );
                     failed.push(run.range);
                 }
             }
         }
         bytes.resize(sources.len() * PAGE, 0);
         if !cold.is_empty() {
-            let (read, unread) = self.process.cold_reads.read(bytes, cold).await.map_err(|_| ChunkStoreError::Stopped)?;
+            let (read, unread) = self
+                .process
+                .cold_reads
+                .read(bytes, cold)
+                .await
+                .map_err(|_| ChunkStoreError::Stopped)?;
             bytes = read;
             for (range, e) in unread {
-                tracing::warn!(copyset = self.id.0, error = &e as &dyn std::error::Error, "read of a page failed");
+                tracing::warn!(
+                    copyset = self.id.0,
+                    error = &e as &dyn std::error::Error,
+                    "read of a page failed"
+                );
                 failed.push(range);
             }
         }
-        // A page that could not be read holds something else than its data and most often fails here; zeros may match by chance, and are not its data all the same.
+        // A page that could not be read holds something else than its data and most often fails
+        // here; zeros may match by chance, and are not its data all the same.
         let is_unread = |i: &usize| failed.iter().any(|range| range.contains(&(i * PAGE)));
         let is_bad = |i: &usize| match sources[*i] {
-            PageSource::Data { crc, .. } => is_unread(i) || crc32c(&bytes[i * PAGE..(i + 1) * PAGE]) != crc,
+            PageSource::Data { crc, .. } => {
+                is_unread(i) || crc32c(&bytes[i * PAGE..(i + 1) * PAGE]) != crc
+            }
             PageSource::Damaged { .. } => true,
             _ => false,
         };
@@ -159,17 +187,28 @@ impl CopysetStore {
     }
 
     /// What to read; to `failed` come the bytes for which there is no file.
-    fn runs(&self, sources: &[PageSource], first: u32, failed: &mut Vec<Range<usize>>) -> Vec<Part> {
+    fn runs(
+        &self,
+        sources: &[PageSource],
+        first: u32,
+        failed: &mut Vec<Range<usize>>,
+    ) -> Vec<Part> {
         let place_at = |i: usize| sources.get(i).and_then(PageSource::place);
         let mut runs = vec![];
         let mut at = 0;
         while at < sources.len() {
             let place = place_at(at);
-            let end = (at..).find(|i| *i >= sources.len() || place_at(*i) != place).unwrap_or(sources.len());
+            let end = (at..)
+                .find(|i| *i >= sources.len() || place_at(*i) != place)
+                .unwrap_or(sources.len());
             if let Some((version, second)) = place {
                 let range = at * PAGE..end * PAGE;
                 match self.file_to_read(version) {
-                    Some(file) => runs.push(Part { file, offset: offset_of(first, second) + (at * PAGE) as u64, range }),
+                    Some(file) => runs.push(Part {
+                        file,
+                        offset: offset_of(first, second) + (at * PAGE) as u64,
+                        range,
+                    }),
                     None => failed.push(range),
                 }
             }
@@ -193,22 +232,32 @@ impl CopysetStore {
         match self.process.dir.open_data(&version.file_name(self.id)) {
             Ok(file) => {
                 let file = Arc::new(file);
-                // Only while the version is still the same: a handle of a removed file must not be found again.
+                // Only while the version is still the same: a handle of a removed file must not be
+                // found again.
                 let state = self.state();
                 if state.version(version).is_some_and(|v| v.born == born) {
-                    self.process.with_files(|files| files.insert((self.id, version), Arc::clone(&file)));
+                    self.process
+                        .with_files(|files| files.insert((self.id, version), Arc::clone(&file)));
                 }
                 Some(file)
             }
             Err(e) => {
-                tracing::warn!(copyset = self.id.0, error = &e as &dyn std::error::Error, "cannot open a data file");
+                tracing::warn!(
+                    copyset = self.id.0,
+                    error = &e as &dyn std::error::Error,
+                    "cannot open a data file"
+                );
                 None
             }
         }
     }
 
-    /// The file of a version for writing, created if missing and marked dirty. Called with the gate held.
-    pub(crate) fn file_to_write(&self, version: VersionKey) -> Result<Arc<DataFile>, ChunkStoreError> {
+    /// The file of a version for writing, created if missing and marked dirty. Called with the gate
+    /// held.
+    pub(crate) fn file_to_write(
+        &self,
+        version: VersionKey,
+    ) -> Result<Arc<DataFile>, ChunkStoreError> {
         if let Some(file) = self.state().dirty_file_to_write(version) {
             return Ok(file);
         }
@@ -221,7 +270,8 @@ impl CopysetStore {
             }
         };
         let mut state = self.state();
-        // Whoever is placing data there may have made it, or a process that was killed over it: its name is not durable yet.
+        // Whoever is placing data there may have made it, or a process that was killed over it: its
+        // name is not durable yet.
         let created = created || state.is_placing(version) || state.orphans.contains(&version);
         state.add_dirty_file(version, Arc::clone(&file), created);
         self.process.with_files(|files| files.remove(&(self.id, version)));
@@ -229,14 +279,18 @@ impl CopysetStore {
         Ok(file)
     }
 
-    pub(crate) fn open_or_create(&self, version: VersionKey) -> Result<(DataFile, bool), DiskError> {
+    pub(crate) fn open_or_create(
+        &self,
+        version: VersionKey,
+    ) -> Result<(DataFile, bool), DiskError> {
         let dir = &self.process.dir;
         let name = version.file_name(self.id);
         let file = match dir.open_data(&name) {
             Err(e) if e.kind() == DiskErrorKind::NotFound => dir.create_data(&name)?,
             other => other?,
         };
-        // The size is set once, so that a hole at the end reads as zeros; a creation cut short is finished here. The second plane comes when it is needed.
+        // The size is set once, so that a hole at the end reads as zeros; a creation cut short is
+        // finished here. The second plane comes when it is needed.
         let created = file.size()? < u64::from(CHUNK_BYTES);
         if created {
             file.set_size(u64::from(CHUNK_BYTES))?;
@@ -244,8 +298,14 @@ impl CopysetStore {
         Ok((file, created))
     }
 
-    /// Pieces of pages, each from the start of a page on, as pieces of the version's file: where the pages have their places. The rows were loaded.
-    pub(crate) fn at_places<'a>(&self, version: VersionKey, loaded: &Loaded, pieces: &[(u32, &'a [u8])]) -> Vec<(u64, &'a [u8])> {
+    /// Pieces of pages, each from the start of a page on, as pieces of the version's file: where
+    /// the pages have their places. The rows were loaded.
+    pub(crate) fn at_places<'a>(
+        &self,
+        version: VersionKey,
+        loaded: &Loaded,
+        pieces: &[(u32, &'a [u8])],
+    ) -> Vec<(u64, &'a [u8])> {
         let mut placed = Vec::with_capacity(pieces.len());
         for (first, bytes) in pieces {
             let (mut page, mut rest) = (*first, *bytes);
@@ -253,7 +313,9 @@ impl CopysetStore {
                 let (row, at) = row_of(page);
                 let second = self.second_plane(&self.state(), loaded, version, row);
                 let is_second = second.contains(at);
-                let last = PAGES_PER_ROW.min(at + u32::try_from(rest.len().div_ceil(PAGE)).expect("a chunk has 4096 pages"));
+                let last = PAGES_PER_ROW.min(
+                    at + u32::try_from(rest.len().div_ceil(PAGE)).expect("a chunk has 4096 pages"),
+                );
                 let run = (at..last).take_while(|p| second.contains(*p) == is_second).count();
                 let (now, behind) = rest.split_at(rest.len().min(run * PAGE));
                 placed.push((offset_of(page, is_second), now));
@@ -265,7 +327,13 @@ impl CopysetStore {
     }
 
     /// Pages of a row whose place is in the second plane. The row was loaded.
-    pub(crate) fn second_plane(&self, state: &State, loaded: &Loaded, version: VersionKey, row: u8) -> PageSet {
+    pub(crate) fn second_plane(
+        &self,
+        state: &State,
+        loaded: &Loaded,
+        version: VersionKey,
+        row: u8,
+    ) -> PageSet {
         match self.known_row(state, loaded, version.row(row)) {
             Known::Row(row) => row.second(),
             Known::Absent | Known::Unknown => PageSet::EMPTY,
@@ -276,7 +344,11 @@ impl CopysetStore {
     ///
     /// # Errors
     /// Any failure but a full disk; the replica is then out.
-    pub(crate) async fn write_file(&self, version: VersionKey, pieces: &[(u64, &[u8])]) -> Result<(), ChunkStoreError> {
+    pub(crate) async fn write_file(
+        &self,
+        version: VersionKey,
+        pieces: &[(u64, &[u8])],
+    ) -> Result<(), ChunkStoreError> {
         let mut pauses = 0;
         loop {
             let result = self.file_to_write(version).and_then(|file| {
@@ -284,7 +356,9 @@ impl CopysetStore {
             });
             match result {
                 Ok(()) => break,
-                Err(e) if e.kind() == ChunkStoreErrorKind::NoSpace => self.pause_for_space(&mut pauses, &e).await,
+                Err(e) if e.kind() == ChunkStoreErrorKind::NoSpace => {
+                    self.pause_for_space(&mut pauses, &e).await
+                }
                 Err(e) => return Err(e),
             }
         }
@@ -298,18 +372,30 @@ impl CopysetStore {
     }
 
     /// Frees the blocks of a range of pages in one plane. Called with the gate held.
-    pub(crate) async fn punch(&self, version: VersionKey, pages: Range<u32>, second: bool) -> Result<(), ChunkStoreError> {
-        let (offset, len) = (offset_of(pages.start, second), offset_of(pages.end, second) - offset_of(pages.start, second));
+    pub(crate) async fn punch(
+        &self,
+        version: VersionKey,
+        pages: Range<u32>,
+        second: bool,
+    ) -> Result<(), ChunkStoreError> {
+        let (offset, len) = (
+            offset_of(pages.start, second),
+            offset_of(pages.end, second) - offset_of(pages.start, second),
+        );
         let mut pauses = 0;
         loop {
             let result = match self.file_to_write(version) {
-                Ok(file) if len <= PUNCH_INLINE_BYTES => file.punch_hole(offset, len).map_err(ChunkStoreError::from),
+                Ok(file) if len <= PUNCH_INLINE_BYTES => {
+                    file.punch_hole(offset, len).map_err(ChunkStoreError::from)
+                }
                 Ok(file) => blocking(move || Ok(file.punch_hole(offset, len)?)).await,
                 Err(e) => Err(e),
             };
             match result {
                 Ok(()) => return Ok(()),
-                Err(e) if e.kind() == ChunkStoreErrorKind::NoSpace => self.pause_for_space(&mut pauses, &e).await,
+                Err(e) if e.kind() == ChunkStoreErrorKind::NoSpace => {
+                    self.pause_for_space(&mut pauses, &e).await
+                }
                 Err(e) => return Err(e),
             }
         }
@@ -319,15 +405,20 @@ impl CopysetStore {
     pub(crate) async fn pause_for_space(&self, pauses: &mut u64, error: &ChunkStoreError) {
         if pauses.is_multiple_of(NO_SPACE_LOG_EVERY) {
             let error = error as &dyn std::error::Error;
-            tracing::error!(copyset = self.id.0, error, pauses, "disk full: a committed entry waits for space");
+            tracing::error!(
+                copyset = self.id.0,
+                error,
+                pauses,
+                "disk full: a committed entry waits for space"
+            );
         }
         *pauses += 1;
         count(&self.process.counters.no_space_pauses);
         tokio::time::sleep(self.process.tuning.no_space_pause).await;
     }
 
-    /// Starts write-back of what was written since the last call, if it is enough. The result is the work to run on
-    /// the blocking pool; it makes nothing durable.
+    /// Starts write-back of what was written since the last call, if it is enough. The result is
+    /// the work to run on the blocking pool; it makes nothing durable.
     pub(crate) fn writeback(&self) -> Option<Vec<Arc<DataFile>>> {
         let mut state = self.state();
         if state.unsubmitted < self.process.tuning.writeback_bytes {

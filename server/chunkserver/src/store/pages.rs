@@ -1,6 +1,8 @@
-//! [`PageSet`]: a bitmap over the 256 pages of one metadata row. Pure; used by rows, lookups and the fetch of rows.
+//! [`PageSet`]: a bitmap over the 256 pages of one metadata row. Pure; used by rows, lookups and
+//! the fetch of rows.
 //!
-//! Invariant: page numbers are relative to the row, 0 to 255; a number outside is a bug of the caller and panics.
+//! Invariant: page numbers are relative to the row, 0 to 255; a number outside is a bug of the
+//! caller and panics.
 
 use ogee_common::limits::PAGES_PER_ROW;
 use std::ops::Range;

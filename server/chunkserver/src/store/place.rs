@@ -1,26 +1,34 @@
-//! Large writes are written once: to their place in the data file while the entry is still on its way to being committed. The log of this replica
-//! keeps a reference to them. ADR 0017 says why.
+//! Large writes are written once: to their place in the data file while the entry is still on its
+//! way to being committed. The log of this replica keeps a reference to them. ADR 0017 says why.
 //!
 //! ```text
 //!  plane that counts ──────────── in-place writes of entries ──────────────> (turned away from) ──> free after a checkpoint, then freed
 //!  the other one     ── data of an entry, flushed ── the entry is applied: the row's bit turns ──> counts
 //! ```
-//! A page has a place in each of two planes of its file ([`super::row`]); what is placed goes where the page does *not* live. Whether the entry is
-//! committed, truncated or refused, nobody has lost anything.
+//! A page has a place in each of two planes of its file ([`super::row`]); what is placed goes where
+//! the page does *not* live. Whether the entry is committed, truncated or refused, nobody has lost
+//! anything.
 //!
-//! **INV (a place is nobody else's).** A page is placed only if no entry of the log, from the last durable checkpoint on, has it live in that plane or
-//! placed there: it was not turned since ([`super::row::Row::turned`]), no claim names it, and everything that the log held when this process opened
-//! it was applied. So neither an in-place write nor a replay of one touches placed data before their entry is applied, and replaying that entry needs
-//! the bit alone. Claims end when an entry at or above their index is applied.
+//! **INV (a place is nobody else's).** A page is placed only if no entry of the log, from the last
+//! durable checkpoint on, has it live in that plane or placed there: it was not turned since
+//! ([`super::row::Row::turned`]), no claim names it, and everything that the log held when this
+//! process opened it was applied. So neither an in-place write nor a replay of one touches placed
+//! data before their entry is applied, and replaying that entry needs the bit alone. Claims end
+//! when an entry at or above their index is applied.
 //!
-//! **INV (the log can be sent).** Until a checkpoint holds an entry durably, another replica may need it from this log: after a power cut, a majority
-//! may have nothing else. So before an entry writes in place, or zeroes, a page that was turned since the last checkpoint, a new one is made
-//! ([`CopysetStore::must_settle`]). Then the page is like any other, and once it is written over the log's reference leads nowhere, which the checksums
-//! tell; a follower that lacks the entry gets a Raft snapshot. The data of an entry that was refused stay claimed until then, and with them the file.
+//! **INV (the log can be sent).** Until a checkpoint holds an entry durably, another replica may
+//! need it from this log: after a power cut, a majority may have nothing else. So before an entry
+//! writes in place, or zeroes, a page that was turned since the last checkpoint, a new one is made
+//! ([`CopysetStore::must_settle`]). Then the page is like any other, and once it is written over
+//! the log's reference leads nowhere, which the checksums tell; a follower that lacks the entry
+//! gets a Raft snapshot. The data of an entry that was refused stay claimed until then, and with
+//! them the file.
 //!
-//! Entries whose data cannot be placed (no space, a page turned a moment ago, a replica that catches up) stay in the log as they are. Applying an entry
-//! waits until its data are placed here, also when a majority of others has it already. The plane that is free is given back to the file system when
-//! nothing was placed in the version for [`ogee_common::limits::PLANE_KEPT`]: a load that goes round in a file writes to blocks that are there.
+//! Entries whose data cannot be placed (no space, a page turned a moment ago, a replica that
+//! catches up) stay in the log as they are. Applying an entry waits until its data are placed here,
+//! also when a majority of others has it already. The plane that is free is given back to the file
+//! system when nothing was placed in the version for [`ogee_common::limits::PLANE_KEPT`]: a load
+//! that goes round in a file writes to blocks that are there.
 
 use super::copyset_store::{CopysetStore, Known, Loaded};
 use super::error::{ChunkStoreError, blocking};
@@ -65,7 +73,8 @@ pub(crate) enum Claim {
     Writing(Arc<Placement>),
     /// Its data are durable.
     Written(Arc<Placement>),
-    /// The rules did not admit it. No page is its, but until a checkpoint holds it the log can be asked for it.
+    /// The rules did not admit it. No page is its, but until a checkpoint holds it the log can be
+    /// asked for it.
     Refused(Arc<Placement>),
 }
 
@@ -78,8 +87,8 @@ struct Job {
     data: Bytes,
 }
 
-/// Files that are written by one call of the placer. Their handles are nobody else's: the kernel tells each handle once of a failed write-back, and a
-/// checkpoint must hear of it by its own.
+/// Files that are written by one call of the placer. Their handles are nobody else's: the kernel
+/// tells each handle once of a failed write-back, and a checkpoint must hear of it by its own.
 #[derive(Default)]
 struct Files {
     open: Vec<(VersionKey, DataFile)>,
@@ -91,7 +100,9 @@ impl Claim {
     const fn placement(&self) -> Option<&Arc<Placement>> {
         match self {
             Self::Expected => None,
-            Self::Writing(placement) | Self::Written(placement) | Self::Refused(placement) => Some(placement),
+            Self::Writing(placement) | Self::Written(placement) | Self::Refused(placement) => {
+                Some(placement)
+            }
         }
     }
 }
@@ -112,7 +123,9 @@ impl Placement {
         for (row, second) in rows_touched(&self.head.at).zip(&self.second) {
             let first = first_page(row);
             for (plane, is_second) in [(self.pages(row).minus(*second), false), (*second, true)] {
-                runs.extend(plane.runs().map(|run| (first + run.start..first + run.end, is_second)));
+                runs.extend(
+                    plane.runs().map(|run| (first + run.start..first + run.end, is_second)),
+                );
             }
         }
         runs
@@ -136,13 +149,16 @@ impl Placement {
     pub(crate) fn decode(reference: &[u8]) -> Result<Self, ChunkStoreError> {
         let mut fields = Fields::bare("reference of the log to placed data", reference);
         let [format, rows] = fields.array::<2>()?;
-        let second: SmallVec<[PageSet; 2]> =
-            (0..rows).map(|_| Ok::<_, ChunkStoreError>(PageSet::decode(&fields.array()?))).collect::<Result<_, _>>()?;
+        let second: SmallVec<[PageSet; 2]> = (0..rows)
+            .map(|_| Ok::<_, ChunkStoreError>(PageSet::decode(&fields.array()?)))
+            .collect::<Result<_, _>>()?;
         let head = WriteHead::decode(fields.rest()).map_err(|_| fields.error())?;
         let placement = Self { head, second };
         let at = &placement.head.at;
         let sound = rows_touched(at).count() == placement.second.len()
-            && rows_touched(at).zip(&placement.second).all(|(row, second)| second.minus(pages_in_row(at, row)).is_empty());
+            && rows_touched(at)
+                .zip(&placement.second)
+                .all(|(row, second)| second.minus(pages_in_row(at, row)).is_empty());
         if format != FORMAT || !is_aligned(at) || !sound {
             return Err(fields.error());
         }
@@ -157,7 +173,10 @@ fn rows_touched(at: &LayerHead) -> impl Iterator<Item = u8> + use<> {
 
 fn pages_in_row(at: &LayerHead, row: u8) -> PageSet {
     let (pages, first) = (pages_of(at), first_page(row));
-    PageSet::range(pages.start.clamp(first, first + PAGES_PER_ROW) - first..pages.end.clamp(first, first + PAGES_PER_ROW) - first)
+    PageSet::range(
+        pages.start.clamp(first, first + PAGES_PER_ROW) - first
+            ..pages.end.clamp(first, first + PAGES_PER_ROW) - first,
+    )
 }
 
 const fn is_aligned(at: &LayerHead) -> bool {
@@ -167,31 +186,43 @@ const fn is_aligned(at: &LayerHead) -> bool {
 impl State {
     /// Pages of a row that entries which are not applied yet have placed.
     fn claimed(&self, version: VersionKey, row: u8) -> PageSet {
-        let placements = self.claims.values().filter_map(Claim::placement).filter(|p| p.version() == version);
+        let placements =
+            self.claims.values().filter_map(Claim::placement).filter(|p| p.version() == version);
         placements.fold(PageSet::EMPTY, |all, placement| all.union(placement.pages(row)))
     }
 
     /// Whether data are being placed in a version right now.
     pub(crate) fn is_placing(&self, version: VersionKey) -> bool {
-        self.claims.values().any(|claim| matches!(claim, Claim::Writing(placement) if placement.version() == version))
+        self.claims.values().any(
+            |claim| matches!(claim, Claim::Writing(placement) if placement.version() == version),
+        )
     }
 
-    /// Whether the data of an entry that is not applied, or that the log may be asked for, lie in the file of a version.
+    /// Whether the data of an entry that is not applied, or that the log may be asked for, lie in
+    /// the file of a version.
     pub(crate) fn is_claimed(&self, version: VersionKey) -> bool {
-        self.claims.values().filter_map(Claim::placement).any(|placement| placement.version() == version)
+        self.claims
+            .values()
+            .filter_map(Claim::placement)
+            .any(|placement| placement.version() == version)
     }
 
-    /// The log has gone by an index: what was claimed for an entry there or before was applied, or is in no log any more.
+    /// The log has gone by an index: what was claimed for an entry there or before was applied, or
+    /// is in no log any more.
     pub(crate) fn end_claims(&mut self, index: u64) {
         if !self.claims.is_empty() {
             let held = self.checkpointed.pos.map_or(0, |pos| pos.index);
-            self.claims.retain(|(claimed, _), claim| *claimed > index || (matches!(claim, Claim::Refused(_)) && *claimed > held));
+            self.claims.retain(|(claimed, _), claim| {
+                *claimed > index || (matches!(claim, Claim::Refused(_)) && *claimed > held)
+            });
         }
     }
 
     /// Whether nothing is known to speak against placing.
     pub(crate) fn may_place(&self) -> bool {
-        self.servable() && !self.installing && self.log_end.is_some_and(|end| self.applied_index() >= end)
+        self.servable()
+            && !self.installing
+            && self.log_end.is_some_and(|end| self.applied_index() >= end)
     }
 }
 
@@ -216,8 +247,12 @@ impl Placer for CopysetPlacer {
 
     fn expect(&self, pos: LogPos, command: &Bytes) -> bool {
         let process = &self.store.process;
-        let is_large = process.tuning.placed_bytes_min.is_some_and(|min| command.len() >= min as usize);
-        if !is_large || command.first() != Some(&(Opcode::Write as u8)) || process.space_state() != SpaceState::Roomy {
+        let is_large =
+            process.tuning.placed_bytes_min.is_some_and(|min| command.len() >= min as usize);
+        if !is_large
+            || command.first() != Some(&(Opcode::Write as u8))
+            || process.space_state() != SpaceState::Roomy
+        {
             return false;
         }
         let Ok(Command::Write(head, _)) = Command::decode(command) else { return false };
@@ -250,12 +285,14 @@ impl CopysetStore {
         let mut references = vec![None; commands.len()];
         let (mut jobs, mut files) = (vec![], Files::default());
         {
-            // An entry that waits for space holds the gate; the log, which other copysets share, must not wait for it.
+            // An entry that waits for space holds the gate; the log, which other copysets share,
+            // must not wait for it.
             let Ok(_gate) = tokio::time::timeout(BUSY_READ_WAIT, self.gate.lock()).await else {
                 let mut state = self.state();
                 for (reference, (pos, _)) in references.iter_mut().zip(&commands) {
                     let key = (pos.index, pos.term.0);
-                    // What is at its place stays claimed: the log may hold a reference to it from before.
+                    // What is at its place stays claimed: the log may hold a reference to it from
+                    // before.
                     match state.claims.get(&key) {
                         Some(Claim::Written(placement)) => *reference = Some(placement.encode()),
                         _ => drop(state.claims.remove(&key)),
@@ -285,7 +322,9 @@ impl CopysetStore {
         if !jobs.is_empty() {
             let (store, jobs) = (Arc::clone(self), Arc::new(jobs));
             let work = Arc::clone(&jobs);
-            let written = blocking(move || store.write_placed(&work, &files)).await.inspect_err(|error| self.note(error));
+            let written = blocking(move || store.write_placed(&work, &files))
+                .await
+                .inspect_err(|error| self.note(error));
             let mut state = self.state();
             for job in jobs.iter() {
                 let key = (job.pos.index, job.pos.term.0);
@@ -303,8 +342,8 @@ impl CopysetStore {
         references
     }
 
-    /// Claims the places of an entry's pages; `None` when one of them is taken, or the data are not what they should be, which applying the entry
-    /// will say. Called with the gate held.
+    /// Claims the places of an entry's pages; `None` when one of them is taken, or the data are not
+    /// what they should be, which applying the entry will say. Called with the gate held.
     async fn claim(
         self: &Arc<Self>,
         nth: usize,
@@ -313,16 +352,26 @@ impl CopysetStore {
         files: &mut Files,
     ) -> Result<Option<Job>, ChunkStoreError> {
         let Ok(Command::Write(head, data)) = Command::decode(command) else { return Ok(None) };
-        if data.len() != head.crcs.len() * PAGE || data.chunks_exact(PAGE).zip(&head.crcs).any(|(page, crc)| crc32c(page) != *crc) {
+        if data.len() != head.crcs.len() * PAGE
+            || data.chunks_exact(PAGE).zip(&head.crcs).any(|(page, crc)| crc32c(page) != *crc)
+        {
             return Ok(None);
         }
         let version = Self::target(&head.at);
         let loaded = self.rows_to_change(version, pages_of(&head.at)).await?;
         {
-            // What is certain to be refused may mean a version that is gone here, but not for a replay: nothing is known of its planes any more.
+            // What is certain to be refused may mean a version that is gone here, but not for a
+            // replay: nothing is known of its planes any more.
             let state = self.state();
-            let is_late = state.layers.get(head.at.layer).is_none_or(|layer| layer.gone || head.at.seq < layer.min_seq);
-            if is_late || state.removed.contains_key(&version) || !state.may_place() || pos.index <= state.applied_index() {
+            let is_late = state
+                .layers
+                .get(head.at.layer)
+                .is_none_or(|layer| layer.gone || head.at.seq < layer.min_seq);
+            if is_late
+                || state.removed.contains_key(&version)
+                || !state.may_place()
+                || pos.index <= state.applied_index()
+            {
                 return Ok(None);
             }
         }
@@ -331,7 +380,8 @@ impl CopysetStore {
         let mut second = SmallVec::new();
         for row in rows_touched(&head.at) {
             let pages = pages_in_row(&head.at, row);
-            let (turned, lives_in_second) = match self.known_row(&state, &loaded, version.row(row)) {
+            let (turned, lives_in_second) = match self.known_row(&state, &loaded, version.row(row))
+            {
                 Known::Row(row) => (row.turned(), row.second()),
                 Known::Absent | Known::Unknown => (PageSet::EMPTY, PageSet::EMPTY),
             };
@@ -346,7 +396,8 @@ impl CopysetStore {
         Ok(Some(Job { nth, pos, placement, data }))
     }
 
-    /// Opens the file of a version with both of its planes. Called with the gate held: nobody else makes files.
+    /// Opens the file of a version with both of its planes. Called with the gate held: nobody else
+    /// makes files.
     fn open_to_place(&self, version: VersionKey, files: &mut Files) -> Result<(), ChunkStoreError> {
         if files.open.iter().any(|(known, _)| *known == version) {
             return Ok(());
@@ -356,7 +407,9 @@ impl CopysetStore {
             file.set_size(2 * u64::from(CHUNK_BYTES))?;
         }
         let state = self.state();
-        files.is_new |= created || state.version(version).is_none() || state.dirty_files.get(&version).is_some_and(|file| file.created);
+        files.is_new |= created
+            || state.version(version).is_none()
+            || state.dirty_files.get(&version).is_some_and(|file| file.created);
         files.open.push((version, file));
         Ok(())
     }
@@ -369,7 +422,11 @@ impl CopysetStore {
         }
         for job in jobs {
             let version = job.placement.version();
-            let (_, file) = files.open.iter().find(|(known, _)| *known == version).expect("opened with the claim");
+            let (_, file) = files
+                .open
+                .iter()
+                .find(|(known, _)| *known == version)
+                .expect("opened with the claim");
             let first = pages_of(&job.placement.head.at).start;
             for (run, second) in job.placement.runs() {
                 let at = (run.start - first) as usize * PAGE;
@@ -378,18 +435,27 @@ impl CopysetStore {
         }
         for (_, file) in &files.open {
             if let Err(error) = file.sync_data() {
-                // Of whatever kind: what is durable in this file is unknown from now on, and it is not only ours.
+                // Of whatever kind: what is durable in this file is unknown from now on, and it is
+                // not only ours.
                 self.checkpoint_failed.store(true, Ordering::SeqCst);
-                tracing::error!(copyset = self.id.0, error = &error as &dyn std::error::Error, "placed data cannot be flushed");
+                tracing::error!(
+                    copyset = self.id.0,
+                    error = &error as &dyn std::error::Error,
+                    "placed data cannot be flushed"
+                );
                 return Err(ChunkStoreError::CheckpointFailed);
             }
         }
         let counters = &self.process.counters;
-        counters.placed_pages.fetch_add(jobs.iter().map(|job| job.placement.head.crcs.len() as u64).sum(), Ordering::Relaxed);
+        counters.placed_pages.fetch_add(
+            jobs.iter().map(|job| job.placement.head.crcs.len() as u64).sum(),
+            Ordering::Relaxed,
+        );
         Ok(())
     }
 
-    /// Where the data of an entry that is about to be applied lie, if they were placed. Waits while they are being placed.
+    /// Where the data of an entry that is about to be applied lie, if they were placed. Waits while
+    /// they are being placed.
     pub(crate) async fn placement(&self, pos: LogPos) -> Option<Arc<Placement>> {
         if self.state().claims.is_empty() {
             return None;
@@ -400,27 +466,38 @@ impl CopysetStore {
             news.as_mut().enable();
             match self.state().claims.get(&(pos.index, pos.term.0)) {
                 None => return None,
-                Some(Claim::Written(placement) | Claim::Refused(placement)) => return Some(Arc::clone(placement)),
+                Some(Claim::Written(placement) | Claim::Refused(placement)) => {
+                    return Some(Arc::clone(placement));
+                }
                 Some(Claim::Expected | Claim::Writing(_)) => {}
             }
             news.await;
         }
     }
 
-    /// Whether a write or zeroing in place would destroy data that the log refers to and no checkpoint holds.
+    /// Whether a write or zeroing in place would destroy data that the log refers to and no
+    /// checkpoint holds.
     #[must_use]
     pub fn must_settle(&self, at: &LayerHead) -> bool {
         let (version, state) = (Self::target(at), self.state());
         // A row with a page that was turned since the last checkpoint is dirty.
         let known = |row| Some((row, state.dirty_rows.get(&version.row(row))?));
-        rows_touched(at).filter_map(known).any(|(row, known)| !known.turned().intersection(pages_in_row(at, row)).is_empty())
+        rows_touched(at)
+            .filter_map(known)
+            .any(|(row, known)| !known.turned().intersection(pages_in_row(at, row)).is_empty())
     }
 
-    /// Applies a Write whose rules were checked and whose data are at their place. `replayed`: an earlier process placed them.
+    /// Applies a Write whose rules were checked and whose data are at their place. `replayed`: an
+    /// earlier process placed them.
     ///
     /// # Errors
     /// When the disk failed.
-    pub(crate) async fn turn(self: &Arc<Self>, index: u64, placement: &Placement, replayed: bool) -> Result<(), ChunkStoreError> {
+    pub(crate) async fn turn(
+        self: &Arc<Self>,
+        index: u64,
+        placement: &Placement,
+        replayed: bool,
+    ) -> Result<(), ChunkStoreError> {
         let _gate = self.gate.lock().await;
         let (at, target) = (&placement.head.at, placement.version());
         let loaded = self.rows_to_change(target, pages_of(at)).await?;
@@ -429,15 +506,23 @@ impl CopysetStore {
         for (page, crc) in pages_of(at).zip(&placement.head.crcs) {
             let (row, in_row) = row_of(page);
             let nth = usize::from(row - row_of(pages_of(at).start).0);
-            pages.push((page, NewPage::Placed { crc: *crc, second: placement.second[nth].contains(in_row), replayed }));
+            pages.push((
+                page,
+                NewPage::Placed {
+                    crc: *crc,
+                    second: placement.second[nth].contains(in_row),
+                    replayed,
+                },
+            ));
         }
         self.set_pages(index, target, &pages, &loaded);
         self.state().turned_since.get_or_insert_with(clock::now);
         Ok(())
     }
 
-    /// Whether pages were turned a while ago and no checkpoint holds them: one is due, beside the applying of entries, before a write in place has to wait
-    /// for one, and so that these pages can be placed again.
+    /// Whether pages were turned a while ago and no checkpoint holds them: one is due, beside the
+    /// applying of entries, before a write in place has to wait for one, and so that these pages
+    /// can be placed again.
     #[must_use]
     pub fn should_settle(&self) -> bool {
         let since = self.state().turned_since;
@@ -456,25 +541,39 @@ impl CopysetStore {
             let first = pages_of(&placement.head.at).start;
             for (run, second) in placement.runs() {
                 let at = head.len() + (run.start - first) as usize * PAGE;
-                file.read_at(&mut command[at..at + run.len() * PAGE], offset_of(run.start, second))?;
+                file.read_at(
+                    &mut command[at..at + run.len() * PAGE],
+                    offset_of(run.start, second),
+                )?;
             }
-            let is_whole = command[head.len()..].chunks_exact(PAGE).zip(&placement.head.crcs).all(|(page, crc)| crc32c(page) == *crc);
+            let is_whole = command[head.len()..]
+                .chunks_exact(PAGE)
+                .zip(&placement.head.crcs)
+                .all(|(page, crc)| crc32c(page) == *crc);
             Ok(is_whole.then(|| command.freeze()))
         });
         read.await.unwrap_or_else(|error| {
-            tracing::warn!(copyset = self.id.0, error = &error as &dyn std::error::Error, "cannot read what the log refers to");
+            tracing::warn!(
+                copyset = self.id.0,
+                error = &error as &dyn std::error::Error,
+                "cannot read what the log refers to"
+            );
             None
         })
     }
 
-    /// Versions with a plane that does not count and was not written for a while, or at all when the disk is full.
+    /// Versions with a plane that does not count and was not written for a while, or at all when
+    /// the disk is full.
     fn spare_planes(&self, state: &State) -> Vec<(VersionKey, Instant)> {
         let kept = match self.process.space_state() {
             SpaceState::Full => Duration::ZERO,
             SpaceState::Roomy => self.process.tuning.plane_kept,
         };
         let now = clock::now();
-        let due = state.spare_planes.iter().filter(|(_, since)| now.saturating_duration_since(**since) >= kept);
+        let due = state
+            .spare_planes
+            .iter()
+            .filter(|(_, since)| now.saturating_duration_since(**since) >= kept);
         due.map(|(version, since)| (*version, *since)).collect()
     }
 
@@ -484,15 +583,18 @@ impl CopysetStore {
         self.spare_planes(&self.state()).len()
     }
 
-    /// Gives spare planes of up to `most` versions back, and removes files that no entry of the log needed in the end. To be called every now and then;
-    /// costs a lock when there is nothing to do. Returns for how many versions it did.
+    /// Gives spare planes of up to `most` versions back, and removes files that no entry of the log
+    /// needed in the end. To be called every now and then; costs a lock when there is nothing to
+    /// do. Returns for how many versions it did.
     ///
     /// # Errors
     /// When the disk failed.
     pub async fn free_planes(self: &Arc<Self>, most: usize) -> Result<usize, ChunkStoreError> {
         let has_work = {
             let (state, is_full) = (self.state(), self.process.space_state() == SpaceState::Full);
-            !state.orphans.is_empty() || is_full && !state.planes_found || most > 0 && !self.spare_planes(&state).is_empty()
+            !state.orphans.is_empty()
+                || is_full && !state.planes_found
+                || most > 0 && !self.spare_planes(&state).is_empty()
         };
         if !has_work {
             return Ok(0);
@@ -502,7 +604,8 @@ impl CopysetStore {
     }
 
     async fn free_planes_now(self: &Arc<Self>, most: usize) -> Result<usize, ChunkStoreError> {
-        // A checkpoint under way may be about to remove what it found here. And an entry that waits for space holds the gate for long.
+        // A checkpoint under way may be about to remove what it found here. And an entry that waits
+        // for space holds the gate for long.
         let Ok(turn) = self.checkpointing.try_lock() else { return Ok(0) };
         if self.gate.try_lock().is_err() {
             return Ok(0);
@@ -525,7 +628,8 @@ impl CopysetStore {
                 state.version(version).is_some() || state.removed.contains_key(&version)
             };
             if is_needed {
-                // Whoever writes to the file finds it there, and does not know that its name may not be durable.
+                // Whoever writes to the file finds it there, and does not know that its name may
+                // not be durable.
                 let store = Arc::clone(self);
                 blocking(move || Ok(store.flush_names()?)).await?;
             }
@@ -551,7 +655,8 @@ impl CopysetStore {
         Ok(freed)
     }
 
-    /// Notes all versions that have a second plane: what an earlier process had placed is not known to this one. Once is enough.
+    /// Notes all versions that have a second plane: what an earlier process had placed is not known
+    /// to this one. Once is enough.
     async fn find_planes(self: &Arc<Self>) -> Result<(), ChunkStoreError> {
         if std::mem::replace(&mut self.state().planes_found, true) {
             return Ok(());
@@ -563,7 +668,11 @@ impl CopysetStore {
             for name in dir.list(&own)? {
                 let Some(version) = VersionKey::parse_name(&name) else { continue };
                 // One may be removed meanwhile.
-                if dir.open_data(&format!("{own}/{name}")).and_then(|file| file.size()).is_ok_and(|bytes| bytes > u64::from(CHUNK_BYTES)) {
+                if dir
+                    .open_data(&format!("{own}/{name}"))
+                    .and_then(|file| file.size())
+                    .is_ok_and(|bytes| bytes > u64::from(CHUNK_BYTES))
+                {
                     found.push(version);
                 }
             }
@@ -579,36 +688,59 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// Frees the places of a row's pages that do not count, and both places of pages without data; `false` when some of them are still needed.
+    /// Frees the places of a row's pages that do not count, and both places of pages without data;
+    /// `false` when some of them are still needed.
     ///
     /// # Errors
     /// When the disk failed.
-    pub(crate) async fn free_plane_of(self: &Arc<Self>, version: VersionKey, row: u8) -> Result<bool, ChunkStoreError> {
+    pub(crate) async fn free_plane_of(
+        self: &Arc<Self>,
+        version: VersionKey,
+        row: u8,
+    ) -> Result<bool, ChunkStoreError> {
         let store = Arc::clone(self);
         to_the_end(async move { store.free_plane_now(version, row).await }).await
     }
 
-    async fn free_plane_now(self: &Arc<Self>, version: VersionKey, row: u8) -> Result<bool, ChunkStoreError> {
-        let Ok(_gate) = tokio::time::timeout(BUSY_READ_WAIT, self.gate.lock()).await else { return Ok(false) };
+    async fn free_plane_now(
+        self: &Arc<Self>,
+        version: VersionKey,
+        row: u8,
+    ) -> Result<bool, ChunkStoreError> {
+        let Ok(_gate) = tokio::time::timeout(BUSY_READ_WAIT, self.gate.lock()).await else {
+            return Ok(false);
+        };
         let first = first_page(row);
         let loaded: Loaded = self.rows_to_change(version, first..first + PAGES_PER_ROW).await?;
         let (data, second, needed) = {
             let state = self.state();
-            let Known::Row(known) = self.known_row(&state, &loaded, version.row(row)) else { return Ok(true) };
+            let Known::Row(known) = self.known_row(&state, &loaded, version.row(row)) else {
+                return Ok(true);
+            };
             (known.data(), known.second(), known.turned().union(state.claimed(version, row)))
         };
         let free = PageSet::range(0..PAGES_PER_ROW).minus(needed);
         let is_empty = free.minus(data);
-        let planes = [(free.intersection(second).union(is_empty), false), (free.minus(second).union(is_empty), true)];
+        let planes = [
+            (free.intersection(second).union(is_empty), false),
+            (free.minus(second).union(is_empty), true),
+        ];
         let holes: Vec<(Range<u32>, bool)> = planes
             .into_iter()
-            .flat_map(|(plane, is_second)| plane.runs().map(move |run| (first + run.start..first + run.end, is_second)))
+            .flat_map(|(plane, is_second)| {
+                plane.runs().map(move |run| (first + run.start..first + run.end, is_second))
+            })
             .collect();
         let Some(file) = self.file_to_read(version) else { return Ok(true) };
         blocking(move || {
             let has_second = file.size()? > u64::from(CHUNK_BYTES);
-            for (hole, is_second) in holes.into_iter().filter(|(_, is_second)| has_second || !is_second) {
-                file.punch_hole(offset_of(hole.start, is_second), u64::from(PAGE_BYTES) * hole.len() as u64)?;
+            for (hole, is_second) in
+                holes.into_iter().filter(|(_, is_second)| has_second || !is_second)
+            {
+                file.punch_hole(
+                    offset_of(hole.start, is_second),
+                    u64::from(PAGE_BYTES) * hole.len() as u64,
+                )?;
             }
             Ok(())
         })
@@ -617,8 +749,9 @@ impl CopysetStore {
     }
 }
 
-/// Goes on when the caller is given up, as tasks are at a shutdown: holes are punched and files removed under the gate, and whoever is let in before
-/// that is over could have its data punched away.
+/// Goes on when the caller is given up, as tasks are at a shutdown: holes are punched and files
+/// removed under the gate, and whoever is let in before that is over could have its data punched
+/// away.
 async fn to_the_end<T: Send + 'static>(
     work: impl Future<Output = Result<T, ChunkStoreError>> + Send + 'static,
 ) -> Result<T, ChunkStoreError> {
@@ -641,7 +774,9 @@ mod tests {
             offset: first * PAGE_BYTES,
             len: pages * PAGE_BYTES,
         };
-        let second = rows_touched(&at).map(|row| pages_in_row(&at, row).minus(PageSet::range(0..9))).collect();
+        let second = rows_touched(&at)
+            .map(|row| pages_in_row(&at, row).minus(PageSet::range(0..9)))
+            .collect();
         Placement { head: WriteHead { at, crcs: (0..pages).collect() }, second }
     }
 

@@ -1,13 +1,16 @@
-//! [`ChunkStore`]: what all copysets of one chunkserver process share: the data directory, the metadata store, the
-//! caches of clean rows and open files, the count of what is dirty, and the watch over free space.
+//! [`ChunkStore`]: what all copysets of one chunkserver process share: the data directory, the
+//! metadata store, the caches of clean rows and open files, the count of what is dirty, and the
+//! watch over free space.
 //!
-//! Invariants: the caches hold only what can be had again from disk; their sizes never exceed the tuning. A copyset's
-//! rows and files are reached only through its [`CopysetStore`].
+//! Invariants: the caches hold only what can be had again from disk; their sizes never exceed the
+//! tuning. A copyset's rows and files are reached only through its [`CopysetStore`].
 
 use super::cache::ClockCache;
 use super::copyset_store::CopysetStore;
 use super::error::ChunkStoreError;
-use super::key::{RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_ROW, TABLE_VERSION, VersionKey, directory};
+use super::key::{
+    RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_ROW, TABLE_VERSION, VersionKey, directory,
+};
 use super::layers::LayerInfo;
 use super::merged::MergedSeqs;
 use super::pace::{Guests, Pace};
@@ -26,7 +29,8 @@ const PLANE_KEPT_SIMULATED: Duration = Duration::from_secs(1);
 /// A simulation places data, from this size on.
 const PLACED_BYTES_MIN_SIMULATED: u32 = 8 << 10;
 
-/// Sizes that a chunkserver may be given; the default is [`ogee_common::limits`]. Tests make them small.
+/// Sizes that a chunkserver may be given; the default is [`ogee_common::limits`]. Tests make them
+/// small.
 #[derive(Debug, Clone)]
 pub struct StoreTuning {
     /// Clean metadata rows kept in memory.
@@ -81,8 +85,8 @@ pub struct StoreCounters {
     pub corrupt_pages: AtomicU64,
     /// Damaged pages mended from another replica.
     pub repaired_pages: AtomicU64,
-    /// Partial writes below the recovery horizon onto pages that failed their checksum, taken for newer than the
-    /// checkpoint.
+    /// Partial writes below the recovery horizon onto pages that failed their checksum, taken for
+    /// newer than the checkpoint.
     pub unverified_pages: AtomicU64,
     /// Pauses because a committed entry met a full disk.
     pub no_space_pauses: AtomicU64,
@@ -197,8 +201,9 @@ impl ChunkStore {
         CopysetStore::new(Arc::clone(self), copyset)
     }
 
-    /// Deletes everything of a copyset whose replica was removed from this chunkserver: first the rows, durably, then
-    /// the files. Blocks for several flushes. May be called again after a crash.
+    /// Deletes everything of a copyset whose replica was removed from this chunkserver: first the
+    /// rows, durably, then the files. Blocks for several flushes. May be called again after a
+    /// crash.
     ///
     /// # Errors
     /// [`ChunkStoreError::Disk`], [`ChunkStoreError::Meta`].
@@ -219,13 +224,15 @@ impl ChunkStore {
         Ok(())
     }
 
-    /// Becomes `Some`, with what was found, when the metadata store is damaged: the whole disk must end (its owner does).
+    /// Becomes `Some`, with what was found, when the metadata store is damaged: the whole disk must
+    /// end (its owner does).
     #[must_use]
     pub fn damage(&self) -> watch::Receiver<Option<Arc<str>>> {
         self.damage.subscribe()
     }
 
-    /// Becomes `Some`, with what it failed at, when the disk has failed: the process must end (its owner does).
+    /// Becomes `Some`, with what it failed at, when the disk has failed: the process must end (its
+    /// owner does).
     #[must_use]
     pub fn failure(&self) -> watch::Receiver<Option<Arc<str>>> {
         self.failure.subscribe()
@@ -241,15 +248,20 @@ impl ChunkStore {
         note_first(&self.failure, error);
     }
 
-    /// Looks at the free space of the file system and decides whether new data may be allocated, with a quarter of the
-    /// reserve as hysteresis. Call it every second or so; costs one system call.
+    /// Looks at the free space of the file system and decides whether new data may be allocated,
+    /// with a quarter of the reserve as hysteresis. Call it every second or so; costs one system
+    /// call.
     ///
     /// # Errors
     /// [`ChunkStoreError::Disk`].
     pub fn refresh_space(&self) -> Result<SpaceState, ChunkStoreError> {
         let free = self.dir.usage()?.free_bytes;
         let reserve = self.tuning.space_reserve_bytes;
-        let threshold = if self.full.load(Ordering::Relaxed) { reserve.saturating_add(reserve / 4) } else { reserve };
+        let threshold = if self.full.load(Ordering::Relaxed) {
+            reserve.saturating_add(reserve / 4)
+        } else {
+            reserve
+        };
         self.full.store(free < threshold, Ordering::Relaxed);
         Ok(self.space_state())
     }
@@ -272,7 +284,10 @@ impl ChunkStore {
         self.files.lock().unwrap_or_else(PoisonError::into_inner).len()
     }
 
-    pub(crate) fn with_rows<T>(&self, f: impl FnOnce(&mut ClockCache<(CopysetId, RowKey), Arc<Row>>) -> T) -> T {
+    pub(crate) fn with_rows<T>(
+        &self,
+        f: impl FnOnce(&mut ClockCache<(CopysetId, RowKey), Arc<Row>>) -> T,
+    ) -> T {
         f(&mut self.rows.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -288,7 +303,8 @@ fn note_first(place: &watch::Sender<Option<Arc<str>>>, error: &ChunkStoreError) 
     place.send_if_modified(|known| {
         let first = known.is_none();
         if first {
-            let chain = std::iter::successors(Some(error as &dyn std::error::Error), |e| e.source());
+            let chain =
+                std::iter::successors(Some(error as &dyn std::error::Error), |e| e.source());
             *known = Some(chain.map(ToString::to_string).collect::<Vec<_>>().join(": ").into());
         }
         first

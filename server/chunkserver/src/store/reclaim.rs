@@ -1,9 +1,10 @@
 //! Freeing what nobody can read any more: finding it, and the effect of Reclaim entries.
 //!
-//! A page of a chunk version is *hidden* if every seq at which somebody may read finds the page in a
-//! newer version. That happens when a snapshot is deleted before the guest writes the chunk again:
-//! at the deletion no newer version is there to take the older one's pages ([`super::merge`]). The
-//! base version of a layer gets hidden pages whenever the guest writes over them.
+//! A page of a chunk version is *hidden* if every seq at which somebody may read finds the page in
+//! a newer version. That happens when a snapshot is deleted before the guest writes the chunk
+//! again: at the deletion no newer version is there to take the older one's pages
+//! ([`super::merge`]). The base version of a layer gets hidden pages whenever the guest writes over
+//! them.
 //!
 //! ```text
 //!   seqs        0      1      2      3          read at 3 only: the snapshots at 1 and 2 are deleted
@@ -12,15 +13,17 @@
 //!
 //! The leader looks at the chunks in [`State::unswept`] and proposes one of two entries:
 //!
-//! - **A merge** where little of a version is still needed: the next version gets that, and the file goes.
-//! - **A reclaim** of the hidden data otherwise, and always for the base version, which no merge takes.
-//!   It names version and pages, so it is a function of the log. The pages become *zero pages*: they are
-//!   held as before. So no merge, flatten or paste ever writes where their data were, no hydrator finds
-//!   a layer incomplete, and a replay over a state that is ahead of the log ends where others are.
+//! - **A merge** where little of a version is still needed: the next version gets that, and the
+//!   file goes.
+//! - **A reclaim** of the hidden data otherwise, and always for the base version, which no merge
+//!   takes. It names version and pages, so it is a function of the log. The pages become *zero
+//!   pages*: they are held as before. So no merge, flatten or paste ever writes where their data
+//!   were, no hydrator finds a layer incomplete, and a replay over a state that is ahead of the log
+//!   ends where others are.
 //!
-//! **INV: what is hidden stays hidden**, so an entry may come late, twice or from an old leader: seqs
-//! that were merged away are never read again, and a version loses a page only to a newer one that the
-//! same readers see.
+//! **INV: what is hidden stays hidden**, so an entry may come late, twice or from an old leader:
+//! seqs that were merged away are never read again, and a version loses a page only to a newer one
+//! that the same readers see.
 //!
 //! **INV: places are freed only after a checkpoint that holds the entry.** Until then a replay may
 //! begin before it, and entries there read what was not hidden yet: a flatten, a write of a part of
@@ -59,7 +62,8 @@ fn covered(state: &State, at: ChunkKey) -> Vec<Covered> {
     let key = |seq: &VolumeSeq| VersionKey { at, seq: *seq };
     let look = |seq: &VolumeSeq| {
         let read_at = merged.readable_from(*seq);
-        let above: Vec<_> = versions.iter().filter(|v| *v > seq && **v <= read_at).map(key).collect();
+        let above: Vec<_> =
+            versions.iter().filter(|v| *v > seq && **v <= read_at).map(key).collect();
         (!above.is_empty()).then(|| Covered { version: key(seq), above })
     };
     versions.iter().rev().filter_map(look).collect()
@@ -74,9 +78,18 @@ fn each(a: &[PageSet], b: &[PageSet], with: impl Fn(PageSet, PageSet) -> PageSet
 }
 
 fn reclaim_entry(version: VersionKey, pages: &[PageSet]) -> Option<Command> {
-    let rows: Vec<_> = (0..).zip(pages).filter(|(_, pages)| !pages.is_empty()).map(|(row, pages)| (row, pages.encode())).collect();
+    let rows: Vec<_> = (0..)
+        .zip(pages)
+        .filter(|(_, pages)| !pages.is_empty())
+        .map(|(row, pages)| (row, pages.encode()))
+        .collect();
     let VersionKey { at, seq } = version;
-    let head = |rows| ReclaimHead { layer: at.layer, chunk: at.chunk, seq, pages: ReclaimPages::Rows(rows) };
+    let head = |rows| ReclaimHead {
+        layer: at.layer,
+        chunk: at.chunk,
+        seq,
+        pages: ReclaimPages::Rows(rows),
+    };
     (!rows.is_empty()).then(|| Command::Reclaim(head(rows)))
 }
 
@@ -93,8 +106,8 @@ impl CopysetStore {
         self.state().unswept.insert(at);
     }
 
-    /// The entries that free what nobody can read of a chunk, to be proposed in this order. No merge
-    /// may be under way in the copyset.
+    /// The entries that free what nobody can read of a chunk, to be proposed in this order. No
+    /// merge may be under way in the copyset.
     ///
     /// # Errors
     /// When a metadata row cannot be read.
@@ -163,8 +176,14 @@ impl CopysetStore {
     pub fn unread_behind(&self, order: &DropVersionHead) -> Vec<ReclaimHead> {
         let state = self.state();
         let chunks = state.chunks_of(order.layer);
-        let versions = chunks.iter().flat_map(|at| state.versions(*at).iter().map(|v| (*at, v.seq)));
-        let head = |(at, seq): (ChunkKey, _)| ReclaimHead { layer: at.layer, chunk: at.chunk, seq, pages: ReclaimPages::Version };
+        let versions =
+            chunks.iter().flat_map(|at| state.versions(*at).iter().map(|v| (*at, v.seq)));
+        let head = |(at, seq): (ChunkKey, _)| ReclaimHead {
+            layer: at.layer,
+            chunk: at.chunk,
+            seq,
+            pages: ReclaimPages::Version,
+        };
         versions.filter(|(_, seq)| *seq > order.after).map(head).collect()
     }
 
@@ -172,7 +191,11 @@ impl CopysetStore {
     ///
     /// # Errors
     /// When a metadata row cannot be read.
-    pub(crate) async fn reclaim(self: &Arc<Self>, index: u64, head: &ReclaimHead) -> Result<(), ChunkStoreError> {
+    pub(crate) async fn reclaim(
+        self: &Arc<Self>,
+        index: u64,
+        head: &ReclaimHead,
+    ) -> Result<(), ChunkStoreError> {
         let _gate = self.gate.lock().await;
         let version = VersionKey::new(head.layer, head.chunk, head.seq);
         if self.state().version(version).is_none() {

@@ -1,7 +1,9 @@
-//! Encodings of everything the chunk store keeps in the metadata store, except rows ([`super::row`]). Pure.
+//! Encodings of everything the chunk store keeps in the metadata store, except rows
+//! ([`super::row`]). Pure.
 //!
-//! Invariant: a record starts with a format version and ends with a CRC32C over its *key* and its body, so that a
-//! damaged or misplaced record is never believed; decoders are total. Byte tables: `docs/internals/formats/chunkserver.md`.
+//! Invariant: a record starts with a format version and ends with a CRC32C over its *key* and its
+//! body, so that a damaged or misplaced record is never believed; decoders are total. Byte tables:
+//! `docs/internals/formats/chunkserver.md`.
 
 use super::error::ChunkStoreError;
 use bytes::Bytes;
@@ -28,7 +30,11 @@ pub(crate) struct Fields<'a> {
 
 impl<'a> Fields<'a> {
     /// Checks a stored record.
-    pub(crate) fn open(what: &'static str, key: &[u8], record: &'a [u8]) -> Result<Self, ChunkStoreError> {
+    pub(crate) fn open(
+        what: &'static str,
+        key: &[u8],
+        record: &'a [u8],
+    ) -> Result<Self, ChunkStoreError> {
         let (body, crc) = record.split_last_chunk::<4>().ok_or(ChunkStoreError::Record { what })?;
         if crc32c_append(crc32c(key), body) != u32::from_le_bytes(*crc) {
             return Err(ChunkStoreError::Record { what });
@@ -77,7 +83,8 @@ impl<'a> Fields<'a> {
         Ok(u64::from_le_bytes(self.array()?))
     }
 
-    /// A list length that the remaining bytes can hold, `item` bytes each: never an allocation by an unchecked length.
+    /// A list length that the remaining bytes can hold, `item` bytes each: never an allocation by
+    /// an unchecked length.
     pub(crate) fn count(&mut self, item: usize) -> Result<usize, ChunkStoreError> {
         let n = self.u32()? as usize;
         if n.checked_mul(item).is_none_or(|bytes| bytes > self.rest.len()) {
@@ -141,9 +148,11 @@ pub fn decode_applied(key: &[u8], record: &[u8]) -> Result<Applied, ChunkStoreEr
 /// What recovery must know beyond the checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Recovery {
-    /// No entry above this index was applied before the process ended; see the module docs of `store`.
+    /// No entry above this index was applied before the process ended; see the module docs of
+    /// `store`.
     pub horizon: u64,
-    /// A Raft snapshot is being installed: chunk data may be as new as this index of the sender. 0: none.
+    /// A Raft snapshot is being installed: chunk data may be as new as this index of the sender. 0:
+    /// none.
     pub install_high: u64,
     /// Whether an install has begun and not ended.
     pub installing: bool,
@@ -166,7 +175,11 @@ impl Recovery {
     pub fn decode(key: &[u8], record: &[u8]) -> Result<Self, ChunkStoreError> {
         let mut fields = Fields::open("recovery record", key, record)?;
         let [installing, _, _] = fields.array::<3>()?;
-        let v = Self { horizon: fields.u64()?, install_high: fields.u64()?, installing: installing == 1 };
+        let v = Self {
+            horizon: fields.u64()?,
+            install_high: fields.u64()?,
+            installing: installing == 1,
+        };
         fields.finish()?;
         Ok(v)
     }

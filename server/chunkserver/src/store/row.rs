@@ -1,6 +1,7 @@
 //! [`Row`]: what is known of 256 pages of a chunk version. Pure.
 //!
-//! A page is in exactly one of four states, and only rows say which; the data file alone means nothing:
+//! A page is in exactly one of four states, and only rows say which; the data file alone means
+//! nothing:
 //!
 //! ```text
 //! absent ── write ──> data(crc) ── zero ──> zero        damaged: the page was lost to silent corruption and then partly
@@ -8,11 +9,12 @@
 //!    └────── zero ──────┼───┼──> zero ── write ──┘ └──> data; a whole overwrite, a zero or a repair ends it.
 //! ```
 //!
-//! A data file has two *planes*, each with a place for every page, and a bit here says which one a page has; a page that was never placed has it in
-//! the first. Only a write whose data were placed before it was committed turns the bit ([`super::place`]); all others write where it points.
+//! A data file has two *planes*, each with a place for every page, and a bit here says which one a
+//! page has; a page that was never placed has it in the first. Only a write whose data were placed
+//! before it was committed turns the bit ([`super::place`]); all others write where it points.
 //!
-//! Invariants: the sets of data and zero pages are disjoint; damaged pages are a part of the data pages; `last_index`
-//! never falls.
+//! Invariants: the sets of data and zero pages are disjoint; damaged pages are a part of the data
+//! pages; `last_index` never falls.
 
 use super::error::ChunkStoreError;
 use super::pages::PageSet;
@@ -25,7 +27,8 @@ pub const ROW_MEMORY_BYTES: usize = std::mem::size_of::<Row>() + 64;
 
 /// Flag in the encoded row: a set of damaged pages follows.
 const FLAG_DAMAGED: u8 = 1;
-/// Flag in the stored row: the set of pages in the second plane follows. Rows of other replicas have none: each has planes of its own.
+/// Flag in the stored row: the set of pages in the second plane follows. Rows of other replicas
+/// have none: each has planes of its own.
 const FLAG_PLANES: u8 = 2;
 
 /// Bitmaps and checksums of 256 pages.
@@ -40,8 +43,8 @@ pub struct Row {
     touched: PageSet,
     /// Pages whose place is in the second plane, whether or not they hold anything now.
     second: PageSet,
-    /// Pages whose plane was turned, or whose data were released, since the last durable checkpoint: a replay would begin with what lies there.
-    /// In memory only.
+    /// Pages whose plane was turned, or whose data were released, since the last durable
+    /// checkpoint: a replay would begin with what lies there. In memory only.
     turned: PageSet,
     crcs: [u32; PAGES_PER_ROW as usize],
 }
@@ -142,14 +145,16 @@ impl Row {
         self.damaged
     }
 
-    /// CRC32C over what the row says of its pages; `None` while one of them is damaged, which no two replicas have in common. The index of
-    /// the last change takes no part: a row that was fetched may carry a higher one.
+    /// CRC32C over what the row says of its pages; `None` while one of them is damaged, which no
+    /// two replicas have in common. The index of the last change takes no part: a row that was
+    /// fetched may carry a higher one.
     #[must_use]
     pub fn digest(&self) -> Option<u32> {
         if !self.damaged.is_empty() {
             return None;
         }
-        let crcs: Vec<u8> = self.data.iter().flat_map(|page| self.crcs[page as usize].to_le_bytes()).collect();
+        let crcs: Vec<u8> =
+            self.data.iter().flat_map(|page| self.crcs[page as usize].to_le_bytes()).collect();
         Some(crc32c(&[&self.data.encode()[..], &self.zero.encode()[..], &crcs].concat()))
     }
 
@@ -173,8 +178,9 @@ impl Row {
         self.crcs[page as usize] = crc;
     }
 
-    /// The page was written whole to its place in a plane. `replayed`: by an earlier process. If the page had another place at the last checkpoint,
-    /// its bytes are those of this entry all the same: a write over them would have had to wait for a checkpoint that holds it.
+    /// The page was written whole to its place in a plane. `replayed`: by an earlier process. If
+    /// the page had another place at the last checkpoint, its bytes are those of this entry all the
+    /// same: a write over them would have had to wait for a checkpoint that holds it.
     pub fn set_placed(&mut self, page: u32, crc: u32, second: bool, replayed: bool) {
         self.set_data(page, crc);
         if self.second.contains(page) != second {
@@ -206,8 +212,8 @@ impl Row {
         self.crcs[page as usize] = 0;
     }
 
-    /// The data of the page are of no use: nobody can read them. What is left is a zero mark, so that
-    /// nothing fills the page again. Its place is free once a checkpoint says so.
+    /// The data of the page are of no use: nobody can read them. What is left is a zero mark, so
+    /// that nothing fills the page again. Its place is free once a checkpoint says so.
     pub fn release(&mut self, page: u32) {
         if self.data.contains(page) {
             self.set_zero(page);
@@ -249,7 +255,8 @@ impl Row {
         if flags & FLAG_PLANES != 0 {
             row.second = PageSet::decode(&fields.array()?);
         }
-        let sound = row.data.intersection(row.zero).is_empty() && row.damaged.minus(row.data).is_empty();
+        let sound =
+            row.data.intersection(row.zero).is_empty() && row.damaged.minus(row.data).is_empty();
         if flags & !(FLAG_DAMAGED | FLAG_PLANES) != 0 || !sound {
             return Err(fields.error());
         }

@@ -1,4 +1,5 @@
-//! What the layers of a copyset take on this disk: counted from the files, so that every byte has a name.
+//! What the layers of a copyset take on this disk: counted from the files, so that every byte has a
+//! name.
 //!
 //! | | |
 //! | --- | --- |
@@ -6,8 +7,9 @@
 //! | older | what only older seqs read: snapshots, and layers that stand on them |
 //! | unread | what nobody can read any more and is freed soon ([`super::reclaim`]), and what files have beyond their pages |
 //!
-//! Invariant: the three are the blocks of the files, neither more nor less. A chunk with one version costs one look at its
-//! file; the rows of the others are read again only when a file has grown or shrunk.
+//! Invariant: the three are the blocks of the files, neither more nor less. A chunk with one
+//! version costs one look at its file; the rows of the others are read again only when a file has
+//! grown or shrunk.
 
 use super::copyset_store::CopysetStore;
 use super::error::{ChunkStoreError, blocking};
@@ -61,7 +63,11 @@ impl CopysetStore {
     ///
     /// # Errors
     /// When files or metadata rows cannot be read.
-    pub async fn space(self: &Arc<Self>, book: &mut SpaceBook, pace: &Pace) -> Result<BTreeMap<LayerId, LayerSpace>, ChunkStoreError> {
+    pub async fn space(
+        self: &Arc<Self>,
+        book: &mut SpaceBook,
+        pace: &Pace,
+    ) -> Result<BTreeMap<LayerId, LayerSpace>, ChunkStoreError> {
         let all: Vec<VersionKey> = self.state().all_versions().map(|(key, _)| key).collect();
         let mut layers: BTreeMap<LayerId, LayerSpace> = BTreeMap::new();
         let mut counted = HashMap::new();
@@ -75,11 +81,15 @@ impl CopysetStore {
             let (part, others) = rest.split_at(end);
             rest = others;
             let sizes = self.file_sizes(part.to_vec()).await?;
-            for versions in part.iter().zip(sizes).collect::<Vec<_>>().chunk_by(|(a, _), (b, _)| a.at == b.at) {
+            for versions in
+                part.iter().zip(sizes).collect::<Vec<_>>().chunk_by(|(a, _), (b, _)| a.at == b.at)
+            {
                 let at = versions[0].0.at;
                 let files: Files = versions.iter().map(|(key, bytes)| (key.seq, *bytes)).collect();
                 let space = match (&files[..], book.0.remove(&at)) {
-                    ([(_, bytes)], _) => LayerSpace { newest_bytes: *bytes, ..LayerSpace::default() },
+                    ([(_, bytes)], _) => {
+                        LayerSpace { newest_bytes: *bytes, ..LayerSpace::default() }
+                    }
                     (_, Some((before, space))) if before == files => space,
                     _ => {
                         let portion = pace.work(&self.process.guests);
@@ -100,17 +110,26 @@ impl CopysetStore {
     }
 
     /// Bytes that the files of these versions take; 0 for one that is gone.
-    async fn file_sizes(self: &Arc<Self>, versions: Vec<VersionKey>) -> Result<Vec<u64>, ChunkStoreError> {
+    async fn file_sizes(
+        self: &Arc<Self>,
+        versions: Vec<VersionKey>,
+    ) -> Result<Vec<u64>, ChunkStoreError> {
         let store = self.clone();
         blocking(move || {
-            let size = |key: &VersionKey| Ok(store.process.dir.taken_bytes(&key.file_name(store.id))?);
+            let size =
+                |key: &VersionKey| Ok(store.process.dir.taken_bytes(&key.file_name(store.id))?);
             versions.iter().map(size).collect()
         })
         .await
     }
 
-    async fn space_of(self: &Arc<Self>, at: ChunkKey, files: &[(VolumeSeq, u64)]) -> Result<LayerSpace, ChunkStoreError> {
-        let merged = self.state().layers.get(at.layer).map(|info| info.merged.clone()).unwrap_or_default();
+    async fn space_of(
+        self: &Arc<Self>,
+        at: ChunkKey,
+        files: &[(VolumeSeq, u64)],
+    ) -> Result<LayerSpace, ChunkStoreError> {
+        let merged =
+            self.state().layers.get(at.layer).map(|info| info.merged.clone()).unwrap_or_default();
         let key = |(seq, _): &(VolumeSeq, u64)| VersionKey { at, seq: *seq };
         let mut held = vec![];
         for file in files {
@@ -118,19 +137,31 @@ impl CopysetStore {
             // Rows that are in memory are read without a pause, and guests wait meanwhile.
             tokio::task::yield_now().await;
         }
-        let with = |a: &[PageSet], b: &[PageSet], how: fn(PageSet, PageSet) -> PageSet| -> Vec<PageSet> { a.iter().zip(b).map(|(a, b)| how(*a, *b)).collect() };
+        let with = |a: &[PageSet],
+                    b: &[PageSet],
+                    how: fn(PageSet, PageSet) -> PageSet|
+         -> Vec<PageSet> { a.iter().zip(b).map(|(a, b)| how(*a, *b)).collect() };
         let none = vec![PageSet::EMPTY; ROWS_PER_CHUNK as usize];
         let (mut space, mut over) = (LayerSpace::default(), none.clone());
         for (n, file) in files.iter().enumerate().rev() {
             let read_at = merged.readable_from(file.0);
             let hiding = files[n + 1..].partition_point(|(seq, _)| *seq <= read_at);
-            let hidden = held[n + 1..][..hiding].iter().fold(none.clone(), |all, set| with(&all, set, PageSet::union));
+            let hidden = held[n + 1..][..hiding]
+                .iter()
+                .fold(none.clone(), |all, set| with(&all, set, PageSet::union));
             let data = self.pages_now(&[key(file)], Row::data).await?;
-            let (newer, unread) = (pages(&with(&data, &over, PageSet::intersection)), pages(&with(&data, &hidden, PageSet::intersection)));
+            let (newer, unread) = (
+                pages(&with(&data, &over, PageSet::intersection)),
+                pages(&with(&data, &hidden, PageSet::intersection)),
+            );
             // A file system that compresses gives fewer blocks than there are pages.
             let newest = (pages(&data) - newer).min(file.1);
             let older = (newer - unread).min(file.1 - newest);
-            space += LayerSpace { newest_bytes: newest, older_bytes: older, unread_bytes: file.1 - newest - older };
+            space += LayerSpace {
+                newest_bytes: newest,
+                older_bytes: older,
+                unread_bytes: file.1 - newest - older,
+            };
             over = with(&over, &held[n], PageSet::union);
             tokio::task::yield_now().await;
         }

@@ -1,11 +1,13 @@
-//! [`State`]: what a copyset keeps in memory of its chunks. Changed only by the one task that applies, and by repairs of
-//! damaged pages under the gate; read by many.
+//! [`State`]: what a copyset keeps in memory of its chunks. Changed only by the one task that
+//! applies, and by repairs of damaged pages under the gate; read by many.
 //!
-//! Invariants: the versions of a chunk are sorted by seq and unique; a row that differs from the metadata store is in
-//! `dirty_rows`, and its version in `dirty_versions`; a file that was written since the last checkpoint is in
-//! `dirty_files`, which keeps it open so that a write-back error cannot be missed; what a checkpoint must delete is in
-//! `removed`. A checkpoint under way has taken `dirty_versions`, `removed` and the changed layers along: they hold what came since.
-//! A row is unchanged between two moments when it is dirty at neither and its [`RowStamp`] is the same at both.
+//! Invariants: the versions of a chunk are sorted by seq and unique; a row that differs from the
+//! metadata store is in `dirty_rows`, and its version in `dirty_versions`; a file that was written
+//! since the last checkpoint is in `dirty_files`, which keeps it open so that a write-back error
+//! cannot be missed; what a checkpoint must delete is in `removed`. A checkpoint under way has
+//! taken `dirty_versions`, `removed` and the changed layers along: they hold what came since. A row
+//! is unchanged between two moments when it is dirty at neither and its [`RowStamp`] is the same at
+//! both.
 
 use super::key::{ChunkKey, RowKey, VersionKey};
 use super::layers::LayerTable;
@@ -59,7 +61,8 @@ pub(crate) struct State {
     pub(crate) installing: bool,
     /// Rows with pages that were found damaged and are to be mended, at most [`FOUND_ROWS_MAX`].
     found: BTreeSet<RowKey>,
-    /// The last of them that was taken, so that rows which cannot be mended do not keep the others waiting.
+    /// The last of them that was taken, so that rows which cannot be mended do not keep the others
+    /// waiting.
     taken: Option<RowKey>,
     pub(crate) applied: Applied,
     /// The position in the metadata store.
@@ -84,7 +87,8 @@ pub(crate) struct State {
     pub(crate) log_end: Option<u64>,
     /// When a page was first turned that no checkpoint has begun to hold.
     pub(crate) turned_since: Option<Instant>,
-    /// Versions of which a plane may hold blocks that do not count, and when data were last placed there.
+    /// Versions of which a plane may hold blocks that do not count, and when data were last placed
+    /// there.
     pub(crate) spare_planes: BTreeMap<VersionKey, Instant>,
     /// Those of earlier processes were looked for.
     pub(crate) planes_found: bool,
@@ -136,7 +140,9 @@ impl State {
     /// Has the chunks of a layer looked at again: fewer of its seqs are read.
     pub(crate) fn sweep_layer(&mut self, layer: LayerId) {
         let chunks = self.chunks_of(layer);
-        self.unswept.extend(chunks.into_iter().filter(|at| self.versions(*at).len() > 1).collect::<Vec<_>>());
+        self.unswept.extend(
+            chunks.into_iter().filter(|at| self.versions(*at).len() > 1).collect::<Vec<_>>(),
+        );
     }
 
     /// Forgets a version; the next checkpoint deletes it.
@@ -174,11 +180,17 @@ impl State {
     /// Notes a file that is about to be written and was not dirty.
     pub(crate) fn add_dirty_file(&mut self, key: VersionKey, file: Arc<DataFile>, created: bool) {
         self.clock += 1;
-        self.dirty_files.insert(key, DirtyFile { file, created, unsubmitted: 0, written: self.clock });
+        self.dirty_files
+            .insert(key, DirtyFile { file, created, unsubmitted: 0, written: self.clock });
     }
 
     /// A row for change by the entry at `index`: the dirty one, or `clean` made dirty.
-    pub(crate) fn row_mut(&mut self, key: RowKey, index: u64, clean: impl FnOnce() -> Arc<Row>) -> &mut Row {
+    pub(crate) fn row_mut(
+        &mut self,
+        key: RowKey,
+        index: u64,
+        clean: impl FnOnce() -> Arc<Row>,
+    ) -> &mut Row {
         self.dirty_versions.insert(key.version);
         if let Some(version) = self.version_mut(key.version) {
             version.record.rows |= 1 << key.row;
@@ -197,12 +209,15 @@ impl State {
 
     /// Every version, in order of layer, chunk, seq.
     pub(crate) fn all_versions(&self) -> impl Iterator<Item = (VersionKey, &Version)> {
-        self.chunks.iter().flat_map(|(at, versions)| versions.iter().map(|v| (VersionKey { at: *at, seq: v.seq }, v)))
+        self.chunks.iter().flat_map(|(at, versions)| {
+            versions.iter().map(|v| (VersionKey { at: *at, seq: v.seq }, v))
+        })
     }
 
     /// The first `limit` rows behind `after`, in order of layer, chunk, seq, row.
     pub(crate) fn rows_after(&self, after: Option<RowKey>, limit: usize) -> Vec<RowKey> {
-        let from = after.map_or(ChunkKey { layer: LayerId(0), chunk: ChunkIndex(0) }, |key| key.version.at);
+        let from = after
+            .map_or(ChunkKey { layer: LayerId(0), chunk: ChunkIndex(0) }, |key| key.version.at);
         let versions = self.chunks.range(from..).flat_map(|(at, all)| all.iter().map(|v| (*at, v)));
         let rows = versions.flat_map(|(at, v)| {
             let version = VersionKey { at, seq: v.seq };
@@ -213,7 +228,10 @@ impl State {
 
     /// How many rows of such layers there are.
     pub(crate) fn row_count(&self, meant: impl Fn(LayerId) -> bool) -> u64 {
-        self.all_versions().filter(|(key, _)| meant(key.at.layer)).map(|(_, v)| u64::from(v.record.rows.count_ones())).sum()
+        self.all_versions()
+            .filter(|(key, _)| meant(key.at.layer))
+            .map(|(_, v)| u64::from(v.record.rows.count_ones()))
+            .sum()
     }
 
     /// Versions to look through for a view, in order.
@@ -244,10 +262,12 @@ impl State {
         !self.found.is_empty()
     }
 
-    /// The next rows with damage, at most [`MEND_ROWS`], which are then forgotten; after the last comes the first.
+    /// The next rows with damage, at most [`MEND_ROWS`], which are then forgotten; after the last
+    /// comes the first.
     pub(crate) fn take_found(&mut self) -> Vec<RowKey> {
         let behind = self.taken.map_or(Bound::Unbounded, Bound::Excluded);
-        let mut rows: Vec<RowKey> = self.found.range((behind, Bound::Unbounded)).take(MEND_ROWS).copied().collect();
+        let mut rows: Vec<RowKey> =
+            self.found.range((behind, Bound::Unbounded)).take(MEND_ROWS).copied().collect();
         if rows.is_empty() {
             rows = self.found.iter().take(MEND_ROWS).copied().collect();
         }
@@ -263,7 +283,8 @@ impl State {
 
     /// Whether reads may be answered: loaded, and no half-fetched state ahead of the log.
     pub(crate) fn servable(&self) -> bool {
-        self.loaded && (!self.recovery.installing || self.applied_index() >= self.recovery.install_high)
+        self.loaded
+            && (!self.recovery.installing || self.applied_index() >= self.recovery.install_high)
     }
 
     pub(crate) fn is_dirty(&self) -> bool {

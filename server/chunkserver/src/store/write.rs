@@ -1,7 +1,8 @@
-//! The effects of Write and Zero entries. Called by the state machine, one entry at a time, after the rules admitted it.
+//! The effects of Write and Zero entries. Called by the state machine, one entry at a time, after
+//! the rules admitted it.
 //!
-//! Invariant: data reaches the file before the row says so in memory, both under the gate; after any crash the pair is
-//! repaired by replay (module docs of `store`).
+//! Invariant: data reaches the file before the row says so in memory, both under the gate; after
+//! any crash the pair is repaired by replay (module docs of `store`).
 
 use super::copyset_store::{CopysetStore, Known, Loaded};
 use super::error::ChunkStoreError;
@@ -35,7 +36,11 @@ pub(crate) enum NewPage {
     /// Nobody can read its data any more.
     Released,
     /// Data that lie in a plane already, since an earlier process or not.
-    Placed { crc: u32, second: bool, replayed: bool },
+    Placed {
+        crc: u32,
+        second: bool,
+        replayed: bool,
+    },
 }
 
 /// Pages that a request touches.
@@ -50,7 +55,8 @@ impl CopysetStore {
 
     /// What a write at `at` reads where it covers a page in part.
     fn write_view(&self, at: &LayerHead) -> View {
-        let chain = self.state().layers.get(at.layer).map(|l| Arc::clone(&l.chain)).unwrap_or_default();
+        let chain =
+            self.state().layers.get(at.layer).map(|l| Arc::clone(&l.chain)).unwrap_or_default();
         View::Layer { at: ChunkKey { layer: at.layer, chunk: at.chunk }, seq: at.seq, chain }
     }
 
@@ -78,9 +84,12 @@ impl CopysetStore {
             patched.push(page.seal());
         }
         let whole = fragments.iter().zip(&head.crcs).filter(|(f, _)| f.is_whole_page());
-        let mut pages: Vec<(u32, NewPage)> = whole.map(|(f, crc)| (f.page, NewPage::Data(*crc))).collect();
+        let mut pages: Vec<(u32, NewPage)> =
+            whole.map(|(f, crc)| (f.page, NewPage::Data(*crc))).collect();
         let mut pieces: Vec<(u32, &[u8])> = vec![];
-        if let (Some((first, _)), Some(f)) = (pages.first(), fragments.iter().find(|f| f.is_whole_page())) {
+        if let (Some((first, _)), Some(f)) =
+            (pages.first(), fragments.iter().find(|f| f.is_whole_page()))
+        {
             pieces.push((*first, &data[f.range.start..f.range.start + pages.len() * PAGE]));
         }
         for p in &patched {
@@ -95,12 +104,16 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// Applies a Zero whose rules were checked. Whole pages become zero pages; a part of a page is written like data,
-    /// unless the page reads as zeros already.
+    /// Applies a Zero whose rules were checked. Whole pages become zero pages; a part of a page is
+    /// written like data, unless the page reads as zeros already.
     ///
     /// # Errors
     /// When the disk failed.
-    pub(crate) async fn zero(self: &Arc<Self>, index: u64, head: &ZeroHead) -> Result<(), ChunkStoreError> {
+    pub(crate) async fn zero(
+        self: &Arc<Self>,
+        index: u64,
+        head: &ZeroHead,
+    ) -> Result<(), ChunkStoreError> {
         let at = &head.at;
         let _gate = self.gate.lock().await;
         let target = Self::target(at);
@@ -123,12 +136,15 @@ impl CopysetStore {
         }
         let loaded = self.rows_to_change(target, touched).await?;
         self.state().ensure_version(target, VersionRecord::default());
-        let pieces: Vec<(u32, &[u8])> = patched.iter().map(|p| (p.page, p.bytes.as_slice())).collect();
+        let pieces: Vec<(u32, &[u8])> =
+            patched.iter().map(|p| (p.page, p.bytes.as_slice())).collect();
         if !pieces.is_empty() {
             self.write_file(target, &self.at_places(target, &loaded, &pieces)).await?;
         }
-        let mut pages: Vec<(u32, NewPage)> =
-            patched.iter().map(|p| (p.page, p.crc.map_or(NewPage::Damaged, NewPage::Data))).collect();
+        let mut pages: Vec<(u32, NewPage)> = patched
+            .iter()
+            .map(|p| (p.page, p.crc.map_or(NewPage::Damaged, NewPage::Data)))
+            .collect();
         if masks {
             self.punch_data(target, whole.clone(), &loaded).await?;
             pages.extend(whole.map(|p| (p, NewPage::Zero)));
@@ -145,7 +161,12 @@ impl CopysetStore {
     }
 
     /// Frees the blocks of pages that hold data.
-    async fn punch_data(&self, target: VersionKey, pages: Range<u32>, loaded: &Loaded) -> Result<(), ChunkStoreError> {
+    async fn punch_data(
+        &self,
+        target: VersionKey,
+        pages: Range<u32>,
+        loaded: &Loaded,
+    ) -> Result<(), ChunkStoreError> {
         let mut at = pages.start;
         let mut holes: Vec<(Range<u32>, bool)> = vec![];
         while at < pages.end {
@@ -153,11 +174,15 @@ impl CopysetStore {
             let end = (first_page(row) + PAGES_PER_ROW).min(pages.end);
             if let Known::Row(known) = self.known_row(&self.state(), loaded, target.row(row)) {
                 let data = known.data().intersection(PageSet::range(first..first + (end - at)));
-                for (plane, second) in [(data.minus(known.second()), false), (data.intersection(known.second()), true)] {
+                for (plane, second) in
+                    [(data.minus(known.second()), false), (data.intersection(known.second()), true)]
+                {
                     for run in plane.runs() {
                         let run = first_page(row) + run.start..first_page(row) + run.end;
                         match holes.last_mut() {
-                            Some((last, its)) if last.end == run.start && *its == second => last.end = run.end,
+                            Some((last, its)) if last.end == run.start && *its == second => {
+                                last.end = run.end
+                            }
                             _ => holes.push((run, second)),
                         }
                     }
@@ -200,10 +225,17 @@ impl CopysetStore {
             self.state().find(version.row(row_of(page).0));
         }
         count(&self.process.counters.corrupt_pages);
-        tracing::error!(copyset = self.id.0, chunk, page, ?source, "stored page does not match its checksum");
+        tracing::error!(
+            copyset = self.id.0,
+            chunk,
+            page,
+            ?source,
+            "stored page does not match its checksum"
+        );
     }
 
-    /// Loads the existing rows of a version that cover pages, so that they can be changed without waiting.
+    /// Loads the existing rows of a version that cover pages, so that they can be changed without
+    /// waiting.
     pub(crate) async fn rows_to_change(
         self: &Arc<Self>,
         target: VersionKey,
@@ -219,8 +251,8 @@ impl CopysetStore {
                     match self.known_row(&state, &loaded, target.row(row)) {
                         Known::Unknown => missing.push(target.row(row)),
                         Known::Absent => {}
-                        // Held here, because the cache may evict it before it is changed. Not a dirty one: it
-                        // stays, and a second owner would make the change copy it.
+                        // Held here, because the cache may evict it before it is changed. Not a
+                        // dirty one: it stays, and a second owner would make the change copy it.
                         Known::Row(known) => {
                             if let Some(stamp) = state.stamp(target)
                                 && !state.dirty_rows.contains_key(&target.row(row))
@@ -239,7 +271,13 @@ impl CopysetStore {
     }
 
     /// Records what pages have become. Only the applying task changes rows, so `loaded` is current.
-    pub(crate) fn set_pages(&self, index: u64, target: VersionKey, pages: &[(u32, NewPage)], loaded: &Loaded) {
+    pub(crate) fn set_pages(
+        &self,
+        index: u64,
+        target: VersionKey,
+        pages: &[(u32, NewPage)],
+        loaded: &Loaded,
+    ) {
         let mut state = self.state();
         for (page, new) in pages {
             let (row, page) = row_of(*page);
@@ -247,14 +285,20 @@ impl CopysetStore {
             if !state.dirty_rows.contains_key(&key) {
                 self.process.with_rows(|rows| rows.remove(&(self.id, key)));
             }
-            let clean = || loaded.get(&key).map_or_else(|| Arc::new(Row::default()), |(_, row)| Arc::clone(row));
+            let clean = || {
+                loaded
+                    .get(&key)
+                    .map_or_else(|| Arc::new(Row::default()), |(_, row)| Arc::clone(row))
+            };
             let row = state.row_mut(key, index, clean);
             match new {
                 NewPage::Data(crc) => row.set_data(page, *crc),
                 NewPage::Zero => row.set_zero(page),
                 NewPage::Damaged => row.set_damaged(page),
                 NewPage::Released => row.release(page),
-                NewPage::Placed { crc, second, replayed } => row.set_placed(page, *crc, *second, *replayed),
+                NewPage::Placed { crc, second, replayed } => {
+                    row.set_placed(page, *crc, *second, *replayed)
+                }
             }
             if matches!(new, NewPage::Damaged) {
                 state.find(key);
@@ -263,8 +307,9 @@ impl CopysetStore {
         self.recount(&mut state);
     }
 
-    /// Whether a Write would allocate blocks: some page of it has no data in the version it goes to. Ask only when
-    /// [`CopysetStore::space_state`] is `Full`, and then do not propose it; it may block for a metadata row.
+    /// Whether a Write would allocate blocks: some page of it has no data in the version it goes
+    /// to. Ask only when [`CopysetStore::space_state`] is `Full`, and then do not propose it; it
+    /// may block for a metadata row.
     #[must_use]
     pub fn needs_space(&self, at: &LayerHead) -> bool {
         let target = Self::target(at);
@@ -275,14 +320,16 @@ impl CopysetStore {
             let data = match known {
                 Known::Absent => PageSet::EMPTY,
                 Known::Row(row) => row.data(),
-                // An unreadable row is found by whoever needs it; here it only means that we cannot know.
+                // An unreadable row is found by whoever needs it; here it only means that we cannot
+                // know.
                 Known::Unknown => match self.read_row(target.row(row)) {
                     Ok(Some(row)) => row.data(),
                     _ => PageSet::EMPTY,
                 },
             };
             let first = first_page(row);
-            let wanted = pages.start.max(first) - first..pages.end.min(first + PAGES_PER_ROW) - first;
+            let wanted =
+                pages.start.max(first) - first..pages.end.min(first + PAGES_PER_ROW) - first;
             !PageSet::range(wanted).minus(data).is_empty()
         })
     }

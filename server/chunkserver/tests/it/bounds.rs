@@ -5,7 +5,8 @@ use ogee_chunkserver::copyset::CopysetMachine;
 use ogee_chunkserver::store::{ChunkStore, SpaceState, StoreTuning};
 use ogee_disk::meta::{KeyValue, RowSink};
 use ogee_disk::{
-    Batch, DataDir, DiskOp, Durability, Fault, FaultRule, MemStore, MetaStore, StoreError, StoreErrorKind, Table,
+    Batch, DataDir, DiskOp, Durability, Fault, FaultRule, MemStore, MetaStore, StoreError,
+    StoreErrorKind, Table,
 };
 use ogee_raft::api::StateMachine;
 use std::ops::Bound;
@@ -52,7 +53,13 @@ fn reads_go_on_while_an_entry_waits() {
         replica.apply(&write(1, 0, vec![7; 8192])).await;
         let fault = Fault::Errno(libc::ENOSPC);
         let path_contains = "chunks".into();
-        replica.faults.add(FaultRule { op: DiskOp::Write, path_contains, skip: 0, times: u64::MAX, fault });
+        replica.faults.add(FaultRule {
+            op: DiskOp::Write,
+            path_contains,
+            skip: 0,
+            times: u64::MAX,
+            fault,
+        });
         let faults = Arc::clone(&replica.faults);
         let (store, index) = (replica.store(), replica.next_index());
         let mut parts = replica.parts.take().expect("running");
@@ -64,9 +71,12 @@ fn reads_go_on_while_an_entry_waits() {
         while faults.struck() < 5 {
             tokio::time::sleep(tiny().no_space_pause).await;
         }
-        let head = ogee_proto::data::ReadHead { at: at(1, 0, 8192), tells_missing: false, chain: vec![] };
+        let head =
+            ogee_proto::data::ReadHead { at: at(1, 0, 8192), tells_missing: false, chain: vec![] };
         match store.read(&head).await.expect("read").outcome {
-            ogee_chunkserver::store::ReadOutcome::Data { bytes, .. } => assert_eq!(bytes, [7; 8192].as_slice()),
+            ogee_chunkserver::store::ReadOutcome::Data { bytes, .. } => {
+                assert_eq!(bytes, [7; 8192].as_slice())
+            }
             other => panic!("{other:?}"),
         }
         faults.clear();
@@ -83,7 +93,13 @@ impl MetaStore for FullMeta {
         self.0.get(table, key)
     }
 
-    fn scan(&self, table: Table, from: Bound<&[u8]>, to: Option<&[u8]>, limit: usize) -> Result<Vec<KeyValue>, StoreError> {
+    fn scan(
+        &self,
+        table: Table,
+        from: Bound<&[u8]>,
+        to: Option<&[u8]>,
+        limit: usize,
+    ) -> Result<Vec<KeyValue>, StoreError> {
         self.0.scan(table, from, to, limit)
     }
 
@@ -109,10 +125,14 @@ fn a_checkpoint_waits_for_space() {
     run(async {
         let temp = tempfile::tempdir().expect("temp dir");
         let meta = Arc::new(FullMeta(MemStore::new(), AtomicU64::new(0)));
-        let process = ChunkStore::new(DataDir::open(temp.path()).expect("dir"), meta.clone(), tiny());
+        let process =
+            ChunkStore::new(DataDir::open(temp.path()).expect("dir"), meta.clone(), tiny());
         let mut machine = CopysetMachine::new(process.copyset(COPYSET));
         machine.load().await.expect("load");
-        machine.apply(vec![entry(1, &open()), entry(2, &write(1, 0, vec![7; 4096]))]).await.expect("apply");
+        machine
+            .apply(vec![entry(1, &open()), entry(2, &write(1, 0, vec![7; 4096]))])
+            .await
+            .expect("apply");
         meta.1.store(4, Ordering::Relaxed);
         let applied = machine.checkpoint().await.expect("checkpoint at last");
         assert_eq!(applied.pos.expect("a position").index, 2);
@@ -146,7 +166,11 @@ fn what_a_full_disk_still_takes() {
     });
     let temp = tempfile::tempdir().expect("temp dir");
     let tuning = StoreTuning { space_reserve_bytes: 0, ..tiny() };
-    let process = ChunkStore::new(DataDir::open(temp.path()).expect("dir"), Arc::new(MemStore::new()), tuning);
+    let process = ChunkStore::new(
+        DataDir::open(temp.path()).expect("dir"),
+        Arc::new(MemStore::new()),
+        tuning,
+    );
     assert_eq!(process.refresh_space().expect("usage"), SpaceState::Roomy);
 }
 
@@ -154,8 +178,13 @@ fn what_a_full_disk_still_takes() {
 #[test]
 fn memory_is_bounded() {
     run(async {
-        let tuning =
-            StoreTuning { row_cache_rows: 10, open_files: 4, dirty_rows: 30, dirty_files: 8, ..StoreTuning::default() };
+        let tuning = StoreTuning {
+            row_cache_rows: 10,
+            open_files: 4,
+            dirty_rows: 30,
+            dirty_files: 8,
+            ..StoreTuning::default()
+        };
         let mut replica = Replica::new(tuning).await;
         replica.apply(&open()).await;
         for i in 0..400u32 {
@@ -176,7 +205,10 @@ fn memory_is_bounded() {
             let process = &replica.parts().process;
             assert!(process.cached_rows() <= 10 && process.cached_files() <= 4);
         }
-        assert!(replica.parts().process.counters.row_loads.load(Ordering::Relaxed) > loads, "evicted rows are loaded");
+        assert!(
+            replica.parts().process.counters.row_loads.load(Ordering::Relaxed) > loads,
+            "evicted rows are loaded"
+        );
         let due = replica.store().checkpoint_due();
         replica.checkpoint().await;
         assert!(!replica.store().checkpoint_due(), "was {due}");
@@ -196,7 +228,10 @@ fn a_removed_copyset_is_gone() {
         replica.kill().await;
         assert_eq!(replica.next_index(), 0);
         assert!(replica.store().versions().is_empty());
-        assert_eq!(std::fs::read_dir(replica.root().join("chunks/00000007")).expect("dir").count(), 0);
+        assert_eq!(
+            std::fs::read_dir(replica.root().join("chunks/00000007")).expect("dir").count(),
+            0
+        );
     });
 }
 
@@ -211,7 +246,10 @@ fn zeros_take_no_space() {
         replica.apply(&write(1, 0, vec![7; 1 << 20])).await;
         replica.apply(&zero(1, 0, 16 << 20)).await;
         replica.checkpoint().await;
-        let file = std::fs::read_dir(replica.root().join("chunks/00000007")).expect("dir").next().expect("a file");
+        let file = std::fs::read_dir(replica.root().join("chunks/00000007"))
+            .expect("dir")
+            .next()
+            .expect("a file");
         let stat = file.expect("entry").metadata().expect("stat");
         assert_eq!(std::os::unix::fs::MetadataExt::blocks(&stat), 0);
         assert_eq!(stat.len(), 16 << 20);

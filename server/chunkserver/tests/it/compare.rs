@@ -1,5 +1,6 @@
-//! Replicas compare their records of pages: rows of the same entries are equal, rows of different entries are not judged, a planted
-//! difference is found, and whoever two others contradict is outvoted.
+//! Replicas compare their records of pages: rows of the same entries are equal, rows of different
+//! entries are not judged, a planted difference is found, and whoever two others contradict is
+//! outvoted.
 
 use crate::support;
 use bytes::Bytes;
@@ -38,7 +39,13 @@ async fn three() -> Vec<Replica> {
     for _ in 0..3 {
         replicas.push(Replica::new(tiny()).await);
     }
-    let history = [open(), write(1, 0, vec![7; 4 * 4096]), write(1, 3 << 20, vec![1; 8192]), zero(2, 4096, 4096), write(2, 5 << 20, vec![9; 512])];
+    let history = [
+        open(),
+        write(1, 0, vec![7; 4 * 4096]),
+        write(1, 3 << 20, vec![1; 8192]),
+        zero(2, 4096, 4096),
+        write(2, 5 << 20, vec![9; 512]),
+    ];
     for command in &history {
         all(&mut replicas, command).await;
     }
@@ -46,11 +53,13 @@ async fn three() -> Vec<Replica> {
 }
 
 async fn compare(replicas: &[Replica], own: usize) -> Comparison {
-    let others: Vec<Other> = (0..replicas.len()).filter(|i| *i != own).map(|i| Other(replicas[i].store())).collect();
+    let others: Vec<Other> =
+        (0..replicas.len()).filter(|i| *i != own).map(|i| Other(replicas[i].store())).collect();
     replicas[own].store().compare(None, None, &others).await.expect("compare")
 }
 
-/// Gives page 1 of the first version another checksum in the metadata store of a replica, with a right one around the record.
+/// Gives page 1 of the first version another checksum in the metadata store of a replica, with a
+/// right one around the record.
 async fn falsify(replica: &mut Replica) {
     replica.checkpoint().await;
     let key = VersionKey::new(LAYER, ChunkIndex(0), VolumeSeq(1)).row(0).encode(COPYSET);
@@ -95,11 +104,23 @@ fn a_false_record_is_found_and_outvoted() {
         falsify(&mut replicas[1]).await;
         let row = VersionKey::new(LAYER, ChunkIndex(0), VolumeSeq(1)).row(0);
         let found = compare(&replicas, 1).await;
-        assert_eq!((found.different, found.outvoted), (vec![row], vec![row]), "two others agree with each other");
+        assert_eq!(
+            (found.different, found.outvoted),
+            (vec![row], vec![row]),
+            "two others agree with each other"
+        );
         let found = compare(&replicas, 0).await;
-        assert_eq!((found.different, found.outvoted), (vec![row], vec![]), "one of two agrees with us");
+        assert_eq!(
+            (found.different, found.outvoted),
+            (vec![row], vec![]),
+            "one of two agrees with us"
+        );
         let found = compare(&replicas[..2], 0).await;
-        assert_eq!((found.different, found.outvoted), (vec![row], vec![]), "nobody can say who is right");
+        assert_eq!(
+            (found.different, found.outvoted),
+            (vec![row], vec![]),
+            "nobody can say who is right"
+        );
         assert!(replicas[1].store().fault().is_none());
         replicas[1].store().give_up_outvoted();
         assert_eq!(replicas[1].store().fault(), Some(ogee_chunkserver::store::Fault::Damaged));

@@ -1,8 +1,10 @@
-//! Rot and failing disks: a page that is not what was written is never read as data and never gets a good checksum again;
-//! a disk that failed ends the replica.
+//! Rot and failing disks: a page that is not what was written is never read as data and never gets
+//! a good checksum again; a disk that failed ends the replica.
 
 use crate::support;
-use ogee_chunkserver::store::key::{KIND_APPLIED, TABLE_COPYSET, TABLE_ROW, TABLE_VERSION, copyset_key};
+use ogee_chunkserver::store::key::{
+    KIND_APPLIED, TABLE_COPYSET, TABLE_ROW, TABLE_VERSION, copyset_key,
+};
 use ogee_chunkserver::store::{ReadError, VersionKey};
 use ogee_common::id::{ChunkIndex, VolumeSeq};
 use ogee_disk::{Batch, DiskOp, Durability, Fault, FaultRule, MetaStore};
@@ -38,7 +40,10 @@ fn a_flipped_bit_is_never_data() {
         let result = replica.read_at(1, 0, 4 * 4096).await;
         assert!(is_corrupt(&result, 1), "{result:?}");
         assert_eq!(result.expect_err("corrupt").status(), Status::Corrupt);
-        assert!(is_corrupt(&replica.read_at(1, 4096 + 512, 512).await, 1), "also when the flipped byte is not asked for");
+        assert!(
+            is_corrupt(&replica.read_at(1, 4096 + 512, 512).await, 1),
+            "also when the flipped byte is not asked for"
+        );
         assert_eq!(replica.read_at(1, 0, 4096).await.expect("page 0"), [7; 4096]);
         assert_eq!(replica.read_at(1, 8192, 8192).await.expect("pages 2, 3"), [7; 8192]);
         assert_eq!(corrupt_pages(&mut replica), 2);
@@ -53,10 +58,16 @@ fn a_partial_write_does_not_launder_rot() {
         let mut replica = with_pages().await;
         replica.rot(1, 100);
         replica.apply(&write(1, 512, vec![9; 512])).await;
-        assert!(is_corrupt(&replica.read_at(1, 512, 512).await, 0), "no checksum can vouch for the page");
+        assert!(
+            is_corrupt(&replica.read_at(1, 512, 512).await, 0),
+            "no checksum can vouch for the page"
+        );
         replica.apply(&write(1, 1024, vec![9; 512])).await;
         replica.apply(&zero(1, 0, 512)).await;
-        assert!(is_corrupt(&replica.read_at(1, 0, 4096).await, 0), "further partial writes do not either");
+        assert!(
+            is_corrupt(&replica.read_at(1, 0, 4096).await, 0),
+            "further partial writes do not either"
+        );
         replica.checkpoint().await;
         replica.kill().await;
         assert!(is_corrupt(&replica.read_at(1, 0, 4096).await, 0), "it is remembered");
@@ -76,8 +87,12 @@ fn rot_in_an_older_version_is_not_laundered_into_a_newer_one() {
         replica.apply(&write(2, 4096 + 512, vec![9; 512])).await;
         assert!(is_corrupt(&replica.read_at(2, 4096, 4096).await, 1));
         replica.rot(1, 8192);
-        let order =
-            DropVersionHead { layer: LAYER, after: VolumeSeq(0), seq: VolumeSeq(1), next: VolumeSeq(2) };
+        let order = DropVersionHead {
+            layer: LAYER,
+            after: VolumeSeq(0),
+            seq: VolumeSeq(1),
+            next: VolumeSeq(2),
+        };
         replica.apply(&Command::DropVersion(order)).await;
         assert_eq!(replica.store().versions().len(), 1);
         assert!(is_corrupt(&replica.read_at(2, 8192, 4096).await, 2), "a merge passes damage on");
@@ -99,7 +114,8 @@ fn replay_accepts_newer_files_and_only_them() {
         let mut expected = vec![7; 4096];
         expected[1024..1536].fill(9);
         assert_eq!(replica.read_at(1, 0, 4096).await.expect("replayed"), expected);
-        // The same page rots after this process wrote it: strict, though the entry is below the horizon.
+        // The same page rots after this process wrote it: strict, though the entry is below the
+        // horizon.
         replica.rot(1, 0);
         replica.apply(&write(1, 2048, vec![9; 512])).await;
         assert!(is_corrupt(&replica.read_at(1, 0, 4096).await, 0));
@@ -112,8 +128,9 @@ fn replay_accepts_newer_files_and_only_them() {
     });
 }
 
-/// A page that the disk does not give while entries are replayed is damaged: what is in memory instead must get no good checksum. Found by the
-/// torture: the replica differed from the others, with a checksum for it.
+/// A page that the disk does not give while entries are replayed is damaged: what is in memory
+/// instead must get no good checksum. Found by the torture: the replica differed from the others,
+/// with a checksum for it.
 #[test]
 fn replay_does_not_take_a_page_that_cannot_be_read_for_a_newer_one() {
     for lost in [false, true] {
@@ -128,11 +145,23 @@ fn replay_does_not_take_a_page_that_cannot_be_read_for_a_newer_one() {
             replica.kill().await;
             if !lost {
                 let fault = Fault::Errno(libc::EIO);
-                replica.faults.add(FaultRule { op: DiskOp::Read, path_contains: "chunks".into(), skip: 0, times: 1, fault });
+                replica.faults.add(FaultRule {
+                    op: DiskOp::Read,
+                    path_contains: "chunks".into(),
+                    skip: 0,
+                    times: 1,
+                    fault,
+                });
             }
             replica.apply(&write(1, 1024, vec![9; 512])).await;
-            assert_eq!((replica.faults.struck(), unverified_pages(&mut replica)), (u64::from(!lost), 0));
-            assert!(is_corrupt(&replica.read_at(1, 0, 4096).await, 0), "there is no checksum for it");
+            assert_eq!(
+                (replica.faults.struck(), unverified_pages(&mut replica)),
+                (u64::from(!lost), 0)
+            );
+            assert!(
+                is_corrupt(&replica.read_at(1, 0, 4096).await, 0),
+                "there is no checksum for it"
+            );
             replica.apply(&write(1, 2048, vec![9; 512])).await;
             assert!(is_corrupt(&replica.read_at(1, 0, 4096).await, 0), "nor after another one");
             replica.apply(&write(1, 0, vec![8; 4096])).await;
@@ -141,8 +170,8 @@ fn replay_does_not_take_a_page_that_cannot_be_read_for_a_newer_one() {
     }
 }
 
-/// However far the process went beyond its checkpoint, and however the replay is cut up by further crashes, what it wrote is
-/// below the horizon that is found afterwards.
+/// However far the process went beyond its checkpoint, and however the replay is cut up by further
+/// crashes, what it wrote is below the horizon that is found afterwards.
 #[test]
 fn the_horizon_covers_whatever_was_applied() {
     run(async {
@@ -150,7 +179,9 @@ fn the_horizon_covers_whatever_was_applied() {
         replica.checkpoint().await;
         let far = 4 * tiny().horizon_entries;
         for i in 0..far {
-            replica.apply(&write(1, 8192 + 512 * u32::try_from(i % 8).expect("small"), vec![1; 512])).await;
+            replica
+                .apply(&write(1, 8192 + 512 * u32::try_from(i % 8).expect("small"), vec![1; 512]))
+                .await;
         }
         let last = write(1, 512, vec![9; 512]);
         replica.apply(&last).await;
@@ -160,7 +191,9 @@ fn the_horizon_covers_whatever_was_applied() {
         replica.checkpoint().await;
         replica.kill().await;
         for i in 1..far {
-            replica.apply(&write(1, 8192 + 512 * u32::try_from(i % 8).expect("small"), vec![1; 512])).await;
+            replica
+                .apply(&write(1, 8192 + 512 * u32::try_from(i % 8).expect("small"), vec![1; 512]))
+                .await;
         }
         replica.apply(&last).await;
         assert_eq!(replica.read_at(1, 512, 512).await.expect("replayed"), [9; 512]);
@@ -216,8 +249,10 @@ fn damaged_metadata_is_found() {
         let error = replica.read_at(1, 0, 4096).await.expect_err("damaged row");
         assert!(matches!(error, ReadError::Store(_)));
         assert_eq!(error.status(), Status::DiskFailed);
-        for (table, key) in [(TABLE_VERSION, version.encode(COPYSET)), (TABLE_COPYSET, copyset_key(COPYSET, KIND_APPLIED))]
-        {
+        for (table, key) in [
+            (TABLE_VERSION, version.encode(COPYSET)),
+            (TABLE_COPYSET, copyset_key(COPYSET, KIND_APPLIED)),
+        ] {
             flip(table, &key);
             let store = replica.parts().process.copyset(COPYSET);
             let mut machine = ogee_chunkserver::copyset::CopysetMachine::new(store);
@@ -233,7 +268,13 @@ fn a_failed_disk_ends_the_replica() {
         run(async {
             let mut replica = with_pages().await;
             let path_contains = "chunks".into();
-            replica.faults.add(FaultRule { op, path_contains, skip: 0, times: 1, fault: Fault::Errno(libc::EIO) });
+            replica.faults.add(FaultRule {
+                op,
+                path_contains,
+                skip: 0,
+                times: 1,
+                fault: Fault::Errno(libc::EIO),
+            });
             let written = replica.try_apply(&write(1, 0, vec![8; 4096])).await;
             let flushed = replica.parts().machine.checkpoint().await;
             assert!(written.is_err() || flushed.is_err());
@@ -245,7 +286,8 @@ fn a_failed_disk_ends_the_replica() {
     }
 }
 
-/// The kernel tells of a failed flush once. Where a checkpoint beside the entries hears it, no later one may succeed.
+/// The kernel tells of a failed flush once. Where a checkpoint beside the entries hears it, no
+/// later one may succeed.
 #[test]
 fn a_checkpoint_that_fails_or_is_given_up_is_the_last() {
     for gives_up in [false, true] {
@@ -254,7 +296,13 @@ fn a_checkpoint_that_fails_or_is_given_up_is_the_last() {
             replica.apply(&write(1, 0, vec![8; 4096])).await;
             if !gives_up {
                 let (path_contains, fault) = ("chunks".into(), Fault::Errno(libc::EIO));
-                replica.faults.add(FaultRule { op: DiskOp::Sync, path_contains, skip: 0, times: 1, fault });
+                replica.faults.add(FaultRule {
+                    op: DiskOp::Sync,
+                    path_contains,
+                    skip: 0,
+                    times: 1,
+                    fault,
+                });
             }
             let begun = replica.parts().machine.checkpoint_aside().expect("nothing is in its way");
             assert!(replica.parts().machine.checkpoint_aside().is_none(), "one at a time");
@@ -264,7 +312,12 @@ fn a_checkpoint_that_fails_or_is_given_up_is_the_last() {
             } else {
                 begun.await.expect_err("the flush fails");
             }
-            replica.parts().machine.checkpoint().await.expect_err("what was lost is not called durable");
+            replica
+                .parts()
+                .machine
+                .checkpoint()
+                .await
+                .expect_err("what was lost is not called durable");
             replica.try_apply(&write(1, 0, vec![8; 4096])).await.expect_err("stopped");
         });
     }
@@ -274,7 +327,9 @@ fn a_checkpoint_that_fails_or_is_given_up_is_the_last() {
 fn an_entry_that_does_not_match_its_checksums_ends_the_replica() {
     run(async {
         let mut replica = with_pages().await;
-        let Command::Write(mut head, data) = write(1, 0, vec![8; 4096]) else { unreachable!("a write") };
+        let Command::Write(mut head, data) = write(1, 0, vec![8; 4096]) else {
+            unreachable!("a write")
+        };
         head.crcs[0] ^= 1;
         replica.try_apply(&Command::Write(head, data)).await.expect_err("damaged entry");
         assert_eq!(replica.read_at(1, 0, 4096).await.expect("old data"), [7; 4096]);
@@ -305,10 +360,15 @@ fn an_install_passes_damage_on_and_nothing_else() {
     });
 }
 
-/// Reads race with writes to the same pages on other threads: every page is old or new, and never "corrupt".
+/// Reads race with writes to the same pages on other threads: every page is old or new, and never
+/// "corrupt".
 #[test]
 fn reads_race_with_writes() {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("runtime");
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .expect("runtime");
     runtime.block_on(async {
         let mut replica = with_pages().await;
         let store = replica.store();
@@ -318,12 +378,20 @@ fn reads_race_with_writes() {
             let mut reads = 0u64;
             let at = ogee_chunkserver::store::ChunkKey { layer: LAYER, chunk: ChunkIndex(0) };
             let chain = ogee_chunkserver::store::ReadChain::Known;
-            let range = ogee_chunkserver::store::ReadRange { at, seq: VolumeSeq(9), chain, offset: 0, len: 4 * 4096 };
+            let range = ogee_chunkserver::store::ReadRange {
+                at,
+                seq: VolumeSeq(9),
+                chain,
+                offset: 0,
+                len: 4 * 4096,
+            };
             while !stopped.load(Ordering::Relaxed) {
                 match store.read_range(&range).await.expect("never corrupt") {
                     ogee_chunkserver::store::ReadOutcome::AllZero => {}
                     ogee_chunkserver::store::ReadOutcome::Data { bytes, .. } => {
-                        bytes.chunks_exact(4096).for_each(|page| assert!(page.iter().all(|b| *b == page[0])));
+                        bytes
+                            .chunks_exact(4096)
+                            .for_each(|page| assert!(page.iter().all(|b| *b == page[0])));
                     }
                 }
                 reads += 1;

@@ -1,13 +1,15 @@
-//! Golden bytes of everything the chunk store keeps or sends (`docs/internals/formats/chunkserver.md`). A change here is a change of
-//! format: it needs a new version byte and a reader for the old one.
+//! Golden bytes of everything the chunk store keeps or sends
+//! (`docs/internals/formats/chunkserver.md`). A change here is a change of format: it needs a new
+//! version byte and a reader for the old one.
 
 use bytes::Bytes;
 use ogee_chunkserver::copyset::fetch::{
-    Column, DigestsAnswer, FetchRequest, FetchedRow, ListAnswer, RowDigest, RowsAnswer, decode_manifest, encode_manifest,
+    Column, DigestsAnswer, FetchRequest, FetchedRow, ListAnswer, RowDigest, RowsAnswer,
+    decode_manifest, encode_manifest,
 };
 use ogee_chunkserver::store::key::{KIND_APPLIED, KIND_RECOVERY, copyset_key, layer_key};
-use ogee_chunkserver::store::record::{Recovery, VersionRecord, decode_applied, encode_applied};
 use ogee_chunkserver::store::pages::PageSet;
+use ogee_chunkserver::store::record::{Recovery, VersionRecord, decode_applied, encode_applied};
 use ogee_chunkserver::store::row::Row;
 use ogee_chunkserver::store::{LayerInfo, LayerTable, MergedSeqs, VersionKey};
 use ogee_common::checksum::{ZERO_PAGE_CRC, crc32c};
@@ -19,7 +21,8 @@ use std::collections::BTreeMap;
 const COPYSET: CopysetId = CopysetId(9);
 const VERSION: VersionKey = VersionKey::new(LayerId(0x1122), ChunkIndex(0x33), VolumeSeq(0x44));
 
-/// Compares with golden hex (spaces and line ends are for the eye). The last four bytes are the CRC32C of key and body.
+/// Compares with golden hex (spaces and line ends are for the eye). The last four bytes are the
+/// CRC32C of key and body.
 fn golden(key: &[u8], found: &[u8], hex: &str) {
     let hex: String = hex.split_whitespace().collect();
     let found_hex: String = found.iter().map(|b| format!("{b:02x}")).collect();
@@ -29,7 +32,11 @@ fn golden(key: &[u8], found: &[u8], hex: &str) {
 }
 
 /// Every flipped bit, every cut and another key are found.
-fn is_guarded<T>(key: &[u8], record: &[u8], decode: impl Fn(&[u8], &[u8]) -> Result<T, ogee_chunkserver::store::ChunkStoreError>) {
+fn is_guarded<T>(
+    key: &[u8],
+    record: &[u8],
+    decode: impl Fn(&[u8], &[u8]) -> Result<T, ogee_chunkserver::store::ChunkStoreError>,
+) {
     assert!(decode(key, record).is_ok());
     for i in 0..record.len() {
         let mut bad = record.to_vec();
@@ -72,14 +79,24 @@ fn recovery() {
 
 fn layer() -> LayerInfo {
     let chain = vec![Ancestor { layer: LayerId(3), seq: VolumeSeq(4) }];
-    LayerInfo { fence: AttachEpoch(1), min_seq: VolumeSeq(2), chain: chain.into(), gone: true, merged: MergedSeqs::default() }
+    LayerInfo {
+        fence: AttachEpoch(1),
+        min_seq: VolumeSeq(2),
+        chain: chain.into(),
+        gone: true,
+        merged: MergedSeqs::default(),
+    }
 }
 
 #[test]
 fn layers() {
     let key = layer_key(COPYSET, LayerId(5));
     let record = layer().encode(&key);
-    golden(&key, &record, "01 01 0100 0100000000000000 0200000000000000 0300000000000000 0400000000000000");
+    golden(
+        &key,
+        &record,
+        "01 01 0100 0100000000000000 0200000000000000 0300000000000000 0400000000000000",
+    );
     assert_eq!(LayerInfo::decode(&key, &record).expect("decode"), layer());
     is_guarded(&key, &record, LayerInfo::decode);
 }
@@ -139,14 +156,22 @@ const ZERO_SET: &str = "00010000000000000000000000000000000000000000000000000000
 fn rows() {
     let key = VERSION.row(15).encode(COPYSET);
     let record = row().encode(&key);
-    golden(&key, &record, &format!("01 00 0000 3412000000000000 {DATA_SET} {ZERO_SET} ddccbbaa 8941f998"));
+    golden(
+        &key,
+        &record,
+        &format!("01 00 0000 3412000000000000 {DATA_SET} {ZERO_SET} ddccbbaa 8941f998"),
+    );
     assert_eq!(Row::decode(&key, &record).expect("decode"), row().untouched());
     is_guarded(&key, &record, Row::decode);
     let mut damaged = row();
     damaged.set_damaged(255);
     let record = damaged.encode(&key);
     let set = "00000000000000000000000000000000000000000000000000000000000000 80";
-    golden(&key, &record, &format!("01 01 0000 3412000000000000 {DATA_SET} {ZERO_SET} {set} ddccbbaa 00000000"));
+    golden(
+        &key,
+        &record,
+        &format!("01 01 0000 3412000000000000 {DATA_SET} {ZERO_SET} {set} ddccbbaa 00000000"),
+    );
     assert_eq!(Row::decode(&key, &record).expect("decode"), damaged.untouched());
 }
 
@@ -166,24 +191,43 @@ fn requests() {
     let list = FetchRequest::List { from: ChunkIndex(1), to: ChunkIndex(0xFFFF_FFFF) };
     golden(&[], &list.encode(), "01 01 01000000 ffffffff");
     assert_eq!(FetchRequest::decode(&list.encode()).expect("decode"), list);
-    let rows = FetchRequest::Rows { version: VERSION, from_index: 0x0c0d, from_row: 3, takes_ahead: false };
-    golden(&[], &rows.encode(), "01 02 03 2211000000000000 33000000 4400000000000000 0d0c000000000000");
+    let rows = FetchRequest::Rows {
+        version: VERSION,
+        from_index: 0x0c0d,
+        from_row: 3,
+        takes_ahead: false,
+    };
+    golden(
+        &[],
+        &rows.encode(),
+        "01 02 03 2211000000000000 33000000 4400000000000000 0d0c000000000000",
+    );
     assert_eq!(FetchRequest::decode(&rows.encode()).expect("decode"), rows);
-    let ahead = FetchRequest::Rows { version: VERSION, from_index: 0x0c0d, from_row: 3, takes_ahead: true };
-    golden(&[], &ahead.encode(), "01 05 03 2211000000000000 33000000 4400000000000000 0d0c000000000000");
+    let ahead =
+        FetchRequest::Rows { version: VERSION, from_index: 0x0c0d, from_row: 3, takes_ahead: true };
+    golden(
+        &[],
+        &ahead.encode(),
+        "01 05 03 2211000000000000 33000000 4400000000000000 0d0c000000000000",
+    );
     assert_eq!(FetchRequest::decode(&ahead.encode()).expect("decode"), ahead);
     let row = FetchRequest::Row { version: VERSION, row: 3 };
     golden(&[], &row.encode(), "01 03 03 2211000000000000 33000000 4400000000000000");
     assert_eq!(FetchRequest::decode(&row.encode()).expect("decode"), row);
     let digests = FetchRequest::Digests { after: None, to: Some(VERSION.row(3)) };
     let none = "00 0000000000000000 00000000 0000000000000000 00";
-    golden(&[], &digests.encode(), &format!("01 04 {none} 01 2211000000000000 33000000 4400000000000000 03"));
+    golden(
+        &[],
+        &digests.encode(),
+        &format!("01 04 {none} 01 2211000000000000 33000000 4400000000000000 03"),
+    );
     assert_eq!(FetchRequest::decode(&digests.encode()).expect("decode"), digests);
 }
 
 #[test]
 fn answers() {
-    let columns = BTreeMap::from([(ChunkIndex(0x33), Column { versions: vec![(VERSION, 0x1234)] })]);
+    let columns =
+        BTreeMap::from([(ChunkIndex(0x33), Column { versions: vec![(VERSION, 0x1234)] })]);
     let list = ListAnswer { applied: 0x2000, next: Some(ChunkIndex(0x34)), columns };
     let column = "33000000 01000000 2211000000000000 4400000000000000 3412000000000000";
     golden(&[], &list.encode(), &format!("01 01 0020000000000000 34000000 01000000 {column}"));
@@ -197,10 +241,18 @@ fn answers() {
     meta.set_damaged(255);
     let meta = meta.untouched();
     let fetched = FetchedRow { row: 7, meta, data: vec![0; 4096].into(), ahead: PageSet::EMPTY };
-    let rows = RowsAnswer { applied: 0x2000, ahead_until: 0, gone: false, next_row: 16, rows: vec![fetched] };
+    let rows = RowsAnswer {
+        applied: 0x2000,
+        ahead_until: 0,
+        gone: false,
+        next_row: 16,
+        rows: vec![fetched],
+    };
     let damaged = "00000000000000000000000000000000000000000000000000000000000000 80";
     let page = "00".repeat(4096);
-    let row = format!("07 01 0000 3412000000000000 {DATA_SET} {ZERO_SET} {damaged} 8941f998 00000000 {page}");
+    let row = format!(
+        "07 01 0000 3412000000000000 {DATA_SET} {ZERO_SET} {damaged} 8941f998 00000000 {page}"
+    );
     golden(&[], &rows.encode(), &format!("01 00 10 01 0020000000000000 {row}"));
     assert_eq!(RowsAnswer::decode(&rows.encode()).expect("decode"), rows);
     let mut ahead = rows;
@@ -208,17 +260,32 @@ fn answers() {
     ahead.rows[0].ahead = PageSet::range(0..1);
     ahead.rows[0].data = vec![1; 4096].into();
     let first = format!("01{}", "00".repeat(31));
-    let row = format!("07 {first} 01 0000 3412000000000000 {DATA_SET} {ZERO_SET} {damaged} 8941f998 00000000 {}", "01".repeat(4096));
+    let row = format!(
+        "07 {first} 01 0000 3412000000000000 {DATA_SET} {ZERO_SET} {damaged} 8941f998 00000000 {}",
+        "01".repeat(4096)
+    );
     golden(&[], &ahead.encode(), &format!("01 02 10 01 0020000000000000 0030000000000000 {row}"));
     assert_eq!(RowsAnswer::decode(&ahead.encode()).expect("decode"), ahead);
     ahead.rows[0].ahead = PageSet::range(1..2);
     RowsAnswer::decode(&ahead.encode()).expect_err("ahead, and not sent");
 
     let digest = |row, crc| RowDigest { key: VERSION.row(row), last_index: 0x1234, crc };
-    let digests = DigestsAnswer { before: 0x2000, after: 0x2001, complete: true, rows: vec![digest(3, Some(0xAABB_CCDD)), digest(4, None)] };
+    let digests = DigestsAnswer {
+        before: 0x2000,
+        after: 0x2001,
+        complete: true,
+        rows: vec![digest(3, Some(0xAABB_CCDD)), digest(4, None)],
+    };
     let key = "2211000000000000 33000000 4400000000000000";
-    let rows = format!("{key} 03 3412000000000000 01 ddccbbaa {key} 04 3412000000000000 00 00000000");
-    golden(&[], &digests.encode(), &format!("01 01 0020000000000000 0120000000000000 02000000 {rows}"));
+    let rows =
+        format!("{key} 03 3412000000000000 01 ddccbbaa {key} 04 3412000000000000 00 00000000");
+    golden(
+        &[],
+        &digests.encode(),
+        &format!("01 01 0020000000000000 0120000000000000 02000000 {rows}"),
+    );
     assert_eq!(DigestsAnswer::decode(&digests.encode()).expect("decode"), digests);
-    is_guarded(&[], &digests.encode(), |key, m| DigestsAnswer::decode(if key.is_empty() { m } else { key }));
+    is_guarded(&[], &digests.encode(), |key, m| {
+        DigestsAnswer::decode(if key.is_empty() { m } else { key })
+    });
 }

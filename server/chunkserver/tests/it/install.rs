@@ -1,9 +1,11 @@
-//! Raft snapshots: onto an empty and onto a lagging replica, while the sender goes on applying, with failures and crashes
-//! in the middle; checked against the oracle.
+//! Raft snapshots: onto an empty and onto a lagging replica, while the sender goes on applying,
+//! with failures and crashes in the middle; checked against the oracle.
 
 use crate::support;
 use bytes::Bytes;
-use ogee_chunkserver::copyset::fetch::{FetchRequest, ListAnswer, RowsAnswer, decode_manifest, encode_manifest};
+use ogee_chunkserver::copyset::fetch::{
+    FetchRequest, ListAnswer, RowsAnswer, decode_manifest, encode_manifest,
+};
 use ogee_chunkserver::store::{ChunkStoreErrorKind, LayerTable};
 use ogee_common::id::ChunkIndex;
 use ogee_raft::api::{RaftSnapshot, SnapshotSource, StateMachineError};
@@ -14,7 +16,8 @@ use support::world::{Step, World};
 use support::{Rng, run};
 use tokio::sync::Mutex;
 
-/// The sending replica as the receiver sees it: it applies entries between answers and fails when its budget is spent.
+/// The sending replica as the receiver sees it: it applies entries between answers and fails when
+/// its budget is spent.
 struct Sender {
     state: Mutex<(Replica, Rng, u64)>,
     log: Arc<Vec<Step>>,
@@ -42,7 +45,10 @@ impl SnapshotSource for Sender {
     async fn fetch(&self, request: Bytes) -> Result<Bytes, StateMachineError> {
         let mut state = self.state.lock().await;
         let (replica, rng, budget) = &mut *state;
-        let broken = || StateMachineError { verb: "fetch", source: Box::new(std::io::Error::other("link down")) };
+        let broken = || StateMachineError {
+            verb: "fetch",
+            source: Box::new(std::io::Error::other("link down")),
+        };
         *budget = budget.checked_sub(1).ok_or_else(broken)?;
         let at = replica.next_index();
         let more = usize::try_from(rng.below(self.pace + 1)).expect("small");
@@ -80,7 +86,8 @@ async fn bring_up(receiver: &mut Replica, sender: &Sender, world: &World, rng: &
         let budget = if fails { rng.below(40) } else { u64::MAX };
         let snapshot = sender.snapshot(budget).await;
         let before = receiver.next_index();
-        let position = usize::try_from(snapshot.applied.pos.expect("a position").index).expect("small") + 1;
+        let position =
+            usize::try_from(snapshot.applied.pos.expect("a position").index).expect("small") + 1;
         if position <= before {
             break;
         }
@@ -96,7 +103,8 @@ async fn bring_up(receiver: &mut Replica, sender: &Sender, world: &World, rng: &
             }
             Err(e) => {
                 // A sender that merges faster than it is read from is the other legal reason.
-                let chased = std::error::Error::source(&e).is_some_and(|s| format!("{s:?}").contains("keep going"));
+                let chased = std::error::Error::source(&e)
+                    .is_some_and(|s| format!("{s:?}").contains("keep going"));
                 assert!(fails || chased, "{e}: {:?}", std::error::Error::source(&e));
                 if rng.chance(2) {
                     receiver.kill().await;
@@ -110,7 +118,12 @@ async fn bring_up(receiver: &mut Replica, sender: &Sender, world: &World, rng: &
         }
     }
     if rng.chance(3) {
-        receiver.catch_up(&world.log, receiver.next_index() + part(rng, world.log.len() - receiver.next_index())).await;
+        receiver
+            .catch_up(
+                &world.log,
+                receiver.next_index() + part(rng, world.log.len() - receiver.next_index()),
+            )
+            .await;
         if rng.chance(2) {
             receiver.checkpoint().await;
         }
@@ -128,7 +141,8 @@ async fn history(seed: u64, events: u32, mut world: World) {
     let sent_at = part(&mut rng, log.len() - 1) + 1;
     let behind = if rng.chance(3) { 0 } else { part(&mut rng, sent_at) };
     let mut receiver = lagging(&world, behind, &mut rng).await;
-    let sender = Sender::new(lagging(&world, sent_at, &mut rng).await, &log, seed ^ 1, rng.below(6));
+    let sender =
+        Sender::new(lagging(&world, sent_at, &mut rng).await, &log, seed ^ 1, rng.below(6));
     // A sender that was restarted has caught up with what it knew before it leads.
     sender.advance(sent_at).await;
     sender.state.lock().await.0.store().caught_up();
@@ -142,7 +156,8 @@ async fn history(seed: u64, events: u32, mut world: World) {
     bring_up(&mut third, &sender, &world, &mut rng).await;
 }
 
-/// The sender was restarted and has no majority without the receiver: it cannot replay its log, and its files are newer than its rows.
+/// The sender was restarted and has no majority without the receiver: it cannot replay its log, and
+/// its files are newer than its rows.
 async fn history_of_a_restart(seed: u64, events: u32, mut world: World) {
     let mut rng = Rng(seed);
     (0..events).for_each(|_| world.event(&mut rng));
@@ -154,7 +169,11 @@ async fn history_of_a_restart(seed: u64, events: u32, mut world: World) {
     sender.catch_up(&world.log, part(&mut rng, sent_at - 1) + 1).await;
     sender.checkpoint().await;
     sender.catch_up(&world.log, sent_at).await;
-    if rng.chance(2) { sender.kill().await } else { sender.power_cut(&mut rng).await }
+    if rng.chance(2) {
+        sender.kill().await
+    } else {
+        sender.power_cut(&mut rng).await
+    }
     let sender = Sender::new(sender, &log, seed ^ 1, 0);
     bring_up(&mut receiver, &sender, &world, &mut rng).await;
 }
@@ -203,8 +222,15 @@ fn a_damaged_answer_is_refused() {
         sender.catch_up(&world.log, world.log.len()).await;
         let list = FetchRequest::List { from: ChunkIndex(0), to: ChunkIndex(9) }.encode();
         let answer = sender.store().serve_fetch(&list).await.expect("list");
-        let (version, _) = ListAnswer::decode(&answer).expect("list").columns.values().next().expect("a column").versions[0];
-        let request = FetchRequest::Rows { version, from_index: 0, from_row: 0, takes_ahead: false }.encode();
+        let (version, _) = ListAnswer::decode(&answer)
+            .expect("list")
+            .columns
+            .values()
+            .next()
+            .expect("a column")
+            .versions[0];
+        let request =
+            FetchRequest::Rows { version, from_index: 0, from_row: 0, takes_ahead: false }.encode();
         let rows = sender.store().serve_fetch(&request).await.expect("rows");
         RowsAnswer::decode(&rows).expect("undamaged");
         let mut bad = rows.to_vec();
@@ -214,7 +240,9 @@ fn a_damaged_answer_is_refused() {
         assert_eq!(error.kind(), ChunkStoreErrorKind::Fetch);
         let error = sender.store().serve_fetch(b"nonsense").await.expect_err("no request");
         assert_eq!(error.kind(), ChunkStoreErrorKind::Fetch);
-        assert!(decode_manifest(&encode_manifest(&LayerTable::default())).expect("empty").is_empty());
+        assert!(
+            decode_manifest(&encode_manifest(&LayerTable::default())).expect("empty").is_empty()
+        );
     });
 }
 
@@ -235,13 +263,15 @@ fn a_lagging_replica_fetches_only_what_changed() {
         let snapshot = sender.snapshot(u64::MAX).await;
         receiver.install(snapshot, &sender).await.expect("install");
         let used = u64::MAX - sender.state.lock().await.2;
-        // One list, and per column one check; rows only for the version that the last entry changed.
+        // One list, and per column one check; rows only for the version that the last entry
+        // changed.
         assert!(used <= 1 + 2 + 2, "{used} requests");
         receiver.check(&world).await;
     });
 }
 
-/// While an install is unfinished the replica answers no read, across a restart, until the log has caught up.
+/// While an install is unfinished the replica answers no read, across a restart, until the log has
+/// caught up.
 #[test]
 fn a_half_installed_replica_is_not_read() {
     run(async {
@@ -260,7 +290,10 @@ fn a_half_installed_replica_is_not_read() {
         receiver.kill().await;
         assert!(!receiver.store().servable());
         let range = ogee_chunkserver::store::ReadRange {
-            at: ogee_chunkserver::store::ChunkKey { layer: ogee_common::id::LayerId(1), chunk: ChunkIndex(0) },
+            at: ogee_chunkserver::store::ChunkKey {
+                layer: ogee_common::id::LayerId(1),
+                chunk: ChunkIndex(0),
+            },
             seq: ogee_common::id::VolumeSeq(1),
             chain: ogee_chunkserver::store::ReadChain::Known,
             offset: 0,
@@ -279,15 +312,20 @@ fn a_half_installed_replica_is_not_read() {
     });
 }
 
-/// The install breaks after a file got ahead of its row, and the same process goes on from its log: the partial write that
-/// made the file newer is replayed onto it.
+/// The install breaks after a file got ahead of its row, and the same process goes on from its log:
+/// the partial write that made the file newer is replayed onto it.
 #[test]
 fn a_broken_install_is_followed_by_the_log_in_the_same_process() {
     run(async {
         use support::ops::{entry, open, write};
-        let commands =
-            [open(), write(1, 0, vec![7; 8192]), write(1, 1024, vec![8; 512]), write(1, 4096 + 512, vec![9; 1024])];
-        let step = |(i, command)| Step { entry: entry(i, command), status: ogee_proto::data::Status::Ok };
+        let commands = [
+            open(),
+            write(1, 0, vec![7; 8192]),
+            write(1, 1024, vec![8; 512]),
+            write(1, 4096 + 512, vec![9; 1024]),
+        ];
+        let step =
+            |(i, command)| Step { entry: entry(i, command), status: ogee_proto::data::Status::Ok };
         let log: Arc<Vec<Step>> = Arc::new(commands.iter().enumerate().map(step).collect());
         let mut sender = Replica::new(tiny()).await;
         sender.catch_up(&log, 4).await;

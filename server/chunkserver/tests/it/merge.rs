@@ -88,8 +88,8 @@ fn a_senseless_order_is_refused() {
     });
 }
 
-/// A zero mark of the parent is copied as well: reading on with the ancestry from before the flatten, when a merge has laid
-/// bare what the mark had covered in the parent, still gives zeros.
+/// A zero mark of the parent is copied as well: reading on with the ancestry from before the
+/// flatten, when a merge has laid bare what the mark had covered in the parent, still gives zeros.
 #[test]
 fn a_flattened_layer_does_not_show_what_a_merge_lays_bare_in_its_parent() {
     run(async {
@@ -98,35 +98,72 @@ fn a_flattened_layer_does_not_show_what_a_merge_lays_bare_in_its_parent() {
         replica.apply(&write(1, 0, vec![7; 4096])).await;
         replica.apply(&zero(2, 0, 4096)).await;
         let chain = vec![Ancestor { layer: LAYER, seq: VolumeSeq(2) }];
-        let head =
-            FlattenHead { layer: LayerId(2), chunk: ChunkIndex(0), row: 0, pages: [0xFF; 32], chain: chain.clone() };
+        let head = FlattenHead {
+            layer: LayerId(2),
+            chunk: ChunkIndex(0),
+            row: 0,
+            pages: [0xFF; 32],
+            chain: chain.clone(),
+        };
         replica.apply(&Command::Flatten(head)).await;
         replica.apply(&write(3, 4096, vec![8; 4096])).await;
-        let order = DropVersionHead { layer: LAYER, after: VolumeSeq(1), seq: VolumeSeq(2), next: VolumeSeq(3) };
+        let order = DropVersionHead {
+            layer: LAYER,
+            after: VolumeSeq(1),
+            seq: VolumeSeq(2),
+            next: VolumeSeq(3),
+        };
         replica.apply(&Command::DropVersion(order)).await;
-        assert_eq!(replica.read_at(2, 0, 4096).await.expect("read"), vec![7; 4096], "the mark is gone from the parent");
+        assert_eq!(
+            replica.read_at(2, 0, 4096).await.expect("read"),
+            vec![7; 4096],
+            "the mark is gone from the parent"
+        );
         let at = ChunkKey { layer: LayerId(2), chunk: ChunkIndex(0) };
-        let range = ReadRange { at, seq: VolumeSeq(1), chain: ReadChain::Given(chain.into()), offset: 0, len: 4096 };
+        let range = ReadRange {
+            at,
+            seq: VolumeSeq(1),
+            chain: ReadChain::Given(chain.into()),
+            offset: 0,
+            len: 4096,
+        };
         assert_eq!(replica.read(&range).await.expect("read"), vec![0; 4096]);
     });
 }
 
-/// What a leader makes of an order copies each row once, is seen by nobody on its way, and leaves the same as the order in one entry.
+/// What a leader makes of an order copies each row once, is seen by nobody on its way, and leaves
+/// the same as the order in one entry.
 #[test]
 fn an_order_in_steps_is_seen_by_nobody() {
     run(async {
         let (mut replica, mut whole) = (four_versions().await, four_versions().await);
-        let order = DropVersionHead { layer: LAYER, after: VolumeSeq(0), seq: VolumeSeq(3), next: VolumeSeq(4) };
+        let order = DropVersionHead {
+            layer: LAYER,
+            after: VolumeSeq(0),
+            seq: VolumeSeq(3),
+            next: VolumeSeq(4),
+        };
         whole.apply(&Command::DropVersion(order)).await;
         let steps = replica.store().merges(&order);
         assert_eq!(steps.iter().map(|s| s.row).collect::<Vec<_>>(), [Some(0), None]);
-        assert_eq!(replica.store().merge_pages(&steps[0]).await.expect("rows"), Some(3), "page 3 is there");
+        assert_eq!(
+            replica.store().merge_pages(&steps[0]).await.expect("rows"),
+            Some(3),
+            "page 3 is there"
+        );
         for (done, step) in steps.iter().enumerate() {
             replica.apply(&Command::Merge(*step)).await;
             for p in 0..4 {
-                assert_eq!(page(&replica, 4, p).await, page(&whole, 4, p).await, "page {p} after step {done}");
+                assert_eq!(
+                    page(&replica, 4, p).await,
+                    page(&whole, 4, p).await,
+                    "page {p} after step {done}"
+                );
             }
-            assert_eq!(replica.store().merge_pages(&steps[0]).await.expect("rows"), [Some(0), None][done]);
+            assert_eq!(
+                replica.store().merge_pages(&steps[0]).await.expect("rows"),
+                [Some(0), None][done]
+            );
         }
         assert_eq!(seqs(&replica), seqs(&whole));
         assert_eq!(replica.store().merges(&order), [], "nothing is left");

@@ -1,5 +1,6 @@
-//! The whole store against an oracle: random writes, zeros, snapshots, clones, merges and deletions, with crashes at any
-//! point and replay from the last checkpoint. Some checkpoints are finished only after further entries were applied, or never.
+//! The whole store against an oracle: random writes, zeros, snapshots, clones, merges and
+//! deletions, with crashes at any point and replay from the last checkpoint. Some checkpoints are
+//! finished only after further entries were applied, or never.
 
 use crate::support;
 use ogee_proto::data::Command;
@@ -95,7 +96,8 @@ proptest! {
         run(history(seed, events, World::default()));
     }
 
-    /// Clients that fill missing pages from a backup, and paste what they write in part: whatever was pasted when, what they read is the same.
+    /// Clients that fill missing pages from a backup, and paste what they write in part: whatever
+    /// was pasted when, what they read is the same.
     #[test]
     fn layers_on_a_backup_agree_with_the_oracle(seed in any::<u64>(), events in 1u32..80) {
         run(history(seed, events, World::lazy()));

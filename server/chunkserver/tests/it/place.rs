@@ -1,4 +1,5 @@
-//! Large writes that are written once: what they leave on the disk, and what the log still knows of them.
+//! Large writes that are written once: what they leave on the disk, and what the log still knows of
+//! them.
 
 use crate::support;
 use bytes::Bytes;
@@ -22,16 +23,24 @@ fn content(byte: u8) -> Vec<u8> {
 impl Replica {
     /// Appends a command as the next entry of the log, which may place its data, and applies it.
     async fn append_and_apply(&mut self, command: &Command) -> Option<Bytes> {
-        let (pos, bytes) = (LogPos { term: Term(1), index: self.next_index() as u64 }, command.encode());
+        let (pos, bytes) =
+            (LogPos { term: Term(1), index: self.next_index() as u64 }, command.encode());
         let placer = &self.parts().placer;
-        let reference = if placer.expect(pos, &bytes) { placer.place(vec![(pos, bytes)]).await.remove(0) } else { None };
+        let reference = if placer.expect(pos, &bytes) {
+            placer.place(vec![(pos, bytes)]).await.remove(0)
+        } else {
+            None
+        };
         self.apply(command).await;
         reference
     }
 
     /// Places a large write of a new version as the next entry of the log, which never gets it.
     async fn place_alone(&mut self, seq: u64) -> Option<Bytes> {
-        let (at, large) = (LogPos { term: Term(1), index: self.next_index() as u64 }, write(seq, 0, content(1)).encode());
+        let (at, large) = (
+            LogPos { term: Term(1), index: self.next_index() as u64 },
+            write(seq, 0, content(1)).encode(),
+        );
         let placer = &self.parts().placer;
         assert!(placer.expect(at, &large));
         placer.place(vec![(at, large)]).await.remove(0)
@@ -43,7 +52,8 @@ impl Replica {
 
     /// Bytes that the file system has allocated for data files.
     fn allocated(&self) -> u64 {
-        let files = std::fs::read_dir(self.root().join("chunks/00000007")).expect("chunk directory");
+        let files =
+            std::fs::read_dir(self.root().join("chunks/00000007")).expect("chunk directory");
         files.map(|file| file.expect("a file").metadata().expect("stat").blocks() * 512).sum()
     }
 }
@@ -54,19 +64,35 @@ fn what_is_written_over_takes_its_space_once_after_a_checkpoint() {
         let mut replica = Replica::new(tiny()).await;
         replica.apply(&open()).await;
         for round in 0..4u8 {
-            assert!(replica.append_and_apply(&write(1, MIB, content(round))).await.is_some(), "round {round}");
+            assert!(
+                replica.append_and_apply(&write(1, MIB, content(round))).await.is_some(),
+                "round {round}"
+            );
             assert_eq!(replica.read_at(1, MIB, MIB).await.expect("read"), content(round));
             // The one before is needed until the row says durably that it is not.
             replica.store().free_planes(usize::MAX).await.expect("free");
-            assert_eq!(replica.allocated(), u64::from(MIB) * if round == 0 { 1 } else { 2 }, "round {round}");
+            assert_eq!(
+                replica.allocated(),
+                u64::from(MIB) * if round == 0 { 1 } else { 2 },
+                "round {round}"
+            );
             replica.checkpoint().await;
             let before = replica.allocated();
             assert_eq!(replica.store().free_planes(0).await.expect("free"), 0);
-            assert_eq!((replica.store().planes_due(), replica.allocated()), (1, before), "no more than was asked for");
+            assert_eq!(
+                (replica.store().planes_due(), replica.allocated()),
+                (1, before),
+                "no more than was asked for"
+            );
             replica.store().free_planes(usize::MAX).await.expect("free");
-            assert_eq!((replica.store().planes_due(), replica.allocated()), (0, u64::from(MIB)), "round {round}");
+            assert_eq!(
+                (replica.store().planes_due(), replica.allocated()),
+                (0, u64::from(MIB)),
+                "round {round}"
+            );
         }
-        // Also when what did not count was forgotten by a restart, and when it is the zeroed one that counted.
+        // Also when what did not count was forgotten by a restart, and when it is the zeroed one
+        // that counted.
         replica.append_and_apply(&write(1, MIB, content(9))).await.expect("placed");
         replica.checkpoint().await;
         replica.kill().await;
@@ -88,27 +114,54 @@ fn pages_that_were_turned_or_claimed_go_by_the_log_until_the_next_checkpoint() {
         let mut replica = Replica::new(tiny()).await;
         replica.apply(&open()).await;
         assert!(replica.append_and_apply(&write(1, 0, content(1))).await.is_some());
-        assert!(replica.append_and_apply(&write(1, 0, content(2))).await.is_none(), "a replay needs both planes");
-        assert!(replica.append_and_apply(&write(1, MIB, content(3))).await.is_some(), "other pages are free");
+        assert!(
+            replica.append_and_apply(&write(1, 0, content(2))).await.is_none(),
+            "a replay needs both planes"
+        );
+        assert!(
+            replica.append_and_apply(&write(1, MIB, content(3))).await.is_some(),
+            "other pages are free"
+        );
         replica.checkpoint().await;
         let at = |index: usize| LogPos { term: Term(1), index: index as u64 };
         let next = replica.next_index();
-        let (first, second) = (write(1, 0, content(4)).encode(), write(1, MIB - 4096, content(5)).encode());
+        let (first, second) =
+            (write(1, 0, content(4)).encode(), write(1, MIB - 4096, content(5)).encode());
         let placer = &replica.parts().placer;
         assert!(placer.expect(at(next), &first) && placer.expect(at(next + 1), &second));
         let placed = placer.place(vec![(at(next), first), (at(next + 1), second)]).await;
-        assert_eq!(placed.iter().map(Option::is_some).collect::<Vec<_>>(), [true, false], "one page is in both");
-        assert_eq!(replica.read_at(1, 0, MIB).await.expect("read"), content(2), "not applied, not seen");
+        assert_eq!(
+            placed.iter().map(Option::is_some).collect::<Vec<_>>(),
+            [true, false],
+            "one page is in both"
+        );
+        assert_eq!(
+            replica.read_at(1, 0, MIB).await.expect("read"),
+            content(2),
+            "not applied, not seen"
+        );
     });
 }
 
-/// A paused client's write arrives when the version that it means was merged away, but no checkpoint says so: a replay reads that version once more.
+/// A paused client's write arrives when the version that it means was merged away, but no
+/// checkpoint says so: a replay reads that version once more.
 #[test]
 fn a_late_write_touches_no_version_that_a_replay_still_needs() {
     run(async {
         let mut replica = Replica::new(tiny()).await;
-        let drop_first = DropVersionHead { layer: LAYER, after: VolumeSeq(0), seq: VolumeSeq(1), next: VolumeSeq(2) };
-        let log = [open(), write(1, 0, content(1)), write(2, 0, vec![2; 512]), Command::DropVersion(drop_first), write(1, 0, content(9))];
+        let drop_first = DropVersionHead {
+            layer: LAYER,
+            after: VolumeSeq(0),
+            seq: VolumeSeq(1),
+            next: VolumeSeq(2),
+        };
+        let log = [
+            open(),
+            write(1, 0, content(1)),
+            write(2, 0, vec![2; 512]),
+            Command::DropVersion(drop_first),
+            write(1, 0, content(9)),
+        ];
         for command in &log[..2] {
             replica.append_and_apply(command).await;
         }
@@ -131,19 +184,27 @@ fn a_late_write_touches_no_version_that_a_replay_still_needs() {
     });
 }
 
-/// A full disk sends the data through the log; after a failed flush nothing of the copyset may be called durable, because the kernel tells of it once.
+/// A full disk sends the data through the log; after a failed flush nothing of the copyset may be
+/// called durable, because the kernel tells of it once.
 #[test]
 fn a_full_disk_is_no_failure_and_a_failed_flush_ends_the_replica() {
     run(async {
         let mut replica = Replica::new(tiny()).await;
         replica.apply(&open()).await;
-        let strike = |op, errno| FaultRule { op, path_contains: "chunks/".to_owned(), skip: 0, times: 1, fault: Fault::Errno(errno) };
+        let strike = |op, errno| FaultRule {
+            op,
+            path_contains: "chunks/".to_owned(),
+            skip: 0,
+            times: 1,
+            fault: Fault::Errno(errno),
+        };
         replica.faults.add(strike(DiskOp::Write, libc::ENOSPC));
         assert!(replica.append_and_apply(&write(1, 0, content(1))).await.is_none());
         assert_eq!(replica.read_at(1, 0, MIB).await.expect("read"), content(1));
         replica.checkpoint().await;
         replica.faults.add(strike(DiskOp::Sync, libc::EIO));
-        let (at, next) = (LogPos { term: Term(1), index: replica.next_index() as u64 }, write(1, 0, content(2)));
+        let (at, next) =
+            (LogPos { term: Term(1), index: replica.next_index() as u64 }, write(1, 0, content(2)));
         let placer = &replica.parts().placer;
         assert!(placer.expect(at, &next.encode()));
         assert_eq!(placer.place(vec![(at, next.encode())]).await, [None]);
@@ -166,7 +227,8 @@ fn a_reference_gives_the_whole_command_until_its_pages_are_written_over() {
     });
 }
 
-/// Between a kill and the next checkpoint only its place has the data of a large write. What rotted there is not patched and called whole.
+/// Between a kill and the next checkpoint only its place has the data of a large write. What rotted
+/// there is not patched and called whole.
 #[test]
 fn placed_data_that_rotted_before_a_checkpoint_are_found_damaged() {
     run(async {
@@ -177,15 +239,31 @@ fn placed_data_that_rotted_before_a_checkpoint_are_found_damaged() {
         replica.rot(1, 16 * u64::from(MIB) + 100);
         replica.apply(&open()).await;
         let pos = LogPos { term: Term(1), index: replica.next_index() as u64 };
-        let replies = replica.parts().machine.apply(vec![ApplyEntry { pos, kind: EntryKind::Placed(reference) }]).await.expect("apply");
+        let replies = replica
+            .parts()
+            .machine
+            .apply(vec![ApplyEntry { pos, kind: EntryKind::Placed(reference) }])
+            .await
+            .expect("apply");
         assert_eq!(status_of(&replies[0]), Status::Ok);
         replica.apply(&write(1, 512, vec![9; 512])).await;
-        assert_eq!(replica.read_at(1, 0, 4096).await.expect_err("no checksum can vouch for the page").status(), Status::Corrupt);
-        assert_eq!(replica.read_at(1, 4096, MIB - 4096).await.expect("the others"), content(1)[4096..]);
+        assert_eq!(
+            replica
+                .read_at(1, 0, 4096)
+                .await
+                .expect_err("no checksum can vouch for the page")
+                .status(),
+            Status::Corrupt
+        );
+        assert_eq!(
+            replica.read_at(1, 4096, MIB - 4096).await.expect("the others"),
+            content(1)[4096..]
+        );
     });
 }
 
-/// Tasks are given up at a shutdown while groups still take entries. What was begun on the disk meanwhile keeps others out until it is done.
+/// Tasks are given up at a shutdown while groups still take entries. What was begun on the disk
+/// meanwhile keeps others out until it is done.
 #[test]
 fn a_plane_that_is_being_freed_takes_no_new_data_with_it() {
     run(async {
@@ -196,22 +274,33 @@ fn a_plane_that_is_being_freed_takes_no_new_data_with_it() {
             replica.checkpoint().await;
         }
         let late = Fault::Delay(Duration::from_millis(200));
-        replica.faults.add(FaultRule { op: DiskOp::Punch, path_contains: "chunks/".to_owned(), skip: 0, times: u64::MAX, fault: late });
+        replica.faults.add(FaultRule {
+            op: DiskOp::Punch,
+            path_contains: "chunks/".to_owned(),
+            skip: 0,
+            times: u64::MAX,
+            fault: late,
+        });
         let store = replica.store();
         let freeing = tokio::spawn(async move { store.free_planes(usize::MAX).await });
         tokio::time::sleep(Duration::from_millis(50)).await;
         freeing.abort();
-        replica.append_and_apply(&write(1, 0, content(3))).await.expect("placed where the first one was");
+        replica
+            .append_and_apply(&write(1, 0, content(3)))
+            .await
+            .expect("placed where the first one was");
         tokio::time::sleep(Duration::from_millis(400)).await;
         assert_eq!(replica.read_at(1, 0, MIB).await.expect("read"), content(3));
     });
 }
 
-/// A process does not know what those before it had placed and written over, until the space is needed.
+/// A process does not know what those before it had placed and written over, until the space is
+/// needed.
 #[test]
 fn a_full_disk_gets_the_spare_planes_of_earlier_processes_back() {
     run(async {
-        let mut replica = Replica::new(StoreTuning { space_reserve_bytes: u64::MAX, ..tiny() }).await;
+        let mut replica =
+            Replica::new(StoreTuning { space_reserve_bytes: u64::MAX, ..tiny() }).await;
         replica.apply(&open()).await;
         for byte in 1..3 {
             replica.append_and_apply(&write(1, 0, content(byte))).await.expect("placed");
@@ -232,7 +321,8 @@ fn flushes(times: u64, fault: Fault) -> FaultRule {
     FaultRule { op: DiskOp::Sync, path_contains: "chunks/".to_owned(), skip: 0, times, fault }
 }
 
-/// The version came to be without its file, and what was left behind was looked at before the file was written.
+/// The version came to be without its file, and what was left behind was looked at before the file
+/// was written.
 #[test]
 fn the_name_of_a_left_file_is_flushed_although_it_is_looked_at_before_it_is_written() {
     run(async {
@@ -254,7 +344,8 @@ fn the_name_of_a_left_file_is_flushed_although_it_is_looked_at_before_it_is_writ
     });
 }
 
-/// Data are placed once more in a file that was left behind, and the log goes on without them: the file is remembered until it can go.
+/// Data are placed once more in a file that was left behind, and the log goes on without them: the
+/// file is remembered until it can go.
 #[test]
 fn a_left_file_goes_when_nobody_claims_it() {
     run(async {
@@ -272,7 +363,8 @@ fn a_left_file_goes_when_nobody_claims_it() {
     });
 }
 
-/// A process is killed between making a file for placed data and flushing its name. The first checkpoint that needs the file flushes it.
+/// A process is killed between making a file for placed data and flushing its name. The first
+/// checkpoint that needs the file flushes it.
 #[test]
 fn the_name_of_a_file_that_a_killed_process_made_is_flushed() {
     run(async {

@@ -6,7 +6,10 @@ use futures_util::FutureExt;
 use ogee_chunkserver::store::{ReadError, ReadOutcome, Refusal};
 use ogee_common::id::{AttachEpoch, LayerId, VolumeSeq};
 use ogee_common::limits::CHUNK_BYTES;
-use ogee_proto::data::{Command, DropVersionHead, LIVE_READ_SEQ, LayerHead, PageMapHead, ReadHead, SEALED_FOR_GOOD, SealHead, Status};
+use ogee_proto::data::{
+    Command, DropVersionHead, LIVE_READ_SEQ, LayerHead, PageMapHead, ReadHead, SEALED_FOR_GOOD,
+    SealHead, Status,
+};
 use support::ops::{LAYER, open, write};
 use support::replica::{Replica, reader, tiny};
 use support::run;
@@ -50,19 +53,31 @@ fn a_deleted_snapshot_is_refused_also_after_a_restart() {
         assert_eq!(first_page(&replica, reader(layer, 1)).await, Ok(1));
         replica.apply(&delete()).await;
         let gone = Refusal::SeqGone(VolumeSeq(1));
-        assert_eq!(gone.status(), Status::LayerGone, "clients of every build know that it is final");
+        assert_eq!(
+            gone.status(),
+            Status::LayerGone,
+            "clients of every build know that it is final"
+        );
         for what in ["at once", "after a restart"] {
             assert_eq!(first_page(&replica, reader(layer, 1)).await, Err(gone), "{what}");
             let map = PageMapHead { at: reader(layer, 1), since: None, chain: vec![] };
             let map = replica.store().page_map(&map).await;
-            assert!(matches!(map, Err(ReadError::Refused(refusal)) if refusal == gone), "{what}: {map:?}");
-            // Who fills a layer from its backup asks what is there for everybody, whatever was deleted.
+            assert!(
+                matches!(map, Err(ReadError::Refused(refusal)) if refusal == gone),
+                "{what}: {map:?}"
+            );
+            // Who fills a layer from its backup asks what is there for everybody, whatever was
+            // deleted.
             let base = LayerHead { len: CHUNK_BYTES, ..reader(layer, 0) };
             let base = PageMapHead { at: base, since: None, chain: vec![] };
             assert_eq!(PageMapHead::decode(&base.encode()).as_ref(), Ok(&base));
             replica.store().page_map(&base).await.expect("the base version is never merged away");
             for seq in [2, 3, LIVE_READ_SEQ.0] {
-                assert_eq!(first_page(&replica, reader(layer, seq)).await, Ok(2), "{what}: seq {seq}");
+                assert_eq!(
+                    first_page(&replica, reader(layer, seq)).await,
+                    Ok(2),
+                    "{what}: seq {seq}"
+                );
             }
             replica.checkpoint().await;
             replica.kill().await;
@@ -77,7 +92,10 @@ fn a_deleted_snapshot_is_refused_where_nothing_was_merged() {
     run(async {
         let mut replica = Replica::new(tiny()).await;
         replica.apply(&delete()).await;
-        assert_eq!(first_page(&replica, reader(LAYER.0, 1)).await, Err(Refusal::SeqGone(VolumeSeq(1))));
+        assert_eq!(
+            first_page(&replica, reader(LAYER.0, 1)).await,
+            Err(Refusal::SeqGone(VolumeSeq(1)))
+        );
         replica.apply(&open()).await;
         replica.apply(&write(2, 0, vec![2; 4096])).await;
         assert_eq!(first_page(&replica, reader(LAYER.0, 2)).await, Ok(2));
@@ -105,7 +123,10 @@ fn a_read_that_is_overtaken_by_a_deletion_is_refused() {
                     break reading.await;
                 }
             };
-            assert!(matches!(read, Err(ReadError::Refused(found)) if found == refusal), "{deletion:?}: {read:?}");
+            assert!(
+                matches!(read, Err(ReadError::Refused(found)) if found == refusal),
+                "{deletion:?}: {read:?}"
+            );
         }
     });
 }
@@ -127,8 +148,15 @@ fn the_live_content_of_a_layer_that_was_left_behind_is_refused_and_its_snapshots
         let mut replica = with_snapshot().await;
         assert_eq!(first_page(&replica, reader(LAYER.0, LIVE_READ_SEQ.0)).await, Ok(2));
         replica.apply(&Command::Seal(SealHead { layer: LAYER, seq: SEALED_FOR_GOOD })).await;
-        assert_eq!(first_page(&replica, reader(LAYER.0, LIVE_READ_SEQ.0)).await, Err(Refusal::LeftBehind));
+        assert_eq!(
+            first_page(&replica, reader(LAYER.0, LIVE_READ_SEQ.0)).await,
+            Err(Refusal::LeftBehind)
+        );
         assert_eq!(first_page(&replica, reader(LAYER.0, 1)).await, Ok(1));
-        assert_eq!(first_page(&replica, reader(LayerId(9).0, LIVE_READ_SEQ.0)).await, Ok(0), "another layer");
+        assert_eq!(
+            first_page(&replica, reader(LayerId(9).0, LIVE_READ_SEQ.0)).await,
+            Ok(0),
+            "another layer"
+        );
     });
 }

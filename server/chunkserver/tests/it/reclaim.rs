@@ -1,5 +1,5 @@
-//! Space of what nobody can read any more, on a real file system; the random histories of `model.rs`
-//! check that nothing else goes.
+//! Space of what nobody can read any more, on a real file system; the random histories of
+//! `model.rs` check that nothing else goes.
 
 use crate::support;
 use ogee_chunkserver::store::{BASE_SEQ, VersionKey, View};
@@ -52,7 +52,11 @@ fn nights_of_backups_leave_nothing_behind() {
         }
         assert!(disk_bytes(&replica) > 7 * MIB as u64, "every version is still there");
         sweep(&mut replica).await;
-        assert!(disk_bytes(&replica) < (MIB + MIB / 4) as u64, "{} bytes are left", disk_bytes(&replica));
+        assert!(
+            disk_bytes(&replica) < (MIB + MIB / 4) as u64,
+            "{} bytes are left",
+            disk_bytes(&replica)
+        );
         assert_eq!(replica.read_at(8, 0, 4096).await.expect("read"), vec![7; 4096]);
         replica.kill().await;
         assert_eq!(replica.read_at(8, 0, 4096).await.expect("read"), vec![7; 4096]);
@@ -71,10 +75,18 @@ fn a_part_of_a_version_is_given_back() {
         replica.checkpoint().await;
         let before = disk_bytes(&replica);
         sweep(&mut replica).await;
-        assert!(disk_bytes(&replica) + MIB as u64 / 2 <= before, "{before} bytes, then {}", disk_bytes(&replica));
+        assert!(
+            disk_bytes(&replica) + MIB as u64 / 2 <= before,
+            "{before} bytes, then {}",
+            disk_bytes(&replica)
+        );
         let half = u32::try_from(MIB / 2).expect("small");
         for (offset, byte) in [(0, 2), (half - 4096, 2), (half, 1)] {
-            assert_eq!(replica.read_at(2, offset, 4096).await.expect("read"), vec![byte; 4096], "at {offset}");
+            assert_eq!(
+                replica.read_at(2, offset, 4096).await.expect("read"),
+                vec![byte; 4096],
+                "at {offset}"
+            );
         }
     });
 }
@@ -123,7 +135,10 @@ fn a_page_that_was_pasted_stays_present() {
         sweep(&mut replica).await;
         let base = VersionKey::new(LAYER, ChunkIndex(0), BASE_SEQ);
         let map = replica.store().page_map_of(&View::Version(base), None).await.expect("a map");
-        assert!(map.zero.contains(0) && map.data.contains(1), "its data are freed, and it is there");
+        assert!(
+            map.zero.contains(0) && map.data.contains(1),
+            "its data are freed, and it is there"
+        );
         replica.apply(&Command::Paste(head, data)).await;
         let again = replica.store().page_map_of(&View::Version(base), None).await.expect("a map");
         assert!(again.zero.contains(0), "nothing fills it again");
@@ -138,13 +153,22 @@ fn what_lies_behind_the_last_snapshot_of_an_old_head_is_given_back() {
         replica.apply(&open()).await;
         replica.apply(&write(1, 0, vec![1; MIB])).await;
         replica.apply(&write(2, 0, vec![2; MIB])).await;
-        let order = DropVersionHead { layer: LAYER, after: VolumeSeq(1), seq: VolumeSeq(2), next: NOBODY_READS };
+        let order = DropVersionHead {
+            layer: LAYER,
+            after: VolumeSeq(1),
+            seq: VolumeSeq(2),
+            next: NOBODY_READS,
+        };
         replica.apply(&Command::DropVersion(order)).await;
         for head in replica.store().unread_behind(&order) {
             replica.apply(&Command::Reclaim(head)).await;
         }
         replica.checkpoint().await;
-        assert!(disk_bytes(&replica) < (MIB + MIB / 4) as u64, "{} bytes are left", disk_bytes(&replica));
+        assert!(
+            disk_bytes(&replica) < (MIB + MIB / 4) as u64,
+            "{} bytes are left",
+            disk_bytes(&replica)
+        );
         assert_eq!(replica.read_at(1, 0, 4096).await.expect("read"), vec![1; 4096]);
     });
 }

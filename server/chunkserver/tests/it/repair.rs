@@ -1,4 +1,5 @@
-//! Damaged pages are mended from other replicas, and only with what the other replica can prove to be the page.
+//! Damaged pages are mended from other replicas, and only with what the other replica can prove to
+//! be the page.
 
 use crate::support;
 use bytes::Bytes;
@@ -19,7 +20,10 @@ struct Other(Option<Arc<CopysetStore>>);
 
 impl SnapshotSource for Other {
     async fn fetch(&self, request: Bytes) -> Result<Bytes, StateMachineError> {
-        let down = || StateMachineError { verb: "fetch", source: Box::new(std::io::Error::other("link down")) };
+        let down = || StateMachineError {
+            verb: "fetch",
+            source: Box::new(std::io::Error::other("link down")),
+        };
         let store = self.0.as_ref().ok_or_else(down)?;
         let answer = store.serve_fetch(&request).await;
         answer.map_err(|e| StateMachineError { verb: "serve", source: Box::new(e) })
@@ -41,7 +45,13 @@ async fn both(own: &mut Replica, other: &mut Replica, command: &Command) {
     other.apply(command).await;
 }
 
-async fn mending_read(own: &Replica, others: &[Other], seq: u64, offset: u32, len: u32) -> Result<Vec<u8>, ReadError> {
+async fn mending_read(
+    own: &Replica,
+    others: &[Other],
+    seq: u64,
+    offset: u32,
+    len: u32,
+) -> Result<Vec<u8>, ReadError> {
     let head = ReadHead { at: at(seq, offset, len), tells_missing: false, chain: vec![] };
     match own.store().read_or_repair(&head, others).await?.outcome {
         ReadOutcome::AllZero => Ok(vec![0; len as usize]),
@@ -61,7 +71,10 @@ fn a_flipped_bit_is_answered_and_mended_from_another_replica() {
         own.rot(1, 3 * 4096);
         assert!(is_corrupt(&mending_read(&own, &[], 1, 0, 4 * 4096).await, 1), "nobody to ask");
         let others = [Other(None), Other(Some(other.store()))];
-        assert_eq!(mending_read(&own, &others, 1, 4096 + 512, 512).await.expect("mended"), [7; 512]);
+        assert_eq!(
+            mending_read(&own, &others, 1, 4096 + 512, 512).await.expect("mended"),
+            [7; 512]
+        );
         assert_eq!(repaired(&mut own), 2, "the whole row at once");
         assert_eq!(own.read_at(1, 0, 4 * 4096).await.expect("mended in place"), [7; 4 * 4096]);
         own.checkpoint().await;
@@ -89,14 +102,20 @@ fn a_page_that_a_partial_write_found_rotten_is_mended() {
     });
 }
 
-/// A page that cannot be read for a partial write is marked damaged, in its version and in the one that is written; both are mended
-/// without anybody reading them.
+/// A page that cannot be read for a partial write is marked damaged, in its version and in the one
+/// that is written; both are mended without anybody reading them.
 #[test]
 fn what_entries_found_unreadable_is_mended_in_the_background() {
     run(async {
         let (mut own, mut other) = pair().await;
         assert!(!own.store().has_found_damage());
-        own.faults.add(FaultRule { op: DiskOp::Read, path_contains: String::new(), skip: 0, times: u64::MAX, fault: Fault::Errno(libc::EIO) });
+        own.faults.add(FaultRule {
+            op: DiskOp::Read,
+            path_contains: String::new(),
+            skip: 0,
+            times: u64::MAX,
+            fault: Fault::Errno(libc::EIO),
+        });
         both(&mut own, &mut other, &write(1, 512, vec![9; 512])).await;
         both(&mut own, &mut other, &write(2, 4096 + 512, vec![8; 512])).await;
         own.faults.clear();
@@ -115,7 +134,8 @@ fn what_entries_found_unreadable_is_mended_in_the_background() {
     });
 }
 
-/// The other replica's row is not the effect of the same entries: its page may be older or newer than ours.
+/// The other replica's row is not the effect of the same entries: its page may be older or newer
+/// than ours.
 #[test]
 fn a_replica_that_lags_or_is_ahead_proves_nothing() {
     run(async {
@@ -189,7 +209,10 @@ fn a_page_with_another_checksum_is_not_taken() {
         own.apply(&newer).await;
         own.rot(1, 4096 + 7);
         let others = [Other(Some(other.store()))];
-        assert!(is_corrupt(&mending_read(&own, &others, 1, 4096, 4096).await, 1), "the old page is not ours");
+        assert!(
+            is_corrupt(&mending_read(&own, &others, 1, 4096, 4096).await, 1),
+            "the old page is not ours"
+        );
         other.apply(&newer).await;
         assert_eq!(mending_read(&own, &others, 1, 4096, 4096).await.expect("mended"), [8; 4096]);
     });
@@ -205,7 +228,10 @@ fn two_bad_copies_need_a_third() {
         let others = [Other(Some(other.store()))];
         assert!(is_corrupt(&mending_read(&own, &others, 1, 0, 4096).await, 0));
         let others = [Other(Some(other.store())), Other(Some(third.store()))];
-        assert_eq!(mending_read(&own, &others, 1, 0, 4096).await.expect("from the third"), [7; 4096]);
+        assert_eq!(
+            mending_read(&own, &others, 1, 0, 4096).await.expect("from the third"),
+            [7; 4096]
+        );
     });
 }
 
@@ -216,7 +242,10 @@ fn a_parent_version_and_a_merged_one_are_mended() {
         own.rot(1, 4096);
         both(&mut own, &mut other, &write(2, 0, vec![6; 4096])).await;
         let others = [Other(Some(other.store()))];
-        assert_eq!(mending_read(&own, &others, 2, 0, 8192).await.expect("older version"), [[6; 4096], [7; 4096]].concat());
+        assert_eq!(
+            mending_read(&own, &others, 2, 0, 8192).await.expect("older version"),
+            [[6; 4096], [7; 4096]].concat()
+        );
         own.rot(1, 8192);
         let order = ogee_proto::data::DropVersionHead {
             layer: LAYER,
@@ -226,7 +255,10 @@ fn a_parent_version_and_a_merged_one_are_mended() {
         };
         both(&mut own, &mut other, &Command::DropVersion(order)).await;
         assert!(is_corrupt(&own.read_at(2, 8192, 4096).await, 2), "a merge passes damage on");
-        assert_eq!(mending_read(&own, &others, 2, 8192, 4096).await.expect("merged version"), [7; 4096]);
+        assert_eq!(
+            mending_read(&own, &others, 2, 8192, 4096).await.expect("merged version"),
+            [7; 4096]
+        );
     });
 }
 
@@ -241,14 +273,18 @@ fn a_lost_data_file_is_made_again() {
         own.kill().await;
         let others = [Other(Some(other.store()))];
         let expected = [vec![7; 4096], vec![0; 4096], vec![7; 2 * 4096]].concat();
-        assert_eq!(mending_read(&own, &others, 1, 0, 4 * 4096).await.expect("made again"), expected);
+        assert_eq!(
+            mending_read(&own, &others, 1, 0, 4 * 4096).await.expect("made again"),
+            expected
+        );
         own.checkpoint().await;
         own.kill().await;
         assert_eq!(own.read_at(1, 0, 4 * 4096).await.expect("durably"), expected);
     });
 }
 
-/// A write that the repair makes fails: the read fails, the page stays bad, and nothing else happens.
+/// A write that the repair makes fails: the read fails, the page stays bad, and nothing else
+/// happens.
 #[test]
 fn a_disk_that_cannot_be_written_keeps_the_page_bad() {
     run(async {
@@ -267,7 +303,10 @@ fn a_disk_that_cannot_be_written_keeps_the_page_bad() {
         let error = mending_read(&own, &others, 1, 0, 4096).await.expect_err("the write fails");
         assert!(matches!(error, ReadError::Store(_)), "{error:?}");
         assert!(is_corrupt(&own.read_at(1, 0, 4096).await, 0));
-        assert_eq!(mending_read(&own, &others, 1, 0, 4096).await.expect("the disk works again"), [7; 4096]);
+        assert_eq!(
+            mending_read(&own, &others, 1, 0, 4096).await.expect("the disk works again"),
+            [7; 4096]
+        );
     });
 }
 
@@ -280,21 +319,37 @@ fn a_full_disk_does_not_hold_up_the_copyset() {
         own.rot(1, 0);
         let path_contains = "chunks".into();
         let fault = Fault::Errno(libc::ENOSPC);
-        own.faults.add(FaultRule { op: DiskOp::Write, path_contains, skip: 0, times: u64::MAX, fault });
+        own.faults.add(FaultRule {
+            op: DiskOp::Write,
+            path_contains,
+            skip: 0,
+            times: u64::MAX,
+            fault,
+        });
         let others = [Other(Some(other.store()))];
         let read = mending_read(&own, &others, 1, 0, 4096);
-        let result = tokio::time::timeout(std::time::Duration::from_secs(20), read).await.expect("no waiting for space");
+        let result = tokio::time::timeout(std::time::Duration::from_secs(20), read)
+            .await
+            .expect("no waiting for space");
         assert!(is_corrupt(&result, 0));
         own.apply(&zero(1, 4096, 4096)).await;
         own.faults.clear();
-        assert_eq!(mending_read(&own, &others, 1, 0, 4096).await.expect("there is space again"), [7; 4096]);
+        assert_eq!(
+            mending_read(&own, &others, 1, 0, 4096).await.expect("there is space again"),
+            [7; 4096]
+        );
     });
 }
 
-/// Repairs run beside the task that applies, checkpoints and merges; afterwards the replica is equal to the undamaged one.
+/// Repairs run beside the task that applies, checkpoints and merges; afterwards the replica is
+/// equal to the undamaged one.
 #[test]
 fn repairs_race_with_entries_and_checkpoints() {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("runtime");
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .expect("runtime");
     runtime.block_on(async {
         let (mut own, mut other) = pair().await;
         let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
@@ -303,7 +358,11 @@ fn repairs_race_with_entries_and_checkpoints() {
             let others = [Other(Some(peer))];
             while !stopped.load(Ordering::Relaxed) {
                 for page in 0..4 {
-                    let head = ReadHead { at: at(1, page * 4096, 4096), tells_missing: false, chain: vec![] };
+                    let head = ReadHead {
+                        at: at(1, page * 4096, 4096),
+                        tells_missing: false,
+                        chain: vec![],
+                    };
                     match store.read_or_repair(&head, &others).await {
                         Ok(_) | Err(ReadError::Corrupt { .. } | ReadError::Refused(_)) => {}
                         Err(other) => panic!("{other:?}"),
@@ -336,12 +395,16 @@ fn repairs_race_with_entries_and_checkpoints() {
         assert!(mending_read(&own, &others, 1, 0, 4 * 4096).await.expect("mended") == expected);
         own.parts().machine.checkpoint().await.expect("checkpoint");
         own.kill().await;
-        // What was repaired while a checkpoint was under way may be found damaged once more (`store/checkpoint.rs`), never wrong.
+        // What was repaired while a checkpoint was under way may be found damaged once more
+        // (`store/checkpoint.rs`), never wrong.
         match own.read_at(1, 0, 4 * 4096).await {
             Ok(read) => assert!(read == expected),
             Err(error) => assert!(matches!(error, ReadError::Corrupt { .. }), "{error:?}"),
         }
         assert!(repaired(&mut own) == 0, "a fresh process");
-        assert!(mending_read(&own, &others, 1, 0, 4 * 4096).await.expect("mended once more") == expected);
+        assert!(
+            mending_read(&own, &others, 1, 0, 4 * 4096).await.expect("mended once more")
+                == expected
+        );
     });
 }

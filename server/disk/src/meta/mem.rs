@@ -1,6 +1,8 @@
-//! [`MemStore`]: the metadata store in memory, for tests and simulation. It can lose what a power cut would lose.
+//! [`MemStore`]: the metadata store in memory, for tests and simulation. It can lose what a power
+//! cut would lose.
 //!
-//! Invariant: after [`MemStore::power_cut`] it holds every synced batch and a prefix of the deferred ones, each whole.
+//! Invariant: after [`MemStore::power_cut`] it holds every synced batch and a prefix of the
+//! deferred ones, each whole.
 
 use super::{Batch, Change, Durability, KeyValue, MetaStore, RowSink, StoreError, Table};
 use std::collections::BTreeMap;
@@ -33,7 +35,8 @@ impl MemStore {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Another store with the rows of this moment, all of them durable: what a copy of a disk holds.
+    /// Another store with the rows of this moment, all of them durable: what a copy of a disk
+    /// holds.
     #[must_use]
     pub fn copy(&self) -> Self {
         let current = self.lock().current.clone();
@@ -86,7 +89,13 @@ impl MetaStore for MemStore {
         Ok(self.lock().current.get(&table.key(key)).cloned())
     }
 
-    fn scan(&self, table: Table, from: Bound<&[u8]>, to: Option<&[u8]>, limit: usize) -> Result<Vec<KeyValue>, StoreError> {
+    fn scan(
+        &self,
+        table: Table,
+        from: Bound<&[u8]>,
+        to: Option<&[u8]>,
+        limit: usize,
+    ) -> Result<Vec<KeyValue>, StoreError> {
         let from = match from {
             Bound::Included(k) => Bound::Included(table.key(k)),
             Bound::Excluded(k) => Bound::Excluded(table.key(k)),
@@ -119,7 +128,9 @@ impl MetaStore for MemStore {
         let mut tables = tables.to_vec();
         tables.sort_unstable();
         for table in tables {
-            for (key, value) in moment.range(table.key(&[])..).take_while(|(k, _)| k[0] == table.number) {
+            for (key, value) in
+                moment.range(table.key(&[])..).take_while(|(k, _)| k[0] == table.number)
+            {
                 if !row(table.number, &key[1..], value) {
                     return Ok(());
                 }

@@ -1,9 +1,11 @@
-//! The metadata-store seam: an ordered map of bytes with atomic batches. Used by the MDS and for chunk checkpoints.
+//! The metadata-store seam: an ordered map of bytes with atomic batches. Used by the MDS and for
+//! chunk checkpoints.
 //!
-//! Two implementations agree by a property test: [`RocksStore`], the only place that names RocksDB, and [`MemStore`],
-//! which can simulate a power cut. Invariants: a [`Batch`] is applied whole or not at all, also by a crash; batches
-//! become durable in the order they were written, so a crash keeps a prefix of them; what was written with
-//! [`Durability::Synced`], or before a [`MetaStore::sync`], survives. Deliberately absent: transactions that read.
+//! Two implementations agree by a property test: [`RocksStore`], the only place that names RocksDB,
+//! and [`MemStore`], which can simulate a power cut. Invariants: a [`Batch`] is applied whole or
+//! not at all, also by a crash; batches become durable in the order they were written, so a crash
+//! keeps a prefix of them; what was written with [`Durability::Synced`], or before a
+//! [`MetaStore::sync`], survives. Deliberately absent: transactions that read.
 
 mod mem;
 mod rocks;
@@ -16,7 +18,8 @@ pub use rocks::{MetaCounters, RocksStore};
 use std::error::Error;
 use std::ops::Bound;
 
-/// A key space of its own. The number is part of every key on disk and is never reused for another meaning.
+/// A key space of its own. The number is part of every key on disk and is never reused for another
+/// meaning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Table {
     /// First byte of every key.
@@ -159,7 +162,11 @@ pub struct StoreError {
 impl StoreError {
     /// Wraps an error of the implementation.
     #[must_use]
-    pub fn new(kind: StoreErrorKind, op: &'static str, source: Box<dyn Error + Send + Sync>) -> Self {
+    pub fn new(
+        kind: StoreErrorKind,
+        op: &'static str,
+        source: Box<dyn Error + Send + Sync>,
+    ) -> Self {
         Self { kind, op, source }
     }
 
@@ -176,8 +183,8 @@ pub type RowSink<'a> = dyn FnMut(u8, &[u8], &[u8]) -> bool + 'a;
 /// One key and its value.
 pub type KeyValue = (Vec<u8>, Vec<u8>);
 
-/// An ordered map of bytes, by table. Every function blocks its thread: reads for a cache miss, writes for the log of
-/// the store, [`Durability::Synced`] for a flush.
+/// An ordered map of bytes, by table. Every function blocks its thread: reads for a cache miss,
+/// writes for the log of the store, [`Durability::Synced`] for a flush.
 pub trait MetaStore: Send + Sync + 'static {
     /// The value of a key.
     ///
@@ -185,18 +192,29 @@ pub trait MetaStore: Send + Sync + 'static {
     /// `Corrupt`, `Io`.
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError>;
 
-    /// Up to `limit` rows from `from` inclusive to `to`, in order. To go on, call again with `Bound::Excluded` of the
-    /// last key.
+    /// Up to `limit` rows from `from` inclusive to `to`, in order. To go on, call again with
+    /// `Bound::Excluded` of the last key.
     ///
     /// # Errors
     /// `Corrupt`, `Io`.
-    fn scan(&self, table: Table, from: Bound<&[u8]>, to: Option<&[u8]>, limit: usize) -> Result<Vec<KeyValue>, StoreError>;
+    fn scan(
+        &self,
+        table: Table,
+        from: Bound<&[u8]>,
+        to: Option<&[u8]>,
+        limit: usize,
+    ) -> Result<Vec<KeyValue>, StoreError>;
 
     /// Up to `limit` rows whose key starts with `prefix`, in order.
     ///
     /// # Errors
     /// `Corrupt`, `Io`.
-    fn scan_prefix(&self, table: Table, prefix: &[u8], limit: usize) -> Result<Vec<KeyValue>, StoreError> {
+    fn scan_prefix(
+        &self,
+        table: Table,
+        prefix: &[u8],
+        limit: usize,
+    ) -> Result<Vec<KeyValue>, StoreError> {
         self.scan(table, Bound::Included(prefix), prefix_end(prefix).as_deref(), limit)
     }
 
@@ -217,15 +235,15 @@ pub trait MetaStore: Send + Sync + 'static {
     /// `NoSpace`, `Io`.
     fn sync(&self) -> Result<(), StoreError>;
 
-    /// Gives every row of the tables, in order of table and key, as they were at one moment; batches written
-    /// meanwhile do not show. Stops at the first `false`.
+    /// Gives every row of the tables, in order of table and key, as they were at one moment;
+    /// batches written meanwhile do not show. Stops at the first `false`.
     ///
     /// # Errors
     /// `Corrupt`, `Io`.
     fn dump(&self, tables: &[Table], row: &mut RowSink<'_>) -> Result<(), StoreError>;
 
-    /// Replaces the whole content of the tables by `rows` in one durable batch; rows of other tables are refused by a
-    /// panic, because the caller has filtered them.
+    /// Replaces the whole content of the tables by `rows` in one durable batch; rows of other
+    /// tables are refused by a panic, because the caller has filtered them.
     ///
     /// # Errors
     /// `NoSpace`, `Io`. The old content is then still there.
@@ -235,7 +253,10 @@ pub trait MetaStore: Send + Sync + 'static {
             batch.delete_range(*table, &[], None);
         }
         for row in rows {
-            let table = tables.iter().find(|t| t.number == row.table).expect("rows belong to the replaced tables");
+            let table = tables
+                .iter()
+                .find(|t| t.number == row.table)
+                .expect("rows belong to the replaced tables");
             batch.put(*table, &row.key, &row.value);
         }
         self.write(batch, Durability::Synced)

@@ -1,16 +1,20 @@
 //! [`RocksStore`]: the metadata store on RocksDB; the only file that names it.
 //!
-//! All tables share one column family; the table number is the first byte of the key, so that batches over tables share one log
-//! and memory has one bound. Invariants: RocksDB's own log is written for every batch and its recovery tolerates a torn
-//! tail only, so a crash keeps a prefix of the batches and damage elsewhere is an error, not a loss. Memory is bounded
-//! by the constants below. Deliberately absent: tuning for throughput; checkpoints write about 1 KiB per MiB of data.
+//! All tables share one column family; the table number is the first byte of the key, so that
+//! batches over tables share one log and memory has one bound. Invariants: RocksDB's own log is
+//! written for every batch and its recovery tolerates a torn tail only, so a crash keeps a prefix
+//! of the batches and damage elsewhere is an error, not a loss. Memory is bounded by the constants
+//! below. Deliberately absent: tuning for throughput; checkpoints write about 1 KiB per MiB of
+//! data.
 
+use super::{
+    Batch, Change, Durability, KeyValue, MetaStore, RowSink, StoreError, StoreErrorKind, Table,
+};
 use crate::error::DiskErrorKind;
 use crate::fault::{self, DiskOp, Faults};
-use super::{Batch, Change, Durability, KeyValue, MetaStore, RowSink, StoreError, StoreErrorKind, Table};
 use rocksdb::{
-    BlockBasedOptions, Cache, DB, DBCompressionType, DBRecoveryMode, Direction, ErrorKind, IteratorMode, Options,
-    ReadOptions, WriteBatch, WriteOptions,
+    BlockBasedOptions, Cache, DB, DBCompressionType, DBRecoveryMode, Direction, ErrorKind,
+    IteratorMode, Options, ReadOptions, WriteBatch, WriteOptions,
 };
 use std::ops::Bound;
 use std::path::Path;
@@ -62,7 +66,11 @@ impl RocksStore {
     /// Asks the plan of failures, for tests.
     fn check(&self, op: DiskOp, what: &'static str) -> Result<(), StoreError> {
         fault::check(&self.faults, op, what, self.db.path()).map_err(|e| {
-            let kind = if e.kind() == DiskErrorKind::NoSpace { StoreErrorKind::NoSpace } else { StoreErrorKind::Io };
+            let kind = if e.kind() == DiskErrorKind::NoSpace {
+                StoreErrorKind::NoSpace
+            } else {
+                StoreErrorKind::Io
+            };
             StoreError::new(kind, what, Box::new(e))
         })
     }
@@ -119,7 +127,13 @@ impl MetaStore for RocksStore {
         self.db.get(table.key(key)).map_err(|e| error("get", e))
     }
 
-    fn scan(&self, table: Table, from: Bound<&[u8]>, to: Option<&[u8]>, limit: usize) -> Result<Vec<KeyValue>, StoreError> {
+    fn scan(
+        &self,
+        table: Table,
+        from: Bound<&[u8]>,
+        to: Option<&[u8]>,
+        limit: usize,
+    ) -> Result<Vec<KeyValue>, StoreError> {
         let mut start = table.key(match from {
             Bound::Included(k) | Bound::Excluded(k) => k,
             Bound::Unbounded => &[],

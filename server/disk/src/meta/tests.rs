@@ -1,4 +1,5 @@
-//! RocksDB and memory agree under random operations, with reopening; and each kind of error is met once.
+//! RocksDB and memory agree under random operations, with reopening; and each kind of error is met
+//! once.
 
 use super::*;
 use proptest::prelude::*;
@@ -77,7 +78,8 @@ fn same(mem: &dyn MetaStore, rocks: &dyn MetaStore, op: &Op) {
         }
         Op::Scan(t, from, excluded, to, limit) => {
             let t = TABLES[usize::from(*t)];
-            let from = if *excluded { Bound::Excluded(&from[..]) } else { Bound::Included(&from[..]) };
+            let from =
+                if *excluded { Bound::Excluded(&from[..]) } else { Bound::Included(&from[..]) };
             let got = |s: &dyn MetaStore| s.scan(t, from, to.as_deref(), *limit).expect("scan");
             assert_eq!(got(mem), got(rocks));
         }
@@ -90,7 +92,11 @@ fn same(mem: &dyn MetaStore, rocks: &dyn MetaStore, op: &Op) {
         Op::Sync => rocks.sync().and(mem.sync()).expect("sync"),
         Op::Replace(t, rows) => {
             let t = TABLES[usize::from(*t)];
-            let row = |(k, v): &(Vec<u8>, Vec<u8>)| Row { table: t.number, key: k.clone(), value: v.clone() };
+            let row = |(k, v): &(Vec<u8>, Vec<u8>)| Row {
+                table: t.number,
+                key: k.clone(),
+                value: v.clone(),
+            };
             for store in [mem, rocks] {
                 store.replace_all(&[t], rows.iter().map(row).collect()).expect("replace");
             }
@@ -160,7 +166,10 @@ fn a_copy_keeps_the_rows_of_its_moment() {
 fn a_store_has_one_owner() {
     let temp = tempfile::tempdir().expect("temp dir");
     let first = RocksStore::open(temp.path()).expect("open");
-    assert_eq!(RocksStore::open(temp.path()).expect_err("second owner").kind(), StoreErrorKind::Locked);
+    assert_eq!(
+        RocksStore::open(temp.path()).expect_err("second owner").kind(),
+        StoreErrorKind::Locked
+    );
     drop(first);
 }
 

@@ -1,8 +1,9 @@
 //! One command: looked up among repeated requests, carried out, its answer kept.
 //!
-//! Invariants: applying is a function of the rows and the command only; a refused command changes no row; a repeated
-//! request (same id) gets the answer of the first and does nothing, as long as it is among the last
-//! [`REQUESTS_KEPT_MAX`]. Refusals are not kept: the request may be tried again.
+//! Invariants: applying is a function of the rows and the command only; a refused command changes
+//! no row; a repeated request (same id) gets the answer of the first and does nothing, as long as
+//! it is among the last [`REQUESTS_KEPT_MAX`]. Refusals are not kept: the request may be tried
+//! again.
 
 use super::attach::WantedSegment;
 use super::clones::NewClone;
@@ -21,7 +22,8 @@ use ogee_common::id::PoolId;
 /// Answers kept for repeated requests.
 pub(crate) const REQUESTS_KEPT_MAX: u64 = 4096;
 
-/// Carries out a command on `tx`. After a refusal `tx` holds half of the command and must be thrown away.
+/// Carries out a command on `tx`. After a refusal `tx` holds half of the command and must be thrown
+/// away.
 ///
 /// # Errors
 /// [`RowError`] when the replica cannot go on.
@@ -71,12 +73,27 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step<Outcome> {
         }
         Command::CreateVolumeWith { path, size_bytes, owner, create_parents, pool, options } => {
             let (options, create_parents) = (*options, *create_parents);
-            let new = NewVolume { options, ..empty_volume(path, *size_bytes, owner, create_parents, now_unix_ms) };
+            let new = NewVolume {
+                options,
+                ..empty_volume(path, *size_bytes, owner, create_parents, now_unix_ms)
+            };
             namespace::create(tx, new, pool)
         }
-        Command::CreateLazyVolume { path, size_bytes, owner, create_parents, pool, options, backup, placements } => {
+        Command::CreateLazyVolume {
+            path,
+            size_bytes,
+            owner,
+            create_parents,
+            pool,
+            options,
+            backup,
+            placements,
+        } => {
             let (options, create_parents) = (*options, *create_parents);
-            let new = NewVolume { options, ..empty_volume(path, *size_bytes, owner, create_parents, now_unix_ms) };
+            let new = NewVolume {
+                options,
+                ..empty_volume(path, *size_bytes, owner, create_parents, now_unix_ms)
+            };
             backups::create(tx, new, pool, backup, placements)
         }
         Command::CompleteBackup { layer } => backups::complete(tx, *layer),
@@ -98,18 +115,24 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step<Outcome> {
         Command::DeleteSnapshot { path, name } => snapshots::delete(tx, path, name),
         Command::ReapSnapshot { snapshot } => snapshots::reap(tx, *snapshot),
         Command::CloneVolume { snapshot, new_path, owner, create_parents } => {
-            let new = NewClone { path: new_path, owner, create_parents: *create_parents, now_unix_ms };
+            let new =
+                NewClone { path: new_path, owner, create_parents: *create_parents, now_unix_ms };
             clones::clone_volume(tx, *snapshot, &new)
         }
-        Command::RollbackVolume { path, snapshot, ends } => clones::rollback(tx, path, snapshot, *ends).map(|(done, _)| done),
-        Command::RollbackForReaders { path, snapshot, ends } => clones::rollback_for_readers(tx, path, snapshot, *ends),
+        Command::RollbackVolume { path, snapshot, ends } => {
+            clones::rollback(tx, path, snapshot, *ends).map(|(done, _)| done)
+        }
+        Command::RollbackForReaders { path, snapshot, ends } => {
+            clones::rollback_for_readers(tx, path, snapshot, *ends)
+        }
         Command::AttachVolume { path, client, description, takes_over } => {
             attach::attach(tx, path, *client, description, *takes_over)
         }
         Command::DetachVolume { volume, epoch } => attach::detach(tx, *volume, *epoch, false),
         Command::DetachUnclean { volume, epoch } => attach::detach(tx, *volume, *epoch, true),
         Command::AllocateSegment { volume, epoch, layer, index, copysets } => {
-            let wanted = WantedSegment { volume: *volume, epoch: *epoch, layer: *layer, index: *index };
+            let wanted =
+                WantedSegment { volume: *volume, epoch: *epoch, layer: *layer, index: *index };
             attach::allocate(tx, wanted, copysets)
         }
         Command::RegisterChunkserver(new) => topology::register(tx, new, now_unix_ms),
@@ -120,8 +143,12 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step<Outcome> {
             }
             Ok(Outcome::Done)
         }
-        Command::CreatePool { name, replicas, copysets } => topology::create_pool(tx, name, *replicas, copysets),
-        Command::SetOut { chunkserver, reason } => moves::set_out(tx, *chunkserver, *reason, now_unix_ms),
+        Command::CreatePool { name, replicas, copysets } => {
+            topology::create_pool(tx, name, *replicas, copysets)
+        }
+        Command::SetOut { chunkserver, reason } => {
+            moves::set_out(tx, *chunkserver, *reason, now_unix_ms)
+        }
         Command::StartMove { copyset, conf_epoch, removed, to } => {
             let (copyset, conf_epoch, removed, to) = (*copyset, *conf_epoch, *removed, *to);
             moves::start(tx, &NewMove { copyset, conf_epoch, removed, to, now_unix_ms })
@@ -129,12 +156,16 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step<Outcome> {
         Command::CancelMove { copyset, added } => moves::cancel(tx, *copyset, *added),
         Command::FinishMove { copyset, added } => moves::finish(tx, *copyset, *added),
         Command::RemoveChunkserver { chunkserver } => moves::remove_chunkserver(tx, *chunkserver),
-        Command::FlattenVolume { path, cancels } => flatten::volume(tx, path, *cancels, now_unix_ms),
+        Command::FlattenVolume { path, cancels } => {
+            flatten::volume(tx, path, *cancels, now_unix_ms)
+        }
         Command::Schedule(command) => schedules::run(tx, command, now_unix_ms),
         Command::ServiceTask(command) => service_tasks::run(tx, command, now_unix_ms),
         Command::EndMove { copyset, added } => moves::end_cancelled(tx, *copyset, *added),
         Command::BeginLead { tag } => age::begin_lead(tx, *tag),
-        Command::NoteOutdated { chunkserver, seen } => age::note_outdated(tx, *chunkserver, *seen, now_unix_ms),
+        Command::NoteOutdated { chunkserver, seen } => {
+            age::note_outdated(tx, *chunkserver, *seen, now_unix_ms)
+        }
         Command::DeleteOrphan { chunkserver, copyset, replica } => {
             moves::delete_orphan(tx, *chunkserver, *copyset, *replica)
         }
@@ -155,7 +186,13 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step<Outcome> {
 }
 
 /// A volume that stands on nothing, with the default options.
-fn empty_volume<'a>(path: &'a str, size_bytes: u64, owner: &str, create_parents: bool, now_unix_ms: u64) -> NewVolume<'a> {
+fn empty_volume<'a>(
+    path: &'a str,
+    size_bytes: u64,
+    owner: &str,
+    create_parents: bool,
+    now_unix_ms: u64,
+) -> NewVolume<'a> {
     NewVolume {
         path,
         create_parents,

@@ -1,4 +1,5 @@
-//! Attaching for writing: the epochs that fence older writers off, and the placement of segments on first write.
+//! Attaching for writing: the epochs that fence older writers off, and the placement of segments on
+//! first write.
 //!
 //! ```text
 //!              AttachVolume(takes_over: none)           DetachVolume(epoch)
@@ -7,13 +8,14 @@
 //!                                               └────┘ AttachVolume(takes_over: epoch): epoch + 1, unclean
 //! ```
 //!
-//! Invariants: an epoch is given out once and is higher than every one before (INV); only the current epoch places
-//! segments; an attach that did not end by a detach, or by one that gave up writes, leaves its layer unclean: some of
-//! its writes may still land, see [`super::snapshots`].
+//! Invariants: an epoch is given out once and is higher than every one before (INV); only the
+//! current epoch places segments; an attach that did not end by a detach, or by one that gave up
+//! writes, leaves its layer unclean: some of its writes may still land, see [`super::snapshots`].
 
 use super::command::{Expected, Grant, Outcome};
 use super::row::{
-    AttachRow, BackupRow, ClusterRow, CopysetRow, LayerRow, SegmentRow, SnapshotRow, SnapshotState, TaskEffect, TaskKind, VolumeRow,
+    AttachRow, BackupRow, ClusterRow, CopysetRow, LayerRow, SegmentRow, SnapshotRow, SnapshotState,
+    TaskEffect, TaskKind, VolumeRow,
 };
 use super::tx::Tx;
 use super::{Step, info, layers, namespace, snapshots, tasks};
@@ -22,11 +24,12 @@ use ogee_common::id::{AttachEpoch, CopysetId, LayerId, SegmentIndex, VolumeId, V
 use ogee_common::limits::{CHUNKS_PER_SEGMENT, SEGMENT_BYTES};
 use std::collections::BTreeSet;
 
-/// Attaches a volume for writing. `takes_over` names the attach that the leader found dead or allowed to steal.
+/// Attaches a volume for writing. `takes_over` names the attach that the leader found dead or
+/// allowed to steal.
 ///
 /// # Errors
-/// `NotFound`; `Attached` when another attach than `takes_over` holds the volume; `Unavailable` while copysets fence the client
-/// that a rollback took it from.
+/// `NotFound`; `Attached` when another attach than `takes_over` holds the volume; `Unavailable`
+/// while copysets fence the client that a rollback took it from.
 pub(crate) fn attach(
     tx: &mut Tx<'_>,
     path: &str,
@@ -49,18 +52,25 @@ pub(crate) fn grant_to(
     description: &str,
     takes_over: Option<AttachEpoch>,
 ) -> Step<Outcome> {
-    // Also after the death of the MDS leader that waited for it: what the old client is told was written must not follow ours.
+    // Also after the death of the MDS leader that waited for it: what the old client is told was
+    // written must not follow ours.
     if !layers::is_fenced(tx, id)? {
-        return Err(Refusal::MaybeAttached { by: "the client that a rollback took it from".to_owned() }.into());
+        return Err(Refusal::MaybeAttached {
+            by: "the client that a rollback took it from".to_owned(),
+        }
+        .into());
     }
     if let Some(attached) = volume.attached.take() {
         if takes_over != Some(attached.epoch) {
-            return Err(Refusal::Attached { by: attached.description, epoch: attached.epoch }.into());
+            return Err(
+                Refusal::Attached { by: attached.description, epoch: attached.epoch }.into()
+            );
         }
         mark_unclean(tx, volume.layer)?;
     }
     volume.epoch = AttachEpoch(volume.epoch.0 + 1);
-    volume.attached = Some(AttachRow { epoch: volume.epoch, client, description: description.to_owned() });
+    volume.attached =
+        Some(AttachRow { epoch: volume.epoch, client, description: description.to_owned() });
     tx.put(&id, &volume);
     let seq = namespace::head_seq(tx, &volume)?;
     let grant = grant(tx, id, &volume, (volume.layer, seq), volume.size_bytes)?;
@@ -75,7 +85,8 @@ pub(crate) fn mark_unclean(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     Ok(())
 }
 
-/// What a read-only attach of the volume, or of one of its snapshots, may read. Nothing is recorded.
+/// What a read-only attach of the volume, or of one of its snapshots, may read. Nothing is
+/// recorded.
 ///
 /// # Errors
 /// `NotFound`; `Unavailable` while the snapshot is not ready.
@@ -87,7 +98,11 @@ pub(crate) fn read_only(tx: &Tx<'_>, path: &str, snapshot: Option<&str>) -> Step
 ///
 /// # Errors
 /// The same.
-pub(crate) fn read_found(tx: &Tx<'_>, (id, volume): (VolumeId, VolumeRow), snapshot: Option<&str>) -> Step<Grant> {
+pub(crate) fn read_found(
+    tx: &Tx<'_>,
+    (id, volume): (VolumeId, VolumeRow),
+    snapshot: Option<&str>,
+) -> Step<Grant> {
     let Some(name) = snapshot else {
         let seq = namespace::head_seq(tx, &volume)?;
         return grant(tx, id, &volume, (volume.layer, seq), volume.size_bytes);
@@ -100,7 +115,8 @@ pub(crate) fn read_found(tx: &Tx<'_>, (id, volume): (VolumeId, VolumeRow), snaps
     grant(tx, id, &volume, (row.layer, row.seq), row.size_bytes)
 }
 
-/// Ancestry and backup are of one state: a grant with the one and without the other would let zeros be read.
+/// Ancestry and backup are of one state: a grant with the one and without the other would let zeros
+/// be read.
 fn grant(
     tx: &Tx<'_>,
     id: VolumeId,
@@ -123,12 +139,17 @@ fn grant(
     })
 }
 
-/// Ends an attach whose client has drained its writes; `unclean` when it gave some up without knowing their outcome.
-/// Repeating it changes nothing.
+/// Ends an attach whose client has drained its writes; `unclean` when it gave some up without
+/// knowing their outcome. Repeating it changes nothing.
 ///
 /// # Errors
 /// `NotFound`; `Fenced` when it is not the last attach.
-pub(crate) fn detach(tx: &mut Tx<'_>, id: VolumeId, epoch: AttachEpoch, unclean: bool) -> Step<Outcome> {
+pub(crate) fn detach(
+    tx: &mut Tx<'_>,
+    id: VolumeId,
+    epoch: AttachEpoch,
+    unclean: bool,
+) -> Step<Outcome> {
     let mut volume: VolumeRow = tx.get(&id)?.ok_or(Refusal::VolumeGone)?;
     // After a recovery of the metadata the last epoch given out is above that of the attach.
     if epoch != volume.attached.as_ref().map_or(volume.epoch, |a| a.epoch) {
@@ -159,9 +180,18 @@ pub(crate) fn current(tx: &Tx<'_>, id: VolumeId, epoch: AttachEpoch) -> Step<Vol
 ///
 /// # Errors
 /// `NotFound`, `Fenced`.
-pub(crate) fn writes_to(tx: &Tx<'_>, id: VolumeId, epoch: AttachEpoch, layer: LayerId) -> Step<VolumeRow> {
+pub(crate) fn writes_to(
+    tx: &Tx<'_>,
+    id: VolumeId,
+    epoch: AttachEpoch,
+    layer: LayerId,
+) -> Step<VolumeRow> {
     let volume = current(tx, id, epoch)?;
-    if volume.layer == layer { Ok(volume) } else { Err(Refusal::Fenced { given: epoch, current: volume.epoch }.into()) }
+    if volume.layer == layer {
+        Ok(volume)
+    } else {
+        Err(Refusal::Fenced { given: epoch, current: volume.epoch }.into())
+    }
 }
 
 /// What a snapshot of the volume would have to assume now.
@@ -179,7 +209,8 @@ pub(crate) struct WantedSegment {
     pub(crate) index: SegmentIndex,
 }
 
-/// The placement that a writer may use for a segment, if there is one yet. Read before anything is proposed.
+/// The placement that a writer may use for a segment, if there is one yet. Read before anything is
+/// proposed.
 ///
 /// # Errors
 /// `NotFound`, `Fenced`, `InvalidArgument`; `Unavailable` while a snapshot is being made.
@@ -201,7 +232,11 @@ pub(crate) fn placed(tx: &Tx<'_>, wanted: WantedSegment) -> Step<Option<SegmentR
 ///
 /// # Errors
 /// As [`placed`], and `InvalidArgument` for copysets that are not 64 of the volume's pool.
-pub(crate) fn allocate(tx: &mut Tx<'_>, wanted: WantedSegment, copysets: &[CopysetId]) -> Step<Outcome> {
+pub(crate) fn allocate(
+    tx: &mut Tx<'_>,
+    wanted: WantedSegment,
+    copysets: &[CopysetId],
+) -> Step<Outcome> {
     if let Some(row) = placed(tx, wanted)? {
         return Ok(Outcome::Segment { copysets: row.copysets, sealing: row.sealing });
     }

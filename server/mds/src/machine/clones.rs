@@ -1,12 +1,15 @@
-//! Clones and rollbacks: a new layer on a snapshot. The rows written do not depend on the size of the volume, because a
-//! layer refers to its parent's placement (see [`super::layers`]).
+//! Clones and rollbacks: a new layer on a snapshot. The rows written do not depend on the size of
+//! the volume, because a layer refers to its parent's placement (see [`super::layers`]).
 //!
-//! Invariants: a parent is a ready snapshot, so it never changes under its children; a rollback keeps every visible
-//! snapshot of the volume and only moves its head; no layer has more than [`ANCESTRY_DEPTH_MAX`] layers below it.
+//! Invariants: a parent is a ready snapshot, so it never changes under its children; a rollback
+//! keeps every visible snapshot of the volume and only moves its head; no layer has more than
+//! [`ANCESTRY_DEPTH_MAX`] layers below it.
 
 use super::command::Outcome;
 use super::namespace::{self, NewVolume};
-use super::row::{Counter, LayerRow, ParentRef, SnapshotRow, SnapshotState, VolumeOptionsRow, VolumeRow};
+use super::row::{
+    Counter, LayerRow, ParentRef, SnapshotRow, SnapshotState, VolumeOptionsRow, VolumeRow,
+};
 use super::tx::Tx;
 use super::{Step, info, layers, options, snapshots};
 use crate::refusal::Refusal;
@@ -25,7 +28,12 @@ fn layer_on(tx: &Tx<'_>, volume: VolumeId, snapshot: &SnapshotRow) -> Step<Layer
         return Err(Refusal::TooDeep { depth }.into());
     }
     let parent = Some(ParentRef { layer: snapshot.layer, seq: snapshot.seq });
-    Ok(LayerRow { parent, depth, inherited: snapshot.segments, ..layers::first(volume, below.pool) })
+    Ok(LayerRow {
+        parent,
+        depth,
+        inherited: snapshot.segments,
+        ..layers::first(volume, below.pool)
+    })
 }
 
 /// Where the clone shall stand in the namespace.
@@ -41,11 +49,16 @@ pub(crate) struct NewClone<'a> {
 ///
 /// # Errors
 /// `NotFound`, `AlreadyExists`, `Limit`, `Unavailable` while the snapshot is not ready.
-pub(crate) fn clone_volume(tx: &mut Tx<'_>, id: VolumeSnapshotId, new: &NewClone<'_>) -> Step<Outcome> {
+pub(crate) fn clone_volume(
+    tx: &mut Tx<'_>,
+    id: VolumeSnapshotId,
+    new: &NewClone<'_>,
+) -> Step<Outcome> {
     let snapshot: SnapshotRow = tx.get(&id)?.ok_or(Refusal::SnapshotGone)?;
     let source: VolumeRow = tx.expect(&snapshot.volume)?;
     let source_path = namespace::path_of(tx, source.directory, &source.name)?;
-    let parent = if snapshot.hidden { source_path } else { format!("{source_path}@{}", snapshot.name) };
+    let parent =
+        if snapshot.hidden { source_path } else { format!("{source_path}@{}", snapshot.name) };
     let owner = if new.owner.is_empty() { source.owner } else { new.owner.to_owned() };
     let layer = layer_on(tx, VolumeId(0), &snapshot)?;
     let sector_bytes = options::of(tx, snapshot.volume)?.sector_bytes;
@@ -64,11 +77,17 @@ pub(crate) fn clone_volume(tx: &mut Tx<'_>, id: VolumeSnapshotId, new: &NewClone
     Ok(Outcome::Volume(Box::new(info::volume(tx, volume, &tx.expect(&volume)?)?)))
 }
 
-/// As [`rollback`]; whoever reads what the volume leaves behind is refused, and what nobody needs of it is freed.
+/// As [`rollback`]; whoever reads what the volume leaves behind is refused, and what nobody needs
+/// of it is freed.
 ///
 /// # Errors
 /// The same.
-pub(crate) fn rollback_for_readers(tx: &mut Tx<'_>, path: &str, name: &str, ends: Option<AttachEpoch>) -> Step<Outcome> {
+pub(crate) fn rollback_for_readers(
+    tx: &mut Tx<'_>,
+    path: &str,
+    name: &str,
+    ends: Option<AttachEpoch>,
+) -> Step<Outcome> {
     let (done, left) = rollback(tx, path, name, ends)?;
     // With an attach that ends, the fence refuses them as well.
     if ends.is_none() {
@@ -83,12 +102,19 @@ pub(crate) fn rollback_for_readers(tx: &mut Tx<'_>, path: &str, name: &str, ends
 ///
 /// # Errors
 /// `NotFound`, `Attached`, `Limit`, `Unavailable` while the snapshot is not ready.
-pub(crate) fn rollback(tx: &mut Tx<'_>, path: &str, name: &str, ends: Option<AttachEpoch>) -> Step<(Outcome, LayerId)> {
+pub(crate) fn rollback(
+    tx: &mut Tx<'_>,
+    path: &str,
+    name: &str,
+    ends: Option<AttachEpoch>,
+) -> Step<(Outcome, LayerId)> {
     let (volume_id, mut volume) = namespace::volume(tx, path)?;
     let (_, snapshot) = snapshots::named(tx, volume_id, path, name)?;
     if let Some(attached) = volume.attached.take() {
         if ends != Some(attached.epoch) {
-            return Err(Refusal::Attached { by: attached.description, epoch: attached.epoch }.into());
+            return Err(
+                Refusal::Attached { by: attached.description, epoch: attached.epoch }.into()
+            );
         }
         volume.epoch = AttachEpoch(volume.epoch.0 + 1);
     }
@@ -100,18 +126,24 @@ pub(crate) fn rollback(tx: &mut Tx<'_>, path: &str, name: &str, ends: Option<Att
     Ok((Outcome::Volume(Box::new(info::volume(tx, volume_id, &tx.expect(&volume_id)?)?)), old))
 }
 
-/// Gives a volume that nobody has attached a new head on one of its snapshots; the old head, which is still to be retired.
+/// Gives a volume that nobody has attached a new head on one of its snapshots; the old head, which
+/// is still to be retired.
 ///
 /// # Errors
 /// `Limit`, `Unavailable`.
-pub(crate) fn stand_on(tx: &mut Tx<'_>, (id, mut volume): (VolumeId, VolumeRow), snapshot: &SnapshotRow) -> Step<LayerId> {
+pub(crate) fn stand_on(
+    tx: &mut Tx<'_>,
+    (id, mut volume): (VolumeId, VolumeRow),
+    snapshot: &SnapshotRow,
+) -> Step<LayerId> {
     let layer = layer_on(tx, id, snapshot)?;
     let child = LayerId(tx.next_id(Counter::Layer)?);
     tx.put(&child, &layer);
     let old = std::mem::replace(&mut volume.layer, child);
     volume.size_bytes = snapshot.size_bytes;
     tx.put(&id, &volume);
-    // First the new child, then the old head, which may stand on the same snapshot and would take it along.
+    // First the new child, then the old head, which may stand on the same snapshot and would take
+    // it along.
     layers::join_parent(tx, child, id, ParentRef { layer: snapshot.layer, seq: snapshot.seq })?;
     Ok(old)
 }

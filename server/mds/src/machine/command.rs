@@ -1,8 +1,9 @@
-//! The commands of the MDS's Raft log and their answers. Byte format: one version byte, then postcard; see
-//! `docs/internals/formats/mds.md`; golden bytes in `tests/golden/commands.txt`.
+//! The commands of the MDS's Raft log and their answers. Byte format: one version byte, then
+//! postcard; see `docs/internals/formats/mds.md`; golden bytes in `tests/golden/commands.txt`.
 //!
-//! Invariant: everything that a replica cannot compute by itself (time, random choices, which client is alive) is in
-//! the command, so that applying it gives the same rows everywhere. Names were checked where they entered.
+//! Invariant: everything that a replica cannot compute by itself (time, random choices, which
+//! client is alive) is in the command, so that applying it gives the same rows everywhere. Names
+//! were checked where they entered.
 
 use super::identity::IdentityCommand;
 use super::nodes::NodeCommand;
@@ -14,8 +15,8 @@ use super::taking::TakingCommand;
 use super::trash::TrashCommand;
 use crate::refusal::Refusal;
 use ogee_common::id::{
-    AttachEpoch, ChunkserverId, CopysetId, LayerId, PoolId, ReplicaId, SegmentIndex, ServiceTaskId, SnapshotGroupId,
-    VolumeId, VolumeSeq, VolumeSnapshotId,
+    AttachEpoch, ChunkserverId, CopysetId, LayerId, PoolId, ReplicaId, SegmentIndex, ServiceTaskId,
+    SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
 };
 use ogee_common::qos::LimitChanges;
 use serde::{Deserialize, Serialize};
@@ -34,7 +35,8 @@ pub(crate) struct Envelope {
     pub(crate) command: Command,
 }
 
-/// What the leader took for granted when it asked for a snapshot; if it does not hold any more, nothing happens.
+/// What the leader took for granted when it asked for a snapshot; if it does not hold any more,
+/// nothing happens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Expected {
     /// The head layer.
@@ -85,7 +87,13 @@ pub(crate) enum Command {
     /// Gives the cluster its identity, once.
     FormCluster { cluster: [u8; 16] },
     /// Makes a volume.
-    CreateVolume { path: String, size_bytes: u64, owner: String, create_parents: bool, pool: String },
+    CreateVolume {
+        path: String,
+        size_bytes: u64,
+        owner: String,
+        create_parents: bool,
+        pool: String,
+    },
     /// Deletes a volume or an empty folder.
     DeleteVolume { path: String, owner: String },
     /// Moves a volume.
@@ -103,7 +111,12 @@ pub(crate) enum Command {
     /// Removes a hidden snapshot that nothing refers to.
     ReapSnapshot { snapshot: VolumeSnapshotId },
     /// Makes a volume on a snapshot.
-    CloneVolume { snapshot: VolumeSnapshotId, new_path: String, owner: String, create_parents: bool },
+    CloneVolume {
+        snapshot: VolumeSnapshotId,
+        new_path: String,
+        owner: String,
+        create_parents: bool,
+    },
     /// Puts a volume back to one of its snapshots, ending this attach.
     RollbackVolume { path: String, snapshot: String, ends: Option<AttachEpoch> },
     /// Attaches for writing, taking over from this attach.
@@ -126,7 +139,8 @@ pub(crate) enum Command {
     TasksDone { done: Vec<(u64, CopysetId)> },
     /// Makes a pool with these copysets.
     CreatePool { name: String, replicas: u32, copysets: Vec<Vec<ChunkserverId>> },
-    /// Ends an attach whose client has drained, except for writes that it gave up without knowing their outcome.
+    /// Ends an attach whose client has drained, except for writes that it gave up without knowing
+    /// their outcome.
     DetachUnclean { volume: VolumeId, epoch: AttachEpoch },
     /// Makes snapshots of several volumes as one cut, all or none.
     CreateGroup { parts: Vec<GroupPart> },
@@ -226,8 +240,8 @@ pub(crate) enum Outcome {
     Group { group: SnapshotGroupId, snapshots: Vec<SnapshotInfo> },
     /// The service task as it is now.
     ServiceTask(Box<(ServiceTaskId, ServiceTaskRow)>),
-    /// The chunkserver and its cluster. `older_than` is not 0 if its disk had promised so much before:
-    /// it was restored from an older copy.
+    /// The chunkserver and its cluster. `older_than` is not 0 if its disk had promised so much
+    /// before: it was restored from an older copy.
     Claimed { id: ChunkserverId, cluster: [u8; 16], older_than: u64 },
     /// The number of the MDS node.
     MdsNode(u32),
@@ -281,7 +295,8 @@ pub(crate) struct Grant {
     pub(crate) size_bytes: u64,
     pub(crate) ancestry: Vec<(LayerId, VolumeSeq)>,
     pub(crate) cluster: [u8; 16],
-    /// What the last of the ancestry, or the layer without one, stands on. An answer to an attach is never stored, so its form may change.
+    /// What the last of the ancestry, or the layer without one, stands on. An answer to an attach
+    /// is never stored, so its form may change.
     pub(crate) backup: Option<(LayerId, BackupRow)>,
 }
 

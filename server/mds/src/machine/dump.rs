@@ -1,13 +1,15 @@
 //! The whole state as a Raft snapshot: every row of every table at one moment.
 //!
-//! A dump is cut into pages. One page travels in the manifest itself; of more, the manifest says how many, the sender
-//! keeps the last dump in memory, and the receiver fetches them one by one. Invariants: all pages are of one moment, the
-//! one that the applied row among them names; nothing is written at the receiver before every page has arrived and was decoded;
-//! a page of an older dump is refused, and the install is tried again with a new manifest. Byte format: version byte, then postcard.
+//! A dump is cut into pages. One page travels in the manifest itself; of more, the manifest says
+//! how many, the sender keeps the last dump in memory, and the receiver fetches them one by one.
+//! Invariants: all pages are of one moment, the one that the applied row among them names; nothing
+//! is written at the receiver before every page has arrived and was decoded; a page of an older
+//! dump is refused, and the install is tried again with a new manifest. Byte format: version byte,
+//! then postcard.
 
+use super::failed;
 use super::row::{AppliedRow, Row as _, TABLES};
 use super::tx::{RowError, decode_row};
-use super::failed;
 use bytes::Bytes;
 use ogee_common::rng;
 use ogee_disk::meta::{MetaStore, Row, Table};
@@ -16,7 +18,8 @@ use serde::{Deserialize, Serialize};
 
 /// Version of manifests, pages and requests for them.
 const VERSION: u8 = 1;
-/// Row bytes after which a page is full; a row (a 4 MiB reply at most) and its head still fit into a manifest.
+/// Row bytes after which a page is full; a row (a 4 MiB reply at most) and its head still fit into
+/// a manifest.
 const PAGE_BYTES: usize = MANIFEST_BYTES_MAX / 4;
 /// Pages of one dump that a receiver accepts: 64 GiB of metadata, more than any cluster has.
 const PAGES_MAX: u32 = 1 << 16;
@@ -78,7 +81,8 @@ fn decode<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, DumpError> {
 }
 
 impl Dump {
-    /// Copies the rows, and says how far the log was applied at their moment. Blocks for as long as reading them takes.
+    /// Copies the rows, and says how far the log was applied at their moment. Blocks for as long as
+    /// reading them takes.
     pub(super) fn take(store: &dyn MetaStore) -> Result<(Self, AppliedRow), RowError> {
         let mut applied = None;
         let pages = pages(store, TABLES, &mut |table, value| {
@@ -87,7 +91,8 @@ impl Dump {
             }
         })?;
         // Before the first entry there is nothing that a replica could be sent.
-        let applied = applied.map_or(Ok(AppliedRow { pos: None, membership: vec![] }), |row| decode_row(&row))?;
+        let applied = applied
+            .map_or(Ok(AppliedRow { pos: None, membership: vec![] }), |row| decode_row(&row))?;
         Ok((Self { id: rng::nonzero_u64(), pages }, applied))
     }
 
@@ -155,7 +160,9 @@ pub(super) async fn receive(
     let bad = |e| failed("read a metadata snapshot", e);
     let rows = match decode(&manifest).map_err(bad)? {
         Manifest::Whole(rows) => rows,
-        Manifest::Paged { pages, .. } if pages > PAGES_MAX => return Err(bad(DumpError::TooMany(pages))),
+        Manifest::Paged { pages, .. } if pages > PAGES_MAX => {
+            return Err(bad(DumpError::TooMany(pages)));
+        }
         Manifest::Paged { dump, pages } => {
             let mut rows: Vec<DumpRow> = vec![];
             for page in 0..pages {

@@ -7,21 +7,25 @@
 //!                               DropGroup
 //! ```
 //!
-//! **Exactness (INV).** A cut that holds a write holds every write that was acknowledged before it began, on whichever
-//! of the volumes. The commit alone is such a cut if every attached client held its writes while it was applied. If one
-//! client was bypassed, its writes with the old seq are accepted until its layer is sealed, so the **others must hold
-//! until then**: let go earlier, they could write what the cut lacks, and the bypassed client, seeing that, could write
-//! what the cut still has. With two bypassed clients nobody can stop one while the other is being sealed: there is no
-//! such group. For the same reason a volume that nobody had attached must not have been attached before that seal was
-//! done; its `AttachEpoch` tells. Whether the clients held is what the leader knows (`service::groups`); seals and
-//! epochs are checked here. Writers whose attach was taken over, and writes that were given up, promise no order even
-//! within one volume: their seals are waited for by the single snapshots only.
+//! **Exactness (INV).** A cut that holds a write holds every write that was acknowledged before it
+//! began, on whichever of the volumes. The commit alone is such a cut if every attached client held
+//! its writes while it was applied. If one client was bypassed, its writes with the old seq are
+//! accepted until its layer is sealed, so the **others must hold until then**: let go earlier, they
+//! could write what the cut lacks, and the bypassed client, seeing that, could write what the cut
+//! still has. With two bypassed clients nobody can stop one while the other is being sealed: there
+//! is no such group. For the same reason a volume that nobody had attached must not have been
+//! attached before that seal was done; its `AttachEpoch` tells. Whether the clients held is what
+//! the leader knows (`service::groups`); seals and epochs are checked here. Writers whose attach
+//! was taken over, and writes that were given up, promise no order even within one volume: their
+//! seals are waited for by the single snapshots only.
 //!
-//! Until the group is confirmed its snapshots are in state `Confirming`: not listed, not readable, no segment is placed.
+//! Until the group is confirmed its snapshots are in state `Confirming`: not listed, not readable,
+//! no segment is placed.
 
 use super::command::{GroupPart, Outcome, SnapshotInfo};
 use super::row::{
-    Counter, GroupMember, GroupedRow, Hold, SnapshotGroupRow, SnapshotRow, SnapshotState, TaskRow, VolumeRow,
+    Counter, GroupMember, GroupedRow, Hold, SnapshotGroupRow, SnapshotRow, SnapshotState, TaskRow,
+    VolumeRow,
 };
 use super::snapshots::{self, Begun, NewSnapshot};
 use super::tx::Tx;
@@ -85,7 +89,8 @@ pub(crate) fn under_way(tx: &Tx<'_>, snapshot: VolumeSnapshotId) -> Step<Option<
     Ok(tx.get::<SnapshotGroupRow>(&group)?.map(|_| group))
 }
 
-/// Whether the layers of a group's bypassed clients are sealed. A group that is gone has nothing to wait for.
+/// Whether the layers of a group's bypassed clients are sealed. A group that is gone has nothing to
+/// wait for.
 ///
 /// # Errors
 /// Those of the rows only.
@@ -101,11 +106,13 @@ pub(crate) fn bypassed_are_sealed(tx: &Tx<'_>, group: SnapshotGroupId) -> Step<b
     Ok(true)
 }
 
-/// The cut is exact: the snapshots are ready, except where the seal of an older attach is still under way.
+/// The cut is exact: the snapshots are ready, except where the seal of an older attach is still
+/// under way.
 ///
 /// # Errors
-/// `NotFound` when the group or one of its snapshots is gone; `Unavailable` when a bypassed client is not sealed off, or
-/// a volume was attached meanwhile. Then it is for the caller to drop the group.
+/// `NotFound` when the group or one of its snapshots is gone; `Unavailable` when a bypassed client
+/// is not sealed off, or a volume was attached meanwhile. Then it is for the caller to drop the
+/// group.
 pub(crate) fn confirm(tx: &mut Tx<'_>, group: SnapshotGroupId) -> Step<Outcome> {
     let row: SnapshotGroupRow = tx.get(&group)?.ok_or(Refusal::SnapshotGone)?;
     if !bypassed_are_sealed(tx, group)? {
@@ -131,8 +138,8 @@ pub(crate) fn confirm(tx: &mut Tx<'_>, group: SnapshotGroupId) -> Step<Outcome> 
     Ok(Outcome::Group { group, snapshots })
 }
 
-/// Removes a group that is under way, with its snapshots; layers whose clients may not know the new seq are sealed. Anything
-/// else is left as it is.
+/// Removes a group that is under way, with its snapshots; layers whose clients may not know the new
+/// seq are sealed. Anything else is left as it is.
 ///
 /// # Errors
 /// Those of the rows only.

@@ -1,12 +1,12 @@
 //! Which process speaks for a chunkserver, and how much its disk has promised.
 //!
-//! Each start of a chunkserver process draws a number, its *incarnation*. The one that registered last
-//! has the identity.
-//! Its log counts batches, and that count, here *promised*, only grows with what it acknowledged or
-//! voted. Invariants: the number kept here never falls, so a disk that was restored from an older copy
-//! is known by a lower one; an empty folder at the address of a known chunkserver becomes a new one
-//! only if the operator said so; a claim that was judged against another holder than the present one
-//! changes nothing. Who may claim at all (does the holder live?) is decided by [`crate::claims`].
+//! Each start of a chunkserver process draws a number, its *incarnation*. The one that registered
+//! last has the identity. Its log counts batches, and that count, here *promised*, only grows with
+//! what it acknowledged or voted. Invariants: the number kept here never falls, so a disk that was
+//! restored from an older copy is known by a lower one; an empty folder at the address of a known
+//! chunkserver becomes a new one only if the operator said so; a claim that was judged against
+//! another holder than the present one changes nothing. Who may claim at all (does the holder
+//! live?) is decided by [`crate::claims`].
 
 use super::command::{Outcome, Registration};
 use super::row::{ChunkserverRow, ChunkserverUuidRow, IdentityRow};
@@ -45,7 +45,8 @@ pub(crate) enum IdentityCommand {
 /// Carries out a command.
 ///
 /// # Errors
-/// Those of [`topology::register`]; `AddressTaken`; `PlanOutdated` when another incarnation has the identity.
+/// Those of [`topology::register`]; `AddressTaken`; `PlanOutdated` when another incarnation has the
+/// identity.
 pub(crate) fn run(tx: &mut Tx<'_>, command: &IdentityCommand, now_unix_ms: u64) -> Step<Outcome> {
     match command {
         IdentityCommand::Claim(claim) => take(tx, claim, now_unix_ms),
@@ -78,7 +79,10 @@ fn take(tx: &mut Tx<'_>, claim: &Claim, now_unix_ms: u64) -> Step<Outcome> {
     }
     let known = row.promised.max(claim.remembered);
     let is_older = claim.promised < known;
-    tx.put(&id, &IdentityRow { incarnation: claim.incarnation, promised: known.max(claim.promised) });
+    tx.put(
+        &id,
+        &IdentityRow { incarnation: claim.incarnation, promised: known.max(claim.promised) },
+    );
     Ok(Outcome::Claimed { id, cluster, older_than: if is_older { known } else { 0 } })
 }
 

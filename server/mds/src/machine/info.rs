@@ -1,11 +1,12 @@
 //! What callers see of volumes and snapshots, and listings of the namespace. Reads only.
 //!
-//! Invariant: a listing is in path order with a folder before its content, so the last path of a page is where the
-//! next page begins, whatever was created or deleted meanwhile.
+//! Invariant: a listing is in path order with a folder before its content, so the last path of a
+//! page is where the next page begins, whatever was created or deleted meanwhile.
 
 use super::command::{SnapshotInfo, VolumeInfo};
 use super::row::{
-    ChildRow, EntryRow, GroupedRow, LayerRow, SnapshotNameRow, SnapshotRow, SnapshotState, VolumeOptionsRow, VolumeRow,
+    ChildRow, EntryRow, GroupedRow, LayerRow, SnapshotNameRow, SnapshotRow, SnapshotState,
+    VolumeOptionsRow, VolumeRow,
 };
 use super::tx::Tx;
 use super::{Step, namespace, options};
@@ -13,7 +14,8 @@ use crate::refusal::USERS_SHOWN_MAX;
 use ogee_common::id::{DirectoryId, LayerId, VolumeId, VolumeSnapshotId};
 use std::collections::HashMap;
 
-/// How many layers lie below each layer that a listing came by: clones of one image have their ancestors in common.
+/// How many layers lie below each layer that a listing came by: clones of one image have their
+/// ancestors in common.
 type Depths = HashMap<LayerId, u32>;
 
 /// How many layers lie below a layer now.
@@ -39,7 +41,12 @@ pub(crate) fn volume(tx: &Tx<'_>, id: VolumeId, row: &VolumeRow) -> Step<VolumeI
     volume_at(tx, (id, row), namespace::path_of(tx, row.directory, &row.name)?, &mut Depths::new())
 }
 
-fn volume_at(tx: &Tx<'_>, (id, row): (VolumeId, &VolumeRow), path: String, depths: &mut Depths) -> Step<VolumeInfo> {
+fn volume_at(
+    tx: &Tx<'_>,
+    (id, row): (VolumeId, &VolumeRow),
+    path: String,
+    depths: &mut Depths,
+) -> Step<VolumeInfo> {
     let layer: LayerRow = tx.expect(&row.layer)?;
     Ok(VolumeInfo {
         id,
@@ -65,7 +72,11 @@ pub(crate) fn snapshot(tx: &Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> 
     snapshot_of(tx, (id, row), namespace::path_of(tx, volume.directory, &volume.name)?)
 }
 
-fn snapshot_of(tx: &Tx<'_>, (id, row): (VolumeSnapshotId, &SnapshotRow), volume_path: String) -> Step<SnapshotInfo> {
+fn snapshot_of(
+    tx: &Tx<'_>,
+    (id, row): (VolumeSnapshotId, &SnapshotRow),
+    volume_path: String,
+) -> Step<SnapshotInfo> {
     Ok(SnapshotInfo {
         id,
         name: row.name.clone(),
@@ -83,7 +94,8 @@ fn snapshot_of(tx: &Tx<'_>, (id, row): (VolumeSnapshotId, &SnapshotRow), volume_
     })
 }
 
-/// The visible snapshots of a volume, oldest first; none of a group that is not confirmed, for it may yet go.
+/// The visible snapshots of a volume, oldest first; none of a group that is not confirmed, for it
+/// may yet go.
 pub(crate) fn snapshots(tx: &Tx<'_>, path: &str) -> Step<Vec<SnapshotInfo>> {
     let (volume, of) = namespace::volume(tx, path)?;
     let path = namespace::path_of(tx, of.directory, &of.name)?;
@@ -102,7 +114,9 @@ pub(crate) fn snapshots(tx: &Tx<'_>, path: &str) -> Step<Vec<SnapshotInfo>> {
 /// The first volumes of others that stand on a snapshot, and whether there are more.
 pub(crate) fn users(tx: &Tx<'_>, row: &SnapshotRow) -> Step<(Vec<String>, bool)> {
     let mut names = vec![];
-    for ((_, _, child), ChildRow) in tx.scan::<ChildRow>(&(row.layer, row.seq), None, 4 * USERS_SHOWN_MAX)? {
+    for ((_, _, child), ChildRow) in
+        tx.scan::<ChildRow>(&(row.layer, row.seq), None, 4 * USERS_SHOWN_MAX)?
+    {
         let layer: LayerRow = tx.expect(&child)?;
         if layer.volume == row.volume {
             continue;
@@ -149,7 +163,13 @@ pub(crate) fn list(tx: &Tx<'_>, listing: &Listing<'_>) -> Step<(Vec<Listed>, boo
         Some(rest) => rest.split('/').filter(|p| !p.is_empty()).collect(),
         None => vec![],
     };
-    let mut walk = Walk { tx, recursive: listing.recursive, limit: listing.limit + 1, found: vec![], depths: Depths::new() };
+    let mut walk = Walk {
+        tx,
+        recursive: listing.recursive,
+        limit: listing.limit + 1,
+        found: vec![],
+        depths: Depths::new(),
+    };
     walk.folder(directory, &prefix, &after)?;
     let mut found = walk.found;
     let more = found.len() > listing.limit;
@@ -166,7 +186,8 @@ struct Walk<'a, 'tx> {
 }
 
 impl Walk<'_, '_> {
-    /// Lists what lies behind `after`, which is relative to the folder. Recursion ends at the depth of a path.
+    /// Lists what lies behind `after`, which is relative to the folder. Recursion ends at the depth
+    /// of a path.
     fn folder(&mut self, id: DirectoryId, prefix: &str, after: &[&str]) -> Step<()> {
         if let [name, rest @ ..] = after
             && self.recursive
@@ -176,7 +197,8 @@ impl Walk<'_, '_> {
         }
         let mut last = after.first().map(|name| (id, (*name).to_owned()));
         while self.found.len() < self.limit {
-            let page = self.tx.scan::<EntryRow>(&id, last.as_ref(), self.limit - self.found.len())?;
+            let page =
+                self.tx.scan::<EntryRow>(&id, last.as_ref(), self.limit - self.found.len())?;
             for ((_, name), entry) in &page {
                 self.entry(&format!("{prefix}{name}"), *entry)?;
             }

@@ -1,9 +1,10 @@
-//! How keys of rows are encoded: integers big-endian, so that rows lie in the order of their ids; a name takes the rest
-//! of the key. Invariants: encoding keeps order and is reversed exactly; a key of the wrong length is refused, never cut.
+//! How keys of rows are encoded: integers big-endian, so that rows lie in the order of their ids; a
+//! name takes the rest of the key. Invariants: encoding keeps order and is reversed exactly; a key
+//! of the wrong length is refused, never cut.
 
 use ogee_common::id::{
-    AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PoolId, ReplicaId, SegmentIndex, ServiceTaskId, SnapshotGroupId,
-    VolumeId, VolumeSeq, VolumeSnapshotId,
+    AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PoolId, ReplicaId, SegmentIndex,
+    ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
 };
 
 /// A part of a key.

@@ -1,20 +1,25 @@
 //! Layers: ancestry, where their chunks lie, and how they end.
 //!
-//! **Placement by reference.** A segment row carries the seq at which its layer placed it. The placement of segment `i` of
-//! a layer is its own row, else the row that its parent shows at the parent seq: the parent's own row if that was placed
-//! at or before the parent seq, else the grandparent's, and so on. So a clone copies no row, and wherever an ancestor
-//! can have data that the layer reads, the layer's chunk lies in the same copysets. An ancestor that places the segment
-//! *later* has only data of later seqs there, which the layer never reads; the layer then places the segment by itself.
-//! Rows are never changed, so a placement once seen stays. An own row exists only where no ancestor shows one; when a layer lets go
-//! of its parent ([`super::flatten`]), it gets rows of its own with seq 0 and the same copysets for what it saw of others'.
+//! **Placement by reference.** A segment row carries the seq at which its layer placed it. The
+//! placement of segment `i` of a layer is its own row, else the row that its parent shows at the
+//! parent seq: the parent's own row if that was placed at or before the parent seq, else the
+//! grandparent's, and so on. So a clone copies no row, and wherever an ancestor can have data that
+//! the layer reads, the layer's chunk lies in the same copysets. An ancestor that places the
+//! segment *later* has only data of later seqs there, which the layer never reads; the layer then
+//! places the segment by itself. Rows are never changed, so a placement once seen stays. An own row
+//! exists only where no ancestor shows one; when a layer lets go of its parent
+//! ([`super::flatten`]), it gets rows of its own with seq 0 and the same copysets for what it saw
+//! of others'.
 //!
-//! **Life.** A layer lives while it is a head or has a snapshot row; every child stands on a snapshot row (hidden if
-//! people may not see it). When the last of them goes, a task deletes its chunks in every copyset it may have some in, its hold on its
-//! parent ends at once, and its rows go when the task is done. **INV** no rows of a layer remain after its task.
+//! **Life.** A layer lives while it is a head or has a snapshot row; every child stands on a
+//! snapshot row (hidden if people may not see it). When the last of them goes, a task deletes its
+//! chunks in every copyset it may have some in, its hold on its parent ends at once, and its rows
+//! go when the task is done. **INV** no rows of a layer remain after its task.
 
 use super::Step;
 use super::row::{
-    BackupRow, ChildRow, LayerRow, LayerSnapshotRow, ParentRef, PoolRow, SegmentRow, SnapshotRow, TaskEffect, TaskKind, TaskRow,
+    BackupRow, ChildRow, LayerRow, LayerSnapshotRow, ParentRef, PoolRow, SegmentRow, SnapshotRow,
+    TaskEffect, TaskKind, TaskRow,
 };
 use super::tx::Tx;
 use super::{flatten, level, snapshots, tasks, trash};
@@ -82,7 +87,8 @@ pub(crate) fn placement(
         let (from, to) = ((source.layer, first), (source.layer, end));
         for ((_, index), row) in tx.scan_range::<SegmentRow>(&from, &to, count as usize)? {
             if row.seq <= source.seq {
-                // What an ancestor still seals is open for the child, which is another layer to the copysets.
+                // What an ancestor still seals is open for the child, which is another layer to the
+                // copysets.
                 let sealing = row.sealing.filter(|_| source.layer == id);
                 found.entry(index).or_insert(SegmentRow { sealing, ..row });
             }
@@ -120,8 +126,9 @@ pub(crate) fn copysets(tx: &Tx<'_>, id: LayerId, layer: &LayerRow) -> Step<BTree
     Ok(found)
 }
 
-/// Takes a head from its client in every copyset: the client may hear of no MDS and go on writing, and what it is told was
-/// written must not be lost with the head. The operation that does this waits for [`is_fenced`].
+/// Takes a head from its client in every copyset: the client may hear of no MDS and go on writing,
+/// and what it is told was written must not be lost with the head. The operation that does this
+/// waits for [`is_fenced`].
 pub(crate) fn fence_head(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     let copysets = copysets(tx, id, &tx.expect(&id)?)?;
     tasks::create(tx, id, TaskKind::Seal(SEALED_FOR_GOOD), TaskEffect::None, &copysets)?;
@@ -131,19 +138,25 @@ pub(crate) fn fence_head(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
 /// Has every copyset refuse those who read the live content of a former head. Nobody may attach it
 /// any more, so the seal that fences its writers for good does it.
 pub(crate) fn refuse_readers(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
-    let Some(layer) = tx.get::<LayerRow>(&id)?.filter(|layer| !layer.head && !layer.dropping) else { return Ok(()) };
+    let Some(layer) = tx.get::<LayerRow>(&id)?.filter(|layer| !layer.head && !layer.dropping)
+    else {
+        return Ok(());
+    };
     let copysets = copysets(tx, id, &layer)?;
     tasks::create(tx, id, TaskKind::Seal(SEALED_FOR_GOOD), TaskEffect::ReadersRefused, &copysets)?;
     Ok(())
 }
 
 /// Has every copyset free what lies behind the newest snapshot of a layer that its volume has left:
-/// nobody can read it any more. To be called after the seal that refuses its last writer and readers.
+/// nobody can read it any more. To be called after the seal that refuses its last writer and
+/// readers.
 pub(crate) fn free_unread(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     if level::of(tx)? == 0 {
         return Ok(());
     }
-    let layer = tx.get::<LayerRow>(&id)?.filter(|layer| !layer.head && !layer.dropping && layer.snapshots > 0);
+    let layer = tx
+        .get::<LayerRow>(&id)?
+        .filter(|layer| !layer.head && !layer.dropping && layer.snapshots > 0);
     let Some(layer) = layer else { return Ok(()) };
     let snapshots = tx.scan::<LayerSnapshotRow>(&id, None, usize::MAX)?;
     let after = snapshots.last().map_or(VolumeSeq(0), |((_, seq), _)| *seq);
@@ -153,12 +166,15 @@ pub(crate) fn free_unread(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     Ok(())
 }
 
-/// Whether every copyset has done what [`fence_head`] asked for with former heads of the volume. Until then nobody may attach it.
+/// Whether every copyset has done what [`fence_head`] asked for with former heads of the volume.
+/// Until then nobody may attach it.
 pub(crate) fn is_fenced(tx: &Tx<'_>, volume: VolumeId) -> Step<bool> {
     let mut after = None;
     loop {
         let page = tx.scan::<TaskRow>(&(), after.as_ref(), PAGE_ROWS)?;
-        let fences = |task: &TaskRow| task.kind == TaskKind::Seal(SEALED_FOR_GOOD) && task.effect == TaskEffect::None;
+        let fences = |task: &TaskRow| {
+            task.kind == TaskKind::Seal(SEALED_FOR_GOOD) && task.effect == TaskEffect::None
+        };
         for (_, task) in page.iter().filter(|(_, task)| fences(task)) {
             if tx.get::<LayerRow>(&task.layer)?.is_some_and(|layer| layer.volume == volume) {
                 return Ok(false);
@@ -199,7 +215,12 @@ pub(crate) fn drop_unused(tx: &mut Tx<'_>, id: LayerId, mut layer: LayerRow) -> 
 }
 
 /// Makes `child` stand on a snapshot.
-pub(crate) fn join_parent(tx: &mut Tx<'_>, child: LayerId, volume: VolumeId, parent: ParentRef) -> Step<()> {
+pub(crate) fn join_parent(
+    tx: &mut Tx<'_>,
+    child: LayerId,
+    volume: VolumeId,
+    parent: ParentRef,
+) -> Step<()> {
     let LayerSnapshotRow(id) = tx.expect(&(parent.layer, parent.seq))?;
     let mut snapshot: SnapshotRow = tx.expect(&id)?;
     if snapshot.volume == volume {
@@ -213,9 +234,14 @@ pub(crate) fn join_parent(tx: &mut Tx<'_>, child: LayerId, volume: VolumeId, par
     Ok(())
 }
 
-/// Ends a child's hold on its parent; a hidden snapshot goes with the last one. Recursion ends at the depth of the
-/// ancestry, which is bounded.
-pub(crate) fn leave_parent(tx: &mut Tx<'_>, child: LayerId, volume: VolumeId, parent: ParentRef) -> Step<()> {
+/// Ends a child's hold on its parent; a hidden snapshot goes with the last one. Recursion ends at
+/// the depth of the ancestry, which is bounded.
+pub(crate) fn leave_parent(
+    tx: &mut Tx<'_>,
+    child: LayerId,
+    volume: VolumeId,
+    parent: ParentRef,
+) -> Step<()> {
     let LayerSnapshotRow(id) = tx.expect(&(parent.layer, parent.seq))?;
     let mut snapshot: SnapshotRow = tx.expect(&id)?;
     if snapshot.volume == volume {
@@ -225,7 +251,8 @@ pub(crate) fn leave_parent(tx: &mut Tx<'_>, child: LayerId, volume: VolumeId, pa
     }
     tx.delete::<ChildRow>(&(parent.layer, parent.seq, child));
     tx.put(&id, &snapshot);
-    if snapshot.hidden && snapshot.clones + snapshot.rollbacks == 0 && !trash::has_snapshot(tx, id)? {
+    if snapshot.hidden && snapshot.clones + snapshot.rollbacks == 0 && !trash::has_snapshot(tx, id)?
+    {
         snapshots::remove(tx, id, &snapshot)?;
     }
     Ok(())

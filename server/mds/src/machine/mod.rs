@@ -1,9 +1,12 @@
-//! The replicated state machine of the MDS: rows in a metadata store, changed by commands of the Raft log.
+//! The replicated state machine of the MDS: rows in a metadata store, changed by commands of the
+//! Raft log.
 //!
-//! [`MdsMachine`] is given to the Raft layer; [`Shared`] is how the service reads what it applied. Invariants: one batch
-//! per log entry holds the entry's changes and its position, so a crash leaves the state after some prefix of the log;
-//! batches are not synced one by one, [`MdsMachine::checkpoint`] syncs, and what a crash loses is applied again from the
-//! log; a reader never sees half a command. Deliberately absent: time, randomness, liveness (leader's memory), gRPC.
+//! [`MdsMachine`] is given to the Raft layer; [`Shared`] is how the service reads what it applied.
+//! Invariants: one batch per log entry holds the entry's changes and its position, so a crash
+//! leaves the state after some prefix of the log; batches are not synced one by one,
+//! [`MdsMachine::checkpoint`] syncs, and what a crash loses is applied again from the log; a reader
+//! never sees half a command. Deliberately absent: time, randomness, liveness (leader's memory),
+//! gRPC.
 //!
 //! | file | what it keeps |
 //! | --- | --- |
@@ -65,8 +68,8 @@ use futures_util::future::BoxFuture;
 use ogee_common::id::Term;
 use ogee_disk::meta::{Durability, MetaStore, StoreError, Table};
 use ogee_raft::{
-    Applied, ApplyEntry, EntryKind, FetchHandler, LogPos, RaftSnapshot, SnapshotSource, StateMachine,
-    StateMachineError,
+    Applied, ApplyEntry, EntryKind, FetchHandler, LogPos, RaftSnapshot, SnapshotSource,
+    StateMachine, StateMachineError,
 };
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
@@ -125,7 +128,8 @@ impl Shared {
         read(&Tx::new(&*self.store))
     }
 
-    /// The whole state as it is at one moment. With many volumes that takes a second, in which commands go on being applied.
+    /// The whole state as it is at one moment. With many volumes that takes a second, in which
+    /// commands go on being applied.
     async fn describe(self: Arc<Self>) -> Result<RaftSnapshot, StateMachineError> {
         let shared = self.clone();
         let (dump, applied) = blocking("dump metadata", move || Dump::take(&*shared.store)).await?;
@@ -134,12 +138,16 @@ impl Shared {
         Ok(RaftSnapshot { applied: applied.told(), manifest })
     }
 
-    /// A copy of the metadata as it is at one moment: the cluster, how new it is, and the rows in pages. Rows that are about this
-    /// node's log or about repeated requests are left out.
-    pub(crate) async fn copy(self: Arc<Self>) -> Result<([u8; 16], Mark, Vec<Bytes>), StateMachineError> {
+    /// A copy of the metadata as it is at one moment: the cluster, how new it is, and the rows in
+    /// pages. Rows that are about this node's log or about repeated requests are left out.
+    pub(crate) async fn copy(
+        self: Arc<Self>,
+    ) -> Result<([u8; 16], Mark, Vec<Bytes>), StateMachineError> {
         blocking("copy metadata", move || {
             let told = [ClusterRow::TABLE, LeadRow::TABLE, VersionRow::TABLE, CounterRow::TABLE];
-            let is_copied = |t: &Table| recovery::is_taken(t.number) || told.iter().any(|told| told.number == t.number);
+            let is_copied = |t: &Table| {
+                recovery::is_taken(t.number) || told.iter().any(|told| told.number == t.number)
+            };
             let tables: Vec<Table> = row::TABLES.iter().copied().filter(is_copied).collect();
             let (mut cluster, mut lead, mut version) = (None, None, None);
             let pages = dump::pages(&*self.store, &tables, &mut |table, value| {
@@ -152,9 +160,16 @@ impl Shared {
                 };
                 *last = Some(value.to_vec());
             })?;
-            let cluster = cluster.map(|row| decode_row::<ClusterRow>(&row)).transpose()?.map_or([0; 16], |row| row.cluster);
-            let lead = lead.map(|row| decode_row::<LeadRow>(&row)).transpose()?.map_or([0; 16], |row| row.tag);
-            let version = version.map(|row| decode_row::<VersionRow>(&row)).transpose()?.unwrap_or_default();
+            let cluster = cluster
+                .map(|row| decode_row::<ClusterRow>(&row))
+                .transpose()?
+                .map_or([0; 16], |row| row.cluster);
+            let lead = lead
+                .map(|row| decode_row::<LeadRow>(&row))
+                .transpose()?
+                .map_or([0; 16], |row| row.tag);
+            let version =
+                version.map(|row| decode_row::<VersionRow>(&row)).transpose()?.unwrap_or_default();
             Ok((cluster, Mark { lead: version.lead, tag: lead, version: version.version }, pages))
         })
         .await
@@ -174,7 +189,8 @@ impl Shared {
 impl FetchHandler for Shared {
     fn fetch(&self, request: Bytes) -> BoxFuture<'_, Result<Bytes, StateMachineError>> {
         let dump = self.dump.lock().unwrap_or_else(PoisonError::into_inner);
-        let page = dump::page(dump.as_ref(), &request).map_err(|e| failed("serve a page of a snapshot", e));
+        let page = dump::page(dump.as_ref(), &request)
+            .map_err(|e| failed("serve a page of a snapshot", e));
         async move { page }.boxed()
     }
 }
@@ -187,7 +203,10 @@ impl AppliedRow {
     }
 }
 
-fn failed(verb: &'static str, source: impl std::error::Error + Send + Sync + 'static) -> StateMachineError {
+fn failed(
+    verb: &'static str,
+    source: impl std::error::Error + Send + Sync + 'static,
+) -> StateMachineError {
     StateMachineError { verb, source: Box::new(source) }
 }
 
@@ -253,7 +272,8 @@ impl StateMachine for MdsMachine {
     async fn load(&mut self) -> Result<Applied, StateMachineError> {
         let shared = self.shared.clone();
         let row = blocking("load metadata", move || {
-            // What survived a crash of the process only is made durable before it counts as a checkpoint.
+            // What survived a crash of the process only is made durable before it counts as a
+            // checkpoint.
             shared.store.sync()?;
             let tx = Tx::new(&*shared.store);
             level::check(level::of(&tx)?)?;
@@ -266,7 +286,10 @@ impl StateMachine for MdsMachine {
     }
 
     async fn apply(&mut self, entries: Vec<ApplyEntry>) -> Result<Vec<Bytes>, StateMachineError> {
-        entries.iter().map(|e| self.apply_entry(e).map_err(|e| failed("apply a metadata command", e))).collect()
+        entries
+            .iter()
+            .map(|e| self.apply_entry(e).map_err(|e| failed("apply a metadata command", e)))
+            .collect()
     }
 
     async fn checkpoint(&mut self) -> Result<Applied, StateMachineError> {
@@ -279,7 +302,9 @@ impl StateMachine for MdsMachine {
         self.shared.clone().describe().await
     }
 
-    fn snapshot_aside(&self) -> Option<BoxFuture<'static, Result<RaftSnapshot, StateMachineError>>> {
+    fn snapshot_aside(
+        &self,
+    ) -> Option<BoxFuture<'static, Result<RaftSnapshot, StateMachineError>>> {
         Some(self.shared.clone().describe().boxed())
     }
 

@@ -1,4 +1,5 @@
-//! Replicas that move: chunkservers that are given up, and copysets that get a replica elsewhere instead.
+//! Replicas that move: chunkservers that are given up, and copysets that get a replica elsewhere
+//! instead.
 //!
 //! ```text
 //!              StartMove                       the leader reports the new members
@@ -6,23 +7,26 @@
 //!                             │ CancelMove
 //!                             └──────────> Cancelling ── the leader reports the old members ──> EndMove: (no move)
 //! ```
-//! Invariants: a copyset has at most one move; the new replica has an id of its own that was never used (INV), and is made
-//! from nothing once; the row of a copyset changes only after its Raft group has committed the new members, so a chunkserver
-//! that is not in the row and not in the move holds nothing that anybody needs; a replica that leaves is noted as retired, and
-//! nothing else may be deleted (INV: unknown is not garbage); replicas stay in distinct zones. Every
-//! command names what it was decided on and changes nothing if that does not hold any more. Who moves where is decided by
-//! [`crate::rebuild`].
+//! Invariants: a copyset has at most one move; the new replica has an id of its own that was never
+//! used (INV), and is made from nothing once; the row of a copyset changes only after its Raft
+//! group has committed the new members, so a chunkserver that is not in the row and not in the move
+//! holds nothing that anybody needs; a replica that leaves is noted as retired, and nothing else
+//! may be deleted (INV: unknown is not garbage); replicas stay in distinct zones. Every command
+//! names what it was decided on and changes nothing if that does not hold any more. Who moves where
+//! is decided by [`crate::rebuild`].
 
 use super::command::Outcome;
 use super::row::{
-    ChunkserverRow, CopysetRow, Counter, HostedRow, MoveRow, MoveState, OutReason, OutRow, RebalancePausedRow, ReplicaRow, RetiredRow,
+    ChunkserverRow, CopysetRow, Counter, HostedRow, MoveRow, MoveState, OutReason, OutRow,
+    RebalancePausedRow, ReplicaRow, RetiredRow,
 };
 use super::tx::Tx;
 use super::{Step, level};
 use crate::refusal::Refusal;
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 
-/// Gives a chunkserver up, or takes it back. A reason given by a person is not overwritten by a machine.
+/// Gives a chunkserver up, or takes it back. A reason given by a person is not overwritten by a
+/// machine.
 ///
 /// # Errors
 /// `NotFound`.
@@ -95,7 +99,8 @@ pub(crate) fn start(tx: &mut Tx<'_>, new: &NewMove) -> Step<Outcome> {
     let row: CopysetRow = tx.get(&new.copyset)?.ok_or(Refusal::PlanOutdated)?;
     let target: ChunkserverRow = tx.get(&new.to)?.ok_or(Refusal::NoSuchChunkserver(new.to))?;
     let busy = tx.get::<MoveRow>(&new.copyset)?.is_some() || tx.get::<OutRow>(&new.to)?.is_some();
-    let outdated = row.conf_epoch != new.conf_epoch || row.replicas.iter().all(|r| r.replica != new.removed);
+    let outdated =
+        row.conf_epoch != new.conf_epoch || row.replicas.iter().all(|r| r.replica != new.removed);
     let mut zones = vec![target.zone];
     for stays in row.replicas.iter().filter(|r| r.replica != new.removed) {
         zones.push(tx.expect::<ChunkserverRow>(&stays.chunkserver)?.zone);
@@ -103,7 +108,8 @@ pub(crate) fn start(tx: &mut Tx<'_>, new: &NewMove) -> Step<Outcome> {
     zones.sort_unstable();
     let together = zones.windows(2).any(|pair| pair[0] == pair[1]);
     // In its own place a replica may be rebuilt.
-    let hosts_already = row.replicas.iter().any(|r| r.chunkserver == new.to && r.replica != new.removed);
+    let hosts_already =
+        row.replicas.iter().any(|r| r.chunkserver == new.to && r.replica != new.removed);
     if busy || outdated || together || hosts_already {
         return Err(Refusal::PlanOutdated.into());
     }
@@ -134,7 +140,8 @@ pub(crate) fn cancel(tx: &mut Tx<'_>, copyset: CopysetId, added: ReplicaId) -> S
     Ok(Outcome::Done)
 }
 
-/// The group has the new members: the old replica is nobody's any more. Nothing if the move has ended.
+/// The group has the new members: the old replica is nobody's any more. Nothing if the move has
+/// ended.
 pub(crate) fn finish(tx: &mut Tx<'_>, copyset: CopysetId, added: ReplicaId) -> Step<Outcome> {
     let Some(ended) = of(tx, copyset, added)? else { return Ok(Outcome::Done) };
     let mut row: CopysetRow = tx.expect(&copyset)?;
@@ -151,8 +158,13 @@ pub(crate) fn finish(tx: &mut Tx<'_>, copyset: CopysetId, added: ReplicaId) -> S
     Ok(Outcome::Done)
 }
 
-/// The group has the old members alone: the new replica is nobody's any more. Nothing if the move has ended.
-pub(crate) fn end_cancelled(tx: &mut Tx<'_>, copyset: CopysetId, added: ReplicaId) -> Step<Outcome> {
+/// The group has the old members alone: the new replica is nobody's any more. Nothing if the move
+/// has ended.
+pub(crate) fn end_cancelled(
+    tx: &mut Tx<'_>,
+    copyset: CopysetId,
+    added: ReplicaId,
+) -> Step<Outcome> {
     if let Some(ended) = of(tx, copyset, added)?
         && ended.state == MoveState::Cancelling
     {
@@ -168,7 +180,11 @@ pub(crate) fn end_cancelled(tx: &mut Tx<'_>, copyset: CopysetId, added: ReplicaI
 
 /// Notes that a replica was replaced. Nodes of older builds do not know such rows: while there may
 /// be some, the replica is kept, and listed as an orphan later.
-fn retire(tx: &mut Tx<'_>, replica: (CopysetId, ReplicaId), chunkserver: ChunkserverId) -> Step<()> {
+fn retire(
+    tx: &mut Tx<'_>,
+    replica: (CopysetId, ReplicaId),
+    chunkserver: ChunkserverId,
+) -> Step<()> {
     if level::of(tx)? > 0 {
         tx.put(&replica, &RetiredRow { chunkserver });
     }
@@ -188,7 +204,9 @@ pub(crate) enum Standing {
 
 /// Whether a replica may be deleted. Only what was seen to be replaced may.
 pub(crate) fn standing(tx: &Tx<'_>, copyset: CopysetId, replica: ReplicaId) -> Step<Standing> {
-    let in_group = tx.get::<CopysetRow>(&copyset)?.is_some_and(|row| row.replicas.iter().any(|r| r.replica == replica));
+    let in_group = tx
+        .get::<CopysetRow>(&copyset)?
+        .is_some_and(|row| row.replicas.iter().any(|r| r.replica == replica));
     let joins = tx.get::<MoveRow>(&copyset)?.is_some_and(|row| row.added.replica == replica);
     Ok(match tx.get::<RetiredRow>(&(copyset, replica))? {
         _ if in_group || joins => Standing::Needed,
@@ -223,6 +241,7 @@ fn of(tx: &Tx<'_>, copyset: CopysetId, added: ReplicaId) -> Step<Option<MoveRow>
 
 /// Replicas of a copyset when its move is through.
 pub(crate) fn members_after(row: &CopysetRow, moving: &MoveRow) -> Vec<ReplicaId> {
-    let after = |r: &ReplicaRow| if r.replica == moving.removed { moving.added.replica } else { r.replica };
+    let after =
+        |r: &ReplicaRow| if r.replica == moving.removed { moving.added.replica } else { r.replica };
     row.replicas.iter().map(after).collect()
 }

@@ -1,18 +1,21 @@
 //! Folders and names: looking up, creating, deleting, renaming, growing volumes.
 //!
-//! Invariants: a name in a folder is either one folder or one volume; a volume's row knows its folder and name, so its
-//! path is found from its id; a folder is only removed when it is empty. Paths were parsed where they entered.
+//! Invariants: a name in a folder is either one folder or one volume; a volume's row knows its
+//! folder and name, so its path is found from its id; a folder is only removed when it is empty.
+//! Paths were parsed where they entered.
 
 use super::command::{Outcome, VolumeInfo};
 use super::info;
 use super::row::{
-    AttachRow, Counter, DeletedSnapshotRow, DirectoryRow, EntryRow, LayerRow, PoolNameRow, PoolRow, SnapshotNameRow, SnapshotRow,
-    TrashTimeRow, VolumeOptionsRow, VolumeRow,
+    AttachRow, Counter, DeletedSnapshotRow, DirectoryRow, EntryRow, LayerRow, PoolNameRow, PoolRow,
+    SnapshotNameRow, SnapshotRow, TrashTimeRow, VolumeOptionsRow, VolumeRow,
 };
 use super::tx::Tx;
 use super::{Step, layers, snapshots, trash};
 use crate::refusal::{Refusal, USERS_SHOWN_MAX};
-use ogee_common::id::{AttachEpoch, DirectoryId, LayerId, PoolId, VolumeId, VolumeSeq, VolumeSnapshotId};
+use ogee_common::id::{
+    AttachEpoch, DirectoryId, LayerId, PoolId, VolumeId, VolumeSeq, VolumeSnapshotId,
+};
 use ogee_common::limits::{PAGE_BYTES, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 
 /// The folder that holds everything; it has no row.
@@ -72,7 +75,9 @@ fn folder_or_make(tx: &mut Tx<'_>, parts: &[&str], create_parents: bool) -> Step
                 Some(EntryRow::Volume(_)) => {
                     return Err(Refusal::NotAFolder { path: parts[..=depth].join("/") }.into());
                 }
-                None => return Err(Refusal::NoSuchFolder { path: parts[..=depth].join("/") }.into()),
+                None => {
+                    return Err(Refusal::NoSuchFolder { path: parts[..=depth].join("/") }.into());
+                }
             };
         }
     }
@@ -113,7 +118,11 @@ impl Which {
             Self::Path(path) => volume(tx, path),
             Self::Number(id) => {
                 let row = tx.get(id)?.ok_or(Refusal::VolumeGone)?;
-                if trash::has_volume(tx, *id)? { Err(Refusal::VolumeGone.into()) } else { Ok((*id, row)) }
+                if trash::has_volume(tx, *id)? {
+                    Err(Refusal::VolumeGone.into())
+                } else {
+                    Ok((*id, row))
+                }
             }
         }
     }
@@ -236,11 +245,18 @@ pub(crate) fn delete(tx: &mut Tx<'_>, path: &str, owner: &str) -> Step<Outcome> 
     Ok(Outcome::Done)
 }
 
-/// Why a volume cannot be deleted now. Clones that are in the trash are no reason; `takes`: nor is its client.
+/// Why a volume cannot be deleted now. Clones that are in the trash are no reason; `takes`: nor is
+/// its client.
 ///
 /// # Errors
 /// `WrongOwner`, `Attached`, `InUse`.
-pub(crate) fn refuse_deletion(tx: &Tx<'_>, id: VolumeId, row: &VolumeRow, owner: &str, takes: bool) -> Step<()> {
+pub(crate) fn refuse_deletion(
+    tx: &Tx<'_>,
+    id: VolumeId,
+    row: &VolumeRow,
+    owner: &str,
+    takes: bool,
+) -> Step<()> {
     if !row.owner.is_empty() && row.owner != owner {
         return Err(Refusal::WrongOwner.into());
     }
@@ -278,7 +294,12 @@ pub(crate) fn forget_name(tx: &mut Tx<'_>, row: &VolumeRow) {
 ///
 /// # Errors
 /// `AlreadyExists`, `InvalidArgument`.
-pub(crate) fn name_again(tx: &mut Tx<'_>, id: VolumeId, mut row: VolumeRow, path: &str) -> Step<VolumeRow> {
+pub(crate) fn name_again(
+    tx: &mut Tx<'_>,
+    id: VolumeId,
+    mut row: VolumeRow,
+    path: &str,
+) -> Step<VolumeRow> {
     let (parents, name) = split(path);
     let directory = folder_or_make(tx, &parents, true)?;
     if entry(tx, directory, name)?.is_some() {
@@ -290,16 +311,24 @@ pub(crate) fn name_again(tx: &mut Tx<'_>, id: VolumeId, mut row: VolumeRow, path
     Ok(row)
 }
 
-/// The hidden snapshots of a volume on which nothing stands. Those that only its own layers stand on go with these.
+/// The hidden snapshots of a volume on which nothing stands. Those that only its own layers stand
+/// on go with these.
 ///
 /// # Errors
 /// `InUse` when a visible snapshot exists, or a hidden one with a clone.
-fn unused_snapshots(tx: &Tx<'_>, id: VolumeId, with_trash: bool) -> Step<Vec<(VolumeSnapshotId, SnapshotRow)>> {
+fn unused_snapshots(
+    tx: &Tx<'_>,
+    id: VolumeId,
+    with_trash: bool,
+) -> Step<Vec<(VolumeSnapshotId, SnapshotRow)>> {
     let (mut names, mut clones, mut unused) = (vec![], vec![], vec![]);
     let mut cloned = false;
-    for ((_, name), SnapshotNameRow(snapshot)) in tx.scan::<SnapshotNameRow>(&id, None, usize::MAX)? {
+    for ((_, name), SnapshotNameRow(snapshot)) in
+        tx.scan::<SnapshotNameRow>(&id, None, usize::MAX)?
+    {
         let row: SnapshotRow = tx.expect(&snapshot)?;
-        cloned |= row.hidden && if with_trash { row.clones > 0 } else { trash::has_clones(tx, &row)? };
+        cloned |=
+            row.hidden && if with_trash { row.clones > 0 } else { trash::has_clones(tx, &row)? };
         if !row.hidden {
             names.push(name);
         } else if row.clones > 0 && clones.len() <= USERS_SHOWN_MAX {
@@ -324,11 +353,17 @@ fn unused_snapshots(tx: &Tx<'_>, id: VolumeId, with_trash: bool) -> Step<Vec<(Vo
     Ok(unused)
 }
 
-/// Gives a volume another path. Attached or not makes no difference: everything else refers to its id.
+/// Gives a volume another path. Attached or not makes no difference: everything else refers to its
+/// id.
 ///
 /// # Errors
 /// `NotFound`, `AlreadyExists`, `InvalidArgument`.
-pub(crate) fn rename(tx: &mut Tx<'_>, path: &str, new_path: &str, create_parents: bool) -> Step<Outcome> {
+pub(crate) fn rename(
+    tx: &mut Tx<'_>,
+    path: &str,
+    new_path: &str,
+    create_parents: bool,
+) -> Step<Outcome> {
     let (id, mut row) = volume(tx, path)?;
     let (parents, name) = split(new_path);
     let directory = folder_or_make(tx, &parents, create_parents)?;

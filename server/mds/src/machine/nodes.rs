@@ -30,7 +30,8 @@ pub(crate) enum NodeCommand {
 /// Carries out a command.
 ///
 /// # Errors
-/// `MdsNodeRemoved`, `NoSuchMdsNode`, `LastMdsNode`, `TooManyMdsNodes`; `NotFormed` before there are rows.
+/// `MdsNodeRemoved`, `NoSuchMdsNode`, `LastMdsNode`, `TooManyMdsNodes`; `NotFormed` before there
+/// are rows.
 pub(crate) fn run(tx: &mut Tx<'_>, command: &NodeCommand) -> Step<Outcome> {
     match command {
         NodeCommand::Seed { nodes } => seed(tx, nodes),
@@ -60,7 +61,10 @@ fn join(tx: &mut Tx<'_>, node: u32, instance: [u8; 16], addr: &str) -> Step<Outc
     if known.is_empty() {
         return Err(Refusal::NotFormed.into());
     }
-    let (number, row) = match known.iter().find(|(n, row)| row.instance == instance && (node == 0 || **n == node)) {
+    let (number, row) = match known
+        .iter()
+        .find(|(n, row)| row.instance == instance && (node == 0 || **n == node))
+    {
         Some((number, row)) if row.removed => return Err(Refusal::MdsNodeRemoved(*number).into()),
         Some((number, row)) => (*number, row.clone()),
         // Its number is that of another folder: it was given away while this one was lost.

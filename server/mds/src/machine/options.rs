@@ -1,9 +1,11 @@
-//! Options of volumes: the size of their logical sectors, and the limits that their clients apply to themselves.
+//! Options of volumes: the size of their logical sectors, and the limits that their clients apply
+//! to themselves.
 //!
-//! Kept in a table of their own, so that rows of older builds need no new version: no row means the default options, and
-//! a volume that has these again has no row. Invariants: the sector size is chosen when the volume is made and never
-//! changes; a clone has its source's, because the data on it was laid out for it; limits belong to whoever uses a
-//! volume, so a clone begins without any, and a rollback keeps them. Ranges were checked where they entered.
+//! Kept in a table of their own, so that rows of older builds need no new version: no row means the
+//! default options, and a volume that has these again has no row. Invariants: the sector size is
+//! chosen when the volume is made and never changes; a clone has its source's, because the data on
+//! it was laid out for it; limits belong to whoever uses a volume, so a clone begins without any,
+//! and a rollback keeps them. Ranges were checked where they entered.
 
 use super::command::Outcome;
 use super::row::{VolumeOptionsRow, VolumeRow};

@@ -1,15 +1,17 @@
 //! New metadata in the place of all rows: the last step of `ogee mds recover`.
 //!
-//! The leader has put the new rows together ([`crate::recover`]). They are too many for one command, so they are staged
-//! page by page, and one last command puts them in place on every node at once.
+//! The leader has put the new rows together ([`crate::recover`]). They are too many for one
+//! command, so they are staged page by page, and one last command puts them in place on every node
+//! at once.
 //!
-//! Invariants: until [`RecoveryCommand::Install`] nothing has changed, so a recovery that is interrupted can begin again;
-//! numbers are never given out twice: counters only grow; the version and the lead are above everything that was ever
-//! told to a chunkserver.
+//! Invariants: until [`RecoveryCommand::Install`] nothing has changed, so a recovery that is
+//! interrupted can begin again; numbers are never given out twice: counters only grow; the version
+//! and the lead are above everything that was ever told to a chunkserver.
 
 use super::command::Outcome;
 use super::row::{
-    AppliedRow, Counter, CounterRow, LeadRow, LevelRow, MdsNodeRow, OutdatedRow, RequestOrderRow, RequestRow, Row as _, StagedRow, TABLES, VersionRow,
+    AppliedRow, Counter, CounterRow, LeadRow, LevelRow, MdsNodeRow, OutdatedRow, RequestOrderRow,
+    RequestRow, Row as _, StagedRow, TABLES, VersionRow,
 };
 use super::tx::{Tx, decode_row};
 use super::{Step, dump};
@@ -21,7 +23,8 @@ use std::collections::BTreeMap;
 /// A step of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RecoveryCommand {
-    /// Forgets what was staged for other recoveries and keeps the first page, or keeps another page.
+    /// Forgets what was staged for other recoveries and keeps the first page, or keeps another
+    /// page.
     Stage {
         /// Number of the recovery.
         recovery: u64,
@@ -47,10 +50,16 @@ pub(crate) enum RecoveryCommand {
 
 /// Tables whose rows a recovery leaves alone: they are about this node's log, the nodes of the MDS,
 /// what these can read, and this recovery.
-const KEPT: &[Table] = &[AppliedRow::TABLE, MdsNodeRow::TABLE, LevelRow::TABLE, StagedRow::TABLE, CounterRow::TABLE];
+const KEPT: &[Table] =
+    &[AppliedRow::TABLE, MdsNodeRow::TABLE, LevelRow::TABLE, StagedRow::TABLE, CounterRow::TABLE];
 /// Tables whose rows of before nobody needs.
-const FORGOTTEN: &[Table] =
-    &[LeadRow::TABLE, VersionRow::TABLE, OutdatedRow::TABLE, RequestRow::TABLE, RequestOrderRow::TABLE];
+const FORGOTTEN: &[Table] = &[
+    LeadRow::TABLE,
+    VersionRow::TABLE,
+    OutdatedRow::TABLE,
+    RequestRow::TABLE,
+    RequestOrderRow::TABLE,
+];
 
 /// Whether rows of a table are taken from a copy of the metadata.
 pub(crate) fn is_taken(table: u8) -> bool {
@@ -105,7 +114,9 @@ fn install(tx: &mut Tx<'_>, rows: Vec<ogee_disk::meta::Row>) -> Step<()> {
             let last = decode_row::<CounterRow>(&row.value)?.last;
             let known = counters.entry(kind).or_default();
             *known = last.max(*known);
-        } else if let Some(table) = TABLES.iter().find(|t| t.number == row.table && is_taken(t.number)) {
+        } else if let Some(table) =
+            TABLES.iter().find(|t| t.number == row.table && is_taken(t.number))
+        {
             tx.put_bytes(*table, row.key, row.value);
         }
     }

@@ -1,13 +1,15 @@
-//! The rows of the metadata store: one type per table. The byte formats are in `docs/internals/formats/mds.md`.
+//! The rows of the metadata store: one type per table. The byte formats are in
+//! `docs/internals/formats/mds.md`.
 //!
-//! Used by every file of the state machine through [`super::tx::Tx`]. Invariants: a value is one version byte and then
-//! postcard; a field is only ever added together with a new version; table numbers are never reused; golden bytes in
-//! `tests/golden/rows.txt` pin every row. Deliberately absent: what the rows mean together, which is said where they change.
+//! Used by every file of the state machine through [`super::tx::Tx`]. Invariants: a value is one
+//! version byte and then postcard; a field is only ever added together with a new version; table
+//! numbers are never reused; golden bytes in `tests/golden/rows.txt` pin every row. Deliberately
+//! absent: what the rows mean together, which is said where they change.
 
 use super::key::KeyPart;
 use ogee_common::id::{
-    AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PoolId, ReplicaId, SegmentIndex, ServiceTaskId,
-    SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
+    AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PoolId, ReplicaId, SegmentIndex,
+    ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
 };
 use ogee_disk::meta::Table;
 use serde::de::DeserializeOwned;
@@ -28,11 +30,12 @@ pub(crate) use groups::{GroupMember, GroupedRow, SnapshotGroupRow};
 pub(crate) use nodes::MdsNodeRow;
 pub(crate) use options::VolumeOptionsRow;
 pub(crate) use service_tasks::{
-    EndedServiceTaskRow, OpenServiceTaskRow, ScheduleRow, ServiceTaskKeyRow, ServiceTaskRow, ServiceTaskState,
+    EndedServiceTaskRow, OpenServiceTaskRow, ScheduleRow, ServiceTaskKeyRow, ServiceTaskRow,
+    ServiceTaskState,
 };
 pub(crate) use topology::{
-    ChunkserverRow, ChunkserverUuidRow, CopysetRow, HostedRow, IdentityRow, MoveRow, MoveState, OutReason, OutRow,
-    PoolNameRow, PoolRow, RebalancePausedRow, ReplicaRow,
+    ChunkserverRow, ChunkserverUuidRow, CopysetRow, HostedRow, IdentityRow, MoveRow, MoveState,
+    OutReason, OutRow, PoolNameRow, PoolRow, RebalancePausedRow, ReplicaRow,
 };
 pub(crate) use trash::{DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, TrashTimeRow};
 
@@ -298,7 +301,8 @@ pub(crate) enum Hold {
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum SnapshotState {
-    /// Committed under a hold; that the hold lasted is not confirmed yet. Or of a group that is not confirmed yet.
+    /// Committed under a hold; that the hold lasted is not confirmed yet. Or of a group that is not
+    /// confirmed yet.
     Confirming,
     /// This seal task must be done first.
     Sealing(u64),

@@ -1,9 +1,11 @@
 //! Schedules: service tasks that are made every so often.
 //!
-//! Due times are the multiples of the interval since 1970, so all leaders mean the same ones. The leader proposes what is due by its clock; the
-//! machine makes the task and moves the last due time in one step. Invariants: for each due time one task at most is made, whoever proposes it how
-//! often; a due time is left out while the last task of the schedule has not ended, and of several that passed (no leader, no
-//! snapclone) one is made up for. A last due time that lies further ahead than one interval comes of a clock that was ahead, and counts for nothing.
+//! Due times are the multiples of the interval since 1970, so all leaders mean the same ones. The
+//! leader proposes what is due by its clock; the machine makes the task and moves the last due time
+//! in one step. Invariants: for each due time one task at most is made, whoever proposes it how
+//! often; a due time is left out while the last task of the schedule has not ended, and of several
+//! that passed (no leader, no snapclone) one is made up for. A last due time that lies further
+//! ahead than one interval comes of a clock that was ahead, and counts for nothing.
 
 use super::Step;
 use super::command::Outcome;
@@ -37,7 +39,8 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &ScheduleCommand, now_unix_ms: u64) 
             set(tx, name, (kind, repository, arguments), (*every_ms, now_unix_ms))?;
         }
         ScheduleCommand::Delete { name } => {
-            tx.get::<ScheduleRow>(name)?.ok_or_else(|| Refusal::NoSuchSchedule { name: name.clone() })?;
+            tx.get::<ScheduleRow>(name)?
+                .ok_or_else(|| Refusal::NoSuchSchedule { name: name.clone() })?;
             tx.delete::<ScheduleRow>(name);
         }
         ScheduleCommand::Run { name, due_unix_ms } => {
@@ -53,8 +56,8 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &ScheduleCommand, now_unix_ms: u64) 
     Ok(Outcome::Done)
 }
 
-/// Has the schedules of a volume mean it under its new name. What they do is JSON of the services that do it
-/// (`ogee_snapclone::service`): the member `volume` is a path, `volumes` a list of them.
+/// Has the schedules of a volume mean it under its new name. What they do is JSON of the services
+/// that do it (`ogee_snapclone::service`): the member `volume` is a path, `volumes` a list of them.
 ///
 /// # Errors
 /// Those of the rows only.
@@ -65,13 +68,16 @@ pub(crate) fn follow(tx: &mut Tx<'_>, path: &str, new_path: &str) -> Step<()> {
         let many = arguments.get("volumes").and_then(Value::as_array).map_or(0, Vec::len);
         let places = (0..many).map(|i| format!("/volumes/{i}")).chain(["/volume".to_owned()]);
         for place in places {
-            if let Some(volume) = arguments.pointer_mut(&place).filter(|volume| volume.as_str() == Some(path)) {
+            if let Some(volume) =
+                arguments.pointer_mut(&place).filter(|volume| volume.as_str() == Some(path))
+            {
                 *volume = new_path.into();
                 is_changed = true;
             }
         }
         if is_changed {
-            // That of a single volume has its name, unless another one has that already: a group, for example.
+            // That of a single volume has its name, unless another one has that already: a group,
+            // for example.
             let is_free = tx.get::<ScheduleRow>(&new_path.to_owned())?.is_none();
             let new_name = if name == path && is_free { new_path.to_owned() } else { name.clone() };
             tx.delete::<ScheduleRow>(&name);
@@ -98,7 +104,9 @@ pub(crate) fn due(tx: &Tx<'_>, row: &ScheduleRow, now_unix_ms: u64) -> Step<Opti
 /// Whether somebody must look after it: its last task failed, or nobody took that before the next
 /// one was due, as when no snapclone knows the repository.
 pub(crate) fn is_failing(
-    row: &ScheduleRow, last: Option<&ServiceTaskRow>, now_unix_ms: u64,
+    row: &ScheduleRow,
+    last: Option<&ServiceTaskRow>,
+    now_unix_ms: u64,
 ) -> bool {
     last.is_some_and(|task| match task.state {
         ServiceTaskState::Failed => true,
@@ -133,7 +141,10 @@ fn set(
         repository: repository.to_owned(),
         arguments: arguments.to_owned(),
         every_ms,
-        last_due_unix_ms: known.as_ref().filter(|k| k.every_ms == every_ms).map_or(last_due_unix_ms, |k| k.last_due_unix_ms),
+        last_due_unix_ms: known
+            .as_ref()
+            .filter(|k| k.every_ms == every_ms)
+            .map_or(last_due_unix_ms, |k| k.last_due_unix_ms),
         last_task: known.as_ref().map_or(ServiceTaskId(0), |k| k.last_task),
         created_unix_ms: known.as_ref().map_or(now_unix_ms, |k| k.created_unix_ms),
     };

@@ -1,16 +1,21 @@
-//! Service tasks: work outside the cluster's own processes (backups, restores, ...) that survives whoever does it.
+//! Service tasks: work outside the cluster's own processes (backups, restores, ...) that survives
+//! whoever does it.
 //!
-//! The states are drawn at [`super::row::ServiceTaskState`]. A daemon takes a task, which raises its fence; each of the owner's commands
-//! names owner and fence, and is refused once another has taken the task. Invariants: of two instances that believe to own a task at most one
-//! can change it (the fence is the safety); an owner that gave a task back, or ended it, cannot change it any more; only a task that was to be
-//! cancelled ends as cancelled; a task is made once for each key that is still known; at most [`SERVICE_TASKS_OPEN_MAX`] have not ended and
-//! [`SERVICE_TASKS_KEPT_MAX`] of those that have are kept. Deliberately absent: time. Whether an owner still lives is the leader's judgement
-//! ([`crate::service::leases`]), and a wrong one costs work, never safety. What tasks are about is the daemons' business.
+//! The states are drawn at [`super::row::ServiceTaskState`]. A daemon takes a task, which raises
+//! its fence; each of the owner's commands names owner and fence, and is refused once another has
+//! taken the task. Invariants: of two instances that believe to own a task at most one can change
+//! it (the fence is the safety); an owner that gave a task back, or ended it, cannot change it any
+//! more; only a task that was to be cancelled ends as cancelled; a task is made once for each key
+//! that is still known; at most [`SERVICE_TASKS_OPEN_MAX`] have not ended and
+//! [`SERVICE_TASKS_KEPT_MAX`] of those that have are kept. Deliberately absent: time. Whether an
+//! owner still lives is the leader's judgement ([`crate::service::leases`]), and a wrong one costs
+//! work, never safety. What tasks are about is the daemons' business.
 
 use super::Step;
 use super::command::Outcome;
 use super::row::{
-    Counter, EndedServiceTaskRow, OpenServiceTaskRow, ServiceTaskKeyRow, ServiceTaskRow, ServiceTaskState as State,
+    Counter, EndedServiceTaskRow, OpenServiceTaskRow, ServiceTaskKeyRow, ServiceTaskRow,
+    ServiceTaskState as State,
 };
 use super::tx::Tx;
 use crate::refusal::Refusal;
@@ -60,22 +65,35 @@ pub(crate) enum ServiceTaskCommand {
 /// Carries out a command.
 ///
 /// # Errors
-/// `NotFound`, `AlreadyExists` (a key of another task), `Limit`, `Fenced`, `Unavailable` (taken meanwhile), `InvalidArgument`.
-pub(crate) fn run(tx: &mut Tx<'_>, command: &ServiceTaskCommand, now_unix_ms: u64) -> Step<Outcome> {
+/// `NotFound`, `AlreadyExists` (a key of another task), `Limit`, `Fenced`, `Unavailable` (taken
+/// meanwhile), `InvalidArgument`.
+pub(crate) fn run(
+    tx: &mut Tx<'_>,
+    command: &ServiceTaskCommand,
+    now_unix_ms: u64,
+) -> Step<Outcome> {
     let task = match command {
         ServiceTaskCommand::Create { kind, repository, arguments, key } => {
             create(tx, (kind, repository, arguments), *key, now_unix_ms)?
         }
         ServiceTaskCommand::Cancel { task } => cancel(tx, *task, now_unix_ms)?,
-        ServiceTaskCommand::Take { task, owner, fence } => take(tx, *task, (*owner, *fence), now_unix_ms)?,
+        ServiceTaskCommand::Take { task, owner, fence } => {
+            take(tx, *task, (*owner, *fence), now_unix_ms)?
+        }
         ServiceTaskCommand::Note { holder, note, done, total } => {
             let row = held(tx, *holder)?;
-            tx.put(&holder.task, &ServiceTaskRow { note: note.clone(), done: *done, total: *total, ..row });
+            tx.put(
+                &holder.task,
+                &ServiceTaskRow { note: note.clone(), done: *done, total: *total, ..row },
+            );
             holder.task
         }
-        ServiceTaskCommand::End { holder, end, result } => end_by(tx, *holder, (*end, result), now_unix_ms)?,
+        ServiceTaskCommand::End { holder, end, result } => {
+            end_by(tx, *holder, (*end, result), now_unix_ms)?
+        }
     };
-    // A task that ended may have been forgotten at once only if none is kept, which the limit rules out.
+    // A task that ended may have been forgotten at once only if none is kept, which the limit rules
+    // out.
     let row = tx.expect(&task)?;
     Ok(Outcome::ServiceTask(Box::new((task, row))))
 }
@@ -123,10 +141,13 @@ pub(crate) fn create(
         && let Some(ServiceTaskKeyRow(task)) = tx.get(&key)?
     {
         let row: ServiceTaskRow = tx.expect(&task)?;
-        let is_same = (row.kind.as_str(), row.repository.as_str(), row.arguments.as_str()) == (kind, repository, arguments);
+        let is_same = (row.kind.as_str(), row.repository.as_str(), row.arguments.as_str())
+            == (kind, repository, arguments);
         return if is_same { Ok(task) } else { Err(Refusal::ServiceTaskKeyTaken(task).into()) };
     }
-    if tx.scan::<OpenServiceTaskRow>(&(), None, SERVICE_TASKS_OPEN_MAX)?.len() >= SERVICE_TASKS_OPEN_MAX {
+    if tx.scan::<OpenServiceTaskRow>(&(), None, SERVICE_TASKS_OPEN_MAX)?.len()
+        >= SERVICE_TASKS_OPEN_MAX
+    {
         return Err(Refusal::TooManyServiceTasks.into());
     }
     let task = ServiceTaskId(tx.next_id(Counter::ServiceTask)?);
@@ -172,7 +193,12 @@ fn cancel(tx: &mut Tx<'_>, task: ServiceTaskId, now_unix_ms: u64) -> Step<Servic
 }
 
 /// A repetition by who has it already is no error: its first answer may have been lost.
-fn take(tx: &mut Tx<'_>, task: ServiceTaskId, (owner, fence): (u64, u64), now_unix_ms: u64) -> Step<ServiceTaskId> {
+fn take(
+    tx: &mut Tx<'_>,
+    task: ServiceTaskId,
+    (owner, fence): (u64, u64),
+    now_unix_ms: u64,
+) -> Step<ServiceTaskId> {
     let mut row = find(tx, task)?;
     if row.owner == owner && row.fence == fence + 1 && row.state.is_open() {
         return Ok(task);
@@ -191,7 +217,12 @@ fn take(tx: &mut Tx<'_>, task: ServiceTaskId, (owner, fence): (u64, u64), now_un
     Ok(task)
 }
 
-fn end_by(tx: &mut Tx<'_>, holder: Holder, (end, result): (TaskEnd, &str), now_unix_ms: u64) -> Step<ServiceTaskId> {
+fn end_by(
+    tx: &mut Tx<'_>,
+    holder: Holder,
+    (end, result): (TaskEnd, &str),
+    now_unix_ms: u64,
+) -> Step<ServiceTaskId> {
     let wanted = match end {
         TaskEnd::Done => Some(State::Done),
         TaskEnd::Failed => Some(State::Failed),
@@ -221,7 +252,12 @@ fn end_by(tx: &mut Tx<'_>, holder: Holder, (end, result): (TaskEnd, &str), now_u
 }
 
 /// Writes down that a task has ended, and forgets the one that ended first if too many are kept.
-fn ended(tx: &mut Tx<'_>, task: ServiceTaskId, mut row: ServiceTaskRow, now_unix_ms: u64) -> Step<()> {
+fn ended(
+    tx: &mut Tx<'_>,
+    task: ServiceTaskId,
+    mut row: ServiceTaskRow,
+    now_unix_ms: u64,
+) -> Step<()> {
     row.ended_unix_ms = now_unix_ms;
     tx.put(&task, &row);
     tx.delete::<OpenServiceTaskRow>(&task);

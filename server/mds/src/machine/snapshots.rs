@@ -1,23 +1,25 @@
 //! Volume snapshots: a seq of a layer that is kept.
 //!
-//! **Exactness (INV).** After the snapshot at seq `s` is ready, no write with a seq up to `s` is accepted in any copyset
-//! of the layer. Who could still send one: the attached client, unless it held its writes until the commit; and every
-//! client whose attach of this head ended without a detach, with any seq (it may learn newer ones from refusals), or whose
-//! detach said that it gave writes up. If
-//! there is none, the snapshot is ready at once (nobody attached) or when the leader confirms that the hold lasted. Else
-//! every copyset of the layer is sealed at `s + 1` first, which cuts each client's writes at a point between its own
-//! earlier and later ones. **A layer that was sealed at `m` stays sealed at `m`**: segments placed later are sealed
-//! before a writer may see them (`attach::allocate`). While a snapshot waits for its confirmation no segment is placed:
-//! its data could belong to either side.
+//! **Exactness (INV).** After the snapshot at seq `s` is ready, no write with a seq up to `s` is
+//! accepted in any copyset of the layer. Who could still send one: the attached client, unless it
+//! held its writes until the commit; and every client whose attach of this head ended without a
+//! detach, with any seq (it may learn newer ones from refusals), or whose detach said that it gave
+//! writes up. If there is none, the snapshot is ready at once (nobody attached) or when the leader
+//! confirms that the hold lasted. Else every copyset of the layer is sealed at `s + 1` first, which
+//! cuts each client's writes at a point between its own earlier and later ones. **A layer that was
+//! sealed at `m` stays sealed at `m`**: segments placed later are sealed before a writer may see
+//! them (`attach::allocate`). While a snapshot waits for its confirmation no segment is placed: its
+//! data could belong to either side.
 //!
-//! **Deletion.** A snapshot on which clones stand is refused. One that only its own volume stands on (it was rolled back) becomes hidden and goes
-//! with the last such layer. Else its versions are merged into the next seq that is needed: the next snapshot's or
-//! the layer's own. Behind the last snapshot of a layer that is no head nothing is needed: it is freed.
+//! **Deletion.** A snapshot on which clones stand is refused. One that only its own volume stands
+//! on (it was rolled back) becomes hidden and goes with the last such layer. Else its versions are
+//! merged into the next seq that is needed: the next snapshot's or the layer's own. Behind the last
+//! snapshot of a layer that is no head nothing is needed: it is freed.
 
 use super::command::{Expected, Outcome};
 use super::row::{
-    Counter, DeletedSnapshotRow, GroupedRow, Hold, LayerRow, LayerSnapshotRow, SnapshotNameRow, SnapshotRow, SnapshotState, TaskEffect, TaskKind,
-    UnsettledRow, VolumeRow,
+    Counter, DeletedSnapshotRow, GroupedRow, Hold, LayerRow, LayerSnapshotRow, SnapshotNameRow,
+    SnapshotRow, SnapshotState, TaskEffect, TaskKind, UnsettledRow, VolumeRow,
 };
 use super::tx::Tx;
 use super::{Step, groups, info, layers, level, namespace, tasks, trash};
@@ -45,7 +47,8 @@ pub(crate) struct Begun {
 /// Commits a snapshot of a volume's head.
 ///
 /// # Errors
-/// `NotFound`, `AlreadyExists`, `Limit`; `Unavailable` when the volume is not as the leader expected.
+/// `NotFound`, `AlreadyExists`, `Limit`; `Unavailable` when the volume is not as the leader
+/// expected.
 pub(crate) fn create(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<Outcome> {
     let Begun { id, mut row, mut layer } = begin(tx, new)?;
     if needs_seal(new.hold, &layer) {
@@ -166,7 +169,8 @@ pub(crate) fn end_confirming(tx: &mut Tx<'_>, layer: LayerId) -> Step<LayerRow> 
     Ok(row)
 }
 
-/// The hold lasted: the snapshot is ready. Repeating it changes nothing, nor does it concern a group's snapshots.
+/// The hold lasted: the snapshot is ready. Repeating it changes nothing, nor does it concern a
+/// group's snapshots.
 ///
 /// # Errors
 /// `NotFound`.
@@ -179,7 +183,8 @@ pub(crate) fn confirm(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<Outcome> {
     finish(tx, id, &row)
 }
 
-/// The hold may not have lasted: the layer is sealed. Repeating it changes nothing, nor does it concern a group's.
+/// The hold may not have lasted: the layer is sealed. Repeating it changes nothing, nor does it
+/// concern a group's.
 ///
 /// # Errors
 /// `NotFound`.
@@ -265,7 +270,9 @@ pub(crate) fn forget(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -
     tx.clear::<UnsettledRow>(&id)?;
     tx.delete::<GroupedRow>(&id);
     tx.clear::<DeletedSnapshotRow>(&id)?;
-    if !row.hidden && let Some(mut volume) = tx.get::<VolumeRow>(&row.volume)? {
+    if !row.hidden
+        && let Some(mut volume) = tx.get::<VolumeRow>(&row.volume)?
+    {
         volume.snapshots -= 1;
         tx.put(&row.volume, &volume);
     }
@@ -300,9 +307,14 @@ pub(crate) fn remove(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -
     Ok(())
 }
 
-/// The seqs still needed around one that is not: the snapshot before (0: none), and the snapshot behind or the layer's
-/// own seq.
-fn neighbours(tx: &Tx<'_>, id: LayerId, layer: &LayerRow, seq: VolumeSeq) -> Step<(VolumeSeq, VolumeSeq)> {
+/// The seqs still needed around one that is not: the snapshot before (0: none), and the snapshot
+/// behind or the layer's own seq.
+fn neighbours(
+    tx: &Tx<'_>,
+    id: LayerId,
+    layer: &LayerRow,
+    seq: VolumeSeq,
+) -> Step<(VolumeSeq, VolumeSeq)> {
     let behind = tx.scan::<LayerSnapshotRow>(&id, Some(&(id, seq)), 1)?;
     let next = behind.first().map_or(layer.seq, |((_, s), _)| *s);
     let before = tx.scan_range::<LayerSnapshotRow>(&(id, VolumeSeq(0)), &(id, seq), usize::MAX)?;

@@ -1,12 +1,12 @@
 //! Commands that take a volume from the client that has it attached, as a part of what they do.
 //!
-//! Invariant: **a refused command takes nothing from anybody.** Everything is checked in the command
-//! that ends the attach. Nobody ends an attach first and asks for the rest afterwards: the guest would
-//! have lost its disk for nothing. See also [`super::clones::rollback`].
+//! Invariant: **a refused command takes nothing from anybody.** Everything is checked in the
+//! command that ends the attach. Nobody ends an attach first and asks for the rest afterwards: the
+//! guest would have lost its disk for nothing. See also [`super::clones::rollback`].
 
 use super::command::Outcome;
-use super::tx::Tx;
 use super::namespace::Which;
+use super::tx::Tx;
 use super::{Step, attach, info, namespace};
 use ogee_common::id::{AttachEpoch, VolumeId};
 use serde::{Deserialize, Serialize};

@@ -1,10 +1,12 @@
 //! Layer tasks: what every copyset of a layer must do once, in its own state machine.
 //!
-//! A task is handed to the leaders of its copysets in heartbeat replies until they report it done; what they report may
-//! be repeated or late. Invariants: a task's effect happens when its last copyset is done, exactly once; in one copyset
-//! the tasks of one layer are handed out one after the other, in order of their ids, so a layer is sealed before its
-//! versions merge or it is deleted; but seals, which guests wait for, and deletions do not wait for merges, which take long, and a
-//! flatten, which takes longer and gives way to all of them, is handed out beside them; a task over no copyset takes effect at once.
+//! A task is handed to the leaders of its copysets in heartbeat replies until they report it done;
+//! what they report may be repeated or late. Invariants: a task's effect happens when its last
+//! copyset is done, exactly once; in one copyset the tasks of one layer are handed out one after
+//! the other, in order of their ids, so a layer is sealed before its versions merge or it is
+//! deleted; but seals, which guests wait for, and deletions do not wait for merges, which take
+//! long, and a flatten, which takes longer and gives way to all of them, is handed out beside them;
+//! a task over no copyset takes effect at once.
 //!
 //! **INV: in each copyset a layer goes before anything that it reads through.** A deletion ends the
 //! hold on the parent at once, whose versions may then be merged or deleted as well. Who still
@@ -12,7 +14,10 @@
 //! where the parent was. A parent is older than its children, so a merge and a deletion wait for
 //! earlier deletions of younger layers.
 
-use super::row::{Counter, LayerRow, SegmentRow, SnapshotRow, SnapshotState, TaskEffect, TaskKind, TaskRow, TaskTodoRow};
+use super::row::{
+    Counter, LayerRow, SegmentRow, SnapshotRow, SnapshotState, TaskEffect, TaskKind, TaskRow,
+    TaskTodoRow,
+};
 use super::tx::Tx;
 use super::{Step, flatten, layers, snapshots};
 use ogee_common::id::{CopysetId, LayerId};
@@ -88,7 +93,8 @@ fn finish(tx: &mut Tx<'_>, id: Option<u64>, task: &TaskRow) -> Step<()> {
     }
 }
 
-/// What a copyset may do now: every seal and flatten; of each layer, once nothing before it is left to seal, its oldest merge, and its deletion.
+/// What a copyset may do now: every seal and flatten; of each layer, once nothing before it is left
+/// to seal, its oldest merge, and its deletion.
 pub(crate) fn of_copyset(tx: &Tx<'_>, copyset: CopysetId) -> Step<Vec<(u64, TaskRow)>> {
     let (mut sealed, mut merged) = (BTreeSet::new(), BTreeSet::new());
     // Of the layers that are to be deleted and come before.

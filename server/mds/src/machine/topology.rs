@@ -1,14 +1,16 @@
 //! Chunkservers, pools and copysets.
 //!
-//! Invariants: a disk's uuid has one chunkserver id for ever, and an id one uuid; replica ids come from one counter and
-//! are never reused (INV); a replica that was seen once is never made from nothing again (INV: a wiped disk can only
-//! join as a new learner); the replicas of a copyset lie in distinct zones, also if zones changed while it was planned.
+//! Invariants: a disk's uuid has one chunkserver id for ever, and an id one uuid; replica ids come
+//! from one counter and are never reused (INV); a replica that was seen once is never made from
+//! nothing again (INV: a wiped disk can only join as a new learner); the replicas of a copyset lie
+//! in distinct zones, also if zones changed while it was planned.
 
-use super::moves;
 use super::Step;
 use super::command::{Outcome, Registration};
+use super::moves;
 use super::row::{
-    ChunkserverRow, ChunkserverUuidRow, ClusterRow, CopysetRow, Counter, HostedRow, PoolNameRow, PoolRow, ReplicaRow,
+    ChunkserverRow, ChunkserverUuidRow, ClusterRow, CopysetRow, Counter, HostedRow, PoolNameRow,
+    PoolRow, ReplicaRow,
 };
 use super::tx::Tx;
 use crate::refusal::Refusal;
@@ -26,7 +28,8 @@ pub(crate) fn form(tx: &mut Tx<'_>, cluster: [u8; 16], now_unix_ms: u64) -> Step
 /// Registers a disk or brings its row up to date.
 ///
 /// # Errors
-/// `WrongCluster` when the identities do not fit; `InvalidArgument` when a disk in use changes its zone or pool.
+/// `WrongCluster` when the identities do not fit; `InvalidArgument` when a disk in use changes its
+/// zone or pool.
 pub(crate) fn register(tx: &mut Tx<'_>, new: &Registration, now_unix_ms: u64) -> Step<Outcome> {
     let cluster: ClusterRow = tx.get(&())?.ok_or(Refusal::NotFormed)?;
     if new.cluster.is_some_and(|c| c != cluster.cluster) {
@@ -70,13 +73,17 @@ pub(crate) fn identified(tx: &Tx<'_>, id: ChunkserverId, uuid: [u8; 16]) -> Step
 }
 
 /// The chunkservers that registered for a pool.
-pub(crate) fn chunkservers_of(tx: &Tx<'_>, pool: &str) -> Step<Vec<(ChunkserverId, ChunkserverRow)>> {
+pub(crate) fn chunkservers_of(
+    tx: &Tx<'_>,
+    pool: &str,
+) -> Step<Vec<(ChunkserverId, ChunkserverRow)>> {
     let mut rows = tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?;
     rows.retain(|(_, row)| row.pool == pool);
     Ok(rows)
 }
 
-/// Makes a pool with planned copysets; the plan is checked again, because it was made before the command was ordered.
+/// Makes a pool with planned copysets; the plan is checked again, because it was made before the
+/// command was ordered.
 ///
 /// # Errors
 /// `AlreadyExists`; `Unavailable` when the plan does not fit the chunkservers any more.

@@ -1,5 +1,5 @@
-//! The trash: volumes and snapshots that were deleted stay for a time and can be brought back, and so
-//! does what a volume held before a rollback.
+//! The trash: volumes and snapshots that were deleted stay for a time and can be brought back, and
+//! so does what a volume held before a rollback.
 //!
 //! ```text
 //!              Discard*                       Purge*, when their time is over
@@ -8,10 +8,11 @@
 //!      └────── Recover* ────────┘
 //! ```
 //!
-//! A volume in the trash has no name: nobody finds, reads or attaches it. A snapshot in the trash is
-//! hidden, as one is on which only rollbacks stand. Invariants: what cannot be deleted is refused here
-//! in the same words; a clone in the trash keeps nobody from deleting what it stands on, which then
-//! goes after it; everything that keeps data for the trash has a row here, so that it goes one day.
+//! A volume in the trash has no name: nobody finds, reads or attaches it. A snapshot in the trash
+//! is hidden, as one is on which only rollbacks stand. Invariants: what cannot be deleted is
+//! refused here in the same words; a clone in the trash keeps nobody from deleting what it stands
+//! on, which then goes after it; everything that keeps data for the trash has a row here, so that
+//! it goes one day.
 
 use super::command::{Expected, Outcome};
 use super::row::{
@@ -54,7 +55,8 @@ pub(crate) enum TrashCommand {
 /// Carries out a command.
 ///
 /// # Errors
-/// Those of the commands that delete at once, and of [`clones::rollback`]; `NotFound`, `AlreadyExists`.
+/// Those of the commands that delete at once, and of [`clones::rollback`]; `NotFound`,
+/// `AlreadyExists`.
 pub(crate) fn run(tx: &mut Tx<'_>, command: &TrashCommand, now_unix_ms: u64) -> Step<Outcome> {
     match command {
         TrashCommand::DiscardVolume { path, owner, takes, until_unix_ms } => {
@@ -66,8 +68,8 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &TrashCommand, now_unix_ms: u64) -> 
         TrashCommand::Rollback { path, snapshot, ends, until_unix_ms } => {
             keep_head(tx, (path, snapshot), (now_unix_ms, *until_unix_ms))?;
             clones::rollback_for_readers(tx, path, snapshot, *ends)?;
-            // Nobody may have it attached now, and a guest still wait for its daemon with a page cache of what the volume was.
-            // By the epoch the daemon sees that.
+            // Nobody may have it attached now, and a guest still wait for its daemon with a page
+            // cache of what the volume was. By the epoch the daemon sees that.
             let (id, mut row) = namespace::volume(tx, path)?;
             row.epoch = AttachEpoch(row.epoch.0 + 1);
             tx.put(&id, &row);
@@ -123,7 +125,9 @@ fn discard_volume(
     (path, owner, takes): (&str, &str, bool),
     (deleted_unix_ms, until_unix_ms): (u64, u64),
 ) -> Step<Outcome> {
-    let Ok((id, mut row)) = namespace::volume(tx, path) else { return namespace::delete(tx, path, owner) };
+    let Ok((id, mut row)) = namespace::volume(tx, path) else {
+        return namespace::delete(tx, path, owner);
+    };
     namespace::refuse_deletion(tx, id, &row, owner, takes)?;
     let before = info::volume(tx, id, &row)?;
     if row.attached.take().is_some() {
@@ -137,20 +141,36 @@ fn discard_volume(
     Ok(Outcome::Volume(Box::new(before)))
 }
 
-fn discard_snapshot(tx: &mut Tx<'_>, (path, name): (&str, &str), (deleted_unix_ms, until_unix_ms): (u64, u64)) -> Step<Outcome> {
+fn discard_snapshot(
+    tx: &mut Tx<'_>,
+    (path, name): (&str, &str),
+    (deleted_unix_ms, until_unix_ms): (u64, u64),
+) -> Step<Outcome> {
     let (volume, _) = namespace::volume(tx, path)?;
     let (id, row) = snapshots::named(tx, volume, path, name)?;
     if has_clones(tx, &row)? {
         let (volumes, more) = info::users(tx, &row)?;
         return Err(Refusal::HasClones { volumes, more }.into());
     }
-    tx.put(&id, &DeletedSnapshotRow { name: name.to_owned(), why: DeletedWhy::Deleted, deleted_unix_ms, until_unix_ms });
+    tx.put(
+        &id,
+        &DeletedSnapshotRow {
+            name: name.to_owned(),
+            why: DeletedWhy::Deleted,
+            deleted_unix_ms,
+            until_unix_ms,
+        },
+    );
     snapshots::hide(tx, id, row)?;
     Ok(Outcome::Done)
 }
 
 /// Keeps what a volume holds, unless it has too many snapshots: a rollback is not refused for that.
-fn keep_head(tx: &mut Tx<'_>, (path, to): (&str, &str), (now_unix_ms, until_unix_ms): (u64, u64)) -> Step<()> {
+fn keep_head(
+    tx: &mut Tx<'_>,
+    (path, to): (&str, &str),
+    (now_unix_ms, until_unix_ms): (u64, u64),
+) -> Step<()> {
     let (volume, row) = namespace::volume(tx, path)?;
     let layer: LayerRow = tx.expect(&row.layer)?;
     if layer.snapshots.max(row.snapshots) >= SNAPSHOTS_PER_VOLUME_MAX {
@@ -160,10 +180,17 @@ fn keep_head(tx: &mut Tx<'_>, (path, to): (&str, &str), (now_unix_ms, until_unix
     // A client that is about to lose the volume may write on until every copyset refuses it.
     let hold = if attached.is_some() { Hold::Bypassed } else { Hold::Detached };
     let expected = Expected { layer: row.layer, seq: layer.seq, attached };
-    let made = snapshots::create(tx, &NewSnapshot { volume, name: None, expected, hold, now_unix_ms })?;
+    let made =
+        snapshots::create(tx, &NewSnapshot { volume, name: None, expected, hold, now_unix_ms })?;
     let Outcome::Snapshot(kept) = made else { return Ok(()) };
-    let (name, why) = (format!("before-{to}-{}", now_unix_ms / 1000), DeletedWhy::RolledBack { to: to.to_owned() });
-    tx.put(&kept.id, &DeletedSnapshotRow { name, why, deleted_unix_ms: now_unix_ms, until_unix_ms });
+    let (name, why) = (
+        format!("before-{to}-{}", now_unix_ms / 1000),
+        DeletedWhy::RolledBack { to: to.to_owned() },
+    );
+    tx.put(
+        &kept.id,
+        &DeletedSnapshotRow { name, why, deleted_unix_ms: now_unix_ms, until_unix_ms },
+    );
     snapshots::settle(tx, kept.id, &tx.expect(&kept.id)?)
 }
 
@@ -211,7 +238,8 @@ fn purge_volume(tx: &mut Tx<'_>, id: VolumeId) -> Step<Outcome> {
     Ok(Outcome::Done)
 }
 
-/// Repeating it changes nothing. What stands on the snapshot keeps it, as after a deletion without a trash.
+/// Repeating it changes nothing. What stands on the snapshot keeps it, as after a deletion without
+/// a trash.
 fn purge_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<Outcome> {
     if tx.get::<DeletedSnapshotRow>(&id)?.is_some() {
         tx.delete::<DeletedSnapshotRow>(&id);

@@ -1,8 +1,10 @@
-//! [`Tx`]: typed access to the rows, with the changes of one command on top of the store. Also used, unchanged, to read.
+//! [`Tx`]: typed access to the rows, with the changes of one command on top of the store. Also
+//! used, unchanged, to read.
 //!
-//! Invariants: reads see the command's own changes; nothing reaches the store before [`Tx::into_batch`], so a refused
-//! command leaves no trace; iteration order is key order. A row that cannot be decoded is an error of the store, never
-//! skipped. Not thread-safe by itself: [`super::Shared`] keeps commands and reads apart.
+//! Invariants: reads see the command's own changes; nothing reaches the store before
+//! [`Tx::into_batch`], so a refused command leaves no trace; iteration order is key order. A row
+//! that cannot be decoded is an error of the store, never skipped. Not thread-safe by itself:
+//! [`super::Shared`] keeps commands and reads apart.
 
 use super::key::KeyPart;
 use super::row::{Counter, CounterRow, Row};
@@ -52,7 +54,9 @@ pub(crate) enum RowError {
         table: &'static str,
     },
     /// The operator has finalised an upgrade to a newer build.
-    #[error("the cluster was upgraded to level {level}, and this build knows {FEATURE_LEVEL}: start a newer ogee")]
+    #[error(
+        "the cluster was upgraded to level {level}, and this build knows {FEATURE_LEVEL}: start a newer ogee"
+    )]
     TooOld {
         /// The level of the cluster.
         level: u32,
@@ -85,7 +89,8 @@ pub(crate) fn decode_row<R: Row>(value: &[u8]) -> Result<R, RowError> {
     if *version != R::VERSION {
         return Err(RowError::Version { table, found: *version, known: R::VERSION });
     }
-    let (row, rest) = postcard::take_from_bytes(body).map_err(|source| RowError::Decode { table, source })?;
+    let (row, rest) =
+        postcard::take_from_bytes(body).map_err(|source| RowError::Decode { table, source })?;
     if rest.is_empty() { Ok(row) } else { Err(RowError::Malformed { table }) }
 }
 
@@ -126,7 +131,8 @@ impl<'a> Tx<'a> {
         self.changes.insert((R::TABLE.number, key.to_key()), None);
     }
 
-    /// Removes a row if there is one. For tables that are looked through: until the store tidies up, a scan comes by every removal, also of nothing.
+    /// Removes a row if there is one. For tables that are looked through: until the store tidies
+    /// up, a scan comes by every removal, also of nothing.
     pub(crate) fn clear<R: Row>(&mut self, key: &R::Key) -> Result<(), RowError> {
         if self.get::<R>(key)?.is_some() {
             self.delete::<R>(key);
@@ -178,7 +184,8 @@ impl<'a> Tx<'a> {
         limit: usize,
     ) -> Result<Vec<(R::Key, R)>, RowError> {
         let table = R::TABLE.name;
-        let rows = self.scan_bytes(R::TABLE, Bound::Included(&from.to_key()), Some(&to.to_key()), limit)?;
+        let rows =
+            self.scan_bytes(R::TABLE, Bound::Included(&from.to_key()), Some(&to.to_key()), limit)?;
         let decode = |(key, value): (Vec<u8>, Vec<u8>)| {
             let key = R::Key::from_key(&key).ok_or(RowError::Malformed { table })?;
             Ok((key, decode_row(&value)?))
@@ -198,9 +205,13 @@ impl<'a> Tx<'a> {
             Bound::Excluded(key) => Bound::Excluded((table.number, key.to_vec())),
             Bound::Unbounded => Bound::Included((table.number, vec![])),
         };
-        let inside = |key: &(u8, Vec<u8>)| key.0 == table.number && to.is_none_or(|to| key.1[..] < *to);
-        let changes: Vec<_> =
-            self.changes.range((start, Bound::Unbounded)).take_while(|(key, _)| inside(key)).collect();
+        let inside =
+            |key: &(u8, Vec<u8>)| key.0 == table.number && to.is_none_or(|to| key.1[..] < *to);
+        let changes: Vec<_> = self
+            .changes
+            .range((start, Bound::Unbounded))
+            .take_while(|(key, _)| inside(key))
+            .collect();
         // At most one stored row is hidden per change, so this many stored rows are always enough.
         let stored = self.store.scan(table, from, to, limit.saturating_add(changes.len()))?;
         if changes.is_empty() {
@@ -227,7 +238,8 @@ impl<'a> Tx<'a> {
     /// As [`Tx::next_id`] for ids of 32 bits.
     pub(crate) fn next_id32(&mut self, counter: Counter) -> Result<u32, RowError> {
         let id = self.next_id(counter)?;
-        Ok(u32::try_from(id).expect("fewer than 2^32 chunkservers, pools and copysets are ever made"))
+        Ok(u32::try_from(id)
+            .expect("fewer than 2^32 chunkservers, pools and copysets are ever made"))
     }
 
     /// Rows changed so far.
@@ -258,7 +270,9 @@ mod tests {
     use proptest::prelude::*;
 
     fn names(tx: &Tx<'_>, prefix: &str, after: Option<&str>, limit: usize) -> Vec<(String, u32)> {
-        let rows = tx.scan::<PoolNameRow>(&prefix.to_owned(), after.map(str::to_owned).as_ref(), limit).expect("scan");
+        let rows = tx
+            .scan::<PoolNameRow>(&prefix.to_owned(), after.map(str::to_owned).as_ref(), limit)
+            .expect("scan");
         rows.into_iter().map(|(k, r)| (k, r.0.0)).collect()
     }
 
@@ -310,7 +324,10 @@ mod tests {
     fn ids_count_up_from_one() {
         let store = MemStore::new();
         let mut tx = Tx::new(&store);
-        assert_eq!([tx.next_id(Counter::Layer).expect("id"), tx.next_id(Counter::Layer).expect("id")], [1, 2]);
+        assert_eq!(
+            [tx.next_id(Counter::Layer).expect("id"), tx.next_id(Counter::Layer).expect("id")],
+            [1, 2]
+        );
         assert_eq!(tx.next_id32(Counter::Pool).expect("id"), 1);
         assert_eq!(tx.changed(), 2);
     }

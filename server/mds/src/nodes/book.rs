@@ -68,7 +68,8 @@ pub(crate) struct DamagedRoster;
 
 impl Known {
     fn encode(&self) -> Vec<u8> {
-        let mut bytes = postcard::to_extend(self, MAGIC.to_vec()).expect("plain data always encodes");
+        let mut bytes =
+            postcard::to_extend(self, MAGIC.to_vec()).expect("plain data always encodes");
         let crc = crc32c(&bytes);
         bytes.extend_from_slice(&crc.to_le_bytes());
         bytes
@@ -79,7 +80,8 @@ impl Known {
         if u32::from_le_bytes(*crc) != crc32c(body) {
             return Err(DamagedRoster);
         }
-        postcard::from_bytes(body.strip_prefix(MAGIC).ok_or(DamagedRoster)?).map_err(|_| DamagedRoster)
+        postcard::from_bytes(body.strip_prefix(MAGIC).ok_or(DamagedRoster)?)
+            .map_err(|_| DamagedRoster)
     }
 
     /// Writes the file. Blocks for two flushes.
@@ -88,7 +90,9 @@ impl Known {
     }
 
     /// Reads the file; `None` when there is none, as in the directory of an older build.
-    pub(crate) fn load(dir: &DataDir) -> Result<Option<Self>, Box<dyn std::error::Error + Send + Sync>> {
+    pub(crate) fn load(
+        dir: &DataDir,
+    ) -> Result<Option<Self>, Box<dyn std::error::Error + Send + Sync>> {
         dir.read_small(NAME, BYTES_MAX)?.map(|bytes| Ok(Self::decode(&bytes)?)).transpose()
     }
 }
@@ -123,7 +127,8 @@ pub(crate) fn messages(roster: &Roster) -> Vec<mds::MdsNode> {
 pub(crate) fn link_identity(cluster: &str, instance: &[u8; 16]) -> [u8; 16] {
     const OFFSET: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
-    let instance: &[u8] = if *instance == [0; 16] || sim::planted(Canary::EmptyVoter) { &[] } else { instance };
+    let instance: &[u8] =
+        if *instance == [0; 16] || sim::planted(Canary::EmptyVoter) { &[] } else { instance };
     let bytes = cluster.bytes().chain(instance.iter().copied());
     bytes.fold(OFFSET, |hash, byte| (hash ^ u128::from(byte)).wrapping_mul(PRIME)).to_be_bytes()
 }
@@ -133,8 +138,8 @@ struct BookState {
     known: Known,
     /// Where a node said itself that it listens, if that is newer than `known`.
     found: BTreeMap<u32, SocketAddr>,
-    /// Nodes that others know and the rows here do not yet. A voter may lose its power after it got a
-    /// change of the group and before it applied who joined: then it finds the new one by this.
+    /// Nodes that others know and the rows here do not yet. A voter may lose its power after it got
+    /// a change of the group and before it applied who joined: then it finds the new one by this.
     heard: Roster,
     /// Removed nodes that are out of the Raft group: nobody talks to them any more.
     gone: BTreeSet<u32>,
@@ -166,9 +171,24 @@ pub(crate) struct NodeBook {
 }
 
 impl NodeBook {
-    /// The book of a node that knows this much, which is durable. Without a directory nothing is kept.
-    pub(crate) fn new(own: OwnNode, configured: Vec<SocketAddr>, callers: Callers, dir: Option<DataDir>, known: Known) -> Self {
-        let state = BookState { known, found: BTreeMap::new(), heard: Roster::new(), gone: BTreeSet::new(), met: None, stranger: None, is_renewed: false };
+    /// The book of a node that knows this much, which is durable. Without a directory nothing is
+    /// kept.
+    pub(crate) fn new(
+        own: OwnNode,
+        configured: Vec<SocketAddr>,
+        callers: Callers,
+        dir: Option<DataDir>,
+        known: Known,
+    ) -> Self {
+        let state = BookState {
+            known,
+            found: BTreeMap::new(),
+            heard: Roster::new(),
+            gone: BTreeSet::new(),
+            met: None,
+            stranger: None,
+            is_renewed: false,
+        };
         Self { own, configured, callers, dir, state: RwLock::new(state) }
     }
 
@@ -187,12 +207,15 @@ impl NodeBook {
 
     /// Takes over what the rows say, once it is durable here. `true`: it was news.
     ///
-    /// After a start the rows are those of the last checkpoint, until a leader says what was committed
-    /// since. Rows of nodes never go: so rows that lack one are older than what is known, and a node that
-    /// believed them would not find the others that have to elect that leader.
+    /// After a start the rows are those of the last checkpoint, until a leader says what was
+    /// committed since. Rows of nodes never go: so rows that lack one are older than what is known,
+    /// and a node that believed them would not find the others that have to elect that leader.
     pub(crate) async fn keep(&self, nodes: &Roster) -> Result<bool, DiskError> {
         let new = Known { founding: false, nodes: nodes.clone() };
-        let is_news = |known: &Known| *known != new && (known.founding || known.nodes.keys().all(|node| nodes.contains_key(node)));
+        let is_news = |known: &Known| {
+            *known != new
+                && (known.founding || known.nodes.keys().all(|node| nodes.contains_key(node)))
+        };
         if !is_news(&self.read().known) {
             return Ok(false);
         }
@@ -207,7 +230,9 @@ impl NodeBook {
         state.heard.retain(|node, _| !nodes.contains_key(node));
         let old = std::mem::replace(&mut state.known, new);
         // Where a node was found counts until the rows say something new of it.
-        state.found.retain(|node, _| old.nodes.get(node).map(|r| &r.addr) == nodes.get(node).map(|r| &r.addr));
+        state.found.retain(|node, _| {
+            old.nodes.get(node).map(|r| &r.addr) == nodes.get(node).map(|r| &r.addr)
+        });
         Ok(true)
     }
 
@@ -224,22 +249,33 @@ impl NodeBook {
     /// A node says where it listens. It counts if it is the one that is known under its number.
     pub(crate) fn learn(&self, node: &mds::MdsNode) {
         let state = &mut *self.write();
-        if let Some(heard) = state.heard.get_mut(&node.id).filter(|row| row.instance[..] == node.instance[..]) {
+        if let Some(heard) =
+            state.heard.get_mut(&node.id).filter(|row| row.instance[..] == node.instance[..])
+        {
             heard.addr.clone_from(&node.addr);
         }
-        let known = state.known.nodes.get(&node.id).filter(|row| row.instance[..] == node.instance[..]);
+        let known =
+            state.known.nodes.get(&node.id).filter(|row| row.instance[..] == node.instance[..]);
         let (Some(row), Ok(addr)) = (known, node.addr.parse()) else { return };
-        if row.addr == node.addr { state.found.remove(&node.id) } else { state.found.insert(node.id, addr) };
+        if row.addr == node.addr {
+            state.found.remove(&node.id)
+        } else {
+            state.found.insert(node.id, addr)
+        };
     }
 
-    /// Takes note of nodes that only another one knows, if that is a member of the same cluster: then
-    /// it knows this directory.
+    /// Takes note of nodes that only another one knows, if that is a member of the same cluster:
+    /// then it knows this directory.
     pub(crate) fn hear(&self, reply: &mds::MeetMdsReply) {
         let theirs = roster_of(&reply.nodes);
-        let is_own = |row: &MdsNodeRow| row.instance == self.own.instance && row.addr == self.own.addr.to_string();
+        let is_own = |row: &MdsNodeRow| {
+            row.instance == self.own.instance && row.addr == self.own.addr.to_string()
+        };
         if reply.member && !reply.founding && theirs.get(&self.own.number).is_some_and(is_own) {
             let state = &mut *self.write();
-            state.heard.extend(theirs.into_iter().filter(|(node, _)| !state.known.nodes.contains_key(node)));
+            state.heard.extend(
+                theirs.into_iter().filter(|(node, _)| !state.known.nodes.contains_key(node)),
+            );
         }
     }
 
@@ -247,7 +283,8 @@ impl NodeBook {
     pub(crate) fn stranger(&self) -> Option<SocketAddr> {
         let state = self.read();
         let stranger = state.stranger.as_ref()?;
-        let is_known = state.known.nodes.contains_key(&stranger.id) || state.heard.contains_key(&stranger.id);
+        let is_known =
+            state.known.nodes.contains_key(&stranger.id) || state.heard.contains_key(&stranger.id);
         if is_known { None } else { stranger.addr.parse().ok() }
     }
 
@@ -290,7 +327,11 @@ impl NodeBook {
     }
 
     fn knows(&self, node: &mds::MdsNode) -> bool {
-        self.read().known.nodes.get(&node.id).is_some_and(|row| row.instance[..] == node.instance[..])
+        self.read()
+            .known
+            .nodes
+            .get(&node.id)
+            .is_some_and(|row| row.instance[..] == node.instance[..])
     }
 
     /// Where a node listens that belongs to another cluster of this name, if this one is all alone
@@ -359,17 +400,35 @@ pub(crate) mod tests {
 
     pub(crate) fn book(own: u8, nodes: &[u8]) -> NodeBook {
         let addr = SocketAddr::from(([127, 0, 0, 1], own.into()));
-        let own = OwnNode { number: own.into(), configured: own.into(), instance: [own; 16], addr, cluster: "dev".into() };
+        let own = OwnNode {
+            number: own.into(),
+            configured: own.into(),
+            instance: [own; 16],
+            addr,
+            cluster: "dev".into(),
+        };
         let nodes = nodes.iter().map(|n| (u32::from(*n), row(*n))).collect();
-        NodeBook::new(own, vec![], Callers::new(Network::default()), None, Known { founding: true, nodes })
+        NodeBook::new(
+            own,
+            vec![],
+            Callers::new(Network::default()),
+            None,
+            Known { founding: true, nodes },
+        )
     }
 
     #[test]
     fn clusters_of_other_names_are_strangers() {
         // Reference values of FNV-1a with 128 bits; nodes of older builds use the same.
         let old = [0; 16];
-        assert_eq!(link_identity("", &old), 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128.to_be_bytes());
-        assert_eq!(link_identity("a", &old), 0xd228_cb69_6f1a_8caf_7891_2b70_4e4a_8964_u128.to_be_bytes());
+        assert_eq!(
+            link_identity("", &old),
+            0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128.to_be_bytes()
+        );
+        assert_eq!(
+            link_identity("a", &old),
+            0xd228_cb69_6f1a_8caf_7891_2b70_4e4a_8964_u128.to_be_bytes()
+        );
         assert_ne!(link_identity("a", &[1; 16]), link_identity("a", &[2; 16]));
     }
 
@@ -378,7 +437,11 @@ pub(crate) mod tests {
         let known = Known { founding: true, nodes: Roster::from([(1, row(1))]) };
         let bytes = known.encode();
         let hex: String = bytes.iter().map(|b| format!("{b:02x}")).collect();
-        assert_eq!(hex[..68], *"4f4745454d44534e01010101 0b3132372e302e302e313a31 01010101010101010101".replace(' ', ""));
+        assert_eq!(
+            hex[..68],
+            *"4f4745454d44534e01010101 0b3132372e302e302e313a31 01010101010101010101"
+                .replace(' ', "")
+        );
         assert_eq!(Known::decode(&bytes), Ok(known));
         for at in 0..bytes.len() {
             let mut bad = bytes.clone();
@@ -390,7 +453,11 @@ pub(crate) mod tests {
 
     #[test]
     fn a_lone_node_notices_the_cluster_that_it_belonged_to() {
-        let asks = |from: u8, member| mds::MeetMdsRequest { cluster: "dev".into(), from: Some(book(from, &[]).own.message()), member };
+        let asks = |from: u8, member| mds::MeetMdsRequest {
+            cluster: "dev".into(),
+            from: Some(book(from, &[]).own.message()),
+            member,
+        };
         let alone = book(1, &[1]);
         alone.meet(&asks(2, false));
         assert_eq!(alone.rival(), None, "it wants to join");
@@ -410,7 +477,11 @@ pub(crate) mod tests {
             nodes: messages(&nodes.iter().map(|n| (u32::from(*n), row(*n))).collect()),
             ..Default::default()
         };
-        book.meet(&mds::MeetMdsRequest { cluster: "dev".into(), from: Some(self::book(4, &[]).own.message()), member: true });
+        book.meet(&mds::MeetMdsRequest {
+            cluster: "dev".into(),
+            from: Some(self::book(4, &[]).own.message()),
+            member: true,
+        });
         assert_eq!(book.stranger().map(|addr| addr.port()), Some(4));
         book.hear(&of(&[2, 4]));
         assert_eq!(book.addr(4), None, "whoever does not know this node is of another cluster");
@@ -429,14 +500,23 @@ pub(crate) mod tests {
         assert!(book.keep(&three).await.expect("kept"));
         let older: Roster = [1, 2].into_iter().map(|n| (u32::from(n), row(n))).collect();
         assert!(!book.keep(&older).await.expect("no news"));
-        assert!(book.addr(3).is_some() && covers(&book.known().nodes, &older) && !covers(&older, &three));
+        assert!(
+            book.addr(3).is_some()
+                && covers(&book.known().nodes, &older)
+                && !covers(&older, &three)
+        );
     }
 
     #[tokio::test]
     async fn a_node_is_reached_where_it_says_it_listens_until_the_rows_know_better() {
         let book = book(1, &[1, 2, 3]);
         let at = |n: u32| book.addr(n).map(|addr| addr.port());
-        let moved = |instance: u8| mds::MdsNode { id: 2, addr: "127.0.0.1:20".into(), instance: vec![instance; 16].into(), removed: false };
+        let moved = |instance: u8| mds::MdsNode {
+            id: 2,
+            addr: "127.0.0.1:20".into(),
+            instance: vec![instance; 16].into(),
+            removed: false,
+        };
         book.learn(&moved(9));
         assert_eq!(at(2), Some(2), "another data directory under its number");
         book.learn(&moved(2));
@@ -445,7 +525,11 @@ pub(crate) mod tests {
         rows.entry(3).and_modify(|r| r.removed = true);
         assert!(book.keep(&rows).await.expect("kept"));
         assert!(!book.keep(&rows).await.expect("nothing new"));
-        assert_eq!((at(2), at(3)), (Some(20), Some(3)), "it may be needed until it is out of the group");
+        assert_eq!(
+            (at(2), at(3)),
+            (Some(20), Some(3)),
+            "it may be needed until it is out of the group"
+        );
         book.expel(BTreeSet::from([3]));
         rows.entry(2).and_modify(|r| r.addr = "127.0.0.1:21".into());
         book.keep(&rows).await.expect("kept");

@@ -63,32 +63,48 @@ impl Callers {
     /// Asks who listens at an address.
     pub(crate) async fn meet(&self, addr: SocketAddr, own: &OwnNode) -> Meeting {
         let Some(mut client) = self.client(addr) else { return Meeting::Silent };
-        let request = MeetMdsRequest { cluster: own.cluster.clone(), from: Some(own.message()), member: own.number != 0 };
+        let request = MeetMdsRequest {
+            cluster: own.cluster.clone(),
+            from: Some(own.message()),
+            member: own.number != 0,
+        };
         match tokio::time::timeout(MEET_TIMEOUT, client.meet_mds(request)).await {
             Ok(Ok(reply)) => Meeting::Met(Box::new(reply.into_inner())),
             Ok(Err(status)) => match status.code() {
                 Code::Unimplemented => Meeting::Older,
-                Code::InvalidArgument | Code::PermissionDenied => Meeting::Refused(status.message().to_owned()),
+                Code::InvalidArgument | Code::PermissionDenied => {
+                    Meeting::Refused(status.message().to_owned())
+                }
                 _ => Meeting::Silent,
             },
             Err(_) => Meeting::Silent,
         }
     }
 
-    /// Has the leader know this node. Goes through the addresses once, and follows where they point.
+    /// Has the leader know this node. Goes through the addresses once, and follows where they
+    /// point.
     ///
     /// # Errors
     /// The refusal of the leader, else the last failure.
-    pub(crate) async fn join(&self, addrs: BTreeSet<SocketAddr>, request: &JoinMdsRequest) -> Result<JoinMdsReply, Status> {
+    pub(crate) async fn join(
+        &self,
+        addrs: BTreeSet<SocketAddr>,
+        request: &JoinMdsRequest,
+    ) -> Result<JoinMdsReply, Status> {
         let mut last = Status::unavailable("no MDS node is known");
         let (mut asked, mut next) = (BTreeSet::new(), VecDeque::from_iter(addrs));
         while let Some(addr) = next.pop_front() {
-            let Some(mut client) = self.client(addr).filter(|_| asked.insert(addr)) else { continue };
+            let Some(mut client) = self.client(addr).filter(|_| asked.insert(addr)) else {
+                continue;
+            };
             match tokio::time::timeout(JOIN_TIMEOUT, client.join_mds(request.clone())).await {
                 Ok(Ok(reply)) => return Ok(reply.into_inner()),
                 Ok(Err(status)) if is_final(&status) => return Err(status),
                 Ok(Err(status)) => {
-                    let leader: Option<SocketAddr> = status.metadata().get(LEADER_METADATA).and_then(|v| v.to_str().ok()?.parse().ok());
+                    let leader: Option<SocketAddr> = status
+                        .metadata()
+                        .get(LEADER_METADATA)
+                        .and_then(|v| v.to_str().ok()?.parse().ok());
                     next.extend(leader);
                     last = status;
                 }
@@ -101,6 +117,7 @@ impl Callers {
 
 /// Whether asking again is of no use.
 pub(crate) fn is_final(status: &Status) -> bool {
-    let kind = status.metadata().get(ERROR_METADATA).and_then(|v| MdsErrorKind::parse(v.to_str().ok()?));
+    let kind =
+        status.metadata().get(ERROR_METADATA).and_then(|v| MdsErrorKind::parse(v.to_str().ok()?));
     !matches!(kind, None | Some(MdsErrorKind::NotLeader | MdsErrorKind::Unavailable))
 }

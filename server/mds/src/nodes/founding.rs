@@ -49,27 +49,53 @@ enum Next {
 
 /// What follows from the answers of the others. Pure.
 fn next(own: &OwnNode, config: &MdsConfig, answers: &[(PeerConfig, Meeting)]) -> Next {
-    let met = || answers.iter().filter_map(|(peer, m)| if let Meeting::Met(m) = m { Some((peer, m)) } else { None });
-    let members: Vec<_> = met().filter(|(_, m)| m.member).map(|(peer, m)| (peer.addr, m, roster_of(&m.nodes))).collect();
+    let met = || {
+        answers
+            .iter()
+            .filter_map(|(peer, m)| if let Meeting::Met(m) = m { Some((peer, m)) } else { None })
+    };
+    let members: Vec<_> = met()
+        .filter(|(_, m)| m.member)
+        .map(|(peer, m)| (peer.addr, m, roster_of(&m.nodes)))
+        .collect();
     for (_, reply, nodes) in &members {
         match nodes.iter().find(|(_, row)| row.instance == own.instance) {
             Some((number, row)) if row.removed => return Next::Removed(*number),
-            Some((number, _)) => return Next::Take(*number, Known { founding: reply.founding, nodes: nodes.clone() }),
+            Some((number, _)) => {
+                return Next::Take(
+                    *number,
+                    Known { founding: reply.founding, nodes: nodes.clone() },
+                );
+            }
             None if sim::planted(Canary::EmptyVoter) && nodes.contains_key(&own.configured) => {
-                return Next::Take(own.configured, Known { founding: reply.founding, nodes: nodes.clone() });
+                return Next::Take(
+                    own.configured,
+                    Known { founding: reply.founding, nodes: nodes.clone() },
+                );
             }
             None => {}
         }
     }
     if !members.is_empty() {
-        let listed = members.iter().flat_map(|(_, _, nodes)| nodes.values().filter_map(|row| row.addr.parse().ok()));
-        return Next::Join(members.iter().map(|(addr, ..)| *addr).chain(listed).filter(|a| *a != own.addr).collect());
+        let listed = members
+            .iter()
+            .flat_map(|(_, _, nodes)| nodes.values().filter_map(|row| row.addr.parse().ok()));
+        return Next::Join(
+            members
+                .iter()
+                .map(|(addr, ..)| *addr)
+                .chain(listed)
+                .filter(|a| *a != own.addr)
+                .collect(),
+        );
     }
     for (peer, meeting) in answers {
         let addr = peer.addr;
         match meeting {
             Meeting::Silent => return Next::Wait(format!("{addr} does not answer")),
-            Meeting::Older => return Next::Wait(format!("{addr} runs an older version; upgrade it first")),
+            Meeting::Older => {
+                return Next::Wait(format!("{addr} runs an older version; upgrade it first"));
+            }
             Meeting::Refused(why) => return Next::Wait(format!("{addr} refuses: {why}")),
             Meeting::Met(_) => {}
         }
@@ -96,7 +122,10 @@ fn found<'a>(own: &OwnNode, others: impl Iterator<Item = (&'a PeerConfig, MdsNod
     for (peer, node) in others {
         let instance = node.instance[..].try_into().ok().filter(|_| node.id == peer.id);
         let Some(instance) = instance else {
-            return Next::Wait(format!("{} says that it is node {}, not {}", peer.addr, node.id, peer.id));
+            return Next::Wait(format!(
+                "{} says that it is node {}, not {}",
+                peer.addr, node.id, peer.id
+            ));
         };
         nodes.insert(peer.id, MdsNodeRow { addr: peer.addr.to_string(), instance, removed: false });
     }
@@ -107,7 +136,11 @@ fn found<'a>(own: &OwnNode, others: impl Iterator<Item = (&'a PeerConfig, MdsNod
 ///
 /// # Errors
 /// As `identity::claim`; the roster is damaged.
-pub(crate) fn open(dir: &DataDir, config: &MdsConfig, network: &Network) -> Result<(Identity, NodeBook), MdsError> {
+pub(crate) fn open(
+    dir: &DataDir,
+    config: &MdsConfig,
+    network: &Network,
+) -> Result<(Identity, NodeBook), MdsError> {
     let identity = identity::claim(dir, config)?;
     let known = match Known::load(dir).map_err(MdsError::at(MdsErrorStage::Identity))? {
         // Its number is durable after its roster: without it the roster counts for nothing.
@@ -115,7 +148,11 @@ pub(crate) fn open(dir: &DataDir, config: &MdsConfig, network: &Network) -> Resu
         Some(known) => known,
         // Of an older build: it is as its configuration says, until the rows say more.
         None => {
-            let row = |p: &PeerConfig| MdsNodeRow { addr: p.addr.to_string(), instance: [0; 16], removed: false };
+            let row = |p: &PeerConfig| MdsNodeRow {
+                addr: p.addr.to_string(),
+                instance: [0; 16],
+                removed: false,
+            };
             Known { founding: true, nodes: config.nodes().iter().map(|p| (p.id, row(p))).collect() }
         }
     };
@@ -123,7 +160,13 @@ pub(crate) fn open(dir: &DataDir, config: &MdsConfig, network: &Network) -> Resu
     Ok((identity, book))
 }
 
-fn book_of(identity: &Identity, dir: &DataDir, config: &MdsConfig, network: &Network, known: Known) -> NodeBook {
+fn book_of(
+    identity: &Identity,
+    dir: &DataDir,
+    config: &MdsConfig,
+    network: &Network,
+    known: Known,
+) -> NodeBook {
     let own = OwnNode {
         number: identity.node,
         configured: identity.configured,
@@ -157,7 +200,9 @@ pub(crate) async fn settle(
             },
             Next::Wait(why) => why,
             Next::Removed(node) => return Err(MdsError::Removed { node, dir: dir.path("") }),
-            Next::Hopeless(problems) => return Err(MdsError::Config(ConfigError::Invalid(problems))),
+            Next::Hopeless(problems) => {
+                return Err(MdsError::Config(ConfigError::Invalid(problems)));
+            }
         };
         if why != told {
             tracing::warn!(target: "controlpath", %why, "a new MDS node waits");
@@ -177,17 +222,28 @@ pub(crate) async fn settle(
 
 async fn ask(book: &NodeBook, config: &MdsConfig) -> Vec<(PeerConfig, Meeting)> {
     let own = &book.own;
-    let others = config.nodes().into_iter().filter(|p| p.addr != own.addr && (p.id == 0 || p.id != own.configured));
-    join_all(others.map(|peer| async move { (peer.clone(), book.callers.meet(peer.addr, own).await) })).await
+    let others = config
+        .nodes()
+        .into_iter()
+        .filter(|p| p.addr != own.addr && (p.id == 0 || p.id != own.configured));
+    join_all(
+        others.map(|peer| async move { (peer.clone(), book.callers.meet(peer.addr, own).await) }),
+    )
+    .await
 }
 
 /// Gets a number from the cluster; or why not yet.
-async fn join(book: &NodeBook, addrs: BTreeSet<SocketAddr>) -> Result<Result<(u32, Known), String>, MdsError> {
+async fn join(
+    book: &NodeBook,
+    addrs: BTreeSet<SocketAddr>,
+) -> Result<Result<(u32, Known), String>, MdsError> {
     let node = MdsNode { id: 0, ..book.own.message() };
     let request = JoinMdsRequest { cluster: book.own.cluster.clone(), node: Some(node) };
     match book.callers.join(addrs, &request).await {
         Ok(reply) => Ok(Ok((reply.id, Known { founding: false, nodes: roster_of(&reply.nodes) }))),
-        Err(status) if is_final(&status) => Err(MdsError::at(MdsErrorStage::Join)(status.message().to_owned())),
+        Err(status) if is_final(&status) => {
+            Err(MdsError::at(MdsErrorStage::Join)(status.message().to_owned()))
+        }
         Err(status) => Ok(Err(format!("the cluster gives it no number yet: {}", status.message()))),
     }
 }
@@ -200,9 +256,15 @@ mod tests {
     use ogee_proto::mds::MeetMdsReply;
 
     fn config(node: u32, ids: &[u32]) -> MdsConfig {
-        let peer = |id: &u32| PeerConfig { id: *id, addr: row(u8::try_from(*id).expect("small")).addr.parse().expect("address") };
+        let peer = |id: &u32| PeerConfig {
+            id: *id,
+            addr: row(u8::try_from(*id).expect("small")).addr.parse().expect("address"),
+        };
         let peers: Vec<_> = ids.iter().map(peer).collect();
-        let text = format!("node = {node}\ncluster = \"dev\"\ndata_dir = \"/x\"\nlisten = \"127.0.0.1:{}\"", node.max(9));
+        let text = format!(
+            "node = {node}\ncluster = \"dev\"\ndata_dir = \"/x\"\nlisten = \"127.0.0.1:{}\"",
+            node.max(9)
+        );
         MdsConfig { peers, ..toml::from_str(&text).expect("a configuration") }
     }
 
@@ -212,9 +274,20 @@ mod tests {
 
     /// The answer of node `n`, which is a member if it knows others.
     fn met(n: u8, founding: bool, nodes: &Roster) -> Meeting {
-        let own = MdsNode { id: n.into(), addr: row(n).addr, instance: vec![n; 16].into(), removed: false };
+        let own = MdsNode {
+            id: n.into(),
+            addr: row(n).addr,
+            instance: vec![n; 16].into(),
+            removed: false,
+        };
         let nodes = messages(nodes);
-        Meeting::Met(Box::new(MeetMdsReply { own: Some(own), member: !nodes.is_empty(), founding, nodes, ..Default::default() }))
+        Meeting::Met(Box::new(MeetMdsReply {
+            own: Some(own),
+            member: !nodes.is_empty(),
+            founding,
+            nodes,
+            ..Default::default()
+        }))
     }
 
     fn roster(nodes: &[u8]) -> Roster {
@@ -234,12 +307,23 @@ mod tests {
         let formed = Known { founding: true, nodes: all.clone() };
         let new = |n| (u32::from(n), met(n, false, &none));
         assert_eq!(decide(1, &first, &[new(2), new(3)]), Next::Take(1, formed.clone()));
-        assert!(matches!(decide(1, &first, &[new(2), (3, Meeting::Silent)]), Next::Wait(why) if why.contains("127.0.0.1:3")));
-        assert!(matches!(decide(1, &first, &[new(2), (3, met(2, false, &none))]), Next::Wait(why) if why.contains("node 2, not 3")));
-        assert!(matches!(decide(2, &second, &[new(1), new(3)]), Next::Wait(why) if why.contains("127.0.0.1:1")));
-        assert_eq!(decide(2, &second, &[(1, met(1, true, &all)), (3, Meeting::Silent)]), Next::Take(2, formed));
+        assert!(
+            matches!(decide(1, &first, &[new(2), (3, Meeting::Silent)]), Next::Wait(why) if why.contains("127.0.0.1:3"))
+        );
+        assert!(
+            matches!(decide(1, &first, &[new(2), (3, met(2, false, &none))]), Next::Wait(why) if why.contains("node 2, not 3"))
+        );
+        assert!(
+            matches!(decide(2, &second, &[new(1), new(3)]), Next::Wait(why) if why.contains("127.0.0.1:1"))
+        );
+        assert_eq!(
+            decide(2, &second, &[(1, met(1, true, &all)), (3, Meeting::Silent)]),
+            Next::Take(2, formed)
+        );
         let alone = config(1, &[]);
-        assert!(matches!(decide(1, &alone, &[]), Next::Take(1, Known { founding: true, nodes }) if nodes.len() == 1));
+        assert!(
+            matches!(decide(1, &alone, &[]), Next::Take(1, Known { founding: true, nodes }) if nodes.len() == 1)
+        );
     }
 
     #[test]
@@ -247,13 +331,24 @@ mod tests {
         let mut formed = roster(&[1, 2, 3]);
         formed.entry(3).and_modify(|r| r.instance = [33; 16]); // as node 3 was before
         for founding in [true, false] {
-            let told = decide(3, &config(3, &[1, 2, 3]), &[(1, Meeting::Silent), (2, met(2, founding, &formed))]);
+            let told = decide(
+                3,
+                &config(3, &[1, 2, 3]),
+                &[(1, Meeting::Silent), (2, met(2, founding, &formed))],
+            );
             let there = ["127.0.0.1:1", "127.0.0.1:2"].map(|a| a.parse().expect("address"));
             assert_eq!(told, Next::Join(there.into()));
         }
         // The first node too, which would form a cluster otherwise.
         formed.entry(1).and_modify(|r| r.instance = [11; 16]);
-        assert!(matches!(decide(1, &config(1, &[1, 2, 3]), &[(2, met(2, false, &formed)), (3, met(3, false, &Roster::new()))]), Next::Join(_)));
+        assert!(matches!(
+            decide(
+                1,
+                &config(1, &[1, 2, 3]),
+                &[(2, met(2, false, &formed)), (3, met(3, false, &Roster::new()))]
+            ),
+            Next::Join(_)
+        ));
     }
 
     #[test]
@@ -267,6 +362,9 @@ mod tests {
         assert_eq!(decide(9, &joins, &[(1, met(1, false, &nodes))]), Next::Removed(4));
         assert!(matches!(decide(9, &joins, &[(1, met(1, false, &Roster::new()))]), Next::Wait(_)));
         let even = config(1, &[1, 2]);
-        assert_eq!(decide(1, &even, &[(2, met(2, false, &Roster::new()))]), Next::Hopeless(vec![ConfigProblem::PeerCount(2)]));
+        assert_eq!(
+            decide(1, &even, &[(2, met(2, false, &Roster::new()))]),
+            Next::Hopeless(vec![ConfigProblem::PeerCount(2)])
+        );
     }
 }

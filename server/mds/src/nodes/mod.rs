@@ -59,7 +59,9 @@ pub(crate) async fn run(core: Arc<Core>, group: RaftGroup, dir: &Path) -> Result
                 core.nodes.leave_older_builds().await?;
             }
             Ok(_) => {}
-            Err(error) => tracing::error!(target: "controlpath", %error, "read the rows of MDS nodes"),
+            Err(error) => {
+                tracing::error!(target: "controlpath", %error, "read the rows of MDS nodes")
+            }
         }
         if let Some(addr) = core.nodes.stranger()
             && let Meeting::Met(reply) = core.nodes.callers.meet(addr, &core.nodes.own).await
@@ -67,10 +69,16 @@ pub(crate) async fn run(core: Arc<Core>, group: RaftGroup, dir: &Path) -> Result
             core.nodes.hear(&reply);
         }
         let own = core.nodes.own.number;
-        if core.nodes.gone().contains(&own) || (!core.nodes.was_met(ALONE) && is_forgotten(&core).await) {
+        if core.nodes.gone().contains(&own)
+            || (!core.nodes.was_met(ALONE) && is_forgotten(&core).await)
+        {
             return Err(MdsError::Removed { node: own, dir: dir.to_owned() });
         }
-        if let Some(addr) = core.nodes.rival().filter(|_| core.shared.count::<ChunkserverRow>().is_ok_and(|n| n == 0)) {
+        if let Some(addr) = core
+            .nodes
+            .rival()
+            .filter(|_| core.shared.count::<ChunkserverRow>().is_ok_and(|n| n == 0))
+        {
             return Err(MdsError::SecondCluster { addr, dir: dir.to_owned() });
         }
         if core.log.lead().borrow().here && change.as_ref().is_none_or(JoinHandle::is_finished) {
@@ -93,13 +101,22 @@ async fn follow(core: &Arc<Core>, group: &RaftGroup, rows: &Roster) -> Result<()
         core.tell_addresses();
     }
     if let Some((voters, learners)) = group.settled_members() {
-        let part = |n: &u32| voters.contains_key(&ReplicaId((*n).into())) || learners.contains_key(&ReplicaId((*n).into()));
-        book.expel(rows.iter().filter(|(n, row)| row.removed && !part(n)).map(|(n, _)| *n).collect());
+        let part = |n: &u32| {
+            voters.contains_key(&ReplicaId((*n).into()))
+                || learners.contains_key(&ReplicaId((*n).into()))
+        };
+        book.expel(
+            rows.iter().filter(|(n, row)| row.removed && !part(n)).map(|(n, _)| *n).collect(),
+        );
     }
     let own = &book.own;
-    let is_elsewhere = rows.get(&own.number).is_some_and(|row| !row.removed && row.addr != own.addr.to_string());
+    let is_elsewhere =
+        rows.get(&own.number).is_some_and(|row| !row.removed && row.addr != own.addr.to_string());
     if is_elsewhere {
-        let request = ogee_proto::mds::JoinMdsRequest { cluster: own.cluster.clone(), node: Some(own.message()) };
+        let request = ogee_proto::mds::JoinMdsRequest {
+            cluster: own.cluster.clone(),
+            node: Some(own.message()),
+        };
         let told = if core.log.lead().borrow().here {
             core.join_mds(request).await.map(drop).map_err(tonic::Status::from)
         } else {
@@ -118,7 +135,8 @@ async fn is_forgotten(core: &Core) -> bool {
         return false;
     }
     let (book, own) = (&core.nodes, &core.nodes.own);
-    let answers = join_all(book.everywhere().into_iter().map(|addr| book.callers.meet(addr, own))).await;
+    let answers =
+        join_all(book.everywhere().into_iter().map(|addr| book.callers.meet(addr, own))).await;
     let mut forgotten = false;
     for meeting in answers {
         let Meeting::Met(reply) = meeting else { continue };
@@ -126,8 +144,10 @@ async fn is_forgotten(core: &Core) -> bool {
             book.learn(node);
         }
         book.hear(&reply);
-        let other = |n: &ogee_proto::mds::MdsNode| n.id == own.number && n.instance[..] != own.instance[..];
-        forgotten |= reply.gone.contains(&own.number) || (!reply.founding && reply.nodes.iter().any(other));
+        let other =
+            |n: &ogee_proto::mds::MdsNode| n.id == own.number && n.instance[..] != own.instance[..];
+        forgotten |=
+            reply.gone.contains(&own.number) || (!reply.founding && reply.nodes.iter().any(other));
     }
     forgotten
 }
@@ -139,7 +159,8 @@ async fn lead(core: &Arc<Core>, group: &RaftGroup) -> Result<Step, CallError> {
     let rows = core.read(|tx| Ok(roster(tx)?))?;
     let known = if rows.is_empty() { core.nodes.known().nodes } else { rows.clone() };
     let (own, gone) = (core.nodes.own.number, core.nodes.gone());
-    let others: Vec<u32> = known.keys().copied().filter(|n| *n != own && !gone.contains(n)).collect();
+    let others: Vec<u32> =
+        known.keys().copied().filter(|n| *n != own && !gone.contains(n)).collect();
     core.watch.enter(core.log.lead().borrow().term);
     join_all(others.iter().map(|node| core.ask_node(*node))).await;
     if !rows.is_empty() {
@@ -149,7 +170,10 @@ async fn lead(core: &Arc<Core>, group: &RaftGroup) -> Result<Step, CallError> {
         return Ok(Step::Wait);
     }
     // Only older builds make directories without an instance.
-    let older: Vec<u32> = others.into_iter().filter(|n| known.get(n).is_some_and(|row| row.instance == [0; 16])).collect();
+    let older: Vec<u32> = others
+        .into_iter()
+        .filter(|n| known.get(n).is_some_and(|row| row.instance == [0; 16]))
+        .collect();
     if core.watch.may_seed(&older) {
         let nodes: Vec<_> = known.into_iter().collect();
         tracing::info!(target: "controlpath", nodes = ?nodes.iter().map(|n| n.0).collect::<Vec<_>>(), "the cluster lists its MDS nodes");
@@ -191,9 +215,15 @@ impl Core {
             Meeting::Met(reply) => {
                 let known = book.known();
                 let instance = known.nodes.get(&node).map(|row| row.instance);
-                let is_it = |own: &ogee_proto::mds::MdsNode| own.id == node && instance.is_some_and(|i| own.instance[..] == i);
+                let is_it = |own: &ogee_proto::mds::MdsNode| {
+                    own.id == node && instance.is_some_and(|i| own.instance[..] == i)
+                };
                 if reply.member && reply.own.as_ref().is_some_and(is_it) {
-                    self.watch.answered(node, book::roster_of(&reply.nodes), (reply.version, reply.level));
+                    self.watch.answered(
+                        node,
+                        book::roster_of(&reply.nodes),
+                        (reply.version, reply.level),
+                    );
                 }
             }
             Meeting::Older => self.watch.is_older(node),
@@ -221,10 +251,15 @@ impl Core {
                 informed: seen.knows.as_ref().is_some_and(|known| book::covers(known, rows)),
             }
         };
-        let numbers = |members: ogee_raft::Members| members.into_values().collect::<BTreeSet<u32>>();
+        let numbers =
+            |members: ogee_raft::Members| members.into_values().collect::<BTreeSet<u32>>();
         NodeScene {
             own,
-            nodes: rows.iter().filter(|(_, row)| !row.removed).map(|(n, _)| (*n, standing(*n))).collect(),
+            nodes: rows
+                .iter()
+                .filter(|(_, row)| !row.removed)
+                .map(|(n, _)| (*n, standing(*n)))
+                .collect(),
             voters: numbers(group.members()),
             quorums: group.quorum_sets(),
             learners: numbers(group.learners()),

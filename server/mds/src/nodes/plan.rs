@@ -1,4 +1,5 @@
-//! Who of the nodes votes: pure. [`plan`] says the next step from how things are to how they should be.
+//! Who of the nodes votes: pure. [`plan`] says the next step from how things are to how they should
+//! be.
 //!
 //! The voters are the largest odd number of usable nodes, at most [`VOTERS_MAX`]; the others are
 //! standbys: they receive the log. Invariants: a node gets a vote only when it has caught up and
@@ -57,12 +58,15 @@ impl NodeScene {
     /// Whether a node can vote right after a change.
     fn is_usable(&self, node: u32) -> bool {
         let ready = |s: &Standing| s.up && s.caught_up;
-        self.nodes.get(&node).is_some_and(|s| self.voters.contains(&node) || (self.learners.contains(&node) && ready(s)))
+        self.nodes.get(&node).is_some_and(|s| {
+            self.voters.contains(&node) || (self.learners.contains(&node) && ready(s))
+        })
     }
 
     /// Who should vote.
     fn wanted(&self) -> BTreeSet<u32> {
-        let mut usable: Vec<u32> = self.nodes.keys().copied().filter(|n| self.is_usable(*n)).collect();
+        let mut usable: Vec<u32> =
+            self.nodes.keys().copied().filter(|n| self.is_usable(*n)).collect();
         let rank = |n: &u32| (self.nodes[n].lost, !self.voters.contains(n), *n != self.own, *n);
         usable.sort_by_key(rank);
         let most = usable.len().min(VOTERS_MAX);
@@ -101,10 +105,12 @@ pub(crate) fn plan(scene: &NodeScene) -> Step {
     new.map_or(Step::Wait, |(n, _)| Step::Add(*n))
 }
 
-/// Whether nobody is in the group who was removed; with `all_follow` also whether every node that is up follows it.
+/// Whether nobody is in the group who was removed; with `all_follow` also whether every node that
+/// is up follows it.
 pub(crate) fn is_settled(scene: &NodeScene, all_follow: bool) -> bool {
     let mut members = scene.voters.union(&scene.learners);
-    let follows = |(n, s): (&u32, &Standing)| !s.up || *n == scene.own || (s.caught_up && s.informed);
+    let follows =
+        |(n, s): (&u32, &Standing)| !s.up || *n == scene.own || (s.caught_up && s.informed);
     let is_rid = scene.settled && members.all(|n| scene.nodes.contains_key(n));
     is_rid && (!all_follow || (scene.nodes.iter().all(follows) && plan(scene) == Step::Wait))
 }
@@ -112,15 +118,20 @@ pub(crate) fn is_settled(scene: &NodeScene, all_follow: bool) -> bool {
 /// Nodes that have to be there before `node` can be removed: without it, and with these missing,
 /// the rest has no majority. Empty: it can go.
 pub(crate) fn needed_to_remove(scene: &NodeScene, node: u32) -> Vec<u32> {
-    let (ready, missing): (Vec<u32>, Vec<u32>) =
-        scene.nodes.keys().copied().filter(|n| *n != node).partition(|n| scene.nodes[n].up && scene.is_usable(*n));
+    let (ready, missing): (Vec<u32>, Vec<u32>) = scene
+        .nodes
+        .keys()
+        .copied()
+        .filter(|n| *n != node)
+        .partition(|n| scene.nodes[n].up && scene.is_usable(*n));
     if ready.len() > missing.len() { vec![] } else { missing }
 }
 
 /// How many more voters may fail before the rest is no majority.
 pub(crate) fn may_fail(scene: &NodeScene) -> usize {
     let is_up = |n: &&u32| scene.nodes.get(n).is_some_and(|s| s.up);
-    let spare = |set: &BTreeSet<u32>| set.iter().filter(is_up).count().saturating_sub(set.len() / 2 + 1);
+    let spare =
+        |set: &BTreeSet<u32>| set.iter().filter(is_up).count().saturating_sub(set.len() / 2 + 1);
     scene.quorums.iter().map(spare).min().unwrap_or(0)
 }
 
@@ -160,7 +171,11 @@ mod tests {
         joining.nodes.insert(3, Standing { caught_up: false, ..WELL });
         assert_eq!(plan(&joining), Step::Wait);
         joining.nodes.insert(3, Standing { informed: false, ..WELL });
-        assert_eq!(plan(&joining), Step::Wait, "it could not find the others after a loss of power");
+        assert_eq!(
+            plan(&joining),
+            Step::Wait,
+            "it could not find the others after a loss of power"
+        );
         joining.nodes.insert(4, WELL);
         assert_eq!(plan(&joining), Step::Add(4));
         joining.nodes.insert(4, DEAD);
@@ -203,12 +218,20 @@ mod tests {
         assert_eq!(plan(&lost), Step::Wait, "one alone would be worse");
         let mut leader = scene(&[1], &[2]);
         leader.nodes.remove(&1);
-        assert_eq!(plan(&leader), Step::Vote(set(&[1, 2])), "the leader hands over to who votes already");
+        assert_eq!(
+            plan(&leader),
+            Step::Vote(set(&[1, 2])),
+            "the leader hands over to who votes already"
+        );
         (leader.voters, leader.learners, leader.own) = (set(&[1, 2]), set(&[]), 2);
         assert_eq!(plan(&leader), Step::Vote(set(&[2])));
         let mut replaced = scene(&[1, 2], &[]);
         replaced.nodes = BTreeMap::from([(3, WELL)]);
-        assert_eq!(plan(&replaced), Step::Add(3), "all voters are removed, and the new node has nothing yet");
+        assert_eq!(
+            plan(&replaced),
+            Step::Add(3),
+            "all voters are removed, and the new node has nothing yet"
+        );
         let mut standby = scene(&[1], &[2]);
         standby.nodes.remove(&2);
         assert_eq!(plan(&standby), Step::Drop(2));
@@ -228,7 +251,11 @@ mod tests {
         assert_eq!(needed_to_remove(&five, 4), [0; 0]);
         let mut joining = scene(&[1, 2, 3], &[]);
         joining.quorums.push(set(&[1]));
-        assert_eq!(may_fail(&joining), 0, "until the change is done everything hangs on the first node");
+        assert_eq!(
+            may_fail(&joining),
+            0,
+            "until the change is done everything hangs on the first node"
+        );
         let two = scene(&[1], &[2]);
         assert_eq!((needed_to_remove(&two, 1), needed_to_remove(&two, 2)), (vec![], vec![]));
     }

@@ -103,7 +103,8 @@ impl NodeWatch {
     pub(crate) fn may_seed(&self, nodes: &[u32]) -> bool {
         let older = self.lock().older.clone();
         let seen = nodes.iter().map(|node| self.seen(*node));
-        nodes.iter().all(|node| !older.contains_key(node)) && seen.into_iter().all(|s| s.knows.is_some() || s.is_lost())
+        nodes.iter().all(|node| !older.contains_key(node))
+            && seen.into_iter().all(|s| s.knows.is_some() || s.is_lost())
     }
 }
 

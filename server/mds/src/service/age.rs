@@ -4,8 +4,9 @@
 //!   a node leads ──> BeginLead ──> chunkservers report what they have seen ──> a majority knows nothing newer: it answers
 //!                                              └──> one has seen newer metadata: outdated, until an operator recovers it
 //! ```
-//! Invariants: nobody but chunkservers is answered before a majority of them has reported, or until those that are silent
-//! count as down; a chunkserver gets no orders from metadata that is older than what it has seen.
+//! Invariants: nobody but chunkservers is answered before a majority of them has reported, or until
+//! those that are silent count as down; a chunkserver gets no orders from metadata that is older
+//! than what it has seen.
 
 use super::Core;
 use super::status::CallError;
@@ -24,7 +25,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// A call waits this long for chunkservers to report; then the client asks again. Below one attempt of the SDK.
+/// A call waits this long for chunkservers to report; then the client asks again. Below one attempt
+/// of the SDK.
 const WAIT: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, Default)]
@@ -48,7 +50,11 @@ pub(crate) struct AgeWatch {
 
 impl Default for AgeWatch {
     fn default() -> Self {
-        Self { lead: Mutex::default(), confirmed: watch::Sender::new(Term(0)), beginning: tokio::sync::Mutex::default() }
+        Self {
+            lead: Mutex::default(),
+            confirmed: watch::Sender::new(Term(0)),
+            beginning: tokio::sync::Mutex::default(),
+        }
     }
 }
 
@@ -141,11 +147,15 @@ impl Core {
         }
         let (term, led_for) = {
             let lead = self.age.lock();
-            (lead.term, lead.since.map_or(Duration::ZERO, |at| clock::now().saturating_duration_since(at)))
+            (
+                lead.term,
+                lead.since.map_or(Duration::ZERO, |at| clock::now().saturating_duration_since(at)),
+            )
         };
         let left = HEARTBEAT_DOWN_AFTER.saturating_sub(led_for);
         let mut confirmed = self.age.confirmed.subscribe();
-        let heard = tokio::time::timeout(left.min(WAIT), confirmed.wait_for(|known| *known >= term)).await;
+        let heard =
+            tokio::time::timeout(left.min(WAIT), confirmed.wait_for(|known| *known >= term)).await;
         if heard.is_err() {
             if left > WAIT {
                 return Err(CallError::AgeUnknown);
@@ -177,10 +187,12 @@ impl Core {
         }
         let (known, foreign, own) = self.read(|tx| {
             let cluster = tx.get::<ClusterRow>(&())?.map(|row| row.cluster);
-            let foreign = !witness.cluster.is_empty() && cluster.is_some_and(|own| own[..] != *witness.cluster);
-            let unused =
-                tx.scan::<ChunkserverRow>(&(), None, 1)?.is_empty() && tx.scan::<VolumeRow>(&(), None, 1)?.is_empty();
-            // Metadata that was begun anew has seen nothing of the cluster whose chunkservers come here.
+            let foreign = !witness.cluster.is_empty()
+                && cluster.is_some_and(|own| own[..] != *witness.cluster);
+            let unused = tx.scan::<ChunkserverRow>(&(), None, 1)?.is_empty()
+                && tx.scan::<VolumeRow>(&(), None, 1)?.is_empty();
+            // Metadata that was begun anew has seen nothing of the cluster whose chunkservers come
+            // here.
             if foreign && !unused && tx.get::<OutdatedRow>(&())?.is_none() {
                 return Err(Refusal::WrongCluster.into());
             }

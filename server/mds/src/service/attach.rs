@@ -20,13 +20,15 @@ use std::time::Duration;
 
 /// Segments asked for in one call: a layout of 4 TiB, about 1 MiB of answer.
 pub(crate) const LAYOUT_SEGMENTS_MAX: usize = 4096;
-/// The seal of a new segment is waited for this long; then the client asks again. Below one attempt of the SDK.
+/// The seal of a new segment is waited for this long; then the client asks again. Below one attempt
+/// of the SDK.
 const SEAL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How often an attach may find that another came first before it gives up.
 const ATTEMPTS: usize = 4;
 
 const _: () = assert!(VOLUME_BYTES_MAX / SEGMENT_BYTES <= u32::MAX as u64);
-const _: () = assert!(SEAL_TIMEOUT.as_millis() < ogee_common::limits::MDS_ATTEMPT_TIMEOUT.as_millis());
+const _: () =
+    assert!(SEAL_TIMEOUT.as_millis() < ogee_common::limits::MDS_ATTEMPT_TIMEOUT.as_millis());
 
 /// Why a client that cannot read backups may not have a grant, if it may not.
 fn unreadable(grant: &Grant, reads_backups: bool) -> Option<Refusal> {
@@ -44,13 +46,18 @@ impl Core {
             number => Which::Number(VolumeId(number)),
         };
         let description = names::description(&r.description)?;
-        let snapshot = if r.snapshot.is_empty() { None } else { Some(names::snapshot(&r.snapshot)?) };
+        let snapshot =
+            if r.snapshot.is_empty() { None } else { Some(names::snapshot(&r.snapshot)?) };
         self.lead().await?;
         if r.read_only || snapshot.is_some() {
             if !r.read_only {
-                return Err(CallError::Argument { what: "read_only", wanted: "a snapshot is attached read-only" });
+                return Err(CallError::Argument {
+                    what: "read_only",
+                    wanted: "a snapshot is attached read-only",
+                });
             }
-            let grant = self.read(|tx| attach::read_found(tx, which.find(tx)?, snapshot.as_deref()))?;
+            let grant =
+                self.read(|tx| attach::read_found(tx, which.find(tx)?, snapshot.as_deref()))?;
             return match unreadable(&grant, r.reads_backups) {
                 Some(refusal) => Err(refusal.into()),
                 None => self.granted(grant),
@@ -63,28 +70,44 @@ impl Core {
         let client = names::id("client", r.client)?;
         let mut attempts = ATTEMPTS;
         loop {
-            let takes_over = if r.resume { Some(self.own(&which, client)?) } else { self.takes_over(&which, client, r.steal)? };
+            let takes_over = if r.resume {
+                Some(self.own(&which, client)?)
+            } else {
+                self.takes_over(&which, client, r.steal)?
+            };
             let description = description.clone();
             // The older command wherever it says enough: nodes of older builds know it.
             let which_now = if self.level()? == 0 { self.by_path(&which)? } else { which.clone() };
             let command = match which_now {
-                Which::Path(path) => Command::AttachVolume { path, client, description, takes_over },
-                Which::Number(volume) => Command::Taking(TakingCommand::Attach { volume, client, description, takes_over }),
+                Which::Path(path) => {
+                    Command::AttachVolume { path, client, description, takes_over }
+                }
+                Which::Number(volume) => Command::Taking(TakingCommand::Attach {
+                    volume,
+                    client,
+                    description,
+                    takes_over,
+                }),
             };
             attempts -= 1;
             match self.propose(None, command).await {
                 Ok(Outcome::Attached(grant)) => {
                     self.hub.attached(grant.volume.id, grant.epoch);
-                    let Some(refusal) = unreadable(&grant, r.reads_backups) else { return self.granted(*grant) };
+                    let Some(refusal) = unreadable(&grant, r.reads_backups) else {
+                        return self.granted(*grant);
+                    };
                     // Another volume got the name since the look.
                     let (volume, epoch) = (grant.volume.id, grant.epoch);
                     self.propose(None, Command::DetachVolume { volume, epoch }).await?;
                     self.hub.detached(volume, epoch);
                     return Err(refusal.into());
                 }
-                Ok(_) => return Err(CallError::Answer(crate::machine::command::DecodeError::Trailing)),
+                Ok(_) => {
+                    return Err(CallError::Answer(crate::machine::command::DecodeError::Trailing));
+                }
                 // Somebody attached or detached between the look and the command.
-                Err(e) if attempts > 0 && e.is_refusal(|r| matches!(r, Refusal::Attached { .. })) => {}
+                Err(e)
+                    if attempts > 0 && e.is_refusal(|r| matches!(r, Refusal::Attached { .. })) => {}
                 Err(e) => return Err(e),
             }
         }
@@ -99,13 +122,15 @@ impl Core {
         })
     }
 
-    /// The attach of this very client. Nobody but that client ends it and leaves the volume free, so the command that names it is not
-    /// carried out after any other attach.
+    /// The attach of this very client. Nobody but that client ends it and leaves the volume free,
+    /// so the command that names it is not carried out after any other attach.
     fn own(&self, which: &Which, client: u64) -> Result<AttachEpoch, CallError> {
         let (_, row) = self.read(|tx| which.find(tx))?;
         match row.attached {
             Some(AttachRow { epoch, client: holder, .. }) if holder == client => Ok(epoch),
-            Some(AttachRow { epoch, description, .. }) => Err(Refusal::Attached { by: description, epoch }.into()),
+            Some(AttachRow { epoch, description, .. }) => {
+                Err(Refusal::Attached { by: description, epoch }.into())
+            }
             None => Err(CallError::NotHeld),
         }
     }
@@ -116,39 +141,56 @@ impl Core {
     }
 
     /// The attach that this one may take over: its own, a dead one, or any when stealing.
-    fn takes_over(&self, which: &Which, client: u64, steal: bool) -> Result<Option<AttachEpoch>, CallError> {
+    fn takes_over(
+        &self,
+        which: &Which,
+        client: u64,
+        steal: bool,
+    ) -> Result<Option<AttachEpoch>, CallError> {
         let (volume, row) = self.read(|tx| which.find(tx))?;
-        let Some(AttachRow { epoch, client: holder, description }) = row.attached else { return Ok(None) };
+        let Some(AttachRow { epoch, client: holder, description }) = row.attached else {
+            return Ok(None);
+        };
         if steal || holder == client || !self.hub.is_alive(volume, epoch) {
             return Ok(Some(epoch));
         }
         if self.hub.is_connected(volume, epoch) {
             return Err(Refusal::Attached { by: description, epoch }.into());
         }
-        // Its client may have died with the machine: whoever asks again gets the volume when the grace is over, and no
-        // lock outlives a power cut.
+        // Its client may have died with the machine: whoever asks again gets the volume when the
+        // grace is over, and no lock outlives a power cut.
         Err(Refusal::MaybeAttached { by: description }.into())
     }
 
-    pub(crate) async fn detach_volume(&self, r: mds::DetachVolumeRequest) -> Result<mds::Empty, CallError> {
+    pub(crate) async fn detach_volume(
+        &self,
+        r: mds::DetachVolumeRequest,
+    ) -> Result<mds::Empty, CallError> {
         let volume = VolumeId(names::id("volume", r.volume)?);
         let epoch = AttachEpoch(names::id("epoch", r.epoch)?);
         self.lead().await?;
         let unclean = Command::DetachUnclean { volume, epoch };
-        self.propose(None, if r.unclean { unclean } else { Command::DetachVolume { volume, epoch } }).await?;
+        self.propose(
+            None,
+            if r.unclean { unclean } else { Command::DetachVolume { volume, epoch } },
+        )
+        .await?;
         self.hub.detached(volume, epoch);
         Ok(mds::Empty {})
     }
 
-    /// As [`Core::lead`], for a client that has a volume attached. Metadata without a single chunkserver was begun anew: it must not tell a
-    /// guest that its disk is gone.
+    /// As [`Core::lead`], for a client that has a volume attached. Metadata without a single
+    /// chunkserver was begun anew: it must not tell a guest that its disk is gone.
     async fn lead_for_guest(&self) -> Result<(), CallError> {
         self.lead().await?;
         let is_new = self.read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, 1)?.is_empty()))?;
         if is_new { Err(CallError::AgeUnknown) } else { Ok(()) }
     }
 
-    pub(crate) async fn watch_attach(&self, r: mds::WatchAttachRequest) -> Result<EventStream, CallError> {
+    pub(crate) async fn watch_attach(
+        &self,
+        r: mds::WatchAttachRequest,
+    ) -> Result<EventStream, CallError> {
         let (volume, epoch) = (VolumeId(r.volume), AttachEpoch(r.epoch));
         self.lead_for_guest().await?;
         let row = self.read(|tx| attach::current(tx, volume, epoch))?;
@@ -156,8 +198,11 @@ impl Core {
         if row.attached.is_some_and(|a| a.client != 0 && a.client != r.client) {
             return Err(Refusal::Fenced { given: epoch, current: row.epoch }.into());
         }
-        // Between the look and now the attach or the lead may have ended; the next try learns which.
-        self.hub.watch(volume, epoch, || self.current(volume)).ok_or(CallError::Raft(ogee_raft::RaftError::Unknown))
+        // Between the look and now the attach or the lead may have ended; the next try learns
+        // which.
+        self.hub
+            .watch(volume, epoch, || self.current(volume))
+            .ok_or(CallError::Raft(ogee_raft::RaftError::Unknown))
     }
 
     pub(crate) async fn ack_hold(&self, r: mds::AckHoldRequest) -> Result<mds::Empty, CallError> {
@@ -169,7 +214,10 @@ impl Core {
         }
     }
 
-    pub(crate) async fn get_layout(&self, r: mds::GetLayoutRequest) -> Result<mds::Layout, CallError> {
+    pub(crate) async fn get_layout(
+        &self,
+        r: mds::GetLayoutRequest,
+    ) -> Result<mds::Layout, CallError> {
         if r.count as usize > LAYOUT_SEGMENTS_MAX {
             return Err(CallError::TooMany { what: "segments", max: LAYOUT_SEGMENTS_MAX });
         }
@@ -222,9 +270,13 @@ impl Core {
     async fn place(&self, wanted: WantedSegment) -> Result<SegmentRow, CallError> {
         let pool = self.read(|tx| Ok(tx.expect::<LayerRow>(&wanted.layer)?.pool))?;
         let candidates = self.candidates(pool)?;
-        let copysets = segments::choose(&candidates, rng::nonzero_u64()).ok_or(CallError::NoRoom)?;
+        let copysets =
+            segments::choose(&candidates, rng::nonzero_u64()).ok_or(CallError::NoRoom)?;
         let WantedSegment { volume, epoch, layer, index } = wanted;
-        match self.propose(None, Command::AllocateSegment { volume, epoch, layer, index, copysets }).await? {
+        match self
+            .propose(None, Command::AllocateSegment { volume, epoch, layer, index, copysets })
+            .await?
+        {
             Outcome::Segment { copysets, sealing } => {
                 Ok(SegmentRow { copysets, sealing, seq: ogee_common::id::VolumeSeq(0) })
             }

@@ -3,15 +3,19 @@
 use super::status::CallError;
 use super::volumes::volume;
 use super::{Core, names};
+use crate::liveness::Health;
 use crate::machine::backups::{self, Listed, PLACEMENTS_MAX};
 use crate::machine::command::{Command, Outcome};
-use crate::liveness::Health;
-use crate::machine::row::{BackupRow, ChunkserverRow, ClusterRow, CopysetRow, PoolNameRow, VolumeOptionsRow, VolumeRow};
 use crate::machine::namespace;
+use crate::machine::row::{
+    BackupRow, ChunkserverRow, ClusterRow, CopysetRow, PoolNameRow, VolumeOptionsRow, VolumeRow,
+};
 use crate::refusal::Refusal;
 use crate::segments;
 use ogee_common::id::{ChunkserverId, LayerId, PoolId};
-use ogee_common::limits::{BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, SEGMENT_BYTES, VOLUME_BYTES_MAX};
+use ogee_common::limits::{
+    BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, SEGMENT_BYTES, VOLUME_BYTES_MAX,
+};
 use ogee_common::qos::VolumeLimits;
 use ogee_common::rng;
 use ogee_proto::data::PASTE_SINCE;
@@ -45,7 +49,10 @@ fn row_of(parent: &mds::BackupParent) -> Result<BackupRow, CallError> {
     };
     let blocks = BACKUP_BLOCK_BYTES_MIN..=BACKUP_BLOCK_BYTES_MAX;
     if !blocks.contains(&parent.block_bytes) || !parent.block_bytes.is_power_of_two() {
-        return Err(CallError::Argument { what: "block size", wanted: "256 KiB, 512 KiB or 1 MiB" });
+        return Err(CallError::Argument {
+            what: "block size",
+            wanted: "256 KiB, 512 KiB or 1 MiB",
+        });
     }
     if parent.size_bytes == 0 || parent.size_bytes > VOLUME_BYTES_MAX {
         return Err(CallError::Argument { what: "size of the backup", wanted: "1 byte to 64 TiB" });
@@ -68,37 +75,56 @@ impl Core {
         r: mds::CreateLazyVolumeRequest,
     ) -> Result<mds::Volume, CallError> {
         let missing = |what| CallError::Argument { what, wanted: "there must be one" };
-        let (wish, parent) = (r.volume.ok_or(missing("volume"))?, r.backup.ok_or(missing("backup"))?);
+        let (wish, parent) =
+            (r.volume.ok_or(missing("volume"))?, r.backup.ok_or(missing("backup"))?);
         let (path, owner) = (names::path("path", &wish.path)?, names::owner(&wish.owner)?);
-        let pool = if wish.pool.is_empty() { String::new() } else { names::name("pool", &wish.pool)? };
+        let pool =
+            if wish.pool.is_empty() { String::new() } else { names::name("pool", &wish.pool)? };
         let limits = names::limit_changes(wish.limits.as_ref())?.apply(VolumeLimits::NONE);
-        let options = VolumeOptionsRow { sector_bytes: names::sector_bytes(wish.sector_bytes)?, limits };
+        let options =
+            VolumeOptionsRow { sector_bytes: names::sector_bytes(wish.sector_bytes)?, limits };
         let backup = row_of(&parent)?;
         self.lead().await?;
         let pool_id = self.read(|tx| namespace::pool(tx, &pool))?;
         self.check_protocol(pool_id)?;
         let candidates = self.candidates(pool_id)?;
-        let count = usize::try_from(backup.size_bytes.div_ceil(SEGMENT_BYTES)).unwrap_or(PLACEMENTS_MAX).min(PLACEMENTS_MAX);
+        let count = usize::try_from(backup.size_bytes.div_ceil(SEGMENT_BYTES))
+            .unwrap_or(PLACEMENTS_MAX)
+            .min(PLACEMENTS_MAX);
         let choose = |_| segments::choose(&candidates, rng::nonzero_u64()).ok_or(CallError::NoRoom);
         let placements = (0..count).map(choose).collect::<Result<Vec<_>, _>>()?;
         let (size_bytes, create_parents) = (wish.size_bytes, wish.create_parents);
-        let command = Command::CreateLazyVolume { path, size_bytes, owner, create_parents, pool, options, backup, placements };
+        let command = Command::CreateLazyVolume {
+            path,
+            size_bytes,
+            owner,
+            create_parents,
+            pool,
+            options,
+            backup,
+            placements,
+        };
         self.described(volume(self.propose(id, command).await?)?)
     }
 
-    /// Refuses a pool in which a chunkserver would not understand pastes and masking zeroings: as a follower it would skip them, and nobody would notice.
+    /// Refuses a pool in which a chunkserver would not understand pastes and masking zeroings: as a
+    /// follower it would skip them, and nobody would notice.
     ///
-    /// What chunkservers speak is in the leader's memory, from their heartbeats: it is about processes, not about the cluster's state, and a
-    /// command of its own would stop MDS nodes of older builds at the first heartbeat. So the state machine cannot refuse; whoever does not lead any more
-    /// cannot propose. Asked are those that have replicas of the pool, and those that are up and may get some.
+    /// What chunkservers speak is in the leader's memory, from their heartbeats: it is about
+    /// processes, not about the cluster's state, and a command of its own would stop MDS nodes of
+    /// older builds at the first heartbeat. So the state machine cannot refuse; whoever does not
+    /// lead any more cannot propose. Asked are those that have replicas of the pool, and those that
+    /// are up and may get some.
     ///
     /// # Errors
-    /// `InvalidArgument` for an older chunkserver; `Unavailable` while one with replicas was not heard of.
+    /// `InvalidArgument` for an older chunkserver; `Unavailable` while one with replicas was not
+    /// heard of.
     fn check_protocol(&self, pool: PoolId) -> Result<(), CallError> {
         let (hosts, members) = self.read(|tx| {
             let copysets = tx.scan::<CopysetRow>(&(), None, usize::MAX)?;
             let of_pool = copysets.into_iter().filter(|(_, row)| row.pool == pool);
-            let hosts: BTreeSet<ChunkserverId> = of_pool.flat_map(|(_, row)| row.replicas).map(|r| r.chunkserver).collect();
+            let hosts: BTreeSet<ChunkserverId> =
+                of_pool.flat_map(|(_, row)| row.replicas).map(|r| r.chunkserver).collect();
             let mut members = vec![];
             for (id, row) in tx.scan::<ChunkserverRow>(&(), None, usize::MAX)? {
                 if tx.get::<PoolNameRow>(&row.pool)?.is_some_and(|PoolNameRow(id)| id == pool) {
@@ -123,7 +149,10 @@ impl Core {
     }
 
     /// A layer needs its backup no more; repeating it is no error.
-    pub(crate) async fn complete_backup_parent(&self, r: mds::CompleteBackupParentRequest) -> Result<mds::Empty, CallError> {
+    pub(crate) async fn complete_backup_parent(
+        &self,
+        r: mds::CompleteBackupParentRequest,
+    ) -> Result<mds::Empty, CallError> {
         let layer = LayerId(names::id("layer", r.layer)?);
         match self.propose(None, Command::CompleteBackup { layer }).await? {
             Outcome::Done => {
@@ -134,8 +163,8 @@ impl Core {
         }
     }
 
-    /// Tells the clients that write to something that stands on the layer. It only spares them the question: whoever does not hear of it asks when
-    /// the backup is gone.
+    /// Tells the clients that write to something that stands on the layer. It only spares them the
+    /// question: whoever does not hear of it asks when the backup is gone.
     fn tell_complete(&self, layer: LayerId) {
         for volume in self.hub.watched() {
             let stands = self.read(|tx| match tx.get::<VolumeRow>(&volume)? {
@@ -160,15 +189,24 @@ impl Core {
         })?;
         let more = listed.len() > LISTED_MAX;
         listed.truncate(LISTED_MAX);
-        Ok(mds::BackupParentList { parents: listed.into_iter().map(message).collect(), more, cluster: cluster.to_vec().into() })
+        Ok(mds::BackupParentList {
+            parents: listed.into_iter().map(message).collect(),
+            more,
+            cluster: cluster.to_vec().into(),
+        })
     }
 
     /// The backup that a layer stands on.
     ///
     /// # Errors
     /// Those of the rows only.
-    pub(super) fn backup_below(&self, layer: LayerId) -> Result<Option<mds::BackupParent>, CallError> {
-        self.read(|tx| Ok(backups::below(tx, layer)?.map(|(layer, row)| message((layer, row, None)))))
+    pub(super) fn backup_below(
+        &self,
+        layer: LayerId,
+    ) -> Result<Option<mds::BackupParent>, CallError> {
+        self.read(|tx| {
+            Ok(backups::below(tx, layer)?.map(|(layer, row)| message((layer, row, None))))
+        })
     }
 
     /// Refuses who cannot read backups a layer that stands on one.

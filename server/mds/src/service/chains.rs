@@ -1,8 +1,9 @@
-//! Cuts long chains of layers: each rollback and each clone puts a layer on another one, and a layer
-//! may stand on [`ogee_common::limits::ANCESTRY_DEPTH_MAX`] at most. Long before that the cluster
-//! flattens one of them by itself, also if only snapshots keep it.
+//! Cuts long chains of layers: each rollback and each clone puts a layer on another one, and a
+//! layer may stand on [`ogee_common::limits::ANCESTRY_DEPTH_MAX`] at most. Long before that the
+//! cluster flattens one of them by itself, also if only snapshots keep it.
 //!
-//! Invariant: a leader that dies half-way leaves nothing undone: the next one looks at all layers again.
+//! Invariant: a leader that dies half-way leaves nothing undone: the next one looks at all layers
+//! again.
 
 use super::Core;
 use super::status::CallError;

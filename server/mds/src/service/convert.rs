@@ -2,8 +2,8 @@
 
 use super::backups::message;
 use crate::machine::command::{Grant, SnapshotInfo, VolumeInfo};
-use crate::machine::info::Listed;
 use crate::machine::flatten::Progress;
+use crate::machine::info::Listed;
 use crate::machine::row::{Hold, ParentRef, TaskKind, TaskRow, VolumeOptionsRow};
 use ogee_common::id::{CopysetId, LayerId, SegmentIndex};
 use ogee_proto::mds;
@@ -77,7 +77,11 @@ pub(crate) fn grant(g: Grant, options: VolumeOptionsRow) -> mds::AttachGrant {
         seq: g.seq.0,
         epoch: g.epoch.0,
         size_bytes: g.size_bytes,
-        ancestry: g.ancestry.into_iter().map(|(l, s)| mds::Ancestor { layer: l.0, seq: s.0 }).collect(),
+        ancestry: g
+            .ancestry
+            .into_iter()
+            .map(|(l, s)| mds::Ancestor { layer: l.0, seq: s.0 })
+            .collect(),
         cluster: g.cluster.to_vec().into(),
         backup: g.backup.map(|(layer, row)| message((layer, row, None))),
     }
@@ -95,8 +99,15 @@ pub(crate) fn layout(
     mds::Layout { layer: layer.0, segments: segments.into_iter().map(segment).collect() }
 }
 
-/// A task as a chunkserver gets it, with the ancestry of its layer now; `steps`: a merge may be made in steps.
-pub(crate) fn task(id: u64, row: &TaskRow, copysets: Vec<u32>, ancestry: &[ParentRef], steps: bool) -> mds::LayerTask {
+/// A task as a chunkserver gets it, with the ancestry of its layer now; `steps`: a merge may be
+/// made in steps.
+pub(crate) fn task(
+    id: u64,
+    row: &TaskRow,
+    copysets: Vec<u32>,
+    ancestry: &[ParentRef],
+    steps: bool,
+) -> mds::LayerTask {
     use mds::layer_task::Kind;
     let kind = match row.kind {
         TaskKind::Seal(seq) => Kind::Seal(seq.0),
@@ -105,7 +116,8 @@ pub(crate) fn task(id: u64, row: &TaskRow, copysets: Vec<u32>, ancestry: &[Paren
             Kind::DropVersion(mds::DropVersion { after: after.0, seq: seq.0, next: next.0, steps })
         }
         TaskKind::Flatten { needed } => {
-            let chain = ancestry.iter().map(|p| mds::Ancestor { layer: p.layer.0, seq: p.seq.0 }).collect();
+            let chain =
+                ancestry.iter().map(|p| mds::Ancestor { layer: p.layer.0, seq: p.seq.0 }).collect();
             Kind::Flatten(mds::Flatten { needed: needed.0, chain })
         }
     };

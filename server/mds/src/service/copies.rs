@@ -1,7 +1,8 @@
 //! Copies of the metadata: for `ogee mds backup`, and for chunkservers, which keep the newest one.
 //!
-//! Invariants: a copy is of one moment; it is only given out by metadata that is current, so a copy on a chunkserver
-//! never gets older. Copying costs the leader at most a few percent of its time, however many volumes there are.
+//! Invariants: a copy is of one moment; it is only given out by metadata that is current, so a copy
+//! on a chunkserver never gets older. Copying costs the leader at most a few percent of its time,
+//! however many volumes there are.
 
 use super::status::CallError;
 use super::{Core, age};
@@ -55,7 +56,10 @@ impl Copies {
         let mut state = self.lock();
         let slower = if rank < KEEPERS { 1 } else { OTHERS_SLOWER };
         let interval = INTERVAL_MIN.max(state.took * SHARE) * slower;
-        let due = state.given.get(&id).is_none_or(|at| clock::now().saturating_duration_since(*at) >= interval);
+        let due = state
+            .given
+            .get(&id)
+            .is_none_or(|at| clock::now().saturating_duration_since(*at) >= interval);
         if has == now || !due {
             return false;
         }
@@ -65,11 +69,20 @@ impl Copies {
 }
 
 impl Core {
-    pub(crate) async fn copy_metadata(&self, r: mds::CopyMetadataRequest) -> Result<mds::CopyMetadataReply, CallError> {
+    pub(crate) async fn copy_metadata(
+        &self,
+        r: mds::CopyMetadataRequest,
+    ) -> Result<mds::CopyMetadataReply, CallError> {
         self.lead().await?;
         let copy = match r.copy {
             0 => self.newest_copy().await?,
-            id => self.copies.lock().last.clone().filter(|copy| copy.id == id).ok_or(CallError::CopyGone)?,
+            id => self
+                .copies
+                .lock()
+                .last
+                .clone()
+                .filter(|copy| copy.id == id)
+                .ok_or(CallError::CopyGone)?,
         };
         let page = copy.pages.get(r.page as usize).cloned().ok_or(CallError::CopyGone)?;
         Ok(mds::CopyMetadataReply {
@@ -93,7 +106,8 @@ impl Core {
         }
         let began = clock::now();
         let (cluster, mark, pages) = self.shared.clone().copy().await.map_err(CallError::Copy)?;
-        let copy = Copy { id: rng::nonzero_u64(), cluster, mark, taken_unix_ms: clock::unix_ms(), pages };
+        let copy =
+            Copy { id: rng::nonzero_u64(), cluster, mark, taken_unix_ms: clock::unix_ms(), pages };
         let copy = Arc::new(copy);
         let mut state = self.copies.lock();
         state.took = clock::now().saturating_duration_since(began);

@@ -1,5 +1,5 @@
-//! A group snapshot: hold every attached client, commit all snapshots in one command, let go, confirm. Runs on the
-//! leader, in the turns of all its volumes.
+//! A group snapshot: hold every attached client, commit all snapshots in one command, let go,
+//! confirm. Runs on the leader, in the turns of all its volumes.
 //!
 //! ```text
 //!   all hold, or nobody is attached ─> CreateGroup ─────────────> let go ─> ConfirmGroup
@@ -8,10 +8,11 @@
 //!   a hold broke, or a volume changed, before the end ─────────> let go ─> DropGroup, once more
 //! ```
 //!
-//! Why the cut is exact is said in [`crate::machine::groups`]. Invariants: no client is let go before the commit, nor, if
-//! a client was bypassed, before its seal is done; a group is confirmed only if every hold was unbroken then; all are let
-//! go whatever happens. Turns are taken in the order of the volumes' ids, so that two groups never wait for each other.
-//! If this leader dies before the confirmation, the next one drops the group (`duties`), or whoever comes first for one
+//! Why the cut is exact is said in [`crate::machine::groups`]. Invariants: no client is let go
+//! before the commit, nor, if a client was bypassed, before its seal is done; a group is confirmed
+//! only if every hold was unbroken then; all are let go whatever happens. Turns are taken in the
+//! order of the volumes' ids, so that two groups never wait for each other. If this leader dies
+//! before the confirmation, the next one drops the group (`duties`), or whoever comes first for one
 //! of its volumes does: what is left of a group is never mistaken for a group.
 
 use super::Core;
@@ -55,8 +56,8 @@ fn group(outcome: Outcome) -> Result<Group, CallError> {
     }
 }
 
-/// Whether the same may succeed at once, because the volumes or clients changed under it; if a volume is gone, the next
-/// try says which.
+/// Whether the same may succeed at once, because the volumes or clients changed under it; if a
+/// volume is gone, the next try says which.
 fn may_start_again(error: &CallError) -> bool {
     let changed = |r: &Refusal| matches!(r, Refusal::Moved { .. } | Refusal::VolumeGone);
     matches!(error, CallError::HoldBroken) || error.is_refusal(changed)
@@ -85,10 +86,17 @@ impl Core {
             core.snapshot_group(&wanted, &volumes).await
         });
         let (group, snapshots) = taken.await?;
-        Ok(mds::SnapshotGroup { group: group.0, snapshots: snapshots.into_iter().map(Into::into).collect() })
+        Ok(mds::SnapshotGroup {
+            group: group.0,
+            snapshots: snapshots.into_iter().map(Into::into).collect(),
+        })
     }
 
-    async fn snapshot_group(&self, wanted: &[Wanted], volumes: &[VolumeId]) -> Result<Group, CallError> {
+    async fn snapshot_group(
+        &self,
+        wanted: &[Wanted],
+        volumes: &[VolumeId],
+    ) -> Result<Group, CallError> {
         let mut attempts = ATTEMPTS;
         let until = clock::now() + HOLD_RELEASE_AFTER;
         loop {
@@ -108,17 +116,26 @@ impl Core {
         let mut parts = vec![];
         for Wanted { volume, path, name } in wanted {
             let expected = self.read(|tx| {
-                let row: VolumeRow = tx.get(volume)?.ok_or_else(|| Refusal::NoSuchVolume { path: path.clone() })?;
+                let row: VolumeRow =
+                    tx.get(volume)?.ok_or_else(|| Refusal::NoSuchVolume { path: path.clone() })?;
                 attach::expected(tx, &row)
             })?;
-            parts.push(GroupPart { volume: *volume, name: name.clone(), expected, hold: Hold::Detached });
+            parts.push(GroupPart {
+                volume: *volume,
+                name: name.clone(),
+                expected,
+                hold: Hold::Detached,
+            });
         }
-        let attached = parts.iter().filter_map(|p| p.expected.attached.map(|epoch| (p.volume, epoch)));
+        let attached =
+            parts.iter().filter_map(|p| p.expected.attached.map(|epoch| (p.volume, epoch)));
         let clients = join_all(attached.map(|(volume, epoch)| async move {
             Client { volume, held: self.hold_client(volume, epoch).await }
         }));
         let clients = clients.await;
-        for (part, client) in parts.iter_mut().filter(|p| p.expected.attached.is_some()).zip(&clients) {
+        for (part, client) in
+            parts.iter_mut().filter(|p| p.expected.attached.is_some()).zip(&clients)
+        {
             part.hold = if client.held.is_some() { Hold::Held } else { Hold::Bypassed };
         }
         let cut = self.cut(wanted, parts, &clients).await;
@@ -129,12 +146,21 @@ impl Core {
         self.end_group(cut?).await
     }
 
-    /// Commits the group and waits until the cut is made. The clients hold all the while, unless one is bypassed.
-    async fn cut(&self, wanted: &[Wanted], parts: Vec<GroupPart>, clients: &[Client]) -> Result<Cut, CallError> {
-        let bypassed: Vec<VolumeId> = clients.iter().filter(|c| c.held.is_none()).map(|c| c.volume).collect();
+    /// Commits the group and waits until the cut is made. The clients hold all the while, unless
+    /// one is bypassed.
+    async fn cut(
+        &self,
+        wanted: &[Wanted],
+        parts: Vec<GroupPart>,
+        clients: &[Client],
+    ) -> Result<Cut, CallError> {
+        let bypassed: Vec<VolumeId> =
+            clients.iter().filter(|c| c.held.is_none()).map(|c| c.volume).collect();
         if bypassed.len() > 1 {
             let of = |w: &&Wanted| bypassed.contains(&w.volume);
-            return Err(CallError::Unreachable { volumes: wanted.iter().filter(of).map(|w| w.path.clone()).collect() });
+            return Err(CallError::Unreachable {
+                volumes: wanted.iter().filter(of).map(|w| w.path.clone()).collect(),
+            });
         }
         let (group, _) = group(self.propose(None, Command::CreateGroup { parts }).await?)?;
         let Some(bypassed) = bypassed.first() else {
@@ -143,11 +169,14 @@ impl Core {
         // It did not promise to wait, and learns the new seq the sooner.
         self.let_go(*bypassed);
         let latest = clock::now() + (HOLD_RELEASE_AFTER - HOLD_TIMEOUT);
-        let until = clients.iter().filter_map(|c| c.held).map(Held::lasts_until).fold(latest, Instant::min);
+        let until =
+            clients.iter().filter_map(|c| c.held).map(Held::lasts_until).fold(latest, Instant::min);
         let limit = until.saturating_duration_since(clock::now());
         let what = "sealing off a client that does not answer, while the others hold,";
         let sealed = self
-            .wait_for_tasks(what, limit, |tx| Ok(groups::bypassed_are_sealed(tx, group)?.then_some(())))
+            .wait_for_tasks(what, limit, |tx| {
+                Ok(groups::bypassed_are_sealed(tx, group)?.then_some(()))
+            })
             .await;
         if let Err(error) = sealed {
             self.drop_group(group).await;
@@ -188,7 +217,8 @@ impl Core {
         }
     }
 
-    /// Drops what is left of groups that were not finished. The caller has the turns of the volumes, so nobody is at it.
+    /// Drops what is left of groups that were not finished. The caller has the turns of the
+    /// volumes, so nobody is at it.
     ///
     /// # Errors
     /// Those of the commands.
@@ -196,15 +226,20 @@ impl Core {
         let left = self.read(|tx| {
             let (mut left, mut may_be) = (BTreeSet::new(), false);
             for volume in volumes {
-                // What is left waits for its confirmation, and the layer counts that. What a rollback left behind is the duties'.
-                let row = tx.get::<VolumeRow>(volume)?.map(|row| tx.expect::<LayerRow>(&row.layer)).transpose()?;
+                // What is left waits for its confirmation, and the layer counts that. What a
+                // rollback left behind is the duties'.
+                let row = tx
+                    .get::<VolumeRow>(volume)?
+                    .map(|row| tx.expect::<LayerRow>(&row.layer))
+                    .transpose()?;
                 may_be |= row.is_some_and(|layer| layer.confirming > 0);
             }
             if !may_be {
                 return Ok(left);
             }
             for (id, UnsettledRow) in tx.scan::<UnsettledRow>(&(), None, usize::MAX)? {
-                let of_ours = tx.get::<SnapshotRow>(&id)?.is_some_and(|row| volumes.contains(&row.volume));
+                let of_ours =
+                    tx.get::<SnapshotRow>(&id)?.is_some_and(|row| volumes.contains(&row.volume));
                 left.extend(if of_ours { groups::under_way(tx, id)? } else { None });
             }
             Ok(left)

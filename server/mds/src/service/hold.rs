@@ -1,4 +1,5 @@
-//! An exact snapshot: hold the attached client, commit, let go, confirm. Runs on the leader, in the volume's turn.
+//! An exact snapshot: hold the attached client, commit, let go, confirm. Runs on the leader, in the
+//! volume's turn.
 //!
 //! ```text
 //!              not attached ───────────────────────────> CreateSnapshot(Detached): ready
@@ -7,11 +8,13 @@
 //!              └ no stream ─────────────┴─ no ack ──────> CreateSnapshot(Bypassed) ── State: sealing
 //! ```
 //!
-//! Invariants: a snapshot is confirmed only if the client's hold was unbroken when the commit was applied, and the
-//! commit came before a client may let go by itself; in every other case the copysets are sealed. The client is let go
-//! whatever happens, also when the commit fails: it then hears the old seq. If this leader dies between commit and
-//! confirmation, the next one seals (`duties`). A command that finds the volume changed makes the whole start again.
-//! The answers of these commands are not kept for repeated requests: a later hold must not confirm an earlier commit.
+//! Invariants: a snapshot is confirmed only if the client's hold was unbroken when the commit was
+//! applied, and the commit came before a client may let go by itself; in every other case the
+//! copysets are sealed. The client is let go whatever happens, also when the commit fails: it then
+//! hears the old seq. If this leader dies between commit and confirmation, the next one seals
+//! (`duties`). A command that finds the volume changed makes the whole start again. The answers of
+//! these commands are not kept for repeated requests: a later hold must not confirm an earlier
+//! commit.
 
 use super::Core;
 use super::status::CallError;
@@ -29,7 +32,8 @@ pub(super) const ATTEMPTS: usize = 4;
 /// Kept from [`HOLD_RELEASE_AFTER`] for clocks that run unequally fast.
 const RELEASE_MARGIN: Duration = Duration::from_millis(500);
 
-const _: () = assert!(HOLD_TIMEOUT.as_millis() + RELEASE_MARGIN.as_millis() < HOLD_RELEASE_AFTER.as_millis());
+const _: () =
+    assert!(HOLD_TIMEOUT.as_millis() + RELEASE_MARGIN.as_millis() < HOLD_RELEASE_AFTER.as_millis());
 
 /// A client that holds its writes.
 #[derive(Debug, Clone, Copy)]
@@ -57,7 +61,8 @@ pub(crate) fn snapshot(outcome: Outcome) -> Result<SnapshotInfo, CallError> {
 }
 
 impl Core {
-    /// Makes a snapshot of a volume's head; hidden without a name. The caller has the volume's turn.
+    /// Makes a snapshot of a volume's head; hidden without a name. The caller has the volume's
+    /// turn.
     ///
     /// # Errors
     /// What the state machine refuses; `Unavailable`.
@@ -98,7 +103,8 @@ impl Core {
             (Some(_), None) => Hold::Bypassed,
         };
         let name = name.map(str::to_owned);
-        let committed = self.propose(None, Command::CreateSnapshot { volume, name, expected, hold }).await;
+        let committed =
+            self.propose(None, Command::CreateSnapshot { volume, name, expected, hold }).await;
         let unbroken = held.is_some_and(|h| self.hub.is_held(volume, h.token));
         self.hub.release(volume, || self.current(volume));
         let info = snapshot(committed?)?;
@@ -115,7 +121,8 @@ impl Core {
         snapshot(self.propose(None, settle).await?)
     }
 
-    /// Asks the client to hold and waits for its word. `None`: it cannot be reached or does not answer in time.
+    /// Asks the client to hold and waits for its word. `None`: it cannot be reached or does not
+    /// answer in time.
     pub(super) async fn hold_client(&self, volume: VolumeId, epoch: AttachEpoch) -> Option<Held> {
         if !self.hub.is_alive(volume, epoch) {
             return None;

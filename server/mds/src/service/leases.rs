@@ -1,8 +1,10 @@
 //! The leader's memory of owners of service tasks: when each was last heard of, and how far it is.
 //!
-//! Invariants: nothing here is needed for safety, which is the fence's ([`crate::machine::service_tasks`]), so it is not replicated, rests on no
-//! wall clock, and a new leader starts empty; an owner that this leader has not had the time to hear of counts as alive, so a change of the
-//! leader takes no task from anybody, and delays a takeover by one lease at most. Bounded by the number of open tasks.
+//! Invariants: nothing here is needed for safety, which is the fence's
+//! ([`crate::machine::service_tasks`]), so it is not replicated, rests on no wall clock, and a new
+//! leader starts empty; an owner that this leader has not had the time to hear of counts as alive,
+//! so a change of the leader takes no task from anybody, and delays a takeover by one lease at
+//! most. Bounded by the number of open tasks.
 
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ServiceTaskId, Term};
@@ -63,7 +65,8 @@ impl Leases {
     /// Whether the owner with this fence was silent for so long that another may take the task.
     pub(crate) fn has_lapsed(&self, task: ServiceTaskId, fence: u64) -> bool {
         let state = self.lock();
-        let heard = state.leases.get(&task).filter(|l| l.fence == fence).map(|l| l.heard).or(state.since);
+        let heard =
+            state.leases.get(&task).filter(|l| l.fence == fence).map(|l| l.heard).or(state.since);
         heard.is_some_and(|at| clock::now().saturating_duration_since(at) >= SERVICE_TASK_LEASE)
     }
 
@@ -97,7 +100,11 @@ mod tests {
         assert_eq!(leases.far(TASK, 1), Some(Far { done: 3, total: 9 }));
         leases.heard(TASK, 2, Far::default());
         leases.heard(TASK, 1, Far::default());
-        assert_eq!((leases.far(TASK, 1), leases.far(TASK, 2)), (None, Some(Far::default())), "late news change nothing");
+        assert_eq!(
+            (leases.far(TASK, 1), leases.far(TASK, 2)),
+            (None, Some(Far::default())),
+            "late news change nothing"
+        );
         tokio::time::advance(SERVICE_TASK_LEASE - Duration::from_millis(1)).await;
         assert!(!leases.has_lapsed(TASK, 2));
         tokio::time::advance(Duration::from_millis(1)).await;

@@ -1,9 +1,10 @@
 //! The gRPC service: checks what comes in, asks the log, answers what was applied.
 //!
-//! [`Core`] is what the calls share. Invariants: every call first makes sure that this node leads and has applied
-//! everything acknowledged before (a read under lease), so no answer is stale; every change goes through the log; names
-//! are parsed here, so the state machine sees only good ones. Calls of clients may be dropped at any point: what must
-//! not stop half-way (holds, clones of live volumes) runs in tasks of its own.
+//! [`Core`] is what the calls share. Invariants: every call first makes sure that this node leads
+//! and has applied everything acknowledged before (a read under lease), so no answer is stale;
+//! every change goes through the log; names are parsed here, so the state machine sees only good
+//! ones. Calls of clients may be dropped at any point: what must not stop half-way (holds, clones
+//! of live volumes) runs in tasks of its own.
 
 pub(crate) mod age;
 pub(crate) mod attach;
@@ -25,8 +26,8 @@ pub(crate) mod schedules;
 mod scrubs;
 pub(crate) mod service_tasks;
 mod sightings;
-mod space;
 pub(crate) mod snapshots;
+mod space;
 pub(crate) mod status;
 mod stops;
 #[cfg(test)]
@@ -108,7 +109,11 @@ pub(crate) struct Core {
 impl Core {
     /// The shared part of a node's service.
     pub(crate) fn new(
-        shared: Arc<Shared>, log: Arc<dyn ReplicatedLog>, nodes: Arc<NodeBook>, rebuild_after: Duration, copysets_max: u32,
+        shared: Arc<Shared>,
+        log: Arc<dyn ReplicatedLog>,
+        nodes: Arc<NodeBook>,
+        rebuild_after: Duration,
+        copysets_max: u32,
         trash: Trash,
     ) -> Arc<Self> {
         let hub = Arc::new(Hub::default());
@@ -136,7 +141,8 @@ impl Core {
         })
     }
 
-    /// Makes sure that this node leads, that what it reads is current, and that its metadata is as new as the cluster.
+    /// Makes sure that this node leads, that what it reads is current, and that its metadata is as
+    /// new as the cluster.
     ///
     /// # Errors
     /// `NotLeader`, `Unavailable`.
@@ -145,7 +151,8 @@ impl Core {
         self.wait_until_current().await
     }
 
-    /// As [`Core::lead`], but the metadata may be from the past: for chunkservers, and for looking at the cluster.
+    /// As [`Core::lead`], but the metadata may be from the past: for chunkservers, and for looking
+    /// at the cluster.
     ///
     /// # Errors
     /// `NotLeader`, `Unavailable`.
@@ -166,7 +173,9 @@ impl Core {
         match error {
             RaftError::NotLeader(LeaderHint { process, .. }) => {
                 let addr = self.nodes.addr(process);
-                CallError::NotLeader { leader: addr.map_or_else(String::new, |addr| addr.to_string()) }
+                CallError::NotLeader {
+                    leader: addr.map_or_else(String::new, |addr| addr.to_string()),
+                }
             }
             other => CallError::Raft(other),
         }
@@ -185,7 +194,11 @@ impl Core {
     /// # Errors
     /// What the state machine refuses; `NotFinalised`; `NotLeader`; `Unavailable`, after which the
     /// command may still be applied.
-    pub(crate) async fn propose(&self, request: Option<[u8; 16]>, command: Command) -> Result<Outcome, CallError> {
+    pub(crate) async fn propose(
+        &self,
+        request: Option<[u8; 16]>,
+        command: Command,
+    ) -> Result<Outcome, CallError> {
         if crate::machine::age::is_of_client(&command) {
             self.lead().await?;
         }
@@ -197,14 +210,16 @@ impl Core {
         let proposed = self.log.propose(envelope.encode().into());
         let reply = match tokio::time::timeout(PROPOSE_TIMEOUT, proposed).await {
             Ok(reply) => reply.map_err(|e| self.raft_error(e))?,
-            Err(_) => return Err(CallError::TimedOut { what: "the command", limit: PROPOSE_TIMEOUT }),
+            Err(_) => {
+                return Err(CallError::TimedOut { what: "the command", limit: PROPOSE_TIMEOUT });
+            }
         };
         last_step::carried_out(&envelope.command);
         Ok(decode_answer(&reply)??)
     }
 
-    /// What became of a request that was carried out before. To be asked before any check: what the request has made is
-    /// in its own way now.
+    /// What became of a request that was carried out before. To be asked before any check: what the
+    /// request has made is in its own way now.
     pub(crate) fn answered(&self, request: Option<[u8; 16]>) -> Result<Option<Outcome>, CallError> {
         let Some(request) = request else { return Ok(None) };
         match self.read(|tx| Ok(tx.get::<RequestRow>(&request)?))? {
@@ -245,7 +260,13 @@ impl Core {
             let seq = namespace::head_seq(tx, &row)?.0;
             let limits = options::of(tx, volume)?.limits;
             let complete = below(tx, row.layer)?.is_none();
-            Ok(row.attached.map(|a| Current { epoch: a.epoch, seq, size_bytes: row.size_bytes, limits, complete }))
+            Ok(row.attached.map(|a| Current {
+                epoch: a.epoch,
+                seq,
+                size_bytes: row.size_bytes,
+                limits,
+                complete,
+            }))
         });
         read.ok().flatten()
     }

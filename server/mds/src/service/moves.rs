@@ -1,10 +1,11 @@
 //! Lost and given-up chunkservers: who is out, what moves, and what chunkservers are told about it.
 //!
-//! The leader decides once a second ([`Core::look_after_replicas`]) by [`crate::rebuild`]; the rest happens in heartbeats. A
-//! move is a conversation: the target is told to make a replica, the leader of the group to take it in and to let the old
-//! one go, and the MDS believes what the leader of the group reports as committed. Every step may be repeated or lost.
-//! Invariant: a replica is ordered to be deleted only if the rows say that it was replaced, or that it is being rebuilt in its
-//! place. One that they do not know is kept and listed.
+//! The leader decides once a second ([`Core::look_after_replicas`]) by [`crate::rebuild`]; the rest
+//! happens in heartbeats. A move is a conversation: the target is told to make a replica, the
+//! leader of the group to take it in and to let the old one go, and the MDS believes what the
+//! leader of the group reports as committed. Every step may be repeated or lost. Invariant: a
+//! replica is ordered to be deleted only if the rows say that it was replaced, or that it is being
+//! rebuilt in its place. One that they do not know is kept and listed.
 
 use super::status::CallError;
 use super::{Core, names};
@@ -13,7 +14,8 @@ use crate::liveness::{Health, Vitals};
 use crate::machine::command::Command;
 use crate::machine::moves::{self as machine_moves, Standing, members_after};
 use crate::machine::row::{
-    ChunkserverRow, CopysetRow, MoveRow, MoveState, OutReason, OutRow, PoolNameRow, RebalancePausedRow,
+    ChunkserverRow, CopysetRow, MoveRow, MoveState, OutReason, OutRow, PoolNameRow,
+    RebalancePausedRow,
 };
 use crate::machine::tx::Tx;
 use crate::machine::{Step, backups, level};
@@ -25,7 +27,8 @@ use ogee_proto::mds;
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-/// Leads change hands, and replicas move for balance, only between chunkservers that have been up for this long.
+/// Leads change hands, and replicas move for balance, only between chunkservers that have been up
+/// for this long.
 pub(super) const STEADY_FOR: Duration = Duration::from_secs(10);
 
 /// What a heartbeat's answer says about moves.
@@ -40,7 +43,8 @@ impl Core {
     /// Everything that a rebuild depends on.
     pub(crate) fn scene(&self) -> Result<Scene, CallError> {
         self.read(|tx| {
-            let out: HashMap<ChunkserverId, OutRow> = tx.scan::<OutRow>(&(), None, usize::MAX)?.into_iter().collect();
+            let out: HashMap<ChunkserverId, OutRow> =
+                tx.scan::<OutRow>(&(), None, usize::MAX)?.into_iter().collect();
             let mut scene = Scene {
                 copysets: tx.scan::<CopysetRow>(&(), None, usize::MAX)?,
                 moves: tx.scan::<MoveRow>(&(), None, usize::MAX)?.into_iter().collect(),
@@ -50,24 +54,31 @@ impl Core {
             let has_pastes = backups::is_any(tx)?;
             let steady = self.live.steady(STEADY_FOR);
             // While an upgrade is not finalised, nothing moves that need not.
-            scene.rebalance_paused = level::of(tx)? == 0 || tx.get::<RebalancePausedRow>(&())?.is_some();
-            let leaders = scene.copysets.iter().map(|(id, _)| (*id, self.live.leader(*id).chunkserver));
+            scene.rebalance_paused =
+                level::of(tx)? == 0 || tx.get::<RebalancePausedRow>(&())?.is_some();
+            let leaders =
+                scene.copysets.iter().map(|(id, _)| (*id, self.live.leader(*id).chunkserver));
             scene.leaders = leaders.collect();
             for (id, row) in tx.scan::<ChunkserverRow>(&(), None, usize::MAX)? {
                 let pool = tx.get::<PoolNameRow>(&row.pool)?.map(|PoolNameRow(pool)| pool);
                 let up = self.live.health(id) == Health::Up;
                 let vitals = self.live.vitals(id).0;
-                let understands = !has_pastes || vitals.as_ref().is_some_and(|v| v.protocol >= u32::from(PASTE_SINCE));
+                let understands = !has_pastes
+                    || vitals.as_ref().is_some_and(|v| v.protocol >= u32::from(PASTE_SINCE));
                 let room = vitals.as_ref().filter(|v| v.capacity_bytes > 0);
                 let free = |v: &Vitals| if v.full { 0 } else { v.free_bytes };
                 let room = room.map(|v| DiskRoom {
                     capacity_bytes: v.capacity_bytes,
                     free_bytes: free(v),
-                    data_bytes: self.spaces.data_bytes(id).unwrap_or(v.capacity_bytes.saturating_sub(v.free_bytes)),
+                    data_bytes: self
+                        .spaces
+                        .data_bytes(id)
+                        .unwrap_or(v.capacity_bytes.saturating_sub(v.free_bytes)),
                 });
                 scene.failed.extend(vitals.filter(|_| up).into_iter().flat_map(|v| v.failed));
                 let (steady, out) = (steady.contains(&id), out.contains_key(&id));
-                let candidate = Candidate { zone: row.zone, pool, up, steady, out, understands, room };
+                let candidate =
+                    Candidate { zone: row.zone, pool, up, steady, out, understands, room };
                 scene.chunkservers.insert(id, candidate);
             }
             Ok(scene)
@@ -78,14 +89,17 @@ impl Core {
     pub(crate) async fn look_after_replicas(&self) -> Result<(), CallError> {
         let mut scene = self.scene()?;
         let out = self.read(|tx| Ok(tx.scan::<OutRow>(&(), None, usize::MAX)?))?;
-        let reason_of: HashMap<ChunkserverId, OutReason> = out.into_iter().map(|(id, row)| (id, row.reason)).collect();
+        let reason_of: HashMap<ChunkserverId, OutReason> =
+            out.into_iter().map(|(id, row)| (id, row.reason)).collect();
         let ids: Vec<ChunkserverId> = scene.chunkservers.keys().copied().collect();
         for id in ids {
             let (_, silent) = self.live.vitals(id);
             let up = self.live.health(id) == Health::Up;
             let reason = match reason_of.get(&id) {
                 Some(OutReason::Silent) if up && self.live.heard_of(id) => None,
-                None if !up && silent >= self.rebuild_after && scene.may_give_up(id) => Some(OutReason::Silent),
+                None if !up && silent >= self.rebuild_after && scene.may_give_up(id) => {
+                    Some(OutReason::Silent)
+                }
                 _ => continue,
             };
             tracing::warn!(target: "controlpath", chunkserver = %id, out = reason.is_some(), "a chunkserver is given up or taken back");
@@ -101,7 +115,9 @@ impl Core {
         for action in actions {
             tracing::info!(target: "controlpath", ?action, "replica move");
             let command = match action {
-                Action::Start { copyset, conf_epoch, removed, to } => Command::StartMove { copyset, conf_epoch, removed, to },
+                Action::Start { copyset, conf_epoch, removed, to } => {
+                    Command::StartMove { copyset, conf_epoch, removed, to }
+                }
                 Action::Cancel { copyset, added } => Command::CancelMove { copyset, added },
             };
             match self.propose(None, command).await {
@@ -118,7 +134,10 @@ impl Core {
         let scene = self.scene()?;
         let leads = scene.copysets.iter().filter_map(|(copyset, row)| {
             let leader = self.live.leader(*copyset).chunkserver;
-            let applied = row.replicas.iter().map(|r| (r.chunkserver, self.live.applied(*copyset, r.chunkserver)));
+            let applied = row
+                .replicas
+                .iter()
+                .map(|r| (r.chunkserver, self.live.applied(*copyset, r.chunkserver)));
             let fixed = scene.moves.contains_key(copyset) || self.live.was_asked(*copyset);
             let known = row.replicas.iter().any(|r| r.chunkserver == leader);
             known.then(|| Led { copyset: *copyset, row, leader, applied: applied.collect(), fixed })
@@ -160,7 +179,11 @@ impl Core {
     }
 
     /// Ends the moves whose group has the members it should have, by the word of its leader.
-    pub(super) async fn settle_moves(&self, id: ChunkserverId, reports: &[mds::CopysetReport]) -> Result<(), CallError> {
+    pub(super) async fn settle_moves(
+        &self,
+        id: ChunkserverId,
+        reports: &[mds::CopysetReport],
+    ) -> Result<(), CallError> {
         let led = reports.iter().filter(|r| r.leader == id.0 && !r.voters.is_empty());
         let commands = self.read(|tx| {
             let mut commands = vec![];
@@ -197,7 +220,9 @@ impl Core {
             let replaced = moving.as_ref().filter(|m| m.added.chunkserver == id).map(|m| m.removed);
             rebuilt.extend(replaced.map(|replica| (copyset.0, replica.0)));
             let of_row = row.replicas.iter().filter(|r| r.chunkserver == id).map(|r| r.replica);
-            own.extend(of_row.filter(|r| Some(*r) != replaced).map(|replica| (copyset.0, replica.0)));
+            own.extend(
+                of_row.filter(|r| Some(*r) != replaced).map(|replica| (copyset.0, replica.0)),
+            );
             let Some(moving) = moving else { continue };
             if moving.added.chunkserver == id {
                 own.insert((copyset.0, moving.added.replica.0));
@@ -214,9 +239,18 @@ impl Core {
             if moving.added.created || cancel {
                 let chunkserver = moving.added.chunkserver;
                 let addr = addrs.get(&chunkserver).cloned().unwrap_or_default();
-                let added = mds::Replica { replica: moving.added.replica.0, chunkserver: chunkserver.0, addr };
+                let added = mds::Replica {
+                    replica: moving.added.replica.0,
+                    chunkserver: chunkserver.0,
+                    addr,
+                };
                 let removed = moving.removed.0;
-                orders.moves.push(mds::MoveOrder { copyset: report.copyset, added: Some(added), removed, cancel });
+                orders.moves.push(mds::MoveOrder {
+                    copyset: report.copyset,
+                    added: Some(added),
+                    removed,
+                    cancel,
+                });
             }
         }
         let mut orphans = vec![];
@@ -240,7 +274,10 @@ impl Core {
         Ok(mds::Empty {})
     }
 
-    pub(crate) async fn remove_chunkserver(&self, r: mds::RemoveChunkserverRequest) -> Result<mds::Empty, CallError> {
+    pub(crate) async fn remove_chunkserver(
+        &self,
+        r: mds::RemoveChunkserverRequest,
+    ) -> Result<mds::Empty, CallError> {
         let chunkserver = ChunkserverId(names::id("chunkserver", r.chunkserver)?);
         self.propose(None, Command::RemoveChunkserver { chunkserver }).await?;
         Ok(mds::Empty {})
@@ -248,10 +285,8 @@ impl Core {
 
     pub(crate) async fn list_orphans(&self) -> Result<mds::OrphanList, CallError> {
         self.lead_at_any_age().await?;
-        let orphan = |(chunkserver, copyset, replica): (ChunkserverId, CopysetId, ReplicaId)| mds::Orphan {
-            chunkserver: chunkserver.0,
-            copyset: copyset.0,
-            replica: replica.0,
+        let orphan = |(chunkserver, copyset, replica): (ChunkserverId, CopysetId, ReplicaId)| {
+            mds::Orphan { chunkserver: chunkserver.0, copyset: copyset.0, replica: replica.0 }
         };
         Ok(mds::OrphanList { orphans: self.live.orphans().into_iter().map(orphan).collect() })
     }
@@ -267,7 +302,10 @@ impl Core {
         Ok(mds::Empty {})
     }
 
-    pub(crate) async fn pause_rebalance(&self, r: mds::PauseRebalanceRequest) -> Result<mds::Empty, CallError> {
+    pub(crate) async fn pause_rebalance(
+        &self,
+        r: mds::PauseRebalanceRequest,
+    ) -> Result<mds::Empty, CallError> {
         self.propose(None, Command::PauseRebalance { paused: r.paused }).await?;
         Ok(mds::Empty {})
     }
@@ -277,7 +315,9 @@ impl Core {
         let scene = self.scene()?;
         let planned = scene.rebalance_preview();
         let disk = |(id, replicas): (ChunkserverId, u64)| {
-            let count = |of: fn(&Transfer) -> ChunkserverId| planned.iter().filter(|t| of(t) == id).count() as u64;
+            let count = |of: fn(&Transfer) -> ChunkserverId| {
+                planned.iter().filter(|t| of(t) == id).count() as u64
+            };
             let room = scene.chunkservers.get(&id).and_then(|c| c.room);
             mds::DiskShare {
                 chunkserver: id.0,
@@ -299,14 +339,21 @@ impl Core {
     pub(crate) async fn list_moves(&self) -> Result<mds::MoveList, CallError> {
         self.lead_at_any_age().await?;
         let scene = self.scene()?;
-        let copysets: HashMap<CopysetId, &CopysetRow> = scene.copysets.iter().map(|(id, row)| (*id, row)).collect();
-        let mut moves: Vec<mds::Move> = scene.moves.iter().map(|(id, row)| self.show(*id, row, copysets.get(id).copied())).collect();
+        let copysets: HashMap<CopysetId, &CopysetRow> =
+            scene.copysets.iter().map(|(id, row)| (*id, row)).collect();
+        let mut moves: Vec<mds::Move> = scene
+            .moves
+            .iter()
+            .map(|(id, row)| self.show(*id, row, copysets.get(id).copied()))
+            .collect();
         moves.sort_by_key(|m| (m.started_unix_ms, m.copyset));
         Ok(mds::MoveList { moves, waiting: u32::try_from(scene.waiting()).unwrap_or(u32::MAX) })
     }
 
     fn show(&self, id: CopysetId, row: &MoveRow, copyset: Option<&CopysetRow>) -> mds::Move {
-        let from = copyset.and_then(|c| c.replicas.iter().find(|r| r.replica == row.removed)).map_or(0, |r| r.chunkserver.0);
+        let from = copyset
+            .and_then(|c| c.replicas.iter().find(|r| r.replica == row.removed))
+            .map_or(0, |r| r.chunkserver.0);
         let state = match (row.state, row.added.created) {
             (MoveState::Cancelling, _) => "cancelling",
             (MoveState::Adding, false) => "waiting",
@@ -326,7 +373,12 @@ impl Core {
 }
 
 /// The command that ends a move, if the group has the members that it should end with.
-fn settled(copyset: CopysetId, row: &CopysetRow, moving: &MoveRow, report: &mds::CopysetReport) -> Option<Command> {
+fn settled(
+    copyset: CopysetId,
+    row: &CopysetRow,
+    moving: &MoveRow,
+    report: &mds::CopysetReport,
+) -> Option<Command> {
     let voters: BTreeSet<ReplicaId> = report.voters.iter().map(|v| ReplicaId(*v)).collect();
     let added = moving.added.replica;
     if voters == members_after(row, moving).into_iter().collect() {
@@ -335,7 +387,8 @@ fn settled(copyset: CopysetId, row: &CopysetRow, moving: &MoveRow, report: &mds:
     }
     let old: BTreeSet<ReplicaId> = row.replicas.iter().map(|r| r.replica).collect();
     let gone = !report.learners.contains(&added.0);
-    (moving.state == MoveState::Cancelling && voters == old && gone).then_some(Command::EndMove { copyset, added })
+    (moving.state == MoveState::Cancelling && voters == old && gone)
+        .then_some(Command::EndMove { copyset, added })
 }
 
 #[cfg(test)]
@@ -347,9 +400,18 @@ mod tests {
     #[test]
     fn a_move_ends_when_the_group_says_so_and_not_before() {
         let copyset = CopysetId(7);
-        let replica = |n: u64| ReplicaRow { replica: ReplicaId(n), chunkserver: ChunkserverId(1), created: true };
-        let row = CopysetRow { pool: PoolId(1), conf_epoch: 1, replicas: vec![replica(1), replica(2), replica(3)] };
-        let moving = |state| MoveRow { removed: ReplicaId(2), added: replica(9), state, started_unix_ms: 0 };
+        let replica = |n: u64| ReplicaRow {
+            replica: ReplicaId(n),
+            chunkserver: ChunkserverId(1),
+            created: true,
+        };
+        let row = CopysetRow {
+            pool: PoolId(1),
+            conf_epoch: 1,
+            replicas: vec![replica(1), replica(2), replica(3)],
+        };
+        let moving =
+            |state| MoveRow { removed: ReplicaId(2), added: replica(9), state, started_unix_ms: 0 };
         let report = |voters: &[u64], learners: &[u64]| mds::CopysetReport {
             voters: voters.to_vec(),
             learners: learners.to_vec(),

@@ -1,13 +1,15 @@
-//! What calls say, checked: paths, names, ids, lengths. Pure. Everything behind this file may rely on it.
+//! What calls say, checked: paths, names, ids, lengths. Pure. Everything behind this file may rely
+//! on it.
 
 use super::status::CallError;
-use ogee_common::limits::{NAME_BYTES_MAX, OWNER_BYTES_MAX, PAGE_BYTES, SECTOR_BYTES, SNAPSHOT_GROUP_VOLUMES_MAX};
+use ogee_common::limits::{
+    NAME_BYTES_MAX, OWNER_BYTES_MAX, PAGE_BYTES, SECTOR_BYTES, SNAPSHOT_GROUP_VOLUMES_MAX,
+};
 use ogee_common::name::{NameError, VolumePath, check_name};
 use ogee_common::qos::{LimitChanges, LimitKind, LimitProblem};
 use ogee_proto::{REQUEST_METADATA, mds};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-
 
 /// A volume path, without leading slash.
 ///
@@ -42,7 +44,10 @@ pub(crate) fn name(what: &'static str, text: &str) -> Result<String, CallError> 
 /// `InvalidArgument`.
 pub(crate) fn snapshot(text: &str) -> Result<String, CallError> {
     if text.starts_with('.') {
-        return Err(CallError::Argument { what: "snapshot name", wanted: "it must not begin with a dot" });
+        return Err(CallError::Argument {
+            what: "snapshot name",
+            wanted: "it must not begin with a dot",
+        });
     }
     name("snapshot name", text)
 }
@@ -51,7 +56,9 @@ pub(crate) fn snapshot(text: &str) -> Result<String, CallError> {
 ///
 /// # Errors
 /// `InvalidArgument`, also when there is none or one occurs twice; `Limit`.
-pub(crate) fn group(members: &[mds::CreateSnapshotRequest]) -> Result<Vec<(String, String)>, CallError> {
+pub(crate) fn group(
+    members: &[mds::CreateSnapshotRequest],
+) -> Result<Vec<(String, String)>, CallError> {
     if members.is_empty() {
         return Err(CallError::Argument { what: "group", wanted: "at least one volume" });
     }
@@ -88,9 +95,14 @@ pub(crate) fn owner(text: &str) -> Result<String, CallError> {
 ///
 /// # Errors
 /// `InvalidArgument`, naming the kind.
-pub(crate) fn limit_changes(message: Option<&mds::VolumeLimits>) -> Result<LimitChanges, CallError> {
+pub(crate) fn limit_changes(
+    message: Option<&mds::VolumeLimits>,
+) -> Result<LimitChanges, CallError> {
     let changes = ogee_proto::limit_changes(message);
-    let wrong = |(kind, problem): (LimitKind, LimitProblem)| CallError::Argument { what: kind.as_str(), wanted: problem.wanted() };
+    let wrong = |(kind, problem): (LimitKind, LimitProblem)| CallError::Argument {
+        what: kind.as_str(),
+        wanted: problem.wanted(),
+    };
     changes.check().map_err(wrong)?;
     Ok(changes)
 }
@@ -126,7 +138,9 @@ pub(crate) fn description(text: &str) -> Result<String, CallError> {
 pub(crate) fn addr(text: &str) -> Result<String, CallError> {
     match text.parse::<SocketAddr>() {
         Ok(addr) if addr.port() != 0 && !addr.ip().is_unspecified() => Ok(text.to_owned()),
-        _ => Err(CallError::Argument { what: "addr", wanted: "ip:port that others can connect to" }),
+        _ => {
+            Err(CallError::Argument { what: "addr", wanted: "ip:port that others can connect to" })
+        }
     }
 }
 
@@ -172,10 +186,14 @@ mod tests {
         assert_eq!(folder("a/b/").expect("folder"), "a/b");
         assert_eq!(owner("").expect("owner"), "");
         assert!(addr("[::1]:80").is_ok());
-        assert_eq!((sector_bytes(0).expect("usual"), sector_bytes(4096).expect("large")), (512, 4096));
+        assert_eq!(
+            (sector_bytes(0).expect("usual"), sector_bytes(4096).expect("large")),
+            (512, 4096)
+        );
         let mut call = tonic::Request::new(());
         assert_eq!(request(&call).expect("none"), None);
-        call.metadata_mut().insert(REQUEST_METADATA, "000102030405060708090a0b0c0d0e0f".parse().expect("value"));
+        call.metadata_mut()
+            .insert(REQUEST_METADATA, "000102030405060708090a0b0c0d0e0f".parse().expect("value"));
         assert_eq!(request(&call).expect("id").map(|r| r[15]), Some(15));
     }
 
@@ -188,13 +206,18 @@ mod tests {
         assert!(owner(&"x".repeat(256)).is_err());
         assert!(description(&"x".repeat(256)).is_err());
         assert!(description("a\nb").is_err());
-        assert!(addr("0.0.0.0:1").is_err() && addr("host:1").is_err() && addr("1.2.3.4:0").is_err());
+        assert!(
+            addr("0.0.0.0:1").is_err() && addr("host:1").is_err() && addr("1.2.3.4:0").is_err()
+        );
         assert!(uuid("uuid", &[0; 15]).is_err());
         assert!(id("volume", 0u64).is_err());
         assert!(sector_bytes(1024).is_err() && sector_bytes(8192).is_err());
         let slow = mds::RateLimit { rate: 1, ..Default::default() };
         let limits = mds::VolumeLimits { write_bytes: Some(slow), ..Default::default() };
-        assert!(matches!(limit_changes(Some(&limits)), Err(CallError::Argument { what: "write_bytes", .. })));
+        assert!(matches!(
+            limit_changes(Some(&limits)),
+            Err(CallError::Argument { what: "write_bytes", .. })
+        ));
         let mut call = tonic::Request::new(());
         call.metadata_mut().insert(REQUEST_METADATA, "+0010203".parse().expect("value"));
         assert!(request(&call).is_err());

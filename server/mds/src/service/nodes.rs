@@ -1,7 +1,8 @@
 //! Calls about the nodes of the MDS itself. What changes the Raft group is [`crate::nodes`].
 //!
-//! They work also while the metadata is older than the cluster: replacing nodes is a part of the way
-//! out. A number that is given twice then belongs to two instances, and only the later one counts.
+//! They work also while the metadata is older than the cluster: replacing nodes is a part of the
+//! way out. A number that is given twice then belongs to two instances, and only the later one
+//! counts.
 
 use super::status::CallError;
 use super::{Core, names};
@@ -29,7 +30,10 @@ fn check_cluster(book: &NodeBook, cluster: &str) -> Result<(), CallError> {
 }
 
 /// Answers a node that asks who this one is. Also before it is a member.
-pub(crate) fn meet(book: &NodeBook, r: &mds::MeetMdsRequest) -> Result<mds::MeetMdsReply, CallError> {
+pub(crate) fn meet(
+    book: &NodeBook,
+    r: &mds::MeetMdsRequest,
+) -> Result<mds::MeetMdsReply, CallError> {
     check_cluster(book, &r.cluster)?;
     Ok(book.meet(r))
 }
@@ -40,21 +44,33 @@ fn rows_of(core: &Core) -> Result<Roster, CallError> {
 }
 
 impl Core {
-    pub(crate) async fn join_mds(&self, r: mds::JoinMdsRequest) -> Result<mds::JoinMdsReply, CallError> {
+    pub(crate) async fn join_mds(
+        &self,
+        r: mds::JoinMdsRequest,
+    ) -> Result<mds::JoinMdsReply, CallError> {
         check_cluster(&self.nodes, &r.cluster)?;
         let asking = r.node.ok_or(CallError::Argument { what: "node", wanted: "who asks" })?;
         let instance: Option<[u8; 16]> = asking.instance[..].try_into().ok();
         let instance = instance.filter(|i| asking.id != 0 || *i != [0; 16]);
-        let instance = instance.ok_or(CallError::Argument { what: "instance", wanted: "16 random bytes" })?;
+        let instance =
+            instance.ok_or(CallError::Argument { what: "instance", wanted: "16 random bytes" })?;
         let addr = names::addr(&asking.addr)?;
         self.lead_at_any_age().await?;
-        let known = rows_of(self)?.into_iter().find(|(n, row)| row.instance == instance && [0, *n].contains(&asking.id));
+        let known = rows_of(self)?
+            .into_iter()
+            .find(|(n, row)| row.instance == instance && [0, *n].contains(&asking.id));
         if known.as_ref().is_none_or(|(_, row)| row.removed || row.addr != addr) {
             self.check_reachable(&addr, &instance).await?;
         }
         let id = match known {
             Some((number, row)) if !row.removed && row.addr == addr => number,
-            _ => match self.propose(None, Command::MdsNode(NodeCommand::Join { node: asking.id, instance, addr })).await? {
+            _ => match self
+                .propose(
+                    None,
+                    Command::MdsNode(NodeCommand::Join { node: asking.id, instance, addr }),
+                )
+                .await?
+            {
                 Outcome::MdsNode(number) => number,
                 _ => return Err(CallError::Answer(DecodeError::Trailing)),
             },
@@ -67,7 +83,11 @@ impl Core {
         let unreachable = || CallError::UnreachableNode { addr: addr.to_owned() };
         let to = addr.parse().map_err(|_| unreachable())?;
         match self.nodes.callers.meet(to, &self.nodes.own).await {
-            Meeting::Met(reply) if reply.own.as_ref().is_some_and(|own| own.instance[..] == instance[..]) => Ok(()),
+            Meeting::Met(reply)
+                if reply.own.as_ref().is_some_and(|own| own.instance[..] == instance[..]) =>
+            {
+                Ok(())
+            }
             _ => Err(unreachable()),
         }
     }
@@ -77,14 +97,17 @@ impl Core {
         self.log.group().map(|group| self.node_scene(group, rows))
     }
 
-    /// Every node there ever was, and how many more may fail; to be called after [`Core::lead_at_any_age`].
+    /// Every node there ever was, and how many more may fail; to be called after
+    /// [`Core::lead_at_any_age`].
     pub(crate) fn mds_nodes(&self) -> Result<(Vec<mds::MdsPeer>, u32), CallError> {
         let rows = rows_of(self)?;
         let rows = if rows.is_empty() { self.nodes.known().nodes } else { rows };
         let scene = self.scene_of_nodes(&rows);
         let own = self.nodes.own.number;
         let in_group = |n: &u32, voters: bool| {
-            scene.as_ref().is_some_and(|s| if voters { s.voters.contains(n) } else { s.learners.contains(n) })
+            scene
+                .as_ref()
+                .is_some_and(|s| if voters { s.voters.contains(n) } else { s.learners.contains(n) })
         };
         let short_logs = self.log.group().map(ogee_raft::RaftGroup::short_logs).unwrap_or_default();
         let is_older = |id: &u32| short_logs.contains(&ogee_common::id::ReplicaId((*id).into()));
@@ -98,8 +121,15 @@ impl Core {
                 _ => "joining",
             };
             let seen = self.watch.seen(*id);
-            let silent_ms = if *id == own { 0 } else { u64::try_from(seen.silent.as_millis()).unwrap_or(u64::MAX) };
-            let behind = self.log.group().and_then(|group| group.behind(ogee_common::id::ReplicaId((*id).into())));
+            let silent_ms = if *id == own {
+                0
+            } else {
+                u64::try_from(seen.silent.as_millis()).unwrap_or(u64::MAX)
+            };
+            let behind = self
+                .log
+                .group()
+                .and_then(|group| group.behind(ogee_common::id::ReplicaId((*id).into())));
             mds::MdsPeer {
                 id: *id,
                 addr: row.addr.clone(),
@@ -121,7 +151,10 @@ impl Core {
         Ok(mds::MdsNodeList { nodes, may_fail })
     }
 
-    pub(crate) async fn remove_mds_node(&self, r: mds::RemoveMdsNodeRequest) -> Result<mds::Empty, CallError> {
+    pub(crate) async fn remove_mds_node(
+        &self,
+        r: mds::RemoveMdsNodeRequest,
+    ) -> Result<mds::Empty, CallError> {
         let node = names::id("MDS node", r.id)?;
         self.lead_at_any_age().await?;
         let rows = rows_of(self)?;
@@ -137,20 +170,25 @@ impl Core {
         Ok(mds::Empty {})
     }
 
-    /// Takes out the nodes that are down, before the metadata is recovered without them. Such a node may know enough to
-    /// be elected when it comes back, and would bring back the time before the recovery. First of all, so that
-    /// whoever repeats a recovery that was interrupted has it done.
+    /// Takes out the nodes that are down, before the metadata is recovered without them. Such a
+    /// node may know enough to be elected when it comes back, and would bring back the time before
+    /// the recovery. First of all, so that whoever repeats a recovery that was interrupted has it
+    /// done.
     pub(crate) async fn retire_absent_nodes(&self) -> Result<(), CallError> {
         let own = self.nodes.own.number;
         let known = rows_of(self)?.into_iter().filter(|(id, row)| *id != own && !row.removed);
         let others: Vec<u32> = known.map(|(id, _)| id).collect();
         // A new leader counts everybody as up until they had the time to answer.
-        let is_unsure = |node: &u32| { let seen = self.watch.seen(*node); seen.knows.is_none() && seen.is_up() };
+        let is_unsure = |node: &u32| {
+            let seen = self.watch.seen(*node);
+            seen.knows.is_none() && seen.is_up()
+        };
         let deadline = clock::now() + ANSWER_TIMEOUT;
         while others.iter().any(is_unsure) && clock::now() < deadline {
             tokio::time::sleep(LOOK).await;
         }
-        let absent: Vec<u32> = others.into_iter().filter(|node| !self.watch.seen(*node).is_up()).collect();
+        let absent: Vec<u32> =
+            others.into_iter().filter(|node| !self.watch.seen(*node).is_up()).collect();
         for node in absent.iter().copied() {
             tracing::warn!(target: "controlpath", node, "an MDS node is down while the metadata is recovered: it is removed and may join anew");
             self.propose(None, Command::MdsNode(NodeCommand::Remove { node })).await?;
@@ -158,18 +196,25 @@ impl Core {
         self.wait_for_group(!absent.is_empty()).await
     }
 
-    /// Waits until removed nodes are out of the group and, if some were removed just now, until all others follow it: while
-    /// the voters change, a node that is left out for a moment would still elect one that was removed. Whoever repeats
-    /// the recovery is not held up by a node that never follows.
+    /// Waits until removed nodes are out of the group and, if some were removed just now, until all
+    /// others follow it: while the voters change, a node that is left out for a moment would still
+    /// elect one that was removed. Whoever repeats the recovery is not held up by a node that never
+    /// follows.
     async fn wait_for_group(&self, all_follow: bool) -> Result<(), CallError> {
         let deadline = clock::now() + GROUP_TIMEOUT;
         loop {
             let rows = rows_of(self)?;
-            if self.scene_of_nodes(&rows).is_none_or(|scene| rows.is_empty() || plan::is_settled(&scene, all_follow)) {
+            if self
+                .scene_of_nodes(&rows)
+                .is_none_or(|scene| rows.is_empty() || plan::is_settled(&scene, all_follow))
+            {
                 return Ok(());
             }
             if clock::now() >= deadline {
-                return Err(CallError::TimedOut { what: "the change of the MDS nodes", limit: GROUP_TIMEOUT });
+                return Err(CallError::TimedOut {
+                    what: "the change of the MDS nodes",
+                    limit: GROUP_TIMEOUT,
+                });
             }
             tokio::time::sleep(LOOK).await;
         }

@@ -1,8 +1,9 @@
-//! One operation at a time per volume, for those that take several commands: snapshots, clones of live volumes, rollback.
+//! One operation at a time per volume, for those that take several commands: snapshots, clones of
+//! live volumes, rollback.
 //!
-//! Invariants: while an operation's [`Turn`] exists, no other one of the volume runs and the leader's duties leave its
-//! half-made snapshots alone; a volume without an operation takes no memory. The state machine does not rely on this:
-//! each command says what it expects.
+//! Invariants: while an operation's [`Turn`] exists, no other one of the volume runs and the
+//! leader's duties leave its half-made snapshots alone; a volume without an operation takes no
+//! memory. The state machine does not rely on this: each command says what it expects.
 
 use ogee_common::id::VolumeId;
 use std::collections::HashMap;

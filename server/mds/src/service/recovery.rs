@@ -1,22 +1,29 @@
-//! `ogee mds recover` at the leader: gathers what chunkservers know, and puts new metadata in the place of the old.
+//! `ogee mds recover` at the leader: gathers what chunkservers know, and puts new metadata in the
+//! place of the old.
 //!
 //! ```text
 //!   GatherRecovery ──> heartbeats ask every chunkserver ──> ReportToRecovery, OfferCopy ──> FinishRecovery
 //! ```
-//! What was gathered is in this leader's memory only. Invariant: until the last command of [`crate::machine::recovery`]
-//! nothing has changed, so whatever dies meanwhile, the operator types the same command again.
+//! What was gathered is in this leader's memory only. Invariant: until the last command of
+//! [`crate::machine::recovery`] nothing has changed, so whatever dies meanwhile, the operator types
+//! the same command again.
 
 use super::status::CallError;
 use super::{Core, age, names};
 use crate::machine::command::Command;
 use crate::machine::recovery::{RecoveryCommand, is_taken};
-use crate::machine::row::{ChunkserverRow, CopysetRow, CounterRow, Mark, OutRow, OutdatedRow, Row as _, SnapshotRow, TABLES, VolumeRow};
+use crate::machine::row::{
+    ChunkserverRow, CopysetRow, CounterRow, Mark, OutRow, OutdatedRow, Row as _, SnapshotRow,
+    TABLES, VolumeRow,
+};
 use crate::machine::tx::Tx;
 use crate::machine::{Halt, dump};
 use crate::recover::{self, Facts, Findings, Host, Layer, Replica};
 use bytes::{Bytes, BytesMut};
 use ogee_common::clock;
-use ogee_common::id::{AttachEpoch, ChunkIndex, ChunkserverId, CopysetId, LayerId, ReplicaId, VolumeSeq};
+use ogee_common::id::{
+    AttachEpoch, ChunkIndex, ChunkserverId, CopysetId, LayerId, ReplicaId, VolumeSeq,
+};
 use ogee_common::rng;
 use ogee_disk::meta::{Durability, MemStore, MetaStore as _, Row, Table};
 use ogee_proto::mds;
@@ -26,7 +33,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Bytes of a copy that is offered: more than any cluster's metadata.
 const COPY_BYTES_MAX: u64 = 16 << 30;
-/// Leads and versions that are skipped, because a chunkserver that did not report may have seen some.
+/// Leads and versions that are skipped, because a chunkserver that did not report may have seen
+/// some.
 const LEADS_SKIPPED: u64 = 1000;
 /// As above.
 const VERSIONS_SKIPPED: u64 = 1 << 32;
@@ -84,7 +92,10 @@ impl Recovery {
 }
 
 impl Core {
-    pub(crate) async fn gather_recovery(&self, r: mds::GatherRecoveryRequest) -> Result<mds::RecoveryState, CallError> {
+    pub(crate) async fn gather_recovery(
+        &self,
+        r: mds::GatherRecoveryRequest,
+    ) -> Result<mds::RecoveryState, CallError> {
         self.lead_at_any_age().await?;
         let own = self.read(|tx| {
             let out = tx.scan::<OutRow>(&(), None, usize::MAX)?;
@@ -101,12 +112,17 @@ impl Core {
         }
         let mut members = gathering.copy.as_ref().map_or(own, |copy| copy.members.clone());
         members.extend(met);
-        let reported = |id: &ChunkserverId| gathering.reports.get(id).is_some_and(|(_, done)| *done);
+        let reported =
+            |id: &ChunkserverId| gathering.reports.get(id).is_some_and(|(_, done)| *done);
         Ok(mds::RecoveryState {
             recovery: gathering.number,
             members: members
                 .iter()
-                .map(|(id, addr)| mds::RecoveryMember { chunkserver: id.0, addr: addr.clone(), reported: reported(id) })
+                .map(|(id, addr)| mds::RecoveryMember {
+                    chunkserver: id.0,
+                    addr: addr.clone(),
+                    reported: reported(id),
+                })
                 .collect(),
             copy_unix_ms: gathering.copy.as_ref().map_or(0, |copy| copy.taken_unix_ms),
             copy_from: gathering.copy.as_ref().map_or(0, |copy| copy.from),
@@ -114,7 +130,10 @@ impl Core {
         })
     }
 
-    pub(crate) async fn report_to_recovery(&self, r: mds::RecoveryFacts) -> Result<mds::Empty, CallError> {
+    pub(crate) async fn report_to_recovery(
+        &self,
+        r: mds::RecoveryFacts,
+    ) -> Result<mds::Empty, CallError> {
         self.lead_at_any_age().await?;
         let id = ChunkserverId(r.identity.as_ref().map_or(0, |i| i.id));
         let mut gathering = self.recovery.lock();
@@ -131,7 +150,10 @@ impl Core {
         Ok(mds::Empty {})
     }
 
-    pub(crate) async fn offer_copy(&self, r: mds::CopyPiece) -> Result<mds::OfferCopyReply, CallError> {
+    pub(crate) async fn offer_copy(
+        &self,
+        r: mds::CopyPiece,
+    ) -> Result<mds::OfferCopyReply, CallError> {
         self.lead_at_any_age().await?;
         let whole = {
             let mut gathering = self.recovery.lock();
@@ -146,7 +168,9 @@ impl Core {
                 }
                 gathering.pieces.insert(r.chunkserver, BytesMut::new());
             }
-            let Some(pieces) = gathering.pieces.get_mut(&r.chunkserver).filter(|p| p.len() as u64 == r.offset) else {
+            let Some(pieces) =
+                gathering.pieces.get_mut(&r.chunkserver).filter(|p| p.len() as u64 == r.offset)
+            else {
                 return Err(CallError::CopyGone);
             };
             if r.offset + r.bytes.len() as u64 > COPY_BYTES_MAX {
@@ -168,22 +192,34 @@ impl Core {
         Ok(mds::OfferCopyReply { wanted: true })
     }
 
-    pub(crate) async fn finish_recovery(&self, r: mds::FinishRecoveryRequest) -> Result<mds::RecoveryResult, CallError> {
+    pub(crate) async fn finish_recovery(
+        &self,
+        r: mds::FinishRecoveryRequest,
+    ) -> Result<mds::RecoveryResult, CallError> {
         self.lead_at_any_age().await?;
         let (copy, reports) = {
             let gathering = self.recovery.lock();
-            if let Some((_, result)) = gathering.finished.as_ref().filter(|(number, _)| *number == r.recovery) {
+            if let Some((_, result)) =
+                gathering.finished.as_ref().filter(|(number, _)| *number == r.recovery)
+            {
                 return Ok(result.clone());
             }
             if r.recovery != gathering.number {
                 return Err(crate::refusal::Refusal::RecoveryGone.into());
             }
-            let done = gathering.reports.values().filter(|(_, done)| *done).map(|(parts, _)| parts.clone());
+            let done = gathering
+                .reports
+                .values()
+                .filter(|(_, done)| *done)
+                .map(|(parts, _)| parts.clone());
             (gathering.copy.clone(), done.collect::<Vec<_>>())
         };
-        let (outdated, own) = self.read(|tx| Ok((tx.get::<OutdatedRow>(&())?, crate::machine::age::mark(tx)?)))?;
+        let (outdated, own) =
+            self.read(|tx| Ok((tx.get::<OutdatedRow>(&())?, crate::machine::age::mark(tx)?)))?;
         // Current metadata is newer than any copy.
-        let Some(outdated) = outdated else { return Err(crate::refusal::Refusal::NotOutdated.into()) };
+        let Some(outdated) = outdated else {
+            return Err(crate::refusal::Refusal::NotOutdated.into());
+        };
         let base = match &copy {
             Some(copy) => copy.rows.clone(),
             None => self.own_rows().await?,
@@ -198,8 +234,10 @@ impl Core {
         let (pages, result) = built.map_err(|_| CallError::Ending)??;
         if !r.dry_run {
             self.retire_absent_nodes().await?;
-            self.install(r.recovery, pages, lead + LEADS_SKIPPED, version + VERSIONS_SKIPPED).await?;
-            *self.recovery.lock() = Gathering { finished: Some((r.recovery, result.clone())), ..Gathering::default() };
+            self.install(r.recovery, pages, lead + LEADS_SKIPPED, version + VERSIONS_SKIPPED)
+                .await?;
+            *self.recovery.lock() =
+                Gathering { finished: Some((r.recovery, result.clone())), ..Gathering::default() };
         }
         Ok(result)
     }
@@ -210,11 +248,18 @@ impl Core {
         read_pages(&pages)
     }
 
-    async fn install(&self, recovery: u64, pages: Vec<Bytes>, lead: u64, version: u64) -> Result<(), CallError> {
+    async fn install(
+        &self,
+        recovery: u64,
+        pages: Vec<Bytes>,
+        lead: u64,
+        version: u64,
+    ) -> Result<(), CallError> {
         let parts = u32::try_from(pages.len()).unwrap_or(u32::MAX);
         for (part, page) in (0..).zip(pages) {
             let page = page.to_vec();
-            self.propose(None, Command::Recovery(RecoveryCommand::Stage { recovery, part, page })).await?;
+            self.propose(None, Command::Recovery(RecoveryCommand::Stage { recovery, part, page }))
+                .await?;
         }
         let (high, low) = (rng::nonzero_u64(), rng::nonzero_u64());
         let tag = ((u128::from(high) << 64) | u128::from(low)).to_be_bytes();
@@ -247,7 +292,13 @@ fn read_copy(from: u32, bytes: &Bytes) -> Result<Offered, CallError> {
     let all = tx.scan::<ChunkserverRow>(&(), None, usize::MAX).map_err(Halt::from)?;
     let used = all.into_iter().filter(|(id, _)| out.iter().all(|(gone, _)| gone != id));
     let members = used.map(|(id, row)| (id, row.addr)).collect();
-    Ok(Offered { from, mark: age::mark(Some(&copy.mark)), taken_unix_ms: copy.taken_unix_ms, rows, members })
+    Ok(Offered {
+        from,
+        mark: age::mark(Some(&copy.mark)),
+        taken_unix_ms: copy.taken_unix_ms,
+        rows,
+        members,
+    })
 }
 
 fn store_of(rows: Vec<Row>) -> Result<MemStore, CallError> {
@@ -275,20 +326,30 @@ fn build(
     let rows = |e| CallError::from(Halt::Rows(e));
     let result = mds::RecoveryResult {
         volumes: count(tx.scan::<VolumeRow>(&(), None, usize::MAX).map_err(rows)?.len()),
-        snapshots: count(tx.scan::<SnapshotRow>(&(), None, usize::MAX).map_err(rows)?.iter().filter(|(_, s)| !s.hidden).count()),
+        snapshots: count(
+            tx.scan::<SnapshotRow>(&(), None, usize::MAX)
+                .map_err(rows)?
+                .iter()
+                .filter(|(_, s)| !s.hidden)
+                .count(),
+        ),
         copysets: count(tx.scan::<CopysetRow>(&(), None, usize::MAX).map_err(rows)?.len()),
         chunkservers: count(tx.scan::<ChunkserverRow>(&(), None, usize::MAX).map_err(rows)?.len()),
         changes,
         unknown,
     };
-    let tables: Vec<Table> =
-        TABLES.iter().copied().filter(|t| is_taken(t.number) || t.number == CounterRow::TABLE.number).collect();
+    let tables: Vec<Table> = TABLES
+        .iter()
+        .copied()
+        .filter(|t| is_taken(t.number) || t.number == CounterRow::TABLE.number)
+        .collect();
     let pages = dump::pages(&store, &tables, &mut |_, _| {}).map_err(rows)?;
     Ok((pages, result))
 }
 
 fn facts(parts: &[mds::RecoveryFacts]) -> Option<Facts> {
-    let identity = parts.iter().find_map(|part| part.identity.as_ref().filter(|i| !i.addr.is_empty()))?;
+    let identity =
+        parts.iter().find_map(|part| part.identity.as_ref().filter(|i| !i.addr.is_empty()))?;
     let host = Host {
         id: ChunkserverId(identity.id),
         uuid: names::uuid("uuid", &identity.uuid).ok()?,
@@ -302,7 +363,11 @@ fn facts(parts: &[mds::RecoveryFacts]) -> Option<Facts> {
         copyset: CopysetId(r.copyset),
         replica: ReplicaId(r.replica),
         standing: (r.leads, r.term, r.applied),
-        voters: r.voters.iter().map(|v| (ReplicaId(v.replica), ChunkserverId(v.chunkserver))).collect(),
+        voters: r
+            .voters
+            .iter()
+            .map(|v| (ReplicaId(v.replica), ChunkserverId(v.chunkserver)))
+            .collect(),
     };
     let layer = |l: &mds::LayerFacts| Layer {
         copyset: CopysetId(l.copyset),

@@ -1,8 +1,8 @@
 //! Chunkservers that present themselves, and heartbeats of processes that may not be who they say.
 //!
 //! The rules are those of [`crate::claims`] (who may have an identity) and of
-//! [`crate::machine::identity`] (what its disk has promised). A process without the identity gets no
-//! orders, its reports count for nothing, and no other chunkserver is told its address.
+//! [`crate::machine::identity`] (what its disk has promised). A process without the identity gets
+//! no orders, its reports count for nothing, and no other chunkserver is told its address.
 
 use super::age::{self, Witness};
 use super::status::CallError;
@@ -40,7 +40,11 @@ impl Core {
         let new = Registration {
             uuid: names::uuid("uuid", &r.uuid)?,
             id: ChunkserverId(r.id),
-            cluster: if r.cluster.is_empty() { None } else { Some(names::uuid("cluster", &r.cluster)?) },
+            cluster: if r.cluster.is_empty() {
+                None
+            } else {
+                Some(names::uuid("cluster", &r.cluster)?)
+            },
             addr: names::addr(&r.addr)?,
             pool: names::name("pool", &r.pool)?,
             zone: names::name("zone", &r.zone)?,
@@ -83,9 +87,12 @@ impl Core {
         self.claim(new, &holder, &r).await
     }
 
-    /// What a disk has seen. One with a number that was never given out here was registered by newer metadata.
+    /// What a disk has seen. One with a number that was never given out here was registered by
+    /// newer metadata.
     fn seen_of_disk(&self, id: u32, seen: Option<&mds::MetadataMark>) -> Result<Mark, CallError> {
-        let last = self.read(|tx| Ok(tx.get::<CounterRow>(&(Counter::Chunkserver as u8))?.map_or(0, |row| row.last)))?;
+        let last = self.read(|tx| {
+            Ok(tx.get::<CounterRow>(&(Counter::Chunkserver as u8))?.map_or(0, |row| row.last))
+        })?;
         let seen = age::mark(seen);
         Ok(if u64::from(id) <= last { seen } else { age::beyond(seen) })
     }
@@ -104,14 +111,21 @@ impl Core {
             return wait();
         }
         // A disk that nobody knows, or one that was forgotten.
-        let Some(row) = holder.row.as_ref().filter(|row| row.uuid == new.uuid) else { return Ok(None) };
+        let Some(row) = holder.row.as_ref().filter(|row| row.uuid == new.uuid) else {
+            return Ok(None);
+        };
         if sim::planted(Canary::ClonedIdentity) {
             return Ok(None);
         }
         // A restart never finds a disk that has promised less than before; a copy of it does.
-        let is_as_left = r.incarnation == 0 || r.promised >= holder.identity.promised.max(self.claims.promised(id));
-        let is_restart = row.addr == new.addr && is_as_left && !self.claims.was_replaced(id, r.incarnation);
-        if (r.incarnation != 0 && r.incarnation == incarnation) || is_restart || self.claims.is_silent(id) {
+        let is_as_left = r.incarnation == 0
+            || r.promised >= holder.identity.promised.max(self.claims.promised(id));
+        let is_restart =
+            row.addr == new.addr && is_as_left && !self.claims.was_replaced(id, r.incarnation);
+        if (r.incarnation != 0 && r.incarnation == incarnation)
+            || is_restart
+            || self.claims.is_silent(id)
+        {
             return Ok(None);
         }
         if r.incarnation == 0 {
@@ -127,7 +141,9 @@ impl Core {
     /// Whether somebody who still counts as up may have died a moment ago.
     pub(super) fn may_have_died(&self) -> Result<bool, CallError> {
         let rows = self.read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?))?;
-        let is_unsure = |id| self.live.health(id) == Health::Up && self.live.vitals(id).1 > 4 * HEARTBEAT_INTERVAL;
+        let is_unsure = |id| {
+            self.live.health(id) == Health::Up && self.live.vitals(id).1 > 4 * HEARTBEAT_INTERVAL
+        };
         Ok(rows.into_iter().any(|(id, _)| is_unsure(id)))
     }
 
@@ -139,17 +155,31 @@ impl Core {
     ) -> Result<mds::RegisterChunkserverReply, CallError> {
         let (id, identity) = (holder.id, holder.identity);
         let remembered = self.claims.promised(id);
-        let is_known = holder.row.as_ref().is_some_and(|row| row.addr == new.addr && row.uuid == new.uuid);
+        let is_known =
+            holder.row.as_ref().is_some_and(|row| row.addr == new.addr && row.uuid == new.uuid);
         let accepted = if r.accept_older { self.without_majority(id)? } else { vec![] };
         self.go_on_without_absent(id, &accepted).await?;
-        if is_known && identity.incarnation == r.incarnation && r.promised >= identity.promised.max(remembered) {
+        if is_known
+            && identity.incarnation == r.incarnation
+            && r.promised >= identity.promised.max(remembered)
+        {
             // It says that it still lives, or has not heard the answer: nothing to write.
             self.claims.heard(id, r.promised, identity.promised);
-            let cluster = self.read(|tx| Ok(tx.get::<ClusterRow>(&())?.ok_or(Refusal::NotFormed)?.cluster))?;
+            let cluster =
+                self.read(|tx| Ok(tx.get::<ClusterRow>(&())?.ok_or(Refusal::NotFormed)?.cluster))?;
             let (id, cluster) = (id.0, cluster.to_vec().into());
-            return Ok(mds::RegisterChunkserverReply { id, cluster, accepted, ..Default::default() });
+            return Ok(mds::RegisterChunkserverReply {
+                id,
+                cluster,
+                accepted,
+                ..Default::default()
+            });
         }
-        let promised = if sim::planted(Canary::ClonedIdentity) { identity.promised.max(remembered) } else { 0 };
+        let promised = if sim::planted(Canary::ClonedIdentity) {
+            identity.promised.max(remembered)
+        } else {
+            0
+        };
         let claim = Claim {
             registration: new,
             incarnation: r.incarnation,
@@ -158,14 +188,15 @@ impl Core {
             instead_of: identity.incarnation,
             new_disk: r.new_disk,
         };
-        let outcome = match self.propose(None, Command::Identity(IdentityCommand::Claim(claim))).await {
-            Err(error) if error.is_refusal(|refusal| *refusal == Refusal::PlanOutdated) => {
-                // Another process was faster; who lives is to be seen.
-                return Ok(mds::RegisterChunkserverReply { wait: true, ..Default::default() });
-            }
-            Err(error) => return refused(error, r.incarnation),
-            Ok(outcome) => outcome,
-        };
+        let outcome =
+            match self.propose(None, Command::Identity(IdentityCommand::Claim(claim))).await {
+                Err(error) if error.is_refusal(|refusal| *refusal == Refusal::PlanOutdated) => {
+                    // Another process was faster; who lives is to be seen.
+                    return Ok(mds::RegisterChunkserverReply { wait: true, ..Default::default() });
+                }
+                Err(error) => return refused(error, r.incarnation),
+                Ok(outcome) => outcome,
+            };
         let Outcome::Claimed { id, cluster, older_than } = outcome else {
             return Err(CallError::Answer(DecodeError::Trailing));
         };
@@ -177,11 +208,20 @@ impl Core {
         self.displace_others(id)?;
         self.confirmed_by(id)?;
         let (id, cluster) = (id.0, cluster.to_vec().into());
-        Ok(mds::RegisterChunkserverReply { id, cluster, promised: older_than, accepted, ..Default::default() })
+        Ok(mds::RegisterChunkserverReply {
+            id,
+            cluster,
+            promised: older_than,
+            accepted,
+            ..Default::default()
+        })
     }
 
     /// A chunkserver that does not say which process it is, or a cluster that cannot keep it yet.
-    async fn register_older_build(&self, new: Registration) -> Result<mds::RegisterChunkserverReply, CallError> {
+    async fn register_older_build(
+        &self,
+        new: Registration,
+    ) -> Result<mds::RegisterChunkserverReply, CallError> {
         match self.propose(None, Command::RegisterChunkserver(new)).await? {
             Outcome::Registered { id, cluster } => {
                 self.displace_others(id)?;
@@ -193,7 +233,8 @@ impl Core {
         }
     }
 
-    /// Whoever had the address of a chunkserver that registers is gone: a disk was replaced, or its directory.
+    /// Whoever had the address of a chunkserver that registers is gone: a disk was replaced, or its
+    /// directory.
     fn displace_others(&self, id: ChunkserverId) -> Result<(), CallError> {
         let rows = self.read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?))?;
         let addr = rows.iter().find(|(other, _)| *other == id).map(|(_, row)| &row.addr);
@@ -202,17 +243,26 @@ impl Core {
         Ok(())
     }
 
-    /// With an older copy that is accepted, a majority of a copyset may go another way than a replica that is away
-    /// now. Its disk counts as an older copy from now on, so that it is rebuilt when it comes back. To be called
-    /// before the accepted replicas may open.
-    async fn go_on_without_absent(&self, id: ChunkserverId, accepted: &[u32]) -> Result<(), CallError> {
+    /// With an older copy that is accepted, a majority of a copyset may go another way than a
+    /// replica that is away now. Its disk counts as an older copy from now on, so that it is
+    /// rebuilt when it comes back. To be called before the accepted replicas may open.
+    async fn go_on_without_absent(
+        &self,
+        id: ChunkserverId,
+        accepted: &[u32],
+    ) -> Result<(), CallError> {
         let mut absent = BTreeMap::new();
         for (copyset, row) in self.read(|tx| topology::hosted(tx, id))? {
-            let others = row.replicas.iter().map(|replica| replica.chunkserver).filter(|other| *other != id);
-            let (working, away): (Vec<_>, Vec<_>) = others.partition(|other| self.live.health(*other) == Health::Up);
+            let others =
+                row.replicas.iter().map(|replica| replica.chunkserver).filter(|other| *other != id);
+            let (working, away): (Vec<_>, Vec<_>) =
+                others.partition(|other| self.live.health(*other) == Health::Up);
             if accepted.contains(&copyset.0) && 2 * (working.len() + 1) > row.replicas.len() {
                 for other in away {
-                    let promised = self.read(|tx| identity::of(tx, other))?.promised.max(self.claims.promised(other));
+                    let promised = self
+                        .read(|tx| identity::of(tx, other))?
+                        .promised
+                        .max(self.claims.promised(other));
                     absent.insert(other, promised.saturating_add(LEAP));
                 }
             }
@@ -225,7 +275,8 @@ impl Core {
         Ok(())
     }
 
-    /// The copysets of a chunkserver that nobody can rebuild: of their other replicas no majority works.
+    /// The copysets of a chunkserver that nobody can rebuild: of their other replicas no majority
+    /// works.
     fn without_majority(&self, id: ChunkserverId) -> Result<Vec<u32>, CallError> {
         let scene = self.scene()?;
         let hosted = self.read(|tx| {
@@ -239,13 +290,18 @@ impl Core {
             Ok(hosted)
         })?;
         let works = |r: &&crate::machine::row::ReplicaRow| {
-            r.chunkserver != id && self.live.health(r.chunkserver) == Health::Up && !scene.failed.contains(&r.replica)
+            r.chunkserver != id
+                && self.live.health(r.chunkserver) == Health::Up
+                && !scene.failed.contains(&r.replica)
         };
-        let alone = hosted.iter().filter(|(_, row)| 2 * row.replicas.iter().filter(works).count() <= row.replicas.len());
+        let alone = hosted
+            .iter()
+            .filter(|(_, row)| 2 * row.replicas.iter().filter(works).count() <= row.replicas.len());
         Ok(alone.map(|(copyset, _)| copyset.0).collect())
     }
 
-    /// Whether a heartbeat comes from the process that has the identity; else what that process is told.
+    /// Whether a heartbeat comes from the process that has the identity; else what that process is
+    /// told.
     ///
     /// # Errors
     /// `WrongCluster` for one of an older build that cannot be told anything else.
@@ -263,7 +319,8 @@ impl Core {
         let incarnation = if self.level()? == 0 { 0 } else { r.incarnation };
         let is_at_home = r.addr.is_empty() || r.addr == row.addr;
         if incarnation == 0 && !is_at_home {
-            // An older build registers once, at its start; it may have moved while the MDS was away.
+            // An older build registers once, at its start; it may have moved while the MDS was
+            // away.
             if !self.claims.is_silent(id) {
                 return Err(Refusal::WrongIdentity(id).into());
             }
@@ -280,7 +337,12 @@ impl Core {
     }
 
     /// A chunkserver of an older build listens elsewhere now.
-    async fn moved(&self, id: ChunkserverId, row: &ChunkserverRow, addr: &str) -> Result<(), CallError> {
+    async fn moved(
+        &self,
+        id: ChunkserverId,
+        row: &ChunkserverRow,
+        addr: &str,
+    ) -> Result<(), CallError> {
         let registration = Registration {
             uuid: row.uuid,
             id,
@@ -318,7 +380,8 @@ fn refused(error: CallError, incarnation: u64) -> Result<mds::RegisterChunkserve
     match &error {
         CallError::Refused(refusal) if incarnation != 0 => match &**refusal {
             Refusal::AddressTaken { id, addr, host } => {
-                let holder = mds::Holder { chunkserver: id.0, addr: addr.clone(), host: host.clone() };
+                let holder =
+                    mds::Holder { chunkserver: id.0, addr: addr.clone(), host: host.clone() };
                 Ok(mds::RegisterChunkserverReply { holder: Some(holder), ..Default::default() })
             }
             _ => Err(error),

@@ -1,4 +1,5 @@
-//! The gRPC trait: one line per call. What a call does is in the file of its subject; what a failure means, in `status`.
+//! The gRPC trait: one line per call. What a call does is in the file of its subject; what a
+//! failure means, in `status`.
 
 use super::{Core, names, nodes};
 use crate::hub::EventStream;
@@ -20,7 +21,9 @@ pub(crate) struct MdsService {
 
 impl MdsService {
     fn core(&self) -> Result<&Arc<Core>, Status> {
-        self.core.as_ref().ok_or_else(|| Status::unavailable("this MDS node is not part of a cluster yet"))
+        self.core
+            .as_ref()
+            .ok_or_else(|| Status::unavailable("this MDS node is not part of a cluster yet"))
     }
 }
 
@@ -29,7 +32,9 @@ type Reply<T> = Result<Response<T>, Status>;
 /// Under TLS a call of a daemon needs a daemon's certificate.
 fn refuse_clients<T>(call: &Request<T>) -> Result<(), Status> {
     match call.extensions().get::<Peer>() {
-        Some(Peer::Client) => Err(Status::permission_denied("this call needs the certificate of a daemon, not of a client")),
+        Some(Peer::Client) => Err(Status::permission_denied(
+            "this call needs the certificate of a daemon, not of a client",
+        )),
         _ => Ok(()),
     }
 }

@@ -1,7 +1,7 @@
 //! Calls about schedules of service tasks, and the leader's duty to make the tasks that are due.
 //!
-//! Invariant: whose turn it is to make a task is nobody's: whoever leads proposes what its clock says, and the state machine makes
-//! each due time's task once ([`crate::machine::schedules`]).
+//! Invariant: whose turn it is to make a task is nobody's: whoever leads proposes what its clock
+//! says, and the state machine makes each due time's task once ([`crate::machine::schedules`]).
 
 use super::service_tasks::text;
 use super::status::CallError;
@@ -10,12 +10,17 @@ use crate::machine::command::Command;
 use crate::machine::row::{ScheduleRow, ServiceTaskRow};
 use crate::machine::schedules::{self, ScheduleCommand};
 use ogee_common::clock;
-use ogee_common::limits::{SCHEDULE_EVERY_MAX, SCHEDULE_EVERY_MIN, SCHEDULES_MAX, SERVICE_TASKS_LISTED_MAX};
+use ogee_common::limits::{
+    SCHEDULE_EVERY_MAX, SCHEDULE_EVERY_MIN, SCHEDULES_MAX, SERVICE_TASKS_LISTED_MAX,
+};
 use ogee_proto::mds;
 
 /// A schedule, its last task if that is known still, and what time it is.
 fn shown(
-    name: String, row: ScheduleRow, last: Option<ServiceTaskRow>, now_unix_ms: u64,
+    name: String,
+    row: ScheduleRow,
+    last: Option<ServiceTaskRow>,
+    now_unix_ms: u64,
 ) -> mds::Schedule {
     let failing = schedules::is_failing(&row, last.as_ref(), now_unix_ms);
     let (last_state, last_result) =
@@ -41,13 +46,18 @@ impl Core {
         let now = clock::unix_ms();
         let due = self.read(|tx| {
             let rows = tx.scan::<ScheduleRow>(&(), None, SCHEDULES_MAX)?;
-            rows.into_iter().map(|(name, row)| Ok((name, schedules::due(tx, &row, now)?))).collect::<Result<Vec<_>, _>>()
+            rows.into_iter()
+                .map(|(name, row)| Ok((name, schedules::due(tx, &row, now)?)))
+                .collect::<Result<Vec<_>, _>>()
         })?;
         for (name, due) in due {
             let Some(due_unix_ms) = due else { continue };
-            let command = Command::Schedule(ScheduleCommand::Run { name: name.clone(), due_unix_ms });
+            let command =
+                Command::Schedule(ScheduleCommand::Run { name: name.clone(), due_unix_ms });
             match self.propose(None, command).await {
-                Ok(_) => tracing::info!(target: "controlpath", schedule = name, due_unix_ms, "a scheduled task is due"),
+                Ok(_) => {
+                    tracing::info!(target: "controlpath", schedule = name, due_unix_ms, "a scheduled task is due")
+                }
                 // Too many tasks have not ended: it is tried again.
                 Err(error @ CallError::Refused(_)) => {
                     tracing::warn!(target: "controlpath", schedule = name, error = &error as &dyn std::error::Error, "a scheduled task waits");
@@ -58,19 +68,35 @@ impl Core {
         Ok(())
     }
 
-    pub(crate) async fn set_schedule(&self, r: mds::SetScheduleRequest) -> Result<mds::Schedule, CallError> {
+    pub(crate) async fn set_schedule(
+        &self,
+        r: mds::SetScheduleRequest,
+    ) -> Result<mds::Schedule, CallError> {
         let (name, kind) = (names::path("name", &r.name)?, names::name("kind", &r.kind)?);
-        let (repository, arguments) = (names::name("repository", &r.repository)?, text("arguments", r.arguments)?);
+        let (repository, arguments) =
+            (names::name("repository", &r.repository)?, text("arguments", r.arguments)?);
         let range = SCHEDULE_EVERY_MIN.as_millis()..=SCHEDULE_EVERY_MAX.as_millis();
         if !range.contains(&u128::from(r.every_ms)) {
             return Err(CallError::Argument { what: "interval", wanted: "10 seconds to 366 days" });
         }
         self.lead().await?;
         // A volume and a group may be called the same.
-        if self.read(|tx| Ok(tx.get::<ScheduleRow>(&name)?))?.is_some_and(|known| known.kind != kind) {
-            return Err(CallError::Argument { what: "name", wanted: "a schedule of another kind has it (a volume's, or a group's); remove that first" });
+        if self
+            .read(|tx| Ok(tx.get::<ScheduleRow>(&name)?))?
+            .is_some_and(|known| known.kind != kind)
+        {
+            return Err(CallError::Argument {
+                what: "name",
+                wanted: "a schedule of another kind has it (a volume's, or a group's); remove that first",
+            });
         }
-        let command = ScheduleCommand::Set { name: name.clone(), kind, repository, arguments, every_ms: r.every_ms };
+        let command = ScheduleCommand::Set {
+            name: name.clone(),
+            kind,
+            repository,
+            arguments,
+            every_ms: r.every_ms,
+        };
         self.propose(None, Command::Schedule(command)).await?;
         let found = self.read(|tx| {
             let Some(row) = tx.get::<ScheduleRow>(&name)? else { return Ok(None) };
@@ -81,14 +107,20 @@ impl Core {
         found.ok_or_else(|| crate::refusal::Refusal::NoSuchSchedule { name }.into())
     }
 
-    pub(crate) async fn delete_schedule(&self, r: mds::DeleteScheduleRequest) -> Result<mds::Empty, CallError> {
+    pub(crate) async fn delete_schedule(
+        &self,
+        r: mds::DeleteScheduleRequest,
+    ) -> Result<mds::Empty, CallError> {
         let name = names::path("name", &r.name)?;
         self.lead().await?;
         self.propose(None, Command::Schedule(ScheduleCommand::Delete { name })).await?;
         Ok(mds::Empty {})
     }
 
-    pub(crate) async fn list_schedules(&self, r: mds::ListSchedulesRequest) -> Result<mds::ScheduleList, CallError> {
+    pub(crate) async fn list_schedules(
+        &self,
+        r: mds::ListSchedulesRequest,
+    ) -> Result<mds::ScheduleList, CallError> {
         self.lead().await?;
         let after = Some(r.start_after).filter(|after| !after.is_empty());
         let mut rows = self.schedules(after.as_ref(), SERVICE_TASKS_LISTED_MAX + 1)?;
@@ -103,7 +135,9 @@ impl Core {
     }
 
     fn schedules(
-        &self, after: Option<&String>, limit: usize,
+        &self,
+        after: Option<&String>,
+        limit: usize,
     ) -> Result<Vec<mds::Schedule>, CallError> {
         let now = clock::unix_ms();
         self.read(|tx| {

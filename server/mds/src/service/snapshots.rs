@@ -1,4 +1,5 @@
-//! Calls about snapshots, clones and rollback. Those of several commands run in a task of their own, in the volume's turn.
+//! Calls about snapshots, clones and rollback. Those of several commands run in a task of their
+//! own, in the volume's turn.
 
 use super::hold::snapshot;
 use super::status::CallError;
@@ -55,7 +56,11 @@ impl Core {
         Ok(mds::ListSnapshotsReply { snapshots: list.into_iter().map(Into::into).collect() })
     }
 
-    pub(crate) async fn delete_snapshot(&self, id: Id, r: mds::DeleteSnapshotRequest) -> Result<mds::Empty, CallError> {
+    pub(crate) async fn delete_snapshot(
+        &self,
+        id: Id,
+        r: mds::DeleteSnapshotRequest,
+    ) -> Result<mds::Empty, CallError> {
         let (path, name) = (names::path("path", &r.path)?, names::snapshot(&r.name)?);
         self.lead().await?;
         let _turn = self.ops.wait(self.volume_at(&path)?).await;
@@ -69,7 +74,11 @@ impl Core {
         r: mds::CloneVolumeRequest,
     ) -> Result<mds::Volume, CallError> {
         let path = names::path("path", &r.path)?;
-        let named = if r.source_snapshot.is_empty() { None } else { Some(names::snapshot(&r.source_snapshot)?) };
+        let named = if r.source_snapshot.is_empty() {
+            None
+        } else {
+            Some(names::snapshot(&r.source_snapshot)?)
+        };
         let new_path = names::path("new path", &r.new_path)?;
         let (owner, create_parents) = (names::owner(&r.owner)?, r.create_parents);
         self.lead().await?;
@@ -90,7 +99,8 @@ impl Core {
             let _turn = core.ops.wait(volume).await;
             let hidden = core.snapshot_head(volume, None).await?;
             core.wait_ready(hidden.id).await?;
-            let command = Command::CloneVolume { snapshot: hidden.id, new_path, owner, create_parents };
+            let command =
+                Command::CloneVolume { snapshot: hidden.id, new_path, owner, create_parents };
             volumes::volume(core.propose(id, command).await?)
         });
         self.described(info.await?)
@@ -124,19 +134,32 @@ impl Core {
             let _turn = core.ops.wait(volume).await;
             let snapshot = core.read(|tx| Ok(snapshots::named(tx, volume, &path, &name)?.0))?;
             core.wait_ready(snapshot).await?;
-            let row: VolumeRow = core.read(|tx| Ok(tx.get(&volume)?.ok_or(Refusal::VolumeGone)?))?;
+            let row: VolumeRow =
+                core.read(|tx| Ok(tx.get(&volume)?.ok_or(Refusal::VolumeGone)?))?;
             let ends = row.attached.filter(|_| r.detach).map(|a| a.epoch);
             let command = match core.trash_until(&path)? {
                 // Nodes of older builds may be there.
                 _ if core.level()? == 0 => Command::RollbackVolume { path, snapshot: name, ends },
-                Some(until_unix_ms) => Command::Trash(TrashCommand::Rollback { path, snapshot: name, ends, until_unix_ms }),
+                Some(until_unix_ms) => Command::Trash(TrashCommand::Rollback {
+                    path,
+                    snapshot: name,
+                    ends,
+                    until_unix_ms,
+                }),
                 None => Command::RollbackForReaders { path, snapshot: name, ends },
             };
             let info = volumes::volume(core.propose(None, command).await?)?;
             if let Some(epoch) = ends {
                 core.hub.ended(volume, epoch);
-                let fenced = |tx: &crate::machine::tx::Tx<'_>| Ok(layers::is_fenced(tx, volume)?.then_some(()));
-                core.wait_for_tasks("fencing the detached client (the rollback is done)", READY_TIMEOUT, fenced).await?;
+                let fenced = |tx: &crate::machine::tx::Tx<'_>| {
+                    Ok(layers::is_fenced(tx, volume)?.then_some(()))
+                };
+                core.wait_for_tasks(
+                    "fencing the detached client (the rollback is done)",
+                    READY_TIMEOUT,
+                    fenced,
+                )
+                .await?;
             }
             Ok(info)
         });

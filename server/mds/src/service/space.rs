@@ -1,11 +1,14 @@
 //! What volumes, snapshots, the trash and the cluster itself take on the disks.
 //!
-//! Chunkservers count bytes by layer ([`mds::SpaceReport`]); whose a layer is stands in the tables. The counts are kept in
-//! memory only: a new leader has them after a few heartbeats. Invariant: every byte that was counted is in one sum.
+//! Chunkservers count bytes by layer ([`mds::SpaceReport`]); whose a layer is stands in the tables.
+//! The counts are kept in memory only: a new leader has them after a few heartbeats. Invariant:
+//! every byte that was counted is in one sum.
 
 use super::status::CallError;
 use super::{Core, names};
-use crate::machine::row::{ChunkserverRow, LayerRow, LayerSnapshotRow, ParentRef, SnapshotRow, VolumeRow};
+use crate::machine::row::{
+    ChunkserverRow, LayerRow, LayerSnapshotRow, ParentRef, SnapshotRow, VolumeRow,
+};
 use crate::machine::trash::{has_clones, has_snapshot, has_volume};
 use crate::machine::tx::Tx;
 use crate::machine::{Step, layers};
@@ -98,7 +101,8 @@ impl Accounts {
         let row: SnapshotRow = tx.expect(&id)?;
         let at = ParentRef { layer: row.layer, seq: row.seq };
         let chain = self.chain(tx, row.volume)?;
-        let (gone, stands_on_it) = (chain.is_none(), chain.is_some_and(|chain| chain.contains(&at)));
+        let (gone, stands_on_it) =
+            (chain.is_none(), chain.is_some_and(|chain| chain.contains(&at)));
         Ok(match () {
             () if stands_on_it => Need::Volume,
             () if has_clones(tx, &row)? => Need::Snapshots,
@@ -108,7 +112,8 @@ impl Accounts {
         })
     }
 
-    /// Adds what a layer takes. What is read at its newest seq belongs to who reads there, the rest to all others.
+    /// Adds what a layer takes. What is read at its newest seq belongs to who reads there, the rest
+    /// to all others.
     fn add(&mut self, tx: &Tx<'_>, layer: LayerId, space: &mds::LayerSpace) -> Step<()> {
         let row = tx.get::<LayerRow>(&layer)?;
         if self.of.is_some_and(|volume| row.as_ref().is_none_or(|row| row.volume != volume)) {
@@ -120,7 +125,9 @@ impl Accounts {
             return Ok(());
         };
         let mut needs = vec![];
-        for (_, LayerSnapshotRow(snapshot)) in tx.scan::<LayerSnapshotRow>(&layer, None, usize::MAX)? {
+        for (_, LayerSnapshotRow(snapshot)) in
+            tx.scan::<LayerSnapshotRow>(&layer, None, usize::MAX)?
+        {
             needs.push(self.need(tx, snapshot)?);
         }
         let newest = match row.head {
@@ -150,7 +157,11 @@ impl Accounts {
 impl Core {
     pub(crate) async fn get_space(&self, r: mds::GetSpaceRequest) -> Result<mds::Space, CallError> {
         self.lead().await?;
-        let of = if r.path.is_empty() { None } else { Some(self.volume_at(&names::path("path", &r.path)?)?) };
+        let of = if r.path.is_empty() {
+            None
+        } else {
+            Some(self.volume_at(&names::path("path", &r.path)?)?)
+        };
         Ok(self.accounts(of).await?.sums)
     }
 
@@ -163,8 +174,11 @@ impl Core {
     }
 
     async fn accounts(&self, of: Option<VolumeId>) -> Result<Accounts, CallError> {
-        let ids: Vec<ChunkserverId> =
-            self.read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?))?.into_iter().map(|(id, _)| id).collect();
+        let ids: Vec<ChunkserverId> = self
+            .read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?))?
+            .into_iter()
+            .map(|(id, _)| id)
+            .collect();
         let (mut sums, layers) = self.spaces.of(&ids);
         if of.is_some() {
             (sums.log_bytes, sums.metadata_bytes) = (0, 0);
@@ -172,7 +186,9 @@ impl Core {
         let mut accounts = Accounts { of, chains: HashMap::new(), sums, trash: BTreeMap::new() };
         let layers: Vec<_> = layers.into_iter().collect();
         for some in layers.chunks(LAYERS_AT_ONCE) {
-            self.read(|tx| some.iter().try_for_each(|(layer, space)| accounts.add(tx, *layer, space)))?;
+            self.read(|tx| {
+                some.iter().try_for_each(|(layer, space)| accounts.add(tx, *layer, space))
+            })?;
             tokio::task::yield_now().await;
         }
         Ok(accounts)

@@ -1,4 +1,5 @@
-//! [`CallError`]: why a call failed, and the one place where [`MdsErrorKind`] meets gRPC status codes.
+//! [`CallError`]: why a call failed, and the one place where [`MdsErrorKind`] meets gRPC status
+//! codes.
 //!
 //! | kind | code | | kind | code |
 //! | --- | --- | --- | --- | --- |
@@ -10,8 +11,9 @@
 //! | in-use | FAILED_PRECONDITION | | unavailable | UNAVAILABLE |
 //! | outdated | FAILED_PRECONDITION | | | |
 //!
-//! Invariants: every refusal carries its kind in the metadata [`ERROR_METADATA`], which is what programs read; a
-//! non-leader also names the leader's address, empty when unknown. The message is the chain of causes, for people.
+//! Invariants: every refusal carries its kind in the metadata [`ERROR_METADATA`], which is what
+//! programs read; a non-leader also names the leader's address, empty when unknown. The message is
+//! the chain of causes, for people.
 
 use crate::machine::Halt;
 use crate::machine::command::DecodeError;
@@ -68,26 +70,34 @@ pub(crate) enum CallError {
     /// It took too long; it may still happen.
     #[error("{what} took longer than {limit:?}; it may still happen")]
     TimedOut { what: &'static str, limit: Duration },
-    /// Two or more clients of a group do not hold their writes: no cut through their volumes is exact.
+    /// Two or more clients of a group do not hold their writes: no cut through their volumes is
+    /// exact.
     #[error(
         "the clients of {} do not answer; a group can go round one such client only: stop or restart the others, or \
-         leave their volumes out", list(volumes)
+         leave their volumes out",
+        list(volumes)
     )]
     Unreachable { volumes: Vec<String> },
     /// Clients of a group let go of their holds before the cut was made.
     #[error("a client came back or went away while it held its writes; try again")]
     HoldBroken,
     /// Chunkservers of an older build, which would skip what such a volume has written.
-    #[error("a volume on a backup needs version {PASTE_SINCE} of the data protocol, which {} of its pool do not speak: upgrade all chunkservers first", ids(chunkservers))]
+    #[error(
+        "a volume on a backup needs version {PASTE_SINCE} of the data protocol, which {} of its pool do not speak: upgrade all chunkservers first",
+        ids(chunkservers)
+    )]
     OldChunkservers { chunkservers: Vec<ChunkserverId> },
     /// Chunkservers that have not said what they speak since this lead began.
     #[error(
         "it is not known whether {} of its pool are of a build that can hold a volume on a backup: they were not heard of; start them, or wait until \
-         their replicas were rebuilt elsewhere", ids(chunkservers)
+         their replicas were rebuilt elsewhere",
+        ids(chunkservers)
     )]
     Unheard { chunkservers: Vec<ChunkserverId> },
     /// Nodes of an older build could not read the command.
-    #[error("this works once all daemons are upgraded and the upgrade is finalised; see: ogee cluster upgrade")]
+    #[error(
+        "this works once all daemons are upgraded and the upgrade is finalised; see: ogee cluster upgrade"
+    )]
     NotFinalised,
     /// The trash is one of these things, and nothing may be deleted for good that somebody means to
     /// keep there.
@@ -106,10 +116,14 @@ pub(crate) enum CallError {
     )]
     SilentDaemons { daemons: Vec<String> },
     /// A chunkserver of a build that is older than the cluster.
-    #[error("the upgrade of this cluster is finalised, and this chunkserver is of an older version: start it with the new one")]
+    #[error(
+        "the upgrade of this cluster is finalised, and this chunkserver is of an older version: start it with the new one"
+    )]
     OlderBuild,
     /// A node that asks for a number is not found where it says it listens.
-    #[error("no MDS node that asks to join listens on {addr}: `listen`, or its entry in `peers`, must be an address that the other nodes can reach")]
+    #[error(
+        "no MDS node that asks to join listens on {addr}: `listen`, or its entry in `peers`, must be an address that the other nodes can reach"
+    )]
     UnreachableNode { addr: String },
     /// Without this node the others would be no majority.
     #[error(
@@ -133,7 +147,9 @@ pub(crate) enum CallError {
     #[error("{chunkserver} has no orphan {replica}; see: ogee cluster orphans")]
     NoSuchOrphan { chunkserver: ChunkserverId, replica: ogee_common::id::ReplicaId },
     /// This lead has just begun, and few chunkservers have reported.
-    #[error("it is not known yet whether this metadata is as new as the cluster; ask again in a moment")]
+    #[error(
+        "it is not known yet whether this metadata is as new as the cluster; ask again in a moment"
+    )]
     AgeUnknown,
     /// The page of a copy that is not kept any more.
     #[error("this copy of the metadata is not there any more; begin again")]
@@ -179,14 +195,27 @@ impl CallError {
     pub(crate) fn kind(&self) -> MdsErrorKind {
         match self {
             Self::Refused(refusal) => refusal.kind(),
-            Self::Name { .. } | Self::Argument { .. } | Self::Twice { .. } | Self::OldChunkservers { .. } | Self::NotFinalised | Self::NoTrashYet | Self::OlderBuild => MdsErrorKind::InvalidArgument,
+            Self::Name { .. }
+            | Self::Argument { .. }
+            | Self::Twice { .. }
+            | Self::OldChunkservers { .. }
+            | Self::NotFinalised
+            | Self::NoTrashYet
+            | Self::OlderBuild => MdsErrorKind::InvalidArgument,
             Self::Placement(PlacementError::Replicas(_)) => MdsErrorKind::InvalidArgument,
-            Self::TooMany { .. } | Self::Placement(PlacementError::TooManyCopysets { .. }) => MdsErrorKind::Limit,
-            Self::Placement(PlacementError::TooFewZones { .. }) | Self::NoRoom => MdsErrorKind::NoSpace,
+            Self::TooMany { .. } | Self::Placement(PlacementError::TooManyCopysets { .. }) => {
+                MdsErrorKind::Limit
+            }
+            Self::Placement(PlacementError::TooFewZones { .. }) | Self::NoRoom => {
+                MdsErrorKind::NoSpace
+            }
             Self::NotLeader { .. } => MdsErrorKind::NotLeader,
             Self::NoSuchHold | Self::NoSuchOrphan { .. } => MdsErrorKind::NotFound,
             Self::NotHeld => MdsErrorKind::Fenced,
-            Self::Unreachable { .. } | Self::NeedsMdsNode { .. } | Self::OlderDaemons { .. } | Self::SilentDaemons { .. } => MdsErrorKind::InUse,
+            Self::Unreachable { .. }
+            | Self::NeedsMdsNode { .. }
+            | Self::OlderDaemons { .. }
+            | Self::SilentDaemons { .. } => MdsErrorKind::InUse,
             Self::BadCopy(_) | Self::BadPage(_) => MdsErrorKind::InvalidArgument,
             Self::NoCopyset
             | Self::UnreachableNode { .. }
@@ -215,7 +244,10 @@ const fn code(kind: MdsErrorKind) -> Code {
         MdsErrorKind::NotFound => Code::NotFound,
         MdsErrorKind::AlreadyExists => Code::AlreadyExists,
         MdsErrorKind::InvalidArgument => Code::InvalidArgument,
-        MdsErrorKind::Attached | MdsErrorKind::InUse | MdsErrorKind::NotLeader | MdsErrorKind::Outdated => Code::FailedPrecondition,
+        MdsErrorKind::Attached
+        | MdsErrorKind::InUse
+        | MdsErrorKind::NotLeader
+        | MdsErrorKind::Outdated => Code::FailedPrecondition,
         MdsErrorKind::Fenced => Code::Aborted,
         MdsErrorKind::WrongOwner => Code::PermissionDenied,
         MdsErrorKind::NoSpace => Code::ResourceExhausted,
@@ -247,7 +279,8 @@ fn numbers(nodes: &[u32]) -> String {
 }
 
 fn ids(chunkservers: &[ChunkserverId]) -> String {
-    let shown: Vec<String> = chunkservers.iter().take(USERS_SHOWN_MAX).map(ToString::to_string).collect();
+    let shown: Vec<String> =
+        chunkservers.iter().take(USERS_SHOWN_MAX).map(ToString::to_string).collect();
     let dots = if shown.len() < chunkservers.len() { ", ..." } else { "" };
     format!("{}{dots}", shown.join(", "))
 }
@@ -284,8 +317,14 @@ mod tests {
     fn a_status_says_kind_leader_and_causes() {
         let status = Status::from(CallError::NotLeader { leader: "10.0.0.1:7".into() });
         assert_eq!(status.code(), Code::FailedPrecondition);
-        assert_eq!(status.metadata().get(LEADER_METADATA).and_then(|v| v.to_str().ok()), Some("10.0.0.1:7"));
-        assert_eq!(status.metadata().get(ERROR_METADATA).and_then(|v| v.to_str().ok()), Some("not-leader"));
+        assert_eq!(
+            status.metadata().get(LEADER_METADATA).and_then(|v| v.to_str().ok()),
+            Some("10.0.0.1:7")
+        );
+        assert_eq!(
+            status.metadata().get(ERROR_METADATA).and_then(|v| v.to_str().ok()),
+            Some("not-leader")
+        );
         let status = Status::from(CallError::Name { what: "path", source: NameError::Dots });
         assert_eq!(status.message(), "bad path: '.' and '..' are not names");
         assert_eq!(status.metadata().get(LEADER_METADATA), None);

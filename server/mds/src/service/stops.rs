@@ -1,8 +1,8 @@
 //! Whether chunkservers may be stopped for a while: would every copyset keep a majority?
 //!
-//! Stricter than `ogee status`: a replica counts only if its chunkserver has been up for a while and it
-//! has caught up. Right after a restart the answer is therefore no, and a script that restarts one
-//! daemon after the other waits long enough.
+//! Stricter than `ogee status`: a replica counts only if its chunkserver has been up for a while
+//! and it has caught up. Right after a restart the answer is therefore no, and a script that
+//! restarts one daemon after the other waits long enough.
 
 use super::moves::STEADY_FOR;
 use super::status::CallError;
@@ -14,7 +14,10 @@ use ogee_proto::mds;
 use std::collections::HashSet;
 
 impl Core {
-    pub(crate) async fn check_stop(&self, r: mds::CheckStopRequest) -> Result<mds::CheckStopReply, CallError> {
+    pub(crate) async fn check_stop(
+        &self,
+        r: mds::CheckStopRequest,
+    ) -> Result<mds::CheckStopReply, CallError> {
         // Metadata from the past knows the wrong replicas, and would say yes.
         self.lead().await?;
         let scene = self.scene()?;
@@ -30,12 +33,18 @@ impl Core {
             let leader = self.live.leader(copyset).chunkserver;
             let steady = scene.chunkservers.get(&id).is_some_and(|c| c.up && c.steady);
             // Without a leader nobody can tell who is up to date.
-            leader.0 != 0 && steady && self.live.applied(copyset, id) + BEHIND_MAX >= self.live.applied(copyset, leader)
+            leader.0 != 0
+                && steady
+                && self.live.applied(copyset, id) + BEHIND_MAX >= self.live.applied(copyset, leader)
         };
-        let mut reply = mds::CheckStopReply { steady_seconds: STEADY_FOR.as_secs(), ..mds::CheckStopReply::default() };
+        let mut reply = mds::CheckStopReply {
+            steady_seconds: STEADY_FOR.as_secs(),
+            ..mds::CheckStopReply::default()
+        };
         for (copyset, row) in &scene.copysets {
             let good = row.replicas.iter().filter(|r| !scene.failed.contains(&r.replica));
-            let good: Vec<ChunkserverId> = good.map(|r| r.chunkserver).filter(|id| is_current(*copyset, *id)).collect();
+            let good: Vec<ChunkserverId> =
+                good.map(|r| r.chunkserver).filter(|id| is_current(*copyset, *id)).collect();
             let left = good.iter().filter(|id| !stopped.contains(id)).count();
             let (now, then) = (2 * good.len() > row.replicas.len(), 2 * left > row.replicas.len());
             reply.copysets += 1;

@@ -1,8 +1,10 @@
-//! The service on a log without a network: what a leader finds half-made, and what a node does that does not lead.
+//! The service on a log without a network: what a leader finds half-made, and what a node does that
+//! does not lead.
 
 use super::Core;
 use super::status::CallError;
 use crate::duties;
+use crate::liveness::{ReportedLeader, Vitals};
 use crate::log::{Lead, ReplicatedLog};
 use crate::machine::command::{Command, Outcome};
 use crate::machine::row::{ClusterRow, Hold, SnapshotRow, SnapshotState};
@@ -11,7 +13,6 @@ use crate::machine::{MdsMachine, Shared, attach, namespace};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use crate::liveness::{ReportedLeader, Vitals};
 use ogee_common::id::{ChunkserverId, CopysetId, Term};
 use ogee_disk::meta::MemStore;
 use ogee_proto::MdsErrorKind;
@@ -31,7 +32,8 @@ struct LocalLog {
 impl LocalLog {
     fn refusal(&self) -> Option<RaftError> {
         let lead = *self.lead.borrow();
-        (!lead.here).then_some(RaftError::NotLeader(LeaderHint { process: lead.node, term: lead.term }))
+        (!lead.here)
+            .then_some(RaftError::NotLeader(LeaderHint { process: lead.node, term: lead.term }))
     }
 }
 
@@ -76,7 +78,14 @@ fn service(bench: Bench) -> (Arc<Core>, Arc<LocalLog>) {
     let machine = Arc::new(Mutex::new(bench.machine));
     let log = Arc::new(LocalLog { machine, next, lead: watch::Sender::new(leads()) });
     let nodes = Arc::new(crate::nodes::book::tests::book(1, &[1, 2]));
-    let core = Core::new(bench.shared, log.clone(), nodes, std::time::Duration::from_secs(600), 50, super::Trash::new(std::time::Duration::ZERO));
+    let core = Core::new(
+        bench.shared,
+        log.clone(),
+        nodes,
+        std::time::Duration::from_secs(600),
+        50,
+        super::Trash::new(std::time::Duration::ZERO),
+    );
     // The chunkservers of a bench report nothing.
     core.age.enter(Term(1));
     core.age.confirm();
@@ -110,11 +119,19 @@ async fn a_leader_finishes_what_another_left_half_made() {
         let _turn = core.ops.wait(held.volume).await;
         round(&core).await;
         let states = states(&core);
-        assert_eq!(states, [("held".to_owned(), SnapshotState::Confirming)], "somebody is at it; the hidden one is gone");
+        assert_eq!(
+            states,
+            [("held".to_owned(), SnapshotState::Confirming)],
+            "somebody is at it; the hidden one is gone"
+        );
     }
     round(&core).await;
     assert!(matches!(states(&core)[..], [(_, SnapshotState::Sealing(_))]));
-    assert!(core.read(|tx| Ok(crate::machine::tasks::of_copyset(tx, CopysetId(1))?.len())).expect("tasks") == 1);
+    assert!(
+        core.read(|tx| Ok(crate::machine::tasks::of_copyset(tx, CopysetId(1))?.len()))
+            .expect("tasks")
+            == 1
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -132,7 +149,9 @@ async fn io_waits_where_nobody_leads_though_all_are_up() {
 #[tokio::test(start_paused = true)]
 async fn who_fell_silent_just_now_may_be_dead() {
     let (core, _) = service(Bench::with_pool(2));
-    let hear = |ids: std::ops::RangeInclusive<u32>| ids.for_each(|id| core.live.heard(ChunkserverId(id), Vitals::default()));
+    let hear = |ids: std::ops::RangeInclusive<u32>| {
+        ids.for_each(|id| core.live.heard(ChunkserverId(id), Vitals::default()))
+    };
     let may_have_died = || core.may_have_died().expect("rows");
     hear(1..=3);
     assert!(!may_have_died());
@@ -158,7 +177,8 @@ async fn a_group_that_another_leader_left_is_dropped_whole() {
     };
     let (core, b) = half_made();
     {
-        let _turns = (core.ops.wait(b).await, core.ops.wait(core.volume_at("a").expect("volume")).await);
+        let _turns =
+            (core.ops.wait(b).await, core.ops.wait(core.volume_at("a").expect("volume")).await);
         round(&core).await;
         assert_eq!(states(&core).len(), 2, "somebody is at it");
     }
@@ -172,7 +192,9 @@ async fn a_group_that_another_leader_left_is_dropped_whole() {
     let (core, _) = half_made();
     let request = CreateSnapshotGroupRequest { members: vec![single("c"), single("b")] };
     let made = core.create_snapshot_group(request).await.expect("group");
-    assert!(made.group > 1 && states(&core).iter().all(|(_, state)| *state == SnapshotState::Ready));
+    assert!(
+        made.group > 1 && states(&core).iter().all(|(_, state)| *state == SnapshotState::Ready)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -198,7 +220,11 @@ async fn a_node_that_does_not_lead_refuses_and_ends_streams() {
     let (core, log) = service(bench);
     let (volume, _) = core.read(|tx| namespace::volume(tx, "a")).expect("volume");
     let mut stream = core
-        .watch_attach(ogee_proto::mds::WatchAttachRequest { volume: volume.0, epoch: epoch.0, client: 1 })
+        .watch_attach(ogee_proto::mds::WatchAttachRequest {
+            volume: volume.0,
+            epoch: epoch.0,
+            client: 1,
+        })
         .await
         .expect("watch");
     let duties = tokio::spawn(duties::run(core.clone()));
@@ -206,7 +232,8 @@ async fn a_node_that_does_not_lead_refuses_and_ends_streams() {
     use tokio_stream::StreamExt as _;
     assert!(stream.next().await.is_some());
     assert!(stream.next().await.is_none(), "the stream ends with the lead");
-    let error = core.stat_volume(StatVolumeRequest { path: "a".into() }).await.expect_err("not the leader");
+    let error =
+        core.stat_volume(StatVolumeRequest { path: "a".into() }).await.expect_err("not the leader");
     assert!(matches!(&error, CallError::NotLeader { leader } if leader == "127.0.0.1:2"));
     assert_eq!(error.kind(), MdsErrorKind::NotLeader);
     let delete = Command::DeleteVolume { path: "a".into(), owner: String::new() };
@@ -224,10 +251,21 @@ async fn a_snapshot_starts_again_when_the_volume_changes_under_it() {
     let (volume, row) = core.read(|tx| namespace::volume(tx, "a")).expect("volume");
     let expected = core.read(|tx| attach::expected(tx, &row)).expect("expected");
     // Somebody attaches between the look and the command.
-    let attached = Command::AttachVolume { path: "a".into(), client: 9, description: String::new(), takes_over: None };
+    let attached = Command::AttachVolume {
+        path: "a".into(),
+        client: 9,
+        description: String::new(),
+        takes_over: None,
+    };
     assert!(matches!(core.propose(None, attached).await, Ok(Outcome::Attached(_))));
-    let stale = Command::CreateSnapshot { volume, name: Some("s".into()), expected, hold: Hold::Detached };
-    assert!(core.propose(None, stale).await.expect_err("moved").is_refusal(|r| r.kind() == MdsErrorKind::Unavailable));
+    let stale =
+        Command::CreateSnapshot { volume, name: Some("s".into()), expected, hold: Hold::Detached };
+    assert!(
+        core.propose(None, stale)
+            .await
+            .expect_err("moved")
+            .is_refusal(|r| r.kind() == MdsErrorKind::Unavailable)
+    );
     let info = core.snapshot_head(volume, Some("s")).await.expect("snapshot");
     assert_eq!(info.hold, Hold::Bypassed, "the client never opened a stream");
 }
@@ -246,17 +284,26 @@ async fn a_full_disk_empties_the_trash_step_by_step() {
     bench.clone_of(&info, "c").expect("clone");
     let clone = bench.row("c").0;
     for path in ["c", "a", "b", "d"] {
-        let discard = TrashCommand::DiscardVolume { path: path.into(), owner: String::new(), takes: false, until_unix_ms: u64::MAX };
+        let discard = TrashCommand::DiscardVolume {
+            path: path.into(),
+            owner: String::new(),
+            takes: false,
+            until_unix_ms: u64::MAX,
+        };
         bench.run(Command::Trash(discard)).expect("deleted");
     }
-    bench.run(Command::Trash(TrashCommand::RecoverVolume { volume: clone, path: String::new() })).expect("back");
+    bench
+        .run(Command::Trash(TrashCommand::RecoverVolume { volume: clone, path: String::new() }))
+        .expect("back");
     let (core, _) = service(bench);
-    let left = || core.read(|tx| Ok(tx.scan::<DeletedVolumeRow>(&(), None, 9)?.len())).expect("rows");
+    let left =
+        || core.read(|tx| Ok(tx.scan::<DeletedVolumeRow>(&(), None, 9)?.len())).expect("rows");
     core.empty_trash().await.expect("looked");
     assert_eq!(left(), 3, "there is room");
     for (seconds, expected) in [(11, 2), (11, 2), (61, 1), (61, 1)] {
         tokio::time::advance(std::time::Duration::from_secs(seconds)).await;
-        core.live.heard(ogee_common::id::ChunkserverId(1), Vitals { full: true, ..Vitals::default() });
+        core.live
+            .heard(ogee_common::id::ChunkserverId(1), Vitals { full: true, ..Vitals::default() });
         core.empty_trash().await.expect("looked");
         assert_eq!(left(), expected);
     }

@@ -1,12 +1,14 @@
-//! Calls about chunkservers, pools and copysets, and the heartbeats by which chunkservers learn what to do.
+//! Calls about chunkservers, pools and copysets, and the heartbeats by which chunkservers learn
+//! what to do.
 
-use super::status::CallError;
 use super::age::{self, Witness};
+use super::status::CallError;
 use super::{Core, convert, names};
 use crate::liveness::{Health, ReportedLeader, Vitals};
 use crate::machine::command::Command;
 use crate::machine::row::{
-    ChunkserverRow, ClusterRow, CopysetRow, DeletedVolumeRow, OutRow, OutdatedRow, ParentRef, PoolNameRow, PoolRow, TaskKind, TaskRow, TaskTodoRow, VolumeRow,
+    ChunkserverRow, ClusterRow, CopysetRow, DeletedVolumeRow, OutRow, OutdatedRow, ParentRef,
+    PoolNameRow, PoolRow, TaskKind, TaskRow, TaskTodoRow, VolumeRow,
 };
 use crate::machine::{layers, level, tasks, topology};
 use crate::placement::{self, Disk};
@@ -34,8 +36,8 @@ pub(crate) struct DiskState {
     room_bytes: u64,
 }
 
-/// A copyset as a candidate for new chunks: its weight is the room on its fullest disk. `None` when no majority of its
-/// disks is up.
+/// A copyset as a candidate for new chunks: its weight is the room on its fullest disk. `None` when
+/// no majority of its disks is up.
 pub(crate) fn weigh(
     id: CopysetId,
     row: &CopysetRow,
@@ -50,8 +52,8 @@ pub(crate) fn weigh(
     (2 * up > row.replicas.len()).then_some(Candidate { id, weight })
 }
 
-/// Whether the chunkservers know the log entries of a task. `reclaims`: all of them know Reclaim; `merges`: it is known
-/// whether they merge in steps.
+/// Whether the chunkservers know the log entries of a task. `reclaims`: all of them know Reclaim;
+/// `merges`: it is known whether they merge in steps.
 fn may_be_ordered(task: &TaskRow, reclaims: bool, merges: impl Fn() -> bool) -> bool {
     match task.kind {
         TaskKind::DropVersion { next: NOBODY_READS, .. } => reclaims,
@@ -65,14 +67,23 @@ impl Core {
     pub(crate) fn disks(&self) -> Result<HashMap<ChunkserverId, DiskState>, CallError> {
         let rows = self.read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?))?;
         let state = |(id, row): (ChunkserverId, ChunkserverRow)| {
-            let room = |v: Vitals| if v.full { 0 } else { v.free_bytes.saturating_sub(space_reserve_bytes(v.capacity_bytes)) };
+            let room = |v: Vitals| {
+                if v.full {
+                    0
+                } else {
+                    v.free_bytes.saturating_sub(space_reserve_bytes(v.capacity_bytes))
+                }
+            };
             let room_bytes = self.live.vitals(id).0.map_or(row.capacity_bytes, room);
             (id, DiskState { up: self.live.health(id) == Health::Up, room_bytes })
         };
         Ok(rows.into_iter().map(state).collect())
     }
 
-    pub(crate) async fn heartbeat(&self, r: mds::HeartbeatRequest) -> Result<mds::HeartbeatReply, CallError> {
+    pub(crate) async fn heartbeat(
+        &self,
+        r: mds::HeartbeatRequest,
+    ) -> Result<mds::HeartbeatReply, CallError> {
         let id = ChunkserverId(names::id("chunkserver", r.chunkserver)?);
         let uuid = names::uuid("uuid", &r.uuid)?;
         if r.copysets.len().max(r.failed.len()) > REPORTS_MAX {
@@ -89,7 +100,11 @@ impl Core {
                 return Err(Refusal::Outdated { chunkserver: id }.into());
             }
             let recovery = self.recovery.wanted_from(id);
-            return Ok(mds::HeartbeatReply { outdated: true, recovery, ..mds::HeartbeatReply::default() });
+            return Ok(mds::HeartbeatReply {
+                outdated: true,
+                recovery,
+                ..mds::HeartbeatReply::default()
+            });
         }
         self.sightings.clear();
         let row = self.read(|tx| topology::identified(tx, id, uuid))?;
@@ -114,7 +129,10 @@ impl Core {
             self.spaces.note(id, space);
         }
         for report in &r.copysets {
-            let leader = ReportedLeader { chunkserver: ChunkserverId(report.leader), term: Term(report.term) };
+            let leader = ReportedLeader {
+                chunkserver: ChunkserverId(report.leader),
+                term: Term(report.term),
+            };
             self.live.leads(CopysetId(report.copyset), leader);
             self.live.applies(CopysetId(report.copyset), id, report.applied);
         }
@@ -123,9 +141,14 @@ impl Core {
     }
 
     /// Has the log record what a heartbeat brings that is new.
-    async fn take_reports(&self, id: ChunkserverId, r: &mds::HeartbeatRequest) -> Result<(), CallError> {
+    async fn take_reports(
+        &self,
+        id: ChunkserverId,
+        r: &mds::HeartbeatRequest,
+    ) -> Result<(), CallError> {
         let hosted = self.read(|tx| topology::hosted(tx, id))?;
-        let reported: HashMap<u32, u64> = r.copysets.iter().map(|c| (c.copyset, c.replica)).collect();
+        let reported: HashMap<u32, u64> =
+            r.copysets.iter().map(|c| (c.copyset, c.replica)).collect();
         let replicas: Vec<(CopysetId, ReplicaId)> = hosted
             .iter()
             .flat_map(|(copyset, row)| row.replicas.iter().map(|replica| (*copyset, replica)))
@@ -138,7 +161,8 @@ impl Core {
             self.propose(None, Command::ReplicasCreated { replicas }).await?;
         }
         self.settle_moves(id, &r.copysets).await?;
-        let done = r.done.iter().take(DONE_PER_HEARTBEAT_MAX).map(|d| (d.task, CopysetId(d.copyset)));
+        let done =
+            r.done.iter().take(DONE_PER_HEARTBEAT_MAX).map(|d| (d.task, CopysetId(d.copyset)));
         let done = self.read(|tx| {
             let mut known = vec![];
             for (task, copyset) in done {
@@ -170,8 +194,10 @@ impl Core {
                 of_pool.into_iter().map(|(id, row)| (id, row.addr)).collect();
             // Who reads such an entry cannot go back to a build that does not know it.
             let is_final = level::of(tx)? > 0;
-            let reclaim = is_final && self.all_speak(RECLAIM_SINCE, addrs.keys().copied()) == Some(true);
-            let steps = std::cell::LazyCell::new(|| self.all_speak(MERGE_SINCE, addrs.keys().copied()));
+            let reclaim =
+                is_final && self.all_speak(RECLAIM_SINCE, addrs.keys().copied()) == Some(true);
+            let steps =
+                std::cell::LazyCell::new(|| self.all_speak(MERGE_SINCE, addrs.keys().copied()));
             let mut work: BTreeMap<u64, (TaskRow, Vec<u32>)> = BTreeMap::new();
             let mut ancestries: HashMap<LayerId, Vec<ParentRef>> = HashMap::new();
             for report in r.copysets.iter().filter(|c| c.leader == id.0) {
@@ -179,8 +205,11 @@ impl Core {
                     if !may_be_ordered(&row, reclaim, || steps.is_some()) {
                         continue;
                     }
-                    if matches!(row.kind, TaskKind::Flatten { .. }) && !ancestries.contains_key(&row.layer) {
-                        ancestries.insert(row.layer, layers::ancestry(tx, &tx.expect(&row.layer)?)?);
+                    if matches!(row.kind, TaskKind::Flatten { .. })
+                        && !ancestries.contains_key(&row.layer)
+                    {
+                        ancestries
+                            .insert(row.layer, layers::ancestry(tx, &tx.expect(&row.layer)?)?);
                     }
                     work.entry(task).or_insert_with(|| (row, vec![])).1.push(report.copyset);
                 }
@@ -198,9 +227,12 @@ impl Core {
             let rank = addrs.keys().filter(|other| **other < id).count();
             Ok(mds::HeartbeatReply {
                 mds: self.nodes.addrs(),
-                hand_over: hand_overs.map(|o| mds::HandOver { copyset: o.copyset.0, replica: o.to.0 }).collect(),
+                hand_over: hand_overs
+                    .map(|o| mds::HandOver { copyset: o.copyset.0, replica: o.to.0 })
+                    .collect(),
                 mark: Some(age::message(mark)),
-                keep_copy: is_final && self.copies.is_due(id, rank, age::mark(r.copy.as_ref()), mark),
+                keep_copy: is_final
+                    && self.copies.is_due(id, rank, age::mark(r.copy.as_ref()), mark),
                 recovery: self.recovery.wanted_from(id),
                 reclaim,
                 outdated: false,
@@ -219,10 +251,20 @@ impl Core {
                     .into_iter()
                     .map(|(id, (row, copysets))| {
                         let ancestry = ancestries.get(&row.layer).map_or(&[][..], Vec::as_slice);
-                        convert::task(id, &row, copysets, ancestry, matches!(row.kind, TaskKind::DropVersion { .. }) && steps.unwrap_or_default())
+                        convert::task(
+                            id,
+                            &row,
+                            copysets,
+                            ancestry,
+                            matches!(row.kind, TaskKind::DropVersion { .. })
+                                && steps.unwrap_or_default(),
+                        )
                     })
                     .collect(),
-                peers: addrs.iter().map(|(id, addr)| mds::Peer { chunkserver: id.0, addr: addr.clone() }).collect(),
+                peers: addrs
+                    .iter()
+                    .map(|(id, addr)| mds::Peer { chunkserver: id.0, addr: addr.clone() })
+                    .collect(),
                 full: hosted
                     .iter()
                     .filter(|(_, row)| row.replicas.iter().any(|r| full.contains(&r.chunkserver)))
@@ -233,14 +275,21 @@ impl Core {
         })
     }
 
-    /// Whether all these chunkservers that are up know the log entries of a version of the data protocol. `None`: it will be known soon.
+    /// Whether all these chunkservers that are up know the log entries of a version of the data
+    /// protocol. `None`: it will be known soon.
     fn all_speak(&self, since: u16, ids: impl Iterator<Item = ChunkserverId>) -> Option<bool> {
         let up: Vec<ChunkserverId> = ids.filter(|id| self.live.health(*id) == Health::Up).collect();
-        let versions: Option<Vec<u32>> = up.into_iter().map(|id| Some(self.live.vitals(id).0?.protocol)).collect();
+        let versions: Option<Vec<u32>> =
+            up.into_iter().map(|id| Some(self.live.vitals(id).0?.protocol)).collect();
         Some(versions?.into_iter().all(|version| version >= u32::from(since)))
     }
 
-    fn copyset(&self, id: CopysetId, row: &CopysetRow, addrs: &HashMap<ChunkserverId, String>) -> mds::Copyset {
+    fn copyset(
+        &self,
+        id: CopysetId,
+        row: &CopysetRow,
+        addrs: &HashMap<ChunkserverId, String>,
+    ) -> mds::Copyset {
         let leader = self.live.leader(id);
         let replica = |r: &crate::machine::row::ReplicaRow| mds::Replica {
             replica: r.replica.0,
@@ -260,10 +309,15 @@ impl Core {
     fn copysets(&self, rows: &[(CopysetId, CopysetRow)]) -> Result<mds::CopysetList, CallError> {
         let servers = self.read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?))?;
         let addrs = servers.into_iter().map(|(id, row)| (id, row.addr)).collect();
-        Ok(mds::CopysetList { copysets: rows.iter().map(|(id, row)| self.copyset(*id, row, &addrs)).collect() })
+        Ok(mds::CopysetList {
+            copysets: rows.iter().map(|(id, row)| self.copyset(*id, row, &addrs)).collect(),
+        })
     }
 
-    pub(crate) async fn get_copysets(&self, r: mds::GetCopysetsRequest) -> Result<mds::CopysetList, CallError> {
+    pub(crate) async fn get_copysets(
+        &self,
+        r: mds::GetCopysetsRequest,
+    ) -> Result<mds::CopysetList, CallError> {
         if r.ids.len() > COPYSETS_ASKED_MAX {
             return Err(CallError::TooMany { what: "copysets", max: COPYSETS_ASKED_MAX });
         }
@@ -338,28 +392,41 @@ impl Core {
                 return Err(Refusal::PoolTaken { name: name.clone() }.into());
             }
             let mut servers = topology::chunkservers_of(tx, &name)?;
-            let out: HashMap<ChunkserverId, OutRow> = tx.scan::<OutRow>(&(), None, usize::MAX)?.into_iter().collect();
+            let out: HashMap<ChunkserverId, OutRow> =
+                tx.scan::<OutRow>(&(), None, usize::MAX)?.into_iter().collect();
             servers.retain(|(id, _)| !out.contains_key(id));
             Ok(servers)
         })?;
-        let disks: Vec<Disk> = servers.into_iter().map(|(id, row)| Disk { id, zone: row.zone }).collect();
+        let disks: Vec<Disk> =
+            servers.into_iter().map(|(id, row)| Disk { id, zone: row.zone }).collect();
         let max = self.copysets_max;
         let wanted = match r.copysets {
             0 => placement::default_copysets(disks.len(), r.replicas),
             n if n as usize > disks.len() * max as usize => {
                 let needed = n as usize / disks.len().max(1);
-                return Err(CallError::Placement(placement::PlacementError::TooManyCopysets { needed, max }));
+                return Err(CallError::Placement(placement::PlacementError::TooManyCopysets {
+                    needed,
+                    max,
+                }));
             }
             n => n,
         };
-        let plan = placement::plan(&disks, r.replicas, wanted, max, rng::nonzero_u64()).map_err(CallError::Placement)?;
-        self.propose(id, Command::CreatePool { name: name.clone(), replicas: r.replicas, copysets: plan }).await?;
+        let plan = placement::plan(&disks, r.replicas, wanted, max, rng::nonzero_u64())
+            .map_err(CallError::Placement)?;
+        self.propose(
+            id,
+            Command::CreatePool { name: name.clone(), replicas: r.replicas, copysets: plan },
+        )
+        .await?;
         self.pool(name)
     }
 
     fn pool(&self, name: String) -> Result<mds::Pool, CallError> {
         let pools = self.pools()?;
-        pools.into_iter().find(|p| p.name == name).ok_or_else(|| Refusal::NoSuchPool { name }.into())
+        pools
+            .into_iter()
+            .find(|p| p.name == name)
+            .ok_or_else(|| Refusal::NoSuchPool { name }.into())
     }
 
     fn pools(&self) -> Result<Vec<mds::Pool>, CallError> {
@@ -367,7 +434,8 @@ impl Core {
             let mut pools = vec![];
             for (id, row) in tx.scan::<PoolRow>(&(), None, usize::MAX)? {
                 let servers = topology::chunkservers_of(tx, &row.name)?;
-                let zones: std::collections::BTreeSet<&str> = servers.iter().map(|(_, s)| &s.zone[..]).collect();
+                let zones: std::collections::BTreeSet<&str> =
+                    servers.iter().map(|(_, s)| &s.zone[..]).collect();
                 let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
                 let (chunkservers, zones) = (count(servers.len()), count(zones.len()));
                 let PoolRow { name, replicas, copysets } = row;
@@ -405,13 +473,18 @@ impl Core {
         let is_up = |id: ChunkserverId| self.live.health(id) == Health::Up;
         let scene = self.scene()?;
         let degraded = |row: &CopysetRow| {
-            scene.to_replace(row).next().is_some() || row.replicas.iter().any(|r| !is_up(r.chunkserver))
+            scene.to_replace(row).next().is_some()
+                || row.replicas.iter().any(|r| !is_up(r.chunkserver))
         };
-        let stuck = |id: CopysetId, row: &CopysetRow| row.replicas.iter().filter(|r| self.live.is_stuck(id, r.chunkserver)).count();
+        let stuck = |id: CopysetId, row: &CopysetRow| {
+            row.replicas.iter().filter(|r| self.live.is_stuck(id, r.chunkserver)).count()
+        };
         // Of each copyset: replicas that work, and replicas that it should have.
         let standing: Vec<(usize, usize)> = copysets
             .iter()
-            .map(|(id, row)| (scene.working(row).saturating_sub(stuck(*id, row)), row.replicas.len()))
+            .map(|(id, row)| {
+                (scene.working(row).saturating_sub(stuck(*id, row)), row.replicas.len())
+            })
             .collect();
         let led = |id: CopysetId| {
             let leader = self.live.leader(id).chunkserver;
@@ -419,9 +492,14 @@ impl Core {
         };
         // Not before all that are up have said whom they follow.
         let is_leaderless = |id: CopysetId, row: &CopysetRow| {
-            !led(id) && row.replicas.iter().all(|r| self.live.heard_of(r.chunkserver) || !is_up(r.chunkserver))
+            !led(id)
+                && row
+                    .replicas
+                    .iter()
+                    .all(|r| self.live.heard_of(r.chunkserver) || !is_up(r.chunkserver))
         };
-        let stops = |id, row: &_, (work, all): (usize, usize)| 2 * work <= all || is_leaderless(id, row);
+        let stops =
+            |id, row: &_, (work, all): (usize, usize)| 2 * work <= all || is_leaderless(id, row);
         Ok(mds::ClusterStatusReply {
             cluster: cluster.cluster.to_vec().into(),
             mds: nodes,
@@ -432,21 +510,38 @@ impl Core {
             copysets_with_leader: count(copysets.iter().filter(|(id, _)| led(*id)).count()),
             chunkservers: count(servers.len()),
             chunkservers_up: count(servers.iter().filter(|(id, _)| is_up(*id)).count()),
-            chunkservers_unheard: count(servers.iter().filter(|(id, _)| is_up(*id) && !self.live.heard_of(*id)).count()),
+            chunkservers_unheard: count(
+                servers.iter().filter(|(id, _)| is_up(*id) && !self.live.heard_of(*id)).count(),
+            ),
             tasks: count(tasks),
             copysets_degraded: count(copysets.iter().filter(|(_, row)| degraded(row)).count()),
             moves: count(scene.moves.len()),
             moves_waiting: count(scene.waiting()),
             chunkservers_full: count(self.live.full().len()),
-            outdated_by: self.read(|tx| Ok(tx.get::<OutdatedRow>(&())?))?.map_or(0, |row| row.chunkserver.0),
+            outdated_by: self
+                .read(|tx| Ok(tx.get::<OutdatedRow>(&())?))?
+                .map_or(0, |row| row.chunkserver.0),
             orphans: count(self.live.orphans().len()),
-            copysets_stopped: count(copysets.iter().zip(&standing).filter(|((id, row), standing)| stops(*id, row, **standing)).count()),
-            copysets_at_risk: count(standing.iter().filter(|(work, all)| work < all && 2 * work > *all && 2 * (work - 1) <= *all).count()),
+            copysets_stopped: count(
+                copysets
+                    .iter()
+                    .zip(&standing)
+                    .filter(|((id, row), standing)| stops(*id, row, **standing))
+                    .count(),
+            ),
+            copysets_at_risk: count(
+                standing
+                    .iter()
+                    .filter(|(work, all)| work < all && 2 * work > *all && 2 * (work - 1) <= *all)
+                    .count(),
+            ),
             replicas_stuck: count(copysets.iter().map(|(id, row)| stuck(*id, row)).sum()),
             mds_may_fail,
             schedules_failing: count(self.schedules_failing()?),
             upgrading: self.level()? < FEATURE_LEVEL,
-            daemons_older: count(self.daemon_versions()?.iter().filter(|d| d.up && d.level < FEATURE_LEVEL).count()),
+            daemons_older: count(
+                self.daemon_versions()?.iter().filter(|d| d.up && d.level < FEATURE_LEVEL).count(),
+            ),
         })
     }
 }

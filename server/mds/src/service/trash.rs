@@ -4,7 +4,9 @@ use super::space::TrashEntry;
 use super::status::CallError;
 use super::{Core, names, volumes};
 use crate::machine::command::{Command, DecodeError, Outcome};
-use crate::machine::row::{DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, SnapshotRow, VolumeRow};
+use crate::machine::row::{
+    DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, SnapshotRow, VolumeRow,
+};
 use crate::machine::trash::{TrashCommand, hours_of};
 use crate::machine::{Step, namespace};
 use ogee_common::clock::{self, Instant};
@@ -19,7 +21,8 @@ type Id = Option<[u8; 16]>;
 const LOOK: Duration = Duration::from_secs(10);
 /// What goes at once.
 const PURGED_MAX: usize = 64;
-/// On a full disk one of them goes early, and the next one after this: space comes back only some time later.
+/// On a full disk one of them goes early, and the next one after this: space comes back only some
+/// time later.
 const EARLY: Duration = Duration::from_secs(60);
 
 /// How long what was deleted can be brought back, and when that is looked after next.
@@ -48,9 +51,13 @@ impl Trash {
 /// Something in the trash, with when it was deleted and when it goes.
 fn everything(tx: &crate::machine::tx::Tx<'_>) -> Step<Vec<(u64, u64, TrashCommand)>> {
     let volumes = tx.scan::<DeletedVolumeRow>(&(), None, usize::MAX)?.into_iter();
-    let volumes = volumes.map(|(volume, row)| (row.deleted_unix_ms, row.until_unix_ms, TrashCommand::PurgeVolume { volume }));
+    let volumes = volumes.map(|(volume, row)| {
+        (row.deleted_unix_ms, row.until_unix_ms, TrashCommand::PurgeVolume { volume })
+    });
     let snapshots = tx.scan::<DeletedSnapshotRow>(&(), None, usize::MAX)?.into_iter();
-    let snapshots = snapshots.map(|(snapshot, row)| (row.deleted_unix_ms, row.until_unix_ms, TrashCommand::PurgeSnapshot { snapshot }));
+    let snapshots = snapshots.map(|(snapshot, row)| {
+        (row.deleted_unix_ms, row.until_unix_ms, TrashCommand::PurgeSnapshot { snapshot })
+    });
     let mut all: Vec<_> = volumes.chain(snapshots).collect();
     all.sort_by_key(|(deleted, ..)| *deleted);
     Ok(all)
@@ -86,12 +93,20 @@ impl Core {
     }
 
     /// Without a trash it is deleted at once.
-    pub(crate) async fn discard_volume(&self, id: Id, r: mds::DiscardVolumeRequest) -> Result<mds::Discarded, CallError> {
+    pub(crate) async fn discard_volume(
+        &self,
+        id: Id,
+        r: mds::DiscardVolumeRequest,
+    ) -> Result<mds::Discarded, CallError> {
         let (path, owner, takes) = (names::path("path", &r.path)?, names::owner(&r.owner)?, r.take);
         self.lead().await?;
         let Some(until_unix_ms) = self.trash_until(&path)? else {
             let request = mds::DeleteVolumeRequest { path, owner };
-            let done = if takes { self.take_and_delete_volume(id, request).await } else { self.delete_volume(id, request).await };
+            let done = if takes {
+                self.take_and_delete_volume(id, request).await
+            } else {
+                self.delete_volume(id, request).await
+            };
             return done.map(|_| mds::Discarded::default());
         };
         self.check_trash()?;
@@ -109,7 +124,11 @@ impl Core {
     }
 
     /// Without a trash it is deleted at once.
-    pub(crate) async fn discard_snapshot(&self, id: Id, r: mds::DeleteSnapshotRequest) -> Result<mds::Discarded, CallError> {
+    pub(crate) async fn discard_snapshot(
+        &self,
+        id: Id,
+        r: mds::DeleteSnapshotRequest,
+    ) -> Result<mds::Discarded, CallError> {
         let (path, name) = (names::path("path", &r.path)?, names::snapshot(&r.name)?);
         self.lead().await?;
         let Some(until_unix_ms) = self.trash_until(&path)? else {
@@ -117,7 +136,11 @@ impl Core {
         };
         self.check_trash()?;
         let _turn = self.ops.wait(self.volume_at(&path)?).await;
-        self.propose(id, Command::Trash(TrashCommand::DiscardSnapshot { path, name, until_unix_ms })).await?;
+        self.propose(
+            id,
+            Command::Trash(TrashCommand::DiscardSnapshot { path, name, until_unix_ms }),
+        )
+        .await?;
         Ok(mds::Discarded { until_unix_ms })
     }
 
@@ -150,7 +173,11 @@ impl Core {
                     size_bytes: row.size_bytes,
                     deleted_unix_ms: deleted.deleted_unix_ms,
                     until_unix_ms: deleted.until_unix_ms,
-                    rolled_back_to: if let DeletedWhy::RolledBack { to } = deleted.why { to } else { String::new() },
+                    rolled_back_to: if let DeletedWhy::RolledBack { to } = deleted.why {
+                        to
+                    } else {
+                        String::new()
+                    },
                     ..mds::TrashItem::default()
                 });
             }
@@ -160,29 +187,46 @@ impl Core {
     }
 
     /// Gives something a name again; its path, with the snapshot's name if it is one.
-    pub(crate) async fn recover_trash(&self, id: Id, r: mds::RecoverTrashRequest) -> Result<mds::RecoverTrashReply, CallError> {
+    pub(crate) async fn recover_trash(
+        &self,
+        id: Id,
+        r: mds::RecoverTrashRequest,
+    ) -> Result<mds::RecoverTrashReply, CallError> {
         self.lead().await?;
         let command = if r.volume != 0 {
-            let path = if r.name.is_empty() { String::new() } else { names::path("new path", &r.name)? };
+            let path =
+                if r.name.is_empty() { String::new() } else { names::path("new path", &r.name)? };
             TrashCommand::RecoverVolume { volume: VolumeId(r.volume), path }
         } else {
             let name = if r.name.is_empty() { String::new() } else { names::snapshot(&r.name)? };
-            TrashCommand::RecoverSnapshot { snapshot: VolumeSnapshotId(names::id("snapshot", r.snapshot)?), name }
+            TrashCommand::RecoverSnapshot {
+                snapshot: VolumeSnapshotId(names::id("snapshot", r.snapshot)?),
+                name,
+            }
         };
         match self.propose(id, Command::Trash(command)).await? {
-            Outcome::Volume(info) => Ok(mds::RecoverTrashReply { path: info.path, name: String::new() }),
-            Outcome::Snapshot(info) => Ok(mds::RecoverTrashReply { path: info.volume_path, name: info.name }),
+            Outcome::Volume(info) => {
+                Ok(mds::RecoverTrashReply { path: info.path, name: String::new() })
+            }
+            Outcome::Snapshot(info) => {
+                Ok(mds::RecoverTrashReply { path: info.volume_path, name: info.name })
+            }
             _ => Err(CallError::Answer(DecodeError::Trailing)),
         }
     }
 
     /// Deletes something for good; without a number everything that is in the trash.
-    pub(crate) async fn purge_trash(&self, r: mds::PurgeTrashRequest) -> Result<mds::PurgeTrashReply, CallError> {
+    pub(crate) async fn purge_trash(
+        &self,
+        r: mds::PurgeTrashRequest,
+    ) -> Result<mds::PurgeTrashReply, CallError> {
         self.lead().await?;
         let everything_goes = (r.volume, r.snapshot) == (0, 0);
         let mut left: Vec<TrashCommand> = match (r.volume, r.snapshot) {
             (0, 0) => self.read(everything)?.into_iter().map(|(.., purge)| purge).collect(),
-            (0, snapshot) => vec![TrashCommand::PurgeSnapshot { snapshot: VolumeSnapshotId(snapshot) }],
+            (0, snapshot) => {
+                vec![TrashCommand::PurgeSnapshot { snapshot: VolumeSnapshotId(snapshot) }]
+            }
             (volume, _) => vec![TrashCommand::PurgeVolume { volume: VolumeId(volume) }],
         };
         let mut purged = 0;
@@ -198,12 +242,16 @@ impl Core {
             }
             left = stays;
             if left.is_empty() || purged == before {
-                return Ok(mds::PurgeTrashReply { purged, kept: u32::try_from(left.len()).unwrap_or(u32::MAX) });
+                return Ok(mds::PurgeTrashReply {
+                    purged,
+                    kept: u32::try_from(left.len()).unwrap_or(u32::MAX),
+                });
             }
         }
     }
 
-    /// Deletes for good what has been in the trash for long enough, and earlier when a disk is full.
+    /// Deletes for good what has been in the trash for long enough, and earlier when a disk is
+    /// full.
     ///
     /// # Errors
     /// Those of the rows; a refusal leaves something for later.
@@ -213,7 +261,8 @@ impl Core {
         }
         self.trash.rest(LOOK);
         let (all, now) = (self.read(everything)?, clock::unix_ms());
-        let (due, early): (Vec<_>, Vec<_>) = all.into_iter().partition(|(_, until, _)| *until <= now);
+        let (due, early): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|(_, until, _)| *until <= now);
         let is_early = due.is_empty() && !self.live.full().is_empty();
         let (wanted, most) = if is_early { (early, 1) } else { (due, PURGED_MAX) };
         let mut purged = 0;
@@ -224,7 +273,9 @@ impl Core {
             }
             match self.propose(None, Command::Trash(purge.clone())).await {
                 Ok(_) => purged += 1,
-                Err(error) => tracing::debug!(target: "controlpath", ?purge, %error, "it stays in the trash for now"),
+                Err(error) => {
+                    tracing::debug!(target: "controlpath", ?purge, %error, "it stays in the trash for now")
+                }
             }
         }
         if is_early && purged > 0 {

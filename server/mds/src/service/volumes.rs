@@ -5,8 +5,8 @@ use super::{Core, convert, names};
 use crate::machine::command::{Command, Outcome, VolumeInfo};
 use crate::machine::namespace::Which;
 use crate::machine::row::{ScheduleRow, VolumeOptionsRow};
-use crate::machine::trash::hours_of;
 use crate::machine::taking::TakingCommand;
+use crate::machine::trash::hours_of;
 use crate::machine::{flatten, info, options};
 use ogee_common::id::VolumeId;
 use ogee_common::limits::SCHEDULES_MAX;
@@ -42,12 +42,18 @@ impl Core {
         Ok(mds::Volume { backup, trash_hours, ..volume })
     }
 
-    pub(crate) async fn create_volume(&self, id: Id, r: mds::CreateVolumeRequest) -> Result<mds::Volume, CallError> {
+    pub(crate) async fn create_volume(
+        &self,
+        id: Id,
+        r: mds::CreateVolumeRequest,
+    ) -> Result<mds::Volume, CallError> {
         let path = names::path("path", &r.path)?;
-        let (size_bytes, owner, create_parents) = (r.size_bytes, names::owner(&r.owner)?, r.create_parents);
+        let (size_bytes, owner, create_parents) =
+            (r.size_bytes, names::owner(&r.owner)?, r.create_parents);
         let pool = if r.pool.is_empty() { String::new() } else { names::name("pool", &r.pool)? };
         let limits = names::limit_changes(r.limits.as_ref())?.apply(VolumeLimits::NONE);
-        let options = VolumeOptionsRow { sector_bytes: names::sector_bytes(r.sector_bytes)?, limits };
+        let options =
+            VolumeOptionsRow { sector_bytes: names::sector_bytes(r.sector_bytes)?, limits };
         // The older command wherever it says enough: nodes of older builds know it.
         let command = if options == VolumeOptionsRow::default() {
             Command::CreateVolume { path, size_bytes, owner, create_parents, pool }
@@ -62,30 +68,46 @@ impl Core {
         id: Id,
         r: mds::SetVolumeLimitsRequest,
     ) -> Result<mds::Volume, CallError> {
-        let (path, changes) = (names::path("path", &r.path)?, names::limit_changes(r.limits.as_ref())?);
+        let (path, changes) =
+            (names::path("path", &r.path)?, names::limit_changes(r.limits.as_ref())?);
         self.lead().await?;
         let info = volume(self.propose(id, Command::SetLimits { path, changes }).await?)?;
         self.hub.refresh(info.id, || self.current(info.id));
         self.described(info)
     }
 
-    pub(crate) async fn delete_volume(&self, id: Id, r: mds::DeleteVolumeRequest) -> Result<mds::Empty, CallError> {
+    pub(crate) async fn delete_volume(
+        &self,
+        id: Id,
+        r: mds::DeleteVolumeRequest,
+    ) -> Result<mds::Empty, CallError> {
         let (path, owner) = (names::path("path", &r.path)?, names::owner(&r.owner)?);
         self.propose(id, Command::DeleteVolume { path, owner }).await?;
         Ok(mds::Empty {})
     }
 
     /// Deletes a volume whoever has it attached; that client is told.
-    pub(crate) async fn take_and_delete_volume(&self, id: Id, r: mds::DeleteVolumeRequest) -> Result<mds::Empty, CallError> {
+    pub(crate) async fn take_and_delete_volume(
+        &self,
+        id: Id,
+        r: mds::DeleteVolumeRequest,
+    ) -> Result<mds::Empty, CallError> {
         let (path, owner) = (names::path("path", &r.path)?, names::owner(&r.owner)?);
-        if let Outcome::Volume(info) = self.propose(id, Command::Taking(TakingCommand::Delete { path, owner })).await? {
+        if let Outcome::Volume(info) =
+            self.propose(id, Command::Taking(TakingCommand::Delete { path, owner })).await?
+        {
             self.hub.ended(info.id, info.epoch);
         }
         Ok(mds::Empty {})
     }
 
-    pub(crate) async fn rename_volume(&self, id: Id, r: mds::RenameVolumeRequest) -> Result<mds::Volume, CallError> {
-        let (path, new_path) = (names::path("path", &r.path)?, names::path("new path", &r.new_path)?);
+    pub(crate) async fn rename_volume(
+        &self,
+        id: Id,
+        r: mds::RenameVolumeRequest,
+    ) -> Result<mds::Volume, CallError> {
+        let (path, new_path) =
+            (names::path("path", &r.path)?, names::path("new path", &r.new_path)?);
         let create_parents = r.create_parents;
         // With the older command schedules would go on with whatever gets the old name.
         let is_needed = r.with_schedules && (self.level()? > 0 || self.is_scheduled(&path)?);
@@ -104,11 +126,17 @@ impl Core {
         Ok(schedules.iter().any(|(_, row)| row.arguments.contains(&quoted)))
     }
 
-    pub(crate) async fn stat_volume(&self, r: mds::StatVolumeRequest) -> Result<mds::Volume, CallError> {
+    pub(crate) async fn stat_volume(
+        &self,
+        r: mds::StatVolumeRequest,
+    ) -> Result<mds::Volume, CallError> {
         self.look_at(&Which::Path(names::path("path", &r.path)?)).await
     }
 
-    pub(crate) async fn find_volume(&self, r: mds::FindVolumeRequest) -> Result<mds::Volume, CallError> {
+    pub(crate) async fn find_volume(
+        &self,
+        r: mds::FindVolumeRequest,
+    ) -> Result<mds::Volume, CallError> {
         self.look_at(&Which::Number(VolumeId(names::id("volume", r.volume)?))).await
     }
 
@@ -124,29 +152,47 @@ impl Core {
     }
 
     /// Starts to flatten a volume, or stops it; repeating either is no error.
-    pub(crate) async fn flatten_volume(&self, r: mds::FlattenVolumeRequest) -> Result<mds::Volume, CallError> {
-        let command = Command::FlattenVolume { path: names::path("path", &r.path)?, cancels: r.cancel };
+    pub(crate) async fn flatten_volume(
+        &self,
+        r: mds::FlattenVolumeRequest,
+    ) -> Result<mds::Volume, CallError> {
+        let command =
+            Command::FlattenVolume { path: names::path("path", &r.path)?, cancels: r.cancel };
         self.lead().await?;
         let info = volume(self.propose(None, command).await?)?;
-        let (options, progress) = self.read(|tx| Ok((options::of(tx, info.id)?, flatten::progress(tx, info.id)?)))?;
+        let (options, progress) =
+            self.read(|tx| Ok((options::of(tx, info.id)?, flatten::progress(tx, info.id)?)))?;
         Ok(convert::volume(info, options, progress))
     }
 
-    pub(crate) async fn list_volumes(&self, r: mds::ListVolumesRequest) -> Result<mds::ListVolumesReply, CallError> {
-        let (directory, start_after) = (names::folder(&r.directory)?, names::folder(&r.start_after)?);
+    pub(crate) async fn list_volumes(
+        &self,
+        r: mds::ListVolumesRequest,
+    ) -> Result<mds::ListVolumesReply, CallError> {
+        let (directory, start_after) =
+            (names::folder(&r.directory)?, names::folder(&r.start_after)?);
         let limit = match r.limit as usize {
             0 => LIST_MAX,
             n => n.min(LIST_MAX),
         };
-        let listing =
-            info::Listing { directory: &directory, recursive: r.recursive, start_after: &start_after, limit };
+        let listing = info::Listing {
+            directory: &directory,
+            recursive: r.recursive,
+            start_after: &start_after,
+            limit,
+        };
         self.lead().await?;
         let (volumes, more) = self.read(|tx| info::list(tx, &listing))?;
         Ok(mds::ListVolumesReply { volumes: volumes.into_iter().map(Into::into).collect(), more })
     }
 
-    pub(crate) async fn extend_volume(&self, id: Id, r: mds::ExtendVolumeRequest) -> Result<mds::Volume, CallError> {
-        let command = Command::ExtendVolume { path: names::path("path", &r.path)?, size_bytes: r.size_bytes };
+    pub(crate) async fn extend_volume(
+        &self,
+        id: Id,
+        r: mds::ExtendVolumeRequest,
+    ) -> Result<mds::Volume, CallError> {
+        let command =
+            Command::ExtendVolume { path: names::path("path", &r.path)?, size_bytes: r.size_bytes };
         self.lead().await?;
         let info = volume(self.propose(id, command).await?)?;
         self.hub.refresh(info.id, || self.current(info.id));

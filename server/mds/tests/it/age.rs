@@ -26,7 +26,13 @@ async fn restored_metadata_gives_no_number_out_a_second_time() {
     let secret = c.create_volume(create("secret", GIB)).await.expect("create").into_inner();
     poll("a chunkserver that has seen it", || async {
         let seen = fleet.servers[0].seen.lock().expect("lock").clone()?;
-        let now = c.clone().copy_metadata(m::CopyMetadataRequest::default()).await.ok()?.into_inner().mark?;
+        let now = c
+            .clone()
+            .copy_metadata(m::CopyMetadataRequest::default())
+            .await
+            .ok()?
+            .into_inner()
+            .mark?;
         (seen == now).then_some(())
     })
     .await;

@@ -31,12 +31,16 @@ async fn started() -> (Cluster, Fleet, Client) {
     (cluster, fleet, c)
 }
 
-/// From now on a chunkserver says that it speaks this version of the data protocol, and the MDS has heard it.
+/// From now on a chunkserver says that it speaks this version of the data protocol, and the MDS has
+/// heard it.
 async fn speaks(fleet: &Fleet, at: usize, version: u32) {
     let server = &fleet.servers[at];
     server.protocol.store(version, Ordering::SeqCst);
     let before = server.beats.load(Ordering::SeqCst);
-    poll("two heartbeats", || async move { (server.beats.load(Ordering::SeqCst) >= before + 2).then_some(()) }).await;
+    poll("two heartbeats", || async move {
+        (server.beats.load(Ordering::SeqCst) >= before + 2).then_some(())
+    })
+    .await;
 }
 
 fn reader(path: &str, client: u64) -> m::AttachVolumeRequest {
@@ -44,13 +48,18 @@ fn reader(path: &str, client: u64) -> m::AttachVolumeRequest {
 }
 
 async fn backup_of(c: &mut Client, path: &str) -> Option<m::BackupParent> {
-    c.stat_volume(m::StatVolumeRequest { path: path.into() }).await.expect("stat").into_inner().backup
+    c.stat_volume(m::StatVolumeRequest { path: path.into() })
+        .await
+        .expect("stat")
+        .into_inner()
+        .backup
 }
 
 #[tokio::test]
 async fn who_cannot_read_backups_is_refused_until_the_layer_is_complete() {
     let (_cluster, _fleet, mut c) = started().await;
-    let request = m::CreateLazyVolumeRequest { volume: Some(create("a", 4 * GIB)), backup: Some(parent()) };
+    let request =
+        m::CreateLazyVolumeRequest { volume: Some(create("a", 4 * GIB)), backup: Some(parent()) };
     let made = c.create_lazy_volume(request.clone()).await.expect("create").into_inner();
     let expected = m::BackupParent { layer: made.layer, ..parent() };
     assert_eq!((made.backup.as_ref(), made.allocated_segments), (Some(&expected), 3));
@@ -60,12 +69,22 @@ async fn who_cannot_read_backups_is_refused_until_the_layer_is_complete() {
     assert_eq!(refused(c.create_lazy_volume(bad).await).0, MdsErrorKind::InvalidArgument);
 
     c.create_snapshot(snapshot_of("a", "s")).await.expect("snapshot");
-    let clone = m::CloneVolumeRequest { path: "a".into(), source_snapshot: "s".into(), new_path: "c".into(), ..Default::default() };
+    let clone = m::CloneVolumeRequest {
+        path: "a".into(),
+        source_snapshot: "s".into(),
+        new_path: "c".into(),
+        ..Default::default()
+    };
     c.clone_volume(clone).await.expect("clone");
-    let snapshot = m::AttachVolumeRequest { snapshot: "s".into(), read_only: true, ..attach("a", 8, false) };
+    let snapshot =
+        m::AttachVolumeRequest { snapshot: "s".into(), read_only: true, ..attach("a", 8, false) };
     for request in [attach("a", 1, false), attach("c", 1, true), snapshot.clone()] {
         let (kind, text) = refused(c.attach_volume(request).await);
-        assert_eq!((kind, text.contains("--repo-config")), (MdsErrorKind::InvalidArgument, true), "{text}");
+        assert_eq!(
+            (kind, text.contains("--repo-config")),
+            (MdsErrorKind::InvalidArgument, true),
+            "{text}"
+        );
     }
     let with_access = m::AttachVolumeRequest { reads_backups: true, ..snapshot.clone() };
     for request in [reader("a", 1), reader("c", 1), with_access] {
@@ -76,11 +95,20 @@ async fn who_cannot_read_backups_is_refused_until_the_layer_is_complete() {
     }
     let flatten = m::FlattenVolumeRequest { path: "c".into(), cancel: false };
     assert_eq!(refused(c.flatten_volume(flatten.clone()).await).0, MdsErrorKind::InUse);
-    let list = c.list_backup_parents(m::ListBackupParentsRequest { after: made.layer - 1 }).await.expect("list").into_inner();
-    assert_eq!((list.parents, list.more, list.cluster.len()), (vec![m::BackupParent { volume: "a".into(), ..expected }], false, 16));
+    let list = c
+        .list_backup_parents(m::ListBackupParentsRequest { after: made.layer - 1 })
+        .await
+        .expect("list")
+        .into_inner();
+    assert_eq!(
+        (list.parents, list.more, list.cluster.len()),
+        (vec![m::BackupParent { volume: "a".into(), ..expected }], false, 16)
+    );
 
     for _ in 0..2 {
-        c.complete_backup_parent(m::CompleteBackupParentRequest { layer: made.layer }).await.expect("complete, also twice");
+        c.complete_backup_parent(m::CompleteBackupParentRequest { layer: made.layer })
+            .await
+            .expect("complete, also twice");
     }
     assert_eq!((backup_of(&mut c, "a").await, backup_of(&mut c, "c").await), (None, None));
     let grant = c.attach_volume(attach("a", 1, false)).await.expect("anybody").into_inner();
@@ -91,7 +119,8 @@ async fn who_cannot_read_backups_is_refused_until_the_layer_is_complete() {
 
 /// Whether the next event of a stream says that what is attached is complete.
 async fn told_complete(stream: &mut tonic::Streaming<m::AttachEvent>) -> bool {
-    let message = tokio::time::timeout(cluster::DEADLINE, stream.message()).await.expect("an event in time");
+    let message =
+        tokio::time::timeout(cluster::DEADLINE, stream.message()).await.expect("an event in time");
     match message.expect("a stream").and_then(|e| e.event) {
         Some(Event::State(state)) => state.complete,
         other => panic!("{other:?}"),
@@ -103,10 +132,14 @@ async fn clients_that_stand_on_the_layer_hear_that_it_is_complete() {
     let (_cluster, _fleet, mut c) = started().await;
     let made = [("a", parent()), ("b", m::BackupParent { backup: 8, ..parent() })];
     for (path, backup) in made {
-        let request = m::CreateLazyVolumeRequest { volume: Some(create(path, 4 * GIB)), backup: Some(backup) };
+        let request = m::CreateLazyVolumeRequest {
+            volume: Some(create(path, 4 * GIB)),
+            backup: Some(backup),
+        };
         c.create_lazy_volume(request).await.expect("create");
     }
-    let clone = m::CloneVolumeRequest { path: "a".into(), new_path: "c".into(), ..Default::default() };
+    let clone =
+        m::CloneVolumeRequest { path: "a".into(), new_path: "c".into(), ..Default::default() };
     c.clone_volume(clone).await.expect("clone");
     let mut streams = vec![];
     for (path, client) in [("a", 1), ("b", 2), ("c", 3)] {
@@ -117,20 +150,30 @@ async fn clients_that_stand_on_the_layer_hear_that_it_is_complete() {
     }
     let layer = backup_of(&mut c, "a").await.expect("a backup").layer;
     c.complete_backup_parent(m::CompleteBackupParentRequest { layer }).await.expect("complete");
-    assert!(told_complete(&mut streams[0]).await && told_complete(&mut streams[2]).await, "the volume and its clone");
-    c.extend_volume(m::ExtendVolumeRequest { path: "b".into(), size_bytes: 5 * GIB }).await.expect("extend");
+    assert!(
+        told_complete(&mut streams[0]).await && told_complete(&mut streams[2]).await,
+        "the volume and its clone"
+    );
+    c.extend_volume(m::ExtendVolumeRequest { path: "b".into(), size_bytes: 5 * GIB })
+        .await
+        .expect("extend");
     assert!(!told_complete(&mut streams[1]).await, "another backup");
 }
 
 #[tokio::test]
 async fn no_volume_stands_on_a_backup_while_a_chunkserver_would_skip_its_entries() {
     let (_cluster, fleet, mut c) = started().await;
-    let request = m::CreateLazyVolumeRequest { volume: Some(create("a", 4 * GIB)), backup: Some(parent()) };
+    let request =
+        m::CreateLazyVolumeRequest { volume: Some(create("a", 4 * GIB)), backup: Some(parent()) };
     // One that does not say is of a build that does not know the question.
     for version in [u32::from(PASTE_SINCE) - 1, 0] {
         speaks(&fleet, 1, version).await;
         let (kind, text) = refused(c.create_lazy_volume(request.clone()).await);
-        assert_eq!((kind, text.contains("upgrade all chunkservers")), (MdsErrorKind::InvalidArgument, true), "{text}");
+        assert_eq!(
+            (kind, text.contains("upgrade all chunkservers")),
+            (MdsErrorKind::InvalidArgument, true),
+            "{text}"
+        );
     }
     c.create_volume(create("plain", 4 * GIB)).await.expect("others need nothing new");
     speaks(&fleet, 1, u32::from(PASTE_SINCE) + 1).await;

@@ -1,8 +1,11 @@
-//! Group snapshots with several scripted clients: nobody is let go before the cut is made, and a cut is made whole,
-//! under every hold, or not at all.
+//! Group snapshots with several scripted clients: nobody is let go before the cut is made, and a
+//! cut is made whole, under every hold, or not at all.
 
 use crate::cluster;
-use cluster::{Client, Cluster, Fleet, GIB, allocate, attach, create, kind, now, poll, refused, snapshot_of, watch};
+use cluster::{
+    Client, Cluster, Fleet, GIB, allocate, attach, create, kind, now, poll, refused, snapshot_of,
+    watch,
+};
 use ogee_common::limits::{HOLD_TIMEOUT, SNAPSHOT_GROUP_VOLUMES_MAX};
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::attach_event::Event;
@@ -25,14 +28,16 @@ struct Scripted {
 }
 
 async fn event(stream: &mut Streaming<m::AttachEvent>) -> Option<Event> {
-    let message = tokio::time::timeout(cluster::DEADLINE, stream.message()).await.expect("an event in time");
+    let message =
+        tokio::time::timeout(cluster::DEADLINE, stream.message()).await.expect("an event in time");
     message.ok().flatten().and_then(|e| e.event)
 }
 
 impl Scripted {
     async fn attach(c: &Client, path: &str, client: u64) -> Self {
         let mut c = c.clone();
-        let grant = c.attach_volume(attach(path, client, false)).await.expect("attach").into_inner();
+        let grant =
+            c.attach_volume(attach(path, client, false)).await.expect("attach").into_inner();
         let mut stream = c.watch_attach(watch(&grant, client)).await.expect("watch").into_inner();
         let Some(Event::State(state)) = event(&mut stream).await else { panic!("no state") };
         Self { c, path: path.into(), client, grant, stream, seq: state.seq }
@@ -50,7 +55,9 @@ impl Scripted {
     }
 
     async fn ack(&mut self, token: u64) -> Result<Response<m::Empty>, Status> {
-        self.c.ack_hold(m::AckHoldRequest { volume: self.volume(), epoch: self.grant.epoch, token }).await
+        self.c
+            .ack_hold(m::AckHoldRequest { volume: self.volume(), epoch: self.grant.epoch, token })
+            .await
     }
 
     /// Nothing is said to the client, which so holds on.
@@ -71,7 +78,8 @@ impl Scripted {
     }
 
     async fn come_back(&mut self) {
-        self.stream = self.c.watch_attach(watch(&self.grant, self.client)).await.expect("watch").into_inner();
+        self.stream =
+            self.c.watch_attach(watch(&self.grant, self.client)).await.expect("watch").into_inner();
         let Some(Event::State(state)) = event(&mut self.stream).await else { panic!("no state") };
         self.seq = state.seq;
     }
@@ -106,7 +114,11 @@ fn take(c: &Client, members: &[(&str, &str)]) -> Taken {
 }
 
 async fn names(c: &Client, path: &str) -> Vec<(String, u64, bool)> {
-    let list = c.clone().list_snapshots(m::ListSnapshotsRequest { path: path.into() }).await.expect("list");
+    let list = c
+        .clone()
+        .list_snapshots(m::ListSnapshotsRequest { path: path.into() })
+        .await
+        .expect("list");
     list.into_inner().snapshots.into_iter().map(|s| (s.name, s.group, s.ready)).collect()
 }
 
@@ -133,8 +145,15 @@ async fn nobody_is_let_go_before_all_hold() {
     a.let_go().await;
     b.let_go().await;
     let group = taken.await.expect("task").expect("group").into_inner();
-    let made: Vec<_> = group.snapshots.iter().map(|s| (&s.volume_path[..], &s.name[..], &s.hold[..], s.ready)).collect();
-    assert_eq!(made, [("b", "s", "held", true), ("a", "s", "held", true), ("c", "other", "detached", true)]);
+    let made: Vec<_> = group
+        .snapshots
+        .iter()
+        .map(|s| (&s.volume_path[..], &s.name[..], &s.hold[..], s.ready))
+        .collect();
+    assert_eq!(
+        made,
+        [("b", "s", "held", true), ("a", "s", "held", true), ("c", "other", "detached", true)]
+    );
     assert!(group.group != 0);
     for (path, name) in [("a", "s"), ("b", "s"), ("c", "other")] {
         assert_eq!(names(&c, path).await, [(name.to_owned(), group.group, true)]);
@@ -154,7 +173,11 @@ async fn what_is_asked_for_is_checked_and_nothing_is_made_in_part() {
         (&[("a", "s"), ("nothing", "s")], MdsErrorKind::NotFound, "\"nothing\""),
         (&[("a", "s"), ("b", ".s")], MdsErrorKind::InvalidArgument, "dot"),
         (&[("a", "s"), ("b//", "s")], MdsErrorKind::InvalidArgument, "path"),
-        (&[("c", "s"), ("b", "taken")], MdsErrorKind::AlreadyExists, "\"b\" has a snapshot \"taken\""),
+        (
+            &[("c", "s"), ("b", "taken")],
+            MdsErrorKind::AlreadyExists,
+            "\"b\" has a snapshot \"taken\"",
+        ),
     ];
     for (members, expected, text) in cases {
         let (why, said) = refused(c.create_snapshot_group(group_of(members)).await);
@@ -213,7 +236,11 @@ async fn a_group_that_cannot_be_sealed_in_time_is_given_up_and_leaves_nothing() 
     assert!(names(&c, "a").await.is_empty() && names(&c, "b").await.is_empty());
     // The names are free, and the next group is not disturbed by what is left to do of the first.
     let (a, b) = (obliging(a), obliging(b));
-    let group = c.create_snapshot_group(group_of(&[("a", "s"), ("b", "s")])).await.expect("group").into_inner();
+    let group = c
+        .create_snapshot_group(group_of(&[("a", "s"), ("b", "s")]))
+        .await
+        .expect("group")
+        .into_inner();
     assert!(group.snapshots.iter().all(|s| s.seq == 2));
     a.abort();
     b.abort();
@@ -228,12 +255,18 @@ async fn two_clients_that_do_not_answer_are_named() {
     let token = third.hold().await;
     third.ack(token).await.expect("ack");
     let (why, said) = refused(taken.await.expect("task"));
-    assert!(why == MdsErrorKind::InUse && said.contains("the clients of \"a\", \"b\" do not answer"), "{said}");
+    assert!(
+        why == MdsErrorKind::InUse && said.contains("the clients of \"a\", \"b\" do not answer"),
+        "{said}"
+    );
     for client in [&mut a, &mut b] {
         client.hold().await;
     }
     for client in [&mut a, &mut b, &mut third] {
-        assert!(matches!(event(&mut client.stream).await, Some(Event::State(AttachState { seq: 1, .. }))));
+        assert!(matches!(
+            event(&mut client.stream).await,
+            Some(Event::State(AttachState { seq: 1, .. }))
+        ));
         assert!(names(&c, &client.path).await.is_empty());
     }
 }
@@ -272,12 +305,16 @@ async fn an_attach_or_detach_during_the_hold_starts_the_group_again() {
     let (mut a, mut b) = (Scripted::attach(&c, "a", 1).await, Scripted::attach(&c, "b", 2).await);
     let taken = take(&c, &[("a", "s"), ("b", "s"), ("c", "s")]);
     let (of_a, of_b) = (a.hold().await, b.hold().await);
-    let detach = m::DetachVolumeRequest { volume: b.volume(), epoch: b.grant.epoch, unclean: false };
+    let detach =
+        m::DetachVolumeRequest { volume: b.volume(), epoch: b.grant.epoch, unclean: false };
     c.detach_volume(detach).await.expect("detach");
     assert_eq!(refused(b.ack(of_b).await).0, MdsErrorKind::NotFound, "its hold is over");
     let mut third = Scripted::attach(&c, "c", 3).await;
     a.ack(of_a).await.expect("ack");
-    assert!(matches!(event(&mut a.stream).await, Some(Event::State(_))), "let go: the volumes changed");
+    assert!(
+        matches!(event(&mut a.stream).await, Some(Event::State(_))),
+        "let go: the volumes changed"
+    );
     for client in [&mut a, &mut third] {
         let token = client.hold().await;
         client.ack(token).await.expect("ack");
@@ -293,7 +330,9 @@ async fn a_volume_that_is_deleted_during_the_hold_is_named() {
     let mut a = Scripted::attach(&c, "a", 1).await;
     let taken = take(&c, &[("a", "s"), ("c", "s")]);
     let token = a.hold().await;
-    c.delete_volume(m::DeleteVolumeRequest { path: "c".into(), owner: String::new() }).await.expect("delete");
+    c.delete_volume(m::DeleteVolumeRequest { path: "c".into(), owner: String::new() })
+        .await
+        .expect("delete");
     a.ack(token).await.expect("ack");
     assert!(matches!(event(&mut a.stream).await, Some(Event::State(AttachState { seq: 1, .. }))));
     let (why, said) = refused(taken.await.expect("task"));
@@ -305,7 +344,10 @@ async fn a_volume_that_is_deleted_during_the_hold_is_named() {
 async fn groups_in_every_order_singles_and_rollbacks_end() {
     let (_cluster, _fleet, mut c) = started(1).await;
     c.create_snapshot(snapshot_of("c", "base")).await.expect("snapshot");
-    let clients = [obliging(Scripted::attach(&c, "a", 1).await), obliging(Scripted::attach(&c, "b", 2).await)];
+    let clients = [
+        obliging(Scripted::attach(&c, "a", 1).await),
+        obliging(Scripted::attach(&c, "b", 2).await),
+    ];
     let mut calls = vec![];
     for n in 0..8 {
         for order in [["a", "b", "c"], ["c", "b", "a"], ["b", "c", "a"]] {
@@ -314,14 +356,24 @@ async fn groups_in_every_order_singles_and_rollbacks_end() {
         }
         let (mut single, mut back) = (c.clone(), c.clone());
         calls.push(tokio::spawn(async move {
-            single.create_snapshot(snapshot_of("b", &format!("single{n}"))).await.expect("snapshot");
-            let rollback = m::RollbackVolumeRequest { path: "c".into(), snapshot: "base".into(), detach: true };
+            single
+                .create_snapshot(snapshot_of("b", &format!("single{n}")))
+                .await
+                .expect("snapshot");
+            let rollback = m::RollbackVolumeRequest {
+                path: "c".into(),
+                snapshot: "base".into(),
+                detach: true,
+            };
             back.rollback_volume(rollback).await.expect("rollback");
             Ok(Response::new(m::SnapshotGroup::default()))
         }));
     }
     for call in calls {
-        let done = tokio::time::timeout(cluster::DEADLINE, call).await.expect("no deadlock").expect("task");
+        let done = tokio::time::timeout(cluster::DEADLINE, call)
+            .await
+            .expect("no deadlock")
+            .expect("task");
         assert!(done.expect("group").into_inner().snapshots.iter().all(|s| s.ready));
     }
     assert_eq!(names(&c, "a").await.len(), 24);
@@ -334,7 +386,8 @@ async fn a_repeated_request_makes_no_second_group() {
     let (_cluster, _fleet, mut c) = started(1).await;
     let request = group_of(&[("a", "s"), ("b", "s")]);
     let (mut other, same) = (c.clone(), request.clone());
-    let (one, two) = tokio::join!(c.create_snapshot_group(request), other.create_snapshot_group(same));
+    let (one, two) =
+        tokio::join!(c.create_snapshot_group(request), other.create_snapshot_group(same));
     let (made, refusal) = if one.is_ok() { (one, two) } else { (two, one) };
     let group = made.expect("one of them").into_inner().group;
     assert_eq!(refused(refusal).0, MdsErrorKind::AlreadyExists);
@@ -347,7 +400,10 @@ async fn a_leader_that_dies_during_the_hold_leaves_all_or_nothing() {
     for (round, acknowledged) in [(0, false), (1, true), (2, true)] {
         let name = format!("s{round}");
         let (leader, c) = cluster.leader().await;
-        let steal = |path: &str, client| m::AttachVolumeRequest { steal: true, ..attach(path, client, true) };
+        let steal = |path: &str, client| m::AttachVolumeRequest {
+            steal: true,
+            ..attach(path, client, true)
+        };
         let mut clients = vec![];
         for (path, client) in [("a", 1), ("b", 2)] {
             let mut c = c.clone();
@@ -382,7 +438,9 @@ async fn a_leader_that_dies_during_the_hold_leaves_all_or_nothing() {
             }
         })
         .await;
-        let of = |list: Vec<(String, u64, bool)>| list.into_iter().find(|(n, _, _)| *n == name).map(|(_, group, _)| group);
+        let of = |list: Vec<(String, u64, bool)>| {
+            list.into_iter().find(|(n, _, _)| *n == name).map(|(_, group, _)| group)
+        };
         let (a, b) = (of(names(&c, "a").await), of(names(&c, "b").await));
         assert!(a.is_some() && a == b, "one group: {a:?} {b:?}");
         assert!(answer.is_err() || !again, "what was answered was made once");

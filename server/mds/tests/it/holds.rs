@@ -1,7 +1,10 @@
-//! Exact snapshots and attaches, with clients that hold, do not answer, reconnect or are taken over.
+//! Exact snapshots and attaches, with clients that hold, do not answer, reconnect or are taken
+//! over.
 
 use crate::cluster;
-use cluster::{Client, Cluster, Fleet, GIB, allocate, attach, create, now, poll, refused, snapshot_of, watch};
+use cluster::{
+    Client, Cluster, Fleet, GIB, allocate, attach, create, now, poll, refused, snapshot_of, watch,
+};
 use ogee_common::limits::HOLD_TIMEOUT;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::attach_event::Event;
@@ -9,7 +12,8 @@ use ogee_proto::mds::{self as m, AttachState};
 use tonic::Streaming;
 
 pub(crate) async fn next(stream: &mut Streaming<m::AttachEvent>) -> Option<Event> {
-    let message = tokio::time::timeout(cluster::DEADLINE, stream.message()).await.expect("an event in time");
+    let message =
+        tokio::time::timeout(cluster::DEADLINE, stream.message()).await.expect("an event in time");
     message.expect("a stream").and_then(|e| e.event)
 }
 
@@ -33,7 +37,11 @@ async fn ready(c: &Client, name: &str) -> m::Snapshot {
     poll("the snapshot to be ready", || {
         let mut c = c.clone();
         async move {
-            let list = c.list_snapshots(m::ListSnapshotsRequest { path: "a".into() }).await.ok()?.into_inner();
+            let list = c
+                .list_snapshots(m::ListSnapshotsRequest { path: "a".into() })
+                .await
+                .ok()?
+                .into_inner();
             list.snapshots.into_iter().find(|s| s.name == name && s.ready)
         }
     })
@@ -47,19 +55,35 @@ async fn a_client_that_holds_gives_an_exact_snapshot_at_once() {
     let mut stream = c.watch_attach(watch(&grant, 7)).await.expect("watch").into_inner();
     let mds = vec![cluster.addr(0).to_string()];
     let limits = Some(m::VolumeLimits::default());
-    let state = |seq, size_bytes| Some(Event::State(AttachState { seq, size_bytes, limits, complete: true, mds: mds.clone() }));
+    let state = |seq, size_bytes| {
+        Some(Event::State(AttachState {
+            seq,
+            size_bytes,
+            limits,
+            complete: true,
+            mds: mds.clone(),
+        }))
+    };
     assert_eq!(next(&mut stream).await, state(1, 4 * GIB));
     let mut taker = c.clone();
     let taken = tokio::spawn(async move { taker.create_snapshot(snapshot_of("a", "s1")).await });
     let Some(Event::Hold(token)) = next(&mut stream).await else { panic!("no hold") };
     // A change of size meanwhile does not let the client go.
-    c.extend_volume(m::ExtendVolumeRequest { path: "a".into(), size_bytes: 5 * GIB }).await.expect("extend");
+    c.extend_volume(m::ExtendVolumeRequest { path: "a".into(), size_bytes: 5 * GIB })
+        .await
+        .expect("extend");
     c.ack_hold(ack(&grant, token)).await.expect("ack");
     assert_eq!(next(&mut stream).await, state(2, 5 * GIB));
     let snapshot = taken.await.expect("task").expect("snapshot").into_inner();
     assert_eq!((snapshot.ready, &snapshot.hold[..], snapshot.seq), (true, "held", 1));
-    assert_eq!(refused(c.ack_hold(ack(&grant, token)).await).0, MdsErrorKind::NotFound, "it is over");
-    c.extend_volume(m::ExtendVolumeRequest { path: "a".into(), size_bytes: 6 * GIB }).await.expect("extend");
+    assert_eq!(
+        refused(c.ack_hold(ack(&grant, token)).await).0,
+        MdsErrorKind::NotFound,
+        "it is over"
+    );
+    c.extend_volume(m::ExtendVolumeRequest { path: "a".into(), size_bytes: 6 * GIB })
+        .await
+        .expect("extend");
     assert_eq!(next(&mut stream).await, state(2, 6 * GIB));
 }
 
@@ -77,16 +101,22 @@ async fn a_client_that_does_not_answer_is_bypassed() {
     assert_eq!((snapshot.ready, &snapshot.hold[..]), (false, "bypassed"));
     assert!(matches!(next(&mut stream).await, Some(Event::Hold(_))));
     assert!(matches!(next(&mut stream).await, Some(Event::State(AttachState { seq: 2, .. }))));
-    // Until the copysets are sealed, the snapshot is of no use, and no segment is placed in open copysets.
-    let read = m::AttachVolumeRequest { snapshot: "s1".into(), read_only: true, ..attach("a", 8, false) };
+    // Until the copysets are sealed, the snapshot is of no use, and no segment is placed in open
+    // copysets.
+    let read =
+        m::AttachVolumeRequest { snapshot: "s1".into(), read_only: true, ..attach("a", 8, false) };
     assert_eq!(refused(c.attach_volume(read.clone()).await).0, MdsErrorKind::Unavailable);
     assert_eq!(refused(c.allocate_segment(allocate(&grant, 1)).await).0, MdsErrorKind::Unavailable);
-    let layout = m::GetLayoutRequest { layer: grant.layer, first: 0, count: 8, ..Default::default() };
+    let layout =
+        m::GetLayoutRequest { layer: grant.layer, first: 0, count: 8, ..Default::default() };
     assert_eq!(c.get_layout(layout).await.expect("layout").into_inner().segments.len(), 1);
     fleet.stick(false);
     ready(&c, "s1").await;
     let kinds = fleet.done(grant.layer);
-    assert!(!kinds.is_empty() && kinds.iter().all(|k| *k == m::layer_task::Kind::Seal(2)), "{kinds:?}");
+    assert!(
+        !kinds.is_empty() && kinds.iter().all(|k| *k == m::layer_task::Kind::Seal(2)),
+        "{kinds:?}"
+    );
     let reader = c.attach_volume(read).await.expect("attach").into_inner();
     assert_eq!((reader.epoch, reader.layer, reader.seq), (0, grant.layer, 1));
     let placed = poll("the sealed segment", || {
@@ -130,16 +160,40 @@ async fn an_attach_is_refused_while_its_holder_lives_and_can_be_stolen() {
     assert_eq!(next(&mut stream).await, Some(Event::Detached(m::Empty {})));
     assert_eq!(next(&mut stream).await, None);
     assert_eq!(refused(c.watch_attach(watch(&again, 1)).await).0, MdsErrorKind::Fenced);
-    assert_eq!(refused(c.watch_attach(watch(&stolen, 1)).await).0, MdsErrorKind::Fenced, "another client's attach");
+    assert_eq!(
+        refused(c.watch_attach(watch(&stolen, 1)).await).0,
+        MdsErrorKind::Fenced,
+        "another client's attach"
+    );
     assert_eq!(refused(c.allocate_segment(allocate(&again, 0)).await).0, MdsErrorKind::Fenced);
     c.allocate_segment(allocate(&stolen, 0)).await.expect("the new holder places segments");
-    // Who asks as the writer is told only while it is: what it zeroes without any copyset depends on it (ADR 0014).
-    let as_writer = |grant: &m::AttachGrant, epoch| m::GetLayoutRequest { layer: grant.layer, first: 0, count: 2, volume: volume(grant), epoch, live: false };
+    // Who asks as the writer is told only while it is: what it zeroes without any copyset depends
+    // on it (ADR 0014).
+    let as_writer = |grant: &m::AttachGrant, epoch| m::GetLayoutRequest {
+        layer: grant.layer,
+        first: 0,
+        count: 2,
+        volume: volume(grant),
+        epoch,
+        live: false,
+    };
     assert_eq!(refused(c.get_layout(as_writer(&again, again.epoch)).await).0, MdsErrorKind::Fenced);
     for epoch in [stolen.epoch, 0] {
-        assert_eq!(c.get_layout(as_writer(&stolen, epoch)).await.expect("layout").into_inner().segments.len(), 1);
+        assert_eq!(
+            c.get_layout(as_writer(&stolen, epoch))
+                .await
+                .expect("layout")
+                .into_inner()
+                .segments
+                .len(),
+            1
+        );
     }
-    let of_no_volume = m::GetLayoutRequest { layer: stolen.layer, volume: volume(&stolen) + 1, ..as_writer(&stolen, stolen.epoch) };
+    let of_no_volume = m::GetLayoutRequest {
+        layer: stolen.layer,
+        volume: volume(&stolen) + 1,
+        ..as_writer(&stolen, stolen.epoch)
+    };
     assert_eq!(refused(c.get_layout(of_no_volume).await).0, MdsErrorKind::NotFound);
     // Its stream was never opened; after the grace it counts as gone.
     let taken = poll("the dead holder to be replaced", || {
@@ -177,15 +231,27 @@ async fn rollback_takes_the_volume_from_its_client() {
     let grant = c.attach_volume(attach("a", 1, false)).await.expect("attach").into_inner();
     let mut stream = c.watch_attach(watch(&grant, 1)).await.expect("watch").into_inner();
     next(&mut stream).await;
-    let rollback = |detach| m::RollbackVolumeRequest { path: "a".into(), snapshot: "s".into(), detach };
+    let rollback =
+        |detach| m::RollbackVolumeRequest { path: "a".into(), snapshot: "s".into(), detach };
     assert_eq!(refused(c.rollback_volume(rollback(false)).await).0, MdsErrorKind::Attached);
     let back = c.rollback_volume(rollback(true)).await.expect("rollback").into_inner();
     assert!(!back.attached && back.attach_epoch > grant.epoch && back.layer != grant.layer);
     assert_eq!(next(&mut stream).await, Some(Event::Detached(m::Empty {})));
     let again = c.attach_volume(attach("a", 1, false)).await.expect("attach").into_inner();
     assert_eq!((again.layer, again.ancestry.len()), (back.layer, 1));
-    let old = m::GetLayoutRequest { layer: grant.layer, first: 0, count: 1, volume: volume(&again), epoch: again.epoch, live: false };
-    assert_eq!(refused(c.get_layout(old).await).0, MdsErrorKind::Fenced, "it does not write to that layer");
+    let old = m::GetLayoutRequest {
+        layer: grant.layer,
+        first: 0,
+        count: 1,
+        volume: volume(&again),
+        epoch: again.epoch,
+        live: false,
+    };
+    assert_eq!(
+        refused(c.get_layout(old).await).0,
+        MdsErrorKind::Fenced,
+        "it does not write to that layer"
+    );
 }
 
 #[tokio::test]
@@ -209,36 +275,59 @@ async fn a_clone_of_an_attached_volume_holds_its_client() {
     let clone = cloned.await.expect("task").expect("clone").into_inner();
     assert_eq!((clone.depth, clone.allocated_segments, &clone.parent[..]), (1, 1, "a"));
     assert!(matches!(next(&mut stream).await, Some(Event::State(AttachState { seq: 2, .. }))));
-    assert_eq!(refused(c.clone_volume(request).await).0, MdsErrorKind::AlreadyExists, "without a hold");
-    assert!(c.list_snapshots(m::ListSnapshotsRequest { path: "a".into() }).await.expect("list").into_inner().snapshots.is_empty());
+    assert_eq!(
+        refused(c.clone_volume(request).await).0,
+        MdsErrorKind::AlreadyExists,
+        "without a hold"
+    );
+    assert!(
+        c.list_snapshots(m::ListSnapshotsRequest { path: "a".into() })
+            .await
+            .expect("list")
+            .into_inner()
+            .snapshots
+            .is_empty()
+    );
 }
 
-/// New limits are told at once; while a hold is under way its end tells them, so that they do not let the client go.
+/// New limits are told at once; while a hold is under way its end tells them, so that they do not
+/// let the client go.
 #[tokio::test]
 async fn limits_are_told_to_the_attached_client() {
     let (_cluster, _fleet, mut c) = started(1).await;
     let grant = c.attach_volume(attach("a", 7, false)).await.expect("attach").into_inner();
     let mut stream = c.watch_attach(watch(&grant, 7)).await.expect("watch").into_inner();
     let none = Some(m::VolumeLimits::default());
-    assert!(matches!(next(&mut stream).await, Some(Event::State(AttachState { limits, .. })) if limits == none));
+    assert!(
+        matches!(next(&mut stream).await, Some(Event::State(AttachState { limits, .. })) if limits == none)
+    );
     let iops = |rate| Some(m::RateLimit { rate, ..Default::default() });
     let limits = |rate| Some(m::VolumeLimits { iops: iops(rate), ..Default::default() });
     let set = |limits| m::SetVolumeLimitsRequest { path: "a".into(), limits };
     let volume = c.set_volume_limits(set(limits(500))).await.expect("set").into_inner();
     assert_eq!((volume.limits, volume.sector_bytes), (limits(500), 512));
-    assert!(matches!(next(&mut stream).await, Some(Event::State(AttachState { limits: told, .. })) if told == limits(500)));
+    assert!(
+        matches!(next(&mut stream).await, Some(Event::State(AttachState { limits: told, .. })) if told == limits(500))
+    );
     let mut taker = c.clone();
     let taken = tokio::spawn(async move { taker.create_snapshot(snapshot_of("a", "s1")).await });
     let Some(Event::Hold(token)) = next(&mut stream).await else { panic!("no hold") };
     c.set_volume_limits(set(limits(700))).await.expect("set");
     c.ack_hold(ack(&grant, token)).await.expect("ack");
-    assert!(matches!(next(&mut stream).await, Some(Event::State(AttachState { seq: 2, limits: told, .. })) if told == limits(700)));
+    assert!(
+        matches!(next(&mut stream).await, Some(Event::State(AttachState { seq: 2, limits: told, .. })) if told == limits(700))
+    );
     assert_eq!(taken.await.expect("task").expect("snapshot").into_inner().hold, "held");
     // A client that was away hears of them first.
     let mut again = c.watch_attach(watch(&grant, 7)).await.expect("watch").into_inner();
-    assert!(matches!(next(&mut again).await, Some(Event::State(AttachState { limits: told, .. })) if told == limits(700)));
+    assert!(
+        matches!(next(&mut again).await, Some(Event::State(AttachState { limits: told, .. })) if told == limits(700))
+    );
     let wrong = m::VolumeLimits { read_bytes: iops(1), ..Default::default() };
-    assert_eq!(refused(c.set_volume_limits(set(Some(wrong))).await).0, MdsErrorKind::InvalidArgument);
+    assert_eq!(
+        refused(c.set_volume_limits(set(Some(wrong))).await).0,
+        MdsErrorKind::InvalidArgument
+    );
     let reader = m::AttachVolumeRequest { read_only: true, ..attach("a", 8, false) };
     let grant = c.attach_volume(reader).await.expect("attach").into_inner();
     assert_eq!(grant.volume.and_then(|v| v.limits), limits(700));
@@ -259,7 +348,8 @@ async fn sector_sizes_are_chosen_once() {
         ..Default::default()
     };
     assert_eq!(c.clone_volume(clone).await.expect("clone").into_inner().sector_bytes, 4096);
-    let listed = c.list_volumes(m::ListVolumesRequest::default()).await.expect("list").into_inner().volumes;
+    let listed =
+        c.list_volumes(m::ListVolumesRequest::default()).await.expect("list").into_inner().volumes;
     let sectors: Vec<_> = listed.into_iter().map(|v| (v.path, v.sector_bytes)).collect();
     assert_eq!(sectors, [("a".into(), 512), ("clone".into(), 4096), ("large".into(), 4096)]);
 }

@@ -1,5 +1,5 @@
-//! Several processes with one identity, disks restored from older copies, folders without their disks: who may speak
-//! for a chunkserver. The processes are played by the test.
+//! Several processes with one identity, disks restored from older copies, folders without their
+//! disks: who may speak for a chunkserver. The processes are played by the test.
 
 use crate::cluster::{Client, Cluster, client, poll, registration};
 use ogee_proto::data::PROTOCOL_MAX;
@@ -18,7 +18,8 @@ struct Process {
 impl Process {
     /// The first start of a new disk.
     async fn first(c: &mut Client, n: u32) -> Self {
-        let new = m::RegisterChunkserverRequest { incarnation: u64::from(n) * 100, ..registration(n) };
+        let new =
+            m::RegisterChunkserverRequest { incarnation: u64::from(n) * 100, ..registration(n) };
         let reply = c.register_chunkserver(new.clone()).await.expect("an answer").into_inner();
         assert!(reply.id > 0, "{reply:?}");
         let claim = m::RegisterChunkserverRequest { id: reply.id, cluster: reply.cluster, ..new };
@@ -28,7 +29,12 @@ impl Process {
     /// Another start with the same disk, or with a copy of it.
     fn again(&self, incarnation: u64, addr: Option<&str>) -> Self {
         let addr = addr.map_or_else(|| self.claim.addr.clone(), ToOwned::to_owned);
-        let claim = m::RegisterChunkserverRequest { incarnation, addr, promised: self.promised, ..self.claim.clone() };
+        let claim = m::RegisterChunkserverRequest {
+            incarnation,
+            addr,
+            promised: self.promised,
+            ..self.claim.clone()
+        };
         Self { claim, ..self.clone() }
     }
 
@@ -37,7 +43,11 @@ impl Process {
     }
 
     async fn beat(&mut self, c: &mut Client) -> m::HeartbeatReply {
-        let report = |(copyset, replica): &(u32, u64)| m::CopysetReport { copyset: *copyset, replica: *replica, ..Default::default() };
+        let report = |(copyset, replica): &(u32, u64)| m::CopysetReport {
+            copyset: *copyset,
+            replica: *replica,
+            ..Default::default()
+        };
         let request = m::HeartbeatRequest {
             chunkserver: self.claim.id,
             uuid: self.claim.uuid.clone(),
@@ -45,7 +55,11 @@ impl Process {
             capacity_bytes: 1 << 40,
             free_bytes: 1 << 39,
             copysets: self.held.iter().map(report).collect(),
-            held: self.held.iter().map(|(copyset, replica)| m::HeldReplica { copyset: *copyset, replica: *replica }).collect(),
+            held: self
+                .held
+                .iter()
+                .map(|(copyset, replica)| m::HeldReplica { copyset: *copyset, replica: *replica })
+                .collect(),
             failed: self.failed.clone(),
             protocol: PROTOCOL_MAX.into(),
             incarnation: self.claim.incarnation,
@@ -54,7 +68,10 @@ impl Process {
         };
         let reply = c.heartbeat(request).await.expect("an answer").into_inner();
         for copyset in &reply.host {
-            let mine = copyset.replicas.iter().filter(|r| r.chunkserver == self.claim.id && reply.create.contains(&r.replica));
+            let mine = copyset
+                .replicas
+                .iter()
+                .filter(|r| r.chunkserver == self.claim.id && reply.create.contains(&r.replica));
             self.held.extend(mine.map(|r| (copyset.id, r.replica)));
         }
         reply
@@ -72,22 +89,28 @@ const ELSEWHERE: &str = "127.0.0.1:30001";
 async fn a_copy_is_refused_while_the_original_runs() {
     let cluster = Cluster::start(1);
     let (_, mut c) = cluster.leader().await;
-    let (mut original, mut other) = (Process::first(&mut c, 1).await, Process::first(&mut c, 2).await);
+    let (mut original, mut other) =
+        (Process::first(&mut c, 1).await, Process::first(&mut c, 2).await);
     let mut copy = original.again(7, Some(ELSEWHERE));
     let refused = poll("the copy to be refused", || {
-        let (mut original, mut other, copy, mut c) = (original.clone(), other.clone(), copy.clone(), c.clone());
+        let (mut original, mut other, copy, mut c) =
+            (original.clone(), other.clone(), copy.clone(), c.clone());
         async move {
             assert!(original.beat(&mut c).await.holder.is_none());
             let reply = copy.register(&mut c).await;
             assert_eq!(reply.id, 0, "it was let in");
             let peers = other.beat(&mut c).await.peers;
-            assert!(peers.iter().all(|p| p.addr != ELSEWHERE), "others were pointed to the copy: {peers:?}");
+            assert!(
+                peers.iter().all(|p| p.addr != ELSEWHERE),
+                "others were pointed to the copy: {peers:?}"
+            );
             reply.holder
         }
     });
     let holder = refused.await;
     assert_eq!((holder.chunkserver, &holder.addr), (original.claim.id, &original.claim.addr));
-    // One that runs already, because it was started while the MDS was away, is told the same and gets no orders.
+    // One that runs already, because it was started while the MDS was away, is told the same and
+    // gets no orders.
     let reply = copy.beat(&mut c).await;
     assert_eq!((reply.holder.is_some(), reply.peers.len()), (true, 0), "{reply:?}");
     assert!(!original.beat(&mut c).await.peers.is_empty());
@@ -133,7 +156,10 @@ async fn a_restart_is_let_in_at_once_and_of_two_at_one_address_one_must_end() {
         let (mut first, mut second, mut c) = (first.clone(), second.clone(), c.clone());
         async move {
             assert!(second.beat(&mut c).await.holder.is_none());
-            assert!(first.register(&mut c).await.id == 0, "it takes the identity back from one that lives");
+            assert!(
+                first.register(&mut c).await.id == 0,
+                "it takes the identity back from one that lives"
+            );
             first.beat(&mut c).await.holder
         }
     });
@@ -157,13 +183,19 @@ async fn an_older_copy_of_a_disk_is_known_also_by_a_new_leader() {
     };
     assert_eq!(known(&older, &c).await.promised, 500);
     assert_eq!(known(&older, &c).await.promised, 500, "the first answer may have been lost");
-    assert_eq!(known(&older.again(8, None), &c).await.promised, 500, "it may have crashed before it took note");
+    assert_eq!(
+        known(&older.again(8, None), &c).await.promised,
+        500,
+        "it may have crashed before it took note"
+    );
     // It goes on above that, and falls silent: then the log has the number.
     let mut process = Process { promised: 1000, ..older }.again(9, None);
     assert_eq!(known(&process, &c).await.promised, 0);
     process.promised = 1100;
     process.beat(&mut c).await;
-    let applied = async |mut c: Client| c.cluster_status(m::Empty {}).await.expect("status").into_inner().applied;
+    let applied = async |mut c: Client| {
+        c.cluster_status(m::Empty {}).await.expect("status").into_inner().applied
+    };
     let before = applied(c.clone()).await;
     poll("the number to be written down", || {
         let c = c.clone();
@@ -184,16 +216,26 @@ async fn an_empty_folder_at_a_known_address_needs_a_word() {
     let cluster = Cluster::start(1);
     let (_, mut c) = cluster.leader().await;
     let known = Process::first(&mut c, 1).await.claim;
-    let new = m::RegisterChunkserverRequest { addr: known.addr.clone(), incarnation: 7, ..registration(2) };
+    let new = m::RegisterChunkserverRequest {
+        addr: known.addr.clone(),
+        incarnation: 7,
+        ..registration(2)
+    };
     for ask_only in [true, false] {
         let request = m::RegisterChunkserverRequest { ask_only, ..new.clone() };
         let reply = c.register_chunkserver(request).await.expect("an answer").into_inner();
-        assert_eq!(reply.holder.map(|h| h.chunkserver), Some(known.id), "an unmounted disk becomes a new one");
+        assert_eq!(
+            reply.holder.map(|h| h.chunkserver),
+            Some(known.id),
+            "an unmounted disk becomes a new one"
+        );
     }
     let told = m::RegisterChunkserverRequest { new_disk: true, ..new.clone() };
     let asked = m::RegisterChunkserverRequest { ask_only: true, ..told.clone() };
     assert_eq!(c.register_chunkserver(asked).await.expect("an answer").into_inner().holder, None);
-    let count = async |c: &mut Client| c.list_chunkservers(m::Empty {}).await.expect("list").into_inner().chunkservers.len();
+    let count = async |c: &mut Client| {
+        c.list_chunkservers(m::Empty {}).await.expect("list").into_inner().chunkservers.len()
+    };
     assert_eq!(count(&mut c).await, 1, "to ask changes nothing");
     let reply = c.register_chunkserver(told).await.expect("an answer").into_inner();
     assert!(reply.id > known.id && count(&mut c).await == 2);
@@ -210,7 +252,9 @@ async fn an_older_copy_is_used_only_where_no_majority_has_anything_newer() {
     for n in 1..=3 {
         all.push(Process::first(&mut c, n).await);
     }
-    c.create_pool(m::CreatePoolRequest { name: "default".into(), replicas: 3, copysets: 1 }).await.expect("pool");
+    c.create_pool(m::CreatePoolRequest { name: "default".into(), replicas: 3, copysets: 1 })
+        .await
+        .expect("pool");
     for process in &mut all {
         process.promised = 500;
         process.beat(&mut c).await;
@@ -235,7 +279,8 @@ async fn an_older_copy_is_used_only_where_no_majority_has_anything_newer() {
     let copyset = all[0].held[0].0;
     let reply = accepts(&all[0], &all[1..]).await;
     assert_eq!((reply.promised, &reply.accepted[..]), (500, &[][..]), "the others can rebuild it");
-    let aside = |p: &Process| m::FailedReplica { copyset, replica: p.held[0].1, why: "older".into() };
+    let aside =
+        |p: &Process| m::FailedReplica { copyset, replica: p.held[0].1, why: "older".into() };
     all[1].failed = vec![aside(&all[1])];
     let first = all[0].again(all[0].claim.incarnation + 1, None);
     let reply = accepts(&first, &all[1..]).await;

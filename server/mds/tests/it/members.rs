@@ -21,7 +21,9 @@ async fn listed(cluster: &Cluster) -> Option<m::MdsNodeList> {
 async fn until(cluster: &Cluster, voters: usize, standbys: usize) -> m::MdsNodeList {
     poll(&format!("{voters} voters and {standbys} standbys"), || async {
         let list = listed(cluster).await?;
-        let count = |roles: &[&str]| list.nodes.iter().filter(|n| n.up && roles.contains(&n.role.as_str())).count();
+        let count = |roles: &[&str]| {
+            list.nodes.iter().filter(|n| n.up && roles.contains(&n.role.as_str())).count()
+        };
         let there = (count(&["leader", "voter"]), count(&["standby"])) == (voters, standbys);
         let there = there && usize::try_from(list.may_fail).expect("few") == (voters - 1) / 2;
         there.then_some(list)
@@ -34,7 +36,12 @@ async fn number(cluster: &Cluster, at: usize) -> u32 {
     let addr = cluster.addr(at).to_string();
     poll("the node to be listed", || async {
         // The newest, if a lost one was there before.
-        listed(cluster).await?.nodes.iter().rfind(|n| n.addr == addr && n.role != "removed").map(|n| n.id)
+        listed(cluster)
+            .await?
+            .nodes
+            .iter()
+            .rfind(|n| n.addr == addr && n.role != "removed")
+            .map(|n| n.id)
     })
     .await
 }
@@ -57,7 +64,8 @@ struct Load {
 impl Load {
     fn start(cluster: &Cluster) -> Self {
         let made: Arc<Mutex<BTreeSet<String>>> = Arc::default();
-        let nodes = Arc::new(Mutex::new(cluster.nodes.iter().map(|n| n.config.listen).collect::<Vec<_>>()));
+        let nodes =
+            Arc::new(Mutex::new(cluster.nodes.iter().map(|n| n.config.listen).collect::<Vec<_>>()));
         let (of_task, known) = (made.clone(), nodes.clone());
         let task = tokio::spawn(async move {
             for n in 0.. {
@@ -75,7 +83,10 @@ impl Load {
     async fn goes_on(&self) {
         let count = || self.made.lock().expect("lock").len();
         let before = count();
-        poll("another volume", || async { (count() > before + 1 || self.task.is_finished()).then_some(()) }).await;
+        poll("another volume", || async {
+            (count() > before + 1 || self.task.is_finished()).then_some(())
+        })
+        .await;
         assert!(!self.task.is_finished(), "a call failed");
     }
 
@@ -89,13 +100,21 @@ impl Load {
         let mut found = BTreeSet::new();
         loop {
             let start_after = found.last().cloned().unwrap_or_default();
-            let page = c.list_volumes(m::ListVolumesRequest { start_after, ..request.clone() }).await.expect("list").into_inner();
+            let page = c
+                .list_volumes(m::ListVolumesRequest { start_after, ..request.clone() })
+                .await
+                .expect("list")
+                .into_inner();
             found.extend(page.volumes.into_iter().map(|v| v.path));
             if !page.more {
                 break;
             }
         }
-        assert!(found.is_superset(&made), "lost: {:?}", made.difference(&found).collect::<Vec<_>>());
+        assert!(
+            found.is_superset(&made),
+            "lost: {:?}",
+            made.difference(&found).collect::<Vec<_>>()
+        );
     }
 }
 
@@ -104,14 +123,17 @@ async fn make(path: &str, nodes: &Mutex<Vec<SocketAddr>>) {
         let all = nodes.lock().expect("lock").clone();
         for addr in all {
             let mut c = client(addr);
-            match tokio::time::timeout(Duration::from_secs(2), c.create_volume(create(path, GIB))).await {
+            match tokio::time::timeout(Duration::from_secs(2), c.create_volume(create(path, GIB)))
+                .await
+            {
                 Ok(Err(e)) if kind(&e) != Some(MdsErrorKind::AlreadyExists) => continue,
                 Err(_) => continue,
                 Ok(_) => {}
             }
             if let Ok(status) = c.cluster_status(m::Empty {}).await {
                 let told = status.into_inner().mds;
-                *nodes.lock().expect("lock") = told.iter().map(|n| n.addr.parse().expect("an address")).collect();
+                *nodes.lock().expect("lock") =
+                    told.iter().map(|n| n.addr.parse().expect("an address")).collect();
             }
             return;
         }
@@ -139,7 +161,11 @@ async fn a_node_that_lost_its_disk_does_not_vote_changes_away() {
     let elected = tokio::time::timeout(Duration::from_secs(4), async {
         loop {
             for at in [away, emptied] {
-                if client(cluster.addr(at)).list_volumes(m::ListVolumesRequest::default()).await.is_ok() {
+                if client(cluster.addr(at))
+                    .list_volumes(m::ListVolumesRequest::default())
+                    .await
+                    .is_ok()
+                {
                     return;
                 }
             }
@@ -149,10 +175,14 @@ async fn a_node_that_lost_its_disk_does_not_vote_changes_away() {
     assert!(elected.await.is_err(), "an empty node voted");
     cluster.restart(leader);
     let (_, mut c) = cluster.leader().await;
-    let volumes = c.list_volumes(m::ListVolumesRequest::default()).await.expect("list").into_inner().volumes;
+    let volumes =
+        c.list_volumes(m::ListVolumesRequest::default()).await.expect("list").into_inner().volumes;
     assert_eq!(volumes.len(), 10);
     // It is a new node now. The number that it had is nobody's.
-    poll("the emptied node to join", || async { (number(&cluster, emptied).await == 4).then_some(()) }).await;
+    poll("the emptied node to join", || async {
+        (number(&cluster, emptied).await == 4).then_some(())
+    })
+    .await;
     let old = u32::try_from(emptied + 1).expect("few");
     remove(&cluster, old).await;
     let list = until(&cluster, 3, 0).await;
@@ -194,7 +224,8 @@ async fn one_node_becomes_three_and_five_and_one_again_under_load() {
     // Down to one, the leader last of all.
     for left in [2, 1] {
         let (leader, _) = cluster.leader().await;
-        let goes = (0..5).find(|at| *at != leader && cluster.nodes[*at].is_running()).expect("another");
+        let goes =
+            (0..5).find(|at| *at != leader && cluster.nodes[*at].is_running()).expect("another");
         remove(&cluster, number(&cluster, goes).await).await;
         let ended = ended(&mut cluster, goes).await;
         assert!(matches!(ended, Err(MdsError::Removed { .. })), "{ended:?}");
@@ -206,7 +237,10 @@ async fn one_node_becomes_three_and_five_and_one_again_under_load() {
 
 /// Waits until a node has ended by itself.
 async fn ended(cluster: &mut Cluster, at: usize) -> Result<(), MdsError> {
-    poll("the removed node to end", || std::future::ready(cluster.nodes[at].has_ended().then_some(()))).await;
+    poll("the removed node to end", || {
+        std::future::ready(cluster.nodes[at].has_ended().then_some(()))
+    })
+    .await;
     cluster.nodes[at].stop()
 }
 
@@ -257,7 +291,8 @@ async fn a_node_that_moves_to_another_address_is_found_there() {
     cluster.nodes[moves].stop().expect("stop");
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("listen");
     let listen = listener.local_addr().expect("address");
-    let mut config = ogee_mds::MdsConfig { listen, bootstrap: false, ..cluster.nodes[moves].config.clone() };
+    let mut config =
+        ogee_mds::MdsConfig { listen, bootstrap: false, ..cluster.nodes[moves].config.clone() };
     config.peers[moves].addr = listen;
     cluster.nodes[moves] = cluster::Node::start(listener, config);
     let id = u32::try_from(moves + 1).expect("few");
@@ -298,7 +333,8 @@ async fn an_emptied_first_node_that_knows_nobody_forms_no_second_cluster() {
     let peer = ogee_mds::PeerConfig { id: 0, addr: cluster.addr(1) };
     cluster.nodes[0].config.peers = vec![peer];
     cluster.restart_empty(0);
-    poll("it to join as a new node", || async { (number(&cluster, 0).await == 4).then_some(()) }).await;
+    poll("it to join as a new node", || async { (number(&cluster, 0).await == 4).then_some(()) })
+        .await;
 }
 
 fn copy_folder(from: &std::path::Path, to: &std::path::Path) {
@@ -346,7 +382,10 @@ async fn a_node_that_knows_more_than_restored_ones_does_not_go_on_with_other_tab
     assert!(matches!(ended, Err(MdsError::TakenBack { .. })), "{ended:?}");
     // As the line says.
     cluster.restart_empty(third);
-    poll("it to join as a new node", || async { (number(&cluster, third).await == 4).then_some(()) }).await;
+    poll("it to join as a new node", || async {
+        (number(&cluster, third).await == 4).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -377,7 +416,9 @@ async fn a_node_with_an_older_disk_is_named_and_replaced_as_the_list_says() {
     copy_folder(&copy.path().join("mds"), &dir);
     cluster.restart(old);
     let list = poll("its disk to be known as older", || async {
-        listed(&cluster).await.filter(|list| list.nodes.iter().any(|n| n.id == id && n.role == "older-copy" && !n.up))
+        listed(&cluster)
+            .await
+            .filter(|list| list.nodes.iter().any(|n| n.id == id && n.role == "older-copy" && !n.up))
     });
     assert_eq!(list.await.may_fail, 0, "its vote is worth nothing");
     remove(&cluster, id).await;

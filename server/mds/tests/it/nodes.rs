@@ -8,7 +8,8 @@ use ogee_proto::mds::{self as m};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Creates a volume at whichever node leads; a name that is taken was made by an attempt without an answer.
+/// Creates a volume at whichever node leads; a name that is taken was made by an attempt without an
+/// answer.
 async fn create_anywhere(cluster: &Cluster, path: &str) {
     poll("a volume to be created", || async {
         let (_, mut c) = cluster.leader().await;
@@ -22,8 +23,12 @@ async fn create_anywhere(cluster: &Cluster, path: &str) {
 }
 
 async fn paths(c: &mut Client) -> BTreeSet<String> {
-    let request =
-        m::ListVolumesRequest { directory: String::new(), recursive: true, start_after: String::new(), limit: 0 };
+    let request = m::ListVolumesRequest {
+        directory: String::new(),
+        recursive: true,
+        start_after: String::new(),
+        limit: 0,
+    };
     let list = c.list_volumes(request).await.expect("list").into_inner();
     list.volumes.into_iter().map(|v| v.path).collect()
 }
@@ -84,7 +89,11 @@ async fn a_node_that_was_away_catches_up_and_can_lead() {
     cluster.nodes[leader].kill();
     let (_, mut c) = cluster.leader().await;
     assert_eq!(paths(&mut c).await.len(), 31);
-    let list = c.list_snapshots(m::ListSnapshotsRequest { path: "v0".into() }).await.expect("list").into_inner();
+    let list = c
+        .list_snapshots(m::ListSnapshotsRequest { path: "v0".into() })
+        .await
+        .expect("list")
+        .into_inner();
     assert_eq!(list.snapshots, vec![snapshot]);
 }
 
@@ -99,11 +108,15 @@ async fn a_minority_answers_nothing() {
     poll("the lease to end", || {
         let mut c = c.clone();
         async move {
-            let ask = tokio::time::timeout(Duration::from_secs(10), c.cluster_status(m::Empty {})).await;
+            let ask =
+                tokio::time::timeout(Duration::from_secs(10), c.cluster_status(m::Empty {})).await;
             ask.expect("an answer in time").err()
         }
     })
     .await;
     let refused = c.create_volume(create("a", GIB)).await.expect_err("no majority");
-    assert!(matches!(kind(&refused), Some(MdsErrorKind::Unavailable | MdsErrorKind::NotLeader)), "{refused:?}");
+    assert!(
+        matches!(kind(&refused), Some(MdsErrorKind::Unavailable | MdsErrorKind::NotLeader)),
+        "{refused:?}"
+    );
 }

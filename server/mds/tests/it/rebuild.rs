@@ -1,5 +1,6 @@
-//! A chunkserver falls silent: it is given up, its replicas move by the word of their groups' leaders, and when it comes back
-//! it is told to delete what it has. Chunkservers are played by the test.
+//! A chunkserver falls silent: it is given up, its replicas move by the word of their groups'
+//! leaders, and when it comes back it is told to delete what it has. Chunkservers are played by the
+//! test.
 
 use crate::cluster;
 use cluster::{Client, Cluster, DEADLINE, registration};
@@ -41,7 +42,9 @@ impl Play {
         let pool = m::CreatePoolRequest { name: "default".into(), replicas: 3, copysets };
         c.create_pool(pool).await.expect("pool");
         let all = 3 * copysets as usize;
-        let held = async |p: &Self, _: &mut Client| p.players.iter().map(|x| x.held.len()).sum::<usize>() == all;
+        let held = async |p: &Self, _: &mut Client| {
+            p.players.iter().map(|x| x.held.len()).sum::<usize>() == all
+        };
         play.until("all replicas", &mut c, held).await;
         (play, c)
     }
@@ -61,8 +64,16 @@ impl Play {
     }
 
     fn failed_of(&self, player: &Player) -> Vec<m::FailedReplica> {
-        let here = self.damaged.iter().filter(|(copyset, replica)| player.held.get(copyset) == Some(replica));
-        here.map(|(copyset, replica)| m::FailedReplica { copyset: *copyset, replica: *replica, why: "rot".into() }).collect()
+        let here = self
+            .damaged
+            .iter()
+            .filter(|(copyset, replica)| player.held.get(copyset) == Some(replica));
+        here.map(|(copyset, replica)| m::FailedReplica {
+            copyset: *copyset,
+            replica: *replica,
+            why: "rot".into(),
+        })
+        .collect()
     }
 
     async fn round(&mut self, c: &mut Client) {
@@ -72,11 +83,23 @@ impl Play {
                 continue;
             }
             let report = |(copyset, replica): (&u32, &u64)| {
-                let (leader, known) = (self.leader(*copyset), self.groups.get(copyset).cloned().unwrap_or_default());
-                let (voters, learners) = if leader == player.id { known } else { Default::default() };
+                let (leader, known) =
+                    (self.leader(*copyset), self.groups.get(copyset).cloned().unwrap_or_default());
+                let (voters, learners) =
+                    if leader == player.id { known } else { Default::default() };
                 let (copyset, replica) = (*copyset, *replica);
-                let (voters, learners) = (voters.into_iter().collect(), learners.into_iter().collect());
-                m::CopysetReport { copyset, replica, leader, term: 1, applied: 5, conf_epoch: 0, voters, learners }
+                let (voters, learners) =
+                    (voters.into_iter().collect(), learners.into_iter().collect());
+                m::CopysetReport {
+                    copyset,
+                    replica,
+                    leader,
+                    term: 1,
+                    applied: 5,
+                    conf_epoch: 0,
+                    voters,
+                    learners,
+                }
             };
             let request = m::HeartbeatRequest {
                 chunkserver: player.id,
@@ -85,7 +108,11 @@ impl Play {
                 capacity_bytes: 1 << 40,
                 free_bytes: 1 << 39,
                 copysets: player.held.iter().map(report).collect(),
-                held: player.held.iter().map(|(c, r)| m::HeldReplica { copyset: *c, replica: *r }).collect(),
+                held: player
+                    .held
+                    .iter()
+                    .map(|(c, r)| m::HeldReplica { copyset: *c, replica: *r })
+                    .collect(),
                 failed: self.failed_of(player),
                 protocol: PROTOCOL_MAX.into(),
                 ..m::HeartbeatRequest::default()
@@ -106,10 +133,14 @@ impl Play {
                 }
             }
         }
-        // An old replica goes first: then the order to make the new one is obeyed at the next heartbeat.
+        // An old replica goes first: then the order to make the new one is obeyed at the next
+        // heartbeat.
         let dropped = |j: &m::Join| reply.drop.iter().any(|d| d.copyset == j.copyset);
         for join in reply.join.iter().filter(|j| j.create && !dropped(j)) {
-            assert!(player.held.insert(join.copyset, join.replica).is_none(), "two replicas of a copyset on one disk");
+            assert!(
+                player.held.insert(join.copyset, join.replica).is_none(),
+                "two replicas of a copyset on one disk"
+            );
         }
         for order in &reply.moves {
             // One step of the change per order, as a real leader does it.
@@ -129,7 +160,12 @@ impl Play {
         }
     }
 
-    async fn until(&mut self, what: &str, c: &mut Client, done: impl AsyncFn(&Self, &mut Client) -> bool) {
+    async fn until(
+        &mut self,
+        what: &str,
+        c: &mut Client,
+        done: impl AsyncFn(&Self, &mut Client) -> bool,
+    ) {
         let patience = clock::now() + DEADLINE;
         while !done(self, c).await {
             assert!(clock::now() < patience, "waited in vain for {what}");
@@ -155,32 +191,53 @@ async fn a_silent_chunkserver_is_given_up_and_told_to_delete_when_it_is_back() {
     let (mut play, mut c) = Play::start(&cluster, 8).await;
 
     let check = async |c: &mut Client, stopped: &[u32]| {
-        let reply = c.check_stop(m::CheckStopRequest { chunkservers: stopped.to_vec() }).await.expect("known").into_inner();
+        let reply = c
+            .check_stop(m::CheckStopRequest { chunkservers: stopped.to_vec() })
+            .await
+            .expect("known")
+            .into_inner();
         assert_eq!(reply.copysets, 8);
         (reply.stopped_now, reply.stopped_then > 0)
     };
     let victim = play.players[1].id;
     let others: Vec<u32> = play.players.iter().map(|p| p.id).filter(|id| *id != victim).collect();
     assert_eq!(check(&mut c, &[]).await, (8, false), "nobody has been up for long");
-    play.until("everybody to be up for a while", &mut c, async |_, c| check(c, &[victim]).await == (0, false)).await;
+    play.until("everybody to be up for a while", &mut c, async |_, c| {
+        check(c, &[victim]).await == (0, false)
+    })
+    .await;
     assert_eq!(check(&mut c, &others[..2]).await, (0, true), "two of four");
     let old: BTreeSet<(u32, u64)> = play.players[1].held.iter().map(|(c, r)| (*c, *r)).collect();
     play.silent = Some(victim);
-    play.until("the next not to be stopped", &mut c, async |_, c| check(c, &others[..1]).await == (0, true)).await;
-    play.until("the silent one to be given up", &mut c, async |_, c| out(c, victim).await == "silent").await;
-    play.until("its replicas to move", &mut c, async |_, c| hosts(c).await.values().all(|on| !on.contains(&victim))).await;
+    play.until("the next not to be stopped", &mut c, async |_, c| {
+        check(c, &others[..1]).await == (0, true)
+    })
+    .await;
+    play.until("the silent one to be given up", &mut c, async |_, c| {
+        out(c, victim).await == "silent"
+    })
+    .await;
+    play.until("its replicas to move", &mut c, async |_, c| {
+        hosts(c).await.values().all(|on| !on.contains(&victim))
+    })
+    .await;
     for (copyset, on) in hosts(&mut c).await {
         assert_eq!(on.len(), 3, "copyset {copyset} on {on:?}");
     }
     let moves = c.list_moves(m::Empty {}).await.expect("list").into_inner();
     assert_eq!((moves.moves.len(), moves.waiting), (0, 0));
-    assert!(play.orders.iter().all(|o| !o.cancel && old.contains(&(o.copyset, o.removed))), "{:?}", play.orders);
+    assert!(
+        play.orders.iter().all(|o| !o.cancel && old.contains(&(o.copyset, o.removed))),
+        "{:?}",
+        play.orders
+    );
     assert!(play.dropped.is_empty(), "somebody lost a replica: {:?}", play.dropped);
     let status = c.cluster_status(m::Empty {}).await.expect("status").into_inner();
     assert_eq!((status.copysets_degraded, status.moves, status.moves_waiting), (0, 0, 0));
 
     play.silent = None;
-    play.until("its replicas to be deleted", &mut c, async |p, _| p.dropped.len() == old.len()).await;
+    play.until("its replicas to be deleted", &mut c, async |p, _| p.dropped.len() == old.len())
+        .await;
     assert_eq!(play.dropped, old);
     play.until("it to be taken back", &mut c, async |_, c| out(c, victim).await.is_empty()).await;
 }
@@ -205,17 +262,26 @@ async fn a_damaged_replica_is_deleted_and_rebuilt_in_its_place() {
     let cluster = Cluster::start(1);
     let (mut play, mut c) = Play::start(&cluster, 4).await;
     let before = hosts(&mut c).await;
-    let (copyset, replica) = play.players[1].held.iter().map(|(c, r)| (*c, *r)).next_back().expect("a replica");
+    let (copyset, replica) =
+        play.players[1].held.iter().map(|(c, r)| (*c, *r)).next_back().expect("a replica");
     play.damaged = Some((copyset, replica));
-    play.until("the damaged one to go", &mut c, async |p, _| p.dropped.contains(&(copyset, replica))).await;
+    play.until("the damaged one to go", &mut c, async |p, _| {
+        p.dropped.contains(&(copyset, replica))
+    })
+    .await;
     play.until("the new one to vote", &mut c, async |p, c| {
         let new = p.players[1].held.get(&copyset).copied();
         let list = c.list_copysets(m::Empty {}).await.expect("list").into_inner().copysets;
         let row = list.into_iter().find(|r| r.id == copyset).expect("known");
-        new.is_some_and(|new| new != replica && row.replicas.iter().any(|r| r.replica == new && r.chunkserver == p.players[1].id))
+        new.is_some_and(|new| {
+            new != replica
+                && row.replicas.iter().any(|r| r.replica == new && r.chunkserver == p.players[1].id)
+        })
     })
     .await;
-    let settled = async |_: &Play, c: &mut Client| c.cluster_status(m::Empty {}).await.expect("status").into_inner().copysets_degraded == 0;
+    let settled = async |_: &Play, c: &mut Client| {
+        c.cluster_status(m::Empty {}).await.expect("status").into_inner().copysets_degraded == 0
+    };
     play.until("nothing to be left", &mut c, settled).await;
     assert_eq!(hosts(&mut c).await, before, "everything is where it was");
     assert_eq!(play.dropped, BTreeSet::from([(copyset, replica)]));
@@ -225,7 +291,9 @@ async fn a_damaged_replica_is_deleted_and_rebuilt_in_its_place() {
 async fn a_new_chunkserver_gets_its_share_when_the_operator_lets_it() {
     let cluster = Cluster::start(1);
     let (mut play, mut c) = Play::start(&cluster, 8).await;
-    let show = async |c: &mut Client| c.show_rebalance(m::Empty {}).await.expect("the balance").into_inner();
+    let show = async |c: &mut Client| {
+        c.show_rebalance(m::Empty {}).await.expect("the balance").into_inner()
+    };
     c.pause_rebalance(m::PauseRebalanceRequest { paused: true }).await.expect("paused");
     play.join(&mut c, 5).await;
     play.until("its share to be planned", &mut c, async |_, c| show(c).await.moves > 0).await;
@@ -234,10 +302,15 @@ async fn a_new_chunkserver_gets_its_share_when_the_operator_lets_it() {
     assert!(play.orders.is_empty() && play.players[4].held.is_empty());
 
     c.pause_rebalance(m::PauseRebalanceRequest { paused: false }).await.expect("resumed");
-    let even = async |p: &Play, _: &mut Client| p.players.iter().all(|p| (4..=5).contains(&p.held.len()));
+    let even =
+        async |p: &Play, _: &mut Client| p.players.iter().all(|p| (4..=5).contains(&p.held.len()));
     play.until("every disk to have its share", &mut c, even).await;
     play.until("all moves to end", &mut c, async |_, c| show(c).await.running == 0).await;
     let done = show(&mut c).await;
-    assert_eq!((done.paused, done.moves, play.dropped.len()), (false, 0, 4), "no more moves than needed");
+    assert_eq!(
+        (done.paused, done.moves, play.dropped.len()),
+        (false, 0, 4),
+        "no more moves than needed"
+    );
     assert!(hosts(&mut c).await.values().all(|on| on.len() == 3));
 }

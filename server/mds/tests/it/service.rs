@@ -35,30 +35,52 @@ async fn a_golden_image_is_cloned_rolled_back_and_removed() {
     let fleet = Fleet::start(&cluster, 8).await;
     let (_, mut c) = cluster.leader().await;
     c.create_volume(create("images/golden", 4 * GIB)).await.expect("create");
-    let grant = c.attach_volume(attach("images/golden", 1, false)).await.expect("attach").into_inner();
+    let grant =
+        c.attach_volume(attach("images/golden", 1, false)).await.expect("attach").into_inner();
     let placed = c.allocate_segment(allocate(&grant, 0)).await.expect("allocate").into_inner();
     assert_eq!(placed.segments[0].copysets.len(), CHUNKS_PER_SEGMENT as usize);
-    assert_eq!(placed.segments[0].copysets.iter().collect::<BTreeSet<_>>().len(), 8, "every copyset has its share");
+    assert_eq!(
+        placed.segments[0].copysets.iter().collect::<BTreeSet<_>>().len(),
+        8,
+        "every copyset has its share"
+    );
     let volume = grant.volume.as_ref().expect("volume").id;
     let detach = m::DetachVolumeRequest { volume, epoch: grant.epoch, unclean: false };
     c.detach_volume(detach).await.expect("detach");
-    let snapshot = c.create_snapshot(snapshot_of("images/golden", "v1")).await.expect("snapshot").into_inner();
+    let snapshot =
+        c.create_snapshot(snapshot_of("images/golden", "v1")).await.expect("snapshot").into_inner();
     assert_eq!((snapshot.ready, &snapshot.hold[..], snapshot.seq), (true, "detached", 1));
 
-    let clone = c.clone_volume(clone_of("images/golden", "v1", "vms/web")).await.expect("clone").into_inner();
-    assert_eq!((&clone.parent[..], clone.depth, clone.allocated_segments), ("images/golden@v1", 1, 1));
+    let clone = c
+        .clone_volume(clone_of("images/golden", "v1", "vms/web"))
+        .await
+        .expect("clone")
+        .into_inner();
+    assert_eq!(
+        (&clone.parent[..], clone.depth, clone.allocated_segments),
+        ("images/golden@v1", 1, 1)
+    );
     let of_clone = c.get_layout(layout(clone.layer)).await.expect("layout").into_inner();
     assert_eq!(of_clone.segments, placed.segments, "the clone lies where its parent does");
     let mine = c.attach_volume(attach("vms/web", 2, false)).await.expect("attach").into_inner();
     assert_eq!(mine.ancestry, vec![m::Ancestor { layer: grant.layer, seq: 1 }]);
     let copysets = m::GetCopysetsRequest { ids: placed.segments[0].copysets.clone() };
     let copysets = c.get_copysets(copysets).await.expect("copysets").into_inner().copysets;
-    assert!(copysets.iter().all(|c| c.replicas.len() == 3 && c.replicas.iter().all(|r| !r.addr.is_empty())));
-    c.detach_volume(m::DetachVolumeRequest { volume: clone.id, epoch: mine.epoch, unclean: false }).await.expect("detach");
+    assert!(
+        copysets
+            .iter()
+            .all(|c| c.replicas.len() == 3 && c.replicas.iter().all(|r| !r.addr.is_empty()))
+    );
+    c.detach_volume(m::DetachVolumeRequest { volume: clone.id, epoch: mine.epoch, unclean: false })
+        .await
+        .expect("detach");
 
     c.create_snapshot(snapshot_of("vms/web", "clean")).await.expect("snapshot");
-    let rollback =
-        m::RollbackVolumeRequest { path: "vms/web".into(), snapshot: "clean".into(), detach: false };
+    let rollback = m::RollbackVolumeRequest {
+        path: "vms/web".into(),
+        snapshot: "clean".into(),
+        detach: false,
+    };
     let back = c.rollback_volume(rollback).await.expect("rollback").into_inner();
     assert!(back.layer != clone.layer && back.depth == 2);
     // Who reads the live volume learns that it has another head; who reads a snapshot of the old
@@ -67,14 +89,23 @@ async fn a_golden_image_is_cloned_rolled_back_and_removed() {
     assert_eq!(refused(c.get_layout(live(clone.layer)).await).0, MdsErrorKind::NotFound);
     c.get_layout(live(back.layer)).await.expect("the layout of the new head");
     c.get_layout(layout(clone.layer)).await.expect("the layout of the old one");
-    let live = c.clone_volume(clone_of("vms/web", "", "vms/copy")).await.expect("clone of a live volume").into_inner();
+    let live = c
+        .clone_volume(clone_of("vms/web", "", "vms/copy"))
+        .await
+        .expect("clone of a live volume")
+        .into_inner();
     assert_eq!((&live.parent[..], live.depth), ("vms/web", 3));
-    let (why, text) = refused(c.delete_volume(m::DeleteVolumeRequest { path: "vms/web".into(), owner: String::new() }).await);
+    let (why, text) = refused(
+        c.delete_volume(m::DeleteVolumeRequest { path: "vms/web".into(), owner: String::new() })
+            .await,
+    );
     assert_eq!((why, text.contains("clean")), (MdsErrorKind::InUse, true), "{text}");
 
     for path in ["vms/copy", "vms/web", "images/golden"] {
         for name in ["clean", "v1"] {
-            let _ = c.delete_snapshot(m::DeleteSnapshotRequest { path: path.into(), name: name.into() }).await;
+            let _ = c
+                .delete_snapshot(m::DeleteSnapshotRequest { path: path.into(), name: name.into() })
+                .await;
         }
         let delete = m::DeleteVolumeRequest { path: path.into(), owner: String::new() };
         c.delete_volume(delete).await.unwrap_or_else(|e| panic!("{path}: {e}"));
@@ -96,17 +127,33 @@ async fn replicas_are_made_once_and_never_again_from_nothing() {
     let fleet = Fleet::start(&cluster, 4).await;
     let (_, mut c) = cluster.leader().await;
     let server = fleet.servers[0].clone();
-    poll("all replicas", || async { (server.replicas.lock().expect("lock").len() == 4).then_some(()) }).await;
+    poll("all replicas", || async {
+        (server.replicas.lock().expect("lock").len() == 4).then_some(())
+    })
+    .await;
     let beats = server.beats.load(Ordering::SeqCst);
-    poll("two more heartbeats", || async { (server.beats.load(Ordering::SeqCst) > beats + 2).then_some(()) }).await;
+    poll("two more heartbeats", || async {
+        (server.beats.load(Ordering::SeqCst) > beats + 2).then_some(())
+    })
+    .await;
     let made = server.created.lock().expect("lock").len();
     // The disk loses everything but its identity.
     server.replicas.lock().expect("lock").clear();
     let beats = server.beats.load(Ordering::SeqCst);
-    poll("two more heartbeats", || async { (server.beats.load(Ordering::SeqCst) > beats + 2).then_some(()) }).await;
-    assert_eq!(server.created.lock().expect("lock").len(), made, "a lost replica was made from nothing");
+    poll("two more heartbeats", || async {
+        (server.beats.load(Ordering::SeqCst) > beats + 2).then_some(())
+    })
+    .await;
+    assert_eq!(
+        server.created.lock().expect("lock").len(),
+        made,
+        "a lost replica was made from nothing"
+    );
     let servers = c.list_chunkservers(m::Empty {}).await.expect("list").into_inner().chunkservers;
-    assert_eq!(servers.iter().map(|s| (&s.state[..], s.copysets)).collect::<Vec<_>>(), [("up", 4); 3]);
+    assert_eq!(
+        servers.iter().map(|s| (&s.state[..], s.copysets)).collect::<Vec<_>>(),
+        [("up", 4); 3]
+    );
     let pools = c.list_pools(m::Empty {}).await.expect("list").into_inner().pools;
     assert_eq!((pools[0].zones, pools[0].chunkservers, pools[0].copysets), (3, 3, 4));
     let copysets = c.list_copysets(m::Empty {}).await.expect("list").into_inner().copysets;
@@ -123,13 +170,19 @@ async fn every_leader_hears_of_a_replica_on_a_full_disk() {
     let (_, mut c) = cluster.leader().await;
     let told = |n: usize| {
         let servers = &fleet.servers;
-        move || async move { servers.iter().all(|s| s.told_full.lock().expect("lock").len() == n).then_some(()) }
+        move || async move {
+            servers.iter().all(|s| s.told_full.lock().expect("lock").len() == n).then_some(())
+        }
     };
     for (full, copysets) in [(true, 4), (false, 0)] {
         fleet.servers[1].full.store(full, Ordering::SeqCst);
         poll("the word to get round", told(copysets)).await;
-        let servers = c.list_chunkservers(m::Empty {}).await.expect("list").into_inner().chunkservers;
-        assert_eq!(servers.iter().map(|s| (&s.state[..], s.full)).collect::<Vec<_>>(), [("up", false), ("up", full), ("up", false)]);
+        let servers =
+            c.list_chunkservers(m::Empty {}).await.expect("list").into_inner().chunkservers;
+        assert_eq!(
+            servers.iter().map(|s| (&s.state[..], s.full)).collect::<Vec<_>>(),
+            [("up", false), ("up", full), ("up", false)]
+        );
         let status = c.cluster_status(m::Empty {}).await.expect("status").into_inner();
         assert_eq!((status.chunkservers_up, status.chunkservers_full), (3, u32::from(full)));
     }
@@ -144,14 +197,25 @@ async fn merges_are_made_in_steps_once_every_chunkserver_knows_them() {
     let volume = c.create_volume(create("a", GIB)).await.expect("create").into_inner();
     let grant = c.attach_volume(attach("a", 1, false)).await.expect("attach").into_inner();
     c.allocate_segment(allocate(&grant, 0)).await.expect("allocate");
-    c.detach_volume(m::DetachVolumeRequest { volume: volume.id, epoch: grant.epoch, ..Default::default() }).await.expect("detach");
+    c.detach_volume(m::DetachVolumeRequest {
+        volume: volume.id,
+        epoch: grant.epoch,
+        ..Default::default()
+    })
+    .await
+    .expect("detach");
     for (name, protocol) in [("old", MERGE_SINCE - 1), ("new", MERGE_SINCE)] {
         let server = &fleet.servers[1];
         server.protocol.store(protocol.into(), Ordering::SeqCst);
         let beats = server.beats.load(Ordering::SeqCst);
-        poll("two more heartbeats", || async { (server.beats.load(Ordering::SeqCst) > beats + 2).then_some(()) }).await;
+        poll("two more heartbeats", || async {
+            (server.beats.load(Ordering::SeqCst) > beats + 2).then_some(())
+        })
+        .await;
         c.create_snapshot(snapshot_of("a", name)).await.expect("snapshot");
-        c.delete_snapshot(m::DeleteSnapshotRequest { path: "a".into(), name: name.into() }).await.expect("delete");
+        c.delete_snapshot(m::DeleteSnapshotRequest { path: "a".into(), name: name.into() })
+            .await
+            .expect("delete");
         let done = poll("the merge", || async { fleet.done(volume.layer).pop() }).await;
         let Kind::DropVersion(order) = done else { panic!("{done:?}") };
         assert_eq!(order.steps, protocol == MERGE_SINCE);
@@ -166,7 +230,9 @@ async fn a_repeated_request_is_answered_but_not_repeated() {
     let (_, mut c) = cluster.leader().await;
     let request = || {
         let mut request = tonic::Request::new(create("a", GIB));
-        request.metadata_mut().insert("ogee-request", "00112233445566778899aabbccddeeff".parse().expect("value"));
+        request
+            .metadata_mut()
+            .insert("ogee-request", "00112233445566778899aabbccddeeff".parse().expect("value"));
         request
     };
     let first = c.create_volume(request()).await.expect("create").into_inner();
@@ -174,9 +240,12 @@ async fn a_repeated_request_is_answered_but_not_repeated() {
     assert_eq!(refused(c.create_volume(create("a", GIB)).await).0, MdsErrorKind::AlreadyExists);
     // Also what is checked before it is carried out, and would find its own work.
     let clone = || {
-        let wish = m::CloneVolumeRequest { path: "a".into(), new_path: "b".into(), ..Default::default() };
+        let wish =
+            m::CloneVolumeRequest { path: "a".into(), new_path: "b".into(), ..Default::default() };
         let mut request = tonic::Request::new(wish);
-        request.metadata_mut().insert("ogee-request", "10112233445566778899aabbccddeeff".parse().expect("value"));
+        request
+            .metadata_mut()
+            .insert("ogee-request", "10112233445566778899aabbccddeeff".parse().expect("value"));
         request
     };
     let first = c.clone_volume(clone()).await.expect("clone").into_inner();
@@ -191,15 +260,23 @@ async fn volumes_are_found_listed_renamed_and_grown() {
     for path in ["a", "f/b", "f/c"] {
         c.create_volume(create(path, GIB)).await.expect("create");
     }
-    let rename = m::RenameVolumeRequest { path: "a".into(), new_path: "g/a".into(), create_parents: true, with_schedules: true };
+    let rename = m::RenameVolumeRequest {
+        path: "a".into(),
+        new_path: "g/a".into(),
+        create_parents: true,
+        with_schedules: true,
+    };
     c.rename_volume(rename).await.expect("rename");
     assert_eq!(refused(c.stat_volume(stat("a")).await).0, MdsErrorKind::NotFound);
-    c.extend_volume(m::ExtendVolumeRequest { path: "g/a".into(), size_bytes: 2 * GIB }).await.expect("extend");
+    c.extend_volume(m::ExtendVolumeRequest { path: "g/a".into(), size_bytes: 2 * GIB })
+        .await
+        .expect("extend");
     assert_eq!(c.stat_volume(stat("/g/a")).await.expect("stat").into_inner().size_bytes, 2 * GIB);
     let mut found = vec![];
     let mut start_after = String::new();
     loop {
-        let page = m::ListVolumesRequest { directory: "/".into(), recursive: true, start_after, limit: 2 };
+        let page =
+            m::ListVolumesRequest { directory: "/".into(), recursive: true, start_after, limit: 2 };
         let page = c.list_volumes(page).await.expect("list").into_inner();
         found.extend(page.volumes.iter().map(|v| (v.path.clone(), v.directory)));
         if !page.more {
@@ -221,7 +298,11 @@ async fn a_node_that_was_killed_or_stopped_has_everything() {
         for n in 0..20 {
             c.create_volume(create(&format!("r{round}/v{n}"), GIB)).await.expect("create");
         }
-        let grant = c.attach_volume(attach("r0/v0", round + 1, round > 0)).await.expect("attach").into_inner();
+        let grant = c
+            .attach_volume(attach("r0/v0", round + 1, round > 0))
+            .await
+            .expect("attach")
+            .into_inner();
         assert_eq!(grant.epoch, round + 1, "epochs survive");
         if round % 2 == 0 {
             cluster.nodes[0].kill();
@@ -231,9 +312,16 @@ async fn a_node_that_was_killed_or_stopped_has_everything() {
         cluster.restart(0);
         c = cluster.leader().await.1;
         let status = c.cluster_status(m::Empty {}).await.expect("status").into_inner();
-        assert_eq!((status.volumes, status.cluster), (20 * (u32::try_from(round).expect("few") + 1), identity.clone()));
+        assert_eq!(
+            (status.volumes, status.cluster),
+            (20 * (u32::try_from(round).expect("few") + 1), identity.clone())
+        );
         let held = refused(c.attach_volume(attach("r0/v0", 99, false)).await);
-        assert_eq!(held.0, MdsErrorKind::Unavailable, "a new leader gives the client time to come back");
+        assert_eq!(
+            held.0,
+            MdsErrorKind::Unavailable,
+            "a new leader gives the client time to come back"
+        );
     }
     drop(fleet);
 }
@@ -249,7 +337,11 @@ async fn a_wrong_directory_is_refused() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("listen");
         cluster::Node::start(listener, config).join()
     };
-    let wiped = ogee_mds::MdsConfig { data_dir: good.data_dir.join("other"), bootstrap: false, ..good.clone() };
+    let wiped = ogee_mds::MdsConfig {
+        data_dir: good.data_dir.join("other"),
+        bootstrap: false,
+        ..good.clone()
+    };
     assert!(matches!(start(wiped), Err(MdsError::NoIdentity(_))));
     let other = ogee_mds::MdsConfig { node: 2, ..good.clone() };
     assert!(matches!(start(other), Err(MdsError::OtherIdentity { node: 1, .. })));
@@ -257,7 +349,10 @@ async fn a_wrong_directory_is_refused() {
     assert!(matches!(start(invalid), Err(MdsError::Config(_))));
     cluster.restart(0);
     cluster.leader().await;
-    assert!(matches!(start(good), Err(MdsError::Failed { .. })), "another process has the directory");
+    assert!(
+        matches!(start(good), Err(MdsError::Failed { .. })),
+        "another process has the directory"
+    );
 }
 
 #[tokio::test]
@@ -266,7 +361,9 @@ async fn a_stranger_at_the_door_does_no_harm() {
     let cluster = Cluster::start(1);
     let (_, mut c) = cluster.leader().await;
     let addr = cluster.addr(0);
-    for first in [&b"OGOGOGOGOGOGOGOGOGOGOGOGOGOGOGOGOGOG"[..], b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01"] {
+    for first in
+        [&b"OGOGOGOGOGOGOGOGOGOGOGOGOGOGOGOGOGOG"[..], b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01"]
+    {
         let closed = tokio::task::spawn_blocking(move || {
             let mut stream = std::net::TcpStream::connect(addr).expect("connect");
             stream.set_read_timeout(Some(cluster::DEADLINE)).expect("timeout");
@@ -289,7 +386,8 @@ async fn a_stranger_at_the_door_does_no_harm() {
         generation: ogee_common::id::ConnectionGeneration(0),
         cluster: [9; 16],
     };
-    let refused = ogee_proto::link::Link::connect(&Network::default(), addr, &hello).await.map(|_| ());
+    let refused =
+        ogee_proto::link::Link::connect(&Network::default(), addr, &hello).await.map(|_| ());
     assert!(matches!(refused, Err(ogee_proto::link::LinkError::Refused { .. })), "{refused:?}");
     assert!(kind(&c.stat_volume(stat("x")).await.expect_err("nothing there")).is_some());
 }

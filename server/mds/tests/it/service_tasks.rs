@@ -1,4 +1,5 @@
-//! Service tasks over gRPC: two takers at once, an owner that falls silent, a leader that dies, every refusal.
+//! Service tasks over gRPC: two takers at once, an owner that falls silent, a leader that dies,
+//! every refusal.
 
 use crate::cluster;
 use cluster::{Client, Cluster, kind, now, poll, refused};
@@ -8,11 +9,20 @@ use ogee_proto::mds::{self as m};
 
 fn new_task(key: u8) -> m::CreateServiceTaskRequest {
     let key = if key == 0 { vec![] } else { vec![key; 16] };
-    m::CreateServiceTaskRequest { kind: "backup".into(), repository: "main".into(), arguments: "{}".into(), key: key.into() }
+    m::CreateServiceTaskRequest {
+        kind: "backup".into(),
+        repository: "main".into(),
+        arguments: "{}".into(),
+        key: key.into(),
+    }
 }
 
 fn wish(owner: u64) -> m::TakeServiceTaskRequest {
-    m::TakeServiceTaskRequest { owner, kinds: vec!["backup".into()], repositories: vec!["main".into()] }
+    m::TakeServiceTaskRequest {
+        owner,
+        kinds: vec!["backup".into()],
+        repositories: vec!["main".into()],
+    }
 }
 
 async fn take(c: &mut Client, owner: u64) -> Option<m::ServiceTask> {
@@ -61,12 +71,20 @@ async fn a_task_has_one_owner_until_it_falls_silent() {
         async move { take(&mut c, 6).await }
     });
     let second = second.await;
-    assert_eq!((second.fence, &second.note[..], second.done), (2, "begun", 1), "it knows what the first one noted");
+    assert_eq!(
+        (second.fence, &second.note[..], second.done),
+        (2, "begun", 1),
+        "it knows what the first one noted"
+    );
     assert_eq!(refused(c.renew_service_task(renewal(&first, 5)).await).0, K::Fenced);
     assert_eq!(refused(c.note_service_task(note(&first, "late")).await).0, K::Fenced);
     assert_eq!(refused(c.end_service_task(end(&first, "done")).await).0, K::Fenced);
     c.end_service_task(end(&second, "done")).await.expect("done");
-    let done = c.end_service_task(end(&second, "done")).await.expect("a repetition is no error").into_inner();
+    let done = c
+        .end_service_task(end(&second, "done"))
+        .await
+        .expect("a repetition is no error")
+        .into_inner();
     assert_eq!((&done.state[..], &done.note[..], &done.result[..]), ("done", "begun", "r"));
     assert_eq!(refused(c.renew_service_task(renewal(&second, 5)).await).0, K::Fenced);
 }
@@ -80,13 +98,25 @@ async fn what_is_given_back_is_taken_at_once_and_what_is_cancelled_is_undone_fir
     c.end_service_task(end(&first, "released")).await.expect("given back");
     let second = take(&mut c, 6).await.expect("at once");
     assert_eq!(second.fence, 2);
-    assert_eq!(refused(c.end_service_task(end(&second, "cancelled")).await).0, K::InvalidArgument, "nobody wished it");
-    let wished = c.cancel_service_task(m::ServiceTaskRequest { id }).await.expect("wished").into_inner();
+    assert_eq!(
+        refused(c.end_service_task(end(&second, "cancelled")).await).0,
+        K::InvalidArgument,
+        "nobody wished it"
+    );
+    let wished =
+        c.cancel_service_task(m::ServiceTaskRequest { id }).await.expect("wished").into_inner();
     assert_eq!(wished.state, "cancelling");
-    assert_eq!(c.renew_service_task(renewal(&second, 0)).await.expect("still its").into_inner().state, "cancelling");
+    assert_eq!(
+        c.renew_service_task(renewal(&second, 0)).await.expect("still its").into_inner().state,
+        "cancelling"
+    );
     c.end_service_task(end(&second, "cancelled")).await.expect("undone");
     let never = c.create_service_task(new_task(0)).await.expect("made").into_inner().id;
-    let wished = c.cancel_service_task(m::ServiceTaskRequest { id: never }).await.expect("wished").into_inner();
+    let wished = c
+        .cancel_service_task(m::ServiceTaskRequest { id: never })
+        .await
+        .expect("wished")
+        .into_inner();
     assert_eq!(wished.state, "cancelled", "nothing was begun");
     let page = m::ListServiceTasksRequest { start_after: 0, limit: 1, open: false };
     let page = c.list_service_tasks(page).await.expect("a page").into_inner();
@@ -133,7 +163,11 @@ async fn an_owner_keeps_its_task_when_the_leader_dies() {
     let first = take(&mut c, 5).await.expect("a task");
     cluster.nodes[leader].kill();
     let (_, mut c) = cluster.leader().await;
-    assert_eq!(take(&mut c, 6).await, None, "the new leader has not had the time to hear of the owner");
+    assert_eq!(
+        take(&mut c, 6).await,
+        None,
+        "the new leader has not had the time to hear of the owner"
+    );
     c.renew_service_task(renewal(&first, 7)).await.expect("renewed");
     let open = m::ListServiceTasksRequest { start_after: 0, limit: 0, open: true };
     let list = c.list_service_tasks(open).await.expect("a page").into_inner();

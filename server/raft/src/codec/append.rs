@@ -1,14 +1,16 @@
-//! AppendEntries. The message holds positions and lengths, the frame's payload the entries' bytes back to back, so that
-//! neither side copies them.
+//! AppendEntries. The message holds positions and lengths, the frame's payload the entries' bytes
+//! back to back, so that neither side copies them.
 //!
 //! ```text
 //! version u8 = 1 | vote 17 | prev option(16) | committed option(16) | payload crc32c u32 | count u32
 //! then count times: term u64 | kind u8 (0 blank, 1 command, 2 membership) | length u32
 //! ```
-//! Indexes are not sent: they follow `prev` without gaps. The reply is one byte: 0 success, 1 conflict at `prev`,
-//! 2 higher vote (vote 17), 3 partial success (option(16)).
+//! Indexes are not sent: they follow `prev` without gaps. The reply is one byte: 0 success, 1
+//! conflict at `prev`, 2 higher vote (vote 17), 3 partial success (option(16)).
 
-use super::reader::{CodecError, Reader, decode_membership, encode_membership, put_len, put_option_log_id, put_vote};
+use super::reader::{
+    CodecError, Reader, decode_membership, encode_membership, put_len, put_option_log_id, put_vote,
+};
 use crate::alias::{AppendRequest, AppendResponse, Entry, LogId};
 use crate::types::Command;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -89,7 +91,8 @@ struct Part {
 }
 
 impl Part {
-    /// An empty frame takes any entry: commands are bounded by RAFT_COMMAND_BYTES_MAX when they are proposed.
+    /// An empty frame takes any entry: commands are bounded by RAFT_COMMAND_BYTES_MAX when they are
+    /// proposed.
     fn admits(&self, bytes: usize) -> bool {
         self.headers.is_empty()
             || (self.bytes + bytes <= RAFT_APPEND_BYTES_MAX
@@ -154,7 +157,10 @@ pub(crate) fn decode_append(message: &[u8], payload: &Bytes) -> Result<AppendReq
             return Err(CodecError::Short("entry payload"));
         }
         let bytes = payload.slice(offset..end);
-        entries.push(Entry { log_id: LogId::new(term.into(), index), payload: decode_payload(kind, bytes)? });
+        entries.push(Entry {
+            log_id: LogId::new(term.into(), index),
+            payload: decode_payload(kind, bytes)?,
+        });
         (oldest, index, offset) = (term, index + 1, end);
     }
     r.finish()?;
@@ -164,7 +170,10 @@ pub(crate) fn decode_append(message: &[u8], payload: &Bytes) -> Result<AppendReq
     Ok(AppendRequest { vote, prev_log_id, entries, leader_commit })
 }
 
-fn decode_payload(kind: u8, bytes: Bytes) -> Result<EntryPayload<Command, u64, crate::types::PeerNode>, CodecError> {
+fn decode_payload(
+    kind: u8,
+    bytes: Bytes,
+) -> Result<EntryPayload<Command, u64, crate::types::PeerNode>, CodecError> {
     match kind {
         0 if bytes.is_empty() => Ok(EntryPayload::Blank),
         1 => Ok(EntryPayload::Normal(Command::from(bytes))),
@@ -192,7 +201,10 @@ pub(crate) fn encode_append_reply(reply: &AppendResponse) -> Bytes {
 }
 
 /// Decodes the answer to a frame that started at `prev`: without `prev` nothing can conflict.
-pub(crate) fn decode_append_reply(bytes: &[u8], prev: Option<&LogId>) -> Result<AppendResponse, CodecError> {
+pub(crate) fn decode_append_reply(
+    bytes: &[u8],
+    prev: Option<&LogId>,
+) -> Result<AppendResponse, CodecError> {
     let mut r = Reader(bytes);
     let reply = match r.u8("append reply")? {
         0 => AppendResponse::Success,

@@ -10,8 +10,12 @@
 //! fetch              the state machine's own request; its reply's head is the payload's crc32c u32
 //! ```
 
-use super::reader::{CodecError, Reader, decode_stored_membership, put_log_id, put_option_log_id, put_vote};
-use crate::alias::{LogId, TransferRequest, TransferResponse, Vote, VoteRequest, VoteResponse, log_id_at, pos_of};
+use super::reader::{
+    CodecError, Reader, decode_stored_membership, put_log_id, put_option_log_id, put_vote,
+};
+use crate::alias::{
+    LogId, TransferRequest, TransferResponse, Vote, VoteRequest, VoteResponse, log_id_at, pos_of,
+};
 use crate::api::{Applied, MANIFEST_BYTES_MAX, RaftSnapshot};
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::checksum::crc32c;
@@ -25,13 +29,18 @@ pub(crate) fn encode_vote(request: &VoteRequest) -> Bytes {
     out.freeze()
 }
 
-/// A candidate's vote is not committed; a committed one would make the receiver follow a leader that is none.
+/// A candidate's vote is not committed; a committed one would make the receiver follow a leader
+/// that is none.
 pub(crate) fn decode_vote(bytes: &[u8]) -> Result<VoteRequest, CodecError> {
     let mut r = Reader(bytes);
     let mut request = VoteRequest::new(r.vote()?, r.option_log_id()?);
     request.leadership_transfer = r.flag("transfer")?;
     r.finish()?;
-    if request.vote.committed { Err(CodecError::OutOfRange("vote of a candidate")) } else { Ok(request) }
+    if request.vote.committed {
+        Err(CodecError::OutOfRange("vote of a candidate"))
+    } else {
+        Ok(request)
+    }
 }
 
 pub(crate) fn encode_vote_reply(reply: &VoteResponse) -> Bytes {
@@ -89,7 +98,10 @@ pub(crate) fn decode_transfer_reply(bytes: &[u8]) -> Result<TransferResponse, Co
     let reply = match r.u8("transfer reply")? {
         0 => Ok(()),
         1 => Err(TransferLeaderError::VoteChanged { expected: r.vote()?, actual: r.vote()? }),
-        2 => Err(TransferLeaderError::LogNotFlushed { expected: r.option_log_id()?, actual: r.option_log_id()? }),
+        2 => Err(TransferLeaderError::LogNotFlushed {
+            expected: r.option_log_id()?,
+            actual: r.option_log_id()?,
+        }),
         _ => return Err(CodecError::OutOfRange("transfer reply")),
     };
     r.finish()?;
@@ -105,8 +117,8 @@ pub(crate) struct SnapshotHead {
 }
 
 impl SnapshotHead {
-    /// Encodes the head of a snapshot's frame; `None` if the snapshot holds no position, so that there is nothing to
-    /// send. The manifest itself is the frame's payload.
+    /// Encodes the head of a snapshot's frame; `None` if the snapshot holds no position, so that
+    /// there is nothing to send. The manifest itself is the frame's payload.
     pub(crate) fn encode(&self, snapshot: &RaftSnapshot) -> Option<Bytes> {
         let pos = snapshot.applied.pos?;
         let mut out = BytesMut::with_capacity(49 + snapshot.applied.membership.len());
@@ -119,7 +131,10 @@ impl SnapshotHead {
         Some(out.freeze())
     }
 
-    pub(crate) fn decode(message: &[u8], manifest: Bytes) -> Result<(Self, RaftSnapshot), CodecError> {
+    pub(crate) fn decode(
+        message: &[u8],
+        manifest: Bytes,
+    ) -> Result<(Self, RaftSnapshot), CodecError> {
         let mut r = Reader(message);
         let head = Self {
             vote: r.vote()?,

@@ -4,7 +4,8 @@ use crate::alias::{LogId, Membership, StoredMembership, Vote};
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::vote::RaftLeaderId as _;
 
-/// Terms and indexes reach this at most: 2^60 entries at a million a second are 36,000 years, and `+ 1` cannot overflow.
+/// Terms and indexes reach this at most: 2^60 entries at a million a second are 36,000 years, and
+/// `+ 1` cannot overflow.
 pub(crate) const COUNTER_MAX: u64 = 1 << 60;
 
 /// Why bytes are not a Raft message.
@@ -106,15 +107,20 @@ pub(crate) fn put_option_log_id(out: &mut BytesMut, id: Option<&LogId>) {
 }
 
 pub(crate) fn put_len(out: &mut BytesMut, len: usize) {
-    out.put_u32_le(u32::try_from(len).expect("parts of a frame are bounded by FRAME_BODY_BYTES_MAX"));
+    out.put_u32_le(
+        u32::try_from(len).expect("parts of a frame are bounded by FRAME_BODY_BYTES_MAX"),
+    );
 }
 
 /// A membership as it stands in a log entry.
 pub(crate) fn encode_membership(membership: &Membership) -> Bytes {
-    postcard::to_allocvec(membership).expect("a membership has no type that postcard refuses").into()
+    postcard::to_allocvec(membership)
+        .expect("a membership has no type that postcard refuses")
+        .into()
 }
 
-/// The inverse of [`encode_membership`]. openraft looks members up without checking, so each voter must have a node.
+/// The inverse of [`encode_membership`]. openraft looks members up without checking, so each voter
+/// must have a node.
 pub(crate) fn decode_membership(bytes: &[u8]) -> Result<Membership, CodecError> {
     let membership: Membership =
         postcard::from_bytes(bytes).map_err(|_| CodecError::OutOfRange("membership encoding"))?;

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::alias::{
-    AppendRequest, AppendResponse, Entry, LogId, Membership, StoredMembership, TransferRequest, TransferResponse, Vote,
-    VoteRequest, VoteResponse, log_id_at,
+    AppendRequest, AppendResponse, Entry, LogId, Membership, StoredMembership, TransferRequest,
+    TransferResponse, Vote, VoteRequest, VoteResponse, log_id_at,
 };
 use crate::api::{Applied, LogPos, RaftSnapshot};
 use crate::codec::reader::decode_membership;
@@ -21,7 +21,10 @@ fn id(term: u64, index: u64) -> LogId {
 }
 
 fn command(term: u64, index: u64, bytes: &'static [u8]) -> Entry {
-    Entry { log_id: id(term, index), payload: EntryPayload::Normal(Command::from(Bytes::from_static(bytes))) }
+    Entry {
+        log_id: id(term, index),
+        payload: EntryPayload::Normal(Command::from(Bytes::from_static(bytes))),
+    }
 }
 
 fn membership() -> Membership {
@@ -82,20 +85,26 @@ fn joined(pieces: &[Bytes]) -> Bytes {
 }
 
 fn same(a: &AppendRequest, b: &AppendRequest) -> bool {
-    (a.vote, a.prev_log_id, a.leader_commit, &a.entries) == (b.vote, b.prev_log_id, b.leader_commit, &b.entries)
+    (a.vote, a.prev_log_id, a.leader_commit, &a.entries)
+        == (b.vote, b.prev_log_id, b.leader_commit, &b.entries)
 }
 
 fn sample_snapshot() -> (SnapshotHead, RaftSnapshot) {
-    let head = SnapshotHead { vote: Vote::new_committed(7, 3), sender_process: 12, sender_replica: 3 };
+    let head =
+        SnapshotHead { vote: Vote::new_committed(7, 3), sender_process: 12, sender_replica: 3 };
     let stored = StoredMembership::new(Some(id(2, 9)), membership());
-    let applied =
-        Applied { pos: Some(LogPos { term: Term(6), index: 99 }), membership: encode_stored_membership(&stored) };
+    let applied = Applied {
+        pos: Some(LogPos { term: Term(6), index: 99 }),
+        membership: encode_stored_membership(&stored),
+    };
     (head, RaftSnapshot { applied, manifest: Bytes::from_static(b"a manifest") })
 }
 
 fn check_golden(name: &str, bytes: &[u8]) {
     use std::fmt::Write as _;
-    let path = std::path::PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(format!("{name}.hex"));
+    let path = std::path::PathBuf::from(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/golden")
+        .join(format!("{name}.hex"));
     let mut text = String::new();
     for line in bytes.chunks(32) {
         line.iter().for_each(|b| write!(text, "{b:02x}").expect("a string takes everything"));
@@ -104,7 +113,8 @@ fn check_golden(name: &str, bytes: &[u8]) {
     if std::env::var_os("OGEE_BLESS").is_some() {
         std::fs::write(&path, &text).expect("write the golden file");
     }
-    let golden = std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
+    let golden =
+        std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     assert_eq!(text, golden, "{name} changed on the wire");
 }
 
@@ -112,13 +122,19 @@ fn check_golden(name: &str, bytes: &[u8]) {
 fn golden_messages() {
     let (message, payload) = one_frame(sample_append());
     check_golden("raft-append-v1", &[&message[..], &payload[..]].concat());
-    check_golden("raft-append-reply-v1", &encode_append_reply(&AppendResponse::HigherVote(Vote::new(8, 2))));
+    check_golden(
+        "raft-append-reply-v1",
+        &encode_append_reply(&AppendResponse::HigherVote(Vote::new(8, 2))),
+    );
     let mut vote = VoteRequest::new(Vote::new(9, 4), Some(id(5, 41)));
     vote.leadership_transfer = true;
     check_golden("raft-beat-v1", &encode_beats(&sample_beats()));
     check_golden("raft-beat-reply-v1", &encode_beats_reply(&[0, 2]));
     check_golden("raft-vote-v1", &encode_vote(&vote));
-    check_golden("raft-vote-reply-v1", &encode_vote_reply(&VoteResponse::new(Vote::new(9, 4), Some(id(5, 41)), true)));
+    check_golden(
+        "raft-vote-reply-v1",
+        &encode_vote_reply(&VoteResponse::new(Vote::new(9, 4), Some(id(5, 41)), true)),
+    );
     let transfer = TransferRequest::new(Vote::new_committed(7, 3), 2, Some(id(7, 46)));
     check_golden("raft-transfer-v1", &encode_transfer(&transfer));
     let (head, snapshot) = sample_snapshot();
@@ -131,9 +147,12 @@ fn append_survives_the_way_without_copies() {
     let (message, payload) = one_frame(request.clone());
     let back = decode_append(&message, &payload).expect("what was encoded");
     assert!(same(&back, &request));
-    let EntryPayload::Normal(Command { bytes: first, .. }) = &back.entries[1].payload else { panic!("a command") };
+    let EntryPayload::Normal(Command { bytes: first, .. }) = &back.entries[1].payload else {
+        panic!("a command")
+    };
     assert_eq!(first.as_ptr(), payload.as_ptr(), "a slice of the frame");
-    let heartbeat = AppendRequest { prev_log_id: None, leader_commit: None, entries: vec![], ..request };
+    let heartbeat =
+        AppendRequest { prev_log_id: None, leader_commit: None, entries: vec![], ..request };
     let (message, payload) = one_frame(heartbeat.clone());
     assert!(same(&decode_append(&message, &payload).expect("a heartbeat"), &heartbeat));
 }
@@ -141,8 +160,12 @@ fn append_survives_the_way_without_copies() {
 #[test]
 fn what_exceeds_a_frame_becomes_several_that_follow_each_other() {
     let big = Bytes::from(vec![1; RAFT_COMMAND_BYTES_MAX]);
-    let entries: Vec<Entry> =
-        (10..17).map(|i| Entry { log_id: id(3, i), payload: EntryPayload::Normal(Command::from(big.clone())) }).collect();
+    let entries: Vec<Entry> = (10..17)
+        .map(|i| Entry {
+            log_id: id(3, i),
+            payload: EntryPayload::Normal(Command::from(big.clone())),
+        })
+        .collect();
     let request = AppendRequest {
         vote: Vote::new_committed(3, 1),
         prev_log_id: Some(id(2, 9)),
@@ -169,13 +192,22 @@ fn damaged_payloads_are_noticed() {
     for at in 0..payload.len() {
         let mut damaged = payload.to_vec();
         damaged[at] ^= 1;
-        assert_eq!(decode_append(&message, &Bytes::from(damaged)).err(), Some(CodecError::Checksum));
+        assert_eq!(
+            decode_append(&message, &Bytes::from(damaged)).err(),
+            Some(CodecError::Checksum)
+        );
     }
     let (head, snapshot) = sample_snapshot();
     let message = head.encode(&snapshot).expect("it has a position");
-    assert_eq!(SnapshotHead::decode(&message, Bytes::from_static(b"A manifest")).err(), Some(CodecError::Checksum));
+    assert_eq!(
+        SnapshotHead::decode(&message, Bytes::from_static(b"A manifest")).err(),
+        Some(CodecError::Checksum)
+    );
     assert!(decode_fetch_reply(&encode_fetch_reply(b"part"), b"part").is_ok());
-    assert_eq!(decode_fetch_reply(&encode_fetch_reply(b"part"), b"Part"), Err(CodecError::Checksum));
+    assert_eq!(
+        decode_fetch_reply(&encode_fetch_reply(b"part"), b"Part"),
+        Err(CodecError::Checksum)
+    );
 }
 
 /// What openraft would assert or unwrap.
@@ -195,18 +227,26 @@ fn what_no_leader_sends_is_refused() {
     refused(|r| r.prev_log_id = Some(id(5, u64::MAX - 10)));
     refused(|r| r.leader_commit = Some(id(8, 41)));
     refused(|r| r.entries[2].log_id = id(5, 44));
-    let stray: Membership = serde_roundtrip(&(vec![BTreeSet::from([1u64, 9])], BTreeMap::from([(1u64, 10u32)])));
-    assert!(decode_membership(&postcard::to_allocvec(&stray).expect("encode")).is_err(), "a voter without a node");
+    let stray: Membership =
+        serde_roundtrip(&(vec![BTreeSet::from([1u64, 9])], BTreeMap::from([(1u64, 10u32)])));
+    assert!(
+        decode_membership(&postcard::to_allocvec(&stray).expect("encode")).is_err(),
+        "a voter without a node"
+    );
     assert_eq!(decode_append_reply(&[1], None).err(), Some(CodecError::OutOfRange("append reply")));
     assert!(decode_vote(&encode_vote(&VoteRequest::new(Vote::new_committed(9, 4), None))).is_err());
     let (mut head, snapshot) = sample_snapshot();
     head.vote = Vote::new_committed(5, 3);
     let message = head.encode(&snapshot).expect("it has a position");
-    assert!(SnapshotHead::decode(&message, snapshot.manifest).is_err(), "a snapshot from beyond the vote");
+    assert!(
+        SnapshotHead::decode(&message, snapshot.manifest).is_err(),
+        "a snapshot from beyond the vote"
+    );
 }
 
 fn serde_roundtrip(parts: &(Vec<BTreeSet<u64>>, BTreeMap<u64, u32>)) -> Membership {
-    postcard::from_bytes(&postcard::to_allocvec(parts).expect("encode")).expect("the same fields in the same order")
+    postcard::from_bytes(&postcard::to_allocvec(parts).expect("encode"))
+        .expect("the same fields in the same order")
 }
 
 fn votes() -> impl Strategy<Value = Vote> {

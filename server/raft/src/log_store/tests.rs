@@ -1,4 +1,5 @@
-//! openraft's own suite on our log store: on an open log, and on one that is closed and recovered after every write.
+//! openraft's own suite on our log store: on an open log, and on one that is closed and recovered
+//! after every write.
 
 use super::*;
 use crate::types::{LogId, Reply, StoredMembership};
@@ -68,7 +69,11 @@ impl RaftStateMachine<TypeConfig> for Shared {
         self.clone()
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMetaOf<TypeConfig>, _data: Vec<u8>) -> Result<(), io::Error> {
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMetaOf<TypeConfig>,
+        _data: Vec<u8>,
+    ) -> Result<(), io::Error> {
         let mut m = self.0.lock().await;
         *m = Machine {
             applied: meta.last_log_id,
@@ -78,7 +83,9 @@ impl RaftStateMachine<TypeConfig> for Shared {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<SnapshotOf<TypeConfig, Vec<u8>>>, io::Error> {
+    async fn get_current_snapshot(
+        &mut self,
+    ) -> Result<Option<SnapshotOf<TypeConfig, Vec<u8>>>, io::Error> {
         let meta = self.0.lock().await.snapshot.clone();
         Ok(meta.map(|meta| SnapshotOf::<TypeConfig, Vec<u8>> { meta, snapshot: vec![] }))
     }
@@ -98,7 +105,9 @@ async fn open(path: &std::path::Path) -> LogStore {
 struct Plain;
 
 impl StoreBuilder<TypeConfig, LogStore, Shared, tempfile::TempDir> for Plain {
-    async fn build(&self) -> Result<(tempfile::TempDir, LogStore, Shared), StorageError<TypeConfig>> {
+    async fn build(
+        &self,
+    ) -> Result<(tempfile::TempDir, LogStore, Shared), StorageError<TypeConfig>> {
         let temp = tempfile::tempdir().expect("temp dir");
         let store = open(temp.path()).await;
         Ok((temp, store, Shared(Arc::default())))
@@ -143,7 +152,11 @@ impl RaftLogReader<TypeConfig> for Reopening {
         self.current().await.read_vote().await
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<Entry>, io::Error> {
         self.current().await.limited_get_log_entries(start, end).await
     }
 }
@@ -165,7 +178,11 @@ impl RaftLogStorage<TypeConfig> for Reopening {
         Ok(())
     }
 
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
+    async fn append<I>(
+        &mut self,
+        entries: I,
+        callback: IOFlushed<TypeConfig>,
+    ) -> Result<(), io::Error>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -191,10 +208,13 @@ impl RaftLogStorage<TypeConfig> for Reopening {
 struct Reopened;
 
 impl StoreBuilder<TypeConfig, Reopening, Shared, tempfile::TempDir> for Reopened {
-    async fn build(&self) -> Result<(tempfile::TempDir, Reopening, Shared), StorageError<TypeConfig>> {
+    async fn build(
+        &self,
+    ) -> Result<(tempfile::TempDir, Reopening, Shared), StorageError<TypeConfig>> {
         let temp = tempfile::tempdir().expect("temp dir");
         let store = open(temp.path()).await;
-        let store = Reopening { path: temp.path().to_owned(), store: Arc::new(Mutex::new(Some(store))) };
+        let store =
+            Reopening { path: temp.path().to_owned(), store: Arc::new(Mutex::new(Some(store))) };
         Ok((temp, store, Shared(Arc::default())))
     }
 }
@@ -223,7 +243,9 @@ async fn a_long_stream_is_read_in_parts() {
     assert_eq!(all.len(), 12);
     for (i, entry) in (0u8..).zip(all) {
         let entry = entry.expect("entry");
-        assert!(matches!(entry.payload, EntryPayload::Normal(c) if c.bytes.iter().all(|b| *b == i)));
+        assert!(
+            matches!(entry.payload, EntryPayload::Normal(c) if c.bytes.iter().all(|b| *b == i))
+        );
     }
     wal.close().await.expect("close");
 }

@@ -1,8 +1,9 @@
-//! Which payloads stay in memory: the most recent ones of the whole log, up to a number of bytes. Pure; owned by
-//! [`super::core::Core`], the payloads themselves lie in the groups' slots.
+//! Which payloads stay in memory: the most recent ones of the whole log, up to a number of bytes.
+//! Pure; owned by [`super::core::Core`], the payloads themselves lie in the groups' slots.
 //!
-//! Invariants: the payload of an entry that is not durable is never dropped, so it can always be read; what is counted
-//! is what slots hold. The order may name entries that are gone; it is swept when they are the majority.
+//! Invariants: the payload of an entry that is not durable is never dropped, so it can always be
+//! read; what is counted is what slots hold. The order may name entries that are gone; it is swept
+//! when they are the majority.
 
 use super::group::Group;
 use std::collections::{HashMap, VecDeque};
@@ -35,7 +36,8 @@ impl Cache {
         self.order.push_back((group, index, stamp));
     }
 
-    /// A payload that was added is now that of another append: what was queued behind a placed entry is written later than it was given.
+    /// A payload that was added is now that of another append: what was queued behind a placed
+    /// entry is written later than it was given.
     pub(super) fn moved(&mut self, group: u64, index: u64, stamp: u64) {
         self.order.push_back((group, index, stamp));
     }
@@ -48,7 +50,8 @@ impl Cache {
     /// Drops the oldest durable payloads until the limit holds.
     pub(super) fn trim(&mut self, groups: &mut HashMap<u64, Group>, durable_stamp: u64) {
         while let Some(&(group, index, stamp)) = self.order.front() {
-            let slot = groups.get_mut(&group).and_then(|g| g.slot_mut(index)).filter(|s| s.stamp == stamp);
+            let slot =
+                groups.get_mut(&group).and_then(|g| g.slot_mut(index)).filter(|s| s.stamp == stamp);
             if let Some(slot) = slot {
                 if self.bytes <= self.limit || stamp > durable_stamp {
                     break;
@@ -60,7 +63,8 @@ impl Cache {
             }
             self.order.pop_front();
         }
-        // A group that purges nothing must not make the order grow by what the others append and purge.
+        // A group that purges nothing must not make the order grow by what the others append and
+        // purge.
         let live: usize = groups.values().map(|g| g.slots.len()).sum();
         if self.order.len() > 2 * live + SWEEP_MIN {
             let is_live = |(g, i, s): &(u64, u64, u64)| {
@@ -78,9 +82,23 @@ mod tests {
     use super::*;
     use bytes::Bytes;
 
-    fn push(cache: &mut Cache, groups: &mut HashMap<u64, Group>, group: u64, index: u64, stamp: u64) {
+    fn push(
+        cache: &mut Cache,
+        groups: &mut HashMap<u64, Group>,
+        group: u64,
+        index: u64,
+        stamp: u64,
+    ) {
         let cached = Some(Bytes::from_static(&[1; 100]));
-        let slot = Slot { term: 1, kind: EntryKind::Command, len: 100, stored: 100, stamp, location: Some(Location { segment: 1, offset: 0 }), cached };
+        let slot = Slot {
+            term: 1,
+            kind: EntryKind::Command,
+            len: 100,
+            stored: 100,
+            stamp,
+            location: Some(Location { segment: 1, offset: 0 }),
+            cached,
+        };
         groups.entry(group).or_default().push(index, slot);
         cache.added(group, index, stamp, 100);
     }

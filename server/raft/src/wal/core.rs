@@ -1,16 +1,19 @@
-//! The state of the log in memory: groups, the queue of records to be written, segments and the entry cache. Pure
-//! (no IO, no waiting); called under one mutex by the handles and by the writer.
+//! The state of the log in memory: groups, the queue of records to be written, segments and the
+//! entry cache. Pure (no IO, no waiting); called under one mutex by the handles and by the writer.
 //!
-//! Invariants: records of a group reach the disk in the order they were queued, and those of all groups too, but for groups whose data are
-//! being placed, which hold up only themselves; what a purge or truncation releases counts only
-//! once its record is durable; segments are freed and reused strictly from the oldest, and only behind a durable head
-//! of the newest; an entry leaves the cache only when it is durable. `logged` is the state of each group as of the last
-//! encoded record, which is what a segment's head must say, while `groups` runs ahead by what is still queued.
+//! Invariants: records of a group reach the disk in the order they were queued, and those of all
+//! groups too, but for groups whose data are being placed, which hold up only themselves; what a
+//! purge or truncation releases counts only once its record is durable; segments are freed and
+//! reused strictly from the oldest, and only behind a durable head of the newest; an entry leaves
+//! the cache only when it is durable. `logged` is the state of each group as of the last encoded
+//! record, which is what a segment's head must say, while `groups` runs ahead by what is still
+//! queued.
 
 use super::cache::Cache;
 use super::error::{WalError, WalErrorKind};
 use super::format::{
-    BATCH_HEADER, BatchEncoder, BatchId, EntryKind, GROUP_STATE, GroupState, LogPoint, Record, SavedVote, record_bytes,
+    BATCH_HEADER, BatchEncoder, BatchId, EntryKind, GROUP_STATE, GroupState, LogPoint, Record,
+    SavedVote, record_bytes,
 };
 use super::group::{Group, Location, Releases, Removed, Slot};
 use super::replay::note_logged;
@@ -152,9 +155,23 @@ impl Core {
         Ok(())
     }
 
-    fn enqueue(&mut self, group: u64, record: Record, releases: Releases, done: Option<Completion>) {
+    fn enqueue(
+        &mut self,
+        group: u64,
+        record: Record,
+        releases: Releases,
+        done: Option<Completion>,
+    ) {
         let stamp = self.stamp;
-        self.push(Queued { group, record, payload: Bytes::new(), stamp, releases, done, held: false });
+        self.push(Queued {
+            group,
+            record,
+            payload: Bytes::new(),
+            stamp,
+            releases,
+            done,
+            held: false,
+        });
     }
 
     fn push(&mut self, item: Queued) {
@@ -165,8 +182,8 @@ impl Core {
         }
     }
 
-    /// What became of a held entry: `placed` is what its record says instead of the payload. Records of the group that nothing holds any more are
-    /// queued, as if they had been given now.
+    /// What became of a held entry: `placed` is what its record says instead of the payload.
+    /// Records of the group that nothing holds any more are queued, as if they had been given now.
     /// Returns how many bytes less that are.
     pub(super) fn settle(&mut self, group: u64, stamp: u64, placed: Option<Bytes>) -> usize {
         let Some(waiting) = self.waiting.get_mut(&group) else { return 0 };
@@ -188,7 +205,11 @@ impl Core {
         for mut item in freed {
             if let Record::Entry { kind, point } = item.record {
                 self.stamp += 1;
-                let slot = self.groups.get_mut(&group).and_then(|g| g.slot_mut(point.index)).filter(|s| s.stamp == item.stamp);
+                let slot = self
+                    .groups
+                    .get_mut(&group)
+                    .and_then(|g| g.slot_mut(point.index))
+                    .filter(|s| s.stamp == item.stamp);
                 item.stamp = self.stamp;
                 if let Some(slot) = slot {
                     (slot.stamp, slot.kind, slot.stored) = (item.stamp, kind, item.payload.len());
@@ -205,8 +226,9 @@ impl Core {
         !self.waiting.is_empty()
     }
 
-    /// Appends entries: readable at once, `done` is called when all are durable. Those whose indexes are in `held` wait for [`Core::settle`] with
-    /// the stamps that are returned, and what the group queues behind them waits as well.
+    /// Appends entries: readable at once, `done` is called when all are durable. Those whose
+    /// indexes are in `held` wait for [`Core::settle`] with the stamps that are returned, and what
+    /// the group queues behind them waits as well.
     pub(super) fn append(
         &mut self,
         group: u64,
@@ -239,21 +261,46 @@ impl Core {
             let (stamp, len) = (self.stamp, e.payload.len());
             let cached = Some(e.payload.clone());
             let log = self.groups.entry(group).or_default();
-            log.push(e.index, Slot { term: e.term, kind: e.kind, len, stored: len, stamp, location: None, cached });
+            log.push(
+                e.index,
+                Slot {
+                    term: e.term,
+                    kind: e.kind,
+                    len,
+                    stored: len,
+                    stamp,
+                    location: None,
+                    cached,
+                },
+            );
             self.cache.added(group, e.index, stamp, len);
             self.queue_bytes += len;
-            let record = Record::Entry { kind: e.kind, point: LogPoint { term: e.term, index: e.index } };
+            let record =
+                Record::Entry { kind: e.kind, point: LogPoint { term: e.term, index: e.index } };
             let done = if i == last { done.take() } else { None };
             let held = held.contains(&e.index);
             if held {
                 stamps.push(stamp);
             }
-            self.push(Queued { group, record, payload: e.payload, stamp, releases: vec![], done, held });
+            self.push(Queued {
+                group,
+                record,
+                payload: e.payload,
+                stamp,
+                releases: vec![],
+                done,
+                held,
+            });
         }
         Ok(stamps)
     }
 
-    pub(super) fn save_vote(&mut self, group: u64, vote: SavedVote, done: Completion) -> Result<(), WalError> {
+    pub(super) fn save_vote(
+        &mut self,
+        group: u64,
+        vote: SavedVote,
+        done: Completion,
+    ) -> Result<(), WalError> {
         self.ready("save vote")?;
         self.groups.entry(group).or_default().vote = Some(vote);
         self.enqueue(group, Record::Vote(vote), vec![], Some(done));
@@ -283,7 +330,11 @@ impl Core {
 
     pub(super) fn remove_group(&mut self, group: u64, done: Completion) -> Result<(), WalError> {
         self.ready("remove group")?;
-        let removed = self.groups.remove(&group).map(|mut g| Removed::of(g.slots.drain(..))).unwrap_or_default();
+        let removed = self
+            .groups
+            .remove(&group)
+            .map(|mut g| Removed::of(g.slots.drain(..)))
+            .unwrap_or_default();
         let releases = self.account(removed);
         self.enqueue(group, Record::Remove, releases, Some(done));
         Ok(())
@@ -301,13 +352,14 @@ impl Core {
         tail.offset + need.next_multiple_of(ALIGN) as u64 <= tail.file.bytes()
     }
 
-    /// Whether the tail has its share, though there is room in it: references are short, and the log is trimmed by whole segments. On a full disk
-    /// it is used to its end.
+    /// Whether the tail has its share, though there is room in it: references are short, and the
+    /// log is trimmed by whole segments. On a full disk it is used to its end.
     pub(super) fn is_covered(&self) -> bool {
         !self.no_space && self.tail.as_ref().is_some_and(|tail| tail.covers(tail.file.bytes()))
     }
 
-    /// Bytes in front of the queued records: the batch header and, at the start of a segment, the states of all groups.
+    /// Bytes in front of the queued records: the batch header and, at the start of a segment, the
+    /// states of all groups.
     fn head_bytes(&self, offset: u64) -> usize {
         let states = if offset == 0 { self.logged.len() } else { 0 };
         BATCH_HEADER + states * record_bytes(GROUP_STATE)
@@ -319,7 +371,8 @@ impl Core {
         self.tail = Some(Tail { number, file, offset: 0, outside: 0 });
     }
 
-    /// Encodes as many queued records as fit into one batch behind the tail. The caller has checked [`Core::fits`].
+    /// Encodes as many queued records as fit into one batch behind the tail. The caller has checked
+    /// [`Core::fits`].
     pub(super) fn encode(&mut self, buf: &mut AlignedBuf) -> Option<(Arc<LogFile>, u64, InFlight)> {
         let tail = self.tail.as_ref()?;
         let (number, file, start) = (tail.number, Arc::clone(&tail.file), tail.offset);
@@ -349,7 +402,11 @@ impl Core {
         for item in self.queue.drain(..count).collect::<Vec<_>>() {
             let at = batch.push(item.group, &item.record, &item.payload);
             self.queue_bytes -= item.payload.len();
-            self.encoded(&item, Location { segment: number, offset: start + at as u64 }, &mut flight);
+            self.encoded(
+                &item,
+                Location { segment: number, offset: start + at as u64 },
+                &mut flight,
+            );
             flight.releases.push(item.releases);
             flight.done.extend(item.done);
         }
@@ -360,11 +417,18 @@ impl Core {
         Some((file, start, flight))
     }
 
-    /// Encodes a mark: a batch without records behind the tail. Neither tail nor sequence move, so the next batch takes its place. `None` when
-    /// there is no room, or no tail.
+    /// Encodes a mark: a batch without records behind the tail. Neither tail nor sequence move, so
+    /// the next batch takes its place. `None` when there is no room, or no tail.
     pub(super) fn mark(&self, buf: &mut AlignedBuf) -> Option<(Arc<LogFile>, u64)> {
-        let tail = self.tail.as_ref().filter(|t| t.offset > 0 && t.offset + ALIGN as u64 <= t.file.bytes())?;
-        BatchEncoder::new(buf, BatchId { log: self.log, segment: tail.number, sequence: self.sequence + 1 }).finish();
+        let tail = self
+            .tail
+            .as_ref()
+            .filter(|t| t.offset > 0 && t.offset + ALIGN as u64 <= t.file.bytes())?;
+        BatchEncoder::new(
+            buf,
+            BatchId { log: self.log, segment: tail.number, sequence: self.sequence + 1 },
+        )
+        .finish();
         Some((Arc::clone(&tail.file), tail.offset))
     }
 
@@ -381,7 +445,8 @@ impl Core {
             flight.entries += 1;
             flight.stamp = item.stamp;
             let slot = self.groups.get_mut(&item.group).and_then(|g| g.slot_mut(point.index));
-            // An entry that was truncated or purged while it was queued is written, but it is not live.
+            // An entry that was truncated or purged while it was queued is written, but it is not
+            // live.
             if let Some(slot) = slot.filter(|s| s.stamp == item.stamp) {
                 slot.location = Some(location);
                 if let Some(tail) = &mut self.tail {
@@ -414,7 +479,8 @@ impl Core {
     fn free_segments(&mut self) {
         while self.segments.len() > 1 {
             let Some(oldest) = self.segments.front() else { return };
-            // A reader holds a clone of the file while it reads an entry that may have been purged since.
+            // A reader holds a clone of the file while it reads an entry that may have been purged
+            // since.
             if oldest.live > 0 || Arc::strong_count(&oldest.file) > 1 {
                 return;
             }

@@ -1,7 +1,8 @@
 //! [`WalError`]: why the log cannot do what it was asked. Returned by every function of the log.
 //!
-//! The kinds answer one question each: refuse for now (`NoSpace`), refuse this call (`TooBig`, `Gap`), or stop for good
-//! (`Poisoned`, `Io`, `Corrupt`). Clones share their source, because one failed flush fails many appends.
+//! The kinds answer one question each: refuse for now (`NoSpace`), refuse this call (`TooBig`,
+//! `Gap`), or stop for good (`Poisoned`, `Io`, `Corrupt`). Clones share their source, because one
+//! failed flush fails many appends.
 
 use ogee_disk::{DiskError, DiskErrorKind};
 use std::sync::Arc;
@@ -19,7 +20,8 @@ pub enum WalErrorKind {
     Poisoned,
     /// The log was closed.
     Closed,
-    /// The log on disk cannot be right: opening it is refused, or an entry read back is not what was written.
+    /// The log on disk cannot be right: opening it is refused, or an entry read back is not what
+    /// was written.
     Corrupt,
     /// The log on disk was written by a newer version.
     Unsupported,
@@ -56,7 +58,12 @@ impl WalError {
         Self { kind, op, place: None, source: None }
     }
 
-    pub(crate) const fn at(kind: WalErrorKind, op: &'static str, segment: u64, offset: u64) -> Self {
+    pub(crate) const fn at(
+        kind: WalErrorKind,
+        op: &'static str,
+        segment: u64,
+        offset: u64,
+    ) -> Self {
         Self { kind, op, place: Some(Place { segment, offset }), source: None }
     }
 
@@ -100,7 +107,9 @@ impl From<WalError> for std::io::Error {
             WalErrorKind::NoSpace => std::io::ErrorKind::StorageFull,
             WalErrorKind::TooBig | WalErrorKind::Gap => std::io::ErrorKind::InvalidInput,
             WalErrorKind::Corrupt | WalErrorKind::Unsupported => std::io::ErrorKind::InvalidData,
-            WalErrorKind::Poisoned | WalErrorKind::Closed | WalErrorKind::Io => std::io::ErrorKind::Other,
+            WalErrorKind::Poisoned | WalErrorKind::Closed | WalErrorKind::Io => {
+                std::io::ErrorKind::Other
+            }
         };
         Self::new(kind, e)
     }

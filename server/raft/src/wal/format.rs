@@ -1,10 +1,12 @@
-//! The bytes of the log: batches of records. Pure; called by the writer, by recovery and by reads of single entries.
+//! The bytes of the log: batches of records. Pure; called by the writer, by recovery and by reads
+//! of single entries.
 //!
-//! A batch is one write: a 48-byte header, records on 8-byte bounds, zeros up to the next 4 KiB. Byte tables are in
-//! `docs/internals/formats/wal.md`, golden bytes in `tests/golden`. Invariants: every byte that means something is covered once:
-//! payloads by the CRC in their record's header, headers by the CRC in the batch's header; a batch names the log, the
-//! segment and its own number, so that content left from an earlier use of the file is recognised. The decoder is
-//! total: any bytes give a batch or a [`BatchFault`], and nothing is allocated by an unchecked length.
+//! A batch is one write: a 48-byte header, records on 8-byte bounds, zeros up to the next 4 KiB.
+//! Byte tables are in `docs/internals/formats/wal.md`, golden bytes in `tests/golden`. Invariants:
+//! every byte that means something is covered once: payloads by the CRC in their record's header,
+//! headers by the CRC in the batch's header; a batch names the log, the segment and its own number,
+//! so that content left from an earlier use of the file is recognised. The decoder is total: any
+//! bytes give a batch or a [`BatchFault`], and nothing is allocated by an unchecked length.
 
 use ogee_common::checksum::{crc32c, crc32c_append};
 use ogee_disk::{ALIGN, AlignedBuf};
@@ -172,7 +174,8 @@ impl<'a> BatchEncoder<'a> {
 
     /// Completes the header and pads the batch to whole pages.
     pub(crate) fn finish(self) {
-        let body = u32::try_from(self.buf.len() - BATCH_HEADER).expect("a batch is smaller than a segment");
+        let body = u32::try_from(self.buf.len() - BATCH_HEADER)
+            .expect("a batch is smaller than a segment");
         self.buf[32..36].copy_from_slice(&body.to_le_bytes());
         self.buf[36..40].copy_from_slice(&self.records.to_le_bytes());
         let crc = batch_crc(self.crc, &self.buf[..44]);
@@ -191,7 +194,9 @@ fn record_header(group: u64, record: &Record, payload: &[u8]) -> [u8; RECORD_HEA
     let mut h = [0u8; RECORD_HEADER];
     h[0] = record.kind();
     h[1] = flags;
-    h[4..8].copy_from_slice(&u32::try_from(payload.len()).expect("payloads are bounded").to_le_bytes());
+    h[4..8].copy_from_slice(
+        &u32::try_from(payload.len()).expect("payloads are bounded").to_le_bytes(),
+    );
     h[8..16].copy_from_slice(&group.to_le_bytes());
     h[16..24].copy_from_slice(&index.to_le_bytes());
     h[24..32].copy_from_slice(&term.to_le_bytes());
@@ -205,7 +210,9 @@ fn state_payload(s: &GroupState) -> [u8; GROUP_STATE] {
     let vote = s.vote.map_or((0, 0), |v| (v.term, v.replica));
     let purged = s.purged.map_or((0, 0), |p| (p.index, p.term));
     let mut out = [0u8; GROUP_STATE];
-    for (i, value) in [vote.0, vote.1, purged.0, purged.1, s.base.unwrap_or(0)].into_iter().enumerate() {
+    for (i, value) in
+        [vote.0, vote.1, purged.0, purged.1, s.base.unwrap_or(0)].into_iter().enumerate()
+    {
         out[i * 8..i * 8 + 8].copy_from_slice(&value.to_le_bytes());
     }
     out
@@ -214,8 +221,8 @@ fn state_payload(s: &GroupState) -> [u8; GROUP_STATE] {
 /// Why bytes are not the expected batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BatchFault {
-    /// Not a whole batch of this log and segment with a sequence that may be: nothing was written here, or a torn or
-    /// damaged batch, or content of an earlier use.
+    /// Not a whole batch of this log and segment with a sequence that may be: nothing was written
+    /// here, or a torn or damaged batch, or content of an earlier use.
     Invalid,
     /// A whole batch with a record or version this program does not know.
     Unsupported,
@@ -249,7 +256,8 @@ fn u64_at(b: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(b[at..at + 8].try_into().expect("eight bytes"))
 }
 
-/// Decodes the batch at the start of `bytes` if it belongs to the log and segment; the sequence is the caller's to judge.
+/// Decodes the batch at the start of `bytes` if it belongs to the log and segment; the sequence is
+/// the caller's to judge.
 ///
 /// # Errors
 /// [`BatchFault`].
@@ -265,13 +273,16 @@ pub(crate) fn decode_batch(bytes: &[u8], log: u64, segment: u64) -> Result<Batch
     let end = BATCH_HEADER.checked_add(body).ok_or(BatchFault::Invalid)?;
     let used = bytes.get(..end).ok_or(BatchFault::Invalid)?;
     let count = u32_at(head, 36);
-    let mut records = Vec::with_capacity(usize::try_from(count).unwrap_or(0).min(body / RECORD_HEADER));
+    let mut records =
+        Vec::with_capacity(usize::try_from(count).unwrap_or(0).min(body / RECORD_HEADER));
     let (mut at, mut crc, mut unknown) = (BATCH_HEADER, 0, false);
     for _ in 0..count {
         let (header, payload) = record_parts(used, at).ok_or(BatchFault::Invalid)?;
         crc = crc32c_append(crc, header);
         match record_of(header, payload) {
-            Some(record) => records.push(Found { group: u64_at(header, 8), record, at, payload: payload.len() }),
+            Some(record) => {
+                records.push(Found { group: u64_at(header, 8), record, at, payload: payload.len() })
+            }
             None => unknown = true,
         }
         at += record_bytes(payload.len());
@@ -323,7 +334,8 @@ fn record_of(header: &[u8], payload: &[u8]) -> Option<Record> {
 
 fn state_of(flags: u8, p: &[u8]) -> GroupState {
     let has = |bit| flags & bit != 0;
-    let vote = SavedVote { term: u64_at(p, 0), replica: u64_at(p, 8), committed: has(FLAG_COMMITTED) };
+    let vote =
+        SavedVote { term: u64_at(p, 0), replica: u64_at(p, 8), committed: has(FLAG_COMMITTED) };
     let purged = LogPoint { index: u64_at(p, 16), term: u64_at(p, 24) };
     GroupState {
         vote: has(FLAG_VOTE).then_some(vote),
@@ -332,8 +344,15 @@ fn state_of(flags: u8, p: &[u8]) -> GroupState {
     }
 }
 
-/// The payload of the entry record at `at`, if it is the record that is meant and its checksums hold.
-pub(crate) fn entry_payload(bytes: &[u8], at: usize, group: u64, kind: EntryKind, point: LogPoint) -> Option<&[u8]> {
+/// The payload of the entry record at `at`, if it is the record that is meant and its checksums
+/// hold.
+pub(crate) fn entry_payload(
+    bytes: &[u8],
+    at: usize,
+    group: u64,
+    kind: EntryKind,
+    point: LogPoint,
+) -> Option<&[u8]> {
     let (header, payload) = record_parts(bytes, at)?;
     let found = record_of(header, payload)?;
     (u64_at(header, 8) == group && found == Record::Entry { kind, point }).then_some(payload)

@@ -1,13 +1,15 @@
-//! One group's log in memory: which entries are live and where each one is. Pure; owned by [`super::core::Core`].
+//! One group's log in memory: which entries are live and where each one is. Pure; owned by
+//! [`super::core::Core`].
 //!
 //! ```text
 //!   purged      base                     next
 //!     |          | live entries           |
 //!  ...p | p+1 .. b, b+1, ..., b+n-1       | b+n
 //! ```
-//! Invariants: live entries are contiguous; `base == purged + 1` once anything was purged; a slot has a location from
-//! the moment its batch was encoded. During recovery a hole may appear in front of `base`, because the segments that
-//! held those entries are gone; a later purge or truncation must cover it, else the log is refused. Deliberately absent: IO.
+//! Invariants: live entries are contiguous; `base == purged + 1` once anything was purged; a slot
+//! has a location from the moment its batch was encoded. During recovery a hole may appear in front
+//! of `base`, because the segments that held those entries are gone; a later purge or truncation
+//! must cover it, else the log is refused. Deliberately absent: IO.
 
 use super::format::{EntryKind, LogPoint, SavedVote};
 use bytes::Bytes;
@@ -47,7 +49,8 @@ pub(super) struct Group {
     pub(super) purged: Option<LogPoint>,
     pub(super) base: Option<u64>,
     pub(super) slots: VecDeque<Slot>,
-    /// Recovery only: entries from here up to `base` are missing and not yet known to be purged or truncated.
+    /// Recovery only: entries from here up to `base` are missing and not yet known to be purged or
+    /// truncated.
     pub(super) hole: Option<u64>,
     /// An entry was read back and was not what had been written.
     pub(super) damaged: bool,
@@ -67,7 +70,8 @@ impl Group {
         }
     }
 
-    /// Whether the log holds another entry at that index, or must have held one before it was purged: terms never fall.
+    /// Whether the log holds another entry at that index, or must have held one before it was
+    /// purged: terms never fall.
     pub(super) fn differs(&self, point: LogPoint) -> bool {
         match (self.slot(point.index), self.purged) {
             (Some(slot), _) => slot.term != point.term,
@@ -89,7 +93,8 @@ impl Group {
 
     /// The last live entry in a segment before `segment`.
     pub(super) fn last_before(&self, segment: u64) -> Option<u64> {
-        let older = self.slots.partition_point(|slot| slot.location.is_some_and(|at| at.segment < segment));
+        let older =
+            self.slots.partition_point(|slot| slot.location.is_some_and(|at| at.segment < segment));
         Some(self.base? + older.checked_sub(1)? as u64)
     }
 
@@ -103,7 +108,8 @@ impl Group {
     /// Removes the entries from `from` on.
     pub(super) fn truncate_from(&mut self, from: u64) -> Removed {
         let Some(base) = self.base else { return Removed::default() };
-        let keep = usize::try_from(from.saturating_sub(base)).unwrap_or(usize::MAX).min(self.slots.len());
+        let keep =
+            usize::try_from(from.saturating_sub(base)).unwrap_or(usize::MAX).min(self.slots.len());
         let removed = Removed::of(self.slots.drain(keep..));
         if let Some(missing) = self.hole
             && from < base
@@ -124,7 +130,8 @@ impl Group {
         }
         let first = point.index + 1;
         let base = self.base.unwrap_or(first);
-        let count = usize::try_from(first.saturating_sub(base)).unwrap_or(usize::MAX).min(self.slots.len());
+        let count =
+            usize::try_from(first.saturating_sub(base)).unwrap_or(usize::MAX).min(self.slots.len());
         let removed = Removed::of(self.slots.drain(..count));
         if first >= base {
             self.hole = None;

@@ -1,17 +1,20 @@
-//! The write-ahead log: one per process, shared by all Raft groups in it. Used by [`crate::log_store`].
+//! The write-ahead log: one per process, shared by all Raft groups in it. Used by
+//! [`crate::log_store`].
 //!
 //! ```text
 //!  append, vote, purge ──> Core (mutex): groups, queue ──> writer task ──> batch ──> segment file
 //!  (any group)                    ^                            |  one write in flight
 //!                                 └──── callbacks, freeing <───┘
 //! ```
-//! Everything that is queued when the writer turns to the queue goes into one batch and shares one flush; it never waits
-//! for more. Invariants: a callback is called with `Ok` only after its records and all records queued before them are
-//! durable; a failed or short write ends the log for good ([`Wal::ended`]) and every later call fails; a full disk ends
-//! nothing: the log waits for space and refuses by [`Wal::admit`] before it is needed; memory is bounded by the limits
-//! named `WAL_*`. Files: `core` is the state, `writer` the task, `segments` the files, `format` the bytes, `read` the way
-//! back, `replay` and `recovery` the start. Deliberately absent: moving live entries out of old segments; the owner
-//! checkpoints and purges the groups that [`Wal::outside`] names.
+//! Everything that is queued when the writer turns to the queue goes into one batch and shares one
+//! flush; it never waits for more. Invariants: a callback is called with `Ok` only after its
+//! records and all records queued before them are durable; a failed or short write ends the log for
+//! good ([`Wal::ended`]) and every later call fails; a full disk ends nothing: the log waits for
+//! space and refuses by [`Wal::admit`] before it is needed; memory is bounded by the limits named
+//! `WAL_*`. Files: `core` is the state, `writer` the task, `segments` the files, `format` the
+//! bytes, `read` the way back, `replay` and `recovery` the start. Deliberately absent: moving live
+//! entries out of old segments; the owner checkpoints and purges the groups that [`Wal::outside`]
+//! names.
 
 mod cache;
 mod core;
@@ -42,7 +45,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
-/// Called once, when what it was given with is durable or never will be. Runs on the writer's task: it must not block.
+/// Called once, when what it was given with is durable or never will be. Runs on the writer's task:
+/// it must not block.
 pub type Completion = Box<dyn FnOnce(Result<(), WalError>) + Send>;
 
 /// One entry of a group's log.
@@ -111,7 +115,8 @@ impl Shared {
     }
 }
 
-/// A handle to the log; clones share it. The log closes when the last one is dropped, after writing what is queued.
+/// A handle to the log; clones share it. The log closes when the last one is dropped, after writing
+/// what is queued.
 #[derive(Clone)]
 pub struct Wal {
     handle: Arc<Handle>,
@@ -124,12 +129,13 @@ impl std::fmt::Debug for Wal {
 }
 
 impl Wal {
-    /// Opens the log in the subdirectory `sub` of a data directory, creating it if there is none; recovers it on the
-    /// blocking pool and starts the writer on the calling tokio runtime, on which it stays.
+    /// Opens the log in the subdirectory `sub` of a data directory, creating it if there is none;
+    /// recovers it on the blocking pool and starts the writer on the calling tokio runtime, on
+    /// which it stays.
     ///
     /// # Errors
-    /// `Corrupt` when what is on disk cannot be right, `Unsupported` when a newer version wrote it, `NoSpace` when the
-    /// first segment cannot be created, `TooBig` for impossible options, `Io`.
+    /// `Corrupt` when what is on disk cannot be right, `Unsupported` when a newer version wrote it,
+    /// `NoSpace` when the first segment cannot be created, `TooBig` for impossible options, `Io`.
     pub async fn open(dir: &DataDir, sub: &str, mut options: WalOptions) -> Result<Self, WalError> {
         if ogee_common::sim::running() {
             // Small ones: they roll often, and hundreds of simulated disks fit into memory.
@@ -192,7 +198,8 @@ impl Wal {
         }
     }
 
-    /// Becomes `Some` when the log takes nothing any more, for whatever reason. The process then stops its replicas (INV).
+    /// Becomes `Some` when the log takes nothing any more, for whatever reason. The process then
+    /// stops its replicas (INV).
     #[must_use]
     pub fn ended(&self) -> watch::Receiver<Option<WalError>> {
         self.shared().ended.subscribe()
@@ -206,7 +213,8 @@ impl Wal {
         groups
     }
 
-    /// The store of one group; creates the group if it is new. Several stores of one group share its state.
+    /// The store of one group; creates the group if it is new. Several stores of one group share
+    /// its state.
     ///
     /// # Errors
     /// `TooBig` above [`ogee_common::limits::WAL_GROUPS_MAX`] groups.
@@ -215,7 +223,8 @@ impl Wal {
         Ok(crate::log_store::LogStore::new(self.clone(), group))
     }
 
-    /// Forgets a group with all its entries and its vote; durable when it returns. The caller has stopped its replica.
+    /// Forgets a group with all its entries and its vote; durable when it returns. The caller has
+    /// stopped its replica.
     ///
     /// # Errors
     /// `Poisoned`, `Closed`, `Io`.
@@ -229,13 +238,21 @@ impl Wal {
     #[must_use]
     pub fn group(&self, group: u64) -> GroupView {
         let core = self.shared().lock();
-        core.groups
-            .get(&group)
-            .map_or_else(GroupView::default, |g| GroupView { vote: g.vote, purged: g.purged, last: g.last(), damaged: g.damaged })
+        core.groups.get(&group).map_or_else(GroupView::default, |g| GroupView {
+            vote: g.vote,
+            purged: g.purged,
+            last: g.last(),
+            damaged: g.damaged,
+        })
     }
 
-    /// The first of `points` that is not what the log of `group` holds or held at that index, as far as it knows.
-    pub(crate) fn first_other(&self, group: u64, points: impl Iterator<Item = LogPoint>) -> Option<LogPoint> {
+    /// The first of `points` that is not what the log of `group` holds or held at that index, as
+    /// far as it knows.
+    pub(crate) fn first_other(
+        &self,
+        group: u64,
+        points: impl Iterator<Item = LogPoint>,
+    ) -> Option<LogPoint> {
         let mut points = points.peekable();
         points.peek()?;
         let core = self.shared().lock();
@@ -243,9 +260,10 @@ impl Wal {
         points.find(|point| group.differs(*point))
     }
 
-    /// Whether an entry with `bytes` of payload may be proposed, or taken from a leader. False only while the disk is full and the room that is left is
-    /// needed for votes, purges and what is already under way. One with less than a page carries no data but may well give room (deletions do), so it
-    /// gets into half of what is kept from the others.
+    /// Whether an entry with `bytes` of payload may be proposed, or taken from a leader. False only
+    /// while the disk is full and the room that is left is needed for votes, purges and what is
+    /// already under way. One with less than a page carries no data but may well give room
+    /// (deletions do), so it gets into half of what is kept from the others.
     ///
     /// # Errors
     /// `NoSpace`; `Poisoned` and `Closed` as appends.
@@ -284,23 +302,43 @@ impl Wal {
         }
     }
 
-    /// Appends entries, the first one directly behind the group's last. They are readable when this returns; `done` is
-    /// called when all of them are durable, after the callbacks of everything queued earlier.
+    /// Appends entries, the first one directly behind the group's last. They are readable when this
+    /// returns; `done` is called when all of them are durable, after the callbacks of everything
+    /// queued earlier.
     ///
     /// # Errors
-    /// `Gap`, `TooBig`: nothing was appended. `Poisoned`, `Closed`. In all these cases `done` is dropped uncalled.
-    pub fn append(&self, group: u64, entries: Vec<LogEntry>, done: Completion) -> Result<(), WalError> {
+    /// `Gap`, `TooBig`: nothing was appended. `Poisoned`, `Closed`. In all these cases `done` is
+    /// dropped uncalled.
+    pub fn append(
+        &self,
+        group: u64,
+        entries: Vec<LogEntry>,
+        done: Completion,
+    ) -> Result<(), WalError> {
         self.change(|core| core.append(group, entries, &[], done)).map(drop)
     }
 
-    /// As [`Wal::append`], for entries of which some wait for [`Wal::settle`]: those with indexes in `held`. Returns their stamps, in order.
-    pub(crate) fn append_held(&self, group: u64, entries: Vec<LogEntry>, held: &[u64], done: Completion) -> Result<Vec<u64>, WalError> {
+    /// As [`Wal::append`], for entries of which some wait for [`Wal::settle`]: those with indexes
+    /// in `held`. Returns their stamps, in order.
+    pub(crate) fn append_held(
+        &self,
+        group: u64,
+        entries: Vec<LogEntry>,
+        held: &[u64],
+        done: Completion,
+    ) -> Result<Vec<u64>, WalError> {
         self.change(|core| core.append(group, entries, held, done))
     }
 
-    /// Says what became of held entries, by their stamps: what their records say instead of the payload, or `None`, the payload.
+    /// Says what became of held entries, by their stamps: what their records say instead of the
+    /// payload, or `None`, the payload.
     pub(crate) fn settle(&self, group: u64, placed: Vec<(u64, Option<Bytes>)>) {
-        let settled = self.change(|core| Ok(placed.into_iter().map(|(stamp, reference)| core.settle(group, stamp, reference)).sum::<usize>()));
+        let settled = self.change(|core| {
+            Ok(placed
+                .into_iter()
+                .map(|(stamp, reference)| core.settle(group, stamp, reference))
+                .sum::<usize>())
+        });
         stats::Counters::add(&self.shared().counters.placed_bytes, settled.unwrap_or(0) as u64);
     }
 
@@ -320,7 +358,8 @@ impl Wal {
         self.change(|core| core.truncate_from(group, from))
     }
 
-    /// Removes the entries up to `point`, which may lie beyond the last one; durable before anything queued later.
+    /// Removes the entries up to `point`, which may lie beyond the last one; durable before
+    /// anything queued later.
     ///
     /// # Errors
     /// `Poisoned`, `Closed`.
@@ -328,17 +367,23 @@ impl Wal {
         self.change(|core| core.purge(group, point))
     }
 
-    /// The live entries of a range: at least one if there is any, then up to `max_bytes` of payload. Reads files on the
-    /// blocking pool when an entry is not cached.
+    /// The live entries of a range: at least one if there is any, then up to `max_bytes` of
+    /// payload. Reads files on the blocking pool when an entry is not cached.
     ///
     /// # Errors
     /// `Corrupt` when a stored entry is not what was written; `Io`.
-    pub async fn read(&self, group: u64, range: Range<u64>, max_bytes: usize) -> Result<Vec<LogEntry>, WalError> {
+    pub async fn read(
+        &self,
+        group: u64,
+        range: Range<u64>,
+        max_bytes: usize,
+    ) -> Result<Vec<LogEntry>, WalError> {
         self.shared().read(group, range, max_bytes).await
     }
 
-    /// The groups with live entries outside the newest segments of together at most `keep_bytes`, each with the index of its last one there:
-    /// purging them up to it frees those segments. The segment that is being written always counts as inside.
+    /// The groups with live entries outside the newest segments of together at most `keep_bytes`,
+    /// each with the index of its last one there: purging them up to it frees those segments. The
+    /// segment that is being written always counts as inside.
     #[must_use]
     pub fn outside(&self, keep_bytes: u64) -> Vec<(u64, u64)> {
         let core = self.shared().lock();
@@ -347,9 +392,15 @@ impl Wal {
             bytes += segment.file.bytes();
             bytes <= keep_bytes
         });
-        let Some(first) = inside.last().or(core.segments.back()).map(|segment| segment.number) else { return vec![] };
-        let mut outside: Vec<(u64, u64)> =
-            core.groups.iter().filter_map(|(id, group)| Some((*id, group.last_before(first)?))).collect();
+        let Some(first) = inside.last().or(core.segments.back()).map(|segment| segment.number)
+        else {
+            return vec![];
+        };
+        let mut outside: Vec<(u64, u64)> = core
+            .groups
+            .iter()
+            .filter_map(|(id, group)| Some((*id, group.last_before(first)?)))
+            .collect();
         outside.sort_unstable();
         outside
     }

@@ -1,9 +1,11 @@
-//! Reading entries: from the cache where they are, else from the segment files on the blocking pool.
+//! Reading entries: from the cache where they are, else from the segment files on the blocking
+//! pool.
 //!
-//! Called for replication to a lagging follower and for the replay after a restart. Invariants: what is returned is one
-//! moment's view, contiguous, without holes; an entry read from a file is returned only if its record is the one that
-//! was written there (group, term, index and both checksums), else the read fails as corrupt. A segment is not reused
-//! while a read of it is under way, because the read holds its file. Neighbouring entries share one file read.
+//! Called for replication to a lagging follower and for the replay after a restart. Invariants:
+//! what is returned is one moment's view, contiguous, without holes; an entry read from a file is
+//! returned only if its record is the one that was written there (group, term, index and both
+//! checksums), else the read fails as corrupt. A segment is not reused while a read of it is under
+//! way, because the read holds its file. Neighbouring entries share one file read.
 
 use super::core::Core;
 use super::error::{WalError, WalErrorKind};
@@ -17,7 +19,8 @@ use std::sync::Arc;
 
 /// Bytes of one file read at most, unless one entry is larger.
 const SPAN_BYTES_MAX: u64 = 4 << 20;
-/// Bytes of others' records that are read through rather than left out: one more read costs as much as this.
+/// Bytes of others' records that are read through rather than left out: one more read costs as much
+/// as this.
 const SPAN_GAP_MAX: u64 = 64 << 10;
 
 /// An entry that must be read from its segment.
@@ -58,7 +61,12 @@ fn plan(core: &Core, group: u64, range: &Range<u64>, max_bytes: usize) -> Plan {
                 let segment = core.segments.iter().find(|s| s.number == location.segment);
                 let segment = segment.expect("a segment stays while an entry in it is live");
                 let (at, file) = (out.entries.len(), Arc::clone(&segment.file));
-                out.stored.push(Stored { at, file, location, bytes: record_bytes(slot.stored) as u64 });
+                out.stored.push(Stored {
+                    at,
+                    file,
+                    location,
+                    bytes: record_bytes(slot.stored) as u64,
+                });
                 Bytes::new()
             }
             (None, _) => Bytes::new(),
@@ -69,8 +77,14 @@ fn plan(core: &Core, group: u64, range: &Range<u64>, max_bytes: usize) -> Plan {
 }
 
 impl Shared {
-    /// The live entries of `range`, at least one (if there is one) and then up to `max_bytes` of payload.
-    pub(super) async fn read(&self, group: u64, range: Range<u64>, max_bytes: usize) -> Result<Vec<LogEntry>, WalError> {
+    /// The live entries of `range`, at least one (if there is one) and then up to `max_bytes` of
+    /// payload.
+    pub(super) async fn read(
+        &self,
+        group: u64,
+        range: Range<u64>,
+        max_bytes: usize,
+    ) -> Result<Vec<LogEntry>, WalError> {
         let Plan { entries, stored } = plan(&self.lock(), group, &range, max_bytes);
         if stored.is_empty() {
             return Ok(entries);
@@ -89,7 +103,11 @@ impl Shared {
     }
 }
 
-fn fill(group: u64, mut entries: Vec<LogEntry>, stored: &[Stored]) -> Result<Vec<LogEntry>, WalError> {
+fn fill(
+    group: u64,
+    mut entries: Vec<LogEntry>,
+    stored: &[Stored],
+) -> Result<Vec<LogEntry>, WalError> {
     let mut rest = stored;
     while let Some(first) = rest.first() {
         let (span, behind) = rest.split_at(span_len(rest));
@@ -97,21 +115,34 @@ fn fill(group: u64, mut entries: Vec<LogEntry>, stored: &[Stored]) -> Result<Vec
         let align = ALIGN as u64;
         let start = first.location.offset / align * align;
         let last = span.last().unwrap_or(first);
-        let end = (last.location.offset + last.bytes).next_multiple_of(align).min(first.file.bytes());
+        let end =
+            (last.location.offset + last.bytes).next_multiple_of(align).min(first.file.bytes());
         let len = usize::try_from(end - start).unwrap_or(usize::MAX);
         let bytes = first.file.read(start, len).map_err(|e| WalError::disk("read log entry", e))?;
         for s in span {
             let entry = &mut entries[s.at];
             let at = usize::try_from(s.location.offset - start).unwrap_or(usize::MAX);
-            entry.payload = payload_of(&bytes, at, group, entry.kind, entry.point()).ok_or_else(|| {
-                WalError::at(WalErrorKind::Corrupt, "read log entry", s.location.segment, s.location.offset)
-            })?;
+            entry.payload =
+                payload_of(&bytes, at, group, entry.kind, entry.point()).ok_or_else(|| {
+                    WalError::at(
+                        WalErrorKind::Corrupt,
+                        "read log entry",
+                        s.location.segment,
+                        s.location.offset,
+                    )
+                })?;
         }
     }
     Ok(entries)
 }
 
-fn payload_of(bytes: &[u8], at: usize, group: u64, kind: EntryKind, point: LogPoint) -> Option<Bytes> {
+fn payload_of(
+    bytes: &[u8],
+    at: usize,
+    group: u64,
+    kind: EntryKind,
+    point: LogPoint,
+) -> Option<Bytes> {
     entry_payload(bytes, at, group, kind, point).map(Bytes::copy_from_slice)
 }
 

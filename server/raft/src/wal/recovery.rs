@@ -1,18 +1,21 @@
-//! Opening the log: finds the segments, verifies them and rebuilds the state. Blocks; runs once, before the writer.
+//! Opening the log: finds the segments, verifies them and rebuilds the state. Blocks; runs once,
+//! before the writer.
 //!
-//! There is one write in flight at a time, so whatever was acknowledged lies in front of the first batch that is not
-//! whole. The rules, and nothing is ever guessed:
+//! There is one write in flight at a time, so whatever was acknowledged lies in front of the first
+//! batch that is not whole. The rules, and nothing is ever guessed:
 //! - segment files are numbered without a gap, and batches without a gap over all of them;
-//! - a segment that has a successor must be whole up to the number the successor's head continues from (behind that lie
-//!   torn batches of a crash that was recovered before);
-//! - in the last segment everything behind the first batch that is not whole is a torn tail, but a whole batch of this
-//!   segment further on means that the log was damaged, and it is refused;
-//! - a mark (a batch without records that is not the first of its segment) ends what is read, and is not counted: it was not flushed, so a
-//!   power cut may take it after a successor was begun. The successor's head has its sequence;
+//! - a segment that has a successor must be whole up to the number the successor's head continues
+//!   from (behind that lie torn batches of a crash that was recovered before);
+//! - in the last segment everything behind the first batch that is not whole is a torn tail, but a
+//!   whole batch of this segment further on means that the log was damaged, and it is refused;
+//! - a mark (a batch without records that is not the first of its segment) ends what is read, and
+//!   is not counted: it was not flushed, so a power cut may take it after a successor was begun.
+//!   The successor's head has its sequence;
 //! - a group whose live entries are not contiguous is refused.
 //!
-//! What is found counts, so the last segment is flushed: a killed process may have written without flushing. After recovery nothing is written into a
-//! segment that was written before, so torn bytes are never reinterpreted.
+//! What is found counts, so the last segment is flushed: a killed process may have written without
+//! flushing. After recovery nothing is written into a segment that was written before, so torn
+//! bytes are never reinterpreted.
 
 use super::core::Core;
 use super::error::{WalError, WalErrorKind};
@@ -48,7 +51,11 @@ fn disk(e: ogee_disk::DiskError) -> WalError {
 }
 
 /// Opens or creates the log in `sub` of the data directory.
-pub(super) fn recover(dir: &DataDir, sub: &str, new_core: impl Fn(u64) -> Core) -> Result<Recovered, WalError> {
+pub(super) fn recover(
+    dir: &DataDir,
+    sub: &str,
+    new_core: impl Fn(u64) -> Core,
+) -> Result<Recovered, WalError> {
     dir.create_dir(sub).map_err(disk)?;
     let path = |name: &str| format!("{sub}/{name}");
     dir.unlink(&path(TEMP_NAME)).map_err(disk)?;
@@ -92,7 +99,8 @@ pub(super) fn recover(dir: &DataDir, sub: &str, new_core: impl Fn(u64) -> Core) 
     Ok(Recovered { core, identity, next_number, empty: empties.into_iter().next().map(|f| f.file) })
 }
 
-/// Segments without a head may only be the last ones, which a crash left prepared or with a torn first batch.
+/// Segments without a head may only be the last ones, which a crash left prepared or with a torn
+/// first batch.
 fn check_order(found: &[Found], identity: Identity) -> Result<(), WalError> {
     for pair in found.windows(2) {
         if pair[1].number != pair[0].number + 1 {
@@ -119,13 +127,19 @@ fn head_of(file: &LogFile, log: u64, number: u64) -> Result<Option<u64>, WalErro
     }
     let first = file.read(0, ALIGN).map_err(disk)?;
     let body = u32::from_le_bytes(first[32..36].try_into().expect("four bytes"));
-    let bytes = (u64::from(body) + BATCH_HEADER as u64).next_multiple_of(ALIGN as u64).min(file.bytes());
-    let whole = file.read(0, usize::try_from(bytes).unwrap_or(ALIGN).min(whole_bytes(file))).map_err(disk)?;
+    let bytes =
+        (u64::from(body) + BATCH_HEADER as u64).next_multiple_of(ALIGN as u64).min(file.bytes());
+    let whole = file
+        .read(0, usize::try_from(bytes).unwrap_or(ALIGN).min(whole_bytes(file)))
+        .map_err(disk)?;
     match decode_batch(&whole, log, number) {
         Ok(batch) => Ok(Some(batch.sequence)),
-        Err(BatchFault::Unsupported) => Err(WalError::at(WalErrorKind::Unsupported, "read segment", number, 0)),
+        Err(BatchFault::Unsupported) => {
+            Err(WalError::at(WalErrorKind::Unsupported, "read segment", number, 0))
+        }
         Err(BatchFault::Invalid) => {
-            // Nothing was acknowledged from a segment whose first batch is not whole; a whole one behind it says else.
+            // Nothing was acknowledged from a segment whose first batch is not whole; a whole one
+            // behind it says else.
             let all = file.read(0, whole_bytes(file)).map_err(disk)?;
             refuse_later_batches(&all, ALIGN, log, number, 0)?;
             Ok(None)
@@ -134,7 +148,12 @@ fn head_of(file: &LogFile, log: u64, number: u64) -> Result<Option<u64>, WalErro
 }
 
 /// Replays one segment up to the batch its successor continues from, or up to its torn tail.
-fn replay(core: &mut Core, log: u64, segment: &Found, next_head: Option<u64>) -> Result<(), WalError> {
+fn replay(
+    core: &mut Core,
+    log: u64,
+    segment: &Found,
+    next_head: Option<u64>,
+) -> Result<(), WalError> {
     let number = segment.number;
     let bytes = segment.file.read(0, whole_bytes(&segment.file)).map_err(disk)?;
     let mut at = 0usize;
@@ -148,7 +167,12 @@ fn replay(core: &mut Core, log: u64, segment: &Found, next_head: Option<u64>) ->
         let batch = match decode_batch(&bytes[at.min(bytes.len())..], log, number) {
             Ok(batch) if batch.sequence == core.sequence + 1 => batch,
             Err(BatchFault::Unsupported) => {
-                return Err(WalError::at(WalErrorKind::Unsupported, "read batch", number, at as u64));
+                return Err(WalError::at(
+                    WalErrorKind::Unsupported,
+                    "read batch",
+                    number,
+                    at as u64,
+                ));
             }
             // With a successor, the batches up to its head were acknowledged.
             _ if next_head.is_some() => return Err(corrupt("read batch", number, at as u64)),
@@ -174,11 +198,19 @@ fn apply(core: &mut Core, segment: u64, at: usize, batch: &Batch) {
 }
 
 /// Fails if a whole batch of this segment, newer than `sequence`, starts at `from` or behind.
-fn refuse_later_batches(bytes: &[u8], from: usize, log: u64, number: u64, sequence: u64) -> Result<(), WalError> {
+fn refuse_later_batches(
+    bytes: &[u8],
+    from: usize,
+    log: u64,
+    number: u64,
+    sequence: u64,
+) -> Result<(), WalError> {
     let magic = BATCH_MAGIC.to_le_bytes();
     for at in (from..bytes.len()).step_by(ALIGN) {
         let rest = &bytes[at..];
-        if rest.starts_with(&magic) && decode_batch(rest, log, number).is_ok_and(|b| b.sequence > sequence) {
+        if rest.starts_with(&magic)
+            && decode_batch(rest, log, number).is_ok_and(|b| b.sequence > sequence)
+        {
             return Err(corrupt("read batch before a whole one", number, at as u64));
         }
     }

@@ -1,8 +1,10 @@
-//! Rebuilding the state from records, and the running summary that heads of segments repeat. Pure; called by recovery
-//! for every record found, and by the encoder for every record written, so that both see the same history.
+//! Rebuilding the state from records, and the running summary that heads of segments repeat. Pure;
+//! called by recovery for every record found, and by the encoder for every record written, so that
+//! both see the same history.
 //!
-//! Invariant: after the same records, `logged` is the same whether they were written or read back. Segments that were
-//! freed are missing at the front, so entries may seem to be missing until a later purge or truncation covers them.
+//! Invariant: after the same records, `logged` is the same whether they were written or read back.
+//! Segments that were freed are missing at the front, so entries may seem to be missing until a
+//! later purge or truncation covers them.
 
 use super::core::Core;
 use super::format::{GroupState, Record};
@@ -10,8 +12,15 @@ use super::group::{Location, Slot};
 use std::collections::{BTreeMap, HashMap};
 
 impl Core {
-    /// Takes a record found by recovery. A state at the head of a later segment repeats what is known already.
-    pub(super) fn replay(&mut self, group: u64, record: Record, payload: usize, location: Location) {
+    /// Takes a record found by recovery. A state at the head of a later segment repeats what is
+    /// known already.
+    pub(super) fn replay(
+        &mut self,
+        group: u64,
+        record: Record,
+        payload: usize,
+        location: Location,
+    ) {
         let known = self.logged.contains_key(&group);
         note_logged(&mut self.logged, group, &record);
         let log = self.groups.entry(group).or_default();

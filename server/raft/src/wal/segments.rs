@@ -1,9 +1,10 @@
-//! Segment files: their names, the identity of the log, and the preparation of the next segment. Blocking; called by
-//! recovery and by the writer's housekeeping job.
+//! Segment files: their names, the identity of the log, and the preparation of the next segment.
+//! Blocking; called by recovery and by the writer's housekeeping job.
 //!
-//! A freed segment keeps its name until it is reused, and the oldest is reused first, so the files always carry
-//! consecutive numbers: a missing one is seen at the next start. Before a file is reused its new name is durable, so that no
-//! batch is ever written into a file that a crash could give its old name back.
+//! A freed segment keeps its name until it is reused, and the oldest is reused first, so the files
+//! always carry consecutive numbers: a missing one is seen at the next start. Before a file is
+//! reused its new name is durable, so that no batch is ever written into a file that a crash could
+//! give its old name back.
 
 use super::error::{WalError, WalErrorKind};
 use ogee_common::checksum::crc32c;
@@ -37,7 +38,8 @@ pub(super) fn segment_number(name: &str) -> Option<u64> {
 pub(super) struct Identity {
     /// Random, in every batch.
     pub(super) log: u64,
-    /// Set once the first batch is durable; from then on a log without a segment is damage, not a new log.
+    /// Set once the first batch is durable; from then on a log without a segment is damage, not a
+    /// new log.
     pub(super) used: bool,
 }
 
@@ -69,12 +71,17 @@ impl Identity {
         if b[..4] != *IDENTITY_MAGIC || b[4] != 1 || b[5] > 1 || crc != crc32c(&b[..20]) {
             return None;
         }
-        Some(Self { log: u64::from_le_bytes(b[8..16].try_into().expect("eight bytes")), used: b[5] == 1 })
+        Some(Self {
+            log: u64::from_le_bytes(b[8..16].try_into().expect("eight bytes")),
+            used: b[5] == 1,
+        })
     }
 
     pub(super) fn read(dir: &DataDir, path: &str) -> Result<Option<Self>, WalError> {
         let op = "read log identity";
-        let Some(bytes) = dir.read_small(path, 4096).map_err(|e| WalError::disk(op, e))? else { return Ok(None) };
+        let Some(bytes) = dir.read_small(path, 4096).map_err(|e| WalError::disk(op, e))? else {
+            return Ok(None);
+        };
         Self::decode(&bytes).map(Some).ok_or(WalError::new(WalErrorKind::Corrupt, op))
     }
 }
@@ -91,9 +98,14 @@ impl Place {
         format!("{}/{name}", self.sub)
     }
 
-    /// Makes the file of segment `number`: the freed one if there is one of the right size, else a new one.
-    /// A freed file of another size is removed; it is the oldest, so no gap arises.
-    pub(super) fn prepare(&self, number: u64, bytes: u64, freed: Option<(u64, Arc<LogFile>)>) -> Result<Arc<LogFile>, DiskError> {
+    /// Makes the file of segment `number`: the freed one if there is one of the right size, else a
+    /// new one. A freed file of another size is removed; it is the oldest, so no gap arises.
+    pub(super) fn prepare(
+        &self,
+        number: u64,
+        bytes: u64,
+        freed: Option<(u64, Arc<LogFile>)>,
+    ) -> Result<Arc<LogFile>, DiskError> {
         let name = self.path(&segment_name(number));
         if let Some((old, file)) = freed {
             if file.bytes() == bytes {

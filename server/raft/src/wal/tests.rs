@@ -1,5 +1,5 @@
-//! Tests of the log as a whole: sharing of flushes, recovery, refusal, reuse, poison, a full disk. The crash property
-//! and the format have files of their own.
+//! Tests of the log as a whole: sharing of flushes, recovery, refusal, reuse, poison, a full disk.
+//! The crash property and the format have files of their own.
 
 mod crash;
 mod flips;
@@ -14,10 +14,19 @@ use tempfile::TempDir;
 pub(super) const SEGMENT: u64 = 64 << 10;
 
 pub(super) fn small() -> WalOptions {
-    WalOptions { segment_bytes: SEGMENT, cache_bytes: 16 << 10, spare_segments: 1, engine: LogEngine::Auto }
+    WalOptions {
+        segment_bytes: SEGMENT,
+        cache_bytes: 16 << 10,
+        spare_segments: 1,
+        engine: LogEngine::Auto,
+    }
 }
 
-pub(super) async fn open_with(path: &Path, options: WalOptions, plan: Option<Arc<FaultPlan>>) -> Result<Wal, WalError> {
+pub(super) async fn open_with(
+    path: &Path,
+    options: WalOptions,
+    plan: Option<Arc<FaultPlan>>,
+) -> Result<Wal, WalError> {
     let dir = DataDir::open_with_faults(path, plan).expect("data directory");
     Wal::open(&dir, "wal", options).await
 }
@@ -74,7 +83,8 @@ async fn appends_of_many_groups_share_a_flush() {
     let wal = open(temp.path()).await;
     put_durably(&wal, 1, vec![entry(0, 1, 100)]).await;
     let before = wal.stats().flushes;
-    let waiting: Vec<Durable> = (10..42).map(|group| put(&wal, group, vec![entry(0, 1, 200)])).collect();
+    let waiting: Vec<Durable> =
+        (10..42).map(|group| put(&wal, group, vec![entry(0, 1, 200)])).collect();
     for durable in waiting {
         durable.wait("append").await.expect("durable");
     }
@@ -97,7 +107,11 @@ async fn appends_of_many_groups_share_a_flush() {
     }
     let after = wal.stats();
     assert_eq!(after.entries - before.entries, 32 * 30);
-    assert!(after.flushes - before.flushes <= 32 * 30 / 8, "{} flushes", after.flushes - before.flushes);
+    assert!(
+        after.flushes - before.flushes <= 32 * 30 / 8,
+        "{} flushes",
+        after.flushes - before.flushes
+    );
     wal.close().await.expect("close");
 }
 
@@ -115,7 +129,8 @@ async fn callbacks_come_in_order_and_mean_durable() {
             })
         };
         wal.append(1, vec![entry(0, 1, 30_000)], note(0)).expect("append");
-        wal.save_vote(1, SavedVote { term: 2, replica: 9, committed: true }, note(1)).expect("vote");
+        wal.save_vote(1, SavedVote { term: 2, replica: 9, committed: true }, note(1))
+            .expect("vote");
         wal.append(2, vec![entry(0, 1, 30_000), entry(1, 1, 30_000)], note(2)).expect("append");
         wal.append(1, vec![entry(1, 2, 10)], note(3)).expect("append");
         put(&wal, 3, vec![entry(0, 1, 10)])
@@ -129,7 +144,8 @@ async fn callbacks_come_in_order_and_mean_durable() {
 async fn a_closed_log_comes_back_whole() {
     for engine in [LogEngine::Auto, LogEngine::Blocking] {
         let temp = temp();
-        let wal = open_with(temp.path(), WalOptions { engine, ..small() }, None).await.expect("open");
+        let wal =
+            open_with(temp.path(), WalOptions { engine, ..small() }, None).await.expect("open");
         let vote = SavedVote { term: 3, replica: 8, committed: false };
         for index in 0..20 {
             put(&wal, 5, vec![entry(index, 1, 9000)]);
@@ -143,12 +159,14 @@ async fn a_closed_log_comes_back_whole() {
         assert_eq!(refused.kind(), WalErrorKind::Closed);
         drop(wal);
 
-        let wal = open_with(temp.path(), WalOptions { engine, ..small() }, None).await.expect("reopen");
+        let wal =
+            open_with(temp.path(), WalOptions { engine, ..small() }, None).await.expect("reopen");
         let view = wal.group(5);
         assert_eq!(view.vote, Some(vote));
         assert_eq!(view.purged, Some(LogPoint { term: 1, index: 4 }));
         assert_eq!(view.last, Some(LogPoint { term: 3, index: 15 }));
-        let expect: Vec<LogEntry> = (5..15).map(|i| entry(i, 1, 9000)).chain([entry(15, 3, 10)]).collect();
+        let expect: Vec<LogEntry> =
+            (5..15).map(|i| entry(i, 1, 9000)).chain([entry(15, 3, 10)]).collect();
         assert_eq!(all(&wal, 5).await, expect);
         assert_eq!(wal.groups(), vec![5]);
     }
@@ -171,7 +189,10 @@ async fn segments_are_reused_and_old_content_stays_dead() {
     let mut index = 0;
     for round in 0..4 {
         let wal = open(temp.path()).await;
-        assert_eq!(all(&wal, 1).await, (index.max(3) - 3..index).map(|i| entry(i, 1, 5000)).collect::<Vec<_>>());
+        assert_eq!(
+            all(&wal, 1).await,
+            (index.max(3) - 3..index).map(|i| entry(i, 1, 5000)).collect::<Vec<_>>()
+        );
         for _ in 0..100 {
             put_durably(&wal, 1, vec![entry(index, 1, 5000)]).await;
             if index >= 3 {
@@ -198,15 +219,23 @@ async fn a_group_that_purges_nothing_is_named() {
         wal.purge(2, LogPoint { term: 1, index }).expect("purge");
     }
     let pressure = wal.pressure();
-    assert!(pressure.segments >= 4 && pressure.bytes == pressure.segments as u64 * SEGMENT, "{pressure:?}");
+    assert!(
+        pressure.segments >= 4 && pressure.bytes == pressure.segments as u64 * SEGMENT,
+        "{pressure:?}"
+    );
     assert_eq!(wal.outside(pressure.bytes), []);
     assert_eq!(wal.outside(pressure.bytes - 1), [(1, 0)]);
-    assert_eq!(wal.outside(0), [(1, 0)], "what the other group has left is in the segment that is being written");
+    assert_eq!(
+        wal.outside(0),
+        [(1, 0)],
+        "what the other group has left is in the segment that is being written"
+    );
     wal.purge(1, LogPoint { term: 1, index: 0 }).expect("purge");
     put_durably(&wal, 2, vec![entry(60, 1, 10)]).await;
     assert_eq!(wal.pressure().segments, 1, "the pinned segments are free");
     for index in 61..200 {
-        // Each flush looks after the deletion of one more segment; what is appended is purged, so no new one is pinned.
+        // Each flush looks after the deletion of one more segment; what is appended is purged, so
+        // no new one is pinned.
         put_durably(&wal, 2, vec![entry(index, 1, 10)]).await;
         wal.purge(2, LogPoint { term: 1, index }).expect("purge");
     }
@@ -222,7 +251,8 @@ async fn a_segment_answers_for_what_its_references_name() {
     let wal = open(temp.path()).await;
     for index in 0..12 {
         let (done, durable) = completion();
-        let stamps = wal.append_held(1, vec![entry(index, 1, 30_000)], &[index], done).expect("append");
+        let stamps =
+            wal.append_held(1, vec![entry(index, 1, 30_000)], &[index], done).expect("append");
         wal.settle(1, vec![(stamps[0], Some(Bytes::from_static(b"there")))]);
         durable.wait("append").await.expect("durable");
         until("the next segment to be prepared", || wal.pressure().room_bytes >= SEGMENT).await;
@@ -230,7 +260,8 @@ async fn a_segment_answers_for_what_its_references_name() {
     assert!(wal.stats().bytes < SEGMENT, "{:?}", wal.stats());
     assert!((5..=7).contains(&wal.pressure().segments), "{:?}", wal.pressure());
     assert!((6..=8).contains(&wal.outside(2 * SEGMENT)[0].1), "{:?}", wal.outside(2 * SEGMENT));
-    // What a process that is killed now leaves behind: segments that were given up half empty, one after the other.
+    // What a process that is killed now leaves behind: segments that were given up half empty, one
+    // after the other.
     let killed = self::temp();
     std::fs::create_dir(killed.path().join("wal")).expect("create");
     for file in std::fs::read_dir(temp.path().join("wal")).expect("list") {
@@ -238,7 +269,10 @@ async fn a_segment_answers_for_what_its_references_name() {
         std::fs::copy(file.path(), killed.path().join("wal").join(file.file_name())).expect("copy");
     }
     let found = all(&open(killed.path()).await, 1).await;
-    assert_eq!(found.iter().map(|entry| entry.index).collect::<Vec<_>>(), (0..12).collect::<Vec<_>>());
+    assert_eq!(
+        found.iter().map(|entry| entry.index).collect::<Vec<_>>(),
+        (0..12).collect::<Vec<_>>()
+    );
     assert!(found.iter().all(|entry| entry.kind == EntryKind::Placed && entry.payload == "there"));
 }
 
@@ -253,7 +287,11 @@ async fn what_lies_outside_the_newest_segments_is_told_for_each_group() {
     let mut before = vec![(1, 0), (2, 0)];
     for kept in (0..bytes / SEGMENT).rev() {
         let outside = wal.outside(kept * SEGMENT);
-        assert_eq!(outside.iter().map(|(group, _)| *group).collect::<Vec<_>>(), [1, 2], "both wrote into each segment");
+        assert_eq!(
+            outside.iter().map(|(group, _)| *group).collect::<Vec<_>>(),
+            [1, 2],
+            "both wrote into each segment"
+        );
         let more = outside.iter().zip(&before).all(|(now, before)| now.1 >= before.1);
         assert!(more && outside[0].1.abs_diff(outside[1].1) <= 1, "{outside:?} after {before:?}");
         before = outside;
@@ -275,7 +313,10 @@ async fn what_was_replaced_while_it_was_queued_pins_nothing() {
         put(&wal, 1, vec![entry(index, 1, 4000), entry(index + 1, 1, 4000)]);
         wal.truncate_from(1, index).expect("truncate");
         put_durably(&wal, 1, vec![entry(index, 2, 4000)]).await;
-        assert_eq!(wal.read(1, index..index + 1, 1).await.expect("read"), vec![entry(index, 2, 4000)]);
+        assert_eq!(
+            wal.read(1, index..index + 1, 1).await.expect("read"),
+            vec![entry(index, 2, 4000)]
+        );
     }
     assert_eq!(all(&wal, 1).await, (0..40).map(|i| entry(i, 2, 4000)).collect::<Vec<_>>());
     wal.purge(1, LogPoint { term: 2, index: 39 }).expect("purge");
@@ -287,7 +328,8 @@ async fn what_was_replaced_while_it_was_queued_pins_nothing() {
 async fn cold_entries_are_read_from_files() {
     let temp = temp();
     let wal = open(temp.path()).await;
-    let entries: Vec<LogEntry> = (0..50).map(|i| entry(i, 1, if i % 5 == 0 { 0 } else { 3000 })).collect();
+    let entries: Vec<LogEntry> =
+        (0..50).map(|i| entry(i, 1, if i % 5 == 0 { 0 } else { 3000 })).collect();
     for e in &entries {
         put_durably(&wal, 1, vec![e.clone()]).await;
         put_durably(&wal, 2, vec![e.clone()]).await;
@@ -302,10 +344,16 @@ async fn cold_entries_are_read_from_files() {
 
     let oldest = temp.path().join("wal").join(&segment_files(temp.path())[0]);
     let mut bytes = std::fs::read(&oldest).expect("read file");
-    let at = bytes.windows(64).position(|w| w == [entry(1, 1, 1).payload[0]; 64]).expect("payload on disk");
+    let at = bytes
+        .windows(64)
+        .position(|w| w == [entry(1, 1, 1).payload[0]; 64])
+        .expect("payload on disk");
     bytes[at + 5] ^= 1;
     std::fs::write(&oldest, bytes).expect("damage");
-    assert_eq!(wal.read(1, 1..2, usize::MAX).await.expect_err("damaged").kind(), WalErrorKind::Corrupt);
+    assert_eq!(
+        wal.read(1, 1..2, usize::MAX).await.expect_err("damaged").kind(),
+        WalErrorKind::Corrupt
+    );
 }
 
 #[tokio::test]
@@ -332,7 +380,9 @@ async fn holes_are_refused() {
     let temp = temp();
     let wal = open(temp.path()).await;
     put_durably(&wal, 1, vec![entry(0, 1, 10)]).await;
-    for wrong in [vec![entry(2, 1, 10)], vec![entry(0, 1, 10)], vec![entry(1, 1, 10), entry(3, 1, 10)]] {
+    for wrong in
+        [vec![entry(2, 1, 10)], vec![entry(0, 1, 10)], vec![entry(1, 1, 10), entry(3, 1, 10)]]
+    {
         let refused = wal.append(1, wrong, Box::new(drop)).expect_err("hole");
         assert_eq!(refused.kind(), WalErrorKind::Gap);
     }
@@ -344,7 +394,8 @@ async fn a_removed_group_is_gone_and_may_start_anew() {
     let temp = temp();
     let wal = open(temp.path()).await;
     put_durably(&wal, 1, vec![entry(0, 1, 10), entry(1, 1, 10)]).await;
-    wal.save_vote(1, SavedVote { term: 1, replica: 1, committed: true }, Box::new(drop)).expect("vote");
+    wal.save_vote(1, SavedVote { term: 1, replica: 1, committed: true }, Box::new(drop))
+        .expect("vote");
     put(&wal, 1, vec![entry(2, 1, 10)]);
     wal.remove_group(1).await.expect("remove");
     assert!(wal.groups().is_empty() && wal.group(1) == GroupView::default());
@@ -370,7 +421,10 @@ async fn the_segment_size_may_change_between_runs() {
             wal.purge(1, LogPoint { term: 1, index: index.saturating_sub(2) }).expect("purge");
             index += 1;
         }
-        assert_eq!(all(&wal, 1).await, vec![entry(index - 2, 1, 30_000), entry(index - 1, 1, 30_000)]);
+        assert_eq!(
+            all(&wal, 1).await,
+            vec![entry(index - 2, 1, 30_000), entry(index - 1, 1, 30_000)]
+        );
         wal.close().await.expect("close");
     }
 }
@@ -392,7 +446,8 @@ async fn a_failed_write_or_flush_ends_the_log_for_good() {
         let wal = open_with(temp.path(), small(), Some(plan.clone())).await.expect("open");
         put_durably(&wal, 1, vec![entry(0, 1, 10)]).await;
         plan.add(fault);
-        // Larger than what the torn write stores: else the batch would be whole, and rightly come back.
+        // Larger than what the torn write stores: else the batch would be whole, and rightly come
+        // back.
         let first = put(&wal, 1, vec![entry(1, 1, 1000)]);
         let second = put(&wal, 2, vec![entry(0, 1, 10)]);
         assert_eq!(first.wait("append").await.expect_err("failed").kind(), WalErrorKind::Io);
@@ -400,7 +455,10 @@ async fn a_failed_write_or_flush_ends_the_log_for_good() {
         plan.clear();
         let later = wal.append(1, vec![entry(2, 1, 10)], Box::new(drop)).expect_err("poisoned");
         assert_eq!(later.kind(), WalErrorKind::Poisoned);
-        assert_eq!(wal.purge(1, LogPoint { term: 1, index: 0 }).expect_err("poisoned").kind(), WalErrorKind::Poisoned);
+        assert_eq!(
+            wal.purge(1, LogPoint { term: 1, index: 0 }).expect_err("poisoned").kind(),
+            WalErrorKind::Poisoned
+        );
         assert_eq!(wal.queue_room().await.expect_err("poisoned").kind(), WalErrorKind::Poisoned);
         assert_eq!(wal.admit(1).expect_err("poisoned").kind(), WalErrorKind::Poisoned);
         assert!(wal.ended().borrow().as_ref().is_some_and(|e| e.kind() == WalErrorKind::Io));
@@ -486,7 +544,9 @@ fn damage(path: &Path, segment: usize, offset: usize) {
 
 #[tokio::test]
 async fn damage_in_front_of_the_tail_is_refused() {
-    for (segment, offset) in [(0, 0), (0, 4096 + 60), (1, 8192 + 100), (1, 0), (2, 0), (2, 4096 + 10)] {
+    for (segment, offset) in
+        [(0, 0), (0, 4096 + 60), (1, 8192 + 100), (1, 0), (2, 0), (2, 4096 + 10)]
+    {
         let temp = temp();
         three_segments(temp.path()).await;
         damage(temp.path(), segment, offset);
@@ -519,7 +579,8 @@ async fn missing_files_are_refused() {
 async fn a_torn_tail_is_cut_and_stays_cut() {
     let temp = temp();
     let count = three_segments(temp.path()).await;
-    // The last batch with records of the last written segment: found by walking the batches. Its process did not come to write the mark.
+    // The last batch with records of the last written segment: found by walking the batches. Its
+    // process did not come to write the mark.
     let files = segment_files(temp.path());
     let identity = std::fs::read(temp.path().join("wal/identity")).expect("identity");
     let log = u64::from_le_bytes(identity[8..16].try_into().expect("eight bytes"));
@@ -536,14 +597,19 @@ async fn a_torn_tail_is_cut_and_stays_cut() {
     damage(temp.path(), 2, last + 200);
     for _ in 0..3 {
         let wal = open(temp.path()).await;
-        assert_eq!(wal.group(1).last, Some(LogPoint { term: 1, index: count - 2 }), "one entry was torn off");
+        assert_eq!(
+            wal.group(1).last,
+            Some(LogPoint { term: 1, index: count - 2 }),
+            "one entry was torn off"
+        );
         wal.close().await.expect("close");
     }
     let wal = open(temp.path()).await;
     put_durably(&wal, 1, vec![entry(count - 1, 2, 50)]).await;
     wal.close().await.expect("close");
     drop(wal);
-    // The torn batch becomes whole again, as if the device had held it back: it must not come to life.
+    // The torn batch becomes whole again, as if the device had held it back: it must not come to
+    // life.
     damage(temp.path(), 2, last + 200);
     let wal = open(temp.path()).await;
     assert_eq!(wal.group(1).last, Some(LogPoint { term: 2, index: count - 1 }));

@@ -1,5 +1,5 @@
-//! What the owner of the log sets ([`WalOptions`]) and sees ([`GroupView`], [`WalPressure`]). Plain values: they are
-//! copies of one moment and keep nothing alive.
+//! What the owner of the log sets ([`WalOptions`]) and sees ([`GroupView`], [`WalPressure`]). Plain
+//! values: they are copies of one moment and keep nothing alive.
 
 use super::format::{LogPoint, SavedVote};
 use ogee_common::limits::{WAL_CACHE_BYTES, WAL_SEGMENT_BYTES, WAL_SPARE_SEGMENTS};
@@ -8,7 +8,8 @@ use ogee_disk::LogEngine;
 /// Sizes of a log. The default is right for a chunkserver.
 #[derive(Debug, Clone)]
 pub struct WalOptions {
-    /// Bytes of a new segment, a multiple of 4 KiB and at least 64 KiB. Entries may be half as large.
+    /// Bytes of a new segment, a multiple of 4 KiB and at least 64 KiB. Entries may be half as
+    /// large.
     pub segment_bytes: u64,
     /// Payload bytes of recent entries kept in memory.
     pub cache_bytes: usize,
@@ -49,7 +50,8 @@ pub struct WalPressure {
     pub segments: usize,
     /// Their bytes.
     pub bytes: u64,
-    /// Bytes that can be written without allocating on the disk: the rest of the tail, the prepared and the freed segments.
+    /// Bytes that can be written without allocating on the disk: the rest of the tail, the prepared
+    /// and the freed segments.
     pub room_bytes: u64,
     /// Payload bytes waiting for the writer.
     pub queued_bytes: usize,

@@ -1,4 +1,5 @@
-//! The writer task: takes what is queued, writes one batch at a time, calls the callbacks, keeps a next segment ready.
+//! The writer task: takes what is queued, writes one batch at a time, calls the callbacks, keeps a
+//! next segment ready.
 //!
 //! ```text
 //!  wait ──work──> (roll if it does not fit) ──> encode ──> write ──ok──> complete, housekeeping ──> wait
@@ -6,12 +7,14 @@
 //!    v                       v closing                       v
 //!  ended: Closed          ended: Closed                   ended: the error, for ever (INV)
 //! ```
-//! Behind the last batch, when the log falls idle or closes, comes a *mark*: a batch without records. What stands in front of a whole batch
-//! was durable, so damage to the last records is not mistaken for the torn tail of a crash; only what was written less than
-//! [`WAL_MARK_AFTER`] before a crash can be. A mark need not be durable itself, and the next batch is written over it.
+//! Behind the last batch, when the log falls idle or closes, comes a *mark*: a batch without
+//! records. What stands in front of a whole batch was durable, so damage to the last records is not
+//! mistaken for the torn tail of a crash; only what was written less than [`WAL_MARK_AFTER`] before
+//! a crash can be. A mark need not be durable itself, and the next batch is written over it.
 //!
-//! Invariants: one write in flight; a segment is written only from the start on and only once its name is durable; when
-//! the task ends, for whatever reason, everyone who waits is told. A full disk is not an error here: the roll waits.
+//! Invariants: one write in flight; a segment is written only from the start on and only once its
+//! name is durable; when the task ends, for whatever reason, everyone who waits is told. A full
+//! disk is not an error here: the roll waits.
 
 use super::core::{Core, InFlight, Phase};
 use super::error::{WalError, WalErrorKind};
@@ -38,15 +41,29 @@ pub(super) struct Start {
 impl Start {
     pub(super) async fn prepare(place: Place, options: WalOptions) -> Result<Self, WalError> {
         let io = LogWriter::new(options.engine);
-        let task = ogee_common::sim::spawn_blocking(move || prepare_blocking(&place, &options).map(|r| (r, place, options)));
-        let (recovered, place, options) = task.await.map_err(|_| WalError::new(WalErrorKind::Closed, "open log"))??;
+        let task = ogee_common::sim::spawn_blocking(move || {
+            prepare_blocking(&place, &options).map(|r| (r, place, options))
+        });
+        let (recovered, place, options) =
+            task.await.map_err(|_| WalError::new(WalErrorKind::Closed, "open log"))??;
         let Recovered { mut core, identity, next_number, empty } = recovered;
         core.prepared_bytes = empty.as_ref().map_or(0, |f| f.bytes());
         let buf = AlignedBuf::with_capacity(BUFFER_BYTES);
         // What was found may have no mark: the process before was killed in the midst of work.
         let mark_at = core.is_used().then(|| clock::now() + WAL_MARK_AFTER);
-        let writer =
-            Writer { shared: None, place, options, io, buf, identity, next_number, ready: empty, job: None, retry_at: None, mark_at };
+        let writer = Writer {
+            shared: None,
+            place,
+            options,
+            io,
+            buf,
+            identity,
+            next_number,
+            ready: empty,
+            job: None,
+            retry_at: None,
+            mark_at,
+        };
         Ok(Self { core, writer })
     }
 
@@ -56,7 +73,8 @@ impl Start {
 }
 
 fn prepare_blocking(place: &Place, options: &WalOptions) -> Result<Recovered, WalError> {
-    let new_core = |log| Core::new(log, entry_bytes_max(options.segment_bytes), options.cache_bytes);
+    let new_core =
+        |log| Core::new(log, entry_bytes_max(options.segment_bytes), options.cache_bytes);
     let mut recovered = recovery::recover(&place.dir, &place.sub, new_core)?;
     if recovered.empty.take_if(|f| f.bytes() != options.segment_bytes).is_some() {
         // Prepared under another configuration; nothing was written to it.
@@ -114,7 +132,8 @@ impl Writer {
             end(&shared, why, flight);
             break;
         }
-        // A job on the blocking pool owns files of the log: let it finish before the directory is given away.
+        // A job on the blocking pool owns files of the log: let it finish before the directory is
+        // given away.
         if let Some(job) = self.job.take() {
             let _ = job.await;
         }
@@ -128,7 +147,8 @@ impl Writer {
             }
             return Ok(false);
         }
-        // Other requests that have arrived come into the same batch, and what goes to followers as well leaves before it is written here.
+        // Other requests that have arrived come into the same batch, and what goes to followers as
+        // well leaves before it is written here.
         tokio::task::yield_now().await;
         while !shared.lock().fits() {
             if !self.roll(shared).await.map_err(alone)? {
@@ -143,7 +163,10 @@ impl Writer {
     }
 
     /// Writes what is queued and fits as one batch.
-    async fn write_batch(&mut self, shared: &Shared) -> Result<(), Box<(WalError, Option<InFlight>)>> {
+    async fn write_batch(
+        &mut self,
+        shared: &Shared,
+    ) -> Result<(), Box<(WalError, Option<InFlight>)>> {
         let encoded = shared.lock().encode(&mut self.buf);
         let Some((file, offset, flight)) = encoded else { return Ok(()) };
         // A batch without records at the start of a segment is the mark of the segment before.
@@ -170,7 +193,8 @@ impl Writer {
         self.housekeeping(shared).map_err(alone)
     }
 
-    /// Writes a mark behind the last batch. Where there is no room, or the process has written nothing yet, the head of a new segment is one.
+    /// Writes a mark behind the last batch. Where there is no room, or the process has written
+    /// nothing yet, the head of a new segment is one.
     async fn mark(&mut self, shared: &Shared) -> Result<(), Box<(WalError, Option<InFlight>)>> {
         self.mark_at = None;
         if self.buf.capacity() < ALIGN {
@@ -189,7 +213,10 @@ impl Writer {
         result.map_err(|e| alone(WalError::disk("mark end of log", e)))
     }
 
-    async fn wait_for_work(&mut self, shared: &Shared) -> Result<bool, Box<(WalError, Option<InFlight>)>> {
+    async fn wait_for_work(
+        &mut self,
+        shared: &Shared,
+    ) -> Result<bool, Box<(WalError, Option<InFlight>)>> {
         loop {
             {
                 let core = shared.lock();
@@ -225,7 +252,8 @@ impl Writer {
         }
     }
 
-    /// Makes the next segment the tail, waiting for space if need be; `false` when the log closes meanwhile.
+    /// Makes the next segment the tail, waiting for space if need be; `false` when the log closes
+    /// meanwhile.
     async fn roll(&mut self, shared: &Shared) -> Result<bool, WalError> {
         let fresh = shared.lock().tail.as_ref().is_some_and(|t| t.offset == 0);
         if fresh {
@@ -252,8 +280,9 @@ impl Writer {
         Ok(true)
     }
 
-    /// Looks after the job and starts the next one: prepare the next segment in time, or delete freed segments beyond
-    /// the spares. Never waits; under load this is the only place that sees a job end.
+    /// Looks after the job and starts the next one: prepare the next segment in time, or delete
+    /// freed segments beyond the spares. Never waits; under load this is the only place that sees a
+    /// job end.
     fn housekeeping(&mut self, shared: &Shared) -> Result<(), WalError> {
         if let Some(result) = finished(&mut self.job).now_or_never() {
             self.job = None;
@@ -284,7 +313,8 @@ impl Writer {
 
     fn start_prepare(&mut self, shared: &Shared) {
         let freed = shared.lock().freed.pop_front();
-        let (place, number, bytes) = (self.place.clone(), self.next_number, self.options.segment_bytes);
+        let (place, number, bytes) =
+            (self.place.clone(), self.next_number, self.options.segment_bytes);
         self.job = Some(ogee_common::sim::spawn_blocking(move || {
             let reused = freed.as_ref().is_some_and(|(_, f)| f.bytes() == bytes);
             JobResult::Prepared { file: place.prepare(number, bytes, freed), reused }
@@ -296,15 +326,21 @@ impl Writer {
             JobResult::Removed(result) => result.map_err(|e| WalError::disk("remove segment", e)),
             JobResult::Prepared { file: Ok(file), reused } => {
                 let counters = &shared.counters;
-                Counters::add(if reused { &counters.segments_reused } else { &counters.segments_created }, 1);
+                Counters::add(
+                    if reused { &counters.segments_reused } else { &counters.segments_created },
+                    1,
+                );
                 let mut core = shared.lock();
                 core.prepared_bytes = file.bytes();
                 core.no_space = false;
                 self.ready = Some(file);
                 Ok(())
             }
-            // Reusing a file needs no space: there, and only there, an error of any kind may have lost the file's name.
-            JobResult::Prepared { file: Err(e), reused: false } if e.kind() == DiskErrorKind::NoSpace => {
+            // Reusing a file needs no space: there, and only there, an error of any kind may have
+            // lost the file's name.
+            JobResult::Prepared { file: Err(e), reused: false }
+                if e.kind() == DiskErrorKind::NoSpace =>
+            {
                 if !std::mem::replace(&mut shared.lock().no_space, true) {
                     tracing::warn!(target: "controlpath", error = &e as &dyn std::error::Error, "disk full: the log cannot grow");
                 }
@@ -322,8 +358,11 @@ impl Writer {
         }
         self.identity.used = true;
         let (identity, place) = (self.identity, self.place.clone());
-        let task = ogee_common::sim::spawn_blocking(move || identity.write(&place.dir, &place.path(IDENTITY_NAME)));
-        let written = task.await.map_err(|_| WalError::new(WalErrorKind::Closed, "mark log used"))?;
+        let task = ogee_common::sim::spawn_blocking(move || {
+            identity.write(&place.dir, &place.path(IDENTITY_NAME))
+        });
+        let written =
+            task.await.map_err(|_| WalError::new(WalErrorKind::Closed, "mark log used"))?;
         written.map_err(|e| WalError::disk("mark log used", e))
     }
 }

@@ -72,7 +72,8 @@ fn a_hung_leader_is_replaced_and_finds_its_way_back() {
         let start = now();
         let marker = Bytes::from(format!("hung {round}"));
         wait("another leader to take a command", || {
-            let mut leaders = others.iter().map(|p| cluster.node(*p)).filter(|n| n.group(1).is_leader());
+            let mut leaders =
+                others.iter().map(|p| cluster.node(*p)).filter(|n| n.group(1).is_leader());
             leaders.any(|n| n.propose(1, &marker, None).is_ok())
         });
         stalls.push(start.elapsed());
@@ -97,7 +98,10 @@ fn the_death_of_a_follower_is_not_felt() {
     let mut longest = Duration::ZERO;
     while start.elapsed() < Duration::from_secs(3) {
         let one = now();
-        cluster.node(leader).propose(1, b"during", Some(term)).expect("two of three, in the same term");
+        cluster
+            .node(leader)
+            .propose(1, b"during", Some(term))
+            .expect("two of three, in the same term");
         longest = longest.max(one.elapsed());
         std::thread::sleep(Duration::from_millis(1));
     }
@@ -126,7 +130,11 @@ fn without_a_majority_nothing_is_taken_and_it_resumes_by_itself() {
         let group = cluster.node(leader).group(1);
         // What is taken while the lease still runs stays open; only a refusal ends at once.
         let call = cluster.node(leader).run(async move {
-            tokio::time::timeout(Duration::from_millis(20), group.propose(Bytes::from_static(b"open"), None)).await
+            tokio::time::timeout(
+                Duration::from_millis(20),
+                group.propose(Bytes::from_static(b"open"), None),
+            )
+            .await
         });
         matches!(call, Ok(Err(RaftError::NoQuorum | RaftError::NotLeader(_))))
     });
@@ -136,7 +144,8 @@ fn without_a_majority_nothing_is_taken_and_it_resumes_by_itself() {
     assert!(first.contains(&Bytes::from_static(b"before")));
     wait("the same everywhere", || {
         let held = cluster.node(1).commands(1);
-        held.contains(&Bytes::from_static(b"after")) && cluster.nodes.values().all(|n| n.commands(1) == held)
+        held.contains(&Bytes::from_static(b"after"))
+            && cluster.nodes.values().all(|n| n.commands(1) == held)
     });
 }
 
@@ -162,7 +171,9 @@ fn the_lead_is_handed_over_quickly() {
         let next = cluster.all().into_iter().find(|p| *p != leader).expect("three");
         let group = cluster.node(leader).group(1);
         let start = now();
-        cluster.node(leader).run(async move { group.transfer_leader(crate::cluster::replica(1, next)).await });
+        cluster
+            .node(leader)
+            .run(async move { group.transfer_leader(crate::cluster::replica(1, next)).await });
         assert!(cluster.node(leader).read(1).is_err(), "it refuses reads from then on");
         wait("the other to lead", || cluster.node(next).read(1).is_ok());
         println!("handed over in {:?}", start.elapsed());
@@ -173,7 +184,8 @@ fn the_lead_is_handed_over_quickly() {
 
 #[test]
 fn a_closed_connection_is_noticed_without_the_timer() {
-    // A patience so long that only a closed connection can cut it: then the lease alone is waited for.
+    // A patience so long that only a closed connection can cut it: then the lease alone is waited
+    // for.
     let tuning = RaftTuning {
         election_min: Duration::from_secs(4),
         election_max: Duration::from_millis(4100),
@@ -185,7 +197,8 @@ fn a_closed_connection_is_noticed_without_the_timer() {
     cluster.kill(leader);
     let took = insist(&cluster, 1, b"after");
     println!("replaced after {took:?}");
-    // By the timer at the earliest: the lease, counted from a heartbeat before the end, and half of a patience.
+    // By the timer at the earliest: the lease, counted from a heartbeat before the end, and half of
+    // a patience.
     let timer = tuning.election_max + tuning.election_min / 2 - tuning.heartbeat;
     assert!(took < timer, "not before the timer: {took:?} of {timer:?}");
 }
@@ -196,18 +209,23 @@ fn a_leader_hands_over_before_it_is_removed() {
     let old = cluster.leader(1);
     cluster.node(old).propose(1, b"before", None).expect("acknowledged");
     let others: Vec<u32> = cluster.all().into_iter().filter(|p| *p != old).collect();
-    let voters: std::collections::BTreeSet<_> = others.iter().map(|p| crate::cluster::replica(1, *p)).collect();
+    let voters: std::collections::BTreeSet<_> =
+        others.iter().map(|p| crate::cluster::replica(1, *p)).collect();
     let remove = |process: u32| {
         let (group, voters) = (cluster.node(process).group(1), voters.clone());
         cluster.node(process).run(async move { group.change_voters(voters).await })
     };
     let refused = remove(old);
-    assert!(matches!(refused, Err(MembershipError::NotLeader(_))), "it does not remove itself: {refused:?}");
+    assert!(
+        matches!(refused, Err(MembershipError::NotLeader(_))),
+        "it does not remove itself: {refused:?}"
+    );
     let next = cluster.leader_among(1, &others);
     assert_eq!(cluster.node(next).group(1).members().len(), 3, "nothing has changed but the lead");
     wait("the new leader to remove the old one", || others.iter().any(|p| remove(*p).is_ok()));
     let next = cluster.leader_among(1, &others);
-    let members: std::collections::BTreeSet<_> = cluster.node(next).group(1).members().into_keys().collect();
+    let members: std::collections::BTreeSet<_> =
+        cluster.node(next).group(1).members().into_keys().collect();
     assert_eq!(members, voters);
     cluster.node(next).propose(1, b"after", None).expect("two of two");
     assert!(!cluster.node(old).group(1).is_leader() && cluster.node(old).read(1).is_err());

@@ -9,8 +9,8 @@ use ogee_proto::net::Network;
 use ogee_raft::AddressBook as _;
 use smallvec::SmallVec;
 
-/// A vote that the leader itself would have authorized, so that no lease stands in its way, from an address that has
-/// everything (`docs/internals/formats/raft.md`).
+/// A vote that the leader itself would have authorized, so that no lease stands in its way, from an
+/// address that has everything (`docs/internals/formats/raft.md`).
 fn vote(term: u64, candidate: u64) -> Bytes {
     let mut message = BytesMut::new();
     message.put_u64_le(term);
@@ -63,7 +63,8 @@ fn a_frame_for_another_replica_of_the_group_is_refused() {
     }
     assert_eq!(cluster.node(leader).read(1), Ok(term), "nothing of it was heeded");
     // The same vote to the replica that is here deposes it: it was refused for its target alone.
-    let status = ask(&cluster, leader, Opcode::RaftVote, replica(1, leader).0, vote(term.0 + 1000, foreign));
+    let status =
+        ask(&cluster, leader, Opcode::RaftVote, replica(1, leader).0, vote(term.0 + 1000, foreign));
     assert_eq!(status, Status::Ok);
     assert!(cluster.node(leader).group(1).leader().term > term);
 }

@@ -1,5 +1,5 @@
-//! Tests of whole groups: real sockets, real logs, processes that die and hang. One binary, because linking costs more
-//! than running.
+//! Tests of whole groups: real sockets, real logs, processes that die and hang. One binary, because
+//! linking costs more than running.
 
 mod cluster;
 mod failover;

@@ -17,7 +17,10 @@ fn groups_share_connections_and_flushes() {
     }
     println!("groups led by each process: {led:?}");
     let connections = cluster.net.connections.load(Ordering::Relaxed);
-    assert!(connections <= 6, "at most one connection per ordered pair of processes, not {connections}");
+    assert!(
+        connections <= 6,
+        "at most one connection per ordered pair of processes, not {connections}"
+    );
     let before: u64 = cluster.nodes.values().map(|n| n.wal.stats().flushes).sum();
     let expected = numbered(0..50);
     let mut under_way = Vec::new();
@@ -28,13 +31,17 @@ fn groups_share_connections_and_flushes() {
         under_way.push(done);
         // All groups at once, each with all its commands at once.
         node.spawn(async move {
-            let all = groups.iter().flat_map(|g| commands.iter().map(|c| g.propose(c.clone(), None)));
+            let all =
+                groups.iter().flat_map(|g| commands.iter().map(|c| g.propose(c.clone(), None)));
             let results = join_all(all.collect::<Vec<_>>()).await;
             done_tx.send(results.iter().all(Result::is_ok)).expect("the test waits");
         });
     }
     for done in under_way {
-        assert!(done.recv_timeout(crate::cluster::DEADLINE).expect("in time"), "every proposal is acknowledged");
+        assert!(
+            done.recv_timeout(crate::cluster::DEADLINE).expect("in time"),
+            "every proposal is acknowledged"
+        );
     }
     for group in 1..=GROUPS {
         cluster.converged(group, &expected);
@@ -56,10 +63,14 @@ fn idle_groups_cost_little() {
     let span = Duration::from_secs(5);
     wait("the time to pass", || start.elapsed() > span);
     let share = (spent() - before).as_secs_f64() / start.elapsed().as_secs_f64();
-    let rate = (cluster.net.frames.load(Ordering::Relaxed) - frames) as f64 / start.elapsed().as_secs_f64();
-    println!("idle: {:.1} % of a core for 3 processes with {GROUPS} groups, {rate:.0} frames/s", share * 100.0);
+    let rate = (cluster.net.frames.load(Ordering::Relaxed) - frames) as f64
+        / start.elapsed().as_secs_f64();
+    println!(
+        "idle: {:.1} % of a core for 3 processes with {GROUPS} groups, {rate:.0} frames/s",
+        share * 100.0
+    );
     assert!(share < 0.15, "{share}");
-    // Five frames a second for each of six ordered pairs, and what stalls of the machine may add; one for each group and
-    // follower would be ten times that.
+    // Five frames a second for each of six ordered pairs, and what stalls of the machine may add;
+    // one for each group and follower would be ten times that.
     assert!(rate < 100.0, "heartbeats share frames: {rate:.0} frames/s");
 }

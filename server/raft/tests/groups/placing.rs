@@ -9,7 +9,12 @@ use std::time::Duration;
 /// Logs that keep no payload in memory, so that every read of an entry goes to the disk.
 fn forgetful() -> Setup {
     let wal = WalOptions { segment_bytes: 8 << 20, cache_bytes: 0, ..WalOptions::default() };
-    Setup { places: true, wal, tuning: RaftTuning { tail_entries: 1000, ..RaftTuning::default() }, ..Setup::default() }
+    Setup {
+        places: true,
+        wal,
+        tuning: RaftTuning { tail_entries: 1000, ..RaftTuning::default() },
+        ..Setup::default()
+    }
 }
 
 /// Large commands with small ones among them.
@@ -24,7 +29,10 @@ fn what_was_placed_is_applied_after_restarts_and_sent_to_those_that_lack_it() {
     propose_all(&cluster, leader, &commands(0..20));
     cluster.converged(1, &commands(0..20));
     for node in cluster.nodes.values() {
-        assert!(node.watched[&1].placed.load(Ordering::Relaxed) >= 10, "most large commands are placed everywhere");
+        assert!(
+            node.watched[&1].placed.load(Ordering::Relaxed) >= 10,
+            "most large commands are placed everywhere"
+        );
         assert!(node.wal.stats().placed_bytes > 900_000, "and are not in the log");
         assert!(node.wal.stats().bytes < 900_000, "{:?}", node.wal.stats());
     }
@@ -33,7 +41,13 @@ fn what_was_placed_is_applied_after_restarts_and_sent_to_those_that_lack_it() {
     let leader = cluster.leader(1);
     propose_all(&cluster, leader, &commands(20..21));
     cluster.converged(1, &commands(0..21));
-    let recalled = |cluster: &Cluster| cluster.nodes.values().map(|node| node.watched[&1].recalled.load(Ordering::Relaxed)).sum::<u64>();
+    let recalled = |cluster: &Cluster| {
+        cluster
+            .nodes
+            .values()
+            .map(|node| node.watched[&1].recalled.load(Ordering::Relaxed))
+            .sum::<u64>()
+    };
     assert_eq!(recalled(&cluster), 0, "the new leader read back what the others have");
     let behind = cluster.all().into_iter().find(|p| *p != leader).expect("three");
     cluster.kill(behind);
@@ -41,13 +55,19 @@ fn what_was_placed_is_applied_after_restarts_and_sent_to_those_that_lack_it() {
     cluster.boot(behind);
     cluster.converged(1, &commands(0..40));
     assert!(recalled(&cluster) > 0);
-    assert_eq!(cluster.node(behind).watched[&1].installs.load(Ordering::Relaxed), 0, "whole commands were sent");
+    assert_eq!(
+        cluster.node(behind).watched[&1].installs.load(Ordering::Relaxed),
+        0,
+        "whole commands were sent"
+    );
 }
 
 /// Empties the shelves: the data of every entry so far were written over.
 fn write_over(cluster: &Cluster, processes: &[u32]) {
     for process in processes {
-        for file in std::fs::read_dir(cluster.dirs[*process as usize - 1].path().join("shelf-1")).expect("a shelf") {
+        for file in std::fs::read_dir(cluster.dirs[*process as usize - 1].path().join("shelf-1"))
+            .expect("a shelf")
+        {
             std::fs::remove_file(file.expect("a file").path()).expect("gone");
         }
     }
@@ -82,7 +102,9 @@ fn a_new_leader_sends_nobody_a_snapshot_who_has_the_entries_whose_data_are_gone(
     expected.push(Bytes::from_static(b"behind the checkpoints"));
     expected.extend(commands(30..35));
     cluster.converged(1, &expected);
-    assert!(cluster.nodes.values().all(|node| node.watched[&1].installs.load(Ordering::Relaxed) == 0));
+    assert!(
+        cluster.nodes.values().all(|node| node.watched[&1].installs.load(Ordering::Relaxed) == 0)
+    );
 }
 
 #[test]
@@ -101,7 +123,10 @@ fn a_follower_that_lacks_an_entry_whose_data_are_gone_gets_a_snapshot() {
         trim(&cluster);
         cluster.node(behind).commands(1) == commands(0..30)
     });
-    assert!(cluster.node(behind).watched[&1].installs.load(Ordering::Relaxed) > 0, "the log could not help");
+    assert!(
+        cluster.node(behind).watched[&1].installs.load(Ordering::Relaxed) > 0,
+        "the log could not help"
+    );
     propose_all(&cluster, cluster.leader(1), &commands(30..35));
     cluster.converged(1, &commands(0..35));
 }
@@ -125,7 +150,9 @@ fn what_was_written_while_a_follower_installs_a_snapshot_needs_no_other_one() {
         watched.fetches.load(Ordering::Relaxed) > 0
     });
     propose_all(&cluster, leader, &commands(30..50));
-    wait("both to apply", || others.iter().all(|p| cluster.node(*p).commands(1) == commands(0..50)));
+    wait("both to apply", || {
+        others.iter().all(|p| cluster.node(*p).commands(1) == commands(0..50))
+    });
     write_over(&cluster, &others);
     watched.slow.send_replace(false);
     cluster.converged(1, &commands(0..50));
@@ -144,13 +171,20 @@ fn a_group_whose_data_are_being_placed_holds_up_itself_alone() {
     };
     hold_up(true);
     let group = cluster.node(slow).group(1);
-    let (large, small) = (group.propose(commands(1..2)[0].clone(), None), group.propose(Bytes::from_static(b"small"), None));
+    let (large, small) = (
+        group.propose(commands(1..2)[0].clone(), None),
+        group.propose(Bytes::from_static(b"small"), None),
+    );
     cluster.node(slow).spawn(async move { drop(tokio::join!(large, small)) });
     let start = now();
     for i in 0..20u8 {
         cluster.node(other).propose(2, &[i], None).expect("not held up");
     }
-    assert!(cluster.nodes.values().all(|node| node.commands(1).is_empty()), "nothing is durable anywhere after {:?}", start.elapsed());
+    assert!(
+        cluster.nodes.values().all(|node| node.commands(1).is_empty()),
+        "nothing is durable anywhere after {:?}",
+        start.elapsed()
+    );
     hold_up(false);
     cluster.converged(1, &[commands(1..2)[0].clone(), Bytes::from_static(b"small")]);
 }

@@ -13,9 +13,13 @@ fn a_deposed_leader_refuses_reads_before_another_can_write() {
         let old = cluster.leader(1);
         let others: Vec<u32> = cluster.all().into_iter().filter(|p| *p != old).collect();
         let start = now();
-        cluster.node(old).propose(1, format!("old {round}").as_bytes(), None).expect("acknowledged");
+        cluster
+            .node(old)
+            .propose(1, format!("old {round}").as_bytes(), None)
+            .expect("acknowledged");
         cluster.net.isolate(old, others.clone());
-        // The old leader is asked all the time. Whenever it still answers, nobody else may have written.
+        // The old leader is asked all the time. Whenever it still answers, nobody else may have
+        // written.
         let fresh = format!("new {round}");
         let mut written = false;
         while !written {
@@ -33,10 +37,17 @@ fn a_deposed_leader_refuses_reads_before_another_can_write() {
         println!("took over after {:?}", start.elapsed());
         // One of the two has just promised its vote to the old leader.
         assert!(start.elapsed() >= cluster.setup.tuning.election_max, "a lease was cut short");
-        assert!(matches!(cluster.node(old).read(1), Err(RaftError::NoQuorum | RaftError::NotLeader(_))));
+        assert!(matches!(
+            cluster.node(old).read(1),
+            Err(RaftError::NoQuorum | RaftError::NotLeader(_))
+        ));
         let group = cluster.node(old).group(1);
         let late = cluster.node(old).run(async move {
-            tokio::time::timeout(Duration::from_millis(50), group.propose(Bytes::from_static(b"late"), None)).await
+            tokio::time::timeout(
+                Duration::from_millis(50),
+                group.propose(Bytes::from_static(b"late"), None),
+            )
+            .await
         });
         assert!(!matches!(late, Ok(Ok(_))), "and takes nothing");
         cluster.net.heal();
@@ -45,7 +56,10 @@ fn a_deposed_leader_refuses_reads_before_another_can_write() {
             hint != old && hint != 0
         });
         let expected = cluster.node(cluster.leader(1)).commands(1);
-        assert!(expected.contains(&Bytes::from(fresh)) && !expected.contains(&Bytes::from_static(b"late")));
+        assert!(
+            expected.contains(&Bytes::from(fresh))
+                && !expected.contains(&Bytes::from_static(b"late"))
+        );
         cluster.converged(1, &expected);
     }
 }
@@ -98,7 +112,8 @@ fn a_restart_forgets_no_promise() {
     let leader = cluster.leader(1);
     let others: Vec<u32> = cluster.all().into_iter().filter(|p| *p != leader).collect();
     let (loyal, rival) = (others[0], others[1]);
-    // The rival has the whole log and hears nothing of the leader: only the promise of the third keeps it from the lead.
+    // The rival has the whole log and hears nothing of the leader: only the promise of the third
+    // keeps it from the lead.
     cluster.node(leader).propose(1, b"everybody has this", None).expect("acknowledged");
     cluster.converged(1, &[Bytes::from_static(b"everybody has this")]);
     cluster.net.isolate(leader, [rival]);
@@ -138,9 +153,12 @@ fn a_new_leader_serves_no_read_before_it_has_applied() {
     cluster.node(next).watched[&1].held.send_replace(true);
     cluster.node(old).propose(1, b"acknowledged", None).expect("acknowledged");
     let group = cluster.node(old).group(1);
-    cluster.node(old).run(async move { group.transfer_leader(crate::cluster::replica(1, next)).await });
+    cluster
+        .node(old)
+        .run(async move { group.transfer_leader(crate::cluster::replica(1, next)).await });
     wait("the other to lead", || cluster.node(next).group(1).is_leader());
-    // The first waits for what is committed to be applied; by the second the lease is certainly held.
+    // The first waits for what is committed to be applied; by the second the lease is certainly
+    // held.
     for _ in 0..2 {
         let read = cluster.node(next).read(1);
         assert!(read.is_err(), "it has not applied what its predecessor acknowledged: {read:?}");
@@ -159,8 +177,9 @@ fn a_promise_that_openraft_does_not_know_of_keeps_a_rival_out() {
     cluster.converged(1, &[Bytes::from_static(b"everybody has this")]);
     let term = cluster.node(leader).read(1).expect("leads");
     let rival = cluster.all().into_iter().find(|p| *p != leader).expect("three");
-    // Nothing is written, so the third hears only the common heartbeat, and the rival hears nothing. The rival has the
-    // whole log and asks all the time: it is the third that must refuse, long after its core last heard of a leader.
+    // Nothing is written, so the third hears only the common heartbeat, and the rival hears
+    // nothing. The rival has the whole log and asks all the time: it is the third that must refuse,
+    // long after its core last heard of a leader.
     cluster.net.isolate(leader, [rival]);
     let lease = cluster.setup.tuning.election_max;
     let (start, mut asked) = (now(), None::<std::time::Instant>);
@@ -193,7 +212,8 @@ fn a_leader_whose_state_machine_fails_is_replaced() {
     cluster.node(old).watched[&1].broken.store(true, std::sync::atomic::Ordering::Relaxed);
     let outcome = cluster.node(old).propose(1, b"fate unknown", None);
     assert!(outcome.is_err(), "{outcome:?}");
-    // Its process lives and talks to the others: what it says of this group must not keep them quiet.
+    // Its process lives and talks to the others: what it says of this group must not keep them
+    // quiet.
     let others: Vec<u32> = cluster.all().into_iter().filter(|p| *p != old).collect();
     let next = cluster.leader_among(1, &others);
     cluster.node(next).propose(1, b"after", None).expect("two of three");

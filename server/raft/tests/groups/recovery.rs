@@ -1,4 +1,5 @@
-//! Restarts from logs and checkpoints, snapshots for those that fell behind, failures of disk and state machine.
+//! Restarts from logs and checkpoints, snapshots for those that fell behind, failures of disk and
+//! state machine.
 
 use crate::cluster::{Cluster, Setup, numbered, propose_all, replica, wait};
 use bytes::Bytes;
@@ -55,10 +56,13 @@ fn a_checkpoint_purges_all_but_the_tail() {
 
 #[test]
 fn a_log_is_trimmed_up_to_the_checkpoint_and_from_its_old_end() {
-    let wal = ogee_raft::WalOptions { segment_bytes: 256 << 10, ..ogee_raft::WalOptions::default() };
+    let wal =
+        ogee_raft::WalOptions { segment_bytes: 256 << 10, ..ogee_raft::WalOptions::default() };
     let cluster = Cluster::start(Setup { processes: 1, wal, ..Setup::default() });
     let node = cluster.node(cluster.leader(1));
-    let fill = || (0..100).for_each(|_| drop(node.propose(1, &[7; 10 << 10], None).expect("acknowledged")));
+    let fill = || {
+        (0..100).for_each(|_| drop(node.propose(1, &[7; 10 << 10], None).expect("acknowledged")))
+    };
     let trim = |keep| {
         let raft = node.raft.clone();
         node.run(async move { raft.trim_log(keep).await })
@@ -99,7 +103,11 @@ fn a_follower_behind_the_log_fetches_a_snapshot() {
     cluster.boot(behind);
     cluster.converged(1, &numbered(0..200));
     assert_eq!(cluster.node(behind).watched[&1].installs.load(Ordering::Relaxed), 1);
-    assert_eq!(cluster.node(leader).watched[&1].fetches.load(Ordering::Relaxed), 13, "200 commands in parts of 16");
+    assert_eq!(
+        cluster.node(leader).watched[&1].fetches.load(Ordering::Relaxed),
+        13,
+        "200 commands in parts of 16"
+    );
     propose_all(&cluster, leader, &numbered(200..220));
     cluster.converged(1, &numbered(0..220));
     // What was installed is where it starts from.
@@ -121,7 +129,11 @@ fn a_snapshot_that_cannot_be_fetched_is_tried_again() {
     wait("some attempts", || cluster.net.frames.load(Ordering::Relaxed) > frames + 60);
     let node = cluster.node(behind);
     assert_eq!(node.watched[&1].installs.load(Ordering::Relaxed), 0);
-    assert_eq!(node.group(1).state().borrow().status, GroupStatus::Running, "a failed fetch is no failure");
+    assert_eq!(
+        node.group(1).state().borrow().status,
+        GroupStatus::Running,
+        "a failed fetch is no failure"
+    );
     cluster.node(leader).propose(1, b"meanwhile", None).expect("the others go on");
     for node in cluster.nodes.values() {
         node.watched[&1].withhold.store(false, Ordering::Relaxed);
@@ -130,7 +142,8 @@ fn a_snapshot_that_cannot_be_fetched_is_tried_again() {
     cluster.converged(1, &expected);
 }
 
-/// openraft gives up sending a snapshot when the leader steps down. The state machine must not notice.
+/// openraft gives up sending a snapshot when the leader steps down. The state machine must not
+/// notice.
 #[test]
 fn a_leader_that_steps_down_finishes_the_snapshot_it_has_begun() {
     let mut cluster = Cluster::start(short_tail());
@@ -145,14 +158,17 @@ fn a_leader_that_steps_down_finishes_the_snapshot_it_has_begun() {
     wait("the lead to move", || cluster.node(heir).read(1).is_ok());
     wait("the old leader to follow", || cluster.node(leader).group(1).leader().process == heir);
     // The future that openraft drops ends on the node's own thread, at its next turn.
-    cluster.node(leader).run(async { tokio::time::sleep(std::time::Duration::from_millis(50)).await });
+    cluster
+        .node(leader)
+        .run(async { tokio::time::sleep(std::time::Duration::from_millis(50)).await });
     watched.undescribed.send_replace(false);
     cluster.node(heir).propose(1, b"more", None).expect("acknowledged");
     let expected = cluster.node(heir).commands(1);
     cluster.converged(1, &expected);
 }
 
-/// A leader that answers no more while a follower installs its snapshot does not hold that follower up once there is another leader.
+/// A leader that answers no more while a follower installs its snapshot does not hold that follower
+/// up once there is another leader.
 #[test]
 fn a_deposed_leader_is_not_asked_for_the_rest_of_its_snapshot() {
     let mut cluster = Cluster::start(short_tail());
@@ -162,16 +178,24 @@ fn a_deposed_leader_is_not_asked_for_the_rest_of_its_snapshot() {
     watched.slow.send_replace(true);
     cluster.boot(behind);
     wait("the first fetch", || watched.fetches.load(Ordering::Relaxed) > 0);
-    cluster.node(behind).checkpoint(1).expect("who installs makes no checkpoint, and keeps nobody waiting");
+    cluster
+        .node(behind)
+        .checkpoint(1)
+        .expect("who installs makes no checkpoint, and keeps nobody waiting");
     let start = crate::cluster::now();
     let group = cluster.node(leader).group(1);
     cluster.node(leader).run(async move { group.transfer_leader(replica(1, heir)).await });
     wait("the lead to move", || cluster.node(heir).group(1).is_leader());
     cluster.net.isolate(leader, [heir, behind]);
     // A new leader says `NoQuorum`, and proposes nothing, until its first entry is acknowledged.
-    wait("the follower to make a majority", || cluster.node(heir).propose(1, b"more", None).is_ok());
+    wait("the follower to make a majority", || {
+        cluster.node(heir).propose(1, b"more", None).is_ok()
+    });
     let took = start.elapsed();
-    assert!(took < ogee_common::limits::RAFT_FETCH_TIMEOUT * 3 / 4, "the fetch was waited for: {took:?}");
+    assert!(
+        took < ogee_common::limits::RAFT_FETCH_TIMEOUT * 3 / 4,
+        "the fetch was waited for: {took:?}"
+    );
     cluster.net.heal();
     watched.slow.send_replace(false);
     let expected = cluster.node(heir).commands(1);
@@ -202,10 +226,15 @@ fn a_new_replica_joins_by_snapshot_and_takes_over() {
     wait("the learner to catch up", || cluster.node(4).commands(1).len() == 100);
     assert_eq!(group.learners().len(), 1);
     let gone = (1..=3).find(|p| *p != leader).expect("three");
-    let voters: std::collections::BTreeSet<_> = (1..=4).filter(|p| *p != gone).map(|p| replica(1, p)).collect();
+    let voters: std::collections::BTreeSet<_> =
+        (1..=4).filter(|p| *p != gone).map(|p| replica(1, p)).collect();
     let expected_voters = voters.clone();
-    cluster.node(leader).run(async move { group.change_voters(voters).await }).expect("the membership changes");
-    let now: std::collections::BTreeSet<_> = cluster.node(leader).group(1).members().into_keys().collect();
+    cluster
+        .node(leader)
+        .run(async move { group.change_voters(voters).await })
+        .expect("the membership changes");
+    let now: std::collections::BTreeSet<_> =
+        cluster.node(leader).group(1).members().into_keys().collect();
     assert_eq!(now, expected_voters);
     // The new one counts: with it and without the third there is a majority.
     cluster.kill(gone);
@@ -222,7 +251,9 @@ fn a_state_machine_that_fails_stops_its_replica_only() {
     cluster.node(victim).watched[&1].broken.store(true, Ordering::Relaxed);
     cluster.node(leader).propose(1, b"x", None).expect("two of three");
     let node = cluster.node(victim);
-    wait("the replica to stop", || matches!(node.group(1).state().borrow().status, GroupStatus::Failed(_)));
+    wait("the replica to stop", || {
+        matches!(node.group(1).state().borrow().status, GroupStatus::Failed(_))
+    });
     let chain = match &node.group(1).state().borrow().status {
         GroupStatus::Failed(failure) => format!("{failure:?}"),
         other => panic!("{other:?}"),
@@ -245,17 +276,23 @@ fn lead_by(cluster: &Cluster, group: u64, wanted: u32) {
     }
 }
 
-/// Its disk has no room for another segment. Purges, which give room, must not wait behind entries that want it.
+/// Its disk has no room for another segment. Purges, which give room, must not wait behind entries
+/// that want it.
 #[test]
 fn a_follower_with_a_full_disk_goes_on_with_the_segments_it_has() {
-    let wal = ogee_raft::WalOptions { segment_bytes: 256 << 10, ..ogee_raft::WalOptions::default() };
+    let wal =
+        ogee_raft::WalOptions { segment_bytes: 256 << 10, ..ogee_raft::WalOptions::default() };
     let mut cluster = Cluster::prepare(Setup { wal, ..short_tail() });
     cluster.faulty = 2;
     cluster.all().into_iter().for_each(|p| cluster.boot(p));
     cluster.initialize();
     lead_by(&cluster, 1, 1);
     let full = cluster.node(2);
-    let propose = |n: usize| (0..n).for_each(|_| drop(cluster.node(1).propose(1, &[7; 10 << 10], None).expect("acknowledged")));
+    let propose = |n: usize| {
+        (0..n).for_each(|_| {
+            drop(cluster.node(1).propose(1, &[7; 10 << 10], None).expect("acknowledged"))
+        })
+    };
     propose(100);
     wait("the follower to have it", || full.commands(1).len() == 100);
     cluster.faults.add(FaultRule {
@@ -298,7 +335,9 @@ fn a_poisoned_log_stops_the_replicas_of_its_process() {
     cluster.node(leader).propose(1, b"x", None).expect("two of three");
     for group in [1, 2] {
         let stopped = cluster.node(2).group(group);
-        wait("the replica to stop", || matches!(stopped.state().borrow().status, GroupStatus::Failed(_)));
+        wait("the replica to stop", || {
+            matches!(stopped.state().borrow().status, GroupStatus::Failed(_))
+        });
         wait("reads to be refused", || cluster.node(2).read(group) == Err(RaftError::Stopped));
     }
 }
@@ -312,7 +351,9 @@ fn a_group_is_open_once_and_can_be_closed() {
     let watched = std::sync::Arc::new(Watched::default());
     let file = cluster.dirs[0].path().join("again");
     let (raft, parts) = (node.raft.clone(), std::sync::Arc::new(Parts(watched.clone())));
-    let opened = node.run(async move { raft.open_group(1, replica(1, 1), Machine { watched, file, shelf: None }, parts).await });
+    let opened = node.run(async move {
+        raft.open_group(1, replica(1, 1), Machine { watched, file, shelf: None }, parts).await
+    });
     assert!(matches!(opened, Err(ogee_raft::OpenError::AlreadyOpen(1))));
     let raft = node.raft.clone();
     node.run(async move { raft.close_group(1).await });
@@ -320,8 +361,8 @@ fn a_group_is_open_once_and_can_be_closed() {
     assert!(node.raft.group(1).is_none());
 }
 
-/// What a crash leaves behind after a snapshot was installed and before openraft heard of it: a checkpoint ahead of the
-/// log.
+/// What a crash leaves behind after a snapshot was installed and before openraft heard of it: a
+/// checkpoint ahead of the log.
 fn plant_checkpoint(cluster: &Cluster, from: u32, to: u32) {
     let file = |process: u32| cluster.dirs[process as usize - 1].path().join("checkpoint-1");
     std::fs::copy(file(from), file(to)).expect("copy the checkpoint");
@@ -334,7 +375,11 @@ fn a_checkpoint_beyond_the_end_of_the_log_is_where_a_replica_starts() {
     plant_checkpoint(&cluster, leader, behind);
     cluster.boot(behind);
     cluster.converged(1, &numbered(0..200));
-    assert_eq!(cluster.node(behind).watched[&1].installs.load(Ordering::Relaxed), 0, "the log of the others suffices");
+    assert_eq!(
+        cluster.node(behind).watched[&1].installs.load(Ordering::Relaxed),
+        0,
+        "the log of the others suffices"
+    );
     propose_all(&cluster, leader, &numbered(200..210));
     cluster.converged(1, &numbered(0..210));
 }
@@ -350,7 +395,8 @@ fn entries_that_a_checkpoint_contradicts_are_dropped() {
     cluster.net.isolate(old, others.clone());
     let group = cluster.node(old).group(1);
     let written = cluster.node(old).wal.stats().entries;
-    let calls: Vec<_> = (0..60).map(|i| group.propose(Bytes::from(format!("lost {i}")), None)).collect();
+    let calls: Vec<_> =
+        (0..60).map(|i| group.propose(Bytes::from(format!("lost {i}")), None)).collect();
     wait("them to be on its disk", || cluster.node(old).wal.stats().entries == written + 60);
     drop((calls, group));
     cluster.kill(old);
@@ -384,7 +430,9 @@ fn a_log_that_begins_after_its_checkpoint_is_refused() {
     let file = cluster.dirs[0].path().join("lost");
     let (raft, parts) = (node.raft.clone(), std::sync::Arc::new(Parts(watched.clone())));
     let id = replica(1, leader);
-    let opened = node.run(async move { raft.open_group(1, id, Machine { watched, file, shelf: None }, parts).await });
+    let opened = node.run(async move {
+        raft.open_group(1, id, Machine { watched, file, shelf: None }, parts).await
+    });
     let error = opened.expect_err("the log and the checkpoint do not belong together");
     let source = std::error::Error::source(&error).expect("it says why").to_string();
     assert!(source.contains("the log begins after index"), "{source}");
@@ -412,26 +460,33 @@ fn a_leader_names_a_follower_that_came_back_with_an_older_log() {
     wait("the follower to apply", || cluster.node(follower).commands(1).len() == 10);
     let copied = cluster.node(follower).wal.durable_batches();
     cluster.kill(follower);
-    let (folder, copy) = (cluster.dirs[follower as usize - 1].path().to_owned(), tempfile::tempdir().expect("a folder"));
+    let (folder, copy) = (
+        cluster.dirs[follower as usize - 1].path().to_owned(),
+        tempfile::tempdir().expect("a folder"),
+    );
     copy_folder(&folder, copy.path());
     cluster.boot(follower);
     propose_all(&cluster, leader, &numbered(10..40));
     wait("the follower to apply", || cluster.node(follower).commands(1).len() == 40);
-    // The copy begins with the smaller number again, which goes on from there at once. Entries that the two others
-    // hold are applied here before they are on the disk.
-    wait("the log to tell that it is newer", || copied < cluster.node(follower).wal.durable_batches());
+    // The copy begins with the smaller number again, which goes on from there at once. Entries that
+    // the two others hold are applied here before they are on the disk.
+    wait("the log to tell that it is newer", || {
+        copied < cluster.node(follower).wal.durable_batches()
+    });
     assert_eq!(cluster.node(leader).group(1).short_logs(), []);
 
     cluster.kill(follower);
     std::fs::remove_dir_all(&folder).expect("removed");
     copy_folder(copy.path(), &folder);
     cluster.boot(follower);
-    wait("the leader to notice", || cluster.node(leader).group(1).short_logs() == [replica(1, follower)]);
+    wait("the leader to notice", || {
+        cluster.node(leader).group(1).short_logs() == [replica(1, follower)]
+    });
     cluster.node(leader).propose(1, b"more", None).expect("the others go on");
 }
 
-/// One replica has applied 40 commands; the two others are restored from copies with ten, write `more` others and
-/// are then joined by it.
+/// One replica has applied 40 commands; the two others are restored from copies with ten, write
+/// `more` others and are then joined by it.
 fn restored_majority(more: u32) {
     let mut cluster = Cluster::start(Setup::default());
     let leader = cluster.leader(1);
@@ -439,7 +494,8 @@ fn restored_majority(more: u32) {
     propose_all(&cluster, leader, &numbered(0..10));
     cluster.converged(1, &numbered(0..10));
     others.iter().for_each(|p| cluster.kill(*p));
-    let folder = |cluster: &Cluster, process: u32| cluster.dirs[process as usize - 1].path().to_owned();
+    let folder =
+        |cluster: &Cluster, process: u32| cluster.dirs[process as usize - 1].path().to_owned();
     let copies = tempfile::tempdir().expect("a folder");
     for p in &others {
         copy_folder(&folder(&cluster, *p), &copies.path().join(p.to_string()));

@@ -15,7 +15,11 @@ fn a_group_elects_and_replicates() {
     let expected = numbered(0..20);
     for (i, command) in expected.iter().enumerate() {
         let done = cluster.node(leader).propose(1, command, None).expect("the leader takes it");
-        assert_eq!(done.reply[..], (i as u64 + 1).to_le_bytes(), "the reply is the state machine's");
+        assert_eq!(
+            done.reply[..],
+            (i as u64 + 1).to_le_bytes(),
+            "the reply is the state machine's"
+        );
     }
     cluster.converged(1, &expected);
     for node in cluster.nodes.values() {
@@ -35,7 +39,8 @@ fn proposals_keep_the_order_of_calls_even_when_futures_are_polled_backwards() {
         calls.reverse();
         join_all(calls).await
     });
-    let mut indexes: Vec<u64> = positions.into_iter().map(|p| p.expect("applied").pos.index).collect();
+    let mut indexes: Vec<u64> =
+        positions.into_iter().map(|p| p.expect("applied").pos.index).collect();
     indexes.reverse();
     assert!(indexes.windows(2).all(|w| w[0] < w[1]), "log positions follow the calls");
     cluster.converged(1, &expected);
@@ -60,7 +65,9 @@ fn another_term_than_the_expected_is_refused() {
     leader.propose(1, b"right", Some(term)).expect("the term is right");
     for wrong in [Term(term.0 - 1), Term(term.0 + 1)] {
         match leader.propose(1, b"wrong", Some(wrong)) {
-            Err(RaftError::NotLeader(hint)) => assert_eq!(hint.process, leader.process, "it names itself"),
+            Err(RaftError::NotLeader(hint)) => {
+                assert_eq!(hint.process, leader.process, "it names itself")
+            }
             other => panic!("expected a refusal, got {other:?}"),
         }
     }
@@ -85,10 +92,12 @@ fn large_commands_pass_and_larger_ones_are_refused() {
     let cluster = Cluster::start(Setup::default());
     let leader = cluster.node(cluster.leader(1));
     // Together far beyond one frame.
-    let expected: Vec<Bytes> =
-        (0..12u8).map(|i| Bytes::from(vec![i; if i % 2 == 0 { RAFT_COMMAND_BYTES_MAX } else { 1 << 20 }])).collect();
+    let expected: Vec<Bytes> = (0..12u8)
+        .map(|i| Bytes::from(vec![i; if i % 2 == 0 { RAFT_COMMAND_BYTES_MAX } else { 1 << 20 }]))
+        .collect();
     let (group, commands) = (leader.group(1), expected.clone());
-    let done = leader.run(async move { join_all(commands.into_iter().map(|c| group.propose(c, None))).await });
+    let done = leader
+        .run(async move { join_all(commands.into_iter().map(|c| group.propose(c, None))).await });
     assert!(done.iter().all(Result::is_ok), "{:?}", done.iter().find(|d| d.is_err()));
     cluster.converged(1, &expected);
     let too_long = vec![0; RAFT_COMMAND_BYTES_MAX + 1];

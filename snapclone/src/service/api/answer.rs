@@ -35,7 +35,9 @@ impl<T: Serialize> IntoResponse for Json<T> {
         let json = serde_json::to_vec(&self.1).expect("answers are text and numbers");
         let mut response = Response::new(Body::from(json));
         *response.status_mut() = self.0;
-        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        response
+            .headers_mut()
+            .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         response
     }
 }

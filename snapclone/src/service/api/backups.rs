@@ -1,7 +1,8 @@
-//! Repositories, backups and restores. Backups are read from the repository; whatever changes one is a task.
+//! Repositories, backups and restores. Backups are read from the repository; whatever changes one
+//! is a task.
 //!
-//! A listing reads the index of every backup of the repository, and damaged ones are left out with a line in the log: the cost is one object
-//! for each backup, whatever the page's length.
+//! A listing reads the index of every backup of the repository, and damaged ones are left out with
+//! a line in the log: the cost is one object for each backup, whatever the page's length.
 
 use super::answer::{Answer, Json};
 use super::input::{Body, Filter, Parted, after, cursor, name, page_limit, volume_path};
@@ -61,7 +62,8 @@ pub(super) struct NewBackup {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NewRestore {
-    /// The backup: first digits of its identity, or `volume` or `volume@snapshot` for the newest of that name.
+    /// The backup: first digits of its identity, or `volume` or `volume@snapshot` for the newest of
+    /// that name.
     backup: String,
     /// The new volume; missing folders are made.
     volume: String,
@@ -106,7 +108,10 @@ fn known(api: &Api, repository: &str) -> Result<(), Problem> {
     if api.places.contains_key(repository) {
         return Ok(());
     }
-    Err(Problem::new(ProblemKind::UnknownRepository, format!("there is no repository {repository:?} in the configuration")))
+    Err(Problem::new(
+        ProblemKind::UnknownRepository,
+        format!("there is no repository {repository:?} in the configuration"),
+    ))
 }
 
 async fn open(api: &Api, repository: &str) -> Result<Repository, Problem> {
@@ -119,7 +124,14 @@ async fn open(api: &Api, repository: &str) -> Result<Repository, Problem> {
 
 fn backup_name(text: &str) -> Result<String, Problem> {
     let fits = (1..=BACKUP_NAME_BYTES_MAX).contains(&text.len());
-    if fits { Ok(text.to_owned()) } else { Err(Problem::new(ProblemKind::InvalidArgument, "backup: give its identity or a volume's name")) }
+    if fits {
+        Ok(text.to_owned())
+    } else {
+        Err(Problem::new(
+            ProblemKind::InvalidArgument,
+            "backup: give its identity or a volume's name",
+        ))
+    }
 }
 
 /// Lists the repositories that this instance knows.
@@ -134,15 +146,20 @@ pub(super) async fn repositories(State(api): State<Arc<Api>>) -> Answer<Reposito
     params(("repository" = String, Path, description = "its name"), BackupQuery),
     responses((status = 200, description = "a page", body = PageView<BackupView>), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn list(
-    State(api): State<Arc<Api>>, Parted(repository): Parted<String>, Filter(query): Filter<BackupQuery>,
+    State(api): State<Arc<Api>>,
+    Parted(repository): Parted<String>,
+    Filter(query): Filter<BackupQuery>,
 ) -> Answer<PageView<BackupView>> {
-    let (limit, last) = (page_limit(query.limit)?, after(LIST, query.cursor.as_deref())?.unwrap_or_default());
+    let (limit, last) =
+        (page_limit(query.limit)?, after(LIST, query.cursor.as_deref())?.unwrap_or_default());
     let volume = query.volume.as_deref().map(|v| volume_path("volume", v)).transpose()?;
     let mut all = vec![];
     for index in open(&api, &repository).await?.backups().await.map_err(|e| Problem::repo(&e))? {
         match index {
             Ok(index) => all.push(index),
-            Err(error) => tracing::warn!(target: "controlpath", repository, error = chain(&error), "a backup cannot be read"),
+            Err(error) => {
+                tracing::warn!(target: "controlpath", repository, error = chain(&error), "a backup cannot be read")
+            }
         }
     }
     all.retain(|i| i.id > last && volume.as_ref().is_none_or(|v| *v == i.volume));
@@ -158,7 +175,8 @@ pub(super) async fn list(
     params(("repository" = String, Path, description = "its name"), ("backup" = String, Path, description = "first digits of its identity, or a name for the newest")),
     responses((status = 200, description = "the backup", body = BackupView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn get(
-    State(api): State<Arc<Api>>, Parted((repository, backup)): Parted<(String, String)>,
+    State(api): State<Arc<Api>>,
+    Parted((repository, backup)): Parted<(String, String)>,
 ) -> Answer<BackupView> {
     let backup = backup_name(&backup)?;
     let found = open(&api, &repository).await?.find(&backup).await;
@@ -175,16 +193,30 @@ pub(super) async fn get(
     params(("repository" = String, Path, description = "its name"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
     responses((status = 202, description = "the task", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn create(
-    State(api): State<Arc<Api>>, Parted(repository): Parted<String>, (headers, Extension(principal)): Caller, Body(new): Body<NewBackup>,
+    State(api): State<Arc<Api>>,
+    Parted(repository): Parted<String>,
+    (headers, Extension(principal)): Caller,
+    Body(new): Body<NewBackup>,
 ) -> Answer<TaskView> {
     known(&api, &repository)?;
     let volume = volume_path("volume", &new.volume)?;
     let list = api.mds().list_snapshots(m::ListSnapshotsRequest { path: volume.clone() }).await;
     let list = list.map_err(|e| Problem::call("look for the volume", &e))?;
-    if let Some(snapshot) = new.snapshot.as_ref().filter(|name| list.snapshots.iter().all(|s| s.name != **name)) {
-        return Err(Problem::new(ProblemKind::NotFound, format!("there is no snapshot {snapshot:?} of volume {volume:?}")));
+    if let Some(snapshot) =
+        new.snapshot.as_ref().filter(|name| list.snapshots.iter().all(|s| s.name != **name))
+    {
+        return Err(Problem::new(
+            ProblemKind::NotFound,
+            format!("there is no snapshot {snapshot:?} of volume {volume:?}"),
+        ));
     }
-    let work = Work::Backup(BackupTask { volume, snapshot: new.snapshot, throttle: new.throttle, full: new.full, keep: None });
+    let work = Work::Backup(BackupTask {
+        volume,
+        snapshot: new.snapshot,
+        throttle: new.throttle,
+        full: new.full,
+        keep: None,
+    });
     make(&api, &work, repository, (&headers, &principal)).await
 }
 
@@ -193,7 +225,9 @@ pub(super) async fn create(
     params(("repository" = String, Path, description = "its name"), ("backup" = String, Path, description = "first digits of its identity, or a name for the newest"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
     responses((status = 202, description = "the task", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn remove(
-    State(api): State<Arc<Api>>, Parted((repository, backup)): Parted<(String, String)>, (headers, Extension(principal)): Caller,
+    State(api): State<Arc<Api>>,
+    Parted((repository, backup)): Parted<(String, String)>,
+    (headers, Extension(principal)): Caller,
 ) -> Answer<TaskView> {
     known(&api, &repository)?;
     let work = Work::Remove(OneTask { backup: backup_name(&backup)? });
@@ -205,13 +239,18 @@ pub(super) async fn remove(
     params(("repository" = String, Path, description = "its name"), ("backup" = String, Path, description = "first digits of its identity, or a name for the newest"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
     responses((status = 202, description = "the task", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn verify(
-    State(api): State<Arc<Api>>, Parted((repository, backup)): Parted<(String, String)>, (headers, Extension(principal)): Caller,
+    State(api): State<Arc<Api>>,
+    Parted((repository, backup)): Parted<(String, String)>,
+    (headers, Extension(principal)): Caller,
     Body(new): Body<NewCheck>,
 ) -> Answer<TaskView> {
     known(&api, &repository)?;
     let sample = new.sample.unwrap_or(1);
     if sample == 0 {
-        return Err(Problem::new(ProblemKind::InvalidArgument, "sample: 1 reads every block, 2 every second one"));
+        return Err(Problem::new(
+            ProblemKind::InvalidArgument,
+            "sample: 1 reads every block, 2 every second one",
+        ));
     }
     let work = Work::Verify(VerifyTask { backup: backup_name(&backup)?, sample });
     make(&api, &work, repository, (&headers, &principal)).await
@@ -222,10 +261,15 @@ pub(super) async fn verify(
     params(("repository" = String, Path, description = "its name"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
     responses((status = 202, description = "the task", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn gc(
-    State(api): State<Arc<Api>>, Parted(repository): Parted<String>, (headers, Extension(principal)): Caller, Body(new): Body<NewCollection>,
+    State(api): State<Arc<Api>>,
+    Parted(repository): Parted<String>,
+    (headers, Extension(principal)): Caller,
+    Body(new): Body<NewCollection>,
 ) -> Answer<TaskView> {
     known(&api, &repository)?;
-    let work = Work::Gc(GcTask { abandon_after_seconds: new.abandon_after_seconds.unwrap_or(ABANDON_AFTER_SECONDS) });
+    let work = Work::Gc(GcTask {
+        abandon_after_seconds: new.abandon_after_seconds.unwrap_or(ABANDON_AFTER_SECONDS),
+    });
     make(&api, &work, repository, (&headers, &principal)).await
 }
 
@@ -234,15 +278,24 @@ pub(super) async fn gc(
     params(("repository" = String, Path, description = "its name"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
     responses((status = 202, description = "the task", body = TaskView), (status = 501, description = "lazy restores do not exist yet", body = ProblemView, content_type = "application/problem+json"), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn restore(
-    State(api): State<Arc<Api>>, Parted(repository): Parted<String>, (headers, Extension(principal)): Caller, Body(new): Body<NewRestore>,
+    State(api): State<Arc<Api>>,
+    Parted(repository): Parted<String>,
+    (headers, Extension(principal)): Caller,
+    Body(new): Body<NewRestore>,
 ) -> Answer<TaskView> {
     known(&api, &repository)?;
     if new.lazy {
-        return Err(Problem::new(ProblemKind::LazyRestore, "leave lazy out: the volume shows when all its data is there"));
+        return Err(Problem::new(
+            ProblemKind::LazyRestore,
+            "leave lazy out: the volume shows when all its data is there",
+        ));
     }
     let sector_bytes = new.sector_bytes.unwrap_or(512);
     if !matches!(sector_bytes, 512 | 4096) {
-        return Err(Problem::new(ProblemKind::InvalidArgument, format!("sector_bytes {sector_bytes}: 512 or 4096 are possible")));
+        return Err(Problem::new(
+            ProblemKind::InvalidArgument,
+            format!("sector_bytes {sector_bytes}: 512 or 4096 are possible"),
+        ));
     }
     if !new.owner.is_empty() {
         name("owner", &new.owner)?;
@@ -250,6 +303,13 @@ pub(super) async fn restore(
     let pool = new.pool.unwrap_or_else(|| "default".to_owned());
     name("pool", &pool)?;
     let (backup, volume) = (backup_name(&new.backup)?, volume_path("volume", &new.volume)?);
-    let work = Work::Restore(RestoreTask { backup, volume, owner: new.owner, pool, sector_bytes, throttle: new.throttle });
+    let work = Work::Restore(RestoreTask {
+        backup,
+        volume,
+        owner: new.owner,
+        pool,
+        sector_bytes,
+        throttle: new.throttle,
+    });
     make(&api, &work, repository, (&headers, &principal)).await
 }

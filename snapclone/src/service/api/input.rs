@@ -1,7 +1,8 @@
-//! What requests bring: parts of the path, the query, a JSON body, an idempotency key, a cursor. All of it is hostile.
+//! What requests bring: parts of the path, the query, a JSON body, an idempotency key, a cursor.
+//! All of it is hostile.
 //!
-//! Invariants: whatever cannot be understood is a [`Problem`], never a panic; unknown fields are errors, in queries as in bodies; a body is read
-//! up to [`API_BODY_BYTES_MAX`] and no further.
+//! Invariants: whatever cannot be understood is a [`Problem`], never a panic; unknown fields are
+//! errors, in queries as in bodies; a body is read up to [`API_BODY_BYTES_MAX`] and no further.
 
 use super::problem::{Problem, ProblemKind};
 use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
@@ -26,7 +27,9 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Parted<
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
         let found = Path::<T>::from_request_parts(parts, state).await;
-        let found = found.map_err(|e| Problem::new(ProblemKind::Malformed, format!("the path: {}", e.body_text())))?;
+        let found = found.map_err(|e| {
+            Problem::new(ProblemKind::Malformed, format!("the path: {}", e.body_text()))
+        })?;
         Ok(Self(found.0))
     }
 }
@@ -39,7 +42,9 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Filter<T> {
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
         let found = Query::<T>::from_request_parts(parts, state).await;
-        let found = found.map_err(|e| Problem::new(ProblemKind::Malformed, format!("the query: {}", e.body_text())))?;
+        let found = found.map_err(|e| {
+            Problem::new(ProblemKind::Malformed, format!("the query: {}", e.body_text()))
+        })?;
         Ok(Self(found.0))
     }
 }
@@ -55,24 +60,36 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
         let bytes = match Limited::new(body, API_BODY_BYTES_MAX).collect().await {
             Ok(collected) => collected.to_bytes(),
             Err(e) if e.is::<LengthLimitError>() => {
-                return Err(Problem::new(ProblemKind::TooLarge, format!("a body has at most {API_BODY_BYTES_MAX} bytes")));
+                return Err(Problem::new(
+                    ProblemKind::TooLarge,
+                    format!("a body has at most {API_BODY_BYTES_MAX} bytes"),
+                ));
             }
             Err(_) => return Err(Problem::new(ProblemKind::Malformed, "the body ended early")),
         };
         if bytes.is_empty() {
             return parse(b"{}");
         }
-        let media = parts.headers.get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok()).unwrap_or_default();
+        let media = parts
+            .headers
+            .get(header::CONTENT_TYPE)
+            .and_then(|v| v.to_str().ok())
+            .unwrap_or_default();
         let media = media.split(';').next().unwrap_or_default().trim();
         if !media.eq_ignore_ascii_case("application/json") {
-            return Err(Problem::new(ProblemKind::MediaType, "send the header Content-Type: application/json"));
+            return Err(Problem::new(
+                ProblemKind::MediaType,
+                "send the header Content-Type: application/json",
+            ));
         }
         parse(&bytes)
     }
 }
 
 fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<Body<T>, Problem> {
-    serde_json::from_slice(bytes).map(Body).map_err(|e| Problem::new(ProblemKind::Malformed, format!("the body: {e}")))
+    serde_json::from_slice(bytes)
+        .map(Body)
+        .map_err(|e| Problem::new(ProblemKind::Malformed, format!("the body: {e}")))
 }
 
 /// A volume's path.
@@ -80,7 +97,8 @@ fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<Body<T>, Problem> {
 /// # Errors
 /// `invalid-argument`.
 pub(super) fn volume_path(what: &str, text: &str) -> Result<String, Problem> {
-    let path = VolumePath::parse(text).map_err(|e| Problem::new(ProblemKind::InvalidArgument, format!("{what} {text:?}: {e}")))?;
+    let path = VolumePath::parse(text)
+        .map_err(|e| Problem::new(ProblemKind::InvalidArgument, format!("{what} {text:?}: {e}")))?;
     Ok(path.to_string())
 }
 
@@ -89,10 +107,12 @@ pub(super) fn volume_path(what: &str, text: &str) -> Result<String, Problem> {
 /// # Errors
 /// `invalid-argument`.
 pub(super) fn name(what: &str, text: &str) -> Result<(), Problem> {
-    check_name(text).map_err(|e| Problem::new(ProblemKind::InvalidArgument, format!("{what} {text:?}: {e}")))
+    check_name(text)
+        .map_err(|e| Problem::new(ProblemKind::InvalidArgument, format!("{what} {text:?}: {e}")))
 }
 
-/// The task's key that follows from the request's idempotency key, if it has one. `who` used it: keys of others are other keys.
+/// The task's key that follows from the request's idempotency key, if it has one. `who` used it:
+/// keys of others are other keys.
 ///
 /// # Errors
 /// `malformed`.
@@ -100,9 +120,12 @@ pub(super) fn task_key(headers: &HeaderMap, who: &str) -> Result<Vec<u8>, Proble
     let mut all = headers.get_all(IDEMPOTENCY_KEY).iter();
     let Some(value) = all.next() else { return Ok(vec![]) };
     let text = value.to_str().unwrap_or_default();
-    let fits = (1..=KEY_BYTES_MAX).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_graphic() || b == b' ');
+    let fits = (1..=KEY_BYTES_MAX).contains(&text.len())
+        && text.bytes().all(|b| b.is_ascii_graphic() || b == b' ');
     if !fits || all.next().is_some() {
-        let why = format!("Idempotency-Key has 1 to {KEY_BYTES_MAX} visible ASCII characters, and is given once");
+        let why = format!(
+            "Idempotency-Key has 1 to {KEY_BYTES_MAX} visible ASCII characters, and is given once"
+        );
         return Err(Problem::new(ProblemKind::Malformed, why));
     }
     let whole = format!("ogee-idempotency-key\n{who}\n{text}");
@@ -117,11 +140,15 @@ pub(super) fn page_limit(limit: Option<u32>) -> Result<usize, Problem> {
     match limit {
         None => Ok(API_PAGE_DEFAULT),
         Some(n) if (1..=API_PAGE_MAX).contains(&(n as usize)) => Ok(n as usize),
-        Some(n) => Err(Problem::new(ProblemKind::InvalidArgument, format!("limit {n}: 1 to {API_PAGE_MAX} are possible"))),
+        Some(n) => Err(Problem::new(
+            ProblemKind::InvalidArgument,
+            format!("limit {n}: 1 to {API_PAGE_MAX} are possible"),
+        )),
     }
 }
 
-/// Where the next page of a list begins, for clients an opaque word: what list it is of, and the last entry of the page before.
+/// Where the next page of a list begins, for clients an opaque word: what list it is of, and the
+/// last entry of the page before.
 pub(super) fn cursor(list: &str, last: &str) -> String {
     crate::layout::hex(format!("{list}\n{last}").as_bytes())
 }

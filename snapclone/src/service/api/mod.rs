@@ -1,4 +1,5 @@
-//! The REST API under `/v1`: what programs ask of an instance over HTTP. All it does is call the MDS and look into repositories.
+//! The REST API under `/v1`: what programs ask of an instance over HTTP. All it does is call the
+//! MDS and look into repositories.
 //!
 //! | file | what |
 //! | --- | --- |
@@ -10,9 +11,10 @@
 //! | `volumes.rs`, `backups.rs`, `tasks.rs`, `schedules.rs` | the routes of each subject |
 //! | `openapi.rs` | the document, made from the handlers: `docs/openapi.json` |
 //!
-//! Invariants: an instance keeps nothing between two requests but figures, so any of them may answer any request; a request is let in by a token, or
-//! nobody but this host can send one; what changes something for longer than a moment is a task, and has its idempotency key.
-//! Absent: Curve's API (`super::curve`), sockets (`super::listen`).
+//! Invariants: an instance keeps nothing between two requests but figures, so any of them may
+//! answer any request; a request is let in by a token, or nobody but this host can send one; what
+//! changes something for longer than a moment is a task, and has its idempotency key. Absent:
+//! Curve's API (`super::curve`), sockets (`super::listen`).
 
 mod answer;
 mod backups;
@@ -53,7 +55,10 @@ pub(super) struct Api {
 impl Api {
     /// An API over a cluster and repositories.
     pub(super) fn new(
-        mds: MdsClient, places: BTreeMap<String, Place>, tokens: Option<Tokens>, figures: Arc<ServiceFigures>,
+        mds: MdsClient,
+        places: BTreeMap<String, Place>,
+        tokens: Option<Tokens>,
+        figures: Arc<ServiceFigures>,
     ) -> Self {
         Self { mds, places, tokens, figures, health: Mutex::new(None) }
     }

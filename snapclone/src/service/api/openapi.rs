@@ -1,6 +1,7 @@
 //! The OpenAPI 3.1 document of the REST API, made from the handlers and views.
 //!
-//! `docs/openapi.json` is the same document, checked in; the test below fails when they differ, and writes it with `OGEE_UPDATE_OPENAPI=1`.
+//! `docs/openapi.json` is the same document, checked in; the test below fails when they differ, and
+//! writes it with `OGEE_UPDATE_OPENAPI=1`.
 
 use super::{backups, router, schedules, tasks, volumes};
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
@@ -31,7 +32,8 @@ struct Bearer;
 impl Modify for Bearer {
     fn modify(&self, openapi: &mut utoipa::openapi::OpenApi) {
         let components = openapi.components.get_or_insert_default();
-        components.add_security_scheme("token", SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
+        components
+            .add_security_scheme("token", SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
     }
 }
 
@@ -51,9 +53,19 @@ mod tests {
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/openapi.json");
         let made = openapi_json();
         let parsed: serde_json::Value = serde_json::from_str(&made).expect("JSON");
-        assert!(parsed["openapi"].as_str().is_some_and(|v| v.starts_with("3.1")), "{}", parsed["openapi"]);
-        let methods = parsed["paths"].as_object().expect("paths").values().filter_map(serde_json::Value::as_object).flat_map(|m| m.values());
-        let mut ids: Vec<&str> = methods.map(|m| m["operationId"].as_str().expect("an identity")).collect();
+        assert!(
+            parsed["openapi"].as_str().is_some_and(|v| v.starts_with("3.1")),
+            "{}",
+            parsed["openapi"]
+        );
+        let methods = parsed["paths"]
+            .as_object()
+            .expect("paths")
+            .values()
+            .filter_map(serde_json::Value::as_object)
+            .flat_map(|m| m.values());
+        let mut ids: Vec<&str> =
+            methods.map(|m| m["operationId"].as_str().expect("an identity")).collect();
         let count = ids.len();
         ids.sort_unstable();
         ids.dedup();
@@ -62,6 +74,9 @@ mod tests {
             std::fs::write(&path, &made).expect("written");
         }
         let known = std::fs::read_to_string(&path).unwrap_or_default();
-        assert!(known == made, "docs/openapi.json is not what the code says; OGEE_UPDATE_OPENAPI=1 cargo test -p ogee-snapclone --lib openapi writes it");
+        assert!(
+            known == made,
+            "docs/openapi.json is not what the code says; OGEE_UPDATE_OPENAPI=1 cargo test -p ogee-snapclone --lib openapi writes it"
+        );
     }
 }

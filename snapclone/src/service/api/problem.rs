@@ -1,7 +1,9 @@
-//! [`Problem`]: what the REST API answers instead of what was asked for, as `application/problem+json` (RFC 9457). Pure.
+//! [`Problem`]: what the REST API answers instead of what was asked for, as
+//! `application/problem+json` (RFC 9457). Pure.
 //!
-//! Invariants: `type` is one of the words below, and programs act on it alone; each has one status. `detail` is for people and may change.
-//! Nothing of a request but names of volumes and tasks is repeated in it, never a token.
+//! Invariants: `type` is one of the words below, and programs act on it alone; each has one status.
+//! `detail` is for people and may change. Nothing of a request but names of volumes and tasks is
+//! repeated in it, never a token.
 
 use crate::error::{RepoError, RepoErrorKind};
 use crate::service::failure::chain;
@@ -133,7 +135,9 @@ impl Problem {
             MdsErrorKind::NoSpace => ProblemKind::NoSpace,
             MdsErrorKind::Limit => ProblemKind::Limit,
             MdsErrorKind::WrongCluster => ProblemKind::Internal,
-            MdsErrorKind::NotLeader | MdsErrorKind::Unavailable | MdsErrorKind::Outdated => ProblemKind::Unavailable,
+            MdsErrorKind::NotLeader | MdsErrorKind::Unavailable | MdsErrorKind::Outdated => {
+                ProblemKind::Unavailable
+            }
         };
         let unknown = if error.outcome_unknown { " (it may have been done)" } else { "" };
         Self::new(kind, format!("{doing}: {}{unknown}", error.message))
@@ -169,7 +173,9 @@ impl IntoResponse for Problem {
         *response.status_mut() = kind.status();
         response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(PROBLEM_JSON));
         if kind == ProblemKind::Unauthorized {
-            response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+            response
+                .headers_mut()
+                .insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
         response
     }
@@ -182,7 +188,11 @@ mod tests {
     #[test]
     fn each_kind_has_its_own_word_and_a_status_of_errors() {
         let mut words: Vec<&str> = ProblemKind::ALL.iter().map(|k| k.word()).collect();
-        assert!(ProblemKind::ALL.iter().all(|k| k.status().is_client_error() || k.status().is_server_error()));
+        assert!(
+            ProblemKind::ALL
+                .iter()
+                .all(|k| k.status().is_client_error() || k.status().is_server_error())
+        );
         words.sort_unstable();
         words.dedup();
         assert_eq!(words.len(), ProblemKind::ALL.len());
@@ -190,9 +200,17 @@ mod tests {
 
     #[test]
     fn a_refusal_of_the_mds_keeps_its_kind() {
-        let error = |kind| MdsCallError { kind, rpc: "clone_volume", message: "m".to_owned(), outcome_unknown: true };
+        let error = |kind| MdsCallError {
+            kind,
+            rpc: "clone_volume",
+            message: "m".to_owned(),
+            outcome_unknown: true,
+        };
         let problem = Problem::call("clone", &error(MdsErrorKind::InUse));
-        assert_eq!((problem.kind, problem.detail.as_str()), (ProblemKind::InUse, "clone: m (it may have been done)"));
+        assert_eq!(
+            (problem.kind, problem.detail.as_str()),
+            (ProblemKind::InUse, "clone: m (it may have been done)")
+        );
         let response = Problem::new(ProblemKind::Unauthorized, "x").into_response();
         assert_eq!(response.status(), StatusCode::UNAUTHORIZED);
         assert!(response.headers().contains_key(header::WWW_AUTHENTICATE));

@@ -1,7 +1,8 @@
 //! Routes, and what happens to every request: who sent it, how long it may take, counting it.
 //!
-//! Invariants: a request without a known token reaches no handler but those of `/healthz` and `/openapi.json`; one with a read-only token none that
-//! changes something; labels of figures are routes as they are written here.
+//! Invariants: a request without a known token reaches no handler but those of `/healthz` and
+//! `/openapi.json`; one with a read-only token none that changes something; labels of figures are
+//! routes as they are written here.
 
 use super::answer::{Answer, Json};
 use super::problem::{Problem, ProblemKind, ProblemView};
@@ -32,14 +33,20 @@ pub(in crate::service) fn router(api: Arc<Api>) -> Router {
         .route("/healthz", get(health))
         .route("/openapi.json", get(document))
         .route("/v1/volumes/{volume}", get(volumes::volume))
-        .route("/v1/volumes/{volume}/snapshots", get(volumes::list_snapshots).post(volumes::create_snapshot))
+        .route(
+            "/v1/volumes/{volume}/snapshots",
+            get(volumes::list_snapshots).post(volumes::create_snapshot),
+        )
         .route("/v1/volumes/{volume}/snapshots/{snapshot}", delete(volumes::delete_snapshot))
         .route("/v1/volumes/{volume}/rollback", post(volumes::rollback))
         .route("/v1/volumes/{volume}/flatten", post(volumes::flatten).delete(volumes::stop_flatten))
         .route("/v1/clones", post(volumes::create_clone))
         .route("/v1/repositories", get(backups::repositories))
         .route("/v1/repositories/{repository}/backups", get(backups::list).post(backups::create))
-        .route("/v1/repositories/{repository}/backups/{backup}", get(backups::get).delete(backups::remove))
+        .route(
+            "/v1/repositories/{repository}/backups/{backup}",
+            get(backups::get).delete(backups::remove),
+        )
         .route("/v1/repositories/{repository}/backups/{backup}/verify", post(backups::verify))
         .route("/v1/repositories/{repository}/gc", post(backups::gc))
         .route("/v1/repositories/{repository}/restores", post(backups::restore))
@@ -74,12 +81,19 @@ pub(super) async fn health(State(api): State<Arc<Api>>) -> Answer<HealthView> {
     let answers = match last {
         Some((when, answers)) if when.elapsed() < HEALTH_EVERY => answers,
         _ => {
-            let answers = tokio::time::timeout(HEALTH_TIMEOUT, api.mds().cluster_status()).await.is_ok_and(|r| r.is_ok());
-            *api.health.lock().unwrap_or_else(PoisonError::into_inner) = Some((clock::now(), answers));
+            let answers = tokio::time::timeout(HEALTH_TIMEOUT, api.mds().cluster_status())
+                .await
+                .is_ok_and(|r| r.is_ok());
+            *api.health.lock().unwrap_or_else(PoisonError::into_inner) =
+                Some((clock::now(), answers));
             answers
         }
     };
-    if answers { Ok(Json::ok(HealthView { status: "ok" })) } else { Err(Problem::new(ProblemKind::Unavailable, "the MDS does not answer")) }
+    if answers {
+        Ok(Json::ok(HealthView { status: "ok" }))
+    } else {
+        Err(Problem::new(ProblemKind::Unavailable, "the MDS does not answer"))
+    }
 }
 
 /// What every request goes through.
@@ -90,7 +104,9 @@ async fn attend(State(api): State<Arc<Api>>, mut request: Request, next: Next) -
             request.extensions_mut().insert(principal);
             match tokio::time::timeout(API_REQUEST_TIMEOUT, next.run(request)).await {
                 Ok(response) => response,
-                Err(_) => Problem::new(ProblemKind::Timeout, "it may have been done").into_response(),
+                Err(_) => {
+                    Problem::new(ProblemKind::Timeout, "it may have been done").into_response()
+                }
             }
         }
         Err(problem) => problem.into_response(),
@@ -113,9 +129,12 @@ fn admit(api: &Api, request: &Request) -> Result<Principal, Problem> {
     if PUBLIC.contains(&request.uri().path()) {
         return Ok(nobody);
     }
-    let wanted = || Problem::new(ProblemKind::Unauthorized, "send the header Authorization: Bearer TOKEN");
+    let wanted =
+        || Problem::new(ProblemKind::Unauthorized, "send the header Authorization: Bearer TOKEN");
     let token = bearer(request.headers()).ok_or_else(wanted)?;
-    let (name, rights) = tokens.find(token).ok_or_else(|| Problem::new(ProblemKind::Unauthorized, "the token is not known"))?;
+    let (name, rights) = tokens
+        .find(token)
+        .ok_or_else(|| Problem::new(ProblemKind::Unauthorized, "the token is not known"))?;
     let reads = matches!(*request.method(), Method::GET | Method::HEAD);
     if rights == Rights::ReadOnly && !reads {
         return Err(Problem::new(ProblemKind::Forbidden, "use a token that may change something"));

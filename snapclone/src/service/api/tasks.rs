@@ -1,4 +1,5 @@
-//! Tasks: making, listing, showing and cancelling them. What they do is `daemon.rs`'s business; they survive any instance ([`super`]).
+//! Tasks: making, listing, showing and cancelling them. What they do is `daemon.rs`'s business;
+//! they survive any instance ([`super`]).
 
 use super::answer::{Answer, Json};
 use super::input::{Filter, Parted, after, cursor, page_limit, task_key};
@@ -37,12 +38,20 @@ pub(super) struct TaskQuery {
 
 impl TaskQuery {
     fn check(&self) -> Result<(), Problem> {
-        let known = |state: &str| state == "open" || OPEN_STATES.contains(&state) || ENDED_STATES.contains(&state);
+        let known = |state: &str| {
+            state == "open" || OPEN_STATES.contains(&state) || ENDED_STATES.contains(&state)
+        };
         if let Some(state) = self.state.as_deref().filter(|state| !known(state)) {
-            return Err(Problem::new(ProblemKind::InvalidArgument, format!("there is no state {state:?}")));
+            return Err(Problem::new(
+                ProblemKind::InvalidArgument,
+                format!("there is no state {state:?}"),
+            ));
         }
         if let Some(kind) = self.kind.as_deref().filter(|kind| !KINDS.contains(kind)) {
-            return Err(Problem::new(ProblemKind::InvalidArgument, format!("there is no kind of task {kind:?}")));
+            return Err(Problem::new(
+                ProblemKind::InvalidArgument,
+                format!("there is no kind of task {kind:?}"),
+            ));
         }
         Ok(())
     }
@@ -63,21 +72,36 @@ impl TaskQuery {
 
 fn task_id(text: &str) -> Result<u64, Problem> {
     let id = text.parse().ok().filter(|id| *id > 0);
-    id.ok_or_else(|| Problem::new(ProblemKind::InvalidArgument, format!("task {text:?}: a task is a number from 1 on")))
+    id.ok_or_else(|| {
+        Problem::new(
+            ProblemKind::InvalidArgument,
+            format!("task {text:?}: a task is a number from 1 on"),
+        )
+    })
 }
 
 /// Lists tasks, oldest first; those that ended long ago are forgotten.
 #[utoipa::path(get, operation_id = "list_tasks", path = "/v1/tasks", tag = "tasks", params(TaskQuery),
     responses((status = 200, description = "a page", body = PageView<TaskView>), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
-pub(super) async fn list(State(api): State<Arc<Api>>, Filter(query): Filter<TaskQuery>) -> Answer<PageView<TaskView>> {
+pub(super) async fn list(
+    State(api): State<Arc<Api>>,
+    Filter(query): Filter<TaskQuery>,
+) -> Answer<PageView<TaskView>> {
     query.check()?;
     let (limit, last) = (page_limit(query.limit)?, after(LIST, query.cursor.as_deref())?);
-    let mut start_after = last.map_or(Ok(0), |last| last.parse().map_err(|_| Problem::new(ProblemKind::Malformed, "the cursor is not one of this list")))?;
+    let mut start_after = last.map_or(Ok(0), |last| {
+        last.parse()
+            .map_err(|_| Problem::new(ProblemKind::Malformed, "the cursor is not one of this list"))
+    })?;
     let mut found: Vec<m::ServiceTask> = vec![];
     // The MDS keeps a bounded number of tasks, so this ends.
     loop {
         let request = m::ListServiceTasksRequest { start_after, limit: 0, open: query.is_open() };
-        let page = api.mds().list_service_tasks(request).await.map_err(|e| Problem::call("list tasks", &e))?;
+        let page = api
+            .mds()
+            .list_service_tasks(request)
+            .await
+            .map_err(|e| Problem::call("list tasks", &e))?;
         let seen = page.tasks.last().map(|t| t.id);
         found.extend(page.tasks.into_iter().filter(|t| query.suits(t)));
         match seen {
@@ -94,7 +118,10 @@ pub(super) async fn list(State(api): State<Arc<Api>>, Filter(query): Filter<Task
 /// Shows a task: how far it is, what came of it.
 #[utoipa::path(get, operation_id = "get_task", path = "/v1/tasks/{task}", tag = "tasks", params(("task" = u64, Path, description = "its number")),
     responses((status = 200, description = "the task", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
-pub(super) async fn get(State(api): State<Arc<Api>>, Parted(task): Parted<String>) -> Answer<TaskView> {
+pub(super) async fn get(
+    State(api): State<Arc<Api>>,
+    Parted(task): Parted<String>,
+) -> Answer<TaskView> {
     let found = api.mds().stat_service_task(m::ServiceTaskRequest { id: task_id(&task)? }).await;
     Ok(Json::ok(found.map_err(|e| Problem::call("look for the task", &e))?.into()))
 }
@@ -102,7 +129,10 @@ pub(super) async fn get(State(api): State<Arc<Api>>, Parted(task): Parted<String
 /// Has a task given up; what it began is undone. One that has ended stays as it is.
 #[utoipa::path(post, operation_id = "cancel_task", path = "/v1/tasks/{task}/cancel", tag = "tasks", params(("task" = u64, Path, description = "its number")),
     responses((status = 202, description = "it is being cancelled, or has ended: its state tells", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
-pub(super) async fn cancel(State(api): State<Arc<Api>>, Parted(task): Parted<String>) -> Answer<TaskView> {
+pub(super) async fn cancel(
+    State(api): State<Arc<Api>>,
+    Parted(task): Parted<String>,
+) -> Answer<TaskView> {
     let done = api.mds().cancel_service_task(m::ServiceTaskRequest { id: task_id(&task)? }).await;
     Ok(Json::accepted(done.map_err(|e| Problem::call("cancel the task", &e))?.into()))
 }
@@ -112,14 +142,24 @@ pub(super) async fn cancel(State(api): State<Arc<Api>>, Parted(task): Parted<Str
 /// # Errors
 /// What the MDS refused.
 pub(super) async fn make(
-    api: &Api, work: &Work, repository: String, (headers, principal): (&HeaderMap, &Principal),
+    api: &Api,
+    work: &Work,
+    repository: String,
+    (headers, principal): (&HeaderMap, &Principal),
 ) -> Answer<TaskView> {
     let key = task_key(headers, &principal.name)?;
     let kind = work.kind().to_owned();
-    let request = m::CreateServiceTaskRequest { kind, repository, arguments: work.arguments(), key: key.into() };
+    let request = m::CreateServiceTaskRequest {
+        kind,
+        repository,
+        arguments: work.arguments(),
+        key: key.into(),
+    };
     match api.mds().create_service_task(request).await {
         Ok(task) => Ok(Json::accepted(task.into())),
-        Err(e) if e.kind == MdsErrorKind::AlreadyExists => Err(Problem::new(ProblemKind::KeyReused, e.message)),
+        Err(e) if e.kind == MdsErrorKind::AlreadyExists => {
+            Err(Problem::new(ProblemKind::KeyReused, e.message))
+        }
         Err(e) => Err(Problem::call("make a task", &e)),
     }
 }

@@ -1,7 +1,9 @@
-//! [`Tokens`]: who may use the API. A file with one token in a line: `name read-write TOKEN` or `name read-only TOKEN`; `#` begins a comment.
+//! [`Tokens`]: who may use the API. A file with one token in a line: `name read-write TOKEN` or
+//! `name read-only TOKEN`; `#` begins a comment.
 //!
-//! Invariants: only digests of tokens stay in memory; a token is compared with all of them in a time that does not depend on how much of
-//! it is right; the file is of no use to others than its owner and its group, else it is refused. It is read when an instance starts.
+//! Invariants: only digests of tokens stay in memory; a token is compared with all of them in a
+//! time that does not depend on how much of it is right; the file is of no use to others than its
+//! owner and its group, else it is refused. It is read when an instance starts.
 
 use ogee_common::limits::API_TOKENS_MAX;
 use ogee_common::name::check_name;
@@ -54,7 +56,9 @@ pub enum TokensError {
     #[error("the tokens file is no text of at most 1 MiB")]
     NoText,
     /// A line that is no token.
-    #[error("line {0} of the tokens file: write NAME read-write|read-only TOKEN, the token with {TOKEN_BYTES_MIN} to {TOKEN_BYTES_MAX} visible characters")]
+    #[error(
+        "line {0} of the tokens file: write NAME read-write|read-only TOKEN, the token with {TOKEN_BYTES_MIN} to {TOKEN_BYTES_MAX} visible characters"
+    )]
     Line(usize),
     /// A name or token that is there twice.
     #[error("line {0} of the tokens file: the name or the token is there twice")]
@@ -105,7 +109,8 @@ impl Tokens {
                 [name, "read-only", token] => (name, Rights::ReadOnly, token),
                 _ => return Err(TokensError::Line(i + 1)),
             };
-            let fits = (TOKEN_BYTES_MIN..=TOKEN_BYTES_MAX).contains(&token.len()) && token.bytes().all(|b| b.is_ascii_graphic());
+            let fits = (TOKEN_BYTES_MIN..=TOKEN_BYTES_MAX).contains(&token.len())
+                && token.bytes().all(|b| b.is_ascii_graphic());
             if !fits || check_name(name).is_err() {
                 return Err(TokensError::Line(i + 1));
             }
@@ -144,7 +149,10 @@ mod tests {
 
     #[test]
     fn tokens_are_told_apart_by_their_last_character() {
-        let tokens = Tokens::parse(&format!("# who\nops read-write {A}\n\nmonitor read-only {B} # scraper\n")).expect("tokens");
+        let tokens = Tokens::parse(&format!(
+            "# who\nops read-write {A}\n\nmonitor read-only {B} # scraper\n"
+        ))
+        .expect("tokens");
         assert_eq!(tokens.find(A.as_bytes()), Some(("ops", Rights::ReadWrite)));
         assert_eq!(tokens.find(B.as_bytes()), Some(("monitor", Rights::ReadOnly)));
         assert_eq!(tokens.find(b""), None);
@@ -158,8 +166,14 @@ mod tests {
         assert!(matches!(parse("# none\n"), TokensError::Count(0)));
         assert!(matches!(parse("ops read-write short"), TokensError::Line(1)));
         assert!(matches!(parse(&format!("\nops admin {A}")), TokensError::Line(2)));
-        assert!(matches!(parse(&format!("ops read-only {A}\nops read-only {B}")), TokensError::Twice(2)));
-        assert!(matches!(parse(&format!("ops read-only {A}\nb read-only {A}")), TokensError::Twice(2)));
+        assert!(matches!(
+            parse(&format!("ops read-only {A}\nops read-only {B}")),
+            TokensError::Twice(2)
+        ));
+        assert!(matches!(
+            parse(&format!("ops read-only {A}\nb read-only {A}")),
+            TokensError::Twice(2)
+        ));
         assert!(matches!(Tokens::load(Path::new("/nowhere/tokens")), Err(TokensError::Read(_))));
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("tokens");

@@ -1,4 +1,5 @@
-//! What the REST API answers: objects as JSON. Sizes are bytes, times milliseconds since 1970 (0: not yet). Pure.
+//! What the REST API answers: objects as JSON. Sizes are bytes, times milliseconds since 1970 (0:
+//! not yet). Pure.
 
 use crate::index::Index;
 use crate::service::task::Work;

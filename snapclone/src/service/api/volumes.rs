@@ -1,11 +1,11 @@
-//! Snapshots, clones, rollback and flatten: calls of the MDS, done when they are answered. A repetition finds the name taken (`already-exists`) or
-//! changes nothing.
+//! Snapshots, clones, rollback and flatten: calls of the MDS, done when they are answered. A
+//! repetition finds the name taken (`already-exists`) or changes nothing.
 
+use super::Api;
 use super::answer::{Answer, Json};
 use super::input::{Body, Filter, Parted, after, cursor, name, page_limit, volume_path};
 use super::problem::{Problem, ProblemKind, ProblemView};
 use super::views::{PageView, SnapshotView, VolumeView};
-use super::Api;
 use axum::extract::State;
 use axum::http::StatusCode;
 use ogee_proto::mds as m;
@@ -67,7 +67,9 @@ const LIST: &str = "snapshots";
     request_body = NewSnapshot,
     responses((status = 201, description = "taken", body = SnapshotView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn create_snapshot(
-    State(api): State<Arc<Api>>, Parted(volume): Parted<String>, Body(new): Body<NewSnapshot>,
+    State(api): State<Arc<Api>>,
+    Parted(volume): Parted<String>,
+    Body(new): Body<NewSnapshot>,
 ) -> Answer<SnapshotView> {
     let path = volume_path("volume", &volume)?;
     name("snapshot", &new.name)?;
@@ -80,14 +82,18 @@ pub(super) async fn create_snapshot(
     params(("volume" = String, Path, description = "the volume's path, its slashes as %2F"), PageQuery),
     responses((status = 200, description = "a page", body = PageView<SnapshotView>), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn list_snapshots(
-    State(api): State<Arc<Api>>, Parted(volume): Parted<String>, Filter(page): Filter<PageQuery>,
+    State(api): State<Arc<Api>>,
+    Parted(volume): Parted<String>,
+    Filter(page): Filter<PageQuery>,
 ) -> Answer<PageView<SnapshotView>> {
     let path = volume_path("volume", &volume)?;
     let (limit, last) = (page_limit(page.limit)?, after(LIST, page.cursor.as_deref())?);
     let last = match last.map(|id| id.parse::<u64>()) {
         None => 0,
         Some(Ok(id)) => id,
-        Some(Err(_)) => return Err(Problem::new(ProblemKind::Malformed, "the cursor is not one of this list")),
+        Some(Err(_)) => {
+            return Err(Problem::new(ProblemKind::Malformed, "the cursor is not one of this list"));
+        }
     };
     let all = api.mds().list_snapshots(m::ListSnapshotsRequest { path }).await;
     let all = all.map_err(|e| Problem::call("list snapshots", &e))?;
@@ -104,7 +110,8 @@ pub(super) async fn list_snapshots(
     params(("volume" = String, Path, description = "the volume's path, its slashes as %2F"), ("snapshot" = String, Path, description = "its name")),
     responses((status = 204, description = "deleted"), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn delete_snapshot(
-    State(api): State<Arc<Api>>, Parted((volume, snapshot)): Parted<(String, String)>,
+    State(api): State<Arc<Api>>,
+    Parted((volume, snapshot)): Parted<(String, String)>,
 ) -> Result<StatusCode, Problem> {
     let path = volume_path("volume", &volume)?;
     name("snapshot", &snapshot)?;
@@ -117,16 +124,23 @@ pub(super) async fn delete_snapshot(
 #[utoipa::path(get, operation_id = "get_volume", path = "/v1/volumes/{volume}", tag = "clones",
     params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")),
     responses((status = 200, description = "the volume", body = VolumeView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
-pub(super) async fn volume(State(api): State<Arc<Api>>, Parted(volume): Parted<String>) -> Answer<VolumeView> {
+pub(super) async fn volume(
+    State(api): State<Arc<Api>>,
+    Parted(volume): Parted<String>,
+) -> Answer<VolumeView> {
     let path = volume_path("volume", &volume)?;
     let found = api.mds().stat_volume(m::StatVolumeRequest { path }).await;
     Ok(Json::ok(found.map_err(|e| Problem::call("look for the volume", &e))?.into()))
 }
 
-/// Clones a volume or a snapshot, whatever its size in one transaction; the clone may be used at once.
+/// Clones a volume or a snapshot, whatever its size in one transaction; the clone may be used at
+/// once.
 #[utoipa::path(post, path = "/v1/clones", tag = "clones", request_body = NewClone,
     responses((status = 201, description = "made", body = VolumeView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
-pub(super) async fn create_clone(State(api): State<Arc<Api>>, Body(new): Body<NewClone>) -> Answer<VolumeView> {
+pub(super) async fn create_clone(
+    State(api): State<Arc<Api>>,
+    Body(new): Body<NewClone>,
+) -> Answer<VolumeView> {
     let (path, new_path) = (volume_path("volume", &new.volume)?, volume_path("clone", &new.clone)?);
     if let Some(snapshot) = &new.snapshot {
         name("snapshot", snapshot)?;
@@ -135,7 +149,13 @@ pub(super) async fn create_clone(State(api): State<Arc<Api>>, Body(new): Body<Ne
         name("owner", &new.owner)?;
     }
     let source_snapshot = new.snapshot.unwrap_or_default();
-    let request = m::CloneVolumeRequest { path, source_snapshot, new_path, owner: new.owner, create_parents: true };
+    let request = m::CloneVolumeRequest {
+        path,
+        source_snapshot,
+        new_path,
+        owner: new.owner,
+        create_parents: true,
+    };
     let made = api.mds().clone_volume(request).await;
     Ok(Json::created(made.map_err(|e| Problem::call("clone", &e))?.into()))
 }
@@ -145,7 +165,9 @@ pub(super) async fn create_clone(State(api): State<Arc<Api>>, Body(new): Body<Ne
     params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")), request_body = NewRollback,
     responses((status = 200, description = "rolled back", body = VolumeView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn rollback(
-    State(api): State<Arc<Api>>, Parted(volume): Parted<String>, Body(new): Body<NewRollback>,
+    State(api): State<Arc<Api>>,
+    Parted(volume): Parted<String>,
+    Body(new): Body<NewRollback>,
 ) -> Answer<VolumeView> {
     let path = volume_path("volume", &volume)?;
     name("snapshot", &new.snapshot)?;
@@ -154,11 +176,15 @@ pub(super) async fn rollback(
     Ok(Json::ok(done.map_err(|e| Problem::call("roll back", &e))?.into()))
 }
 
-/// Has a volume copy what it reads from others, in the background; GET of the volume tells how far it is.
+/// Has a volume copy what it reads from others, in the background; GET of the volume tells how far
+/// it is.
 #[utoipa::path(post, operation_id = "flatten_volume", path = "/v1/volumes/{volume}/flatten", tag = "clones",
     params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")),
     responses((status = 202, description = "under way or done", body = VolumeView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
-pub(super) async fn flatten(State(api): State<Arc<Api>>, Parted(volume): Parted<String>) -> Answer<VolumeView> {
+pub(super) async fn flatten(
+    State(api): State<Arc<Api>>,
+    Parted(volume): Parted<String>,
+) -> Answer<VolumeView> {
     flatten_or_stop(&api, &volume, false).await
 }
 
@@ -166,7 +192,10 @@ pub(super) async fn flatten(State(api): State<Arc<Api>>, Parted(volume): Parted<
 #[utoipa::path(delete, operation_id = "stop_flatten", path = "/v1/volumes/{volume}/flatten", tag = "clones",
     params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")),
     responses((status = 202, description = "stopped, or none was under way", body = VolumeView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
-pub(super) async fn stop_flatten(State(api): State<Arc<Api>>, Parted(volume): Parted<String>) -> Answer<VolumeView> {
+pub(super) async fn stop_flatten(
+    State(api): State<Arc<Api>>,
+    Parted(volume): Parted<String>,
+) -> Answer<VolumeView> {
     flatten_or_stop(&api, &volume, true).await
 }
 

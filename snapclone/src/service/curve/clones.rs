@@ -1,11 +1,13 @@
-//! The seven actions about clones and rollbacks. Curve has a row for each of these tasks; here a clone's task is the clone itself, so nothing is kept.
+//! The seven actions about clones and rollbacks. Curve has a row for each of these tasks; here a
+//! clone's task is the clone itself, so nothing is kept.
 //!
 //! ```text
 //!   Clone ──> 7 metaInstalled ── Flatten ──> 1 cloning ──> 0 done      (a clone whose volume is deleted is no task any more)
 //!        Lazy=false: begins the flatten by itself
 //! ```
-//! Invariants: a clone can be used as soon as it is answered, whatever `Lazy` says; a request that is repeated gets the same UUID. A clone that is done is
-//! found by its UUID alone: the MDS forgets what a volume stood on when it is flattened.
+//! Invariants: a clone can be used as soon as it is answered, whatever `Lazy` says; a request that
+//! is repeated gets the same UUID. A clone that is done is found by its UUID alone: the MDS forgets
+//! what a volume stood on when it is flattened.
 
 use super::code::Code;
 use super::find::is_of;
@@ -55,7 +57,8 @@ impl Task {
             (DONE, 100)
         } else if volume.flatten_total > 0 {
             let done = volume.flatten_done.min(volume.flatten_total);
-            let share = u64::from(PROGRESS_DATA) * u64::from(done) / u64::from(volume.flatten_total);
+            let share =
+                u64::from(PROGRESS_DATA) * u64::from(done) / u64::from(volume.flatten_total);
             (copying, PROGRESS_META + u32::try_from(share).unwrap_or(PROGRESS_DATA))
         } else {
             (META_INSTALLED, PROGRESS_META)
@@ -105,7 +108,8 @@ impl Curve {
 
     /// `Clone`.
     pub(super) async fn clone_file(&self, params: &Params) -> Reply {
-        let (user, destination, lazy) = (params.wanted("User")?, params.wanted("Destination")?, params.flag("Lazy")?);
+        let (user, destination, lazy) =
+            (params.wanted("User")?, params.wanted("Destination")?, params.flag("Lazy")?);
         params.wanted("Source")?;
         check_name(user).map_err(|_| Code::BadRequest)?;
         let new_path = path_of(destination).ok_or(Code::BadRequest)?;
@@ -129,13 +133,21 @@ impl Curve {
             Source::Volume(_) => String::new(),
         };
         let path = source.volume().path.clone();
-        let request = m::CloneVolumeRequest { path, source_snapshot, new_path: new_path.clone(), owner: user.to_owned(), create_parents: true };
+        let request = m::CloneVolumeRequest {
+            path,
+            source_snapshot,
+            new_path: new_path.clone(),
+            owner: user.to_owned(),
+            create_parents: true,
+        };
         let volume = match self.mds.clone_volume(request).await {
             Ok(volume) => volume,
             Err(e) if e.kind == MdsErrorKind::AlreadyExists => {
                 // Perhaps it is the same request once more.
                 let there = self.volume_at(&new_path).await?;
-                there.filter(|v| v.parent == source.parent() && v.owner == user).ok_or(Code::FileExists)?
+                there
+                    .filter(|v| v.parent == source.parent() && v.owner == user)
+                    .ok_or(Code::FileExists)?
             }
             Err(e) => return Err(Code::of("clone", &e)),
         };
@@ -157,15 +169,21 @@ impl Curve {
     }
 
     async fn flatten_volume(&self, volume: &m::Volume) -> Result<(), Code> {
-        let begun = self.mds.flatten_volume(m::FlattenVolumeRequest { path: volume.path.clone(), cancel: false }).await;
+        let begun = self
+            .mds
+            .flatten_volume(m::FlattenVolumeRequest { path: volume.path.clone(), cancel: false })
+            .await;
         begun.map(|_| ()).map_err(|e| Code::of("flatten", &e))
     }
 
     /// `Recover`: a rollback, done when it is answered.
     pub(super) async fn recover(&self, params: &Params) -> Reply {
-        let (user, destination, lazy) = (params.wanted("User")?, params.wanted("Destination")?, params.flag("Lazy")?);
+        let (user, destination, lazy) =
+            (params.wanted("User")?, params.wanted("Destination")?, params.flag("Lazy")?);
         let path = path_of(destination).ok_or(Code::NoFile)?;
-        let Source::Snapshot(volume, snapshot) = self.source(params).await? else { return Err(Code::InvalidSnapshot) };
+        let Source::Snapshot(volume, snapshot) = self.source(params).await? else {
+            return Err(Code::InvalidSnapshot);
+        };
         let there = self.volume_at(&path).await?.ok_or(Code::NoFile)?;
         if !is_of(&there, user) {
             return Err(Code::InvalidUser);
@@ -173,26 +191,42 @@ impl Curve {
         if there.id != volume.id || !snapshot.ready {
             return Err(Code::InvalidSnapshot);
         }
-        let done = self.mds.rollback_volume(m::RollbackVolumeRequest { path, snapshot: snapshot.name, detach: false }).await;
+        let done = self
+            .mds
+            .rollback_volume(m::RollbackVolumeRequest {
+                path,
+                snapshot: snapshot.name,
+                detach: false,
+            })
+            .await;
         done.map_err(|e| Code::of("roll back", &e))?;
-        Ok(json!({"UUID": CurveId::Recover { volume: volume.id, snapshot: snapshot.id, lazy }.to_string()}))
+        Ok(
+            json!({"UUID": CurveId::Recover { volume: volume.id, snapshot: snapshot.id, lazy }.to_string()}),
+        )
     }
 
     /// The task of a UUID.
     async fn task(&self, uuid: &str) -> Result<Option<Task>, Code> {
         match CurveId::parse(uuid) {
-            // One that stands on nothing any more does not say that it was a clone; only who made it knows its UUID, and waits for this.
-            Some(id @ CurveId::Clone { volume }) => Ok(self.volume(volume).await?.map(|volume| Task::new(id, (TYPE_CLONE, CLONING), volume))),
-            Some(id @ CurveId::Recover { volume, lazy, .. }) => Ok(self.volume(volume).await?.map(|volume| {
-                let task = Task::new(id, (TYPE_RECOVER, RECOVERING), volume);
-                // Who did not ask for laziness waits for the end, which was there at once.
-                if lazy { task } else { Task { status: DONE, progress: 100, ..task } }
-            })),
+            // One that stands on nothing any more does not say that it was a clone; only who made
+            // it knows its UUID, and waits for this.
+            Some(id @ CurveId::Clone { volume }) => Ok(self
+                .volume(volume)
+                .await?
+                .map(|volume| Task::new(id, (TYPE_CLONE, CLONING), volume))),
+            Some(id @ CurveId::Recover { volume, lazy, .. }) => {
+                Ok(self.volume(volume).await?.map(|volume| {
+                    let task = Task::new(id, (TYPE_RECOVER, RECOVERING), volume);
+                    // Who did not ask for laziness waits for the end, which was there at once.
+                    if lazy { task } else { Task { status: DONE, progress: 100, ..task } }
+                }))
+            }
             Some(CurveId::Snapshot { .. }) | None => Ok(None),
         }
     }
 
-    /// `Flatten`. What is under way or done is no error; the user is not looked at, as Curve does not.
+    /// `Flatten`. What is under way or done is no error; the user is not looked at, as Curve does
+    /// not.
     pub(super) async fn flatten(&self, params: &Params) -> Reply {
         let (_, uuid) = (params.wanted("User")?, params.wanted("UUID")?);
         let task = self.task(uuid).await?.ok_or(Code::NoFile)?;
@@ -239,13 +273,17 @@ impl Curve {
         params.page()?;
         let destination = params.given("Destination").map(path_of);
         let suits = |v: &m::Volume| {
-            params.given("User").is_none_or(|user| is_of(v, user)) && destination.as_ref().is_none_or(|d| d.as_deref() == Some(v.path.as_str()))
+            params.given("User").is_none_or(|user| is_of(v, user))
+                && destination.as_ref().is_none_or(|d| d.as_deref() == Some(v.path.as_str()))
         };
         let mut tasks: Vec<Task> = match params.given("UUID") {
             Some(uuid) => self.task(uuid).await?.into_iter().filter(|t| suits(&t.volume)).collect(),
             None => self.clones(suits).await?,
         };
-        tasks.retain(|t| params.allows("Status", &t.status.to_string()) && params.allows("Type", &t.kind.to_string()));
+        tasks.retain(|t| {
+            params.allows("Status", &t.status.to_string())
+                && params.allows("Type", &t.kind.to_string())
+        });
         if let Some(source) = params.given("Source") {
             let mut of_source = vec![];
             for task in tasks {
@@ -272,8 +310,8 @@ impl Curve {
         Ok(json!({"TotalCount": total, "TaskInfos": items}))
     }
 
-    /// `Src` and `FileType`: the snapshot's UUID, or the volume's path; of a snapshot that is gone what it was called; nothing of a clone that
-    /// was flattened.
+    /// `Src` and `FileType`: the snapshot's UUID, or the volume's path; of a snapshot that is gone
+    /// what it was called; nothing of a clone that was flattened.
     async fn src(&self, task: &Task) -> Result<(String, u32), Code> {
         if let CurveId::Recover { volume, snapshot, .. } = task.id {
             return Ok((CurveId::Snapshot { volume, snapshot }.to_string(), FROM_SNAPSHOT));
@@ -281,9 +319,14 @@ impl Curve {
         if task.volume.parent.is_empty() {
             return Ok((String::new(), FROM_FILE));
         }
-        let Some((path, name)) = task.volume.parent.split_once('@') else { return Ok((file_of(&task.volume.parent), FROM_FILE)) };
+        let Some((path, name)) = task.volume.parent.split_once('@') else {
+            return Ok((file_of(&task.volume.parent), FROM_FILE));
+        };
         let found = self.snapshots_of(path).await?.into_iter().find(|s| s.name == name);
-        Ok((found.map_or_else(|| file_of(&task.volume.parent), |s| snapshots::uuid(&s).to_string()), FROM_SNAPSHOT))
+        Ok((
+            found.map_or_else(|| file_of(&task.volume.parent), |s| snapshots::uuid(&s).to_string()),
+            FROM_SNAPSHOT,
+        ))
     }
 
     async fn shown(&self, task: &Task) -> Reply {
@@ -307,10 +350,12 @@ impl Curve {
     pub(super) async fn ref_status(&self, params: &Params) -> Reply {
         let (_, source) = (params.wanted("User")?, params.wanted("Source")?);
         let (path, snapshot) = match CurveId::parse(source) {
-            Some(CurveId::Snapshot { volume, snapshot }) => match self.snapshot(volume, snapshot).await? {
-                Some((volume, snapshot)) => (volume.path, Some(snapshot)),
-                None => return Ok(json!({"RefStatus": NO_REF, "TotalCount": 0})),
-            },
+            Some(CurveId::Snapshot { volume, snapshot }) => {
+                match self.snapshot(volume, snapshot).await? {
+                    Some((volume, snapshot)) => (volume.path, Some(snapshot)),
+                    None => return Ok(json!({"RefStatus": NO_REF, "TotalCount": 0})),
+                }
+            }
             _ => (path_of(source).ok_or(Code::NoFile)?, None),
         };
         let is_child = |v: &m::Volume| match (&snapshot, v.parent.split_once('@')) {
@@ -326,9 +371,14 @@ impl Curve {
         };
         if children.is_empty() {
             // The source was renamed since, or was rolled back.
-            return Ok(json!({"RefStatus": if hidden { HAS_REF } else { NO_REF }, "TotalCount": 0}));
+            return Ok(
+                json!({"RefStatus": if hidden { HAS_REF } else { NO_REF }, "TotalCount": 0}),
+            );
         }
-        let files: Vec<Value> = children.iter().map(|v| json!({"User": v.owner, "File": file_of(&v.path), "Inode": v.id})).collect();
+        let files: Vec<Value> = children
+            .iter()
+            .map(|v| json!({"User": v.owner, "File": file_of(&v.path), "Inode": v.id}))
+            .collect();
         Ok(json!({"RefStatus": NEED_CHECK, "TotalCount": files.len(), "CloneFileInfo": files}))
     }
 }

@@ -1,6 +1,7 @@
 //! [`Code`]: the error codes of Curve's API. Pure.
 //!
-//! Invariant: numbers are Curve's; a malformed request is answered with HTTP status 400, every other failure with 500, as Curve does.
+//! Invariant: numbers are Curve's; a malformed request is answered with HTTP status 400, every
+//! other failure with 500, as Curve does.
 
 use ogee_client::MdsCallError;
 use ogee_proto::MdsErrorKind;

@@ -1,7 +1,9 @@
-//! Finding what UUIDs and users mean: the MDS knows volumes by their paths, UUIDs have their numbers.
+//! Finding what UUIDs and users mean: the MDS knows volumes by their paths, UUIDs have their
+//! numbers.
 //!
-//! Invariant: a path that is remembered is a hint: whatever is found by it is checked against the volume's number. Costs: a volume that is not remembered
-//! costs a listing of all volumes; a list of a user's snapshots one call for each volume that has any.
+//! Invariant: a path that is remembered is a hint: whatever is found by it is checked against the
+//! volume's number. Costs: a volume that is not remembered costs a listing of all volumes; a list
+//! of a user's snapshots one call for each volume that has any.
 
 use super::Curve;
 use super::code::Code;
@@ -51,7 +53,9 @@ impl Curve {
                 Ok(Some(volume))
             }
             // A folder of this name is no volume.
-            Err(e) if matches!(e.kind, MdsErrorKind::NotFound | MdsErrorKind::InvalidArgument) => Ok(None),
+            Err(e) if matches!(e.kind, MdsErrorKind::NotFound | MdsErrorKind::InvalidArgument) => {
+                Ok(None)
+            }
             Err(e) => Err(Code::of("look for a volume", &e)),
         }
     }
@@ -80,7 +84,12 @@ impl Curve {
     }
 
     async fn page(&self, start_after: String) -> Result<m::ListVolumesReply, Code> {
-        let request = m::ListVolumesRequest { directory: String::new(), recursive: true, start_after, limit: 0 };
+        let request = m::ListVolumesRequest {
+            directory: String::new(),
+            recursive: true,
+            start_after,
+            limit: 0,
+        };
         self.mds.list_volumes(request).await.map_err(|e| Code::of("list volumes", &e))
     }
 
@@ -88,7 +97,10 @@ impl Curve {
     ///
     /// # Errors
     /// The MDS does not answer.
-    pub(super) async fn volumes(&self, suits: impl Fn(&m::Volume) -> bool) -> Result<Vec<m::Volume>, Code> {
+    pub(super) async fn volumes(
+        &self,
+        suits: impl Fn(&m::Volume) -> bool,
+    ) -> Result<Vec<m::Volume>, Code> {
         let (mut all, mut start_after) = (vec![], String::new());
         loop {
             let page = self.page(start_after).await?;
@@ -108,7 +120,9 @@ impl Curve {
     pub(super) async fn snapshots_of(&self, path: &str) -> Result<Vec<m::Snapshot>, Code> {
         match self.mds.list_snapshots(m::ListSnapshotsRequest { path: path.to_owned() }).await {
             Ok(list) => Ok(list.snapshots),
-            Err(e) if matches!(e.kind, MdsErrorKind::NotFound | MdsErrorKind::InvalidArgument) => Ok(vec![]),
+            Err(e) if matches!(e.kind, MdsErrorKind::NotFound | MdsErrorKind::InvalidArgument) => {
+                Ok(vec![])
+            }
             Err(e) => Err(Code::of("list snapshots", &e)),
         }
     }
@@ -117,7 +131,11 @@ impl Curve {
     ///
     /// # Errors
     /// The MDS does not answer.
-    pub(super) async fn snapshot(&self, volume: u64, snapshot: u64) -> Result<Option<(m::Volume, m::Snapshot)>, Code> {
+    pub(super) async fn snapshot(
+        &self,
+        volume: u64,
+        snapshot: u64,
+    ) -> Result<Option<(m::Volume, m::Snapshot)>, Code> {
         let Some(volume) = self.volume(volume).await? else { return Ok(None) };
         let found = self.snapshots_of(&volume.path).await?.into_iter().find(|s| s.id == snapshot);
         Ok(found.map(|s| (volume, s)))
@@ -127,7 +145,10 @@ impl Curve {
     ///
     /// # Errors
     /// The MDS does not answer.
-    pub(super) async fn snapshots_of_all(&self, volumes: Vec<m::Volume>) -> Result<Vec<(m::Volume, m::Snapshot)>, Code> {
+    pub(super) async fn snapshots_of_all(
+        &self,
+        volumes: Vec<m::Volume>,
+    ) -> Result<Vec<(m::Volume, m::Snapshot)>, Code> {
         let mut with = volumes;
         with.retain(|v| v.snapshots > 0);
         let with = with.into_iter().map(|volume| async move {
@@ -151,7 +172,8 @@ impl Curve {
             let found = self.volume_at(&volume.path).await?;
             Ok::<_, Code>(found.filter(|v| v.id == volume.id))
         });
-        let found: Vec<Option<_>> = stream::iter(each).buffered(CALLS_PARALLEL).try_collect().await?;
+        let found: Vec<Option<_>> =
+            stream::iter(each).buffered(CALLS_PARALLEL).try_collect().await?;
         Ok(found.into_iter().flatten().collect())
     }
 }

@@ -4,8 +4,9 @@
 //!   bits  127 ........ 80  79 .. 76  75 .. 64  63 62  61 ................ 0
 //!         volume's number  8         what      10     snapshot's number or 0        (RFC 9562, version 8: ours to define)
 //! ```
-//! Invariants: the same object has the same UUID in all instances and for ever, because its numbers are never given again; a UUID says by itself what it
-//! is of, so that nothing has to be kept. Two clusters use the same UUIDs: a client of both tells them apart by the address it asks.
+//! Invariants: the same object has the same UUID in all instances and for ever, because its numbers
+//! are never given again; a UUID says by itself what it is of, so that nothing has to be kept. Two
+//! clusters use the same UUIDs: a client of both tells them apart by the address it asks.
 
 use std::fmt;
 
@@ -45,7 +46,8 @@ pub(super) enum CurveId {
 impl CurveId {
     /// Reads a UUID; `None`: it is of nothing here.
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let has_dashes = text.len() == 36 && text.bytes().enumerate().all(|(i, b)| (b == b'-') == matches!(i, 8 | 13 | 18 | 23));
+        let has_dashes = text.len() == 36
+            && text.bytes().enumerate().all(|(i, b)| (b == b'-') == matches!(i, 8 | 13 | 18 | 23));
         if !has_dashes || !text.bytes().all(|b| b == b'-' || b.is_ascii_hexdigit()) {
             return None;
         }
@@ -59,7 +61,9 @@ impl CurveId {
         match what {
             SNAPSHOT if number > 0 => Some(Self::Snapshot { volume, snapshot: number }),
             CLONE if number == 0 => Some(Self::Clone { volume }),
-            RECOVER | RECOVER_LAZY if number > 0 => Some(Self::Recover { volume, snapshot: number, lazy: what == RECOVER_LAZY }),
+            RECOVER | RECOVER_LAZY if number > 0 => {
+                Some(Self::Recover { volume, snapshot: number, lazy: what == RECOVER_LAZY })
+            }
             _ => None,
         }
     }
@@ -70,11 +74,17 @@ impl fmt::Display for CurveId {
         let (volume, what, number) = match *self {
             Self::Snapshot { volume, snapshot } => (volume, SNAPSHOT, snapshot),
             Self::Clone { volume } => (volume, CLONE, 0),
-            Self::Recover { volume, snapshot, lazy } => (volume, if lazy { RECOVER_LAZY } else { RECOVER }, snapshot),
+            Self::Recover { volume, snapshot, lazy } => {
+                (volume, if lazy { RECOVER_LAZY } else { RECOVER }, snapshot)
+            }
         };
         // Numbers count up from 1: they never come near these widths.
         debug_assert!(volume >> VOLUME_BITS == 0 && number >> NUMBER_BITS == 0);
-        let bits = (u128::from(volume) << 80) | (8 << 76) | (u128::from(what) << 64) | (0b10 << NUMBER_BITS) | u128::from(number);
+        let bits = (u128::from(volume) << 80)
+            | (8 << 76)
+            | (u128::from(what) << 64)
+            | (0b10 << NUMBER_BITS)
+            | u128::from(number);
         let hex = format!("{bits:032x}");
         write!(f, "{}-{}-{}-{}-{}", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])
     }
@@ -89,7 +99,10 @@ mod tests {
     fn uuids_are_these_for_ever() {
         let snapshot = CurveId::Snapshot { volume: 0x12, snapshot: 0x34 };
         assert_eq!(snapshot.to_string(), "00000000-0012-8051-8000-000000000034");
-        assert_eq!(CurveId::Clone { volume: 7 }.to_string(), "00000000-0007-8c10-8000-000000000000");
+        assert_eq!(
+            CurveId::Clone { volume: 7 }.to_string(),
+            "00000000-0007-8c10-8000-000000000000"
+        );
         let recover = CurveId::Recover { volume: 7, snapshot: 9, lazy: true };
         assert_eq!(recover.to_string(), "00000000-0007-84ed-8000-000000000009");
         assert_eq!(CurveId::parse("00000000-0012-8051-8000-000000000034"), Some(snapshot));
@@ -98,9 +111,17 @@ mod tests {
     #[test]
     fn other_texts_mean_nothing() {
         for text in [
-            "", "/vm1", "0000000000128051800000000000003400000", "00000000-0012-8051-8000-00000000003g", "00000000-0012-4051-8000-000000000034",
-            "00000000-0012-8051-c000-000000000034", "00000000-0000-8051-8000-000000000034", "00000000-0012-8051-8000-000000000000",
-            "00000000-0012-8c10-8000-000000000001", "00000000-0012-8fff-8000-000000000001", "+0000000-0012-8051-8000-000000000034",
+            "",
+            "/vm1",
+            "0000000000128051800000000000003400000",
+            "00000000-0012-8051-8000-00000000003g",
+            "00000000-0012-4051-8000-000000000034",
+            "00000000-0012-8051-c000-000000000034",
+            "00000000-0000-8051-8000-000000000034",
+            "00000000-0012-8051-8000-000000000000",
+            "00000000-0012-8c10-8000-000000000001",
+            "00000000-0012-8fff-8000-000000000001",
+            "+0000000-0012-8051-8000-000000000034",
         ] {
             assert_eq!(CurveId::parse(text), None, "{text}");
         }

@@ -1,4 +1,5 @@
-//! Curve's API: `GET /SnapshotCloneService?Action=...&Version=...`, its 12 actions, for clients that know nothing else.
+//! Curve's API: `GET /SnapshotCloneService?Action=...&Version=...`, its 12 actions, for clients
+//! that know nothing else.
 //!
 //! | file | what |
 //! | --- | --- |
@@ -7,8 +8,9 @@
 //! | `find.rs` | volumes and snapshots by number |
 //! | `snapshots.rs`, `clones.rs` | the actions |
 //!
-//! Invariants: names of parameters and fields, numbers of states and errors are Curve's; nothing is kept between two requests but hints; what has no
-//! counterpart here is refused with one of Curve's codes. `docs/guide/curve-api.md` says action by action what is different. Absent: tokens, which
+//! Invariants: names of parameters and fields, numbers of states and errors are Curve's; nothing is
+//! kept between two requests but hints; what has no counterpart here is refused with one of Curve's
+//! codes. `docs/guide/curve-api.md` says action by action what is different. Absent: tokens, which
 //! these clients cannot send (so it has a listener of its own), and backups.
 
 mod clones;
@@ -47,8 +49,18 @@ pub(super) struct Curve {
 
 /// The names of the actions.
 const ACTIONS: [&str; 12] = [
-    "CreateSnapshot", "DeleteSnapshot", "CancelSnapshot", "GetFileSnapshotInfo", "GetFileSnapshotList", "Clone", "Recover", "Flatten",
-    "GetCloneTasks", "GetCloneTaskList", "CleanCloneTask", "GetCloneRefStatus",
+    "CreateSnapshot",
+    "DeleteSnapshot",
+    "CancelSnapshot",
+    "GetFileSnapshotInfo",
+    "GetFileSnapshotList",
+    "Clone",
+    "Recover",
+    "Flatten",
+    "GetCloneTasks",
+    "GetCloneTaskList",
+    "CleanCloneTask",
+    "GetCloneRefStatus",
 ];
 
 /// The one route.
@@ -61,11 +73,14 @@ pub(super) fn router(mds: MdsClient, figures: Arc<ServiceFigures>) -> Router {
 }
 
 async fn serve(State(curve): State<Arc<Curve>>, request: Request) -> Response {
-    let params = Query::<Vec<(String, String)>>::try_from_uri(request.uri()).map_or_else(|_| Params(vec![]), |query| Params(query.0));
+    let params = Query::<Vec<(String, String)>>::try_from_uri(request.uri())
+        .map_or_else(|_| Params(vec![]), |query| Params(query.0));
     let action = ACTIONS.into_iter().find(|action| params.get("Action") == Some(*action));
     let done = match action.filter(|_| params.given("Version").is_some()) {
         Some(action) => {
-            let done = tokio::time::timeout(API_REQUEST_TIMEOUT, Box::pin(curve.act(action, &params))).await;
+            let done =
+                tokio::time::timeout(API_REQUEST_TIMEOUT, Box::pin(curve.act(action, &params)))
+                    .await;
             done.unwrap_or(Err(Code::Internal))
         }
         None => Err(Code::BadRequest),
@@ -108,8 +123,11 @@ fn answer(status: u16, done: Reply) -> Response {
     body["Message"] = message.into();
     body["RequestId"] = format!("{:016x}{:016x}", rng::nonzero_u64(), rng::nonzero_u64()).into();
     let mut response = Body::from(body.to_string()).into_response();
-    *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    *response.status_mut() =
+        StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 

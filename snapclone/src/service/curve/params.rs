@@ -1,7 +1,7 @@
 //! [`Params`]: the query of a request of Curve's API. Pure.
 //!
-//! Invariants: of a parameter that is given twice the first counts; one that must be there and is empty counts as missing; parameters that an
-//! action does not know are ignored, as Curve does.
+//! Invariants: of a parameter that is given twice the first counts; one that must be there and is
+//! empty counts as missing; parameters that an action does not know are ignored, as Curve does.
 
 use super::code::Code;
 use ogee_common::name::VolumePath;
@@ -92,9 +92,21 @@ mod tests {
 
     #[test]
     fn parameters_are_read_as_curve_reads_them() {
-        let params = |list: &[(&str, &str)]| Params(list.iter().map(|(n, v)| ((*n).to_owned(), (*v).to_owned())).collect());
-        let p = params(&[("User", "a"), ("User", "b"), ("File", ""), ("Lazy", "True"), ("Limit", "2"), ("Offset", "")]);
-        assert_eq!((p.wanted("User"), p.wanted("File"), p.flag("Lazy")), (Ok("a"), Err(Code::BadRequest), Ok(true)));
+        let params = |list: &[(&str, &str)]| {
+            Params(list.iter().map(|(n, v)| ((*n).to_owned(), (*v).to_owned())).collect())
+        };
+        let p = params(&[
+            ("User", "a"),
+            ("User", "b"),
+            ("File", ""),
+            ("Lazy", "True"),
+            ("Limit", "2"),
+            ("Offset", ""),
+        ]);
+        assert_eq!(
+            (p.wanted("User"), p.wanted("File"), p.flag("Lazy")),
+            (Ok("a"), Err(Code::BadRequest), Ok(true))
+        );
         assert_eq!(p.page(), Ok(Page { offset: 0, limit: 2 }));
         assert_eq!(Page { offset: 1, limit: usize::MAX }.of(vec![1, 2, 3]), [2, 3]);
         assert_eq!(params(&[("Lazy", "yes")]).flag("Lazy"), Err(Code::BadRequest));

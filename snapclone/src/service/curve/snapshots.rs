@@ -1,4 +1,5 @@
-//! The five actions about snapshots. A snapshot here is one of the cluster's own: exact, and made when the answer comes.
+//! The five actions about snapshots. A snapshot here is one of the cluster's own: exact, and made
+//! when the answer comes.
 
 use super::code::Code;
 use super::find::is_of;
@@ -44,7 +45,8 @@ fn shown(volume: &m::Volume, snapshot: &m::Snapshot) -> Value {
 fn listed(list: Vec<(m::Volume, m::Snapshot)>, params: &Params) -> Reply {
     let page = params.page()?;
     let total = list.len();
-    let items: Vec<Value> = page.of(list).iter().map(|(volume, snapshot)| shown(volume, snapshot)).collect();
+    let items: Vec<Value> =
+        page.of(list).iter().map(|(volume, snapshot)| shown(volume, snapshot)).collect();
     Ok(json!({"TotalCount": total, "Snapshots": items}))
 }
 
@@ -64,14 +66,18 @@ impl Curve {
 
     /// `CreateSnapshot`.
     pub(super) async fn create_snapshot(&self, params: &Params) -> Reply {
-        let (user, file, name) = (params.wanted("User")?, params.wanted("File")?, params.wanted("Name")?);
+        let (user, file, name) =
+            (params.wanted("User")?, params.wanted("File")?, params.wanted("Name")?);
         check_name(name).map_err(|_| Code::BadRequest)?;
         let path = path_of(file).ok_or(Code::NoFile)?;
         let volume = self.volume_at(&path).await?.ok_or(Code::NoFile)?;
         if !is_of(&volume, user) {
             return Err(Code::InvalidUser);
         }
-        let made = self.mds.create_snapshot(m::CreateSnapshotRequest { path, name: name.to_owned() }).await;
+        let made = self
+            .mds
+            .create_snapshot(m::CreateSnapshotRequest { path, name: name.to_owned() })
+            .await;
         let snapshot = made.map_err(|e| match e.kind {
             MdsErrorKind::AlreadyExists => Code::TaskExists,
             MdsErrorKind::Limit => Code::SnapshotLimit,
@@ -97,7 +103,13 @@ impl Curve {
     }
 
     async fn remove(&self, snapshot: m::Snapshot) -> Reply {
-        let gone = self.mds.discard_snapshot(m::DeleteSnapshotRequest { path: snapshot.volume_path, name: snapshot.name }).await;
+        let gone = self
+            .mds
+            .discard_snapshot(m::DeleteSnapshotRequest {
+                path: snapshot.volume_path,
+                name: snapshot.name,
+            })
+            .await;
         match gone {
             Err(e) if e.kind != MdsErrorKind::NotFound => Err(Code::of("delete a snapshot", &e)),
             _ => Ok(json!({})),
@@ -145,23 +157,37 @@ impl Curve {
     pub(super) async fn snapshot_list(&self, params: &Params) -> Reply {
         params.page()?;
         let found: Vec<(m::Volume, m::Snapshot)> = match params.given("UUID") {
-            Some(_) => self.of_uuid(params).await?.into_iter().filter(|(volume, _)| is_file(params, volume)).collect(),
+            Some(_) => self
+                .of_uuid(params)
+                .await?
+                .into_iter()
+                .filter(|(volume, _)| is_file(params, volume))
+                .collect(),
             None => self.snapshots_by_file(params).await?,
         };
         let suits = |(volume, snapshot): &(m::Volume, m::Snapshot)| {
-            params.given("User").is_none_or(|user| is_of(volume, user)) && params.allows("Status", &status(snapshot).to_string())
+            params.given("User").is_none_or(|user| is_of(volume, user))
+                && params.allows("Status", &status(snapshot).to_string())
         };
         listed(found.into_iter().filter(suits).collect(), params)
     }
 
     /// The snapshots of `File`, or of all volumes.
-    async fn snapshots_by_file(&self, params: &Params) -> Result<Vec<(m::Volume, m::Snapshot)>, Code> {
+    async fn snapshots_by_file(
+        &self,
+        params: &Params,
+    ) -> Result<Vec<(m::Volume, m::Snapshot)>, Code> {
         let volumes = match params.given("File") {
             Some(file) => match path_of(file) {
                 Some(path) => self.volume_at(&path).await?.into_iter().collect(),
                 None => vec![],
             },
-            None => self.volumes(|v| v.snapshots > 0 && params.given("User").is_none_or(|user| is_of(v, user))).await?,
+            None => {
+                self.volumes(|v| {
+                    v.snapshots > 0 && params.given("User").is_none_or(|user| is_of(v, user))
+                })
+                .await?
+            }
         };
         self.snapshots_of_all(volumes).await
     }

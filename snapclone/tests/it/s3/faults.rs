@@ -1,5 +1,6 @@
-//! What becomes of backups when their server misbehaves: a proxy before a real one does it. What passes is waited out, what does not is told,
-//! and either way no backup loses a block and no read gives wrong bytes.
+//! What becomes of backups when their server misbehaves: a proxy before a real one does it. What
+//! passes is waited out, what does not is told, and either way no backup loses a block and no read
+//! gives wrong bytes.
 
 use super::support::faulty::{Fault, Faulty, Request};
 use super::support::{BLOCK, back_up, device, open, patterned, restored, source};
@@ -39,7 +40,10 @@ impl Setting {
     async fn is_whole(&self, index: &Index, content: &[u8], when: &str) {
         let report = verify(&self.repo, index, 1, |_| ()).await.expect("read");
         assert_eq!(report.damaged, 0, "{when}: {report:?}");
-        assert!(restored(&self.repo, index).await.expect("restored") == content, "{when}: wrong bytes");
+        assert!(
+            restored(&self.repo, index).await.expect("restored") == content,
+            "{when}: wrong bytes"
+        );
     }
 }
 
@@ -51,7 +55,11 @@ fn reads_object(request: &Request) -> bool {
 async fn what_passes_is_waited_out() {
     let (real, folder) = (Server::start().await, tempfile::tempdir().expect("a folder"));
     let (real, folder) = (&real, folder.path());
-    tokio::join!(Box::pin(single_faults(real, folder)), Box::pin(storms(real, folder)), Box::pin(lasting_failures(real, folder)));
+    tokio::join!(
+        Box::pin(single_faults(real, folder)),
+        Box::pin(storms(real, folder)),
+        Box::pin(lasting_failures(real, folder))
+    );
 }
 
 #[tokio::test]
@@ -79,7 +87,13 @@ async fn single_faults(real: &Server, folder: &Path) {
     let lives = cases.map(|(name, fault, is_meant)| {
         Box::pin(async move {
             let at = Setting::new(real, folder, name).await;
-            let rule = move |r: &Request| if r.before.is_multiple_of(3) && r.same == 0 && is_meant(r) { fault.clone() } else { Fault::None };
+            let rule = move |r: &Request| {
+                if r.before.is_multiple_of(3) && r.same == 0 && is_meant(r) {
+                    fault.clone()
+                } else {
+                    Fault::None
+                }
+            };
             at.server.does(rule);
             lived(&at, name).await;
         })
@@ -105,7 +119,9 @@ async fn storms(real: &Server, folder: &Path) {
     let at = Setting::new(real, folder, "storm").await;
     let storm = || {
         let until = now() + Duration::from_millis(600);
-        at.server.does(move |_| if now() < until { Fault::refusal("503 Slow Down", "SlowDown") } else { Fault::None });
+        at.server.does(move |_| {
+            if now() < until { Fault::refusal("503 Slow Down", "SlowDown") } else { Fault::None }
+        });
     };
     storm();
     let content = patterned(40 * BLOCK, 1);
@@ -118,7 +134,8 @@ async fn storms(real: &Server, folder: &Path) {
     assert!(restored(&at.repo, &index).await.expect("restored") == content);
 }
 
-/// Calls that failed for good take nothing from those that come later: retries have no common budget.
+/// Calls that failed for good take nothing from those that come later: retries have no common
+/// budget.
 async fn lasting_failures(real: &Server, folder: &Path) {
     let at = Setting::new(real, folder, "budget").await;
     at.server.does(|_| Fault::refusal("503 Slow Down", "SlowDown"));
@@ -127,7 +144,9 @@ async fn lasting_failures(real: &Server, folder: &Path) {
         assert_eq!(opened.map(drop).expect_err("refused").kind, RepoErrorKind::Unavailable);
     }
     assert_eq!(at.server.requests(), 40 * 6, "each was tried as often as the others");
-    at.server.does(|r| if r.same == 0 { Fault::refusal("503 Slow Down", "SlowDown") } else { Fault::None });
+    at.server.does(|r| {
+        if r.same == 0 { Fault::refusal("503 Slow Down", "SlowDown") } else { Fault::None }
+    });
     back_up(&at.repo, &device(&patterned(2 * BLOCK, 1)), 1, "s").await;
 }
 
@@ -141,7 +160,11 @@ enum Doing {
     Restore,
 }
 
-async fn work(at: &Setting, what: Doing, (index, content): (&Index, &[u8])) -> Result<(), RepoError> {
+async fn work(
+    at: &Setting,
+    what: Doing,
+    (index, content): (&Index, &[u8]),
+) -> Result<(), RepoError> {
     let of_transfer = |error| match error {
         TransferError::Repo(error) => error,
         other => panic!("{other:?}"),
@@ -149,20 +172,41 @@ async fn work(at: &Setting, what: Doing, (index, content): (&Index, &[u8])) -> R
     match what {
         Doing::BackUp => {
             let (device, throttle) = (device(&patterned(2 * BLOCK, 9)), Throttle::default());
-            export(&at.repo, &device, source(2, "new"), &throttle, |_| ()).await.map(drop).map_err(of_transfer)
+            export(&at.repo, &device, source(2, "new"), &throttle, |_| ())
+                .await
+                .map(drop)
+                .map_err(of_transfer)
         }
         Doing::Find => at.repo.find("vms/1").await.map(|found| assert_eq!(found, *index)),
-        Doing::Verify => verify(&at.repo, index, 1, |_| ()).await.map(|report| assert_eq!(report.damaged, 0, "{report:?}")),
+        Doing::Verify => verify(&at.repo, index, 1, |_| ())
+            .await
+            .map(|report| assert_eq!(report.damaged, 0, "{report:?}")),
         Doing::Collect => collect(&at.repo, HOUR).await.map(drop),
-        Doing::Restore => restored(&at.repo, index).await.map(|found| assert!(found == content)).map_err(of_transfer),
+        Doing::Restore => restored(&at.repo, index)
+            .await
+            .map(|found| assert!(found == content))
+            .map_err(of_transfer),
     }
 }
 
-/// A server that works up to some request and then refuses for good: that is said, at once, and nothing is lost by it.
+/// A server that works up to some request and then refuses for good: that is said, at once, and
+/// nothing is lost by it.
 async fn refusals(real: &Server, folder: &Path) {
     let cases = [
-        ("secret", "403 Forbidden", "SignatureDoesNotMatch", RepoErrorKind::Denied, "the secret key is wrong"),
-        ("bucket", "404 Not Found", "NoSuchBucket", RepoErrorKind::NoStorage, "there is no such bucket"),
+        (
+            "secret",
+            "403 Forbidden",
+            "SignatureDoesNotMatch",
+            RepoErrorKind::Denied,
+            "the secret key is wrong",
+        ),
+        (
+            "bucket",
+            "404 Not Found",
+            "NoSuchBucket",
+            RepoErrorKind::NoStorage,
+            "there is no such bucket",
+        ),
         ("silent", "404 Not Found", "", RepoErrorKind::NoStorage, "neither it nor the bucket"),
         ("full", "507 Insufficient Storage", "", RepoErrorKind::NoSpace, "the bucket is full"),
         ("quota", "403 Forbidden", "QuotaExceeded", RepoErrorKind::NoSpace, "the bucket is full"),
@@ -172,25 +216,41 @@ async fn refusals(real: &Server, folder: &Path) {
             let at = Setting::new(real, folder, name).await;
             let content = patterned(2 * BLOCK, 1);
             let index = back_up(&at.repo, &device(&content), 1, "one").await.index;
-            for what in [Doing::Find, Doing::Verify, Doing::Collect, Doing::Restore, Doing::BackUp] {
-                // A collection could do most harm: each of its requests is the first that is refused.
+            for what in [Doing::Find, Doing::Verify, Doing::Collect, Doing::Restore, Doing::BackUp]
+            {
+                // A collection could do most harm: each of its requests is the first that is
+                // refused.
                 let stride = if what == Doing::Collect && name == "bucket" { 1 } else { 4 };
                 let mut refused = 0;
                 for from in (0..).step_by(stride) {
                     let is_write_only = kind == RepoErrorKind::NoSpace;
-                    let is_refused = move |r: &Request| r.before >= from && (!is_write_only || r.line.starts_with("PUT"));
-                    at.server.does(move |r| if is_refused(r) { Fault::refusal(status, code) } else { Fault::None });
+                    let is_refused = move |r: &Request| {
+                        r.before >= from && (!is_write_only || r.line.starts_with("PUT"))
+                    };
+                    at.server.does(move |r| {
+                        if is_refused(r) { Fault::refusal(status, code) } else { Fault::None }
+                    });
                     let done = Box::pin(work(&at, what, (&index, &content))).await;
                     at.server.does(|_| Fault::None);
                     let Err(error) = done else { break };
                     refused += 1;
                     let text = chain(&error);
-                    assert!(error.kind == kind && text.contains(words), "{name}, {what:?}, request {from}: {error:?}");
+                    assert!(
+                        error.kind == kind && text.contains(words),
+                        "{name}, {what:?}, request {from}: {error:?}"
+                    );
                     if what == Doing::Collect {
-                        assert_eq!(verify(&at.repo, &index, 1, |_| ()).await.expect("read").damaged, 0, "{name}, request {from}");
+                        assert_eq!(
+                            verify(&at.repo, &index, 1, |_| ()).await.expect("read").damaged,
+                            0,
+                            "{name}, request {from}"
+                        );
                     }
                 }
-                assert!(refused > 0 || kind == RepoErrorKind::NoSpace && what != Doing::BackUp, "{name}, {what:?}");
+                assert!(
+                    refused > 0 || kind == RepoErrorKind::NoSpace && what != Doing::BackUp,
+                    "{name}, {what:?}"
+                );
             }
             at.is_whole(&index, &content, name).await;
         })
@@ -198,7 +258,8 @@ async fn refusals(real: &Server, folder: &Path) {
     join_all(matrix).await;
 }
 
-/// One answer, whichever, is a lie: there is no such object, no bucket, or nothing in it. Collection must not delete for that.
+/// One answer, whichever, is a lie: there is no such object, no bucket, or nothing in it.
+/// Collection must not delete for that.
 async fn lies(real: &Server, folder: &Path) {
     let nothing = "<?xml version=\"1.0\"?><ListBucketResult><Name>bucket</Name><KeyCount>0</KeyCount><IsTruncated>false</IsTruncated></ListBucketResult>";
     let is_list: Meant = |r| r.line.contains("list-type");
@@ -213,25 +274,49 @@ async fn lies(real: &Server, folder: &Path) {
             let at = Setting::new(real, folder, name).await;
             let (content, other) = (patterned(BLOCK, 1), patterned(BLOCK, 2));
             let index = back_up(&at.repo, &device(&content), 1, "one").await.index;
-            // One that was interrupted when everything but its index was stored: the next goes on with its blocks.
-            at.server.does(|r| if r.line.contains("/index/") && r.line.starts_with("PUT") { Fault::refusal("403 Forbidden", "") } else { Fault::None });
+            // One that was interrupted when everything but its index was stored: the next goes on
+            // with its blocks.
+            at.server.does(|r| {
+                if r.line.contains("/index/") && r.line.starts_with("PUT") {
+                    Fault::refusal("403 Forbidden", "")
+                } else {
+                    Fault::None
+                }
+            });
             let (device_, throttle) = (device(&other), Throttle::default());
-            export(&at.repo, &device_, source(2, "s"), &throttle, |_| ()).await.expect_err("refused");
+            export(&at.repo, &device_, source(2, "s"), &throttle, |_| ())
+                .await
+                .expect_err("refused");
             let mut told = 0;
             for lied_at in 0.. {
                 let (lie, met) = (lie.clone(), Arc::new(AtomicUsize::new(0)));
                 let counter = met.clone();
-                let is_lie = move |r: &Request| r.line.starts_with("GET") && is_meant(r) && counter.fetch_add(1, Relaxed) == lied_at;
+                let is_lie = move |r: &Request| {
+                    r.line.starts_with("GET")
+                        && is_meant(r)
+                        && counter.fetch_add(1, Relaxed) == lied_at
+                };
                 at.server.does(move |r| if is_lie(r) { lie.clone() } else { Fault::None });
                 told += usize::from(collect(&at.repo, HOUR).await.is_err());
                 at.server.does(|_| Fault::None);
-                assert_eq!(verify(&at.repo, &index, 1, |_| ()).await.expect("read").damaged, 0, "{name}, answer {lied_at}");
+                assert_eq!(
+                    verify(&at.repo, &index, 1, |_| ()).await.expect("read").damaged,
+                    0,
+                    "{name}, answer {lied_at}"
+                );
                 if met.load(Relaxed) <= lied_at {
                     break;
                 }
             }
-            assert!(name == "once-empty" || told > 0, "an object that is gone without a reason is told");
-            assert_eq!(back_up(&at.repo, &device_, 2, "s").await.new_blocks, 0, "{name}: what was interrupted is there");
+            assert!(
+                name == "once-empty" || told > 0,
+                "an object that is gone without a reason is told"
+            );
+            assert_eq!(
+                back_up(&at.repo, &device_, 2, "s").await.new_blocks,
+                0,
+                "{name}: what was interrupted is there"
+            );
         })
     });
     join_all(tries).await;

@@ -1,5 +1,5 @@
-//! An S3 server that misbehaves: it passes requests on to a real one, but does to some of them what the test says. HTTP/1.1, one request for each
-//! connection.
+//! An S3 server that misbehaves: it passes requests on to a real one, but does to some of them what
+//! the test says. HTTP/1.1, one request for each connection.
 
 use std::collections::HashMap;
 use std::io;
@@ -34,7 +34,9 @@ pub(crate) enum Fault {
 impl Fault {
     /// A refusal in S3's words; one without a body if there is no code.
     pub(crate) fn refusal(status: &'static str, code: &str) -> Self {
-        let body = format!("<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>no</Message></Error>");
+        let body = format!(
+            "<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>no</Message></Error>"
+        );
         Self::Answer(status, if code.is_empty() { String::new() } else { body })
     }
 }
@@ -132,7 +134,8 @@ impl Faulty {
         server.write_all(&body).await?;
         let mut reply = Vec::new();
         server.read_to_end(&mut reply).await?;
-        let start = reply.windows(4).position(|w| w == b"\r\n\r\n").map_or(reply.len(), |at| at + 4);
+        let start =
+            reply.windows(4).position(|w| w == b"\r\n\r\n").map_or(reply.len(), |at| at + 4);
         let half = start + (reply.len() - start) / 2;
         match fault {
             Fault::LostAnswer => return Ok(()),
@@ -152,6 +155,7 @@ fn length(head: &str) -> usize {
 }
 
 fn answer(status: &str, body: &[u8]) -> Vec<u8> {
-    let head = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n", body.len());
+    let head =
+        format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n", body.len());
     [head.as_bytes(), body].concat()
 }

@@ -1,4 +1,5 @@
-//! What the tests of repositories share: devices with content, backups of them, and a whole life of a repository.
+//! What the tests of repositories share: devices with content, backups of them, and a whole life of
+//! a repository.
 
 #![allow(dead_code)] // each test uses a part of it
 
@@ -76,8 +77,15 @@ pub(crate) fn source(volume: u64, snapshot: &str) -> Source {
 }
 
 /// Makes a backup.
-pub(crate) async fn back_up(repo: &Repository, device: &MemoryDevice, volume: u64, snapshot: &str) -> ExportReport {
-    export(repo, device, source(volume, snapshot), &Throttle::default(), |_| ()).await.expect("backed up")
+pub(crate) async fn back_up(
+    repo: &Repository,
+    device: &MemoryDevice,
+    volume: u64,
+    snapshot: &str,
+) -> ExportReport {
+    export(repo, device, source(volume, snapshot), &Throttle::default(), |_| ())
+        .await
+        .expect("backed up")
 }
 
 /// The content of a backup.
@@ -144,7 +152,10 @@ pub(crate) async fn whole_life(repo: &Repository) {
     assert!(restored(repo, &two.index).await.expect("restored") == second);
     repo.remove(two.index.backup_id()).await.expect("removed");
     collect(repo, Duration::ZERO).await.expect("collected");
-    assert!(restored(repo, &clone.index).await.expect("restored") == second, "what it shares stays");
+    assert!(
+        restored(repo, &clone.index).await.expect("restored") == second,
+        "what it shares stays"
+    );
     repo.remove(clone.index.backup_id()).await.expect("removed");
     let freed = collect(repo, Duration::ZERO).await.expect("collected");
     assert_eq!((freed.backups, freed.kept_blocks), (1, 0));

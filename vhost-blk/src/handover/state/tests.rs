@@ -33,18 +33,30 @@ fn estate() -> Estate {
         owned: true,
         writeback: false,
         arrival: KnownArrival::Used,
-        regions: vec![RegionState { guest: 0, user: 0x7000_0000_0000, memory: memory(1 << 20, 4096) }],
+        regions: vec![RegionState {
+            guest: 0,
+            user: 0x7000_0000_0000,
+            memory: memory(1 << 20, 4096),
+        }],
         inflight: Some(InflightState { memory: memory(4096, 0), num_queues: 2, queue_size: 128 }),
         log: Some(memory(8, 0)),
         channel: Some(UnixStream::pair().unwrap().0),
         queues: vec![queue],
     };
     let front_end = Some((UnixStream::pair().unwrap().0, state));
-    Estate { listener: listener(), upgrades: listener(), claim: Some(tempfile::tempfile().unwrap()), front_end }
+    Estate {
+        listener: listener(),
+        upgrades: listener(),
+        claim: Some(tempfile::tempfile().unwrap()),
+        front_end,
+    }
 }
 
 fn decoded(bytes: &[u8], files: usize) -> Result<Estate, EstateError> {
-    Estate::decode(bytes, (0..files).map(|_| OwnedFd::from(tempfile::tempfile().unwrap())).collect())
+    Estate::decode(
+        bytes,
+        (0..files).map(|_| OwnedFd::from(tempfile::tempfile().unwrap())).collect(),
+    )
 }
 
 #[test]
@@ -67,7 +79,9 @@ fn the_layout_is_as_documented() {
     for value in [0_u64, 0x7000_0000_0000, 1 << 20, 4096] {
         golden.extend(value.to_le_bytes());
     }
-    golden.extend([&[1][..], &4096_u64.to_le_bytes(), &0_u64.to_le_bytes(), &[2, 0, 128, 0]].concat());
+    golden.extend(
+        [&[1][..], &4096_u64.to_le_bytes(), &0_u64.to_le_bytes(), &[2, 0, 128, 0]].concat(),
+    );
     golden.extend([&[1][..], &8_u64.to_le_bytes(), &0_u64.to_le_bytes()].concat());
     golden.extend([1, 1, 0, 128, 0, 0xfe, 0xff]);
     for value in [0x1000_u64, 0x2000, 0x3000] {
@@ -88,7 +102,11 @@ fn what_is_cut_short_or_too_long_is_refused() {
         assert_eq!(decoded(&bytes[..len], 10).unwrap_err(), EstateError::Short, "{len} bytes");
     }
     for files in 0..10 {
-        assert_eq!(decoded(&bytes, files).unwrap_err(), EstateError::NoDescriptor, "{files} descriptors");
+        assert_eq!(
+            decoded(&bytes, files).unwrap_err(),
+            EstateError::NoDescriptor,
+            "{files} descriptors"
+        );
     }
     assert_eq!(decoded(&bytes, 11).unwrap_err(), EstateError::Trailing);
     assert_eq!(decoded(&[bytes, vec![0]].concat(), 10).unwrap_err(), EstateError::Trailing);

@@ -1,5 +1,5 @@
-//! A small virtio-blk driver over the `vhost` crate's front end. It drives each protocol step by itself, so that tests can
-//! do what a well-behaved driver would not.
+//! A small virtio-blk driver over the `vhost` crate's front end. It drives each protocol step by
+//! itself, so that tests can do what a well-behaved driver would not.
 
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use std::fs::File;
@@ -36,7 +36,8 @@ const HEADERS: u64 = 0x8000;
 const TABLES: u64 = 0x2_0000;
 pub const DATA: u64 = 0x4_0000;
 pub const QUEUE_SIZE: u16 = 128;
-/// Rings that need more room have their parts here, a mebibyte each; their headers, tables and data are where all have them.
+/// Rings that need more room have their parts here, a mebibyte each; their headers, tables and data
+/// are where all have them.
 const LONG_RINGS: u64 = 8 << 20;
 const LONG_AVAIL: u64 = 0x8_0000;
 const LONG_USED: u64 = 0xa_0000;
@@ -58,12 +59,16 @@ impl Guest {
 
     /// With memory whose file has these seals; QEMU's has all of [`Guest::new`].
     pub fn sealed(seals: SealFlags) -> Self {
-        let file = File::from(memfd_create("guest", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING).unwrap());
+        let file = File::from(
+            memfd_create("guest", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING).unwrap(),
+        );
         file.set_len(MEMORY_BYTES).unwrap();
         fcntl_add_seals(&file, seals).unwrap();
         let offset = FileOffset::new(file.try_clone().unwrap(), 0);
         let len = usize::try_from(MEMORY_BYTES).unwrap();
-        let memory = GuestMemoryMmap::from_ranges_with_files([(GuestAddress(0), len, Some(offset))]).unwrap();
+        let memory =
+            GuestMemoryMmap::from_ranges_with_files([(GuestAddress(0), len, Some(offset))])
+                .unwrap();
         Self { memory, file }
     }
 
@@ -92,7 +97,12 @@ pub fn connect(path: &Path, guest: &Guest, features: u64) -> Frontend {
 }
 
 /// The same with protocol features that not every test wants.
-pub fn connect_with(path: &Path, guest: &Guest, features: u64, more: VhostUserProtocolFeatures) -> Frontend {
+pub fn connect_with(
+    path: &Path,
+    guest: &Guest,
+    features: u64,
+    more: VhostUserProtocolFeatures,
+) -> Frontend {
     let mut front = negotiate(path, features, more);
     share_memory(&mut front, guest).unwrap();
     front
@@ -147,7 +157,8 @@ impl Inflight {
 
     /// The same for a queue size, which need not be that of the rings.
     pub fn get_for(front: &mut Frontend, num_queues: u16, queue_size: u16) -> Self {
-        let (mut message, file) = front.get_inflight_fd(&VhostUserInflight::new(0, 0, num_queues, queue_size)).unwrap();
+        let (mut message, file) =
+            front.get_inflight_fd(&VhostUserInflight::new(0, 0, num_queues, queue_size)).unwrap();
         // QEMU does not look at what it is answered here.
         (message.num_queues, message.queue_size) = (num_queues, queue_size);
         let inflight = Self { message, file };
@@ -194,12 +205,21 @@ impl<'a> Ring<'a> {
     }
 
     /// The same with another number of entries.
-    pub fn start_sized(front: &mut Frontend, guest: &'a Guest, index: usize, features: u64, size: u16) -> Self {
+    pub fn start_sized(
+        front: &mut Frontend,
+        guest: &'a Guest,
+        index: usize,
+        features: u64,
+        size: u16,
+    ) -> Self {
         let base = index as u64 * RING_BYTES;
         guest.put_bytes(base, &vec![0; usize::try_from(TABLES).unwrap()]);
         let long = LONG_RINGS + base;
-        let (descriptors, avail, used) =
-            if size <= QUEUE_SIZE { (base, base + AVAIL, base + USED) } else { (long, long + LONG_AVAIL, long + LONG_USED) };
+        let (descriptors, avail, used) = if size <= QUEUE_SIZE {
+            (base, base + AVAIL, base + USED)
+        } else {
+            (long, long + LONG_AVAIL, long + LONG_USED)
+        };
         if size > QUEUE_SIZE {
             guest.put_bytes(long, &vec![0; usize::try_from(RING_BYTES).unwrap()]);
         }
@@ -233,7 +253,8 @@ impl<'a> Ring<'a> {
         front.set_vring_enable(self.index, true).unwrap();
     }
 
-    /// Says where the ring is, and whether it is logged: once more for a ring that runs, as a front end does when a migration starts.
+    /// Says where the ring is, and whether it is logged: once more for a ring that runs, as a front
+    /// end does when a migration starts.
     pub fn say_addresses(&self, front: &mut Frontend) {
         let config = VringConfigData {
             queue_max_size: self.size,
@@ -259,7 +280,8 @@ impl<'a> Ring<'a> {
         if none { None } else { Some(self.wait_used()) }
     }
 
-    /// Guest-physical address of the ring's descriptors, from which everything else of it has a fixed distance.
+    /// Guest-physical address of the ring's descriptors, from which everything else of it has a
+    /// fixed distance.
     pub fn base(&self) -> u64 {
         self.base
     }
@@ -274,13 +296,14 @@ impl<'a> Ring<'a> {
         slot * (self.size / SLOTS)
     }
 
-    /// Puts a chain of (address, bytes, flags) into the ring, directly from the descriptor of its slot on or through an
-    /// indirect table; returns the head.
+    /// Puts a chain of (address, bytes, flags) into the ring, directly from the descriptor of its
+    /// slot on or through an indirect table; returns the head.
     pub fn push_chain(&mut self, chain: &[(u64, u32, u16)], indirect: bool) -> u16 {
         let slot = self.next_slot;
         self.next_slot = (self.next_slot + 1) % SLOTS;
         let head = self.head(slot);
-        let table = if indirect { self.base + TABLES + u64::from(slot) * 0x400 } else { self.descriptors };
+        let table =
+            if indirect { self.base + TABLES + u64::from(slot) * 0x400 } else { self.descriptors };
         let first = if indirect { 0 } else { head };
         for (i, (at, len, flags)) in chain.iter().enumerate() {
             let i = u16::try_from(i).unwrap();
@@ -291,7 +314,10 @@ impl<'a> Ring<'a> {
         }
         if indirect {
             let len = u32::try_from(chain.len()).unwrap() * 16;
-            self.guest.put(self.descriptors + u64::from(head) * 16, RawDescriptor::from(Descriptor::new(table, len, INDIRECT, 0)));
+            self.guest.put(
+                self.descriptors + u64::from(head) * 16,
+                RawDescriptor::from(Descriptor::new(table, len, INDIRECT, 0)),
+            );
         }
         self.publish(head);
         head
@@ -316,7 +342,8 @@ impl<'a> Ring<'a> {
         self.guest.memory.load(GuestAddress(self.used + 2), Ordering::SeqCst).unwrap()
     }
 
-    /// Kicks only if the device asked for it since the last call, as real drivers do (virtio 1.2, 2.7.13.3).
+    /// Kicks only if the device asked for it since the last call, as real drivers do (virtio 1.2,
+    /// 2.7.13.3).
     pub fn kick_if_wanted(&mut self) {
         let new: u16 = self.guest.get(self.avail + 2);
         std::sync::atomic::fence(Ordering::SeqCst);
@@ -339,7 +366,10 @@ impl<'a> Ring<'a> {
         poll.add(&self.call, 0).unwrap();
         while self.used_idx() == self.seen_used {
             if self.event_idx {
-                self.guest.memory.store(self.seen_used, self.used_event_at(), Ordering::SeqCst).unwrap();
+                self.guest
+                    .memory
+                    .store(self.seen_used, self.used_event_at(), Ordering::SeqCst)
+                    .unwrap();
                 if self.used_idx() != self.seen_used {
                     break;
                 }
@@ -369,7 +399,13 @@ impl<'a> Ring<'a> {
     }
 
     /// One request to its end: status and bytes reported.
-    pub fn call(&mut self, kind: u32, sector: u64, data: &[(u64, u32, u16)], indirect: bool) -> (u8, u32) {
+    pub fn call(
+        &mut self,
+        kind: u32,
+        sector: u64,
+        data: &[(u64, u32, u16)],
+        indirect: bool,
+    ) -> (u8, u32) {
         let (status, head) = self.submit(kind, sector, data, indirect);
         self.kick_if_wanted();
         let (used, len) = self.wait_used();
@@ -378,7 +414,13 @@ impl<'a> Ring<'a> {
     }
 
     /// Puts a request into the ring without a kick; returns (address of the status, head).
-    pub fn submit(&mut self, kind: u32, sector: u64, data: &[(u64, u32, u16)], indirect: bool) -> (u64, u16) {
+    pub fn submit(
+        &mut self,
+        kind: u32,
+        sector: u64,
+        data: &[(u64, u32, u16)],
+        indirect: bool,
+    ) -> (u64, u16) {
         let (header, status) = self.header(kind, sector);
         let mut chain = vec![(header, 16, 0)];
         chain.extend_from_slice(data);

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use ogee_client::{Arrival, BlockDevice, DeviceInfo, IoError, IoErrorKind, MemoryDevice, ReadData};
-use std::sync::{Arc, Mutex};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 
 /// Passes everything to a [`MemoryDevice`] unless told otherwise.

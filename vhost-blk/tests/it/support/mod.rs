@@ -4,7 +4,9 @@ pub mod driver;
 pub mod fault;
 
 use ogee_client::BlockDevice;
-use ogee_vhost_blk::{ServeEnd, ServeError, StopHandle, VhostBlkConfig, VhostBlkServer, VhostBlkStats};
+use ogee_vhost_blk::{
+    ServeEnd, ServeError, StopHandle, VhostBlkConfig, VhostBlkServer, VhostBlkStats,
+};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;

@@ -1,4 +1,5 @@
-//! [`Bed`]: a cluster that lives for one turn, with the defaults that users get, and what all measurements here do with it.
+//! [`Bed`]: a cluster that lives for one turn, with the defaults that users get, and what all
+//! measurements here do with it.
 
 use crate::generator::{Settings, Subject};
 use crate::load::Load;
@@ -51,10 +52,16 @@ impl Bed {
     }
 
     pub(super) fn processes(&self) -> Result<Vec<Process>> {
-        Ok(self.cluster()?.daemons().iter().map(|d| Process { name: d.name.clone(), pid: d.pid }).collect())
+        Ok(self
+            .cluster()?
+            .daemons()
+            .iter()
+            .map(|d| Process { name: d.name.clone(), pid: d.pid })
+            .collect())
     }
 
-    /// Ends the daemons as an operator would, which checkpoints everything, and starts them anew with these variables.
+    /// Ends the daemons as an operator would, which checkpoints everything, and starts them anew
+    /// with these variables.
     pub(super) fn restart(&mut self, environment: &[(&str, &str)]) -> Result<()> {
         let folder = self.folder()?;
         self.cluster()?.ok(&["dev", "down", "--dir", &folder])?;
@@ -71,13 +78,25 @@ impl Bed {
             let mut arguments = vec!["bench"];
             arguments.extend(some.iter().map(String::as_str));
             // The reads after the filling are of no interest.
-            arguments.extend(["--prefill", "--size", &filled, "--rw", "randread", "--runtime", "1", "--ramp", "0", "--json"]);
+            arguments.extend([
+                "--prefill",
+                "--size",
+                &filled,
+                "--rw",
+                "randread",
+                "--runtime",
+                "1",
+                "--ramp",
+                "0",
+                "--json",
+            ]);
             cluster.ok(&arguments)?;
         }
         Ok(())
     }
 
-    /// Waits until the daemons have finished what they do in the background, and gives them the priority of measured ones.
+    /// Waits until the daemons have finished what they do in the background, and gives them the
+    /// priority of measured ones.
     pub(super) fn settle(&self, settings: &Settings) -> Result<()> {
         let processes = self.processes()?;
         wait_quiet(&processes);
@@ -85,25 +104,42 @@ impl Bed {
     }
 
     /// Loads volumes through the SDK.
-    pub(super) fn bench(&self, settings: &Settings, load: &Load, seed: u64, volumes: &[String]) -> Result<Run> {
+    pub(super) fn bench(
+        &self,
+        settings: &Settings,
+        load: &Load,
+        seed: u64,
+        volumes: &[String],
+    ) -> Result<Run> {
         let mut target = volumes.to_vec();
         target.extend(["--dir".to_owned(), self.folder()?]);
-        settings.ogee_bench(load, seed, &target, &Subject { processes: &self.processes()?, replicas: REPLICAS })
+        settings.ogee_bench(
+            load,
+            seed,
+            &target,
+            &Subject { processes: &self.processes()?, replicas: REPLICAS },
+        )
     }
 
     /// The sum of a figure of all chunkservers' metrics.
     pub(super) fn metric(&self, name: &str) -> Result<u64> {
-        let record = std::fs::read_to_string(self.cluster()?.folder().join("cluster/dev.toml")).context("read dev.toml")?;
+        let record = std::fs::read_to_string(self.cluster()?.folder().join("cluster/dev.toml"))
+            .context("read dev.toml")?;
         let record: toml::Table = record.parse().context("read dev.toml")?;
-        let addresses = record.get("chunkserver_metrics").and_then(toml::Value::as_array).context("no metrics in dev.toml")?;
-        let of = |address: &toml::Value| figure(&page(address.as_str().context("an address")?)?, name);
+        let addresses = record
+            .get("chunkserver_metrics")
+            .and_then(toml::Value::as_array)
+            .context("no metrics in dev.toml")?;
+        let of =
+            |address: &toml::Value| figure(&page(address.as_str().context("an address")?)?, name);
         addresses.iter().map(of).sum()
     }
 }
 
 /// The page that a daemon shows.
 fn page(address: &str) -> Result<String> {
-    let mut stream = TcpStream::connect(address).with_context(|| format!("connect to {address}"))?;
+    let mut stream =
+        TcpStream::connect(address).with_context(|| format!("connect to {address}"))?;
     stream.set_read_timeout(Some(METRICS_LIMIT))?;
     write!(stream, "GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
     let mut page = String::new();
@@ -114,7 +150,8 @@ fn page(address: &str) -> Result<String> {
 
 /// The value of one line of it.
 fn figure(page: &str, name: &str) -> Result<u64> {
-    let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
+    let value =
+        page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
     value.with_context(|| format!("no {name} in the metrics"))
 }
 

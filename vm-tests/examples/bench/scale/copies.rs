@@ -1,7 +1,9 @@
-//! [`Copies`]: the first random writes on a clone beside writes on a plain volume, and writes while a snapshot is taken.
+//! [`Copies`]: the first random writes on a clone beside writes on a plain volume, and writes while
+//! a snapshot is taken.
 //!
-//! A run on a clone begins with the clone's first write: it has no ramp, and neither has the run that it is compared with. The clone stands
-//! on a volume that was written in full, so that each page written is one that its parent has.
+//! A run on a clone begins with the clone's first write: it has no ramp, and neither has the run
+//! that it is compared with. The clone stands on a volume that was written in full, so that each
+//! page written is one that its parent has.
 
 use super::bed::Bed;
 use crate::generator::Settings;
@@ -39,7 +41,8 @@ impl Copies {
     /// Loads the volume and takes a snapshot in the middle.
     fn interrupted(&mut self, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
         let name = self.snapshot();
-        let half = Duration::from_secs(settings.ramp.into()) + Duration::from_secs(settings.runtime.into()) / 2;
+        let half = Duration::from_secs(settings.ramp.into())
+            + Duration::from_secs(settings.runtime.into()) / 2;
         let bed = &self.bed;
         std::thread::scope(|scope| {
             let taken = scope.spawn(|| {
@@ -47,7 +50,10 @@ impl Copies {
                 bed.cluster()?.ok(&["snapshot", "create", &name])
             });
             let run = bed.bench(settings, &point.load, seed, &[VOLUME.to_owned()]);
-            taken.join().map_err(|_| anyhow::anyhow!("the thread that takes the snapshot panicked"))?.context("take the snapshot")?;
+            taken
+                .join()
+                .map_err(|_| anyhow::anyhow!("the thread that takes the snapshot panicked"))?
+                .context("take the snapshot")?;
             run
         })
     }
@@ -60,7 +66,12 @@ impl Group for Copies {
 
     fn points(&self) -> Vec<Point> {
         let of = |system, load| Point { system, load };
-        vec![of(PLAIN, RANDWRITE_D1), of(CLONE, RANDWRITE_D1), of(PLAIN, RANDWRITE_D32), of(SNAPSHOT, RANDWRITE_D32)]
+        vec![
+            of(PLAIN, RANDWRITE_D1),
+            of(CLONE, RANDWRITE_D1),
+            of(PLAIN, RANDWRITE_D32),
+            of(SNAPSHOT, RANDWRITE_D32),
+        ]
     }
 
     fn start(&mut self, settings: &Settings) -> Result<()> {
@@ -80,7 +91,9 @@ impl Group for Copies {
                 self.bed.bench(&at_once, &load, seed, &[clone])?
             }
             (SNAPSHOT, _) => self.interrupted(settings, point, seed)?,
-            (_, RANDWRITE_D1) => self.bed.bench(&at_once, &point.load, seed, &[VOLUME.to_owned()])?,
+            (_, RANDWRITE_D1) => {
+                self.bed.bench(&at_once, &point.load, seed, &[VOLUME.to_owned()])?
+            }
             (_, load) => self.bed.bench(settings, &load, seed, &[VOLUME.to_owned()])?,
         };
         run.figures.insert(LONGEST_S.to_owned(), run.max_us / 1e6);

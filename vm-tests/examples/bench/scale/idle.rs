@@ -1,7 +1,8 @@
 //! [`Idle`]: what a chunkserver with 1,000 copysets takes while nobody asks anything of it.
 //!
-//! Every chunkserver of three has all 1,000 and leads about a third. The figure is that of the busiest one, heartbeats to the MDS and upkeep
-//! included; the groups alone are measured by `server/raft/examples/idle.rs`.
+//! Every chunkserver of three has all 1,000 and leads about a third. The figure is that of the
+//! busiest one, heartbeats to the MDS and upkeep included; the groups alone are measured by
+//! `server/raft/examples/idle.rs`.
 
 use super::bed::Bed;
 use crate::generator::Settings;
@@ -24,8 +25,8 @@ pub(super) const RSS_MIB: &str = "rss_mib";
 const COPYSETS: &str = "1000";
 /// Making them takes a while: each chunkserver writes 1,000 times its own records.
 const START_LIMIT_SECONDS: &str = "240";
-/// A cluster is idle when no log has had a record for so long. The MDS watches chunkservers for half a minute and spreads their leads then, two at a
-/// time, which takes minutes.
+/// A cluster is idle when no log has had a record for so long. The MDS watches chunkservers for
+/// half a minute and spreads their leads then, two at a time, which takes minutes.
 const QUIET: Duration = Duration::from_secs(45);
 /// If it never is, something in it is not idle.
 const QUIET_LIMIT: Duration = Duration::from_secs(600);
@@ -46,7 +47,11 @@ impl Idle {
             if records == before {
                 return Ok(());
             }
-            ensure!(clock::now() < deadline, "the logs of idle copysets still grow after {} s", QUIET_LIMIT.as_secs());
+            ensure!(
+                clock::now() < deadline,
+                "the logs of idle copysets still grow after {} s",
+                QUIET_LIMIT.as_secs()
+            );
             before = records;
             std::thread::sleep(QUIET);
         }
@@ -77,18 +82,35 @@ impl Group for Idle {
         let processes = self.bed.processes()?;
         let (before, start) = (Moment::now(&processes, &settings.folder)?, clock::now());
         std::thread::sleep(Duration::from_secs((settings.runtime * LONGER).into()));
-        let (after, seconds) = (Moment::now(&processes, &settings.folder)?, start.elapsed().as_secs_f64());
+        let (after, seconds) =
+            (Moment::now(&processes, &settings.folder)?, start.elapsed().as_secs_f64());
         let used = Used::between(&before, &after);
         let percent = |us: u64| us as f64 / 1e4 / seconds;
-        let of = |kind: &str| used.processes_us.iter().filter(|(name, _)| name.starts_with(kind)).map(|(_, us)| *us).max();
-        let rss = processes.iter().filter(|p| p.name.starts_with("cs")).filter_map(|p| rss_bytes(std::slice::from_ref(p))).max();
+        let of = |kind: &str| {
+            used.processes_us
+                .iter()
+                .filter(|(name, _)| name.starts_with(kind))
+                .map(|(_, us)| *us)
+                .max()
+        };
+        let rss = processes
+            .iter()
+            .filter(|p| p.name.starts_with("cs"))
+            .filter_map(|p| rss_bytes(std::slice::from_ref(p)))
+            .max();
         let figures = [
             (CORE_PERCENT, percent(of("cs").context("a chunkserver")?)),
             (MDS_PERCENT, percent(of("mds").context("an MDS")?)),
             (RSS_MIB, rss.context("a chunkserver")? as f64 / f64::from(1 << 20)),
         ];
         let figures = figures.map(|(name, value)| (name.to_owned(), value)).into();
-        Ok(Run { seconds, foreign_cpu: used.foreign, rss_bytes: rss_bytes(&processes), figures, ..Run::default() })
+        Ok(Run {
+            seconds,
+            foreign_cpu: used.foreign,
+            rss_bytes: rss_bytes(&processes),
+            figures,
+            ..Run::default()
+        })
     }
 
     fn stop(&mut self) -> Result<()> {

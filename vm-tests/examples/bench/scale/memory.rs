@@ -1,9 +1,11 @@
-//! [`Memory`]: what a chunkserver keeps in memory for the data that it has, from the difference between two fill levels.
+//! [`Memory`]: what a chunkserver keeps in memory for the data that it has, from the difference
+//! between two fill levels.
 //!
-//! A TiB does not fit on the disks that this runs on, but what a chunkserver remembers of one does: it depends on chunks (16 MiB) and on rows of
-//! page metadata (1 MiB), not on how many pages of them were written. So one page is written in each MiB. Caches whose size is configured are
-//! made as small as they may be and are full at both levels; the daemons are started anew at each, and everything is read once, so that
-//! buffers of the filling do not count.
+//! A TiB does not fit on the disks that this runs on, but what a chunkserver remembers of one does:
+//! it depends on chunks (16 MiB) and on rows of page metadata (1 MiB), not on how many pages of
+//! them were written. So one page is written in each MiB. Caches whose size is configured are made
+//! as small as they may be and are full at both levels; the daemons are started anew at each, and
+//! everything is read once, so that buffers of the filling do not count.
 
 use super::bed::Bed;
 use crate::generator::Settings;
@@ -49,27 +51,42 @@ impl Memory {
     fn make_caches_small(&self) -> Result<()> {
         for daemon in self.bed.cluster()?.daemons().iter().filter(|d| d.name.starts_with("cs")) {
             let config = daemon.log.with_file_name("chunkserver.toml");
-            let text = std::fs::read_to_string(&config).with_context(|| format!("read {}", config.display()))?;
+            let text = std::fs::read_to_string(&config)
+                .with_context(|| format!("read {}", config.display()))?;
             anyhow::ensure!(text.contains(CACHE[0]), "{} has no {:?}", config.display(), CACHE[0]);
-            std::fs::write(&config, text.replace(CACHE[0], CACHE[1])).with_context(|| format!("write {}", config.display()))?;
+            std::fs::write(&config, text.replace(CACHE[0], CACHE[1]))
+                .with_context(|| format!("write {}", config.display()))?;
         }
         Ok(())
     }
 
     /// Touches one page of each MiB from the first to before the last.
     fn touch(&self, (from, to): (u64, u64), touch: Touch) -> Result<()> {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-        let config = ClusterConfig { mds: self.bed.cluster()?.mds(), description: "make bench-scale".to_owned(), ..ClusterConfig::default() };
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+        let config = ClusterConfig {
+            mds: self.bed.cluster()?.mds(),
+            description: "make bench-scale".to_owned(),
+            ..ClusterConfig::default()
+        };
         runtime.block_on(async {
             let sdk = Sdk::connect(config).await?;
-            let volume = Volume::open(&sdk, &VolumeRef::parse(VOLUME)?, OpenMode::ReadWrite { steal: false }).await?;
+            let volume = Volume::open(
+                &sdk,
+                &VolumeRef::parse(VOLUME)?,
+                OpenMode::ReadWrite { steal: false },
+            )
+            .await?;
             let mut workers = JoinSet::new();
             for worker in 0..DEPTH {
-                let (volume, own) = (volume.clone(), (from + worker..to).step_by(usize::try_from(DEPTH)?));
+                let (volume, own) =
+                    (volume.clone(), (from + worker..to).step_by(usize::try_from(DEPTH)?));
                 workers.spawn(async move {
                     for at in own {
                         match touch {
-                            Touch::Write => volume.write(at * MIB, Bytes::from(vec![1; PAGE as usize])).await?,
+                            Touch::Write => {
+                                volume.write(at * MIB, Bytes::from(vec![1; PAGE as usize])).await?
+                            }
                             Touch::Read => drop(volume.read(at * MIB, PAGE).await?),
                         }
                     }
@@ -90,7 +107,8 @@ impl Memory {
         self.bed.restart(&[])?;
         self.touch((0, gib * 1024), Touch::Read)?;
         self.bed.settle(settings)?;
-        let processes: Vec<_> = self.bed.processes()?.into_iter().filter(|p| p.name.starts_with("cs")).collect();
+        let processes: Vec<_> =
+            self.bed.processes()?.into_iter().filter(|p| p.name.starts_with("cs")).collect();
         let bytes = rss_bytes(&processes).context("a chunkserver is gone")?;
         Ok(bytes as f64 / f64::from(1 << 20) / processes.len() as f64)
     }
@@ -113,7 +131,10 @@ impl Group for Memory {
         self.bed.start(3, &[])?;
         self.make_caches_small()?;
         self.bed.restart(&[])?;
-        self.bed.cluster()?.ok(&["volume", "create", VOLUME, "--size", &format!("{}G", LEVELS_GIB[1])]).map(drop)
+        self.bed
+            .cluster()?
+            .ok(&["volume", "create", VOLUME, "--size", &format!("{}G", LEVELS_GIB[1])])
+            .map(drop)
     }
 
     #[allow(clippy::cast_precision_loss)] // sizes for people
@@ -124,7 +145,10 @@ impl Group for Memory {
         self.touch((low * 1024, high * 1024), Touch::Write)?;
         let more = self.level(settings, high)? - base;
         let figures = [(BASE_MIB, base), (MIB_PER_TIB, more * 1024.0 / (high - low) as f64)];
-        Ok(Run { figures: figures.map(|(name, value)| (name.to_owned(), value)).into(), ..Run::default() })
+        Ok(Run {
+            figures: figures.map(|(name, value)| (name.to_owned(), value)).into(),
+            ..Run::default()
+        })
     }
 
     fn stop(&mut self) -> Result<()> {

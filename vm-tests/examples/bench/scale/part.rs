@@ -4,7 +4,10 @@
 
 use super::{bars, copies, idle, limits, memory, rebuild, shapes, stalls, tail};
 use crate::bars::judge_all;
-use crate::load::{IDLE, Load, RANDREAD_D32, RANDWRITE_D1, RANDWRITE_D32, READS_BY_DEPTH, VERIFIED, WRITES_BY_DEPTH};
+use crate::load::{
+    IDLE, Load, RANDREAD_D32, RANDWRITE_D1, RANDWRITE_D32, READS_BY_DEPTH, VERIFIED,
+    WRITES_BY_DEPTH,
+};
 use crate::machine::Environment;
 use crate::markdown::{bars_table, dash, marks, table, thousands};
 use crate::plots::{self, Panel};
@@ -23,7 +26,8 @@ chunkservers than cores and one disk for all, the tables say what the number of 
 
 ";
 
-/// One thing that is varied: its title, what it is called in the first column, and the loads by its value.
+/// One thing that is varied: its title, what it is called in the first column, and the loads by its
+/// value.
 struct Dimension {
     title: &'static str,
     column: &'static str,
@@ -33,7 +37,9 @@ struct Dimension {
 
 fn dimensions() -> [Dimension; 4] {
     let depths = WRITES_BY_DEPTH.into_iter().zip(READS_BY_DEPTH);
-    let deep = |(system, count): (&'static str, u32)| (count.to_string(), system, RANDWRITE_D32, RANDREAD_D32);
+    let deep = |(system, count): (&'static str, u32)| {
+        (count.to_string(), system, RANDWRITE_D32, RANDREAD_D32)
+    };
     let volumes = shapes::VOLUMES.into_iter().map(|(system, count, at)| {
         let [write, read] = shapes::volume_loads(at);
         (count.to_string(), system, write, read)
@@ -42,9 +48,15 @@ fn dimensions() -> [Dimension; 4] {
         Dimension {
             title: "Queue depth",
             column: "depth",
-            steps: depths.map(|(write, read)| (write.depth.to_string(), shapes::DEPTH, write, read)).collect(),
+            steps: depths
+                .map(|(write, read)| (write.depth.to_string(), shapes::DEPTH, write, read))
+                .collect(),
         },
-        Dimension { title: "Volumes, 64 IOs in flight on all together", column: "volumes", steps: volumes.collect() },
+        Dimension {
+            title: "Volumes, 64 IOs in flight on all together",
+            column: "volumes",
+            steps: volumes.collect(),
+        },
         Dimension {
             title: "Copysets on three chunkservers, depth 32",
             column: "copysets",
@@ -64,11 +76,17 @@ fn find<'a>(rows: &'a [Row], system: &str, load: &Load) -> Option<&'a Row> {
 
 impl Dimension {
     fn writes<'a>(&self, rows: &'a [Row]) -> Vec<(String, &'a Row)> {
-        self.steps.iter().filter_map(|(name, system, write, _)| Some((name.clone(), find(rows, system, write)?))).collect()
+        self.steps
+            .iter()
+            .filter_map(|(name, system, write, _)| Some((name.clone(), find(rows, system, write)?)))
+            .collect()
     }
 
     fn reads<'a>(&self, rows: &'a [Row]) -> Vec<(String, &'a Row)> {
-        self.steps.iter().filter_map(|(name, system, _, read)| Some((name.clone(), find(rows, system, read)?))).collect()
+        self.steps
+            .iter()
+            .filter_map(|(name, system, _, read)| Some((name.clone(), find(rows, system, read)?)))
+            .collect()
     }
 
     fn text(&self, rows: &[Row], cores: f64) -> String {
@@ -76,23 +94,48 @@ impl Dimension {
         if writes.is_empty() && reads.is_empty() {
             return String::new();
         }
-        let head = [self.column, "writes/s", "min", "max", "p50 us", "p99", "CPU us/write", "flushes/1000", "reads/s", "min", "max", "p50 us", "p99",
-            "CPU us/read", "foreign", "runs"];
+        let head = [
+            self.column,
+            "writes/s",
+            "min",
+            "max",
+            "p50 us",
+            "p99",
+            "CPU us/write",
+            "flushes/1000",
+            "reads/s",
+            "min",
+            "max",
+            "p50 us",
+            "p99",
+            "CPU us/read",
+            "foreign",
+            "runs",
+        ];
         let cells = |(name, system, write, read): &(String, &'static str, Load, Load)| {
             let (write, read) = (find(rows, system, write), find(rows, system, read));
-            let foreign = [write, read].into_iter().flatten().map(|row| row.foreign_cpu).fold(0.0, f64::max);
+            let foreign =
+                [write, read].into_iter().flatten().map(|row| row.foreign_cpu).fold(0.0, f64::max);
             let runs = [write, read].into_iter().flatten().map(|row| row.runs).min()?;
             let mut cells = vec![name.clone()];
             cells.extend(load_cells(write));
-            cells.push(write.and_then(|row| row.flushes_per_1000).map_or_else(dash, |v| format!("{v:.0}")));
+            cells.push(
+                write.and_then(|row| row.flushes_per_1000).map_or_else(dash, |v| format!("{v:.0}")),
+            );
             cells.extend(load_cells(read));
             cells.extend([format!("{:.0} %", foreign * 100.0), runs.to_string()]);
             Some(cells)
         };
         let cells: Vec<Vec<String>> = self.steps.iter().filter_map(cells).collect();
-        let limit = |rows: &[(String, &Row)]| limits::of_fastest(rows, cores).unwrap_or_else(|| "not measured".to_owned());
+        let limit = |rows: &[(String, &Row)]| {
+            limits::of_fastest(rows, cores).unwrap_or_else(|| "not measured".to_owned())
+        };
         let (writes, reads) = (limit(&writes), limit(&reads));
-        format!("\n### {}\n\n{}\nWrites: {writes}. Reads: {reads}.\n", self.title, table(&head, &cells))
+        format!(
+            "\n### {}\n\n{}\nWrites: {writes}. Reads: {reads}.\n",
+            self.title,
+            table(&head, &cells)
+        )
     }
 }
 
@@ -100,13 +143,24 @@ impl Dimension {
 fn load_cells(row: Option<&Row>) -> [String; 6] {
     let Some(row) = row else { return std::array::from_fn(|_| dash()) };
     let cpu = row.cpu_us_per_io.map_or_else(dash, |v| format!("{v:.1}"));
-    [thousands(row.iops), thousands(row.iops_min), thousands(row.iops_max), format!("{:.0}", row.p50_us), format!("{:.0}", row.p99_us), cpu]
+    [
+        thousands(row.iops),
+        thousands(row.iops_min),
+        thousands(row.iops_max),
+        format!("{:.0}", row.p50_us),
+        format!("{:.0}", row.p99_us),
+        cpu,
+    ]
 }
 
 /// A table of named cases, and the sentence below it. Cases that were not measured are left out.
 fn cases(title: &str, head: &[&str], rows: Vec<Option<Vec<String>>>, sentence: &str) -> String {
     let rows: Vec<Vec<String>> = rows.into_iter().flatten().collect();
-    if rows.is_empty() { String::new() } else { format!("\n### {title}\n\n{}\n{sentence}\n", table(head, &rows)) }
+    if rows.is_empty() {
+        String::new()
+    } else {
+        format!("\n### {title}\n\n{}\n{sentence}\n", table(head, &rows))
+    }
 }
 
 fn figure(row: &Row, name: &str, digits: usize) -> String {
@@ -119,10 +173,27 @@ fn tail_text(rows: &[Row]) -> String {
         let mut cells = vec![name.to_owned()];
         cells.extend(load_cells(Some(row)));
         let also = also.map_or_else(dash, |name| figure(row, name, 0));
-        cells.extend([format!("{:.0}", row.p999_us), format!("{:.0}", row.max_us), also, row.runs.to_string()]);
+        cells.extend([
+            format!("{:.0}", row.p999_us),
+            format!("{:.0}", row.max_us),
+            also,
+            row.runs.to_string(),
+        ]);
         Some(cells)
     };
-    let head = ["random writes, depth 32", "writes/s", "min", "max", "p50 us", "p99", "CPU us/write", "p99.9", "longest us", "checkpoints", "runs"];
+    let head = [
+        "random writes, depth 32",
+        "writes/s",
+        "min",
+        "max",
+        "p50 us",
+        "p99",
+        "CPU us/write",
+        "p99.9",
+        "longest us",
+        "checkpoints",
+        "runs",
+    ];
     let (load, count) = (&RANDWRITE_D32, Some(tail::CHECKPOINT_COUNT));
     let all = vec![
         case("nothing beside them", tail::PLAIN, load, count),
@@ -144,7 +215,18 @@ fn copies_text(rows: &[Row]) -> String {
         cells.extend([figure(row, copies::LONGEST_S, 3), row.runs.to_string()]);
         Some(cells)
     };
-    let head = ["random writes", "depth", "writes/s", "min", "max", "p50 us", "p99", "CPU us/write", "longest s", "runs"];
+    let head = [
+        "random writes",
+        "depth",
+        "writes/s",
+        "min",
+        "max",
+        "p50 us",
+        "p99",
+        "CPU us/write",
+        "longest s",
+        "runs",
+    ];
     let all = vec![
         case("a plain volume", copies::PLAIN, &RANDWRITE_D1),
         case("the first ones on a clone", copies::CLONE, &RANDWRITE_D1),
@@ -159,7 +241,12 @@ fn copies_text(rows: &[Row]) -> String {
 fn stalls_text(rows: &[Row]) -> String {
     let case = |name: &str, system| {
         let row = find(rows, system, &VERIFIED)?;
-        Some(vec![name.to_owned(), figure(row, stalls::LONGEST_S, 2), format!("{:.2}", row.max_us / 1e6), row.runs.to_string()])
+        Some(vec![
+            name.to_owned(),
+            figure(row, stalls::LONGEST_S, 2),
+            format!("{:.2}", row.max_us / 1e6),
+            row.runs.to_string(),
+        ])
     };
     let all = vec![
         case("a follower is killed", stalls::FOLLOWER),
@@ -179,17 +266,29 @@ fn rest_text(rows: &[Row]) -> String {
             format!("{:.0} %", row.foreign_cpu * 100.0),
         ]]
     });
-    let memory = find(rows, memory::MEMORY, &IDLE).map(|row| vec![vec![figure(row, memory::BASE_MIB, 0), figure(row, memory::MIB_PER_TIB, 0)]]);
+    let memory = find(rows, memory::MEMORY, &IDLE).map(|row| {
+        vec![vec![figure(row, memory::BASE_MIB, 0), figure(row, memory::MIB_PER_TIB, 0)]]
+    });
     let mut text = String::new();
     if let Some(cells) = idle {
-        let head = ["busiest chunkserver, % of a core", "MDS, % of a core", "largest chunkserver, MiB", "foreign"];
-        let _ = write!(text, "\n### 1,000 idle copysets, a replica of each on three chunkservers\n\n{}", table(&head, &cells));
+        let head = [
+            "busiest chunkserver, % of a core",
+            "MDS, % of a core",
+            "largest chunkserver, MiB",
+            "foreign",
+        ];
+        let _ = write!(
+            text,
+            "\n### 1,000 idle copysets, a replica of each on three chunkservers\n\n{}",
+            table(&head, &cells)
+        );
         text.push_str("\nWhat is left to do is a beat for each group that is led, five times a second, and a line for each in the heartbeat \
             to the MDS, twice a second.\n");
     }
     if let Some(cells) = memory {
         let [low, high] = memory::LEVELS_GIB;
-        let head = [format!("chunkserver with {low} GiB, MiB"), "more for each TiB, MiB".to_owned()];
+        let head =
+            [format!("chunkserver with {low} GiB, MiB"), "more for each TiB, MiB".to_owned()];
         let _ = write!(text, "\n### Memory\n\n{}", table(&[&head[0], &head[1]], &cells));
         let _ = writeln!(
             text,
@@ -204,7 +303,9 @@ fn rest_text(rows: &[Row]) -> String {
 #[must_use]
 pub(crate) fn generated(environment: &Environment, rows: &[Row], cores: f64) -> String {
     let mut text = String::from("## Scaling and tail\n\n");
-    for (name, value) in environment.facts.iter().filter(|(name, _)| !FOREIGN_FACTS.contains(&name.as_str())) {
+    for (name, value) in
+        environment.facts.iter().filter(|(name, _)| !FOREIGN_FACTS.contains(&name.as_str()))
+    {
         // Writing to a String cannot fail, here and above.
         let _ = writeln!(text, "- {name}: {value}");
     }
@@ -225,8 +326,12 @@ pub(crate) fn generated(environment: &Environment, rows: &[Row], cores: f64) -> 
 /// A file cannot be written.
 pub(crate) fn plot(folder: &Path, rows: &[Row]) -> Result<()> {
     let all = dimensions();
-    let panel = |what: &str, dimension: &Dimension, bars| Panel { title: format!("{what} by {}", dimension.column), bars };
-    let mut panels: Vec<Panel<'_>> = all.iter().map(|d| panel("writes", d, d.writes(rows))).collect();
+    let panel = |what: &str, dimension: &Dimension, bars| Panel {
+        title: format!("{what} by {}", dimension.column),
+        bars,
+    };
+    let mut panels: Vec<Panel<'_>> =
+        all.iter().map(|d| panel("writes", d, d.writes(rows))).collect();
     panels.extend(all.iter().map(|d| panel("reads", d, d.reads(rows))));
     plots::write_scale(folder, &panels)
 }
@@ -240,26 +345,53 @@ mod tests {
         let names = [idle::CORE_PERCENT, stalls::LONGEST_S, copies::LONGEST_S, memory::MIB_PER_TIB];
         let figures = names.map(|name| (name.to_owned(), 0.25)).into();
         let (system, load, cpu_us_per_io) = (system.to_owned(), load.name.to_owned(), Some(150.0));
-        Row { system, load, iops, p99_us: iops, p999_us: iops, cpu_us_per_io, figures, runs: 3, ..Row::default() }
+        Row {
+            system,
+            load,
+            iops,
+            p99_us: iops,
+            p999_us: iops,
+            cpu_us_per_io,
+            figures,
+            runs: 3,
+            ..Row::default()
+        }
     }
 
     #[test]
     fn every_point_that_is_measured_is_told() {
         let points: Vec<_> = scale::groups().iter().flat_map(|group| group.points()).collect();
-        let rows: Vec<Row> = (1u32..).zip(&points).map(|(n, point)| row(point.system, point.load, f64::from(n * 1000 + 7))).collect();
+        let rows: Vec<Row> = (1u32..)
+            .zip(&points)
+            .map(|(n, point)| row(point.system, point.load, f64::from(n * 1000 + 7)))
+            .collect();
         assert!(rows.iter().all(scale::has));
         let text = generated(&Environment::default(), &rows, 2.0);
-        for row in rows.iter().filter(|row| ![IDLE.name, VERIFIED.name].contains(&row.load.as_str())) {
-            assert!(text.contains(&thousands(row.iops)), "{} {} is not in {text}", row.system, row.load);
+        for row in
+            rows.iter().filter(|row| ![IDLE.name, VERIFIED.name].contains(&row.load.as_str()))
+        {
+            assert!(
+                text.contains(&thousands(row.iops)),
+                "{} {} is not in {text}",
+                row.system,
+                row.load
+            );
         }
         assert_eq!(text.matches("\n### ").count(), 1 + 4 + 2 + 3, "{text}");
         assert!(text.contains("| a follower is killed | 0.25 |"), "{text}");
-        assert!(!text.contains("not measured"), "every bar and every sentence has its figures: {text}");
+        assert!(
+            !text.contains("not measured"),
+            "every bar and every sentence has its figures: {text}"
+        );
     }
 
     #[test]
     fn what_was_not_measured_has_no_table() {
-        let text = generated(&Environment::default(), &[row(shapes::DEPTH, WRITES_BY_DEPTH[4], 5000.0)], 2.0);
+        let text = generated(
+            &Environment::default(),
+            &[row(shapes::DEPTH, WRITES_BY_DEPTH[4], 5000.0)],
+            2.0,
+        );
         assert_eq!(text.matches("\n### ").count(), 2, "{text}");
         assert!(text.contains("| 64 | 5,000 |") && text.contains("Reads: not measured."), "{text}");
     }

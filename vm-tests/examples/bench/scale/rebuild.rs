@@ -1,7 +1,9 @@
-//! [`Rebuild`]: random writes while the replicas of one of four chunkservers are rebuilt on the others.
+//! [`Rebuild`]: random writes while the replicas of one of four chunkservers are rebuilt on the
+//! others.
 //!
-//! The chunkserver is well and given up (`ogee cluster out`), so that nothing else differs. What is copied is more than the pace of rebuilds
-//! (128 MiB a second and target) lets through during the load; if it was over before, the run says so by failing.
+//! The chunkserver is well and given up (`ogee cluster out`), so that nothing else differs. What is
+//! copied is more than the pace of rebuilds (128 MiB a second and target) lets through during the
+//! load; if it was over before, the run says so by failing.
 
 use super::bed::Bed;
 use super::tail::LONGER;
@@ -55,7 +57,8 @@ impl Group for Rebuild {
         self.bed.start(4, &[])?;
         self.bed.fill(&[VOLUME.to_owned()], settings.size, settings.size)?;
         self.bed.fill(&["bulk".to_owned()], BULK, BULK)?;
-        // Everything is checkpointed, so the logs have lost their beginnings: replicas are copied, not replayed.
+        // Everything is checkpointed, so the logs have lost their beginnings: replicas are copied,
+        // not replayed.
         self.bed.restart(&[])?;
         self.bed.settle(settings)
     }

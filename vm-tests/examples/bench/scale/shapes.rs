@@ -1,7 +1,9 @@
-//! [`Shape`]: 4 KiB random writes and reads against queue depth, number of volumes, number of copysets and number of chunkservers.
+//! [`Shape`]: 4 KiB random writes and reads against queue depth, number of volumes, number of
+//! copysets and number of chunkservers.
 //!
-//! What is not varied is as in a cluster of `ogee dev up`: one volume, depth 32, 16 copysets, three chunkservers. Of several volumes each has
-//! its share of the working set and of the depth, so that only their number differs.
+//! What is not varied is as in a cluster of `ogee dev up`: one volume, depth 32, 16 copysets, three
+//! chunkservers. Of several volumes each has its share of the working set and of the depth, so that
+//! only their number differs.
 
 use super::bed::Bed;
 use crate::generator::Settings;
@@ -12,14 +14,24 @@ use anyhow::{Context, Result};
 
 /// Against queue depth.
 pub(super) const DEPTH: &str = "scale-depth";
-/// Against volumes: system, how many, and where in [`WRITES_BY_DEPTH`] the depth is with which all have 64 in flight.
-pub(super) const VOLUMES: [(&str, usize, usize); 4] =
-    [("scale-volumes-1", 1, 4), ("scale-volumes-4", 4, 2), ("scale-volumes-16", 16, 1), ("scale-volumes-64", 64, 0)];
+/// Against volumes: system, how many, and where in [`WRITES_BY_DEPTH`] the depth is with which all
+/// have 64 in flight.
+pub(super) const VOLUMES: [(&str, usize, usize); 4] = [
+    ("scale-volumes-1", 1, 4),
+    ("scale-volumes-4", 4, 2),
+    ("scale-volumes-16", 16, 1),
+    ("scale-volumes-64", 64, 0),
+];
 /// Against copysets, on three chunkservers.
-pub(super) const COPYSETS: [(&str, u32); 4] =
-    [("scale-copysets-3", 3), ("scale-copysets-24", 24), ("scale-copysets-100", 100), ("scale-copysets-300", 300)];
+pub(super) const COPYSETS: [(&str, u32); 4] = [
+    ("scale-copysets-3", 3),
+    ("scale-copysets-24", 24),
+    ("scale-copysets-100", 100),
+    ("scale-copysets-300", 300),
+];
 /// Against chunkservers, with as many copysets as the MDS makes for them.
-pub(super) const CHUNKSERVERS: [(&str, u32); 3] = [("scale-chunkservers-3", 3), ("scale-chunkservers-6", 6), ("scale-chunkservers-9", 9)];
+pub(super) const CHUNKSERVERS: [(&str, u32); 3] =
+    [("scale-chunkservers-3", 3), ("scale-chunkservers-6", 6), ("scale-chunkservers-9", 9)];
 
 /// Bytes of a volume: of the largest working set, 64 chunks.
 const VOLUME_BYTES: u64 = 1 << 30;
@@ -38,14 +50,27 @@ pub(super) struct Shape {
 
 /// All of them.
 pub(super) fn all() -> Vec<Shape> {
-    let shape = |what, chunkservers, copysets, points| Shape { what, chunkservers, copysets, points, bed: Bed::default(), filled: vec![] };
+    let shape = |what, chunkservers, copysets, points| Shape {
+        what,
+        chunkservers,
+        copysets,
+        points,
+        bed: Bed::default(),
+        filled: vec![],
+    };
     let both = |system| points(system, &[RANDWRITE_D32, RANDREAD_D32]);
     let mut plain = points(DEPTH, &WRITES_BY_DEPTH);
     plain.extend(points(DEPTH, &READS_BY_DEPTH));
     plain.extend(VOLUMES.into_iter().flat_map(|(system, _, at)| points(system, &volume_loads(at))));
     let mut all = vec![shape("queue depth and volumes", 3, None, plain)];
-    all.extend(COPYSETS.into_iter().map(|(system, copysets)| shape(system, 3, Some(copysets), both(system))));
-    all.extend(CHUNKSERVERS.into_iter().map(|(system, count)| shape(system, count, None, both(system))));
+    all.extend(
+        COPYSETS
+            .into_iter()
+            .map(|(system, copysets)| shape(system, 3, Some(copysets), both(system))),
+    );
+    all.extend(
+        CHUNKSERVERS.into_iter().map(|(system, count)| shape(system, count, None, both(system))),
+    );
     all
 }
 
@@ -72,14 +97,22 @@ impl Group for Shape {
     }
 
     fn run(&mut self, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
-        let count = VOLUMES.into_iter().find(|(system, ..)| *system == point.system).map_or(1, |(_, count, _)| count);
+        let count = VOLUMES
+            .into_iter()
+            .find(|(system, ..)| *system == point.system)
+            .map_or(1, |(_, count, _)| count);
         let share = settings.size.min(VOLUME_BYTES) / u64::try_from(count).context("volumes")?;
         if !self.filled.contains(&count) {
             self.bed.fill(&names(count), VOLUME_BYTES, share)?;
             self.filled.push(count);
             self.bed.settle(settings)?;
         }
-        self.bed.bench(&Settings { size: share, ..settings.clone() }, &point.load, seed, &names(count))
+        self.bed.bench(
+            &Settings { size: share, ..settings.clone() },
+            &point.load,
+            seed,
+            &names(count),
+        )
     }
 
     fn stop(&mut self) -> Result<()> {

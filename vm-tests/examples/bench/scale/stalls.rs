@@ -1,7 +1,8 @@
-//! [`Stalls`]: the longest operation when a follower or the leader is killed, and when the leader hangs.
+//! [`Stalls`]: the longest operation when a follower or the leader is killed, and when the leader
+//! hangs.
 //!
-//! The cluster has one copyset, so that it is known who leads everything; the load and the strikes are those of the stall test
-//! (`vm-tests/src/stall.rs`).
+//! The cluster has one copyset, so that it is known who leads everything; the load and the strikes
+//! are those of the stall test (`vm-tests/src/stall.rs`).
 
 use super::bed::Bed;
 use crate::generator::Settings;
@@ -52,9 +53,15 @@ fn victim(cluster: &Cluster, leads: bool) -> Result<String> {
 }
 
 async fn strike(cluster: &mut Cluster, volume: &str, system: &str, seed: u64) -> Result<Duration> {
-    let config = ClusterConfig { mds: cluster.mds(), description: "make bench-scale".to_owned(), ..ClusterConfig::default() };
+    let config = ClusterConfig {
+        mds: cluster.mds(),
+        description: "make bench-scale".to_owned(),
+        ..ClusterConfig::default()
+    };
     let sdk = Sdk::connect(config).await?;
-    let volume = Volume::open(&sdk, &VolumeRef::parse(volume)?, OpenMode::ReadWrite { steal: false }).await?;
+    let volume =
+        Volume::open(&sdk, &VolumeRef::parse(volume)?, OpenMode::ReadWrite { steal: false })
+            .await?;
     let load = Load::new(VOLUME_BYTES, WORKERS, seed);
     let running = load.start(&volume, 0);
     load.goes_on(&running, 500).await?;
@@ -86,9 +93,14 @@ impl Group for Stalls {
         let volume = format!("{VOLUME}-{}", self.volumes);
         let cluster = self.bed.cluster_mut()?;
         cluster.ok(&["volume", "create", &volume, "--size", &VOLUME_BYTES.to_string()])?;
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
         let longest = runtime.block_on(strike(cluster, &volume, point.system, seed))?.as_secs_f64();
-        Ok(Run { max_us: longest * 1e6, figures: [(LONGEST_S.to_owned(), longest)].into(), ..Run::default() })
+        Ok(Run {
+            max_us: longest * 1e6,
+            figures: [(LONGEST_S.to_owned(), longest)].into(),
+            ..Run::default()
+        })
     }
 
     fn stop(&mut self) -> Result<()> {

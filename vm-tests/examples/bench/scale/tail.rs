@@ -1,8 +1,11 @@
-//! [`Tail`]: random writes while one of the three disks is slow, and while copysets are checkpointed.
+//! [`Tail`]: random writes while one of the three disks is slow, and while copysets are
+//! checkpointed.
 //!
-//! The disk is made slow by the fault plan of its chunkserver (`server/disk/src/fault_file.rs`): each flush, of the log, of data files and of
-//! metadata, takes 100 ms longer. All three follow a plan, so that this costs them the same; the plan names one. The daemons are
-//! started anew after the filling, which leaves nothing to checkpoint; then none comes due before 256 MiB are in the log.
+//! The disk is made slow by the fault plan of its chunkserver (`server/disk/src/fault_file.rs`):
+//! each flush, of the log, of data files and of metadata, takes 100 ms longer. All three follow a
+//! plan, so that this costs them the same; the plan names one. The daemons are started anew after
+//! the filling, which leaves nothing to checkpoint; then none comes due before 256 MiB are in the
+//! log.
 
 use super::bed::Bed;
 use crate::generator::Settings;
@@ -31,7 +34,8 @@ const VICTIM: &str = "cs-2";
 const LATE_MS: u32 = 100;
 /// A daemon looks at its plan every 20 ms.
 const PLAN_SEEN: Duration = Duration::from_millis(200);
-/// Bytes in the log after which copysets come due one by one: `server/chunkserver/src/daemon/schedule.rs`.
+/// Bytes in the log after which copysets come due one by one:
+/// `server/chunkserver/src/daemon/schedule.rs`.
 const UNTIL_DUE: u64 = 256 << 20;
 const CHECKPOINTS_TOTAL: &str = "ogee_store_checkpoints_total";
 
@@ -48,7 +52,9 @@ impl Tail {
     fn write_plan(&self, text: &str) -> Result<()> {
         let path = self.plan()?;
         let new = path.with_extension("new");
-        std::fs::write(&new, text).and_then(|()| std::fs::rename(&new, &path)).with_context(|| format!("write {}", path.display()))?;
+        std::fs::write(&new, text)
+            .and_then(|()| std::fs::rename(&new, &path))
+            .with_context(|| format!("write {}", path.display()))?;
         std::thread::sleep(PLAN_SEEN);
         Ok(())
     }
@@ -77,7 +83,9 @@ impl Group for Tail {
         let settings = Settings { runtime: settings.runtime * LONGER, ..settings.clone() };
         match point.system {
             // A part of the path is enough, and no other chunkserver has it.
-            SLOW_DISK => self.write_plan(&format!("sync {VICTIM}/data/ 0 always delay:{LATE_MS}\n"))?,
+            SLOW_DISK => {
+                self.write_plan(&format!("sync {VICTIM}/data/ 0 always delay:{LATE_MS}\n"))?
+            }
             CHECKPOINTS => {
                 let size = UNTIL_DUE.min(settings.size);
                 let before = self.bed.metric("ogee_wal_written_bytes_total")?;
@@ -95,7 +103,10 @@ impl Group for Tail {
         }
         let mut run = run?;
         let checkpoints = self.bed.metric(CHECKPOINTS_TOTAL)? - before;
-        ensure!(point.system != CHECKPOINTS || checkpoints > 0, "no copyset was checkpointed during the load");
+        ensure!(
+            point.system != CHECKPOINTS || checkpoints > 0,
+            "no copyset was checkpointed during the load"
+        );
         run.figures.insert(CHECKPOINT_COUNT.to_owned(), checkpoints as f64);
         Ok(run)
     }

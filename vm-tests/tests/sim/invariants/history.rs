@@ -1,5 +1,6 @@
-//! What clients saw is explained by what is promised (`vm-tests/src/history`): every sector is linearizable; no write of an old attach
-//! takes effect after one of a newer; what was acknowledged is there after any power cut; snapshots are exact; clones and rollbacks are forks.
+//! What clients saw is explained by what is promised (`vm-tests/src/history`): every sector is
+//! linearizable; no write of an old attach takes effect after one of a newer; what was acknowledged
+//! is there after any power cut; snapshots are exact; clones and rollbacks are forks.
 
 use anyhow::{Context, Result};
 

@@ -47,8 +47,15 @@ impl Invariants {
 pub(crate) fn parts(seen: &Seen) -> [u64; 4] {
     match *seen {
         Seen::Leads { group, term, replica } => [1, group, term, replica],
-        Seen::Members { group, index, voters } => [2, group, index, voters.iter().fold(0_u64, |all, v| all.wrapping_mul(31).wrapping_add(*v))],
+        Seen::Members { group, index, voters } => [
+            2,
+            group,
+            index,
+            voters.iter().fold(0_u64, |all, v| all.wrapping_mul(31).wrapping_add(*v)),
+        ],
         Seen::Deleted { group, replica, damaged } => [3, group, replica, damaged.into()],
-        Seen::Applied { group, index, term, crc, replica } => [group, index, (term << 32) | u64::from(crc), replica],
+        Seen::Applied { group, index, term, crc, replica } => {
+            [group, index, (term << 32) | u64::from(crc), replica]
+        }
     }
 }

@@ -1,5 +1,5 @@
-//! A replica that its group counts on is never deleted, whatever the metadata says. Only one that is damaged may go first: it is
-//! rebuilt in its place.
+//! A replica that its group counts on is never deleted, whatever the metadata says. Only one that
+//! is damaged may go first: it is rebuilt in its place.
 
 use anyhow::{Result, ensure};
 use ogee_common::sim::{Seen, VOTERS_MAX};
@@ -24,7 +24,10 @@ impl Needed {
             }
             Seen::Deleted { group, replica, damaged } => {
                 let votes = self.0.get(&group).is_some_and(|(_, voters)| voters.contains(&replica));
-                ensure!(!votes || damaged, "no needed replica is deleted: replica {replica} votes in group {group}");
+                ensure!(
+                    !votes || damaged,
+                    "no needed replica is deleted: replica {replica} votes in group {group}"
+                );
             }
             Seen::Leads { .. } | Seen::Applied { .. } => {}
         }

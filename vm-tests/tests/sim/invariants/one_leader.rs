@@ -16,7 +16,10 @@ impl OneLeader {
     pub(crate) fn saw(&mut self, seen: Seen) -> Result<()> {
         if let Seen::Leads { group, term, replica } = seen {
             let first = *self.0.entry((group, term)).or_insert(replica);
-            ensure!(first == replica, "one leader per term: group {group} has leaders {first} and {replica} in term {term}");
+            ensure!(
+                first == replica,
+                "one leader per term: group {group} has leaders {first} and {replica} in term {term}"
+            );
         }
         Ok(())
     }

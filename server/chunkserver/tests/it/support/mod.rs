@@ -1,5 +1,5 @@
-//! What the store tests share: a replica over a temporary directory that can be killed in several ways, and a world that
-//! makes log entries together with an oracle of what every view must read.
+//! What the store tests share: a replica over a temporary directory that can be killed in several
+//! ways, and a world that makes log entries together with an oracle of what every view must read.
 #![allow(dead_code, missing_docs, unreachable_pub)] // each test binary uses a part
 
 pub mod ops;
@@ -39,5 +39,9 @@ impl Rng {
 
 /// Runs a test on one current-thread runtime, as the chunkserver does.
 pub fn run<T>(test: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime").block_on(test)
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("runtime")
+        .block_on(test)
 }

@@ -72,13 +72,16 @@ impl Replica {
 
     pub async fn read_at(&self, seq: u64, offset: u32, len: u32) -> Result<Vec<u8>, ReadError> {
         let at = ChunkKey { layer: LAYER, chunk: ChunkIndex(0) };
-        self.read(&ReadRange { at, seq: VolumeSeq(seq), chain: ReadChain::Known, offset, len }).await
+        self.read(&ReadRange { at, seq: VolumeSeq(seq), chain: ReadChain::Known, offset, len })
+            .await
     }
 
     /// Flips a bit of the data file of a version of the chunk.
     pub fn rot(&self, seq: u64, offset: u64) {
-        let path = self.root().join(format!("chunks/00000007/00000000.0000000000000001.{seq:016x}"));
-        let file = std::fs::OpenOptions::new().read(true).write(true).open(path).expect("data file");
+        let path =
+            self.root().join(format!("chunks/00000007/00000000.0000000000000001.{seq:016x}"));
+        let file =
+            std::fs::OpenOptions::new().read(true).write(true).open(path).expect("data file");
         let mut byte = [0];
         file.read_exact_at(&mut byte, offset).expect("read");
         file.write_all_at(&[byte[0] ^ 4], offset).expect("write");

@@ -6,7 +6,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_chunkserver::copyset::CopysetMachine;
 use ogee_chunkserver::store::{
-    ChunkKey, ChunkStore, Pace, SpaceBook, CopysetPlacer, CopysetStore, ReadChain, ReadError, ReadOutcome, ReadRange, StoreTuning, View,
+    ChunkKey, ChunkStore, CopysetPlacer, CopysetStore, Pace, ReadChain, ReadError, ReadOutcome,
+    ReadRange, SpaceBook, StoreTuning, View,
 };
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, Term, VolumeSeq};
@@ -14,7 +15,8 @@ use ogee_common::limits::CHUNK_BYTES;
 use ogee_disk::{DataDir, FaultPlan, MemStore, MetaStore};
 use ogee_proto::data::{Ancestor, Command, LIVE_READ_SEQ, LayerHead, Status, WriteHead};
 use ogee_raft::api::{
-    Applied, ApplyEntry, EntryKind, LogPos, Placer, RaftSnapshot, SnapshotSource, StateMachine, StateMachineError,
+    Applied, ApplyEntry, EntryKind, LogPos, Placer, RaftSnapshot, SnapshotSource, StateMachine,
+    StateMachineError,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -48,7 +50,8 @@ struct Log {
     references: BTreeMap<usize, Bytes>,
     /// Of these, those that an earlier process appended: their data are in no memory.
     recovered: BTreeSet<usize>,
-    /// Files that were flushed since the last checkpoint began, because something was placed in them.
+    /// Files that were flushed since the last checkpoint began, because something was placed in
+    /// them.
     flushed: BTreeSet<PathBuf>,
     /// Checkpoints that were made in one go.
     checkpoints: usize,
@@ -88,8 +91,16 @@ pub fn tiny() -> StoreTuning {
 impl Replica {
     pub async fn new(tuning: StoreTuning) -> Self {
         let temp = tempfile::tempdir().expect("temp dir");
-        let mut replica =
-            Self { temp, meta: Arc::default(), faults: FaultPlan::new(), tuning, synced: Synced::new(), log: Log::default(), begun: None, parts: None };
+        let mut replica = Self {
+            temp,
+            meta: Arc::default(),
+            faults: FaultPlan::new(),
+            tuning,
+            synced: Synced::new(),
+            log: Log::default(),
+            begun: None,
+            parts: None,
+        };
         replica.start().await;
         replica
     }
@@ -103,7 +114,8 @@ impl Replica {
     }
 
     pub async fn start(&mut self) {
-        let dir = DataDir::open_with_faults(self.temp.path(), Some(Arc::clone(&self.faults))).expect("data dir");
+        let dir = DataDir::open_with_faults(self.temp.path(), Some(Arc::clone(&self.faults)))
+            .expect("data dir");
         let meta: Arc<dyn MetaStore> = Arc::clone(&self.meta) as Arc<dyn MetaStore>;
         let process = ChunkStore::new(dir, meta, self.tuning.clone());
         let store = process.copyset(COPYSET);
@@ -129,7 +141,8 @@ impl Replica {
         applied.pos.map_or(0, |p| usize::try_from(p.index).expect("small") + 1)
     }
 
-    /// Appends an entry to the replica's log, which may place its data. Now and then another leader's entry was there before and had to go.
+    /// Appends an entry to the replica's log, which may place its data. Now and then another
+    /// leader's entry was there before and had to go.
     async fn append(&mut self, index: usize, entry: &ApplyEntry) {
         let EntryKind::Command(command) = &entry.kind else { return };
         let Ok(Command::Write(head, data)) = Command::decode(command) else { return };
@@ -140,7 +153,8 @@ impl Replica {
             self.place(LogPos { term: Term(entry.pos.term.0 + 1000), ..entry.pos }, &lost).await;
         }
         if let Some(reference) = self.place(entry.pos, command).await {
-            let name = format!("{:08x}.{:016x}.{:016x}", head.at.chunk.0, head.at.layer.0, head.at.seq.0);
+            let name =
+                format!("{:08x}.{:016x}.{:016x}", head.at.chunk.0, head.at.layer.0, head.at.seq.0);
             let path = self.temp.path().join("chunks/00000007").join(name);
             self.synced.insert(path.clone(), regions_of(&path));
             self.log.flushed.insert(path);
@@ -163,12 +177,15 @@ impl Replica {
 
     /// What the log gives whoever applies an entry.
     fn logged(&self, index: usize, entry: &ApplyEntry) -> ApplyEntry {
-        let reference = self.log.references.get(&index).filter(|_| self.log.recovered.contains(&index));
-        let kind = reference.map_or_else(|| entry.kind.clone(), |reference| EntryKind::Placed(reference.clone()));
+        let reference =
+            self.log.references.get(&index).filter(|_| self.log.recovered.contains(&index));
+        let kind = reference
+            .map_or_else(|| entry.kind.clone(), |reference| EntryKind::Placed(reference.clone()));
         ApplyEntry { pos: entry.pos, kind }
     }
 
-    /// Applies what the replica has not, up to `end`, one entry per call. Its log is some entries ahead.
+    /// Applies what the replica has not, up to `end`, one entry per call. Its log is some entries
+    /// ahead.
     pub async fn catch_up(&mut self, log: &[Step], end: usize) {
         for (index, step) in log[..end].iter().enumerate().skip(self.next_index()) {
             self.log.len = self.log.len.max(index);
@@ -181,7 +198,8 @@ impl Replica {
             }
             let entry = self.logged(index, &step.entry);
             if matches!(entry.kind, EntryKind::Command(_)) && self.must_settle(&entry) {
-                // The store will make a checkpoint, which another one that has begun must not keep waiting.
+                // The store will make a checkpoint, which another one that has begun must not keep
+                // waiting.
                 Box::pin(self.finish_checkpoint(&[])).await;
                 self.checkpoint().await;
             }
@@ -217,7 +235,8 @@ impl Replica {
         self.begun = Some(Begun { done, applied: self.store().applied(), synced: self.content() });
     }
 
-    /// Finishes the checkpoint that has begun, if one has, while the replica applies what it has not.
+    /// Finishes the checkpoint that has begun, if one has, while the replica applies what it has
+    /// not.
     pub async fn finish_checkpoint(&mut self, log: &[Step]) {
         let Some(begun) = self.begun.take() else { return };
         let checkpoints = self.log.checkpoints;
@@ -263,8 +282,8 @@ impl Replica {
         self.start().await;
     }
 
-    /// The power fails: of what was not flushed, each sector is old or new; names may be lost; unlinked files may be
-    /// back.
+    /// The power fails: of what was not flushed, each sector is old or new; names may be lost;
+    /// unlinked files may be back.
     pub async fn power_cut(&mut self, rng: &mut Rng) {
         self.stop();
         self.meta.power_cut(usize::try_from(rng.below(3)).expect("small"));
@@ -309,7 +328,12 @@ impl Replica {
             for seq in (1..=layer.seq).chain([LIVE_READ_SEQ.0]) {
                 let is_there = !layer.gone && (layer.needed.contains(&seq) || seq >= layer.seq);
                 let admitted = store.admit_read(&reader(*id, seq));
-                assert_eq!(admitted.is_ok(), is_there, "layer {id} seq {seq}: {admitted:?}, {:?}", store.layer(LayerId(*id)));
+                assert_eq!(
+                    admitted.is_ok(),
+                    is_there,
+                    "layer {id} seq {seq}: {admitted:?}, {:?}",
+                    store.layer(LayerId(*id))
+                );
             }
         }
     }
@@ -319,8 +343,12 @@ impl Replica {
         let mut held = HeldPages::new();
         for version in self.store().versions() {
             let map = self.store().page_map_of(&View::Version(version), None).await.expect("a map");
-            for page in (0..CHUNK_BYTES / 4096).filter(|p| map.data.contains(*p) || map.zero.contains(*p)) {
-                held.entry((version.at.layer, version.at.chunk, page)).or_default().push((version.seq.0, map.data.contains(page)));
+            for page in
+                (0..CHUNK_BYTES / 4096).filter(|p| map.data.contains(*p) || map.zero.contains(*p))
+            {
+                held.entry((version.at.layer, version.at.chunk, page))
+                    .or_default()
+                    .push((version.seq.0, map.data.contains(page)));
             }
         }
         self.check_counted(&held).await;
@@ -328,8 +356,13 @@ impl Replica {
             let layer = &world.layers[&layer.0];
             for (i, (seq, _)) in seqs.iter().enumerate().filter(|(_, (_, is_data))| *is_data) {
                 let until = seqs.get(i + 1).map_or(u64::MAX, |(seq, _)| *seq);
-                let is_read = layer.needed.iter().chain([&layer.seq]).any(|s| (*seq..until).contains(s));
-                assert!(is_read, "page {page} of {chunk:?} lies in {seqs:?}; read are {:?} and {}", layer.needed, layer.seq);
+                let is_read =
+                    layer.needed.iter().chain([&layer.seq]).any(|s| (*seq..until).contains(s));
+                assert!(
+                    is_read,
+                    "page {page} of {chunk:?} lies in {seqs:?}; read are {:?} and {}",
+                    layer.needed, layer.seq
+                );
             }
         }
     }
@@ -339,9 +372,14 @@ impl Replica {
         let store = self.store();
         let mut book = SpaceBook::default();
         let counted = store.space(&mut book, &Pace::new(0)).await.expect("count");
-        assert_eq!(store.space(&mut book, &Pace::new(0)).await.expect("count"), counted, "from the book");
+        assert_eq!(
+            store.space(&mut book, &Pace::new(0)).await.expect("count"),
+            counted,
+            "from the book"
+        );
         let files = |layer: &LayerId| -> u64 {
-            let versions = store.versions().into_iter().filter(|version| version.at.layer == *layer);
+            let versions =
+                store.versions().into_iter().filter(|version| version.at.layer == *layer);
             let paths = versions.map(|version| self.root().join(version.file_name(COPYSET)));
             paths.filter_map(|path| path.metadata().ok()).map(|file| file.blocks() * 512).sum()
         };
@@ -353,13 +391,25 @@ impl Replica {
                 let is_newest = u64::from(seqs.last().is_some_and(|(_, is_data)| *is_data));
                 (newest, older) = (newest + 4096 * is_newest, older + 4096 * (data - is_newest));
             }
-            assert_eq!(space.newest_bytes + space.older_bytes + space.unread_bytes, files(&layer), "every block of {layer:?}");
+            assert_eq!(
+                space.newest_bytes + space.older_bytes + space.unread_bytes,
+                files(&layer),
+                "every block of {layer:?}"
+            );
             assert_eq!(space.older_bytes, older, "of {layer:?}");
-            assert!(space.newest_bytes >= newest, "{space:?} of {layer:?} has {newest} bytes that are read");
+            assert!(
+                space.newest_bytes >= newest,
+                "{space:?} of {layer:?} has {newest} bytes that are read"
+            );
         }
     }
 
-    async fn check_chunk(&self, world: &World, (layer, chunk, seq): (u64, u32, u64), chain: Vec<Ancestor>) {
+    async fn check_chunk(
+        &self,
+        world: &World,
+        (layer, chunk, seq): (u64, u32, u64),
+        chain: Vec<Ancestor>,
+    ) {
         let expected = world.view(layer, chunk, seq);
         let chain = ReadChain::Given(chain.into());
         for (i, (from, to)) in REGIONS.iter().enumerate() {
@@ -377,7 +427,9 @@ impl Replica {
             let expected = region_bytes(&expected, i);
             if found != expected {
                 let sector = found.chunks(512).zip(expected.chunks(512)).position(|(a, b)| a != b);
-                panic!("layer {layer} chunk {chunk} seq {seq} region {i}: first wrong sector {sector:?} ({chain:?})");
+                panic!(
+                    "layer {layer} chunk {chunk} seq {seq} region {i}: first wrong sector {sector:?} ({chain:?})"
+                );
             }
         }
     }
@@ -400,7 +452,11 @@ impl Replica {
         match self.store().read_range(range).await? {
             ReadOutcome::AllZero => Ok(vec![0; range.len as usize]),
             ReadOutcome::Data { bytes, crcs } => {
-                assert_eq!(fragment_crcs(range.offset, &bytes).collect::<Vec<_>>(), crcs, "checksums of the reply");
+                assert_eq!(
+                    fragment_crcs(range.offset, &bytes).collect::<Vec<_>>(),
+                    crcs,
+                    "checksums of the reply"
+                );
                 Ok(bytes.to_vec())
             }
         }
@@ -451,7 +507,9 @@ const PLANE: usize = 3 * 6 * 4096;
 
 /// Where the regions lie in a file, with the second plane if it has one.
 fn places(planes: usize) -> impl Iterator<Item = u64> {
-    (0..planes as u64).flat_map(|plane| REGIONS.iter().map(move |(from, _)| plane * (16 << 20) + u64::from(*from)))
+    (0..planes as u64).flat_map(|plane| {
+        REGIONS.iter().map(move |(from, _)| plane * (16 << 20) + u64::from(*from))
+    })
 }
 
 fn planes(file: &std::fs::File) -> usize {

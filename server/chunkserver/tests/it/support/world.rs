@@ -1,7 +1,7 @@
 //! The world: clients, an MDS and their volumes, as the log entries they make; and the oracle.
 //!
-//! The oracle keeps, for each chunk of a layer and each seq it was written with, the whole image of the tested regions, one
-//! token per sector. It knows nothing of pages, versions or rows.
+//! The oracle keeps, for each chunk of a layer and each seq it was written with, the whole image of
+//! the tested regions, one token per sector. It knows nothing of pages, versions or rows.
 
 use super::Rng;
 use bytes::Bytes;
@@ -9,8 +9,8 @@ use ogee_common::checksum::fragment_crcs;
 use ogee_common::id::{AttachEpoch, ChunkIndex, CopysetId, LayerId, Term, VolumeSeq};
 use ogee_common::limits::CHUNK_BYTES;
 use ogee_proto::data::{
-    Ancestor, Command, DropVersionHead, FlattenHead, LayerHead, MergeHead, OpenLayerHead, PasteHead, PastePages, SealHead, Status,
-    WriteHead, ZeroHead,
+    Ancestor, Command, DropVersionHead, FlattenHead, LayerHead, MergeHead, OpenLayerHead,
+    PasteHead, PastePages, SealHead, Status, WriteHead, ZeroHead,
 };
 use ogee_raft::api::{ApplyEntry, EntryKind, LogPos};
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,7 +58,9 @@ fn backup_image(chunk: u32) -> Image {
 /// What the backup holds of a page of a chunk; zeros outside the regions.
 pub fn backup_page(chunk: u32, page: u32) -> Vec<u8> {
     let image = backup_image(chunk);
-    let sectors = (0..8).map(|s| sector_index(page * 4096 + s * SECTOR).map_or([0; 512], |i| sector_bytes(image[i])));
+    let sectors = (0..8).map(|s| {
+        sector_index(page * 4096 + s * SECTOR).map_or([0; 512], |i| sector_bytes(image[i]))
+    });
     sectors.collect::<Vec<_>>().concat()
 }
 
@@ -122,7 +124,10 @@ impl World {
 
     fn append(&mut self, kind: EntryKind, status: Status) {
         let index = self.log.len() as u64;
-        self.log.push(Step { entry: ApplyEntry { pos: LogPos { term: Term(self.term), index }, kind }, status });
+        self.log.push(Step {
+            entry: ApplyEntry { pos: LogPos { term: Term(self.term), index }, kind },
+            status,
+        });
     }
 
     fn command(&mut self, command: &Command, status: Status) {
@@ -170,7 +175,8 @@ impl World {
     pub fn ever_touched(&self, layer: u64, chunk: u32, page: u32) -> bool {
         let l = &self.layers[&layer];
         let mut parents = l.chain.iter().chain(&l.old_chain).map(|(parent, _)| *parent);
-        l.touched(chunk, 0..=u64::MAX).any(|p| p == page) || parents.any(|parent| self.ever_touched(parent, chunk, page))
+        l.touched(chunk, 0..=u64::MAX).any(|p| p == page)
+            || parents.any(|parent| self.ever_touched(parent, chunk, page))
     }
 
     fn live(&self) -> Vec<u64> {
@@ -242,7 +248,8 @@ impl World {
         let layer = self.layers.get_mut(&id).expect("a layer");
         layer.min_seq = layer.min_seq.max(seq);
         layer.images.entry(chunk).or_default().insert(seq, image);
-        let pages = (at.offset / 4096..(at.offset + at.len).div_ceil(4096)).filter(|p| sector_index(p * 4096).is_some());
+        let pages = (at.offset / 4096..(at.offset + at.len).div_ceil(4096))
+            .filter(|p| sector_index(p * 4096).is_some());
         layer.touched.entry(chunk).or_default().entry(seq).or_default().extend(pages);
     }
 
@@ -272,7 +279,10 @@ impl World {
         let mut at = self.head(id, rng.below32(CHUNKS), offset, len);
         let status = self.spoil(&mut at, rng);
         self.make_present(&at);
-        self.command(&Command::Zero(ZeroHead { at, masks: self.lazy_bottom(id).is_some() }), status);
+        self.command(
+            &Command::Zero(ZeroHead { at, masks: self.lazy_bottom(id).is_some() }),
+            status,
+        );
         if status == Status::Ok {
             self.change(&at, |_| 0);
         }
@@ -282,17 +292,28 @@ impl World {
     fn make_present(&mut self, at: &LayerHead) {
         let Some(bottom) = self.lazy_bottom(at.layer.0) else { return };
         let end = at.offset + at.len;
-        let partial = [(at.offset, at.offset / 4096), (end, (end - 1) / 4096)].into_iter().filter(|(bound, _)| bound % 4096 != 0);
+        let partial = [(at.offset, at.offset / 4096), (end, (end - 1) / 4096)]
+            .into_iter()
+            .filter(|(bound, _)| bound % 4096 != 0);
         let pages: BTreeSet<u32> = partial.map(|(_, page)| page).collect();
-        pages.into_iter().for_each(|page| self.paste_pages(bottom, at.chunk.0, page..page + 1, |_| true));
+        pages
+            .into_iter()
+            .for_each(|page| self.paste_pages(bottom, at.chunk.0, page..page + 1, |_| true));
     }
 
     /// Pastes pages of one row.
-    fn paste_pages(&mut self, bottom: u64, chunk: u32, pages: std::ops::Range<u32>, wanted: impl Fn(u32) -> bool) {
+    fn paste_pages(
+        &mut self,
+        bottom: u64,
+        chunk: u32,
+        pages: std::ops::Range<u32>,
+        wanted: impl Fn(u32) -> bool,
+    ) {
         let content: Vec<u8> = pages.clone().flat_map(|page| backup_page(chunk, page)).collect();
         let row = u8::try_from(pages.start / 256).expect("few rows");
         let (pages, data) = PastePages::of(row, pages.start % 256, &content, wanted);
-        let head = PasteHead { copyset: COPYSET, layer: LayerId(bottom), chunk: ChunkIndex(chunk), pages };
+        let head =
+            PasteHead { copyset: COPYSET, layer: LayerId(bottom), chunk: ChunkIndex(chunk), pages };
         let status = if self.layers[&bottom].gone { Status::LayerGone } else { Status::Ok };
         self.command(&Command::Paste(head, data), status);
     }
@@ -341,14 +362,17 @@ impl World {
 
     fn drop_version(&mut self, id: u64, rng: &mut Rng) {
         let layer = &self.layers[&id];
-        let free: Vec<u64> = layer.needed.iter().copied().filter(|s| !self.is_parent(id, Some(*s))).collect();
+        let free: Vec<u64> =
+            layer.needed.iter().copied().filter(|s| !self.is_parent(id, Some(*s))).collect();
         if free.is_empty() {
             return;
         }
         let seq = rng.pick(&free);
         // Now and then one order covers several snapshots.
         let mut dropped = vec![seq];
-        dropped.extend(layer.needed.range(..seq).rev().take_while(|s| free.contains(s) && rng.chance(2)));
+        dropped.extend(
+            layer.needed.range(..seq).rev().take_while(|s| free.contains(s) && rng.chance(2)),
+        );
         let lowest = *dropped.last().expect("at least one");
         let after = layer.needed.range(..lowest).next_back().copied().unwrap_or(0);
         let next = layer.needed.range(seq + 1..).next().copied().unwrap_or(layer.seq);
@@ -371,7 +395,8 @@ impl World {
         self.command(entry, if is_refused { Status::LayerGone } else { Status::Ok });
     }
 
-    /// In one entry; or in steps, as leaders make them: some are lost, some there twice, and another leader may begin anew.
+    /// In one entry; or in steps, as leaders make them: some are lost, some there twice, and
+    /// another leader may begin anew.
     fn merge(&mut self, order: DropVersionHead, rng: &mut Rng) {
         let in_steps = rng.chance(2);
         for _ in 0..if in_steps { 1 + rng.below(2) } else { 0 } {
@@ -389,19 +414,28 @@ impl World {
         }
     }
 
-    /// One entry of a flatten: some pages of a row, as a leader that died half-way left them, or all.
+    /// One entry of a flatten: some pages of a row, as a leader that died half-way left them, or
+    /// all.
     fn flatten_row(&mut self, id: u64, (chunk, row): (u32, u8), rng: &mut Rng, all: bool) {
-        let pages = if all { [0xFF; 32] } else { std::array::from_fn(|_| rng.below32(256).to_le_bytes()[0]) };
+        let pages = if all {
+            [0xFF; 32]
+        } else {
+            std::array::from_fn(|_| rng.below32(256).to_le_bytes()[0])
+        };
         let chain = self.layers[&id].ancestors();
         for a in &chain {
             let parent = self.layers.get_mut(&a.layer.0).expect("a parent");
             parent.min_seq = parent.min_seq.max(a.seq.0 + 1);
         }
         let head = FlattenHead { layer: LayerId(id), chunk: ChunkIndex(chunk), row, pages, chain };
-        self.command(&Command::Flatten(head), if self.layers[&id].gone { Status::LayerGone } else { Status::Ok });
+        self.command(
+            &Command::Flatten(head),
+            if self.layers[&id].gone { Status::LayerGone } else { Status::Ok },
+        );
     }
 
-    /// Copies what ancestors show: something of it, or everything, and then the layer has no parent any more.
+    /// Copies what ancestors show: something of it, or everything, and then the layer has no parent
+    /// any more.
     fn flatten(&mut self, id: u64, rng: &mut Rng) {
         // The MDS refuses it while the backup is needed: what nobody has pasted would be lost.
         if self.layers[&id].chain.is_empty() || self.lazy_bottom(id).is_some() {
@@ -444,7 +478,10 @@ impl World {
 
     /// What the ancestors of a layer show.
     fn above(&self, id: u64, chunk: u32) -> Image {
-        self.layers[&id].chain.first().map_or([0; SECTORS], |(parent, at)| self.view(*parent, chunk, *at))
+        self.layers[&id]
+            .chain
+            .first()
+            .map_or([0; SECTORS], |(parent, at)| self.view(*parent, chunk, *at))
     }
 
     /// A leader that was deposed long ago had one more entry of a flatten in its queue.
@@ -475,7 +512,13 @@ impl World {
         let at = self.head(id, 0, 0, 4096);
         self.command(&Command::Zero(ZeroHead { at, masks: false }), Status::LayerGone);
         let chain = vec![ancestor(id + 1000, 1)];
-        let head = FlattenHead { layer: LayerId(id), chunk: ChunkIndex(0), row: 0, pages: [0xFF; 32], chain };
+        let head = FlattenHead {
+            layer: LayerId(id),
+            chunk: ChunkIndex(0),
+            row: 0,
+            pages: [0xFF; 32],
+            chain,
+        };
         self.command(&Command::Flatten(head), Status::LayerGone);
         self.paste_pages(id, 0, 0..2, |_| true);
         self.open(id);
@@ -524,7 +567,11 @@ fn ancestor(layer: u64, seq: u64) -> Ancestor {
 
 impl Layer {
     /// Pages of the regions that writes and zeros with these seqs touched.
-    pub fn touched(&self, chunk: u32, seqs: std::ops::RangeInclusive<u64>) -> impl Iterator<Item = u32> {
+    pub fn touched(
+        &self,
+        chunk: u32,
+        seqs: std::ops::RangeInclusive<u64>,
+    ) -> impl Iterator<Item = u32> {
         let of_chunk = self.touched.get(&chunk).into_iter();
         let with_seq = move |(seq, _): &(&u64, &BTreeSet<u32>)| seqs.contains(seq);
         of_chunk.flatten().filter(with_seq).flat_map(|(_, pages)| pages.iter().copied())

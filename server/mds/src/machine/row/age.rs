@@ -36,8 +36,8 @@ pub(crate) struct Mark {
     pub(crate) version: u64,
 }
 
-/// Somebody has seen newer metadata than this. Until an operator has recovered it, no command that could hurt is
-/// carried out.
+/// Somebody has seen newer metadata than this. Until an operator has recovered it, no command that
+/// could hurt is carried out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OutdatedRow {
     /// Who has seen it.
@@ -48,7 +48,8 @@ pub(crate) struct OutdatedRow {
     pub(crate) since_unix_ms: u64,
 }
 
-/// The replica of the key was replaced, or an operator gave it up: its chunkserver is to delete it, whenever it comes.
+/// The replica of the key was replaced, or an operator gave it up: its chunkserver is to delete it,
+/// whenever it comes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RetiredRow {
     /// Where it was, for people.

@@ -1,4 +1,5 @@
-//! A node of the MDS. See [`super`] for the rules of all rows, [`crate::machine::nodes`] for what changes it.
+//! A node of the MDS. See [`super`] for the rules of all rows, [`crate::machine::nodes`] for what
+//! changes it.
 
 use serde::{Deserialize, Serialize};
 

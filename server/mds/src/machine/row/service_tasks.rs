@@ -1,4 +1,5 @@
-//! Rows of service tasks. See [`crate::machine::service_tasks`]; invariants and format as in [`super`].
+//! Rows of service tasks. See [`crate::machine::service_tasks`]; invariants and format as in
+//! [`super`].
 
 use ogee_common::id::ServiceTaskId;
 use serde::{Deserialize, Serialize};
@@ -56,7 +57,8 @@ impl ServiceTaskState {
 pub(crate) struct ServiceTaskRow {
     /// What is to be done: a word that daemons know.
     pub(crate) kind: String,
-    /// The name under which daemons know the backup repository; one that does not know it leaves the task alone.
+    /// The name under which daemons know the backup repository; one that does not know it leaves
+    /// the task alone.
     pub(crate) repository: String,
     /// What exactly.
     pub(crate) arguments: String,

@@ -129,6 +129,7 @@ pub(crate) struct RebalancePausedRow {
 pub(crate) struct IdentityRow {
     /// The process that registered last; 0: of an older build, which does not say.
     pub(crate) incarnation: u64,
-    /// The most that its disk has said to have promised; up to a minute old while the process lives.
+    /// The most that its disk has said to have promised; up to a minute old while the process
+    /// lives.
     pub(crate) promised: u64,
 }

@@ -21,10 +21,14 @@ enum Event {
 }
 
 fn events(max: usize) -> impl Strategy<Value = Vec<Event>> {
-    prop::collection::vec(prop_oneof![Just(Event::Lead), Just(Event::Change), Just(Event::Tell)], 0..max)
+    prop::collection::vec(
+        prop_oneof![Just(Event::Lead), Just(Event::Change), Just(Event::Tell)],
+        0..max,
+    )
 }
 
-/// Carries events out; the tags say which branch of history it is. Returns the marks that were told.
+/// Carries events out; the tags say which branch of history it is. Returns the marks that were
+/// told.
 fn live(bench: &mut Bench, events: &[Event], branch: u8) -> Vec<Mark> {
     let mut told = vec![];
     for event in events {
@@ -91,7 +95,10 @@ fn outdated_metadata_gives_no_numbers_out() {
     assert_eq!(bench.create("c", GIB).expect_err("refused"), refused);
     assert_eq!(bench.delete("b").expect_err("refused"), refused);
     assert_eq!(bench.try_attach("b", 8).expect_err("refused"), refused);
-    assert_eq!(bench.run(Command::RegisterChunkserver(registration(9))).expect_err("refused"), refused);
+    assert_eq!(
+        bench.run(Command::RegisterChunkserver(registration(9))).expect_err("refused"),
+        refused
+    );
     let volume = bench.row("a").0;
     bench.run(Command::DetachVolume { volume, epoch }).expect("a guest may end");
     assert_eq!(bench.read(|tx| Ok(tx.get::<OutdatedRow>(&())?)).expect("a row").seen, seen);
@@ -103,7 +110,8 @@ fn only_what_was_seen_to_be_replaced_is_retired() {
     let (chunkserver, copyset) = (ChunkserverId(3), CopysetId(1));
     let of = |bench: &Bench, replica| bench.read(|tx| standing(tx, copyset, ReplicaId(replica)));
     assert_eq!((of(&bench, 3), of(&bench, 77)), (Standing::Needed, Standing::Unknown));
-    let delete = |replica| Command::DeleteOrphan { chunkserver, copyset, replica: ReplicaId(replica) };
+    let delete =
+        |replica| Command::DeleteOrphan { chunkserver, copyset, replica: ReplicaId(replica) };
     let needed = Refusal::ReplicaNeeded { copyset, replica: ReplicaId(3) };
     assert_eq!(bench.run(delete(3)).expect_err("refused"), needed);
     bench.run(delete(77)).expect("an operator may");

@@ -1,4 +1,5 @@
-//! Volumes that stand on backups: what inherits it, what is refused meanwhile, and where their segments lie.
+//! Volumes that stand on backups: what inherits it, what is refused meanwhile, and where their
+//! segments lie.
 
 use super::super::command::{Command, Grant, Outcome};
 use super::super::row::{BackupRow, Hold, VolumeOptionsRow};
@@ -11,10 +12,22 @@ const BACKUPS_TABLE: u8 = 37;
 const SEGMENTS_TABLE: u8 = 8;
 
 fn backup(size_bytes: u64) -> BackupRow {
-    BackupRow { repository: "main".into(), backup: 7, root: [1; 32], leaves: [2; 32], size_bytes, block_bytes: 256 << 10 }
+    BackupRow {
+        repository: "main".into(),
+        backup: 7,
+        root: [1; 32],
+        leaves: [2; 32],
+        size_bytes,
+        block_bytes: 256 << 10,
+    }
 }
 
-fn lazy_with(b: &mut Bench, path: &str, backup: BackupRow, placements: Vec<Vec<CopysetId>>) -> Result<Outcome, Refusal> {
+fn lazy_with(
+    b: &mut Bench,
+    path: &str,
+    backup: BackupRow,
+    placements: Vec<Vec<CopysetId>>,
+) -> Result<Outcome, Refusal> {
     b.run(Command::CreateLazyVolume {
         path: path.into(),
         size_bytes: 4 * GIB,
@@ -59,10 +72,15 @@ fn every_segment_of_the_backup_is_placed_for_all_that_will_stand_on_it() {
     assert_eq!(placed(&b, "c"), all);
     // The client of a child is told the same copysets, also for what nobody has written.
     b.attach("c", 5);
-    let Outcome::Segment { copysets, sealing } = b.allocate("c", 2, 3).expect("placed already") else { panic!("a segment") };
+    let Outcome::Segment { copysets, sealing } = b.allocate("c", 2, 3).expect("placed already")
+    else {
+        panic!("a segment")
+    };
     assert_eq!((copysets[0], sealing), (CopysetId(1), None));
     // Behind the backup a segment is placed as usual.
-    let Outcome::Segment { copysets, .. } = b.allocate("c", 3, 3).expect("placed") else { panic!("a segment") };
+    let Outcome::Segment { copysets, .. } = b.allocate("c", 3, 3).expect("placed") else {
+        panic!("a segment")
+    };
     assert_eq!(copysets[0], CopysetId(3));
     assert_eq!(b.row("a").1.layer, layer);
 }
@@ -77,7 +95,10 @@ fn what_stands_on_the_layer_stands_on_the_backup_until_it_is_complete() {
     b.create("plain", GIB).expect("create");
     for path in ["a", "c"] {
         assert_eq!(below(&b, path), Some(layer), "{path}");
-        assert!(matches!(flatten(&mut b, path), Err(Refusal::Hydrating { backup: 7, .. })), "{path}");
+        assert!(
+            matches!(flatten(&mut b, path), Err(Refusal::Hydrating { backup: 7, .. })),
+            "{path}"
+        );
     }
     assert_eq!(below(&b, "plain"), None);
     let listed = b.read(|tx| backups::list(tx, LayerId(0), 9));
@@ -88,7 +109,11 @@ fn what_stands_on_the_layer_stands_on_the_backup_until_it_is_complete() {
     }
     assert_eq!((below(&b, "a"), below(&b, "c"), b.count(BACKUPS_TABLE)), (None, None, 0));
     flatten(&mut b, "c").expect("nothing is missing any more");
-    assert_eq!(b.run(Command::CompleteBackup { layer: LayerId(999) }), Ok(Outcome::Done), "a layer that is gone");
+    assert_eq!(
+        b.run(Command::CompleteBackup { layer: LayerId(999) }),
+        Ok(Outcome::Done),
+        "a layer that is gone"
+    );
 }
 
 #[test]
@@ -98,7 +123,8 @@ fn the_row_goes_with_the_layer() {
     volume(lazy_with(&mut b, "a", backup(GIB), placements)).expect("create");
     let snapshot = b.snapshot("a", None, Hold::Detached).expect("snapshot");
     b.clone_of(&snapshot, "c").expect("clone");
-    b.run(Command::RenameVolume { path: "a".into(), new_path: "z".into(), create_parents: false }).expect("rename");
+    b.run(Command::RenameVolume { path: "a".into(), new_path: "z".into(), create_parents: false })
+        .expect("rename");
     assert_eq!(b.read(|tx| backups::list(tx, LayerId(0), 9))[0].2.as_deref(), Some("z"));
     b.delete("c").expect("delete");
     assert_eq!(b.count(BACKUPS_TABLE), 1, "its own volume needs it");
@@ -110,10 +136,19 @@ fn the_row_goes_with_the_layer() {
 fn nonsense_is_refused_and_leaves_nothing() {
     let mut b = Bench::with_pool(1);
     let one = vec![vec![CopysetId(1); 64]];
-    assert!(matches!(lazy_with(&mut b, "a", backup(5 * GIB), one.clone()), Err(Refusal::BadSize { .. })));
+    assert!(matches!(
+        lazy_with(&mut b, "a", backup(5 * GIB), one.clone()),
+        Err(Refusal::BadSize { .. })
+    ));
     assert!(matches!(lazy_with(&mut b, "a", backup(GIB), vec![]), Err(Refusal::PlanOutdated)));
-    assert!(matches!(lazy_with(&mut b, "a", backup(GIB), vec![vec![CopysetId(1); 63]]), Err(Refusal::PlanOutdated)));
-    assert!(matches!(lazy_with(&mut b, "a", backup(GIB), vec![vec![CopysetId(9); 64]]), Err(Refusal::ForeignCopyset(_))));
+    assert!(matches!(
+        lazy_with(&mut b, "a", backup(GIB), vec![vec![CopysetId(1); 63]]),
+        Err(Refusal::PlanOutdated)
+    ));
+    assert!(matches!(
+        lazy_with(&mut b, "a", backup(GIB), vec![vec![CopysetId(9); 64]]),
+        Err(Refusal::ForeignCopyset(_))
+    ));
     assert_eq!((b.count(BACKUPS_TABLE), b.count(SEGMENTS_TABLE)), (0, 0));
     volume(lazy_with(&mut b, "a", backup(GIB), one.clone())).expect("create");
     assert!(matches!(lazy_with(&mut b, "a", backup(GIB), one), Err(Refusal::PathTaken { .. })));
@@ -122,7 +157,12 @@ fn nonsense_is_refused_and_leaves_nothing() {
 /// What an attach of a volume would be told to stand on, by the very command.
 fn granted(b: &mut Bench, path: &str) -> Grant {
     let takes_over = b.row(path).1.attached.map(|a| a.epoch);
-    let attach = Command::AttachVolume { path: path.into(), client: 5, description: String::new(), takes_over };
+    let attach = Command::AttachVolume {
+        path: path.into(),
+        client: 5,
+        description: String::new(),
+        takes_over,
+    };
     match b.run(attach) {
         Ok(Outcome::Attached(grant)) => *grant,
         other => panic!("{other:?}"),
@@ -137,13 +177,18 @@ fn a_grant_has_ancestry_and_backup_of_one_state() {
     b.clone_of(&first, "c").expect("clone");
     b.create("plain", GIB).expect("create");
     let on = Some((layer, backup(2 * GIB + 4096)));
-    let grants = [granted(&mut b, "a"), granted(&mut b, "c"), b.read(|tx| attach::read_only(tx, "a", Some("s")))];
+    let grants = [
+        granted(&mut b, "a"),
+        granted(&mut b, "c"),
+        b.read(|tx| attach::read_only(tx, "a", Some("s"))),
+    ];
     for grant in &grants {
         assert_eq!(grant.backup, on);
         assert_eq!(grant.ancestry.last().map_or(grant.layer, |(layer, _)| *layer), layer);
     }
     assert_eq!(granted(&mut b, "plain").backup, None);
-    // What was granted before another state is what the state was: ancestry and backup, also when the client hears of it later.
+    // What was granted before another state is what the state was: ancestry and backup, also when
+    // the client hears of it later.
     let before = granted(&mut b, "a");
     b.run(Command::DetachVolume { volume: before.volume.id, epoch: before.epoch }).expect("detach");
     b.rollback("a", "s").expect("rollback");

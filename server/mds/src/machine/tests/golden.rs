@@ -1,7 +1,10 @@
-//! The bytes of rows and commands are pinned: `tests/golden/*.txt` hold them as hex, one per line. A difference means
-//! that data on disk or in logs would be read wrongly; a new version of the row or command is needed then.
+//! The bytes of rows and commands are pinned: `tests/golden/*.txt` hold them as hex, one per line.
+//! A difference means that data on disk or in logs would be read wrongly; a new version of the row
+//! or command is needed then.
 
-use super::super::command::{Command, Envelope, Expected, GroupPart, Outcome, decode_answer, encode_answer};
+use super::super::command::{
+    Command, Envelope, Expected, GroupPart, Outcome, decode_answer, encode_answer,
+};
 use super::super::identity::{Claim, IdentityCommand};
 use super::super::key::KeyPart;
 use super::super::nodes::NodeCommand;
@@ -15,8 +18,8 @@ use super::super::tx::{decode_row, encode_row};
 use super::registration;
 use crate::refusal::Refusal;
 use ogee_common::id::{
-    AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PoolId, ReplicaId, SegmentIndex, ServiceTaskId, SnapshotGroupId,
-    VolumeId, VolumeSeq, VolumeSnapshotId,
+    AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PoolId, ReplicaId, SegmentIndex,
+    ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
 };
 use ogee_common::qos::{LimitChanges, LimitKind, RateLimit, VolumeLimits};
 use proptest::prelude::*;
@@ -40,7 +43,14 @@ impl Lines {
         assert!(R::Key::from_key(&key_bytes).is_some_and(|k| k.to_key() == key_bytes));
         assert_eq!(&decode_row::<R>(&value).expect("a row"), row);
         let (number, name) = (R::TABLE.number, R::TABLE.name);
-        writeln!(self.0, "{number} {} | {} | {}", name.replace(' ', "-"), hex(&key_bytes), hex(&value)).expect("text");
+        writeln!(
+            self.0,
+            "{number} {} | {} | {}",
+            name.replace(' ', "-"),
+            hex(&key_bytes),
+            hex(&value)
+        )
+        .expect("text");
     }
 }
 
@@ -75,7 +85,11 @@ fn volume_row() -> VolumeRow {
         parent: "golden@v1".into(),
         snapshots: 2,
         epoch: AttachEpoch(3),
-        attached: Some(AttachRow { epoch: AttachEpoch(3), client: 77, description: "vm host".into() }),
+        attached: Some(AttachRow {
+            epoch: AttachEpoch(3),
+            client: 77,
+            description: "vm host".into(),
+        }),
     }
 }
 
@@ -85,7 +99,8 @@ fn burst() -> RateLimit {
 
 fn options_row() -> VolumeOptionsRow {
     let iops = RateLimit { rate: 500, ..RateLimit::NONE };
-    let limits = VolumeLimits::NONE.with(LimitKind::Iops, iops).with(LimitKind::WriteBytes, burst());
+    let limits =
+        VolumeLimits::NONE.with(LimitKind::Iops, iops).with(LimitKind::WriteBytes, burst());
     VolumeOptionsRow { sector_bytes: 4096, limits }
 }
 
@@ -131,7 +146,10 @@ fn namespace_rows(l: &mut Lines) {
     l.row(&VolumeId(2), &volume_row());
     l.row(&LayerId(9), &layer_row());
     let copysets = (1..=64).map(CopysetId).collect();
-    l.row(&(LayerId(9), SegmentIndex(3)), &SegmentRow { copysets, seq: VolumeSeq(2), sealing: Some(6) });
+    l.row(
+        &(LayerId(9), SegmentIndex(3)),
+        &SegmentRow { copysets, seq: VolumeSeq(2), sealing: Some(6) },
+    );
     l.row(&VolumeSnapshotId(8), &snapshot_row());
     l.row(&(VolumeId(2), "v1".into()), &SnapshotNameRow(VolumeSnapshotId(8)));
     l.row(&(LayerId(9), VolumeSeq(4)), &LayerSnapshotRow(VolumeSnapshotId(8)));
@@ -162,12 +180,21 @@ fn other_rows(l: &mut Lines) {
     l.row(b"fedcba9876543210", &ChunkserverUuidRow(ChunkserverId(1)));
     l.row(&PoolId(1), &PoolRow { name: "p".into(), replicas: 3, copysets: 24 });
     l.row(&"p".into(), &PoolNameRow(PoolId(1)));
-    let replica = |n| ReplicaRow { replica: ReplicaId(n), chunkserver: ChunkserverId(1), created: n == 1 };
-    l.row(&CopysetId(1), &CopysetRow { pool: PoolId(1), conf_epoch: 1, replicas: vec![replica(1), replica(2)] });
+    let replica =
+        |n| ReplicaRow { replica: ReplicaId(n), chunkserver: ChunkserverId(1), created: n == 1 };
+    l.row(
+        &CopysetId(1),
+        &CopysetRow { pool: PoolId(1), conf_epoch: 1, replicas: vec![replica(1), replica(2)] },
+    );
     l.row(&(ChunkserverId(1), CopysetId(1)), &HostedRow);
     l.row(&[7; 16], &RequestRow { reply: encode_answer(&Ok(Outcome::Done)) });
     l.row(&12, &RequestOrderRow([7; 16]));
-    let member = |n, hold, sealing| GroupMember { snapshot: VolumeSnapshotId(n), hold, epoch: AttachEpoch(3), sealing };
+    let member = |n, hold, sealing| GroupMember {
+        snapshot: VolumeSnapshotId(n),
+        hold,
+        epoch: AttachEpoch(3),
+        sealing,
+    };
     let members = vec![member(8, Hold::Held, None), member(9, Hold::Bypassed, Some(6))];
     l.row(&SnapshotGroupId(2), &SnapshotGroupRow { members });
     l.row(&VolumeSnapshotId(8), &GroupedRow(SnapshotGroupId(2)));
@@ -190,7 +217,10 @@ fn other_rows(l: &mut Lines) {
     let (deleted_unix_ms, until_unix_ms) = (1000, 2000);
     l.row(&VolumeId(2), &DeletedVolumeRow { path: "f/a".into(), deleted_unix_ms, until_unix_ms });
     for why in [DeletedWhy::Deleted, DeletedWhy::RolledBack { to: "v0".into() }] {
-        l.row(&VolumeSnapshotId(8), &DeletedSnapshotRow { name: "v1".into(), why, deleted_unix_ms, until_unix_ms });
+        l.row(
+            &VolumeSnapshotId(8),
+            &DeletedSnapshotRow { name: "v1".into(), why, deleted_unix_ms, until_unix_ms },
+        );
     }
 }
 
@@ -225,7 +255,10 @@ fn service_task_rows(l: &mut Lines) {
         key: Some([7; 16]),
     };
     use ServiceTaskState as S;
-    for (id, state) in [S::Queued, S::Running, S::Cancelling, S::Done, S::Failed, S::Cancelled].into_iter().enumerate() {
+    for (id, state) in [S::Queued, S::Running, S::Cancelling, S::Done, S::Failed, S::Cancelled]
+        .into_iter()
+        .enumerate()
+    {
         l.row(&ServiceTaskId(id as u64 + 1), &row(state));
     }
     l.row(&ServiceTaskId(4), &OpenServiceTaskRow);
@@ -249,16 +282,22 @@ fn rows_have_their_golden_bytes() {
     namespace_rows(&mut lines);
     other_rows(&mut lines);
     for table in TABLES {
-        assert!(lines.0.lines().any(|l| l.starts_with(&format!("{} ", table.number))), "{}", table.name);
+        assert!(
+            lines.0.lines().any(|l| l.starts_with(&format!("{} ", table.number))),
+            "{}",
+            table.name
+        );
     }
     assert_eq!(lines.0, ROWS, "rows.txt would be:\n{}", lines.0);
 }
 
 fn commands() -> Vec<Command> {
     let (path, owner, name) = (String::from("f/a"), String::from("ann"), String::from("s"));
-    let (volume, snapshot, epoch, layer) = (VolumeId(2), VolumeSnapshotId(8), AttachEpoch(3), LayerId(9));
+    let (volume, snapshot, epoch, layer) =
+        (VolumeId(2), VolumeSnapshotId(8), AttachEpoch(3), LayerId(9));
     let expected = Expected { layer, seq: VolumeSeq(4), attached: Some(epoch) };
-    let part = |volume, hold| GroupPart { volume: VolumeId(volume), name: "g".into(), expected, hold };
+    let part =
+        |volume, hold| GroupPart { volume: VolumeId(volume), name: "g".into(), expected, hold };
     let (parts, group) = (vec![part(2, Hold::Held), part(7, Hold::Bypassed)], SnapshotGroupId(300));
     vec![
         Command::FormCluster { cluster: [1; 16] },
@@ -281,17 +320,32 @@ fn commands() -> Vec<Command> {
         Command::RollbackVolume { path: path.clone(), snapshot: name, ends: Some(epoch) },
         Command::AttachVolume { path, client: 77, description: "vm".into(), takes_over: None },
         Command::DetachVolume { volume, epoch },
-        Command::AllocateSegment { volume, epoch, layer, index: SegmentIndex(1), copysets: vec![CopysetId(300)] },
+        Command::AllocateSegment {
+            volume,
+            epoch,
+            layer,
+            index: SegmentIndex(1),
+            copysets: vec![CopysetId(300)],
+        },
         Command::RegisterChunkserver(registration(1)),
         Command::ReplicasCreated { replicas: vec![(CopysetId(1), ReplicaId(2))] },
         Command::TasksDone { done: vec![(6, CopysetId(1))] },
-        Command::CreatePool { name: "p".into(), replicas: 3, copysets: vec![vec![ChunkserverId(1)]] },
+        Command::CreatePool {
+            name: "p".into(),
+            replicas: 3,
+            copysets: vec![vec![ChunkserverId(1)]],
+        },
         Command::DetachUnclean { volume, epoch },
         Command::CreateGroup { parts },
         Command::ConfirmGroup { group },
         Command::DropGroup { group },
         Command::SetOut { chunkserver: ChunkserverId(4), reason: Some(OutReason::Asked) },
-        Command::StartMove { copyset: CopysetId(1), conf_epoch: 2, removed: ReplicaId(3), to: ChunkserverId(4) },
+        Command::StartMove {
+            copyset: CopysetId(1),
+            conf_epoch: 2,
+            removed: ReplicaId(3),
+            to: ChunkserverId(4),
+        },
         Command::CancelMove { copyset: CopysetId(1), added: ReplicaId(9) },
         Command::FinishMove { copyset: CopysetId(1), added: ReplicaId(9) },
         Command::EndMove { copyset: CopysetId(1), added: ReplicaId(9) },
@@ -307,7 +361,9 @@ fn commands() -> Vec<Command> {
         },
         Command::SetLimits {
             path: "f/a".into(),
-            changes: LimitChanges::default().with(LimitKind::ReadIops, RateLimit::NONE).with(LimitKind::WriteBytes, burst()),
+            changes: LimitChanges::default()
+                .with(LimitKind::ReadIops, RateLimit::NONE)
+                .with(LimitKind::WriteBytes, burst()),
         },
     ]
     .into_iter()
@@ -317,7 +373,11 @@ fn commands() -> Vec<Command> {
     .chain(age_commands())
     .chain(identity_commands().map(Command::Identity))
     .chain(node_commands().map(Command::MdsNode))
-    .chain([Command::RollbackForReaders { path: "f/a".into(), snapshot: "s".into(), ends: Some(AttachEpoch(3)) }])
+    .chain([Command::RollbackForReaders {
+        path: "f/a".into(),
+        snapshot: "s".into(),
+        ends: Some(AttachEpoch(3)),
+    }])
     .chain(taking_commands().map(Command::Taking))
     .chain(newest_commands())
     .collect()
@@ -326,7 +386,11 @@ fn commands() -> Vec<Command> {
 fn newest_commands() -> impl Iterator<Item = Command> {
     let commands = [
         Command::FlattenLayer { layer: LayerId(300) },
-        Command::RenameWithSchedules { path: "f/a".into(), new_path: "b".into(), create_parents: false },
+        Command::RenameWithSchedules {
+            path: "f/a".into(),
+            new_path: "b".into(),
+            create_parents: false,
+        },
         Command::RaiseLevel { level: 300 },
         Command::PauseRebalance { paused: true },
     ];
@@ -336,9 +400,19 @@ fn newest_commands() -> impl Iterator<Item = Command> {
 fn trash_commands() -> [TrashCommand; 8] {
     let (path, name, until_unix_ms) = (String::from("f/a"), String::from("s"), 2000);
     [
-        TrashCommand::DiscardVolume { path: path.clone(), owner: "ann".into(), takes: true, until_unix_ms },
+        TrashCommand::DiscardVolume {
+            path: path.clone(),
+            owner: "ann".into(),
+            takes: true,
+            until_unix_ms,
+        },
         TrashCommand::DiscardSnapshot { path: path.clone(), name: name.clone(), until_unix_ms },
-        TrashCommand::Rollback { path: path.clone(), snapshot: name.clone(), ends: Some(AttachEpoch(3)), until_unix_ms },
+        TrashCommand::Rollback {
+            path: path.clone(),
+            snapshot: name.clone(),
+            ends: Some(AttachEpoch(3)),
+            until_unix_ms,
+        },
         TrashCommand::RecoverVolume { volume: VolumeId(300), path },
         TrashCommand::RecoverSnapshot { snapshot: VolumeSnapshotId(300), name },
         TrashCommand::PurgeVolume { volume: VolumeId(300) },
@@ -351,14 +425,29 @@ fn taking_commands() -> [TakingCommand; 2] {
     let takes_over = Some(AttachEpoch(3));
     [
         TakingCommand::Delete { path: "f/a".into(), owner: "ann".into() },
-        TakingCommand::Attach { volume: VolumeId(300), client: 77, description: "vm".into(), takes_over },
+        TakingCommand::Attach {
+            volume: VolumeId(300),
+            client: 77,
+            description: "vm".into(),
+            takes_over,
+        },
     ]
 }
 
 fn identity_commands() -> [IdentityCommand; 2] {
     let registration = registration(1);
-    let claim = Claim { registration, incarnation: 77, promised: 300, remembered: 400, instead_of: 76, new_disk: true };
-    [IdentityCommand::Claim(claim), IdentityCommand::Promised { promised: vec![(ChunkserverId(1), 500)] }]
+    let claim = Claim {
+        registration,
+        incarnation: 77,
+        promised: 300,
+        remembered: 400,
+        instead_of: 76,
+        new_disk: true,
+    };
+    [
+        IdentityCommand::Claim(claim),
+        IdentityCommand::Promised { promised: vec![(ChunkserverId(1), 500)] },
+    ]
 }
 
 fn backup_commands() -> [Command; 2] {
@@ -382,19 +471,32 @@ fn age_commands() -> [Command; 5] {
         Command::NoteOutdated { chunkserver, seen: seen() },
         Command::DeleteOrphan { chunkserver, copyset, replica },
         Command::Recovery(RecoveryCommand::Stage { recovery: 77, part: 1, page: vec![1, 2, 3] }),
-        Command::Recovery(RecoveryCommand::Install { recovery: 77, parts: 2, lead: 1003, tag: [8; 16], version: 300 }),
+        Command::Recovery(RecoveryCommand::Install {
+            recovery: 77,
+            parts: 2,
+            lead: 1003,
+            tag: [8; 16],
+            version: 300,
+        }),
     ]
 }
 
 fn node_commands() -> impl Iterator<Item = NodeCommand> {
     let join = NodeCommand::Join { node: 0, instance: [7; 16], addr: "10.0.0.1:7000".into() };
-    [NodeCommand::Seed { nodes: vec![(4, node_row())] }, join, NodeCommand::Remove { node: 300 }].into_iter()
+    [NodeCommand::Seed { nodes: vec![(4, node_row())] }, join, NodeCommand::Remove { node: 300 }]
+        .into_iter()
 }
 
 fn schedule_commands() -> impl Iterator<Item = ScheduleCommand> {
     let text = || String::from("x");
     [
-        ScheduleCommand::Set { name: text(), kind: text(), repository: text(), arguments: text(), every_ms: 300 },
+        ScheduleCommand::Set {
+            name: text(),
+            kind: text(),
+            repository: text(),
+            arguments: text(),
+            every_ms: 300,
+        },
         ScheduleCommand::Delete { name: text() },
         ScheduleCommand::Run { name: text(), due_unix_ms: 600 },
     ]

@@ -1,8 +1,11 @@
-//! One test per rule of group snapshots. What they hold is tested by `oracle`; the order of writes across volumes with
-//! scripted clients (`server/mds/tests/it/group_holds.rs`) and real processes (`vm-tests/tests/process/group_cut.rs`).
+//! One test per rule of group snapshots. What they hold is tested by `oracle`; the order of writes
+//! across volumes with scripted clients (`server/mds/tests/it/group_holds.rs`) and real processes
+//! (`vm-tests/tests/process/group_cut.rs`).
 
 use super::super::command::Command;
-use super::super::row::{GroupedRow, Hold, LayerRow, SnapshotGroupRow, SnapshotState, UnsettledRow};
+use super::super::row::{
+    GroupedRow, Hold, LayerRow, SnapshotGroupRow, SnapshotState, UnsettledRow,
+};
 use super::super::{groups, info, snapshots, tasks};
 use super::{Bench, GIB, group};
 use crate::refusal::Refusal;
@@ -38,7 +41,11 @@ fn states(b: &Bench) -> Vec<(String, SnapshotState)> {
 
 fn do_tasks(b: &mut Bench, copyset: u32) {
     let copyset = CopysetId(copyset);
-    let done = b.read(|tx| tasks::of_copyset(tx, copyset)).into_iter().map(|(id, _)| (id, copyset)).collect();
+    let done = b
+        .read(|tx| tasks::of_copyset(tx, copyset))
+        .into_iter()
+        .map(|(id, _)| (id, copyset))
+        .collect();
     b.run(Command::TasksDone { done }).expect("done");
 }
 
@@ -57,9 +64,14 @@ fn nothing_left(b: &Bench) {
 fn a_group_is_ready_when_confirmed_and_not_seen_before() {
     let mut b = three();
     let (id, made) = b.group(&all(Hold::Held)).expect("group");
-    let holds: Vec<_> = made.iter().map(|s| (&s.volume_path[..], s.hold, s.ready, s.group)).collect();
+    let holds: Vec<_> =
+        made.iter().map(|s| (&s.volume_path[..], s.hold, s.ready, s.group)).collect();
     let expected = [("b", Hold::Held), ("a", Hold::Held), ("c", Hold::Detached)];
-    assert_eq!(holds, expected.map(|(path, hold)| (path, hold, false, Some(id))), "in the order of the command");
+    assert_eq!(
+        holds,
+        expected.map(|(path, hold)| (path, hold, false, Some(id))),
+        "in the order of the command"
+    );
     for path in ["a", "b", "c"] {
         assert!(b.read(|tx| info::snapshots(tx, path)).is_empty(), "{path}");
         assert!(matches!(b.rollback(path, "s"), Err(Refusal::NotReady { .. })));
@@ -67,7 +79,10 @@ fn a_group_is_ready_when_confirmed_and_not_seen_before() {
     assert!(matches!(b.clone_of(&made[0], "d"), Err(Refusal::NotReady { .. })));
     assert!(matches!(b.allocate("a", 1, 1), Err(Refusal::SnapshotUnderWay)));
     // The commands for single snapshots do not concern it.
-    for command in [Command::ConfirmSnapshot { snapshot: made[0].id }, Command::SealSnapshot { snapshot: made[1].id }] {
+    for command in [
+        Command::ConfirmSnapshot { snapshot: made[0].id },
+        Command::SealSnapshot { snapshot: made[1].id },
+    ] {
         b.run(command).expect("nothing happens");
     }
     assert!(states(&b).iter().all(|(_, state)| *state == SnapshotState::Confirming));
@@ -92,10 +107,14 @@ fn a_group_is_made_whole_or_not_at_all() {
     let mut b = three();
     let taken = b.snapshot("c", Some("s"), Hold::Held).expect("snapshot");
     let before = b.rows();
-    assert!(matches!(b.group(&all(Hold::Held)), Err(Refusal::SnapshotTaken { path, .. }) if path == "c"));
+    assert!(
+        matches!(b.group(&all(Hold::Held)), Err(Refusal::SnapshotTaken { path, .. }) if path == "c")
+    );
     let twice = [("a", "x", Hold::Held), ("a", "y", Hold::Held)];
     assert!(matches!(b.group(&twice), Err(Refusal::Moved { .. })));
-    let same = |rows: &[(u8, Vec<u8>, Vec<u8>)]| rows.iter().filter(|(t, _, _)| *t != 1).cloned().collect::<Vec<_>>();
+    let same = |rows: &[(u8, Vec<u8>, Vec<u8>)]| {
+        rows.iter().filter(|(t, _, _)| *t != 1).cloned().collect::<Vec<_>>()
+    };
     assert_eq!(same(&b.rows()), same(&before), "only the position in the log moved");
     assert_eq!(taken.group, None);
 }
@@ -103,7 +122,8 @@ fn a_group_is_made_whole_or_not_at_all() {
 #[test]
 fn a_dropped_group_leaves_nothing_but_higher_seqs() {
     let mut b = three();
-    let seq = |b: &Bench, path: &str| b.read(|tx| Ok(tx.expect::<LayerRow>(&b.row(path).1.layer)?)).seq.0;
+    let seq =
+        |b: &Bench, path: &str| b.read(|tx| Ok(tx.expect::<LayerRow>(&b.row(path).1.layer)?)).seq.0;
     for hold in [Hold::Held, Hold::Bypassed] {
         let before = seq(&b, "b");
         let (id, made) = b.group(&all(hold)).expect("group");
@@ -134,7 +154,10 @@ fn a_bypassed_client_must_be_sealed_off_first() {
     assert!(sealed(&b));
     let (_, made) = group(b.run(Command::ConfirmGroup { group: id })).expect("confirmed");
     assert!(made.iter().all(|s| s.ready));
-    assert_eq!(made.iter().map(|s| s.hold).collect::<Vec<_>>(), [Hold::Bypassed, Hold::Held, Hold::Detached]);
+    assert_eq!(
+        made.iter().map(|s| s.hold).collect::<Vec<_>>(),
+        [Hold::Bypassed, Hold::Held, Hold::Detached]
+    );
 }
 
 #[test]
@@ -155,7 +178,8 @@ fn nobody_may_attach_a_detached_volume_while_a_bypassed_client_can_write() {
 #[test]
 fn the_seal_of_an_older_attach_is_not_waited_for() {
     let mut b = three();
-    // Taken over: writes of the attach before may still land in copysets that the new one has not touched.
+    // Taken over: writes of the attach before may still land in copysets that the new one has not
+    // touched.
     b.attach("a", 2);
     let (id, _) = b.group(&all(Hold::Held)).expect("group");
     let (_, made) = group(b.run(Command::ConfirmGroup { group: id })).expect("confirmed");
@@ -167,7 +191,10 @@ fn the_seal_of_an_older_attach_is_not_waited_for() {
 }
 
 fn nothing_left_under_way(b: &Bench) {
-    let left = b.read(|tx| Ok(tx.scan::<SnapshotGroupRow>(&(), None, 9)?.len() + tx.scan::<UnsettledRow>(&(), None, 9)?.len()));
+    let left = b.read(|tx| {
+        Ok(tx.scan::<SnapshotGroupRow>(&(), None, 9)?.len()
+            + tx.scan::<UnsettledRow>(&(), None, 9)?.len())
+    });
     assert_eq!(left, 0);
 }
 

@@ -1,4 +1,5 @@
-//! Tests of the state machine: by rule (`rules`, `groups`, `backups`, `moves`, `options`, `service_tasks`, `schedules`), against an oracle of what volumes hold (`oracle`), of replay and
+//! Tests of the state machine: by rule (`rules`, `groups`, `backups`, `moves`, `options`,
+//! `service_tasks`, `schedules`), against an oracle of what volumes hold (`oracle`), of replay and
 //! snapshots (`replay`), of formats (`golden`).
 
 mod age;
@@ -18,12 +19,16 @@ mod service_tasks;
 mod taking;
 mod trash;
 
-use super::command::{Command, Envelope, GroupPart, Outcome, Registration, SnapshotInfo, VolumeInfo, decode_answer};
+use super::command::{
+    Command, Envelope, GroupPart, Outcome, Registration, SnapshotInfo, VolumeInfo, decode_answer,
+};
 use super::row::{Hold, TABLES, VolumeRow};
 use super::tx::Tx;
 use super::{MdsMachine, Shared, Step, attach, namespace};
 use crate::refusal::Refusal;
-use ogee_common::id::{AttachEpoch, ChunkserverId, CopysetId, LayerId, SegmentIndex, SnapshotGroupId, Term, VolumeId};
+use ogee_common::id::{
+    AttachEpoch, ChunkserverId, CopysetId, LayerId, SegmentIndex, SnapshotGroupId, Term, VolumeId,
+};
 use ogee_disk::meta::{MemStore, MetaStore};
 use ogee_raft::{ApplyEntry, EntryKind, LogPos};
 use std::sync::Arc;
@@ -47,7 +52,8 @@ impl Bench {
         Self { store, shared, machine, log: vec![] }
     }
 
-    /// A formed cluster with a pool `p` of `copysets` copysets over three chunkservers in three zones.
+    /// A formed cluster with a pool `p` of `copysets` copysets over three chunkservers in three
+    /// zones.
     pub(crate) fn with_pool(copysets: u32) -> Self {
         let mut bench = Self::empty();
         bench.run(Command::FormCluster { cluster: CLUSTER }).expect("form");
@@ -80,7 +86,13 @@ impl Bench {
 
     pub(crate) fn create(&mut self, path: &str, size_bytes: u64) -> Result<VolumeInfo, Refusal> {
         let (path, owner, pool) = (path.into(), String::new(), String::new());
-        volume(self.run(Command::CreateVolume { path, size_bytes, owner, create_parents: true, pool }))
+        volume(self.run(Command::CreateVolume {
+            path,
+            size_bytes,
+            owner,
+            create_parents: true,
+            pool,
+        }))
     }
 
     pub(crate) fn delete(&mut self, path: &str) -> Result<Outcome, Refusal> {
@@ -92,7 +104,12 @@ impl Bench {
     }
 
     /// A snapshot with the hold that the volume's state asks for.
-    pub(crate) fn snapshot(&mut self, path: &str, name: Option<&str>, attached: Hold) -> Result<SnapshotInfo, Refusal> {
+    pub(crate) fn snapshot(
+        &mut self,
+        path: &str,
+        name: Option<&str>,
+        attached: Hold,
+    ) -> Result<SnapshotInfo, Refusal> {
         let (volume, row) = self.row(path);
         let expected = self.read(|tx| attach::expected(tx, &row));
         let hold = if row.attached.is_some() { attached } else { Hold::Detached };
@@ -112,14 +129,22 @@ impl Bench {
         group(self.run(Command::CreateGroup { parts }))
     }
 
-    pub(crate) fn clone_of(&mut self, info: &SnapshotInfo, path: &str) -> Result<VolumeInfo, Refusal> {
+    pub(crate) fn clone_of(
+        &mut self,
+        info: &SnapshotInfo,
+        path: &str,
+    ) -> Result<VolumeInfo, Refusal> {
         let (snapshot, new_path, owner) = (info.id, path.into(), String::new());
         volume(self.run(Command::CloneVolume { snapshot, new_path, owner, create_parents: true }))
     }
 
     pub(crate) fn rollback(&mut self, path: &str, name: &str) -> Result<VolumeInfo, Refusal> {
         let ends = self.row(path).1.attached.map(|a| a.epoch);
-        volume(self.run(Command::RollbackForReaders { path: path.into(), snapshot: name.into(), ends }))
+        volume(self.run(Command::RollbackForReaders {
+            path: path.into(),
+            snapshot: name.into(),
+            ends,
+        }))
     }
 
     /// Attaches, taking over whatever is there.
@@ -137,7 +162,12 @@ impl Bench {
         }
     }
 
-    pub(crate) fn allocate(&mut self, path: &str, index: u32, copyset: u32) -> Result<Outcome, Refusal> {
+    pub(crate) fn allocate(
+        &mut self,
+        path: &str,
+        index: u32,
+        copyset: u32,
+    ) -> Result<Outcome, Refusal> {
         let (volume, row) = self.row(path);
         let (layer, epoch) = (row.layer, row.epoch);
         self.allocate_as(volume, epoch, layer, index, copyset)

@@ -38,23 +38,34 @@ fn a_move_replaces_one_replica_by_one_with_a_new_id() {
     let before = row(&b);
     let lost = before.replicas[1];
     start(&mut b, lost.replica, NEW).expect("started");
-    assert!(matches!(start(&mut b, before.replicas[0].replica, NEW), Err(Refusal::PlanOutdated)), "one at a time");
+    assert!(
+        matches!(start(&mut b, before.replicas[0].replica, NEW), Err(Refusal::PlanOutdated)),
+        "one at a time"
+    );
     let added = moving(&b).expect("a move").added;
     assert_eq!((added.chunkserver, added.created), (NEW, false));
-    assert!(added.replica > before.replicas.iter().map(|r| r.replica).max().expect("three"), "never used before");
+    assert!(
+        added.replica > before.replicas.iter().map(|r| r.replica).max().expect("three"),
+        "never used before"
+    );
     assert_eq!(row(&b), before, "the members are the old ones until the group says otherwise");
     assert!(hosted(&b, NEW) && hosted(&b, lost.chunkserver));
     b.run(Command::ReplicasCreated { replicas: vec![(COPYSET, added.replica)] }).expect("created");
     assert!(moving(&b).expect("a move").added.created);
     let other = ReplicaId(added.replica.0 + 1);
-    b.run(Command::FinishMove { copyset: COPYSET, added: other }).expect("of another move: nothing");
+    b.run(Command::FinishMove { copyset: COPYSET, added: other })
+        .expect("of another move: nothing");
     assert_eq!(row(&b), before);
     for _ in 0..2 {
-        b.run(Command::FinishMove { copyset: COPYSET, added: added.replica }).expect("finished, or nothing");
+        b.run(Command::FinishMove { copyset: COPYSET, added: added.replica })
+            .expect("finished, or nothing");
         let after = row(&b);
         assert_eq!(after.conf_epoch, before.conf_epoch + 1);
         let ids = |row: &CopysetRow| row.replicas.iter().map(|r| r.replica).collect::<Vec<_>>();
-        assert_eq!(ids(&after), vec![before.replicas[0].replica, added.replica, before.replicas[2].replica]);
+        assert_eq!(
+            ids(&after),
+            vec![before.replicas[0].replica, added.replica, before.replicas[2].replica]
+        );
         assert_eq!(moving(&b), None);
         assert!(hosted(&b, NEW) && !hosted(&b, lost.chunkserver));
     }
@@ -68,12 +79,17 @@ fn a_replica_rebuilt_in_its_place_gets_a_new_id_and_its_chunkserver_keeps_the_co
         let failed = before.replicas[1];
         start(&mut b, failed.replica, failed.chunkserver).expect("started");
         let added = moving(&b).expect("a move").added;
-        assert!(added.replica > before.replicas.iter().map(|r| r.replica).max().expect("three"), "never used before");
+        assert!(
+            added.replica > before.replicas.iter().map(|r| r.replica).max().expect("three"),
+            "never used before"
+        );
         if through {
-            b.run(Command::FinishMove { copyset: COPYSET, added: added.replica }).expect("finished");
+            b.run(Command::FinishMove { copyset: COPYSET, added: added.replica })
+                .expect("finished");
             assert_eq!(row(&b).replicas[1].replica, added.replica);
         } else {
-            b.run(Command::CancelMove { copyset: COPYSET, added: added.replica }).expect("cancelled");
+            b.run(Command::CancelMove { copyset: COPYSET, added: added.replica })
+                .expect("cancelled");
             b.run(Command::EndMove { copyset: COPYSET, added: added.replica }).expect("ended");
             assert_eq!(row(&b), before);
         }
@@ -93,7 +109,11 @@ fn a_cancelled_move_ends_as_the_group_decides() {
         assert!(moving(&b).is_some());
         b.run(Command::CancelMove { copyset: COPYSET, added }).expect("cancelled");
         assert_eq!(moving(&b).expect("a move").state, MoveState::Cancelling);
-        let end = if through { Command::FinishMove { copyset: COPYSET, added } } else { Command::EndMove { copyset: COPYSET, added } };
+        let end = if through {
+            Command::FinishMove { copyset: COPYSET, added }
+        } else {
+            Command::EndMove { copyset: COPYSET, added }
+        };
         b.run(end).expect("ended");
         assert_eq!(moving(&b), None);
         assert_eq!((row(&b) == before, hosted(&b, NEW)), (!through, through));
@@ -109,14 +129,26 @@ fn a_move_that_does_not_fit_is_refused() {
     outdated(start(&mut b, ReplicaId(999), NEW));
     outdated(start(&mut b, lost, replicas[0].chunkserver));
     outdated(b.run(Command::StartMove { copyset: COPYSET, conf_epoch: 9, removed: lost, to: NEW }));
-    outdated(b.run(Command::StartMove { copyset: CopysetId(77), conf_epoch: 1, removed: lost, to: NEW }));
+    outdated(b.run(Command::StartMove {
+        copyset: CopysetId(77),
+        conf_epoch: 1,
+        removed: lost,
+        to: NEW,
+    }));
     assert!(matches!(start(&mut b, lost, ChunkserverId(9)), Err(Refusal::NoSuchChunkserver(_))));
-    let same_zone = super::super::command::Registration { zone: registration(1).zone, ..registration(5) };
+    let same_zone =
+        super::super::command::Registration { zone: registration(1).zone, ..registration(5) };
     b.run(Command::RegisterChunkserver(same_zone)).expect("a fifth");
     outdated(start(&mut b, lost, ChunkserverId(5)));
-    start(&mut b, replicas[0].replica, ChunkserverId(5)).expect("instead of the one in its zone it may");
+    start(&mut b, replicas[0].replica, ChunkserverId(5))
+        .expect("instead of the one in its zone it may");
     b.run(Command::SetOut { chunkserver: NEW, reason: Some(OutReason::Asked) }).expect("out");
-    let other = b.run(Command::StartMove { copyset: CopysetId(2), conf_epoch: 1, removed: ReplicaId(5), to: NEW });
+    let other = b.run(Command::StartMove {
+        copyset: CopysetId(2),
+        conf_epoch: 1,
+        removed: ReplicaId(5),
+        to: NEW,
+    });
     outdated(other);
 }
 
@@ -132,13 +164,22 @@ fn what_a_person_gave_up_stays_so_and_what_is_empty_can_be_forgotten() {
     assert_eq!(out(&b, NEW), None);
     assert!(matches!(set(&mut b, ChunkserverId(9), None), Err(Refusal::NoSuchChunkserver(_))));
     let remove = |b: &mut Bench, chunkserver| b.run(Command::RemoveChunkserver { chunkserver });
-    assert!(matches!(remove(&mut b, NEW), Err(Refusal::ChunkserverInUse { copysets: 0, .. })), "it is in");
+    assert!(
+        matches!(remove(&mut b, NEW), Err(Refusal::ChunkserverInUse { copysets: 0, .. })),
+        "it is in"
+    );
     set(&mut b, ChunkserverId(1), Some(OutReason::Silent)).expect("out");
-    assert!(matches!(remove(&mut b, ChunkserverId(1)), Err(Refusal::ChunkserverInUse { copysets: 2, .. })));
+    assert!(matches!(
+        remove(&mut b, ChunkserverId(1)),
+        Err(Refusal::ChunkserverInUse { copysets: 2, .. })
+    ));
     set(&mut b, NEW, Some(OutReason::Silent)).expect("out");
     remove(&mut b, NEW).expect("forgotten");
     assert!(matches!(remove(&mut b, NEW), Err(Refusal::NoSuchChunkserver(_))));
     // The same disk is the same chunkserver.
     let again = super::super::command::Registration { id: NEW, ..registration(4) };
-    assert!(matches!(b.run(Command::RegisterChunkserver(again)), Ok(Outcome::Registered { id: NEW, .. })));
+    assert!(matches!(
+        b.run(Command::RegisterChunkserver(again)),
+        Ok(Outcome::Registered { id: NEW, .. })
+    ));
 }

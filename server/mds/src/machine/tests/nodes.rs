@@ -44,7 +44,11 @@ fn a_data_folder_gets_one_number_and_no_number_is_given_twice() {
     assert_eq!(join(&mut b, 0, 9, "b:9"), Err(Refusal::MdsNodeRemoved(8)));
     assert_eq!(join(&mut b, 8, 9, "b:9"), Err(Refusal::MdsNodeRemoved(8)));
     assert_eq!(join(&mut b, 0, 10, "b:9"), Ok(9));
-    assert_eq!(join(&mut b, 7, 11, "b:9"), Err(Refusal::MdsNodeRemoved(7)), "another folder has that number");
+    assert_eq!(
+        join(&mut b, 7, 11, "b:9"),
+        Err(Refusal::MdsNodeRemoved(7)),
+        "another folder has that number"
+    );
     assert_eq!(join(&mut b, 99, 11, "b:9"), Err(Refusal::NoSuchMdsNode(99)));
     assert_eq!(numbers(&b), [(1, false), (7, false), (8, true), (9, false)]);
 }

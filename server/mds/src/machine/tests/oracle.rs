@@ -1,21 +1,26 @@
 //! The machine against an oracle of what volumes and snapshots hold, with simulated copysets.
 //!
-//! Clients write through the placements that the machine gives them into copysets that know fences, minimum seqs and
-//! layer tasks, as chunkservers do. The oracle keeps the content of every volume and snapshot as a plain copy. Writers
-//! that lost their attach go on writing as long as the copysets let them, and learn newer seqs from refusals. Checked
-//! after every step: each volume reads as the oracle says; each ready snapshot reads as it did when it became ready.
-//! At the end everything is deleted, and then no row and no data of any layer may be left.
+//! Clients write through the placements that the machine gives them into copysets that know fences,
+//! minimum seqs and layer tasks, as chunkservers do. The oracle keeps the content of every volume
+//! and snapshot as a plain copy. Writers that lost their attach go on writing as long as the
+//! copysets let them, and learn newer seqs from refusals. Checked after every step: each volume
+//! reads as the oracle says; each ready snapshot reads as it did when it became ready. At the end
+//! everything is deleted, and then no row and no data of any layer may be left.
 
 use super::super::command::{Command, Outcome};
 use super::super::row::{
-    ChildRow, FlattenRow, GroupedRow, Hold, LayerRow, LayerSnapshotRow, SegmentRow, SnapshotGroupRow, SnapshotNameRow, SnapshotRow, SnapshotState, TaskKind,
-    TaskRow, TaskTodoRow, UnsettledRow, VolumeRow,
+    ChildRow, FlattenRow, GroupedRow, Hold, LayerRow, LayerSnapshotRow, SegmentRow,
+    SnapshotGroupRow, SnapshotNameRow, SnapshotRow, SnapshotState, TaskKind, TaskRow, TaskTodoRow,
+    UnsettledRow, VolumeRow,
 };
 use super::super::taking::TakingCommand;
 use super::super::{flatten, groups, layers, namespace, tasks};
 use super::{Bench, GIB};
 use crate::refusal::Refusal;
-use ogee_common::id::{AttachEpoch, CopysetId, LayerId, SegmentIndex, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId};
+use ogee_common::id::{
+    AttachEpoch, CopysetId, LayerId, SegmentIndex, SnapshotGroupId, VolumeId, VolumeSeq,
+    VolumeSnapshotId,
+};
 use ogee_proto::data::{NOBODY_READS, SEALED_FOR_GOOD};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,26 +36,66 @@ type Content = BTreeMap<u32, u32>;
 enum Op {
     Create(usize),
     /// Or whoever has it attached.
-    Delete { volume: usize, takes: bool },
+    Delete {
+        volume: usize,
+        takes: bool,
+    },
     Rename(usize, usize),
-    Snapshot { volume: usize, name: usize, holds: bool },
-    /// The volumes of the mask; the attached clients of the second one hold, the first that does not is bypassed.
-    Group { volumes: u8, name: usize, holds: u8, end: GroupEnd },
-    DeleteSnapshot { volume: usize, name: usize },
-    CloneSnapshot { volume: usize, name: usize, to: usize },
-    CloneLive { volume: usize, to: usize, holds: bool },
-    Rollback { volume: usize, name: usize },
+    Snapshot {
+        volume: usize,
+        name: usize,
+        holds: bool,
+    },
+    /// The volumes of the mask; the attached clients of the second one hold, the first that does
+    /// not is bypassed.
+    Group {
+        volumes: u8,
+        name: usize,
+        holds: u8,
+        end: GroupEnd,
+    },
+    DeleteSnapshot {
+        volume: usize,
+        name: usize,
+    },
+    CloneSnapshot {
+        volume: usize,
+        name: usize,
+        to: usize,
+    },
+    CloneLive {
+        volume: usize,
+        to: usize,
+        holds: bool,
+    },
+    Rollback {
+        volume: usize,
+        name: usize,
+    },
     /// Or stops it.
-    Flatten { volume: usize, cancels: bool },
+    Flatten {
+        volume: usize,
+        cancels: bool,
+    },
     Attach(usize),
     Detach(usize),
-    Write { volume: usize, segment: u32, copyset: u32 },
+    Write {
+        volume: usize,
+        segment: u32,
+        copyset: u32,
+    },
     /// A writer that lost its attach writes where it knows a placement.
-    Stray { which: usize, segment: u32 },
+    Stray {
+        which: usize,
+        segment: u32,
+    },
     /// It asks for the layout of its layer, as a reader may.
     StrayLooks(usize),
     /// Copysets do some of their tasks.
-    Tasks { from: u32, count: u32 },
+    Tasks {
+        from: u32,
+        count: u32,
+    },
     Reap,
 }
 
@@ -59,7 +104,8 @@ enum Op {
 enum GroupEnd {
     /// Its seals are waited for, then it is confirmed.
     Confirm,
-    /// Its leader dies: its clients learn the new seq later, or by refusals, and the next leader drops it.
+    /// Its leader dies: its clients learn the new seq later, or by refusals, and the next leader
+    /// drops it.
     Drop,
 }
 
@@ -114,7 +160,8 @@ impl Replica {
         self.data.range((segment, 0)..=(segment, seq)).next_back().map(|(_, v)| *v)
     }
 
-    /// A write with the OpenLayer before it; the refusal for a low seq names the lowest that is accepted.
+    /// A write with the OpenLayer before it; the refusal for a low seq names the lowest that is
+    /// accepted.
     fn write(&mut self, writer: &Writer, segment: u32, value: u32) -> Result<(), Option<u64>> {
         if self.gone || writer.epoch.0 < self.fence {
             return Err(None);
@@ -213,7 +260,8 @@ impl World {
         let mut content = Content::new();
         for (index, row) in placement.into_iter().filter(|(_, row)| row.sealing.is_none()) {
             let copyset = row.copysets[0].0;
-            let levels = std::iter::once((layer, seq)).chain(chain.iter().map(|p| (p.layer, p.seq.0)));
+            let levels =
+                std::iter::once((layer, seq)).chain(chain.iter().map(|p| (p.layer, p.seq.0)));
             let read = |(layer, seq)| self.replicas.get(&(copyset, layer))?.newest(index.0, seq);
             if let Some(value) = levels.map(read).find_map(|v| v) {
                 content.insert(index.0, value);
@@ -293,7 +341,12 @@ impl World {
         self.writers.insert(id, writer);
     }
 
-    fn snapshot(&mut self, path: &str, name: Option<&str>, holds: bool) -> Option<VolumeSnapshotId> {
+    fn snapshot(
+        &mut self,
+        path: &str,
+        name: Option<&str>,
+        holds: bool,
+    ) -> Option<VolumeSnapshotId> {
         let (id, row) = self.find(path)?;
         let taken = name.is_some_and(|n| self.named(id, n).is_some());
         let hold = if holds { Hold::Held } else { Hold::Bypassed };
@@ -314,12 +367,17 @@ impl World {
                 }
                 if info.confirming {
                     let early = self.writers.get(&id).cloned().expect("a held writer");
-                    let refused = self.bench.allocate_as(id, early.epoch, early.layer, SEGMENTS - 1, 1);
+                    let refused =
+                        self.bench.allocate_as(id, early.epoch, early.layer, SEGMENTS - 1, 1);
                     let placed = early.layout.contains_key(&(SEGMENTS - 1));
-                    assert!(placed || !matches!(refused, Ok(Outcome::Segment { sealing: None, .. })) || {
-                        // Placed by an earlier attach or an ancestor.
-                        self.content_placed(early.layer, SEGMENTS - 1)
-                    });
+                    assert!(
+                        placed
+                            || !matches!(refused, Ok(Outcome::Segment { sealing: None, .. }))
+                            || {
+                                // Placed by an earlier attach or an ancestor.
+                                self.content_placed(early.layer, SEGMENTS - 1)
+                            }
+                    );
                     let command = if self.value % 4 == 3 {
                         Command::SealSnapshot { snapshot: info.id }
                     } else {
@@ -379,7 +437,9 @@ impl World {
             assert!(self.do_tasks(1, 1), "the seals can be done");
         }
         for info in made {
-            if let Some(writer) = self.writers.get_mut(&info.volume).filter(|_| info.hold == Hold::Held) {
+            if let Some(writer) =
+                self.writers.get_mut(&info.volume).filter(|_| info.hold == Hold::Held)
+            {
                 writer.seq = info.seq.0 + 1;
             }
         }
@@ -414,7 +474,8 @@ impl World {
             assert!(matches!(self.bench.delete(path), Err(Refusal::NoSuchVolume { .. })));
             return;
         };
-        let snapshots: Vec<_> = self.rows().into_iter().map(|(_, r)| r).filter(|r| r.volume == id).collect();
+        let snapshots: Vec<_> =
+            self.rows().into_iter().map(|(_, r)| r).filter(|r| r.volume == id).collect();
         let owner = String::new();
         let deleted = if takes {
             self.bench.run(Command::Taking(TakingCommand::Delete { path: path.into(), owner }))
@@ -422,12 +483,19 @@ impl World {
             self.bench.delete(path)
         };
         if deleted.is_err() {
-            assert_eq!(self.find(path), Some((id, row.clone())), "a refused deletion changes nothing");
+            assert_eq!(
+                self.find(path),
+                Some((id, row.clone())),
+                "a refused deletion changes nothing"
+            );
         }
         match deleted {
             Ok(_) => {
                 self.lose(id);
-                assert!((takes || row.attached.is_none()) && snapshots.iter().all(|r| r.hidden && r.clones == 0));
+                assert!(
+                    (takes || row.attached.is_none())
+                        && snapshots.iter().all(|r| r.hidden && r.clones == 0)
+                );
                 self.live.remove(&id);
             }
             Err(Refusal::Attached { .. }) => assert!(!takes && row.attached.is_some()),
@@ -460,7 +528,9 @@ impl World {
                 self.live.insert(id, content);
             }
             Err(Refusal::NoSuchSnapshot { .. }) => assert!(known.is_none()),
-            Err(Refusal::NotReady { .. }) => assert!(known.is_some_and(|(_, r)| r.state != SnapshotState::Ready)),
+            Err(Refusal::NotReady { .. }) => {
+                assert!(known.is_some_and(|(_, r)| r.state != SnapshotState::Ready))
+            }
             Err(other) => panic!("{other}"),
         }
     }
@@ -478,11 +548,14 @@ impl World {
         self.writers.insert(id, writer);
     }
 
-    /// What the leader of a copyset does: the layer gets what its ancestors show, below everything that it has.
+    /// What the leader of a copyset does: the layer gets what its ancestors show, below everything
+    /// that it has.
     fn flatten_copyset(&mut self, copyset: u32, layer: LayerId, needed: u64) {
         let chain = self.bench.read(|tx| layers::ancestry(tx, &tx.expect(&layer)?));
         for segment in 0..SEGMENTS {
-            let shown = chain.iter().find_map(|p| self.replicas.get(&(copyset, p.layer))?.newest(segment, p.seq.0));
+            let shown = chain
+                .iter()
+                .find_map(|p| self.replicas.get(&(copyset, p.layer))?.newest(segment, p.seq.0));
             let replica = self.replicas.get_mut(&(copyset, layer)).expect("a replica");
             if let (Some(value), None) = (shown, replica.newest(segment, needed)) {
                 replica.data.insert((segment, 0), value);
@@ -521,7 +594,11 @@ impl World {
                 if let TaskKind::Flatten { needed } = task.kind {
                     self.flatten_copyset(copyset, task.layer, needed.0);
                 }
-                let done = vec![(id, CopysetId(copyset)), (id, CopysetId(copyset)), (id + 1000, CopysetId(copyset))];
+                let done = vec![
+                    (id, CopysetId(copyset)),
+                    (id, CopysetId(copyset)),
+                    (id + 1000, CopysetId(copyset)),
+                ];
                 self.bench.run(Command::TasksDone { done }).expect("done");
                 (count, any) = (count - 1, true);
             }
@@ -555,14 +632,18 @@ impl World {
             Op::Rename(a, b) => {
                 let (path, new_path) = (PATHS[a].into(), PATHS[b].into());
                 let possible = self.find(PATHS[a]).is_some() && self.find(PATHS[b]).is_none();
-                let renamed = self.bench.run(Command::RenameVolume { path, new_path, create_parents: true });
+                let renamed =
+                    self.bench.run(Command::RenameVolume { path, new_path, create_parents: true });
                 assert_eq!(renamed.is_ok(), possible);
             }
-            Op::Snapshot { volume, name, holds } => drop(self.snapshot(PATHS[volume], Some(NAMES[name]), holds)),
+            Op::Snapshot { volume, name, holds } => {
+                self.snapshot(PATHS[volume], Some(NAMES[name]), holds);
+            }
             Op::Group { volumes, name, holds, end } => self.group(volumes, NAMES[name], holds, end),
             Op::DeleteSnapshot { volume, name } => self.delete_snapshot(PATHS[volume], NAMES[name]),
             Op::CloneSnapshot { volume, name, to } => {
-                let found = self.find(PATHS[volume]).and_then(|(id, _)| self.named(id, NAMES[name]));
+                let found =
+                    self.find(PATHS[volume]).and_then(|(id, _)| self.named(id, NAMES[name]));
                 if let Some((id, _)) = found {
                     self.clone_of(id, PATHS[to]);
                 }
@@ -576,7 +657,9 @@ impl World {
             Op::Flatten { volume, cancels } => self.flatten(PATHS[volume], cancels),
             Op::Attach(v) => self.attach(PATHS[v]),
             Op::Detach(v) => self.detach(PATHS[v]),
-            Op::Write { volume, segment, copyset } => self.place_and_write(PATHS[volume], segment, copyset),
+            Op::Write { volume, segment, copyset } => {
+                self.place_and_write(PATHS[volume], segment, copyset)
+            }
             Op::Stray { which, segment } => {
                 if which < self.strays.len() {
                     let writer = self.strays.swap_remove(which);
@@ -644,7 +727,10 @@ impl World {
             ])
         });
         assert_eq!(left, [0; 12], "rows are left");
-        assert!(self.replicas.values().all(|r| r.data.is_empty()), "data of deleted layers is left");
+        assert!(
+            self.replicas.values().all(|r| r.data.is_empty()),
+            "data of deleted layers is left"
+        );
     }
 }
 

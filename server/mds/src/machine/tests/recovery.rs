@@ -1,9 +1,12 @@
-//! Recovered metadata: put together from an old copy and what chunkservers report, then put in the place of all rows.
+//! Recovered metadata: put together from an old copy and what chunkservers report, then put in the
+//! place of all rows.
 
 use super::super::age::{knows, mark};
 use super::super::command::Command;
 use super::super::recovery::{RecoveryCommand, is_taken};
-use super::super::row::{CopysetRow, CounterRow, DeletedVolumeRow, Hold, LayerRow, Mark, Row as _, TABLES, VolumeRow};
+use super::super::row::{
+    CopysetRow, CounterRow, DeletedVolumeRow, Hold, LayerRow, Mark, Row as _, TABLES, VolumeRow,
+};
 use super::super::trash::TrashCommand;
 use super::super::tx::Tx;
 use super::super::{dump, info, layers};
@@ -19,7 +22,15 @@ use std::collections::BTreeMap;
 fn host(id: u32) -> Host {
     let uuid = [u8::try_from(id).expect("few"); 16];
     let (addr, zone) = (format!("127.0.0.1:{}", 9000 + id), format!("z{id}"));
-    Host { id: ChunkserverId(id), uuid, addr, pool: "p".into(), zone, host: "h".into(), capacity_bytes: GIB }
+    Host {
+        id: ChunkserverId(id),
+        uuid,
+        addr,
+        pool: "p".into(),
+        zone,
+        host: "h".into(),
+        capacity_bytes: GIB,
+    }
 }
 
 /// What three chunkservers say that have one copyset with these members, and these layers.
@@ -56,12 +67,23 @@ fn a_copy_that_is_still_true_changes_only_in_numbers() {
     bench.allocate("a", 0, 1).expect("placed");
     let layer = bench.row("a").1.layer;
     let chunks = vec![ChunkIndex(3)];
-    let known = Layer { copyset: CopysetId(1), layer, fence: epoch, min_seq: VolumeSeq(1), newest_seq: VolumeSeq(1), chunks, ..Layer::default() };
+    let known = Layer {
+        copyset: CopysetId(1),
+        layer,
+        fence: epoch,
+        min_seq: VolumeSeq(1),
+        newest_seq: VolumeSeq(1),
+        chunks,
+        ..Layer::default()
+    };
     let found = corrected(&bench, &reports(&MEMBERS, &[known]));
     assert_eq!(found, Findings::default());
     let row = bench.row("a").1;
     assert_eq!(row.attached.expect("the guest runs on").epoch, epoch);
-    assert!(row.epoch > AttachEpoch(epoch.0 + 1000), "nobody gets an epoch that somebody may have seen");
+    assert!(
+        row.epoch > AttachEpoch(epoch.0 + 1000),
+        "nobody gets an epoch that somebody may have seen"
+    );
     assert!(bench.create("b", GIB).expect("a volume").layer > LayerId(layer.0 + 1000));
 }
 
@@ -73,7 +95,8 @@ fn what_happened_after_the_copy_is_found_on_the_chunkservers() {
     bench.attach("a", 7);
     bench.allocate("a", 0, 1).expect("placed");
     let (layer, gone) = (bench.row("a").1.layer, bench.row("gone").1.layer);
-    // Since then: a snapshot, a newer client, the second GiB, a replica elsewhere, a deleted volume, a new one.
+    // Since then: a snapshot, a newer client, the second GiB, a replica elsewhere, a deleted
+    // volume, a new one.
     let one = Layer { copyset: CopysetId(1), ..Layer::default() };
     let known = [
         Layer {
@@ -89,17 +112,33 @@ fn what_happened_after_the_copy_is_found_on_the_chunkservers() {
     ];
     let found = corrected(&bench, &reports(&[(1, 1), (2, 2), (9, 4)], &known));
     let (changes, unknown) = (found.changes.join("\n"), found.unknown.join("\n"));
-    for part in ["cs-4 at 127.0.0.1:9004", "copyset-1: its replicas had moved", "a: 1 snapshots", "a: 1 GiB were first written"] {
+    for part in [
+        "cs-4 at 127.0.0.1:9004",
+        "copyset-1: its replicas had moved",
+        "a: 1 snapshots",
+        "a: 1 GiB were first written",
+    ] {
         assert!(changes.contains(part), "{part:?} in\n{changes}");
     }
-    assert!(unknown.contains("gone: it was deleted") && unknown.contains("layer-50: 1 chunks"), "{unknown}");
+    assert!(
+        unknown.contains("gone: it was deleted") && unknown.contains("layer-50: 1 chunks"),
+        "{unknown}"
+    );
     let copyset: CopysetRow = bench.read(|tx| Ok(tx.expect(&CopysetId(1))?));
-    assert_eq!(copyset.replicas.iter().map(|r| (r.replica.0, r.chunkserver.0)).collect::<Vec<_>>(), [(1, 1), (2, 2), (9, 4)]);
-    let placed = bench.read(|tx| layers::placement(tx, layer, &tx.expect(&layer)?, SegmentIndex(1), 1));
+    assert_eq!(
+        copyset.replicas.iter().map(|r| (r.replica.0, r.chunkserver.0)).collect::<Vec<_>>(),
+        [(1, 1), (2, 2), (9, 4)]
+    );
+    let placed =
+        bench.read(|tx| layers::placement(tx, layer, &tx.expect(&layer)?, SegmentIndex(1), 1));
     assert_eq!(placed[&SegmentIndex(1)].copysets[6], CopysetId(1));
     let row: LayerRow = bench.read(|tx| Ok(tx.expect(&layer)?));
     assert_eq!((row.seq, row.snapshots), (VolumeSeq(2), 1));
-    assert_eq!(bench.row("a").1.attached, None, "its client knows placements that nobody else does");
+    assert_eq!(
+        bench.row("a").1.attached,
+        None,
+        "its client knows placements that nobody else does"
+    );
 }
 
 /// The copy knows a snapshot that was deleted since; and of two that were made since, one was
@@ -114,14 +153,29 @@ fn snapshots_that_were_deleted_after_the_copy_do_not_come_back() {
     bench.snapshot("a", Some("kept"), Hold::Held).expect("snapshot");
     let layer = bench.row("a").1.layer;
     let merged = vec![(VolumeSeq(1), VolumeSeq(1)), (VolumeSeq(3), VolumeSeq(3))];
-    let known = Layer { copyset: CopysetId(1), layer, fence: AttachEpoch(1), newest_seq: VolumeSeq(5), merged, ..Layer::default() };
+    let known = Layer {
+        copyset: CopysetId(1),
+        layer,
+        fence: AttachEpoch(1),
+        newest_seq: VolumeSeq(5),
+        merged,
+        ..Layer::default()
+    };
     let found = corrected(&bench, &reports(&MEMBERS, &[known]));
-    assert!(found.changes.iter().any(|change| change == "a@old: it was deleted after the copy was made"), "{found:?}");
-    let names: Vec<String> = bench.read(|tx| info::snapshots(tx, "a")).into_iter().map(|s| s.name).collect();
+    assert!(
+        found
+            .changes
+            .iter()
+            .any(|change| change == "a@old: it was deleted after the copy was made"),
+        "{found:?}"
+    );
+    let names: Vec<String> =
+        bench.read(|tx| info::snapshots(tx, "a")).into_iter().map(|s| s.name).collect();
     assert_eq!(names, ["kept".to_owned(), format!("recovered-{}-4", layer.0)]);
 }
 
-/// What a head held behind its last snapshot is freed after a rollback: nobody may read it as if it were still there.
+/// What a head held behind its last snapshot is freed after a rollback: nobody may read it as if it
+/// were still there.
 #[test]
 fn a_volume_that_was_rolled_back_after_the_copy_stands_on_its_newest_snapshot() {
     let mut bench = Bench::with_pool(1);
@@ -136,21 +190,37 @@ fn a_volume_that_was_rolled_back_after_the_copy_stands_on_its_newest_snapshot() 
         bench.snapshot("a", Some(name), Hold::Detached).expect("snapshot");
     }
     let [a, b] = ["a", "b"].map(|path| bench.row(path).1.layer);
-    let left = |layer| Layer { copyset: CopysetId(1), layer, fence: AttachEpoch(u64::MAX), ..Layer::default() };
+    let left = |layer| Layer {
+        copyset: CopysetId(1),
+        layer,
+        fence: AttachEpoch(u64::MAX),
+        ..Layer::default()
+    };
     let found = corrected(&bench, &reports(&MEMBERS, &[left(a), left(b)]));
     let unknown = found.unknown.join("\n");
-    assert!(unknown.contains("a: it was rolled back") && unknown.contains("(new)") && unknown.contains("b: it was rolled back"), "{unknown}");
+    assert!(
+        unknown.contains("a: it was rolled back")
+            && unknown.contains("(new)")
+            && unknown.contains("b: it was rolled back"),
+        "{unknown}"
+    );
     let head = bench.row("a").1.layer;
     let row: LayerRow = bench.read(|tx| Ok(tx.expect(&head)?));
     assert_eq!(row.parent.map(|parent| (parent.layer, parent.seq)), Some((a, VolumeSeq(2))));
     bench.attach("a", 8);
 }
 
-/// The copy has them in the trash, and their time is over since. One was brought back and runs a guest.
+/// The copy has them in the trash, and their time is over since. One was brought back and runs a
+/// guest.
 #[test]
 fn a_volume_that_came_back_from_the_trash_after_the_copy_is_not_deleted() {
     let mut bench = Bench::with_pool(1);
-    let discard = |path: &str| TrashCommand::DiscardVolume { path: path.into(), owner: String::new(), takes: true, until_unix_ms: 1100 };
+    let discard = |path: &str| TrashCommand::DiscardVolume {
+        path: path.into(),
+        owner: String::new(),
+        takes: true,
+        until_unix_ms: 1100,
+    };
     let layers = ["a", "b", "c"].map(|path| {
         bench.create(path, GIB).expect("a volume");
         bench.attach(path, 7);
@@ -160,24 +230,40 @@ fn a_volume_that_came_back_from_the_trash_after_the_copy_is_not_deleted() {
         layer
     });
     bench.create("a", GIB).expect("another one of the name");
-    let known = |layer, epoch, gone| Layer { copyset: CopysetId(1), layer, fence: AttachEpoch(epoch), gone, ..Layer::default() };
-    let reported = [known(layers[0], 2, false), known(layers[1], 1, false), known(layers[2], 1, true)];
+    let known = |layer, epoch, gone| Layer {
+        copyset: CopysetId(1),
+        layer,
+        fence: AttachEpoch(epoch),
+        gone,
+        ..Layer::default()
+    };
+    let reported =
+        [known(layers[0], 2, false), known(layers[1], 1, false), known(layers[2], 1, true)];
     let found = corrected(&bench, &reports(&MEMBERS, &reported));
     assert_eq!((found.unknown, found.changes.len()), (vec![], 2), "{:?}", found.changes);
     let (volume, back) = bench.row("a-vol-1");
-    assert_eq!((volume.0, back.layer, back.attached.expect("the guest runs on").epoch), (1, layers[0], AttachEpoch(2)));
-    let left: Vec<(u64, bool)> =
-        bench.read(|tx| Ok(tx.scan::<DeletedVolumeRow>(&(), None, 10)?)).into_iter().map(|(id, row)| (id.0, row.until_unix_ms > 5000)).collect();
+    assert_eq!(
+        (volume.0, back.layer, back.attached.expect("the guest runs on").epoch),
+        (1, layers[0], AttachEpoch(2))
+    );
+    let left: Vec<(u64, bool)> = bench
+        .read(|tx| Ok(tx.scan::<DeletedVolumeRow>(&(), None, 10)?))
+        .into_iter()
+        .map(|(id, row)| (id.0, row.until_unix_ms > 5000))
+        .collect();
     assert_eq!(left, [(2, true), (3, false)]);
 }
 
 /// The rows of another bench, as a recovery stages them.
 fn stage(bench: &mut Bench, from: &Bench, recovery: u64) -> u32 {
-    let is_staged = |t: &&ogee_disk::meta::Table| is_taken(t.number) || t.number == CounterRow::TABLE.number;
+    let is_staged =
+        |t: &&ogee_disk::meta::Table| is_taken(t.number) || t.number == CounterRow::TABLE.number;
     let tables: Vec<_> = TABLES.iter().filter(is_staged).copied().collect();
     let pages = dump::pages(&*from.store, &tables, &mut |_, _| {}).expect("pages");
     for (part, page) in (0..).zip(&pages) {
-        bench.run(Command::Recovery(RecoveryCommand::Stage { recovery, part, page: page.to_vec() })).expect("staged");
+        bench
+            .run(Command::Recovery(RecoveryCommand::Stage { recovery, part, page: page.to_vec() }))
+            .expect("staged");
     }
     u32::try_from(pages.len()).expect("few")
 }
@@ -198,9 +284,18 @@ fn recovered_rows_take_the_place_of_all_at_once() {
     let parts = stage(&mut bench, &newer, 77);
     let before = bench.rows().len();
     let install = |recovery, parts| {
-        Command::Recovery(RecoveryCommand::Install { recovery, parts, lead: 1001, tag: [3; 16], version: told.version + 1000 })
+        Command::Recovery(RecoveryCommand::Install {
+            recovery,
+            parts,
+            lead: 1001,
+            tag: [3; 16],
+            version: told.version + 1000,
+        })
     };
-    assert_eq!(bench.run(install(77, parts + 1)).expect_err("a page is missing"), Refusal::RecoveryGone);
+    assert_eq!(
+        bench.run(install(77, parts + 1)).expect_err("a page is missing"),
+        Refusal::RecoveryGone
+    );
     assert_eq!(bench.rows().len(), before, "a refused command changes nothing");
     bench.run(install(77, parts)).expect("installed");
     assert_eq!(bench.read(|tx| Ok(tx.scan::<VolumeRow>(&(), None, 9)?)).len(), 2);

@@ -1,4 +1,5 @@
-//! The same log gives the same rows: on two stores, after power cuts at any point, and through a Raft snapshot.
+//! The same log gives the same rows: on two stores, after power cuts at any point, and through a
+//! Raft snapshot.
 
 use super::super::command::{Command, Envelope};
 use super::super::row::Hold;
@@ -7,7 +8,9 @@ use super::{Bench, GIB};
 use bytes::Bytes;
 use ogee_common::id::Term;
 use ogee_disk::meta::MemStore;
-use ogee_raft::{ApplyEntry, EntryKind, FetchHandler, LogPos, SnapshotSource, StateMachine, StateMachineError};
+use ogee_raft::{
+    ApplyEntry, EntryKind, FetchHandler, LogPos, SnapshotSource, StateMachine, StateMachineError,
+};
 use proptest::prelude::*;
 use std::sync::Arc;
 
@@ -35,7 +38,9 @@ fn log(seed: u64) -> Vec<ApplyEntry> {
             3 => drop(b.rollback(path, &format!("s{}", pick(60)))),
             4 => drop(b.try_attach(path, 1)),
             5 => {
-                let done = (1..30).flat_map(|t| (1..=6).map(move |c| (t, ogee_common::id::CopysetId(c)))).collect();
+                let done = (1..30)
+                    .flat_map(|t| (1..=6).map(move |c| (t, ogee_common::id::CopysetId(c))))
+                    .collect();
                 drop(b.run(Command::TasksDone { done }));
             }
             _ => drop(b.allocate(path, pick(4), pick(6) + 1)),
@@ -46,7 +51,12 @@ fn log(seed: u64) -> Vec<ApplyEntry> {
 
 fn restart(store: &Arc<MemStore>) -> Bench {
     let shared = Shared::new(store.clone());
-    Bench { store: store.clone(), shared: shared.clone(), machine: MdsMachine::new(shared), log: vec![] }
+    Bench {
+        store: store.clone(),
+        shared: shared.clone(),
+        machine: MdsMachine::new(shared),
+        log: vec![],
+    }
 }
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {
@@ -134,10 +144,17 @@ async fn blanks_and_memberships_move_the_position() {
 #[tokio::test]
 async fn a_command_of_a_newer_build_stops_the_replica() {
     let mut b = Bench::empty();
-    let envelope = Envelope { now_unix_ms: 0, request: None, command: Command::FormCluster { cluster: [1; 16] } };
+    let envelope = Envelope {
+        now_unix_ms: 0,
+        request: None,
+        command: Command::FormCluster { cluster: [1; 16] },
+    };
     let mut bytes = envelope.encode();
     bytes[0] = 2;
-    let entry = ApplyEntry { pos: LogPos { term: Term(1), index: 0 }, kind: EntryKind::Command(bytes.into()) };
+    let entry = ApplyEntry {
+        pos: LogPos { term: Term(1), index: 0 },
+        kind: EntryKind::Command(bytes.into()),
+    };
     assert!(b.machine.apply(vec![entry]).await.is_err());
     assert!(b.rows().is_empty());
 }

@@ -3,12 +3,15 @@
 use super::super::command::{Command, Outcome, Registration};
 use super::super::info::{self, Listed, Listing};
 use super::super::row::{
-    CopysetRow, Hold, LayerRow, Row as _, SegmentRow, SnapshotState, TaskEffect, TaskKind, TaskRow, VolumeRow,
+    CopysetRow, Hold, LayerRow, Row as _, SegmentRow, SnapshotState, TaskEffect, TaskKind, TaskRow,
+    VolumeRow,
 };
 use super::super::{Step, flatten, layers, snapshots, tasks, topology};
 use super::{Bench, CLUSTER, GIB, registration};
 use crate::refusal::{Refusal, USERS_SHOWN_MAX};
-use ogee_common::id::{AttachEpoch, ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, VolumeSeq};
+use ogee_common::id::{
+    AttachEpoch, ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, VolumeSeq,
+};
 use ogee_common::limits::{ANCESTRY_DEPTH_MAX, FLATTEN_DEPTH};
 use ogee_proto::data::{NOBODY_READS, SEALED_FOR_GOOD};
 
@@ -20,7 +23,12 @@ fn do_all_tasks(bench: &mut Bench, copysets: u32) {
     loop {
         let mut done = vec![];
         for copyset in (1..=copysets).map(CopysetId) {
-            done.extend(bench.read(|tx| tasks::of_copyset(tx, copyset)).into_iter().map(|(id, _)| (id, copyset)));
+            done.extend(
+                bench
+                    .read(|tx| tasks::of_copyset(tx, copyset))
+                    .into_iter()
+                    .map(|(id, _)| (id, copyset)),
+            );
         }
         if done.is_empty() {
             return;
@@ -35,7 +43,9 @@ fn layer(bench: &Bench, id: LayerId) -> LayerRow {
 
 fn segment(bench: &Bench, id: LayerId, index: u32) -> Option<SegmentRow> {
     let row = layer(bench, id);
-    bench.read(|tx| layers::placement(tx, id, &row, SegmentIndex(index), 1)).remove(&SegmentIndex(index))
+    bench
+        .read(|tx| layers::placement(tx, id, &row, SegmentIndex(index), 1))
+        .remove(&SegmentIndex(index))
 }
 
 #[test]
@@ -100,7 +110,11 @@ fn listings_page_in_path_order() {
             let rest = &all[at + 1..];
             let expected: Vec<String> = rest.iter().take(limit).map(ToString::to_string).collect();
             let after = after.trim_end_matches('/');
-            assert_eq!(list("", true, after, limit), (expected, rest.len() > limit), "after {after}");
+            assert_eq!(
+                list("", true, after, limit),
+                (expected, rest.len() > limit),
+                "after {after}"
+            );
         }
     }
     assert_eq!(list("", false, "", 10).0, ["b", "f/", "h"]);
@@ -153,7 +167,9 @@ fn a_bypassed_snapshot_waits_for_every_copyset_and_new_segments_are_sealed_first
     assert!(matches!(b.clone_of(&info, "c"), Err(Refusal::NotReady { .. })));
     assert!(matches!(b.rollback("a", "s"), Err(Refusal::NotReady { .. })));
     let (volume, row) = b.row("a");
-    let Ok(Outcome::Segment { sealing: Some(task), .. }) = b.allocate("a", 2, 3) else { panic!("not sealed") };
+    let Ok(Outcome::Segment { sealing: Some(task), .. }) = b.allocate("a", 2, 3) else {
+        panic!("not sealed")
+    };
     let expected = TaskRow {
         layer: row.layer,
         kind: TaskKind::Seal(VolumeSeq(2)),
@@ -195,7 +211,10 @@ fn an_attach_that_did_not_end_makes_snapshots_seal() {
     let info = b.snapshot("a", Some("s"), Hold::Held).expect("snapshot");
     assert!(!info.ready, "the first client may still write");
     do_all_tasks(&mut b, 2);
-    assert_eq!(b.read(|tx| Ok(snapshots::named(tx, volume, "a", "s")?.1.state)), SnapshotState::Ready);
+    assert_eq!(
+        b.read(|tx| Ok(snapshots::named(tx, volume, "a", "s")?.1.state)),
+        SnapshotState::Ready
+    );
 }
 
 #[test]
@@ -211,7 +230,10 @@ fn a_detach_that_gave_writes_up_makes_snapshots_seal() {
     let info = b.snapshot("a", Some("s"), Hold::Held).expect("snapshot");
     assert!(!info.ready, "a write that was given up may still land");
     do_all_tasks(&mut b, 2);
-    assert_eq!(b.read(|tx| Ok(snapshots::named(tx, volume, "a", "s")?.1.state)), SnapshotState::Ready);
+    assert_eq!(
+        b.read(|tx| Ok(snapshots::named(tx, volume, "a", "s")?.1.state)),
+        SnapshotState::Ready
+    );
 }
 
 #[test]
@@ -263,13 +285,13 @@ fn a_clone_refers_to_placements_and_writes_few_rows_whatever_its_size() {
     let began = ogee_common::clock::now();
     let back = b.rollback("vm/disk0", "s").expect("rollback");
     let rolled = began.elapsed();
-    // Beside them two tasks, which every copyset does once: one refuses those who read the old head, one frees it.
+    // Beside them two tasks, which every copyset does once: one refuses those who read the old
+    // head, one frees it.
     let tasks = 2 * (1 + 8);
     assert!(b.rows().len() <= before + 8 + tasks, "a rollback writes a fixed number of rows");
     assert_eq!((back.allocated_segments, back.depth, mine.children), (64, 2, 0));
     println!("64 GiB, all placed: clone {cloned:?}, rollback {rolled:?}");
 }
-
 
 #[test]
 fn what_an_ancestor_places_later_is_not_seen_below() {
@@ -333,9 +355,13 @@ fn a_layer_goes_before_what_it_reads_through() {
     b.clone_of(&hidden, "c").expect("clone");
     b.delete("c").expect("delete the clone, and with it the hidden snapshot");
     let offered = |b: &Bench| -> Vec<(u64, TaskKind)> {
-        b.read(|tx| tasks::of_copyset(tx, CopysetId(1))).into_iter().map(|(id, t)| (id, t.kind)).collect()
+        b.read(|tx| tasks::of_copyset(tx, CopysetId(1)))
+            .into_iter()
+            .map(|(id, t)| (id, t.kind))
+            .collect()
     };
-    let merge = TaskKind::DropVersion { after: VolumeSeq(0), seq: VolumeSeq(1), next: VolumeSeq(2) };
+    let merge =
+        TaskKind::DropVersion { after: VolumeSeq(0), seq: VolumeSeq(1), next: VolumeSeq(2) };
     assert_eq!(all_tasks(&b).len(), 2);
     let first = offered(&b);
     assert_eq!(first.iter().map(|(_, kind)| *kind).collect::<Vec<_>>(), [TaskKind::DropLayer]);
@@ -349,7 +375,10 @@ fn a_layer_goes_before_what_it_reads_through() {
     b.delete("z").expect("delete");
     assert_eq!(offered(&b).len(), 2, "a younger volume reads through none of them");
     b.run(Command::TasksDone { done: vec![(first[0].0, CopysetId(1))] }).expect("done");
-    assert!(offered(&b).iter().any(|(_, kind)| *kind == merge), "here the clone is gone, wherever else it is");
+    assert!(
+        offered(&b).iter().any(|(_, kind)| *kind == merge),
+        "here the clone is gone, wherever else it is"
+    );
     do_all_tasks(&mut b, 2);
     assert!(all_tasks(&b).is_empty());
 }
@@ -367,12 +396,16 @@ fn a_rollback_has_the_readers_of_the_old_head_refused_and_holds_up_no_attach() {
     let once = all_tasks(&b).len();
     b.snapshot("a", Some("t"), Hold::Held).expect("snapshot");
     b.rollback("a", "s").expect("rollback");
-    assert!(all_tasks(&b).len() > once && !b.read(|tx| layers::is_fenced(tx, volume)), "now somebody was");
+    assert!(
+        all_tasks(&b).len() > once && !b.read(|tx| layers::is_fenced(tx, volume)),
+        "now somebody was"
+    );
     do_all_tasks(&mut b, 2);
     assert!(all_tasks(&b).is_empty() && b.read(|tx| layers::is_fenced(tx, volume)));
 }
 
-/// What was written after the newest snapshot of a layer that the volume has left is read by nobody.
+/// What was written after the newest snapshot of a layer that the volume has left is read by
+/// nobody.
 #[test]
 fn what_a_rollback_leaves_behind_is_freed() {
     let mut b = written_volume();
@@ -381,14 +414,28 @@ fn what_a_rollback_leaves_behind_is_freed() {
     }
     let (_, before) = b.row("a");
     b.rollback("a", "s").expect("rollback");
-    let behind = |after| TaskKind::DropVersion { after: VolumeSeq(after), seq: VolumeSeq(3), next: NOBODY_READS };
-    let of_old = |b: &Bench| -> Vec<_> { all_tasks(b).into_iter().filter(|t| t.layer == before.layer).map(|t| t.kind).collect() };
-    assert_eq!(of_old(&b), [TaskKind::Seal(SEALED_FOR_GOOD), behind(2)], "its last writer is refused first");
+    let behind = |after| TaskKind::DropVersion {
+        after: VolumeSeq(after),
+        seq: VolumeSeq(3),
+        next: NOBODY_READS,
+    };
+    let of_old = |b: &Bench| -> Vec<_> {
+        all_tasks(b).into_iter().filter(|t| t.layer == before.layer).map(|t| t.kind).collect()
+    };
+    assert_eq!(
+        of_old(&b),
+        [TaskKind::Seal(SEALED_FOR_GOOD), behind(2)],
+        "its last writer is refused first"
+    );
     let offered = b.read(|tx| tasks::of_copyset(tx, CopysetId(1)));
     assert!(offered.iter().all(|(_, t)| t.kind != behind(2)), "not while somebody may write there");
     do_all_tasks(&mut b, 2);
     b.run(Command::DeleteSnapshot { path: "a".into(), name: "t".into() }).expect("delete");
-    assert_eq!(of_old(&b), [TaskKind::Seal(SEALED_FOR_GOOD), behind(1)], "now also what was written before t");
+    assert_eq!(
+        of_old(&b),
+        [TaskKind::Seal(SEALED_FOR_GOOD), behind(1)],
+        "now also what was written before t"
+    );
     do_all_tasks(&mut b, 2);
 }
 
@@ -402,8 +449,11 @@ fn seals_and_deletions_do_not_wait_for_merges() {
     for name in ["s1", "s2"] {
         b.run(Command::DeleteSnapshot { path: "a".into(), name: name.into() }).expect("delete");
     }
-    let offered = |b: &Bench| -> Vec<TaskKind> { b.read(|tx| tasks::of_copyset(tx, CopysetId(1))).into_iter().map(|(_, t)| t.kind).collect() };
-    let merge = TaskKind::DropVersion { after: VolumeSeq(0), seq: VolumeSeq(1), next: VolumeSeq(2) };
+    let offered = |b: &Bench| -> Vec<TaskKind> {
+        b.read(|tx| tasks::of_copyset(tx, CopysetId(1))).into_iter().map(|(_, t)| t.kind).collect()
+    };
+    let merge =
+        TaskKind::DropVersion { after: VolumeSeq(0), seq: VolumeSeq(1), next: VolumeSeq(2) };
     assert_eq!(offered(&b), [merge], "the other one waits for it");
     b.attach("a", 1);
     b.snapshot("a", Some("s3"), Hold::Bypassed).expect("snapshot");
@@ -412,9 +462,21 @@ fn seals_and_deletions_do_not_wait_for_merges() {
     b.run(Command::DetachVolume { volume, epoch: row.epoch }).expect("detach");
     b.run(Command::DeleteSnapshot { path: "a".into(), name: "s3".into() }).expect("delete");
     b.delete("a").expect("delete");
-    assert_eq!(offered(&b), [merge, TaskKind::Seal(VolumeSeq(4))], "what is deleted was sealed before");
-    let seals = |copyset| b.read(|tx| tasks::of_copyset(tx, copyset)).into_iter().filter(|(_, t)| matches!(t.kind, TaskKind::Seal(_)));
-    let done = [1, 2].map(CopysetId).into_iter().flat_map(|copyset| seals(copyset).map(move |(id, _)| (id, copyset))).collect();
+    assert_eq!(
+        offered(&b),
+        [merge, TaskKind::Seal(VolumeSeq(4))],
+        "what is deleted was sealed before"
+    );
+    let seals = |copyset| {
+        b.read(|tx| tasks::of_copyset(tx, copyset))
+            .into_iter()
+            .filter(|(_, t)| matches!(t.kind, TaskKind::Seal(_)))
+    };
+    let done = [1, 2]
+        .map(CopysetId)
+        .into_iter()
+        .flat_map(|copyset| seals(copyset).map(move |(id, _)| (id, copyset)))
+        .collect();
     b.run(Command::TasksDone { done }).expect("done");
     assert_eq!(offered(&b), [merge, TaskKind::DropLayer]);
     do_all_tasks(&mut b, 2);
@@ -437,7 +499,9 @@ fn used_things_are_not_deleted_and_say_who_uses_them() {
         }
         other => panic!("{other:?}"),
     }
-    assert!(matches!(b.delete("a"), Err(Refusal::HasSnapshots { names, more: false }) if names == ["s"]));
+    assert!(
+        matches!(b.delete("a"), Err(Refusal::HasSnapshots { names, more: false }) if names == ["s"])
+    );
     for n in 0..USERS_SHOWN_MAX + 2 {
         b.delete(&format!("c{n:02}")).expect("delete");
     }
@@ -490,7 +554,8 @@ fn rollback_with_a_client_needs_its_consent_and_fences_it() {
     b.create("a", GIB).expect("create");
     b.snapshot("a", Some("s"), Hold::Held).expect("snapshot");
     let epoch = b.attach("a", 1);
-    let refused = b.run(Command::RollbackVolume { path: "a".into(), snapshot: "s".into(), ends: None });
+    let refused =
+        b.run(Command::RollbackVolume { path: "a".into(), snapshot: "s".into(), ends: None });
     assert!(matches!(refused, Err(Refusal::Attached { .. })));
     let back = b.rollback("a", "s").expect("rollback");
     assert!(back.epoch > epoch && back.attached_by.is_none());
@@ -535,7 +600,8 @@ fn ancestry_has_an_end() {
     assert_eq!(layer(&b, b.row("a").1.layer).depth, 64);
 }
 
-/// Before, whoever had rolled back 64 times could use neither the volume's snapshots nor roll back any more.
+/// Before, whoever had rolled back 64 times could use neither the volume's snapshots nor roll back
+/// any more.
 #[test]
 fn the_cluster_cuts_a_long_chain_and_every_snapshot_can_be_used_again() {
     let mut b = Bench::with_pool(2);
@@ -551,10 +617,17 @@ fn the_cluster_cuts_a_long_chain_and_every_snapshot_can_be_used_again() {
     }
     b.snapshot("a", Some("last"), Hold::Detached).expect("snapshot");
     assert!(matches!(b.rollback("a", "last"), Err(Refusal::TooDeep { .. })));
-    let due = |b: &Bench| b.read(|tx| {
-        let layers = tx.scan::<LayerRow>(&(), None, 1000)?;
-        layers.into_iter().filter_map(|(id, _)| flatten::is_due(tx, id).map(|due| due.then_some(id)).transpose()).collect::<Step<Vec<_>>>()
-    });
+    let due = |b: &Bench| {
+        b.read(|tx| {
+            let layers = tx.scan::<LayerRow>(&(), None, 1000)?;
+            layers
+                .into_iter()
+                .filter_map(|(id, _)| {
+                    flatten::is_due(tx, id).map(|due| due.then_some(id)).transpose()
+                })
+                .collect::<Step<Vec<_>>>()
+        })
+    };
     let cut = due(&b);
     assert_eq!(cut.len(), 1, "one place is enough");
     for _ in 0..2 {
@@ -576,7 +649,9 @@ fn the_cluster_cuts_a_long_chain_and_every_snapshot_can_be_used_again() {
     }
     b.delete("a").expect("delete");
     do_all_tasks(&mut b, 2);
-    assert!(all_tasks(&b).is_empty() && b.read(|tx| Ok(tx.scan::<LayerRow>(&(), None, 10)?)).is_empty());
+    assert!(
+        all_tasks(&b).is_empty() && b.read(|tx| Ok(tx.scan::<LayerRow>(&(), None, 10)?)).is_empty()
+    );
 }
 
 #[test]
@@ -584,7 +659,9 @@ fn a_list_tells_how_deep_each_volume_stands() {
     let mut b = Bench::with_pool(1);
     b.create("t/0", GIB).expect("create");
     // They are listed in another order than they stand on each other.
-    for (path, source) in [("t/9", "t/0"), ("t/5", "t/9"), ("s/1", "t/5"), ("t/1", "t/0"), ("t/7", "t/1")] {
+    for (path, source) in
+        [("t/9", "t/0"), ("t/5", "t/9"), ("s/1", "t/5"), ("t/1", "t/0"), ("t/7", "t/1")]
+    {
         let snapshot = b.snapshot(source, None, Hold::Held).expect("snapshot");
         b.clone_of(&snapshot, path).expect("clone");
     }
@@ -595,7 +672,11 @@ fn a_list_tells_how_deep_each_volume_stands() {
         Listed::Folder(_) => None,
     };
     let depths: Vec<_> = found.iter().filter_map(depth).collect();
-    assert_eq!(depths, [("s/1", 3), ("t/0", 0), ("t/1", 1), ("t/5", 2), ("t/7", 2), ("t/9", 1)].map(|(p, d)| (p.to_owned(), d)));
+    assert_eq!(
+        depths,
+        [("s/1", 3), ("t/0", 0), ("t/1", 1), ("t/5", 2), ("t/7", 2), ("t/9", 1)]
+            .map(|(p, d)| (p.to_owned(), d))
+    );
 }
 
 #[test]
@@ -627,7 +708,11 @@ fn disks_keep_their_identity() {
     let known = Registration { id: ChunkserverId(1), cluster: Some(CLUSTER), ..registration(1) };
     let same = Outcome::Registered { id: ChunkserverId(1), cluster: CLUSTER };
     assert_eq!(b.run(register(known.clone())), Ok(same.clone()));
-    assert_eq!(b.run(register(registration(1))), Ok(same), "it crashed before it wrote its superblock");
+    assert_eq!(
+        b.run(register(registration(1))),
+        Ok(same),
+        "it crashed before it wrote its superblock"
+    );
     let wrong = Registration { id: ChunkserverId(2), ..known.clone() };
     assert!(matches!(b.run(register(wrong)), Err(Refusal::WrongIdentity(_))));
     let foreign = Registration { uuid: [9; 16], ..known.clone() };
@@ -646,20 +731,35 @@ fn disks_keep_their_identity() {
 fn pools_are_planned_on_what_is_there() {
     let mut b = Bench::with_pool(2);
     let hosts = |ids: [u32; 3]| ids.map(ChunkserverId).to_vec();
-    let create = |name: &str, copysets| Command::CreatePool { name: name.into(), replicas: 3, copysets };
+    let create =
+        |name: &str, copysets| Command::CreatePool { name: name.into(), replicas: 3, copysets };
     assert!(matches!(b.run(create("p", vec![])), Err(Refusal::PoolTaken { .. })));
-    assert_eq!(b.run(create("q", vec![hosts([1, 2, 3])])), Err(Refusal::PlanOutdated), "they are in another pool");
+    assert_eq!(
+        b.run(create("q", vec![hosts([1, 2, 3])])),
+        Err(Refusal::PlanOutdated),
+        "they are in another pool"
+    );
     let copysets = b.read(|tx| Ok(tx.scan::<CopysetRow>(&(), None, 9)?));
-    let replicas: Vec<u64> = copysets.iter().flat_map(|(_, c)| &c.replicas).map(|r| r.replica.0).collect();
+    let replicas: Vec<u64> =
+        copysets.iter().flat_map(|(_, c)| &c.replicas).map(|r| r.replica.0).collect();
     assert_eq!(replicas, [1, 2, 3, 4, 5, 6], "replica ids are never given out twice");
-    b.run(Command::ReplicasCreated { replicas: vec![(CopysetId(1), ReplicaId(2)), (CopysetId(1), ReplicaId(9))] })
-        .expect("created");
-    let created: Vec<bool> =
-        b.read(|tx| Ok(tx.expect::<CopysetRow>(&CopysetId(1))?)).replicas.iter().map(|r| r.created).collect();
+    b.run(Command::ReplicasCreated {
+        replicas: vec![(CopysetId(1), ReplicaId(2)), (CopysetId(1), ReplicaId(9))],
+    })
+    .expect("created");
+    let created: Vec<bool> = b
+        .read(|tx| Ok(tx.expect::<CopysetRow>(&CopysetId(1))?))
+        .replicas
+        .iter()
+        .map(|r| r.created)
+        .collect();
     assert_eq!(created, [false, true, false]);
-    assert!(matches!(b.create("a", GIB).and_then(|_| {
-        b.attach("a", 1);
-        b.allocate("a", 0, 77).map(|_| ())
-    }), Err(Refusal::ForeignCopyset(CopysetId(77)))));
+    assert!(matches!(
+        b.create("a", GIB).and_then(|_| {
+            b.attach("a", 1);
+            b.allocate("a", 0, 77).map(|_| ())
+        }),
+        Err(Refusal::ForeignCopyset(CopysetId(77)))
+    ));
     assert!(matches!(b.allocate("a", 1, 1), Err(Refusal::BehindEnd(_))));
 }

@@ -1,4 +1,5 @@
-//! Schedules: each due time makes one task at most, whatever leaders with whatever clocks propose how often.
+//! Schedules: each due time makes one task at most, whatever leaders with whatever clocks propose
+//! how often.
 
 use super::super::command::{Command, Envelope};
 use super::super::row::{OpenServiceTaskRow, ScheduleRow, ServiceTaskRow};
@@ -18,8 +19,10 @@ fn at(bench: &mut Bench, now_unix_ms: u64, command: ScheduleCommand) -> Result<(
 }
 
 fn set(bench: &mut Bench, now: u64, every_ms: u64) {
-    let (name, kind, repository, arguments) = ("a".into(), "backup".into(), "main".into(), "{}".into());
-    at(bench, now, ScheduleCommand::Set { name, kind, repository, arguments, every_ms }).expect("set");
+    let (name, kind, repository, arguments) =
+        ("a".into(), "backup".into(), "main".into(), "{}".into());
+    at(bench, now, ScheduleCommand::Set { name, kind, repository, arguments, every_ms })
+        .expect("set");
 }
 
 fn due(bench: &Bench, now: u64) -> Option<u64> {
@@ -39,7 +42,9 @@ fn made(bench: &Bench) -> usize {
 
 /// Ends every task.
 fn end_all(bench: &mut Bench) {
-    for (task, OpenServiceTaskRow) in bench.read(|tx| Ok(tx.scan::<OpenServiceTaskRow>(&(), None, 1000)?)) {
+    for (task, OpenServiceTaskRow) in
+        bench.read(|tx| Ok(tx.scan::<OpenServiceTaskRow>(&(), None, 1000)?))
+    {
         bench.run(Command::ServiceTask(ServiceTaskCommand::Cancel { task })).expect("cancelled");
     }
 }
@@ -84,8 +89,10 @@ fn schedules_follow_their_volume() {
         bench.create(path, GIB).expect("create");
     }
     let set = |bench: &mut Bench, name: &str, arguments: &str| {
-        let (name, kind, repository, arguments) = (name.into(), "backup".into(), "main".into(), arguments.into());
-        at(bench, 1, ScheduleCommand::Set { name, kind, repository, arguments, every_ms: EVERY }).expect("set");
+        let (name, kind, repository, arguments) =
+            (name.into(), "backup".into(), "main".into(), arguments.into());
+        at(bench, 1, ScheduleCommand::Set { name, kind, repository, arguments, every_ms: EVERY })
+            .expect("set");
     };
     set(&mut bench, "a", r#"{"volume":"a","full":false}"#);
     set(&mut bench, "both", r#"{"group":"a","volumes":["b","a"]}"#);
@@ -97,19 +104,38 @@ fn schedules_follow_their_volume() {
     let before = all(&bench);
     let (path, new_path) = ("a".to_owned(), "f/new".to_owned());
     // Something else may take its place: `ogee restore --replace` does.
-    bench.run(Command::RenameVolume { path: path.clone(), new_path: "aside".into(), create_parents: true }).expect("rename");
-    bench.run(Command::RenameVolume { path: "aside".into(), new_path: path.clone(), create_parents: true }).expect("rename");
+    bench
+        .run(Command::RenameVolume {
+            path: path.clone(),
+            new_path: "aside".into(),
+            create_parents: true,
+        })
+        .expect("rename");
+    bench
+        .run(Command::RenameVolume {
+            path: "aside".into(),
+            new_path: path.clone(),
+            create_parents: true,
+        })
+        .expect("rename");
     assert_eq!(all(&bench), before);
-    bench.run(Command::RenameWithSchedules { path, new_path, create_parents: true }).expect("rename");
+    bench
+        .run(Command::RenameWithSchedules { path, new_path, create_parents: true })
+        .expect("rename");
     let expected = [
         ("both", r#"{"group":"a","volumes":["b","f/new"]}"#),
         ("f/new", r#"{"full":false,"volume":"f/new"}"#),
         ("odd", "no JSON"),
     ];
-    assert_eq!(all(&bench), expected.map(|(name, arguments)| (name.to_owned(), arguments.to_owned())));
+    assert_eq!(
+        all(&bench),
+        expected.map(|(name, arguments)| (name.to_owned(), arguments.to_owned()))
+    );
     // One that has the new name is not lost.
     let (path, new_path) = ("f/new".to_owned(), "odd".to_owned());
-    bench.run(Command::RenameWithSchedules { path, new_path, create_parents: true }).expect("rename");
+    bench
+        .run(Command::RenameWithSchedules { path, new_path, create_parents: true })
+        .expect("rename");
     let names: Vec<_> = all(&bench).into_iter().map(|(name, _)| name).collect();
     assert_eq!(names, ["both", "f/new", "odd"]);
     assert!(all(&bench)[1].1.contains(r#""volume":"odd""#));
@@ -119,7 +145,10 @@ fn schedules_follow_their_volume() {
 fn the_first_task_is_made_at_the_next_due_time_and_none_while_one_is_open() {
     let mut bench = Bench::empty();
     set(&mut bench, 1050, EVERY);
-    assert_eq!((due(&bench, 1099), due(&bench, 1100), due(&bench, 1199)), (None, Some(1100), Some(1100)));
+    assert_eq!(
+        (due(&bench, 1099), due(&bench, 1100), due(&bench, 1199)),
+        (None, Some(1100), Some(1100))
+    );
     run(&mut bench, 1100, 1100);
     run(&mut bench, 1101, 1100);
     assert_eq!((made(&bench), due(&bench, 1250)), (1, None), "the task has not ended");
@@ -137,7 +166,10 @@ fn the_first_task_is_made_at_the_next_due_time_and_none_while_one_is_open() {
     at(&mut bench, 1500, ScheduleCommand::Delete { name: "a".into() }).expect("deleted");
     run(&mut bench, 1600, 1600);
     assert_eq!(made(&bench), 2);
-    assert_eq!(at(&mut bench, 1600, ScheduleCommand::Delete { name: "a".into() }), Err(Kind::NotFound));
+    assert_eq!(
+        at(&mut bench, 1600, ScheduleCommand::Delete { name: "a".into() }),
+        Err(Kind::NotFound)
+    );
 }
 
 #[test]

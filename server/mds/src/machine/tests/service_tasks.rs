@@ -1,9 +1,11 @@
-//! Service tasks against a model: any mixture of creators, takers, owners that come late, cancellations. After every step the rows are those
-//! of the model, and nobody but the one who took a task last has changed it.
+//! Service tasks against a model: any mixture of creators, takers, owners that come late,
+//! cancellations. After every step the rows are those of the model, and nobody but the one who took
+//! a task last has changed it.
 
 use super::super::command::{Command, Outcome};
 use super::super::row::{
-    EndedServiceTaskRow, OpenServiceTaskRow, ServiceTaskKeyRow, ServiceTaskRow, ServiceTaskState as State,
+    EndedServiceTaskRow, OpenServiceTaskRow, ServiceTaskKeyRow, ServiceTaskRow,
+    ServiceTaskState as State,
 };
 use super::super::service_tasks::{Holder, ServiceTaskCommand as Ask, TaskEnd};
 use super::Bench;
@@ -14,7 +16,8 @@ use ogee_proto::MdsErrorKind as Kind;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
-/// What somebody does. Tasks are named by position, owners by number, fences by how far they lie behind.
+/// What somebody does. Tasks are named by position, owners by number, fences by how far they lie
+/// behind.
 #[derive(Debug, Clone)]
 enum Op {
     Create { kind: u8, key: Option<u8> },
@@ -26,7 +29,12 @@ enum Op {
 
 fn op() -> impl Strategy<Value = Op> {
     let (task, owner, behind) = (1u64..5, 1u64..4, prop_oneof![6 => Just(0u64), 1 => Just(1u64)]);
-    let end = prop_oneof![Just(TaskEnd::Done), Just(TaskEnd::Failed), Just(TaskEnd::Cancelled), Just(TaskEnd::Released)];
+    let end = prop_oneof![
+        Just(TaskEnd::Done),
+        Just(TaskEnd::Failed),
+        Just(TaskEnd::Cancelled),
+        Just(TaskEnd::Released)
+    ];
     prop_oneof![
         2 => (0u8..2, prop::option::of(0u8..3)).prop_map(|(kind, key)| Op::Create { kind, key }),
         1 => task.clone().prop_map(|task| Op::Cancel { task }),
@@ -59,12 +67,20 @@ impl World {
     fn act(&mut self, op: &Op) -> Result<u64, Kind> {
         match *op {
             Op::Create { kind, key } => {
-                let same_key = key.and_then(|key| self.tasks.iter().find(|(_, t)| t.key == Some(key)));
+                let same_key =
+                    key.and_then(|key| self.tasks.iter().find(|(_, t)| t.key == Some(key)));
                 if let Some((id, task)) = same_key {
                     return if task.kind == kind { Ok(*id) } else { Err(Kind::AlreadyExists) };
                 }
                 let id = self.tasks.len() as u64 + 1;
-                let new = Model { kind, key, holder: None, fence: 0, state: State::Queued, note: String::new() };
+                let new = Model {
+                    kind,
+                    key,
+                    holder: None,
+                    fence: 0,
+                    state: State::Queued,
+                    note: String::new(),
+                };
                 self.tasks.insert(id, new);
                 Ok(id)
             }
@@ -87,7 +103,8 @@ impl World {
                 }
                 if !again {
                     (task.holder, task.fence) = (Some(owner), task.fence + 1);
-                    task.state = if task.state == State::Queued { State::Running } else { task.state };
+                    task.state =
+                        if task.state == State::Queued { State::Running } else { task.state };
                 }
                 Ok(id)
             }
@@ -101,7 +118,9 @@ impl World {
 
     fn held(&mut self, id: u64, owner: u64, behind: u64) -> Result<&mut Model, Kind> {
         let task = self.tasks.get_mut(&id).ok_or(Kind::NotFound)?;
-        let is_held = task.state.is_open() && task.holder == Some(owner) && task.fence.saturating_sub(behind) == task.fence;
+        let is_held = task.state.is_open()
+            && task.holder == Some(owner)
+            && task.fence.saturating_sub(behind) == task.fence;
         if is_held { Ok(task) } else { Err(Kind::Fenced) }
     }
 
@@ -121,7 +140,9 @@ impl World {
         }
         let task = self.held(id, owner, behind)?;
         match end {
-            TaskEnd::Cancelled if task.state != State::Cancelling => return Err(Kind::InvalidArgument),
+            TaskEnd::Cancelled if task.state != State::Cancelling => {
+                return Err(Kind::InvalidArgument);
+            }
             TaskEnd::Released => {
                 task.holder = None;
                 task.state = if task.state == State::Running { State::Queued } else { task.state };
@@ -136,7 +157,9 @@ impl World {
 
     /// The command of an operation as whoever does it would send it.
     fn command(&self, op: &Op) -> Ask {
-        let fence = |id: &u64, behind: &u64| self.tasks.get(id).map_or(0, |t| t.fence).saturating_sub(*behind);
+        let fence = |id: &u64, behind: &u64| {
+            self.tasks.get(id).map_or(0, |t| t.fence).saturating_sub(*behind)
+        };
         match op {
             Op::Create { kind, key } => Ask::Create {
                 kind: format!("kind-{kind}"),
@@ -149,11 +172,19 @@ impl World {
                 Ask::Take { task: ServiceTaskId(*task), owner: *owner, fence: fence(task, behind) }
             }
             Op::Note { task, owner, behind, text } => {
-                let holder = Holder { task: ServiceTaskId(*task), owner: *owner, fence: fence(task, behind) };
+                let holder = Holder {
+                    task: ServiceTaskId(*task),
+                    owner: *owner,
+                    fence: fence(task, behind),
+                };
                 Ask::Note { holder, note: text.to_string(), done: 0, total: 0 }
             }
             Op::End { task, owner, behind, end } => {
-                let holder = Holder { task: ServiceTaskId(*task), owner: *owner, fence: fence(task, behind) };
+                let holder = Holder {
+                    task: ServiceTaskId(*task),
+                    owner: *owner,
+                    fence: fence(task, behind),
+                };
                 Ask::End { holder, end: *end, result: "because".into() }
             }
         }
@@ -166,13 +197,30 @@ impl World {
             .map(|(id, row)| {
                 let holder = (row.owner != 0).then_some(row.owner);
                 let (kind, key) = (row.kind.as_bytes()[5] - b'0', row.key.map(|k| k[0]));
-                (id.0, Model { kind, key, holder, fence: row.fence, state: row.state, note: row.note.clone() })
+                (
+                    id.0,
+                    Model {
+                        kind,
+                        key,
+                        holder,
+                        fence: row.fence,
+                        state: row.state,
+                        note: row.note.clone(),
+                    },
+                )
             })
             .collect();
         assert_eq!(found, self.tasks);
         let open = bench.read(|tx| Ok(tx.scan::<OpenServiceTaskRow>(&(), None, 100)?));
         let open: Vec<u64> = open.into_iter().map(|(id, _)| id.0).collect();
-        assert_eq!(open, self.tasks.iter().filter(|(_, t)| t.state.is_open()).map(|(id, _)| *id).collect::<Vec<_>>());
+        assert_eq!(
+            open,
+            self.tasks
+                .iter()
+                .filter(|(_, t)| t.state.is_open())
+                .map(|(id, _)| *id)
+                .collect::<Vec<_>>()
+        );
         let ended = bench.read(|tx| Ok(tx.scan::<EndedServiceTaskRow>(&(), None, 100)?));
         assert_eq!(ended.into_iter().map(|(_, row)| row.0.0).collect::<Vec<_>>(), self.ended);
     }
@@ -224,7 +272,9 @@ fn open_tasks_are_bounded_and_old_ones_are_forgotten_with_their_keys() {
     for task in &tasks {
         run(&mut bench, Ask::Cancel { task: *task }).expect("cancelled");
     }
-    let count = |bench: &Bench| bench.read(|tx| Ok(tx.scan::<ServiceTaskRow>(&(), None, usize::MAX)?)).len();
+    let count = |bench: &Bench| {
+        bench.read(|tx| Ok(tx.scan::<ServiceTaskRow>(&(), None, usize::MAX)?)).len()
+    };
     assert_eq!(count(&bench), SERVICE_TASKS_KEPT_MAX.min(SERVICE_TASKS_OPEN_MAX));
     for n in 0..3 {
         let task = create(&mut bench, Some(key(SERVICE_TASKS_OPEN_MAX + n))).expect("created");
@@ -234,7 +284,10 @@ fn open_tasks_are_bounded_and_old_ones_are_forgotten_with_their_keys() {
     let gone = SERVICE_TASKS_OPEN_MAX + 3 - SERVICE_TASKS_KEPT_MAX;
     let keys = bench.read(|tx| Ok(tx.scan::<ServiceTaskKeyRow>(&(), None, usize::MAX)?)).len();
     assert_eq!(keys, SERVICE_TASKS_KEPT_MAX);
-    assert_eq!(run(&mut bench, Ask::Cancel { task: tasks[gone - 1] }).expect_err("forgotten").kind(), Kind::NotFound);
+    assert_eq!(
+        run(&mut bench, Ask::Cancel { task: tasks[gone - 1] }).expect_err("forgotten").kind(),
+        Kind::NotFound
+    );
     assert!(run(&mut bench, Ask::Cancel { task: tasks[gone] }).is_ok());
     let again = create(&mut bench, Some(key(0))).expect("a key that is forgotten makes a new one");
     assert!(again > tasks[SERVICE_TASKS_OPEN_MAX - 1]);
@@ -250,7 +303,9 @@ fn times_are_those_of_the_first_take_and_of_the_end() {
     let (_, row) = run(&mut bench, Ask::Take { task, owner: 8, fence: 1 }).expect("taken over");
     assert_eq!((row.started_unix_ms, row.fence, row.state), (started, 2, State::Running));
     let holder = Holder { task, owner: 8, fence: 2 };
-    let (_, row) = run(&mut bench, Ask::End { holder, end: TaskEnd::Failed, result: "full".into() }).expect("ended");
+    let (_, row) =
+        run(&mut bench, Ask::End { holder, end: TaskEnd::Failed, result: "full".into() })
+            .expect("ended");
     assert!(row.ended_unix_ms > started);
     assert_eq!((row.state, row.result.as_str()), (State::Failed, "full"));
 }

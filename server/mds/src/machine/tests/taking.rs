@@ -15,7 +15,8 @@ fn take_and_delete(bench: &mut Bench, path: &str, owner: &str) -> Result<Outcome
 fn a_refused_deletion_leaves_the_volume_to_its_client() {
     let mut b = Bench::with_pool(1);
     let (path, owner, pool) = ("a".into(), "ann".into(), String::new());
-    b.run(Command::CreateVolume { path, size_bytes: GIB, owner, create_parents: true, pool }).expect("create");
+    b.run(Command::CreateVolume { path, size_bytes: GIB, owner, create_parents: true, pool })
+        .expect("create");
     b.snapshot("a", Some("s"), Hold::Held).expect("snapshot");
     b.attach("a", 1);
     let before = b.row("a");
@@ -23,8 +24,14 @@ fn a_refused_deletion_leaves_the_volume_to_its_client() {
     assert!(matches!(take_and_delete(&mut b, "a", "bob"), Err(Refusal::WrongOwner)));
     assert_eq!(b.row("a"), before, "its client has it still");
     b.run(Command::DeleteSnapshot { path: "a".into(), name: "s".into() }).expect("delete");
-    let Ok(Outcome::Volume(taken)) = take_and_delete(&mut b, "a", "ann") else { panic!("nothing is in the way") };
-    assert_eq!((taken.id, taken.epoch), (before.0, before.1.epoch), "the leader has to tell that client");
+    let Ok(Outcome::Volume(taken)) = take_and_delete(&mut b, "a", "ann") else {
+        panic!("nothing is in the way")
+    };
+    assert_eq!(
+        (taken.id, taken.epoch),
+        (before.0, before.1.epoch),
+        "the leader has to tell that client"
+    );
     assert!(matches!(take_and_delete(&mut b, "a", "ann"), Err(Refusal::NoSuchVolume { .. })));
     // What nobody has, and folders, are deleted as ever.
     b.create("f/b", GIB).expect("create");
@@ -39,15 +46,31 @@ fn a_volume_is_attached_by_its_number_whatever_has_its_name() {
     b.create("a", GIB).expect("create");
     let epoch = b.attach("a", 1);
     let number = b.row("a").0;
-    b.run(Command::RenameVolume { path: "a".into(), new_path: "old".into(), create_parents: false }).expect("rename");
+    b.run(Command::RenameVolume {
+        path: "a".into(),
+        new_path: "old".into(),
+        create_parents: false,
+    })
+    .expect("rename");
     b.create("a", GIB).expect("another one");
     b.attach("a", 2);
     let other = b.row("a");
-    let attach = |volume, takes_over| TakingCommand::Attach { volume, client: 1, description: "vm".into(), takes_over };
+    let attach = |volume, takes_over| TakingCommand::Attach {
+        volume,
+        client: 1,
+        description: "vm".into(),
+        takes_over,
+    };
     let again = b.run(Command::Taking(attach(number, Some(epoch))));
     let Ok(Outcome::Attached(grant)) = again else { panic!("{again:?}") };
-    assert_eq!((grant.volume.id, &grant.volume.path[..], grant.epoch.0), (number, "old", epoch.0 + 1));
+    assert_eq!(
+        (grant.volume.id, &grant.volume.path[..], grant.epoch.0),
+        (number, "old", epoch.0 + 1)
+    );
     assert_eq!(b.row("a"), other, "the one with the old name was not touched");
-    assert!(matches!(b.run(Command::Taking(attach(number, Some(epoch)))), Err(Refusal::Attached { .. })));
+    assert!(matches!(
+        b.run(Command::Taking(attach(number, Some(epoch)))),
+        Err(Refusal::Attached { .. })
+    ));
     assert!(matches!(b.run(Command::Taking(attach(VolumeId(99), None))), Err(Refusal::VolumeGone)));
 }

@@ -1,7 +1,9 @@
 //! The trash: what is deleted comes back as it was, keeps nothing for ever, and is in nobody's way.
 
 use super::super::command::{Command, Outcome};
-use super::super::row::{DeletedSnapshotRow, DeletedVolumeRow, Hold, LayerRow, SnapshotRow, TaskRow, VolumeRow};
+use super::super::row::{
+    DeletedSnapshotRow, DeletedVolumeRow, Hold, LayerRow, SnapshotRow, TaskRow, VolumeRow,
+};
 use super::super::trash::TrashCommand;
 use super::super::{namespace, tasks};
 use super::{Bench, GIB};
@@ -15,19 +17,40 @@ fn run(b: &mut Bench, command: TrashCommand) -> Result<Outcome, Refusal> {
 }
 
 fn discard(b: &mut Bench, path: &str, takes: bool) -> Result<Outcome, Refusal> {
-    run(b, TrashCommand::DiscardVolume { path: path.into(), owner: String::new(), takes, until_unix_ms: UNTIL })
+    run(
+        b,
+        TrashCommand::DiscardVolume {
+            path: path.into(),
+            owner: String::new(),
+            takes,
+            until_unix_ms: UNTIL,
+        },
+    )
 }
 
 fn discard_snapshot(b: &mut Bench, path: &str, name: &str) -> Result<Outcome, Refusal> {
-    run(b, TrashCommand::DiscardSnapshot { path: path.into(), name: name.into(), until_unix_ms: UNTIL })
+    run(
+        b,
+        TrashCommand::DiscardSnapshot {
+            path: path.into(),
+            name: name.into(),
+            until_unix_ms: UNTIL,
+        },
+    )
 }
 
 fn deleted_volumes(b: &Bench) -> Vec<VolumeId> {
-    b.read(|tx| Ok(tx.scan::<DeletedVolumeRow>(&(), None, 100)?)).into_iter().map(|(id, _)| id).collect()
+    b.read(|tx| Ok(tx.scan::<DeletedVolumeRow>(&(), None, 100)?))
+        .into_iter()
+        .map(|(id, _)| id)
+        .collect()
 }
 
 fn deleted_snapshots(b: &Bench) -> Vec<(VolumeSnapshotId, String)> {
-    b.read(|tx| Ok(tx.scan::<DeletedSnapshotRow>(&(), None, 100)?)).into_iter().map(|(id, row)| (id, row.name)).collect()
+    b.read(|tx| Ok(tx.scan::<DeletedSnapshotRow>(&(), None, 100)?))
+        .into_iter()
+        .map(|(id, row)| (id, row.name))
+        .collect()
 }
 
 fn exists(b: &Bench, path: &str) -> bool {
@@ -40,7 +63,10 @@ fn do_all_tasks(b: &mut Bench) {
         if offered.is_empty() {
             return;
         }
-        b.run(Command::TasksDone { done: offered.into_iter().map(|(id, _)| (id, CopysetId(1))).collect() }).expect("done");
+        b.run(Command::TasksDone {
+            done: offered.into_iter().map(|(id, _)| (id, CopysetId(1))).collect(),
+        })
+        .expect("done");
     }
 }
 
@@ -81,10 +107,18 @@ fn a_deleted_volume_comes_back_as_it_was() {
     let mut b = written_volume();
     let (volume, before) = b.row("f/a");
     discard(&mut b, "f/a", false).expect("deleted");
-    assert!(!exists(&b, "f/a") && matches!(discard(&mut b, "f/a", false), Err(Refusal::NoSuchVolume { .. })));
+    assert!(
+        !exists(&b, "f/a")
+            && matches!(discard(&mut b, "f/a", false), Err(Refusal::NoSuchVolume { .. }))
+    );
     b.delete("f").expect("its folder is empty");
     // Nobody attaches it by its number either: a daemon that knows it must not serve it on.
-    let attach = super::super::taking::TakingCommand::Attach { volume, client: 1, description: "vm".into(), takes_over: None };
+    let attach = super::super::taking::TakingCommand::Attach {
+        volume,
+        client: 1,
+        description: "vm".into(),
+        takes_over: None,
+    };
     assert_eq!(b.run(Command::Taking(attach)).err(), Some(Refusal::VolumeGone));
     b.create("f/a", 2 * GIB).expect("another one of the name");
     let recover = |path: &str| TrashCommand::RecoverVolume { volume, path: path.into() };
@@ -112,7 +146,10 @@ fn what_a_deleted_clone_stands_on_can_be_deleted_and_goes_after_it() {
     discard_snapshot(&mut b, "f/a", "s").expect("its clone is in the trash");
     let (volume, _) = b.row("f/a");
     discard(&mut b, "f/a", false).expect("deleted");
-    assert!(matches!(run(&mut b, TrashCommand::PurgeVolume { volume }), Err(Refusal::HasClones { .. })));
+    assert!(matches!(
+        run(&mut b, TrashCommand::PurgeVolume { volume }),
+        Err(Refusal::HasClones { .. })
+    ));
     run(&mut b, TrashCommand::RecoverVolume { volume: clone, path: String::new() }).expect("back");
     b.attach("c", 3);
     discard(&mut b, "c", true).expect("deleted again");
@@ -128,7 +165,8 @@ fn a_deleted_snapshot_comes_back_and_goes_in_the_end() {
     assert_eq!(deleted_snapshots(&b), [(info.id, "s".to_owned())]);
     assert!(b.rollback("f/a", "s").is_err());
     b.snapshot("f/a", Some("s"), Hold::Detached).expect("another one of the name");
-    let recover = |name: &str| TrashCommand::RecoverSnapshot { snapshot: info.id, name: name.into() };
+    let recover =
+        |name: &str| TrashCommand::RecoverSnapshot { snapshot: info.id, name: name.into() };
     assert!(matches!(run(&mut b, recover("")), Err(Refusal::SnapshotTaken { .. })));
     run(&mut b, recover("t")).expect("back");
     b.rollback("f/a", "t").expect("it is as it was");
@@ -144,22 +182,40 @@ fn a_rollback_can_be_taken_back() {
     let mut b = written_volume();
     b.snapshot("f/a", Some("good"), Hold::Detached).expect("snapshot");
     let (_, before) = b.row("f/a");
-    let rollback = || TrashCommand::Rollback { path: "f/a".into(), snapshot: "good".into(), ends: None, until_unix_ms: UNTIL };
+    let rollback = || TrashCommand::Rollback {
+        path: "f/a".into(),
+        snapshot: "good".into(),
+        ends: None,
+        until_unix_ms: UNTIL,
+    };
     run(&mut b, rollback()).expect("rolled back");
-    assert!(b.row("f/a").1.epoch > before.epoch, "a daemon that served it before sees that it changed");
+    assert!(
+        b.row("f/a").1.epoch > before.epoch,
+        "a daemon that served it before sees that it changed"
+    );
     let [(kept, name)] = &deleted_snapshots(&b)[..] else { panic!("what the volume held is kept") };
     assert!(name.starts_with("before-good-"), "{name}");
     let row: SnapshotRow = b.read(|tx| Ok(tx.expect(kept)?));
     assert_eq!(row.layer, before.layer);
     do_all_tasks(&mut b);
-    run(&mut b, TrashCommand::RecoverSnapshot { snapshot: *kept, name: "wanted".into() }).expect("back");
+    run(&mut b, TrashCommand::RecoverSnapshot { snapshot: *kept, name: "wanted".into() })
+        .expect("back");
     b.rollback("f/a", "wanted").expect("as before");
     // A refused one keeps nothing.
     b.attach("f/a", 1);
     assert!(matches!(run(&mut b, rollback()), Err(Refusal::Attached { .. })));
     assert_eq!(deleted_snapshots(&b), []);
     let ends = Some(b.row("f/a").1.epoch);
-    run(&mut b, TrashCommand::Rollback { path: "f/a".into(), snapshot: "good".into(), ends, until_unix_ms: UNTIL }).expect("taken");
+    run(
+        &mut b,
+        TrashCommand::Rollback {
+            path: "f/a".into(),
+            snapshot: "good".into(),
+            ends,
+            until_unix_ms: UNTIL,
+        },
+    )
+    .expect("taken");
     do_all_tasks(&mut b);
     for name in ["good", "wanted"] {
         discard_snapshot(&mut b, "f/a", name).expect("deleted");

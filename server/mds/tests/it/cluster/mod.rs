@@ -1,6 +1,7 @@
 //! MDS nodes in threads of their own, real sockets and disks, and chunkservers that only heartbeat.
 //!
-//! Ending a node's runtime is as abrupt as a crash for everybody else: sockets close, nothing is said.
+//! Ending a node's runtime is as abrupt as a crash for everybody else: sockets close, nothing is
+//! said.
 
 #![allow(dead_code, unreachable_pub)] // each test uses its part
 
@@ -58,9 +59,13 @@ impl Node {
         let (stop, stopped) = oneshot::channel();
         let of_thread = config.clone();
         let thread = std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .expect("runtime");
             let result = runtime.block_on(async {
-                let listener = tokio::net::TcpListener::from_std(listener).expect("listener").into();
+                let listener =
+                    tokio::net::TcpListener::from_std(listener).expect("listener").into();
                 let (gracefully, told) = oneshot::channel::<()>();
                 let node = ogee_mds::run_on(listener, of_thread, async {
                     let _ = told.await;
@@ -153,8 +158,10 @@ impl Cluster {
         let count = u32::try_from(dirs.len()).expect("few");
         let listeners: Vec<TcpListener> =
             (0..count).map(|_| TcpListener::bind("127.0.0.1:0").expect("listen")).collect();
-        let addrs: Vec<SocketAddr> = listeners.iter().map(|l| l.local_addr().expect("address")).collect();
-        let peers: Vec<PeerConfig> = (1..).zip(&addrs).map(|(id, addr)| PeerConfig { id, addr: *addr }).collect();
+        let addrs: Vec<SocketAddr> =
+            listeners.iter().map(|l| l.local_addr().expect("address")).collect();
+        let peers: Vec<PeerConfig> =
+            (1..).zip(&addrs).map(|(id, addr)| PeerConfig { id, addr: *addr }).collect();
         let config = |(node, (dir, listen)): (u32, (&TempDir, &SocketAddr))| MdsConfig {
             rebuild_after_seconds: REBUILD_AFTER_SECONDS,
             trash_hours: 0,
@@ -250,13 +257,21 @@ pub fn kind(status: &Status) -> Option<MdsErrorKind> {
     MdsErrorKind::parse(status.metadata().get(ERROR_METADATA)?.to_str().ok()?)
 }
 
-pub fn refused<T: std::fmt::Debug>(result: Result<tonic::Response<T>, Status>) -> (MdsErrorKind, String) {
+pub fn refused<T: std::fmt::Debug>(
+    result: Result<tonic::Response<T>, Status>,
+) -> (MdsErrorKind, String) {
     let status = result.expect_err("a refusal");
     (kind(&status).unwrap_or_else(|| panic!("no kind: {status:?}")), status.message().to_owned())
 }
 
 pub fn leader_of(status: &Status) -> String {
-    status.metadata().get(LEADER_METADATA).expect("a leader's address").to_str().expect("text").to_owned()
+    status
+        .metadata()
+        .get(LEADER_METADATA)
+        .expect("a leader's address")
+        .to_str()
+        .expect("text")
+        .to_owned()
 }
 
 /// Chunkservers that do what the MDS says, at once.
@@ -348,7 +363,8 @@ impl Server {
         }
         *self.seen.lock().expect("lock") = reply.mark.clone();
         done.clear();
-        *self.told_mds.lock().expect("lock") = reply.mds.iter().map(|a| a.parse().expect("an address")).collect();
+        *self.told_mds.lock().expect("lock") =
+            reply.mds.iter().map(|a| a.parse().expect("an address")).collect();
         self.told_full.lock().expect("lock").clone_from(&reply.full);
         for copyset in &reply.host {
             for replica in copyset.replicas.iter().filter(|r| r.chunkserver == self.id) {
@@ -360,7 +376,9 @@ impl Server {
         }
         if !self.stuck.load(Ordering::SeqCst) {
             for task in reply.tasks {
-                done.extend(task.copysets.iter().map(|c| m::TaskDone { task: task.id, copyset: *c }));
+                done.extend(
+                    task.copysets.iter().map(|c| m::TaskDone { task: task.id, copyset: *c }),
+                );
                 self.done.lock().expect("lock").push(task);
             }
         }
@@ -370,7 +388,8 @@ impl Server {
 }
 
 impl Fleet {
-    /// Registers three chunkservers in three zones and makes the pool `default` with `copysets` copysets.
+    /// Registers three chunkservers in three zones and makes the pool `default` with `copysets`
+    /// copysets.
     pub async fn start(cluster: &Cluster, copysets: u32) -> Self {
         let (_, mut client) = cluster.leader().await;
         let addrs = cluster.nodes.iter().map(|n| n.config.listen).collect();
@@ -413,7 +432,8 @@ impl Fleet {
     /// Kinds of the tasks carried out so far, by layer.
     pub fn done(&self, layer: u64) -> Vec<Kind> {
         let of = |s: &Arc<Server>| s.done.lock().expect("lock").clone();
-        let mut tasks: Vec<m::LayerTask> = self.servers.iter().flat_map(of).filter(|t| t.layer == layer).collect();
+        let mut tasks: Vec<m::LayerTask> =
+            self.servers.iter().flat_map(of).filter(|t| t.layer == layer).collect();
         tasks.sort_by_key(|t| t.id);
         tasks.dedup_by_key(|t| t.id);
         tasks.into_iter().filter_map(|t| t.kind).collect()
@@ -477,5 +497,9 @@ pub fn allocate(grant: &m::AttachGrant, index: u32) -> m::AllocateSegmentRequest
 }
 
 pub fn watch(grant: &m::AttachGrant, client: u64) -> m::WatchAttachRequest {
-    m::WatchAttachRequest { volume: grant.volume.as_ref().expect("a volume").id, epoch: grant.epoch, client }
+    m::WatchAttachRequest {
+        volume: grant.volume.as_ref().expect("a volume").id,
+        epoch: grant.epoch,
+        client,
+    }
 }

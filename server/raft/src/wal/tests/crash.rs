@@ -1,5 +1,6 @@
-//! The crash property. The log is one sequence of records over all groups, so after any crash the recovered state must
-//! be the state after some prefix of what was queued, and the prefix must hold everything that was acknowledged.
+//! The crash property. The log is one sequence of records over all groups, so after any crash the
+//! recovered state must be the state after some prefix of what was queued, and the prefix must hold
+//! everything that was acknowledged.
 
 use super::{SEGMENT, entry, open_with};
 use crate::wal::{Completion, GroupView, LogEntry, LogPoint, SavedVote, Wal, WalOptions};
@@ -12,18 +13,36 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 #[derive(Debug, Clone)]
 enum Op {
-    Append { group: u64, sizes: Vec<usize>, new_term: bool },
-    Truncate { group: u64, keep: u64 },
+    Append {
+        group: u64,
+        sizes: Vec<usize>,
+        new_term: bool,
+    },
+    Truncate {
+        group: u64,
+        keep: u64,
+    },
     /// Purges up to `ahead - 5` behind the first live entry; may go beyond the last one.
-    Purge { group: u64, ahead: u64 },
-    Vote { group: u64, committed: bool },
-    Remove { group: u64 },
+    Purge {
+        group: u64,
+        ahead: u64,
+    },
+    Vote {
+        group: u64,
+        committed: bool,
+    },
+    Remove {
+        group: u64,
+    },
     /// Lets the writer run this many turns.
     Turns(usize),
     /// Waits until all is durable.
     Flush,
     /// A later log write stores this many bytes only.
-    Tear { skip: u64, bytes: usize },
+    Tear {
+        skip: u64,
+        bytes: usize,
+    },
     Crash,
     Close,
 }
@@ -115,7 +134,13 @@ async fn live(wal: &Wal, plan: &FaultPlan, history: &mut History, ops: &[Op]) ->
             Op::Flush => flush(wal, history).await,
             Op::Tear { skip, bytes } => {
                 let (op, fault) = (DiskOp::Write, Fault::Torn { bytes: *bytes });
-                plan.add(FaultRule { op, path_contains: "segment-".into(), skip: *skip, times: 1, fault });
+                plan.add(FaultRule {
+                    op,
+                    path_contains: "segment-".into(),
+                    skip: *skip,
+                    times: 1,
+                    fault,
+                });
                 true
             }
             Op::Crash => false,
@@ -136,7 +161,8 @@ async fn live(wal: &Wal, plan: &FaultPlan, history: &mut History, ops: &[Op]) ->
 fn append(wal: &Wal, history: &mut History, group: u64, sizes: &[usize], new_term: bool) -> bool {
     history.term += u64::from(new_term);
     let first = wal.group(group).last.map_or(0, |l| l.index + 1);
-    let entries: Vec<LogEntry> = (first..).zip(sizes).map(|(i, n)| entry(i, history.term, *n)).collect();
+    let entries: Vec<LogEntry> =
+        (first..).zip(sizes).map(|(i, n)| entry(i, history.term, *n)).collect();
     let before = history.states.len();
     for e in &entries {
         history.record(group, |m| drop(m.entries.insert(e.index, e.clone())));
@@ -229,7 +255,8 @@ fn runtime() -> tokio::runtime::Runtime {
 
 /// Runs lives until the operations are used up; checks every recovery.
 fn run(path: &Path, engine: LogEngine, mut ops: &[Op]) {
-    let options = || WalOptions { segment_bytes: SEGMENT, cache_bytes: 8 << 10, spare_segments: 1, engine };
+    let options =
+        || WalOptions { segment_bytes: SEGMENT, cache_bytes: 8 << 10, spare_segments: 1, engine };
     let mut history = History::new(State::new(), 1);
     let mut last_life = false;
     while !last_life {
@@ -242,10 +269,17 @@ fn run(path: &Path, engine: LogEngine, mut ops: &[Op]) {
             let acked = history.acked.load(Ordering::SeqCst);
             // Groups that were touched but hold nothing are the same as unknown ones.
             let bare = |s: &State| -> State {
-                s.iter().filter(|(_, m)| **m != Model::default()).map(|(g, m)| (*g, m.clone())).collect()
+                s.iter()
+                    .filter(|(_, m)| **m != Model::default())
+                    .map(|(g, m)| (*g, m.clone()))
+                    .collect()
             };
             let fits = history.states[acked..].iter().any(|s| bare(s) == bare(&found));
-            assert!(fits, "recovered state is no acknowledged prefix: {found:#?}\nnot in {:#?}", &history.states[acked..]);
+            assert!(
+                fits,
+                "recovered state is no acknowledged prefix: {found:#?}\nnot in {:#?}",
+                &history.states[acked..]
+            );
             history = History::new(found, history.term);
             let used = live(&wal, &plan, &mut history, ops).await;
             // What is readable now is the newest state, durable or not, as long as the log lives.

@@ -1,5 +1,6 @@
-//! Any single byte of a log that fell idle, or was closed, may flip while nobody holds it: what is read afterwards is what was written,
-//! or the log is refused. Nothing that was acknowledged is taken for a torn tail.
+//! Any single byte of a log that fell idle, or was closed, may flip while nobody holds it: what is
+//! read afterwards is what was written, or the log is refused. Nothing that was acknowledged is
+//! taken for a torn tail.
 
 use super::{all, entry, open, open_with, put_durably, segment_files, small, temp};
 use crate::wal::{GroupView, LogEntry, LogPoint, SavedVote, Wal, WalErrorKind, completion};
@@ -22,10 +23,16 @@ async fn fill(wal: &Wal) -> Content {
     for round in 0..12u64 {
         for group in 1..4 {
             let from = wal.group(group).last.map_or(1, |p| p.index + 1);
-            put_durably(wal, group, vec![entry(from, 1 + round, 700), entry(from + 1, 1 + round, 2500)]).await;
+            put_durably(
+                wal,
+                group,
+                vec![entry(from, 1 + round, 700), entry(from + 1, 1 + round, 2500)],
+            )
+            .await;
         }
         let (done, durable) = completion();
-        wal.save_vote(1, SavedVote { term: round + 1, replica: 3, committed: true }, done).expect("vote");
+        wal.save_vote(1, SavedVote { term: round + 1, replica: 3, committed: true }, done)
+            .expect("vote");
         durable.wait("vote").await.expect("durable");
     }
     wal.purge(2, LogPoint { term: 3, index: 6 }).expect("purge");
@@ -37,8 +44,11 @@ async fn fill(wal: &Wal) -> Content {
 fn copy(from: &Path) -> TempDir {
     let to = temp();
     std::fs::create_dir(to.path().join("wal")).expect("create");
-    for name in std::fs::read_dir(from.join("wal")).expect("list").map(|e| e.expect("entry").file_name()) {
-        std::fs::copy(from.join("wal").join(&name), to.path().join("wal").join(&name)).expect("copy");
+    for name in
+        std::fs::read_dir(from.join("wal")).expect("list").map(|e| e.expect("entry").file_name())
+    {
+        std::fs::copy(from.join("wal").join(&name), to.path().join("wal").join(&name))
+            .expect("copy");
     }
     to
 }
@@ -69,12 +79,16 @@ async fn is_refused(log: &Path, name: &str, at: usize, expected: &Content) -> bo
 
 /// Flips bytes of all segments, most of them at the end. Counts (refused, without meaning).
 async fn flip(log: &Path, expected: &Content) -> (u32, u32) {
-    let names: Vec<String> = segment_files(log).into_iter().filter(|n| used_bytes(&log.join("wal").join(n)) > 0).collect();
+    let names: Vec<String> = segment_files(log)
+        .into_iter()
+        .filter(|n| used_bytes(&log.join("wal").join(n)) > 0)
+        .collect();
     let (last, before) = names.split_last().expect("segments");
     assert!(!before.is_empty(), "more than one segment: {names:?}");
     let mut places: Vec<(&String, usize)> = vec![];
     for name in before {
-        places.extend((0..used_bytes(&log.join("wal").join(name))).step_by(509).map(|at| (name, at)));
+        places
+            .extend((0..used_bytes(&log.join("wal").join(name))).step_by(509).map(|at| (name, at)));
     }
     // Headers of batches and records begin on pages; the rest by samples.
     let used = used_bytes(&log.join("wal").join(last));
@@ -117,7 +131,10 @@ async fn an_opened_log_marks_what_it_found() {
     let killed = copy(tmp.path());
     wal.close().await.expect("close");
     let found = segment_files(killed.path());
-    let last = found.iter().rfind(|n| used_bytes(&killed.path().join("wal").join(n)) > 0).expect("a segment");
+    let last = found
+        .iter()
+        .rfind(|n| used_bytes(&killed.path().join("wal").join(n)) > 0)
+        .expect("a segment");
     // Killed at once: its last batch is whatever a crash may have torn.
     let page = (used_bytes(&killed.path().join("wal").join(last)) - 1) / ALIGN * ALIGN;
     assert!(!is_refused_with(killed.path(), last, page).await, "this is a torn tail");

@@ -12,7 +12,15 @@ fn records() -> Vec<(u64, Record, Vec<u8>)> {
     let entry = |kind, term, index| Record::Entry { kind, point: point(term, index) };
     let vote = SavedVote { term: 6, replica: 1001, committed: true };
     vec![
-        (1, Record::State(GroupState { vote: Some(vote), purged: Some(point(5, 99)), base: Some(100) }), vec![]),
+        (
+            1,
+            Record::State(GroupState {
+                vote: Some(vote),
+                purged: Some(point(5, 99)),
+                base: Some(100),
+            }),
+            vec![],
+        ),
         (2, Record::State(GroupState { vote: None, purged: None, base: None }), vec![]),
         (1, entry(EntryKind::Blank, 6, 100), vec![]),
         (1, entry(EntryKind::Command, 6, 101), b"hello log".to_vec()),
@@ -35,12 +43,15 @@ fn encode(records: &[(u64, Record, Vec<u8>)]) -> AlignedBuf {
 }
 
 fn hex(bytes: &[u8]) -> String {
-    let line = |chunk: &[u8]| chunk.iter().map(|b| format!("{b:02x}")).collect::<Vec<_>>().join(" ");
+    let line =
+        |chunk: &[u8]| chunk.iter().map(|b| format!("{b:02x}")).collect::<Vec<_>>().join(" ");
     bytes.chunks(16).map(line).collect::<Vec<_>>().join("\n") + "\n"
 }
 
 fn used(batch: &[u8]) -> usize {
-    BATCH_HEADER + usize::try_from(u32::from_le_bytes(batch[32..36].try_into().expect("four bytes"))).expect("fits")
+    BATCH_HEADER
+        + usize::try_from(u32::from_le_bytes(batch[32..36].try_into().expect("four bytes")))
+            .expect("fits")
 }
 
 #[test]
@@ -65,15 +76,29 @@ fn a_batch_is_read_back() {
     let point = LogPoint { term: 6, index: 101 };
     let payload = entry_payload(&batch, hello.at, 1, EntryKind::Command, point);
     assert_eq!(payload, Some(&b"hello log"[..]));
-    assert_eq!(entry_payload(&batch, hello.at, 2, EntryKind::Command, point), None, "another group");
-    assert_eq!(entry_payload(&batch, hello.at, 1, EntryKind::Membership, point), None, "another kind");
+    assert_eq!(
+        entry_payload(&batch, hello.at, 2, EntryKind::Command, point),
+        None,
+        "another group"
+    );
+    assert_eq!(
+        entry_payload(&batch, hello.at, 1, EntryKind::Membership, point),
+        None,
+        "another kind"
+    );
 }
 
 #[test]
 fn content_of_another_log_or_segment_is_not_ours() {
     let batch = encode(&records());
-    assert_eq!(decode_batch(&batch, ID.log + 1, ID.segment).expect_err("foreign"), BatchFault::Invalid);
-    assert_eq!(decode_batch(&batch, ID.log, ID.segment + 1).expect_err("stale"), BatchFault::Invalid);
+    assert_eq!(
+        decode_batch(&batch, ID.log + 1, ID.segment).expect_err("foreign"),
+        BatchFault::Invalid
+    );
+    assert_eq!(
+        decode_batch(&batch, ID.log, ID.segment + 1).expect_err("stale"),
+        BatchFault::Invalid
+    );
     assert_eq!(decode_batch(&[], ID.log, ID.segment).expect_err("empty"), BatchFault::Invalid);
 }
 
@@ -91,7 +116,11 @@ fn every_flipped_bit_is_seen() {
         for bit in 0..8 {
             let mut bad = batch.to_vec();
             bad[byte] ^= 1 << bit;
-            assert_eq!(decode_batch(&bad, ID.log, ID.segment).is_err(), *means, "byte {byte} bit {bit}");
+            assert_eq!(
+                decode_batch(&bad, ID.log, ID.segment).is_err(),
+                *means,
+                "byte {byte} bit {bit}"
+            );
         }
     }
 }

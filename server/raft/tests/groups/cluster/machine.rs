@@ -1,11 +1,13 @@
-//! A small durable state machine: a list of commands. What it applied can be looked at while it runs.
+//! A small durable state machine: a list of commands. What it applied can be looked at while it
+//! runs.
 
 use super::shelf::Shelf;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use ogee_common::id::Term;
 use ogee_raft::{
-    Applied, ApplyEntry, EntryKind, FetchHandler, LogPos, Placer, RaftSnapshot, SnapshotSource, StateMachine, StateMachineError,
+    Applied, ApplyEntry, EntryKind, FetchHandler, LogPos, Placer, RaftSnapshot, SnapshotSource,
+    StateMachine, StateMachineError,
 };
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -153,7 +155,10 @@ impl StateMachine for Machine {
     async fn load(&mut self) -> Result<Applied, StateMachineError> {
         if let Ok(bytes) = std::fs::read(&self.file) {
             let mut from = &bytes[..];
-            let applied = Applied { pos: take_pos(&mut from), membership: Bytes::copy_from_slice(take(&mut from)) };
+            let applied = Applied {
+                pos: take_pos(&mut from),
+                membership: Bytes::copy_from_slice(take(&mut from)),
+            };
             let state = State { applied, commands: take_commands(from) };
             *self.watched.saved() = state.clone();
             *self.watched.state() = state;
@@ -174,7 +179,8 @@ impl StateMachine for Machine {
         for mut entry in entries {
             if let EntryKind::Placed(reference) = &entry.kind {
                 let shelf = self.shelf.as_ref().expect("who placed it is here");
-                entry.kind = EntryKind::Command(shelf.find(reference).expect("not applied, so not gone"));
+                entry.kind =
+                    EntryKind::Command(shelf.find(reference).expect("not applied, so not gone"));
             }
             let next = state.applied.pos.map_or(0, |p| p.index + 1);
             assert_eq!(entry.pos.index, next, "an entry is missing or comes twice");
@@ -210,7 +216,10 @@ impl StateMachine for Machine {
         std::mem::forget(given_up);
         let state = self.watched.saved().clone();
         let parts = state.commands.chunks(PART).count() as u64;
-        Ok(RaftSnapshot { applied: state.applied, manifest: Bytes::copy_from_slice(&parts.to_le_bytes()) })
+        Ok(RaftSnapshot {
+            applied: state.applied,
+            manifest: Bytes::copy_from_slice(&parts.to_le_bytes()),
+        })
     }
 
     async fn install(
@@ -218,10 +227,14 @@ impl StateMachine for Machine {
         snapshot: RaftSnapshot,
         source: &(impl SnapshotSource + 'static),
     ) -> Result<(), StateMachineError> {
-        let parts = u64::from_le_bytes(snapshot.manifest[..].try_into().map_err(|_| failed("bad manifest"))?);
+        let parts = u64::from_le_bytes(
+            snapshot.manifest[..].try_into().map_err(|_| failed("bad manifest"))?,
+        );
         let mut commands = Vec::new();
         for part in 0..parts {
-            commands.extend(take_commands(&source.fetch(Bytes::copy_from_slice(&part.to_le_bytes())).await?));
+            commands.extend(take_commands(
+                &source.fetch(Bytes::copy_from_slice(&part.to_le_bytes())).await?,
+            ));
         }
         let state = State { applied: snapshot.applied, commands };
         self.save(&state);
@@ -240,13 +253,17 @@ impl FetchHandler for Parts {
             if self.0.withhold.load(Ordering::Relaxed) {
                 return Err(failed("told to withhold"));
             }
-            let part = u64::from_le_bytes(request[..].try_into().map_err(|_| failed("bad request"))?);
+            let part =
+                u64::from_le_bytes(request[..].try_into().map_err(|_| failed("bad request"))?);
             let part = usize::try_from(part).map_err(|_| failed("bad part"))?;
             self.0.fetches.fetch_add(1, Ordering::Relaxed);
             let mut slow = self.0.slow.subscribe();
             let _ = slow.wait_for(|slow| !*slow).await;
             let mut out = BytesMut::new();
-            put_commands(&mut out, self.0.saved().commands.chunks(PART).nth(part).ok_or_else(|| failed("no part"))?);
+            put_commands(
+                &mut out,
+                self.0.saved().commands.chunks(PART).nth(part).ok_or_else(|| failed("no part"))?,
+            );
             Ok(out.freeze())
         })
     }

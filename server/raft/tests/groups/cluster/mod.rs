@@ -1,5 +1,6 @@
-//! A cluster of Raft processes in one test: real sockets, real logs, each process a thread with its own runtime, so that
-//! ending the runtime is a crash (sockets close, nothing is said) and blocking it is a hang.
+//! A cluster of Raft processes in one test: real sockets, real logs, each process a thread with its
+//! own runtime, so that ending the runtime is a crash (sockets close, nothing is said) and blocking
+//! it is a hang.
 
 #![allow(dead_code, unreachable_pub)] // each test uses its part
 
@@ -8,15 +9,16 @@ pub mod shelf;
 
 use bytes::Bytes;
 use machine::{Machine, Parts, Watched};
-use shelf::Shelf;
 use ogee_common::id::{ReplicaId, Term};
 use ogee_disk::{DataDir, FaultPlan};
 use ogee_proto::data::{Frame, Role};
 use ogee_proto::link::{self, Handler, Responder};
 use ogee_proto::net::{self, Network};
 use ogee_raft::{
-    AddressBook, Members, PeerConnection, Proposed, RaftError, RaftGroup, Identity, RaftProcess, RaftTuning, Wal, WalOptions,
+    AddressBook, Identity, Members, PeerConnection, Proposed, RaftError, RaftGroup, RaftProcess,
+    RaftTuning, Wal, WalOptions,
 };
+use shelf::Shelf;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::future::Future;
 use std::net::SocketAddr;
@@ -120,7 +122,11 @@ impl Node {
     pub fn cpu(&self) -> Duration {
         let stat = std::fs::read_to_string(&self.thread_stat).expect("procfs");
         let after_name = stat.rsplit(')').next().expect("a name in brackets");
-        let ticks = after_name.split_whitespace().skip(11).take(2).map(|f| f.parse::<u64>().expect("a number"));
+        let ticks = after_name
+            .split_whitespace()
+            .skip(11)
+            .take(2)
+            .map(|f| f.parse::<u64>().expect("a number"));
         Duration::from_millis(ticks.sum::<u64>() * 10)
     }
 
@@ -133,7 +139,12 @@ impl Node {
         self.groups[&group].clone()
     }
 
-    pub fn propose(&self, group: u64, command: &[u8], term: Option<Term>) -> Result<Proposed, RaftError> {
+    pub fn propose(
+        &self,
+        group: u64,
+        command: &[u8],
+        term: Option<Term>,
+    ) -> Result<Proposed, RaftError> {
         let (group, command) = (self.group(group), Bytes::copy_from_slice(command));
         self.run(async move { group.propose(command, term).await })
     }
@@ -220,7 +231,9 @@ impl Cluster {
     }
 
     pub fn prepare(setup: Setup) -> Self {
-        let dirs = (0..setup.processes).map(|_| tempfile::tempdir().expect("temporary directory")).collect();
+        let dirs = (0..setup.processes)
+            .map(|_| tempfile::tempdir().expect("temporary directory"))
+            .collect();
         let (net, nodes, faults) = (Arc::default(), BTreeMap::new(), FaultPlan::new());
         Self { setup, net, dirs, nodes, faults, faulty: 0 }
     }
@@ -250,21 +263,30 @@ impl Cluster {
         let (ready_tx, ready_rx) = std::sync::mpsc::sync_channel(1);
         let (stop, stopped) = oneshot::channel::<()>();
         let thread = std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .expect("runtime");
             let handle = runtime.handle().clone();
             // "self/task/<id>", which means the same in every thread of this process.
             let me = std::fs::read_link("/proc/thread-self").expect("procfs");
             let stat = std::path::Path::new("/proc").join(me).join("stat");
             runtime.block_on(async move {
-                ready_tx.send((handle, stat, start_node(process, dir, faults, net, setup).await)).expect("the test waits");
+                ready_tx
+                    .send((handle, stat, start_node(process, dir, faults, net, setup).await))
+                    .expect("the test waits");
                 let _ = stopped.await;
             });
             runtime.shutdown_timeout(Duration::from_secs(5));
         });
-        let (handle, thread_stat, parts) = ready_rx.recv_timeout(DEADLINE).expect("the process starts");
+        let (handle, thread_stat, parts) =
+            ready_rx.recv_timeout(DEADLINE).expect("the process starts");
         let (raft, wal, groups, watched) = parts;
         let (stop, thread) = (Some(stop), Some(thread));
-        self.nodes.insert(process, Node { process, raft, wal, groups, watched, thread_stat, handle, stop, thread });
+        self.nodes.insert(
+            process,
+            Node { process, raft, wal, groups, watched, thread_stat, handle, stop, thread },
+        );
     }
 
     /// Ends a process without a word.
@@ -283,7 +305,11 @@ impl Cluster {
             found = processes
                 .iter()
                 .copied()
-                .find(|p| self.nodes.get(p).is_some_and(|n| n.group(group).is_leader() && n.read(group).is_ok()))
+                .find(|p| {
+                    self.nodes
+                        .get(p)
+                        .is_some_and(|n| n.group(group).is_leader() && n.read(group).is_ok())
+                })
                 .unwrap_or(0);
             found != 0
         });
@@ -296,7 +322,9 @@ impl Cluster {
 
     /// Waits until every running replica of `group` holds exactly `expected`.
     pub fn converged(&self, group: u64, expected: &[Bytes]) {
-        wait("all replicas to hold the same", || self.nodes.values().all(|n| n.commands(group) == expected));
+        wait("all replicas to hold the same", || {
+            self.nodes.values().all(|n| n.commands(group) == expected)
+        });
     }
 }
 
@@ -329,10 +357,16 @@ async fn start_node(
     let (mut groups, mut watched) = (BTreeMap::new(), BTreeMap::new());
     for group in setup.groups {
         let seen = Arc::new(Watched::default());
-        let shelf = setup.places.then(|| Arc::new(Shelf { dir: dir.join(format!("shelf-{group}")), watched: seen.clone() }));
-        let machine = Machine { watched: seen.clone(), file: dir.join(format!("checkpoint-{group}")), shelf };
+        let shelf = setup.places.then(|| {
+            Arc::new(Shelf { dir: dir.join(format!("shelf-{group}")), watched: seen.clone() })
+        });
+        let machine =
+            Machine { watched: seen.clone(), file: dir.join(format!("checkpoint-{group}")), shelf };
         let fetch = Arc::new(Parts(seen.clone()));
-        let opened = raft.open_group(group, replica(group, process), machine, fetch).await.expect("open group");
+        let opened = raft
+            .open_group(group, replica(group, process), machine, fetch)
+            .await
+            .expect("open group");
         groups.insert(group, opened);
         watched.insert(group, seen);
     }

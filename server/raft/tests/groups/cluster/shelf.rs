@@ -16,7 +16,9 @@ pub struct Shelf {
 impl Shelf {
     /// The command that a reference means.
     pub fn find(&self, reference: &Bytes) -> Option<Bytes> {
-        std::fs::read(self.dir.join(std::str::from_utf8(reference).expect("a name"))).ok().map(Bytes::from)
+        std::fs::read(self.dir.join(std::str::from_utf8(reference).expect("a name")))
+            .ok()
+            .map(Bytes::from)
     }
 }
 
