@@ -30,8 +30,8 @@ const ENCRYPTED: u8 = 2;
 const HEAD: usize = 16;
 const SALT: usize = 32;
 const TAG: usize = 16;
-/// zstd's level: 3 is its default; 1 saves a third of the CPU and costs some per cent of size.
-const LEVEL: i32 = 1;
+/// zstd's default. Level 1 saves a third of the CPU, and stores 6 % more of a Debian system.
+const LEVEL: i32 = 3;
 
 /// How objects of a repository are sealed.
 #[derive(Debug, Clone, Default)]
