@@ -313,7 +313,9 @@ async fn attach_all(
 ) -> Result<Vec<(usize, Volume)>, CliError> {
     let one_is_attached = looked.iter().filter(|one| one.takes).count() == 1;
     let (mut opened, mut in_use) = (vec![], vec![]);
-    for (index, Looked { name, volume_id, takes, .. }) in looked.iter().enumerate() {
+    let mut free_first: Vec<_> = looked.iter().enumerate().collect();
+    free_first.sort_by_key(|(_, one)| one.takes);
+    for (index, Looked { name, volume_id, takes, .. }) in free_first {
         if args.steal && *takes && one_is_attached {
             in_use.push(index);
             continue;

@@ -57,7 +57,7 @@ pub(crate) struct KeepArgs {
     /// The volume
     #[arg(value_parser = VolumePath::parse)]
     volume: VolumePath,
-    /// So many hours; with 0 no deletion and no rollback can be undone
+    /// So many hours, at least 1
     #[arg(long, required_unless_present = "default")]
     hours: Option<u32>,
     /// As long as the cluster keeps everything else
@@ -227,7 +227,6 @@ pub(crate) async fn keep(
 pub(crate) fn describe_time(hours: Option<u32>) -> String {
     match hours {
         None => "that of the cluster".to_owned(),
-        Some(0) => "none; deletions and rollbacks cannot be undone".to_owned(),
         Some(hours) => counted(hours as usize, "hour"),
     }
 }

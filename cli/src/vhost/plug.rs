@@ -5,8 +5,9 @@
 
 use super::ControlArgs;
 use super::client::{ask, default_socket};
-use crate::connect::Context;
+use crate::connect::{Context, open_for_reading};
 use crate::error::{CliError, ErrorKind};
+use crate::open::close_volume;
 use clap::Args;
 use ogee_common::name::VolumeRef;
 use ogee_host::vhost::protocol::{Attach, Detach, Request, Which};
@@ -20,7 +21,9 @@ pub(super) const EXAMPLES: &str = "\
 Example:
   ogee vhost-blk plug data1 --guest vm1
 
-The machine keeps the disk when it starts again. To remove it: virsh detach-disk vm1 vdb --persistent
+The machine keeps the disk when it starts again. To remove it:
+  virsh detach-disk vm1 vdb --persistent && ogee vhost-blk detach data1
+
 It runs virsh, which finds libvirt by LIBVIRT_DEFAULT_URI.";
 
 /// Arguments of `plug`.
@@ -41,12 +44,13 @@ pub(super) struct PlugArgs {
 
 pub(super) async fn run(context: &Context, args: &PlugArgs) -> Result<(), CliError> {
     let (volume, guest) = (args.volume.to_string(), &args.guest);
-    let target = plug(args).await.map_err(|e| e.within(format!("add {volume} to {guest}")))?;
+    let target =
+        plug(context, args).await.map_err(|e| e.within(format!("add {volume} to {guest}")))?;
     let plugged = serde_json::json!({"volume": volume, "guest": guest, "target": target});
     context.out.result(&plugged, |_| format!("{volume} is {target} of {guest}"))
 }
 
-async fn plug(args: &PlugArgs) -> Result<String, CliError> {
+async fn plug(context: &Context, args: &PlugArgs) -> Result<String, CliError> {
     let control = &args.control.control;
     let socket = default_socket(control, &args.volume)?;
     let machine = Machine::read(&virsh(&["dumpxml", "--domain", &args.guest], "")?, &socket)?;
@@ -62,6 +66,9 @@ async fn plug(args: &PlugArgs) -> Result<String, CliError> {
     if machine.runs {
         ask(control, Request::Attach(Attach { spec, steal: false, guest: Some(machine.name) }))
             .await?;
+    } else {
+        // A wrong name would keep the machine from starting.
+        close_volume(&open_for_reading(context, &args.volume).await?.1).await?;
     }
     let added = virsh(
         &["attach-device", "--domain", &args.guest, "--file", "/dev/stdin", "--persistent"],

@@ -296,18 +296,21 @@ impl Attachment {
             Begin::TakenOver(running) => {
                 if let Disk::Attached(volume) = &running.disk {
                     self.is_called(&volume.attach_info().name.path.to_string());
-                    self.note_attach(site, 0, volume).await;
+                    self.note_attach(site, volume).await;
                 }
                 return Ok(*running);
             }
         };
         let socket = reserve(site, &self.spec).await?;
-        let (known, found) = self.find(site).await?;
+        let (before, found) = self.find(site).await?;
+        let known = before.begun(&found, self.spec.incoming);
+        if known != before && !self.spec.read_only {
+            self.remember(site, known).await?;
+        }
         let name = self.name();
         if self.spec.incoming {
             let volume = self.expect(site, known.volume_id).await?;
-            // Which attach the guest had that comes is not known.
-            let identity = Identity { layer: volume.layer().0, attaches: None };
+            let identity = Identity { layer: volume.layer().0, attaches: known.attaches() };
             let server = ServerThread::listen(site, socket, volume.clone(), identity, &name)?;
             return Ok(Running { disk: Disk::Incoming(volume), server });
         }
@@ -315,7 +318,7 @@ impl Attachment {
         if site.alone().is_some_and(|alone| alone.records_reads) {
             volume.record(BOOT_PROFILE_RECORD_BYTES);
         }
-        let attaches = self.note_attach(site, found.attach_epoch, &volume).await.attaches();
+        let attaches = self.note_attach(site, &volume).await.attaches();
         let identity = Identity { layer: volume.attach_info().layer.0, attaches };
         match ServerThread::listen(site, socket, volume.clone(), identity, &name) {
             Ok(server) => Ok(Running { disk: Disk::Attached(volume), server }),
@@ -386,22 +389,24 @@ impl Attachment {
         };
         // Before the attach: if we die right after it, the next daemon takes it for an unbroken
         // range.
-        self.learn(known.interrupted());
-        site.book.save().await?;
+        self.remember(site, known.interrupted()).await?;
         open(mode).await
     }
 
-    /// Writes an attach down; `before` as for [`Known::attached`].
-    async fn note_attach(&self, site: &Site, before: u64, volume: &Volume) -> Known {
-        let info = volume.attach_info();
-        let known =
-            self.known().unwrap_or(Known::unattached(info.volume)).attached(before, info.epoch);
+    /// Writes down what is known from now on. An attachment that is not kept yet is written when
+    /// its request is answered.
+    async fn remember(&self, site: &Site, known: Known) -> Result<(), Refusal> {
         self.learn(known);
-        // One that is not kept yet is written when its request is answered.
         let is_kept = site.book.table().is_kept(self);
-        if is_kept && let Err(error) = site.book.save().await {
-            // It is served all the same: the next daemon is the same client, and resumes the
-            // attach.
+        if is_kept { site.book.save().await } else { Ok(()) }
+    }
+
+    /// Writes an attach down.
+    async fn note_attach(&self, site: &Site, volume: &Volume) -> Known {
+        let info = volume.attach_info();
+        let known = self.known().unwrap_or(Known::unattached(info.volume)).attached(info.epoch);
+        if let Err(error) = self.remember(site, known).await {
+            // It is served all the same: the next daemon is the same client, and resumes it.
             tracing::warn!(target: "controlpath", volume = %self.name(), error = error.message,
                 "the attach is not written down");
         }
@@ -473,7 +478,7 @@ impl Attachment {
             return Err(Refusal::new(ErrorKind::Failure, "its server ended without being told to"));
         }
         tracing::info!(target: "controlpath", volume = %self.name(), "volume is not served any more");
-        let was_ever_attached = self.known().and_then(Known::attaches).is_some();
+        let was_ever_attached = self.known().is_some_and(|known| known.epoch.0 != 0);
         Ok(match served.and(closed) {
             Ok(IncomingEnd::GivenBack) => Ended::GivenBack,
             Ok(IncomingEnd::NeverAttached) if !was_ever_attached => Ended::GivenBack,
@@ -485,14 +490,7 @@ impl Attachment {
 
     /// Writes down who connects, and the attach that a migrated guest brings about.
     async fn note_guests(&self, site: &Site, disk: &Disk, stats: &VhostBlkStats) -> Infallible {
-        let arrival = async {
-            let volume = disk.arrived().await;
-            // The guest has written elsewhere, so a new range begins.
-            if let Some(known) = self.known() {
-                self.learn(known.interrupted());
-            }
-            self.note_attach(site, volume.attach_info().epoch.0, &volume).await;
-        };
+        let arrival = async { self.note_attach(site, &disk.arrived().await).await };
         let front_ends = async {
             if let Some(alone) = site.alone() {
                 alone.note_front_ends(stats).await;

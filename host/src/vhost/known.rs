@@ -47,14 +47,27 @@ impl Known {
         Self::new(volume_id, None)
     }
 
-    /// The first and the last attach; `None` if there was none.
-    pub(super) fn attaches(self) -> Option<(u64, u64)> {
-        (self.epoch.0 != 0).then_some((self.first, self.epoch.0))
+    /// The first and the last attach of the range; `None` if it has not begun.
+    pub(super) const fn attaches(self) -> Option<(u64, u64)> {
+        match (self.first, self.epoch.0) {
+            (0, 0) => None,
+            (first, 0) => Some((first, first)),
+            range => Some(range),
+        }
+    }
+
+    /// Begins the range with the volume's last attach, unless it has begun: the guest of that
+    /// attach may wait here, or migrate here. A guest that migrates also ends an interruption.
+    pub(super) fn begun(self, found: &mds::Volume, incoming: bool) -> Self {
+        if self.attaches().is_none() || incoming && self.first == u64::MAX {
+            return Self { first: found.attach_epoch, ..Self::unattached(self.volume_id) };
+        }
+        self
     }
 
     /// Compares it with what the MDS says now.
     pub(super) fn since(self, found: &mds::Volume) -> Since {
-        match (self.epoch.0 == 0 || self.epoch.0 == found.attach_epoch, found.attached) {
+        match (self.attaches().is_none_or(|(_, last)| last == found.attach_epoch), found.attached) {
             (true, _) => Since::Nobody,
             (false, true) => Since::PerhapsUs,
             (false, false) => Since::Somebody,
@@ -66,11 +79,9 @@ impl Known {
         Self { first: u64::MAX, ..self }
     }
 
-    /// We have attached it under `epoch`. If this is our first attach, the range begins at
-    /// `before`.
-    pub(super) fn attached(self, before: u64, epoch: AttachEpoch) -> Self {
-        let first = self.attaches().map_or(before, |(first, _)| first);
-        Self { first: first.min(epoch.0), epoch, ..self }
+    /// We have attached it under `epoch`.
+    pub(super) fn attached(self, epoch: AttachEpoch) -> Self {
+        Self { first: self.first.min(epoch.0), epoch, ..self }
     }
 }
 
@@ -84,13 +95,17 @@ mod tests {
             |attach_epoch, attached| mds::Volume { attach_epoch, attached, ..Default::default() };
         let new = Known::unattached(VolumeId(7));
         assert_eq!((new.attaches(), new.since(&found(2, true))), (None, Since::Nobody));
-        let known = new.attached(2, AttachEpoch(3));
+        let begun = new.begun(&found(2, false), false);
+        assert_eq!(begun.epoch.0, 0, "attach 2 is not ours to give back");
+        assert_eq!(begun.begun(&found(3, true), false).since(&found(3, true)), Since::PerhapsUs);
+        let known = begun.attached(AttachEpoch(3));
+        assert_eq!(known.interrupted().begun(&found(4, true), true).attaches(), Some((4, 4)));
         assert_eq!(known.attaches(), Some((2, 3)), "the last writer's guest may wait here");
         assert_eq!(known.since(&found(3, true)), Since::Nobody, "our predecessor has it");
         assert_eq!(known.since(&found(3, false)), Since::Nobody, "we gave it back");
         assert_eq!(known.since(&found(4, true)), Since::PerhapsUs);
         assert_eq!(known.since(&found(4, false)), Since::Somebody);
-        assert_eq!(known.attached(3, AttachEpoch(4)).attaches(), Some((2, 4)));
-        assert_eq!(known.interrupted().attached(4, AttachEpoch(5)).attaches(), Some((5, 5)));
+        assert_eq!(known.attached(AttachEpoch(4)).attaches(), Some((2, 4)));
+        assert_eq!(known.interrupted().attached(AttachEpoch(5)).attaches(), Some((5, 5)));
     }
 }

@@ -171,7 +171,7 @@ async fn claim(
     let mut claim = Claim::take(&config.spec.socket, &config.spec.volume)?;
     let identify = async {
         let mut cluster = launcher.connect(NonZeroU64::new(claim.client()))?;
-        let volume_id = meant(&cluster, name, &claim).await?;
+        let volume_id = meant(&cluster, name, &claim, config.steal || config.spec.incoming).await?;
         if claim.identify(volume_id)? == Follows::Another {
             cluster = launcher.connect(NonZeroU64::new(claim.client()))?;
         }
@@ -183,14 +183,28 @@ async fn claim(
 
 /// Which volume the name means. A guest that waits here keeps its volume, even if another one has
 /// got the name since.
-async fn meant(cluster: &Cluster, name: &VolumeRef, claim: &Claim) -> Result<VolumeId, CliError> {
-    if let Some(before) = claim.served_before().filter(|_| claim.guest_runs()) {
-        match look_up_known(cluster, name, before).await {
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            found => return found.map(|_| before),
+async fn meant(
+    cluster: &Cluster,
+    name: &VolumeRef,
+    claim: &Claim,
+    takes: bool,
+) -> Result<VolumeId, CliError> {
+    let named = VolumeId(look_up_served(cluster, name, claim.served_before()).await?.id);
+    let awaited = claim.served_before().filter(|before| *before != named && claim.guest_runs());
+    let Some(before) = awaited else { return Ok(named) };
+    match look_up_known(cluster, name, before).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(named),
+        // Nobody may lose a volume that was not named.
+        Ok(found) if takes => {
+            let text = format!(
+                "the guest of this socket still runs, and its volume is called {} now; to serve it \
+                 on, leave out --steal and --incoming; for the new {name}, use another socket",
+                found.path
+            );
+            Err(CliError::new(ErrorKind::Conflict, text))
         }
+        found => found.map(|_| before),
     }
-    Ok(VolumeId(look_up_served(cluster, name, claim.served_before()).await?.id))
 }
 
 /// Serves metrics as soon as the address is free, until dropped.

@@ -131,7 +131,7 @@ async fn take<D: BlockDevice>(
     layer: LayerId,
     signals: &mut StopSignals,
 ) -> Result<Taken<D>, CliError> {
-    let attaches = Claim::attaches_beside(&spec.socket).filter(|_| !spec.incoming);
+    let attaches = Claim::attaches_beside(&spec.socket);
     let identity = Identity { layer: layer.0, attaches };
     let config = VhostBlkConfig { identity, ..spec.config() };
     let client = upgrade.client();

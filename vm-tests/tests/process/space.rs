@@ -127,12 +127,13 @@ async fn what_nobody_can_reach_leaves_the_disks() -> Result<()> {
 fn a_volume_may_have_its_own_trash_time() -> Result<()> {
     let cluster = Cluster::start("trash-time", 3, 1)?;
     let cases: [(&str, &[u64]); 3] =
-        [("--hours=168", &[168; 3]), ("--hours=0", &[]), ("--default", &[24; 3])];
+        [("--hours=168", &[168; 3]), ("--hours=1", &[1; 3]), ("--default", &[24; 3])];
     for (option, expected) in cases {
         cluster.ok(&["volume", "create", "before", "--size", "64M"])?;
         cluster.ok(&["trash", "keep", "before", "--hours", "5"])?;
         ensure!(cluster.json(&["volume", "info", "before", "--json"])?["trash_hours"] == 5);
         cluster.ok(&["trash", "keep", "before", option])?;
+        cluster.refused(&["trash", "keep", "before", "--hours=0"])?;
         cluster.ok(&["volume", "rename", "before", "disk"])?;
         cluster.ok(&["snapshot", "create", "disk@s"])?;
         cluster.ok(&["rollback", "disk@s"])?;

@@ -754,6 +754,16 @@ fn a_daemon_with_one_volume_follows_it_as_long_as_its_guest_runs() -> Result<()>
     cluster.ok(&["volume", "rename", "vm1", "old"])?;
     cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
     daemon.kill();
+    for option in ["--steal", "--incoming"] {
+        let said = cluster.refused(&[
+            "vhost-blk",
+            "vm1",
+            option,
+            "--socket",
+            &socket.to_string_lossy(),
+        ])?;
+        ensure!(said.contains("is called old now"), "{said}");
+    }
     let daemon = cluster.serve_on("vm1", &socket)?;
     ensure!(
         goes_on(&socket, &guest, &inflight) && !is_attached(&cluster)?,
@@ -804,6 +814,15 @@ fn a_waiting_guest_does_not_go_on_after_another_writer() -> Result<()> {
     ensure!(!goes_on(&socket, &guest, &inflight), "the next daemon has forgotten the other client");
     let after_reset = Inflight::get(&mut connect(&socket, &guest), 1);
     ensure!(goes_on(&socket, &guest, &after_reset), "a guest that was reset remembers nothing");
+
+    // The same for a guest that came to a destination of migrations.
+    many.json(&["detach", "vm1", "--force"])?;
+    many.json(&["attach", "vm1", "--incoming"])?;
+    let migrated = Inflight::get(&mut connect(&socket, &guest), 1);
+    many.json(&["detach", "vm1", "--force"])?;
+    thief(&cluster, "vhost-many-waits-third", "vm1")?.stop()?;
+    many.json(&["attach", "vm1"])?;
+    ensure!(!goes_on(&socket, &guest, &migrated), "a migrated guest is not checked");
     daemon.stop()?;
     cluster.shut_down()
 }

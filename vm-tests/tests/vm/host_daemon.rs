@@ -58,7 +58,8 @@ impl Host<'_> {
     fn plug(&self, arguments: &[&str]) -> Result<String> {
         let folder = self.libvirt.folder();
         let control = format!("--control={}/vhost-blk.control", folder.display());
-        let words = [&["vhost-blk", "plug", "--guest", "one", &control], arguments].concat();
+        let mds = format!("--mds={}", self.cluster.mds().join(","));
+        let words = [&["vhost-blk", "plug", "--guest", "one", &control, &mds], arguments].concat();
         self.libvirt.run_client(&folder.join("ogee"), &words)
     }
 
@@ -147,6 +148,7 @@ fn starting_a_domain_is_enough() -> Result<()> {
         libvirt.virsh(&["start", "one"]).err().context("a machine started without its disk")?;
     ensure!(format!("{refused:#}").contains("is it running?"), "{refused:#}");
     let daemon = host.daemon()?;
+    ensure!(host.plug(&["team/typo"]).is_err(), "a disk without a volume");
     host.plug(&["team/data"])?;
     let mut guest = libvirt.start_domain("one")?;
     ensure!(guest.console().has_heard(DATA_MARKER), "the guest does not see its data");

@@ -60,13 +60,16 @@ pub(crate) enum TrashCommand {
 pub(crate) fn run(tx: &mut Tx<'_>, command: &TrashCommand, now_unix_ms: u64) -> Step<Outcome> {
     match command {
         TrashCommand::DiscardVolume { path, owner, takes, until_unix_ms } => {
-            discard_volume(tx, (path, owner, *takes), (now_unix_ms, *until_unix_ms))
+            let time = time_in_trash(tx, path, now_unix_ms, *until_unix_ms)?;
+            discard_volume(tx, (path, owner, *takes), time)
         }
         TrashCommand::DiscardSnapshot { path, name, until_unix_ms } => {
-            discard_snapshot(tx, (path, name), (now_unix_ms, *until_unix_ms))
+            let time = time_in_trash(tx, path, now_unix_ms, *until_unix_ms)?;
+            discard_snapshot(tx, (path, name), time)
         }
         TrashCommand::Rollback { path, snapshot, ends, until_unix_ms } => {
-            keep_head(tx, (path, snapshot), (now_unix_ms, *until_unix_ms))?;
+            let time = time_in_trash(tx, path, now_unix_ms, *until_unix_ms)?;
+            keep_head(tx, (path, snapshot), time)?;
             clones::rollback_for_readers(tx, path, snapshot, *ends)?;
             // Nobody may have it attached now, and a guest still wait for its daemon with a page
             // cache of what the volume was. By the epoch the daemon sees that.
@@ -88,6 +91,14 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &TrashCommand, now_unix_ms: u64) -> 
             Ok(Outcome::Volume(Box::new(info::volume(tx, id, &row)?)))
         }
     }
+}
+
+/// From when until when something of the volume at `path` stays. The volume's own time goes before
+/// the one in the command: the path may have meant another volume when that was proposed.
+fn time_in_trash(tx: &Tx<'_>, path: &str, now_ms: u64, until_ms: u64) -> Step<(u64, u64)> {
+    // The command itself says what is wrong with the path.
+    let Ok((id, _)) = namespace::volume(tx, path) else { return Ok((now_ms, until_ms)) };
+    Ok((now_ms, hours_of(tx, id)?.map_or(until_ms, |hours| now_ms + u64::from(hours) * 3_600_000)))
 }
 
 /// The volume's own trash time, if it has one.

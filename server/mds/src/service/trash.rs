@@ -81,6 +81,12 @@ impl Core {
         &self,
         r: mds::SetTrashTimeRequest,
     ) -> Result<mds::Volume, CallError> {
+        if r.hours == Some(0) {
+            return Err(CallError::Argument {
+                what: "hours",
+                wanted: "at least 1; to delete at once, give --now",
+            });
+        }
         let command = TrashCommand::SetTime { path: names::path("path", &r.path)?, hours: r.hours };
         self.lead().await?;
         self.described(volumes::volume(self.propose(None, Command::Trash(command)).await?)?)
@@ -116,7 +122,9 @@ impl Core {
                 if info.attached_by.is_some() {
                     self.hub.ended(info.id, info.epoch);
                 }
-                Ok(mds::Discarded { until_unix_ms })
+                // A repeated call did not find the volume, and so not its time.
+                let row = self.read(|tx| Ok(tx.get::<DeletedVolumeRow>(&info.id)?))?;
+                Ok(mds::Discarded { until_unix_ms: row.map_or(0, |row| row.until_unix_ms) })
             }
             // A folder.
             _ => Ok(mds::Discarded::default()),

@@ -41,6 +41,6 @@ pub(crate) struct DeletedSnapshotRow {
 /// How long the trash keeps one volume and its snapshots. Without a row the cluster's time holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TrashTimeRow {
-    /// 0: they are deleted at once.
+    /// At least 1.
     pub(crate) hours: u32,
 }
