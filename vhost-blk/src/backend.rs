@@ -283,6 +283,11 @@ impl<D: BlockDevice> Backend<D> {
         queue.recorded.store(record.is_some(), Ordering::Release);
         *queue.record.lock().unwrap_or_else(PoisonError::into_inner) = record;
         queue.unrecovered.store(true, Ordering::Release);
+        if !self.is_new.load(Ordering::Acquire) {
+            // Decided here, in the order of the front end's messages. The queue's thread may run
+            // only after the front end has read the size, which looks like a new hypervisor.
+            self.arrival.get_or_init(|| Arrival::Back);
+        }
         if self.rings_in_use() == 0 {
             self.has_begun.store(true, Ordering::Release);
         }

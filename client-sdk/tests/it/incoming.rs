@@ -175,6 +175,14 @@ async fn io_waits_for_an_mds_and_an_attempt_ends_with_its_guest() {
     incoming.guest_left();
     let ended = within(waiting).await.expect("no panic").expect_err("its guest is gone");
     assert_eq!(ended.kind, IoErrorKind::Closed);
+    // An attempt that is on its way cannot be called back. No further one may follow it.
+    within(async {
+        let mut seen = 0;
+        while std::mem::replace(&mut seen, f.mds.calls("attach_volume")) != seen {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    })
+    .await;
     f.mds.come_back();
     write(&source, 0, pattern(2, 512)).await;
     assert_eq!(

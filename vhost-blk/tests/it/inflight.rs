@@ -293,6 +293,29 @@ fn a_guest_that_boots_is_told_from_one_that_was_migrated() {
     }
 }
 
+/// The stopped source of a migration reconnects, and is told to read the disk's size. If that made
+/// it a new hypervisor, it would take the volume from the guest that runs at the destination.
+#[test]
+fn reading_the_size_does_not_turn_a_guest_that_comes_back_into_a_migrated_one() {
+    let device = FaultDevice::new(MemoryDevice::new(MIB));
+    let server = start(&device, 1);
+    let guest = Guest::new();
+    let mut front = tracked(&server, &guest);
+    let mut ring = Ring::start(&mut front, &guest, 0, FEATURES);
+    let data = ring.data();
+    assert_eq!(ring.call(IN, 0, &[(data, 512, WRITE)], false).0, OK);
+    drop(front);
+
+    let mut front = tracked(&server, &guest);
+    let before = device.arrivals().len();
+    // Its thread comes to the ring late, as on a busy host.
+    ring.restart_disabled(&mut front, 1);
+    config(&mut front, 0, 60).unwrap();
+    front.set_vring_enable(0, true).unwrap();
+    wait_until("the ring has started", || device.arrivals().len() > before);
+    assert_eq!(device.arrivals()[before], Arrival::Back);
+}
+
 fn channel(front: &mut Frontend) -> UnixStream {
     let (ours, theirs) = UnixStream::pair().unwrap();
     ours.set_read_timeout(Some(support::PATIENCE)).unwrap();

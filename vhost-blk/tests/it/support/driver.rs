@@ -245,12 +245,17 @@ impl<'a> Ring<'a> {
 
     /// Starts the ring again where it was, as after a reconnect.
     pub fn restart(&mut self, front: &mut Frontend, avail_base: u16) {
+        self.restart_disabled(front, avail_base);
+        front.set_vring_enable(self.index, true).unwrap();
+    }
+
+    /// The same, but the ring is not enabled yet.
+    pub fn restart_disabled(&mut self, front: &mut Frontend, avail_base: u16) {
         front.set_vring_num(self.index, self.size).unwrap();
         self.say_addresses(front);
         front.set_vring_base(self.index, avail_base).unwrap();
         front.set_vring_call(self.index, &self.call).unwrap();
         front.set_vring_kick(self.index, &self.kick).unwrap();
-        front.set_vring_enable(self.index, true).unwrap();
     }
 
     /// Says where the ring is, and whether it is logged: once more for a ring that runs, as a front
