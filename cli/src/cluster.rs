@@ -69,7 +69,7 @@ pub(crate) enum ClusterCommand {
     /// Whether daemons may be stopped for a while: ends with 4 if guests would have to wait
     #[command(
         after_help = "Examples:\n  ogee cluster ok-to-stop 4             # chunkserver 4\n  \
-        ogee cluster ok-to-stop 4 5 --mds 2   # a host with two disks and a node of the MDS\n  \
+        ogee cluster ok-to-stop 4 5 --mds-node 2   # a host with two disks and a node of the MDS\n  \
         until ogee cluster ok-to-stop 4; do sleep 5; done; systemctl restart ogee-chunkserver@disk1"
     )]
     OkToStop(OkToStopArgs),
@@ -125,11 +125,11 @@ pub(crate) struct MovesArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct OkToStopArgs {
     /// Chunkservers, all at once: ogee cluster chunkservers
-    #[arg(value_name = "CHUNKSERVER", required_unless_present = "mds", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(value_name = "CHUNKSERVER", required_unless_present = "mds_node", value_parser = clap::value_parser!(u32).range(1..))]
     chunkservers: Vec<u32>,
     /// Nodes of the MDS: ogee mds ls
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u32).range(1..))]
-    mds: Vec<u32>,
+    mds_node: Vec<u32>,
 }
 
 /// Arguments of `cluster rebalance`.

@@ -114,6 +114,9 @@ def bootstrap(root, suite, architectures, packages, log):
     print(f"compat: making a chroot of Debian {suite} in {root}", flush=True)
     command = ["mmdebstrap", "--mode=root", "--variant=apt", f"--architectures={architectures}"]
     command += ["--aptopt=Apt::Install-Recommends \"false\""]
+    # The chroot uses this host's mirror, so it follows this host's rule for old package lists.
+    rule = run(["apt-config", "dump", "Acquire::Check-Valid-Until"], 30, log).stdout.strip()
+    command += [f"--aptopt={rule}"] if rule else []
     command += [f"--include={','.join(packages)}"] if packages else []
     done = run([*command, suite, new, MIRROR], 1800, log)
     if done.returncode != 0:
@@ -121,7 +124,8 @@ def bootstrap(root, suite, architectures, packages, log):
         raise Failure(f"mmdebstrap {suite}: {done.stdout[-600:]}")
     # Not by mmdebstrap's --dpkgopt: it then filters each package with a Python program.
     (new / "etc/dpkg/dpkg.cfg.d/small").write_text(
-        "".join(f"path-exclude=/usr/share/{x}/*\n" for x in ("doc", "man", "locale")))
+        "force-unsafe-io\n"
+        + "".join(f"path-exclude=/usr/share/{x}/*\n" for x in ("doc", "man", "locale")))
     # No package may start a daemon.
     policy = new / "usr/sbin/policy-rc.d"
     policy.write_text("#!/bin/sh\nexit 101\n")

@@ -78,7 +78,7 @@ def nbd_client(chroot, uri):
     if "nbd-client" not in listed.replace("nbd-client:", ""):
         raise Failure(f"nbd-client -l: {listed[-300:]}")
     if not Path("/sys/module/nbd").is_dir():
-        raise NotRun("this kernel has no module nbd; only `nbd-client -l` was tried")
+        raise NotRun("only `nbd-client -l` was tried; the rest needs `modprobe nbd`")
     device = next(f"/dev/{x.name}" for x in sorted(Path("/sys/block").glob("nbd*"))
                   if not (x / "pid").exists())
     chroot.run(["nbd-client", "-unix", path, "-N", "nbd-client", device])

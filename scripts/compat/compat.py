@@ -69,6 +69,7 @@ def all_rows():
         for kind, machine in guests.MACHINES.items():
             yield Row("qemu", kind, release, f"QEMU: {machine.title}", guests.boot)
         yield Row("libvirt", "", release, "libvirt: `virsh start`", libvirt.start)
+        yield Row("libvirt", "install", release, "libvirt: `virt-install`", libvirt.start)
         if release != "12":
             yield Row("", "libblkio", release, clients.CLIENTS["libblkio"][0], clients.use)
     for kind, (title, _, _) in clients.CLIENTS.items():

@@ -87,8 +87,9 @@ MACHINES = {
 class Console:
     """What a guest prints, in a file."""
 
-    def __init__(self, path):
+    def __init__(self, path, known_sign=""):
         self.path = path
+        self.bad_signs = [sign for sign in ("Kernel panic", known_sign) if sign]
 
     def lines(self):
         """The whole lines that it printed so far."""
@@ -103,7 +104,7 @@ class Console:
         while True:
             said = [line[line.index("COMPAT "):] for line in self.lines() if "COMPAT " in line]
             wrong = [line for line in said if line not in (done, f"COMPAT read {MARKER}")]
-            wrong += [line for line in self.lines() if "Kernel panic" in line]
+            wrong += [line for line in self.lines() if any(x in line for x in self.bad_signs)]
             if wrong:
                 raise Failure(f"the guest says: {wrong[0]}")
             if said.count(done) >= boots:
@@ -121,7 +122,7 @@ class Guest:
     """A running QEMU."""
 
     def __init__(self, chroot, machine, socket_name, console_path):
-        self.console = Console(console_path)
+        self.console = Console(console_path, machine.known_sign)
         self.qmp_path = chroot.run_dir / "qmp"
         self.qmp_path.unlink(missing_ok=True)
         with console_path.open("wb") as out:

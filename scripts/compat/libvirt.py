@@ -4,6 +4,7 @@ The chroot is the host: it has the host's daemon, libvirtd and the hook. There i
 AppArmor in it.
 """
 
+import re
 import subprocess
 import time
 
@@ -24,6 +25,7 @@ cgroup_controllers = []
 stdio_handler = "file"
 """
 OGEE = "/usr/local/bin/ogee"
+VIRSH = ["virsh", "--quiet", "--connect", "qemu:///system"]
 CONTROL = "/run/ogee/vhost-blk.control"
 
 
@@ -47,9 +49,11 @@ def set_up(chroot, cluster):
 
 
 def start(row, chroot, cluster, images):
-    """Defines a domain, starts, resets and destroys it."""
+    """Defines a domain, starts and resets it, plugs a disk in, and destroys it."""
     set_up(chroot, cluster)
-    row.versions = chroot.version("libvirt-daemon")
+    package = "virtinst" if row.kind == "install" else "libvirt-daemon"
+    chroot.ready([package])
+    row.versions = chroot.version(package)
     clone(row.name, "amd64", cluster, images)
     serve = ["env", f"OGEE_MDS={cluster.env['OGEE_MDS']}", OGEE, "vhost-blk", "serve"]
     serve += ["--control", CONTROL, "--socket-mode", "660", "--socket-group", "libvirt-qemu"]
@@ -57,7 +61,7 @@ def start(row, chroot, cluster, images):
     log = chroot.run_dir / row.name
     with Daemon(chroot.command(serve), log.with_suffix(".daemon")) as daemon, \
             Daemon(chroot.command(libvirtd), log.with_suffix(".libvirtd"), ready="") as virtd:
-        machine(row, chroot)
+        machine(row, chroot, cluster)
         if row.name in chroot.run([OGEE, "vhost-blk", "ls", "--control", CONTROL]).stdout:
             raise Failure("the volume is still attached after `virsh destroy`")
         virtd.stop()
@@ -65,8 +69,19 @@ def start(row, chroot, cluster, images):
     check(row.name, cluster, images)
 
 
-def machine(row, chroot):
-    """The life of the domain."""
+def install(row, chroot, cluster):
+    """Makes and starts the domain by virt-install, with the options that the guide prints."""
+    guide = (cluster.source / "docs/guide/libvirt.md").read_text()
+    options = re.search("```\n(--memorybacking.*?)```", guide, re.DOTALL)[1]
+    options = options.replace("\\\n", "").replace("vm1", row.name)
+    options += f" --name {row.name} --memory 512 --import --osinfo linux2020 --virt-type qemu"
+    options += " --cpu qemu64 --network none --graphics none --noautoconsole"
+    options += f" --serial file,path={INSIDE}/{row.name}.console"
+    chroot.run(["virt-install", "--connect", "qemu:///system", *options.split()])
+
+
+def define(row, chroot):
+    """Makes and starts the domain as `ogee libvirt-xml` prints it."""
     xml = [OGEE, "libvirt-xml", row.name, "--domain", "--memory", "512M", "--virt-type", "qemu"]
     said = chroot.run(xml).stdout
     console = f"<serial type='file'><source path='{INSIDE}/{row.name}.console'/></serial>"
@@ -74,18 +89,27 @@ def machine(row, chroot):
         raise Failure(f"`ogee libvirt-xml` prints no console: {said[-300:]}")
     file = chroot.run_dir / "domain.xml"
     file.write_text(said.replace("<serial type='pty'/>", console))
-    virsh = ["virsh", "--quiet", "--connect", "qemu:///system"]
+    chroot.run([*VIRSH, "define", "--validate", f"{INSIDE}/domain.xml"])
+    chroot.run([*VIRSH, "start", row.name])
+
+
+def machine(row, chroot, cluster):
+    """The life of the domain."""
     # The first call waits for libvirtd, which asks QEMU what it can do.
     chroot.run(["sh", "-c", "for i in $(seq 600); do virsh -c qemu:///system version && exit; "
                 "sleep 0.1; done; exit 1"], 200)
-    chroot.run([*virsh, "define", "--validate", f"{INSIDE}/domain.xml"])
     end = time.monotonic() + row.limit
     guest = Console(chroot.run_dir / f"{row.name}.console")
     try:
-        chroot.run([*virsh, "start", row.name])
+        if row.kind == "install":
+            install(row, chroot, cluster)
+        else:
+            define(row, chroot)
         guest.expect(1, end)
-        chroot.run([*virsh, "reset", row.name])
+        chroot.run([*VIRSH, "reset", row.name])
         guest.expect(2, end)
+        cluster.ogee("volume", "create", f"{row.name}-data", "--size", "64M")
+        chroot.run([OGEE, "vhost-blk", "plug", f"{row.name}-data", "--guest", row.name])
     finally:
-        chroot.run([*virsh, "destroy", row.name], check=False)
-        chroot.run([*virsh, "undefine", row.name], check=False)
+        chroot.run([*VIRSH, "destroy", row.name], check=False)
+        chroot.run([*VIRSH, "undefine", row.name], check=False)

@@ -218,3 +218,45 @@ fn the_commands_that_take_volumes_are_known() {
     found.sort();
     assert_eq!(found, expected);
 }
+
+/// The calls of `ogee` in a line for a shell.
+fn calls_in(line: &str) -> impl Iterator<Item = Vec<&str>> {
+    let code = line.split('#').next().unwrap_or_default();
+    code.split(['|', '&', ';', '>', '<']).filter_map(|command| {
+        let is_prefix = |word: &&str| *word == "until" || word.ends_with('$');
+        let words: Vec<_> = command.split_whitespace().skip_while(is_prefix).collect();
+        (words.first() == Some(&"ogee")).then_some(words)
+    })
+}
+
+#[test]
+fn every_command_that_the_guide_prints_is_understood() {
+    let guide = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guide");
+    let (mut count, mut wrong) = (0, vec![]);
+    for page in std::fs::read_dir(guide).expect("the guide") {
+        let text = std::fs::read_to_string(page.expect("a page").path()).expect("text");
+        let text = text.replace("\\\n", "");
+        for call in text.split("```").skip(1).step_by(2).flat_map(str::lines).flat_map(calls_in) {
+            count += 1;
+            wrong.extend(parse(&call).err().map(|e| format!("{}: {e}", call.join(" "))));
+        }
+    }
+    assert!(count > 100 && wrong.is_empty(), "of {count}: {wrong:#?}");
+}
+
+/// clap panics when such an option is given.
+#[test]
+fn no_option_has_the_name_of_a_global_one_and_another_type() {
+    let top = Cli::command();
+    let mut commands: Vec<_> = top.get_subcommands().collect();
+    while let Some(command) = commands.pop() {
+        commands.extend(command.get_subcommands());
+        for own in command.get_arguments() {
+            let clashes = |global: &clap::Arg| {
+                global.get_id() == own.get_id()
+                    && global.get_value_parser().type_id() != own.get_value_parser().type_id()
+            };
+            assert!(!top.get_arguments().any(clashes), "{} {}", command.get_name(), own.get_id());
+        }
+    }
+}

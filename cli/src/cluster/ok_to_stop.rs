@@ -65,7 +65,7 @@ fn mds_objection(status: &m::ClusterStatusReply, ids: &[u32]) -> Result<Option<S
 /// `Conflict`: better not. The MDS does not answer, or somebody is unknown.
 pub(super) async fn run(context: &Context, args: OkToStopArgs) -> Result<(), CliError> {
     let mds = context.mds()?;
-    let view = OkToStopView { ok: true, chunkservers: args.chunkservers, mds: args.mds };
+    let view = OkToStopView { ok: true, chunkservers: args.chunkservers, mds: args.mds_node };
     let mut objections = vec![];
     if !view.chunkservers.is_empty() {
         let request = m::CheckStopRequest { chunkservers: view.chunkservers.clone() };

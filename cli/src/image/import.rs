@@ -5,7 +5,7 @@
 //! error or SIGINT the half-made one is deleted.
 
 use super::checksum::WantedChecksum;
-use super::kind::gpt_sector_bytes;
+use super::kind::{FileKind, gpt_sector_bytes, recognise};
 use super::open::{Image, ImageFormat, Opened, Wanted};
 use super::qemu::Allowed;
 use super::upload::Copied;
@@ -242,12 +242,16 @@ fn sector_bytes(image: &Image, wanted: Option<u32>) -> Result<u32, CliError> {
 }
 
 /// What the user should know before the disk is used.
-fn warnings(
+pub(super) fn warnings(
     image: &Image,
     size_bytes: u64,
     wanted_bytes: Option<u64>,
 ) -> Result<Vec<String>, CliError> {
     let mut all = vec![];
+    if let FileKind::Packed(_) = recognise(&image.head()?, &[]) {
+        let what = "the disk begins like a compressed file, and is imported as it is";
+        all.push(format!("{what}: --format raw unpacks nothing"));
+    }
     let snapshots = image.snapshot_names()?;
     if !snapshots.is_empty() {
         let what = "the image's internal snapshots are not imported, only its current state";

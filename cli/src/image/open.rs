@@ -427,7 +427,7 @@ fn is_vhd_difference(footer: &[u8]) -> bool {
 fn unknown(path: &Path) -> CliError {
     let text = format!(
         "{} is not known as a disk image: it has no partition table and no file system; if it is \
-         the plain bytes of a disk, say so: --format raw",
+         the plain bytes of a disk, unpack it first if it is compressed, and say so: --format raw",
         path.display()
     );
     CliError::new(ErrorKind::Usage, text)

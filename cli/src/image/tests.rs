@@ -355,3 +355,16 @@ async fn images_of_other_tools_than_qemu_are_read() {
     }
     assert_eq!(count, 7);
 }
+
+#[tokio::test]
+async fn a_compressed_file_that_is_called_raw_gets_a_warning() {
+    let folder = folder();
+    sh(folder.path(), "gzip -1k disk.raw");
+    for (name, warns) in [("disk.raw.gz", true), ("disk.raw", false)] {
+        let image = open_with(&folder.path().join(name), ImageFormat::Raw, NOTHING)
+            .await
+            .expect("the user said so");
+        let said = super::import::warnings(&image, DISK_BYTES as u64, None).expect("read").concat();
+        assert_eq!(said.contains("unpacks nothing"), warns, "{said}");
+    }
+}

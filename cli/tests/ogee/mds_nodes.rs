@@ -67,6 +67,10 @@ fn a_cluster_outlives_the_node_that_it_began_with() {
         String::from_utf8_lossy(&cluster.run(&["status", "--mds", &all]).stdout)
             .contains("; 1 more may fail")
     });
+    cluster.refused(
+        &["cluster", "ok-to-stop", "--mds-node", "1", "--mds-node", "2", "--mds", &all],
+        4,
+    );
     assert!(cluster.refused(&["mds", "rm", "9", "--mds", &all], 3).contains("ogee mds ls"));
     assert_eq!(cluster.json(&["mds", "rm", "1", "--mds", &all])["removed"], 1);
     assert_eq!(
