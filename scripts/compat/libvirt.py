@@ -75,7 +75,7 @@ def install(row, chroot, cluster):
     options = re.search("```\n(--memorybacking.*?)```", guide, re.DOTALL)[1]
     options = options.replace("\\\n", "").replace("vm1", row.name)
     options += f" --name {row.name} --memory 512 --import --osinfo linux2020 --virt-type qemu"
-    options += " --cpu qemu64 --network none --graphics none --noautoconsole"
+    options += " --vcpus 1 --cpu qemu64 --network none --graphics none --noautoconsole"
     options += f" --serial file,path={INSIDE}/{row.name}.console"
     chroot.run(["virt-install", "--connect", "qemu:///system", *options.split()])
 

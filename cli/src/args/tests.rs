@@ -238,7 +238,10 @@ fn every_command_that_the_guide_prints_is_understood() {
         let text = text.replace("\\\n", "");
         for call in text.split("```").skip(1).step_by(2).flat_map(str::lines).flat_map(calls_in) {
             count += 1;
-            wrong.extend(parse(&call).err().map(|e| format!("{}: {e}", call.join(" "))));
+            let with_repo = [&call[..], &["--repo", "file:///r"]].concat();
+            if !(text.contains("OGEE_REPO=") && parse(with_repo).is_ok()) {
+                wrong.extend(parse(&call).err().map(|e| format!("{}: {e}", call.join(" "))));
+            }
         }
     }
     assert!(count > 100 && wrong.is_empty(), "of {count}: {wrong:#?}");

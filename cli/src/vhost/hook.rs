@@ -78,13 +78,16 @@ async fn detach(control: &Path, socket: PathBuf, domain: &str) -> Result<(), Cli
 fn disks(xml: &str, folder: &Path) -> Result<Vec<Spec>, CliError> {
     let document = roxmltree::Document::parse(xml)
         .map_err(|e| CliError::caused(ErrorKind::Usage, "the machine's XML", e))?;
+    // QEMU wants a queue for each CPU, unless the disk names a number.
+    let cpus = document.root_element().children().find(|node| node.has_tag_name("vcpu"));
+    let cpus = cpus.and_then(|node| node.text()?.trim().parse().ok()).unwrap_or(1);
     let disk = |disk: roxmltree::Node<'_, '_>| {
         let part = |name| disk.children().find(|child| child.has_tag_name(name));
         let socket = PathBuf::from(part("source")?.attribute("path")?);
         let volume = socket.strip_prefix(folder).ok()?.to_str()?.strip_suffix(".sock")?.to_owned();
         let queues = part("driver").and_then(|driver| driver.attribute("queues")?.parse().ok());
         let queues =
-            queues.unwrap_or(1).clamp(ogee_vhost_blk::NUM_QUEUES_DEFAULT, VHOST_QUEUES_MAX);
+            queues.unwrap_or(cpus).clamp(ogee_vhost_blk::NUM_QUEUES_DEFAULT, VHOST_QUEUES_MAX);
         let read_only = volume.contains('@');
         Some(Spec { read_only, queues, ..Spec::new(volume, socket) })
     };
@@ -113,6 +116,9 @@ mod tests {
         let second =
             Spec { queues, read_only: true, ..spec("team/db@v1", "/run/ogee/team/db@v1.sock") };
         assert_eq!(found, [first, second]);
+        let large = xml.replace("<devices>", "<vcpu>16</vcpu><devices>");
+        let found = disks(&large, Path::new("/run/ogee")).expect("good");
+        assert_eq!((found[0].queues, found[1].queues), (12, 16));
         assert!(disks("<domain>", Path::new("/")).is_err());
     }
 }
