@@ -200,7 +200,8 @@ pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), 
     if state.copy_unix_ms == 0 && !args.dry_run && !args.without_copy {
         // Once this is done, a copy that turns up later is of no use.
         let planned = finish(true).await.map_err(failed)?;
-        if planned.volumes == 0 && !planned.unknown.is_empty() {
+        // Also if no data were reported: chunkservers that just started may not show them yet.
+        if planned.volumes == 0 {
             return Err(CliError::new(ErrorKind::Conflict, NO_COPY));
         }
     }

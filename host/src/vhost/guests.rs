@@ -7,7 +7,7 @@
 //! to the MDS, so that it can be attached elsewhere, and stays in the state file until then.
 
 use super::daemon::Site;
-use super::known::Known;
+use super::known::{Known, Since};
 use super::state::Kept;
 use crate::open::look_up_known;
 use crate::process::this_boot;
@@ -70,13 +70,10 @@ pub(super) async fn give_back(site: Arc<Site>, kept: Kept) {
     site.book.forget(&kept).await;
 }
 
-async fn given_back(
-    site: &Site,
-    name: &VolumeRef,
-    Known { volume_id, epoch, .. }: Known,
-) -> Result<(), String> {
+async fn given_back(site: &Site, name: &VolumeRef, known: Known) -> Result<(), String> {
+    let Known { volume_id, epoch, .. } = known;
     match look_up_known(&site.cluster, name, volume_id).await {
-        Ok(found) if found.attached && found.attach_epoch == epoch.0 => {}
+        Ok(found) if found.attached && epoch.0 != 0 && known.since(&found) == Since::Nobody => {}
         Err(error) if error.kind() != crate::error::ErrorKind::NotFound => {
             return Err(error.chain());
         }

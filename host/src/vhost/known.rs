@@ -11,6 +11,10 @@ use ogee_common::id::{AttachEpoch, VolumeId};
 use ogee_proto::mds;
 use serde::{Deserialize, Serialize};
 
+/// `ogee mds recover` adds this to the epoch of every volume (`server/mds/src/recover.rs`). That is
+/// no attach, and guests go on.
+const RECOVERY_SKIPS: u64 = 1 << 20;
+
 /// See the module.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -67,7 +71,13 @@ impl Known {
 
     /// Compares it with what the MDS says now.
     pub(super) fn since(self, found: &mds::Volume) -> Since {
-        match (self.attaches().is_none_or(|(_, last)| last == found.attach_epoch), found.attached) {
+        let is_last = |(_, last)| {
+            found
+                .attach_epoch
+                .checked_sub(last)
+                .is_some_and(|more| more.is_multiple_of(RECOVERY_SKIPS))
+        };
+        match (self.attaches().is_none_or(is_last), found.attached) {
             (true, _) => Since::Nobody,
             (false, true) => Since::PerhapsUs,
             (false, false) => Since::Somebody,
@@ -104,6 +114,8 @@ mod tests {
         assert_eq!(known.since(&found(3, true)), Since::Nobody, "our predecessor has it");
         assert_eq!(known.since(&found(3, false)), Since::Nobody, "we gave it back");
         assert_eq!(known.since(&found(4, true)), Since::PerhapsUs);
+        assert_eq!(known.since(&found(3 + 2 * RECOVERY_SKIPS, false)), Since::Nobody);
+        assert_eq!(known.since(&found(4 + RECOVERY_SKIPS, false)), Since::Somebody);
         assert_eq!(known.since(&found(4, false)), Since::Somebody);
         assert_eq!(known.attached(AttachEpoch(4)).attaches(), Some((2, 4)));
         assert_eq!(known.interrupted().attached(AttachEpoch(5)).attaches(), Some((5, 5)));

@@ -43,7 +43,7 @@ fn hosts(cluster: &Cluster) -> Result<Vec<String>> {
 
 /// Waits until the chunkservers keep a copy of the metadata as it is now: they ask for it every two
 /// seconds.
-fn wait_for_copies(cluster: &Cluster) -> Result<()> {
+pub(crate) fn wait_for_copies(cluster: &Cluster) -> Result<()> {
     let backup = cluster.folder().join("metadata");
     cluster.ok(&["mds", "backup", &backup.display().to_string()])?;
     let newest = std::fs::read(&backup)?;
@@ -54,6 +54,18 @@ fn wait_for_copies(cluster: &Cluster) -> Result<()> {
         let copy = std::fs::read(&kept).unwrap_or_default();
         Ok((copy.get(mark.clone()) == newest.get(mark.clone())).then_some(()))
     })
+}
+
+/// Deletes the only MDS node's data, and starts a new one at its address as the guide says.
+pub(crate) fn lose_metadata(cluster: &mut Cluster) -> Result<()> {
+    cluster.kill("mds-1")?;
+    let folder = metadata(cluster)?;
+    std::fs::remove_dir_all(&folder)?;
+    let config = folder.with_file_name("mds.toml");
+    let text = std::fs::read_to_string(&config)?;
+    std::fs::write(&config, text.replace("bootstrap = false", "bootstrap = true"))?;
+    ensure!(cluster.revive().is_err(), "an empty MDS must not look well");
+    Ok(())
 }
 
 fn recover(cluster: &Cluster, volumes: u64) -> Result<Value> {
@@ -197,31 +209,16 @@ async fn all_metadata_is_lost_and_comes_back_from_the_chunkservers() -> Result<(
     let before = contents(&sdk, &names).await?;
     wait_for_copies(&cluster)?;
 
-    cluster.kill("mds-1")?;
-    let folder = metadata(&cluster)?;
-    std::fs::remove_dir_all(&folder)?;
-    // As the documentation says: a new metadata server, allowed to begin anew, at the old address.
-    let config = folder.parent().context("a folder")?.join("mds.toml");
-    let text = std::fs::read_to_string(&config)?;
-    std::fs::write(&config, text.replace("bootstrap = false", "bootstrap = true"))?;
-    ensure!(cluster.revive().is_err(), "an empty MDS must not look well");
+    lose_metadata(&mut cluster)?;
     load.goes_on(&running, 100).await?;
 
-    // One copy is damaged and the others are away: nothing is put in their place. With one that is
-    // whole it goes on.
+    // Every copy is lost too: one is damaged, the others are deleted.
     let kept = |n: u64| data(&cluster, n).join("metadata-copy");
-    let away = |n: u64| kept(n).with_extension("away");
     let mut damaged = std::fs::read(kept(1))?;
     let middle = damaged.len() / 2;
     damaged[middle] ^= 1;
     std::fs::write(kept(1), damaged)?;
-    (2..=3).try_for_each(|n| std::fs::rename(kept(n), away(n)))?;
-    let refused = cluster.refused(&["mds", "recover"])?;
-    ensure!(
-        refused.contains("nothing was changed") && refused.contains("--from FILE"),
-        "{refused}"
-    );
-    std::fs::rename(away(2), kept(2))?;
+    (2..=3).try_for_each(|n| std::fs::remove_file(kept(n)))?;
 
     recover(&cluster, 1 + u64::from(2 * PAIRS))?;
     ensure!(contents(&sdk, &names).await? == before, "contents have changed");
@@ -235,6 +232,36 @@ async fn all_metadata_is_lost_and_comes_back_from_the_chunkservers() -> Result<(
     running.finish().await?;
     load.verify(&volume).await?;
     volume.detach().await?;
+    cluster.shut_down()
+}
+
+/// As on disks that an older build wrote. The chunkservers are restarted too.
+#[test]
+fn without_copy_and_catalog_a_recovery_changes_nothing_and_asks_for_a_backup() -> Result<()> {
+    let mut cluster = Cluster::start("no-catalog", 3, 1)?;
+    cluster.ok(&["volume", "create", "disk", "--size", "16M"])?;
+    wait_for_copies(&cluster)?;
+    for n in 1..=3 {
+        cluster.kill(&format!("cs-{n}"))?;
+        std::fs::write(data(&cluster, n).join("metadata-copy"), "")?;
+        let open = || Ok(ogee_disk::open_meta(&data(&cluster, n).join("meta")).ok());
+        let store = wait_for("the last thread of the chunkserver to end", WAIT, open)?;
+        store.replace_all(&[ogee_disk::meta::Table::new(42, "catalog")], vec![])?;
+    }
+    lose_metadata(&mut cluster)?;
+    let refused = cluster.refused(&["mds", "recover"])?;
+    ensure!(
+        refused.contains("nothing was changed") && refused.contains("--from FILE"),
+        "{refused}"
+    );
+    cluster.ok(&[
+        "mds",
+        "recover",
+        "--from",
+        &cluster.folder().join("metadata").to_string_lossy(),
+    ])?;
+    cluster.revive()?;
+    cluster.checksum("disk")?;
     cluster.shut_down()
 }
 

@@ -826,3 +826,26 @@ fn a_waiting_guest_does_not_go_on_after_another_writer() -> Result<()> {
     daemon.stop()?;
     cluster.shut_down()
 }
+
+/// A recovery raises every attach epoch. The daemon must not take that for another writer.
+#[test]
+fn guests_go_on_when_their_daemon_is_restarted_after_a_recovery_of_the_metadata() -> Result<()> {
+    let mut cluster = Cluster::start("vhost-recovered", 3, 1)?;
+    cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
+    let mut many = Many::new(&cluster, "vhost-recovered-before");
+    let daemon = many.start()?;
+    many.json(&["attach", "vm1"])?;
+    let (socket, guest) = (many.socket("vm1"), Guest::new());
+    let inflight = Inflight::get(&mut connect(&socket, &guest), 1);
+    crate::old_metadata::wait_for_copies(&cluster)?;
+    crate::old_metadata::lose_metadata(&mut cluster)?;
+    cluster.ok(&["mds", "recover"])?;
+    cluster.revive()?;
+    daemon.stop()?;
+    let mut many = Many::new(&cluster, "vhost-recovered-after");
+    let daemon = many.start()?;
+    let listed = many.listed("vm1")?;
+    ensure!(listed["state"] == "serving" && goes_on(&socket, &guest, &inflight), "{listed}");
+    daemon.stop()?;
+    cluster.shut_down()
+}

@@ -7,11 +7,14 @@
 //!
 //! An MDS whose metadata went back in time is recognised by the mark, and mended with the copy.
 //! Invariants: the mark is durable before anything that came with it is done; a mark of an outdated
-//! MDS is never remembered (the MDS says so); a copy is replaced whole.
+//! MDS is never remembered (the MDS says so); a copy is replaced whole. If the file is lost, the
+//! [`Catalog`] takes its place.
 
+use super::catalog::Catalog;
 use super::mds_channel::MdsChannel;
 use bytes::Bytes;
 use ogee_common::checksum::crc32c;
+use ogee_disk::meta::MetaStore;
 use ogee_disk::{DataDir, DiskError, DiskErrorKind};
 use ogee_proto::mds;
 use ogee_proto::metadata_copy::MetadataCopy;
@@ -60,11 +63,12 @@ struct Known {
 }
 
 /// See the module's documentation.
-#[derive(Debug)]
 pub(super) struct MetadataKeeper {
     dir: DataDir,
     known: Mutex<Known>,
     fetching: AtomicBool,
+    /// `None` until the store is open.
+    catalog: Arc<Mutex<Option<Catalog>>>,
 }
 
 impl MetadataKeeper {
@@ -90,7 +94,16 @@ impl MetadataKeeper {
         let copy =
             copy.and_then(|bytes| MetadataCopy::decode(&bytes.into()).ok()).map(|copy| copy.mark);
         let known = Mutex::new(Known { seen, copy });
-        Ok(Arc::new(Self { dir, known, fetching: AtomicBool::new(false) }))
+        Ok(Arc::new(Self { dir, known, fetching: AtomicBool::new(false), catalog: Arc::default() }))
+    }
+
+    /// The store is open. If its catalog is not as new as the copy, a copy is fetched again.
+    pub(super) fn keep_catalog_in(&self, meta: Arc<dyn MetaStore>) {
+        let mut catalog = Catalog::new(meta);
+        let mark =
+            catalog.read().and_then(|bytes| Some(MetadataCopy::decode_head(&bytes).ok()?.mark));
+        self.lock().copy.take_if(|copy| Some(&*copy) != mark.as_ref());
+        *self.catalog.lock().unwrap_or_else(PoisonError::into_inner) = Some(catalog);
     }
 
     fn lock(&self) -> MutexGuard<'_, Known> {
@@ -170,23 +183,30 @@ impl MetadataKeeper {
             .map_err(|_| Status::data_loss("a copy without cluster"))?;
         let mark = first.mark.clone().unwrap_or_default();
         let copy = MetadataCopy { cluster, mark, taken_unix_ms: first.taken_unix_ms, pages };
-        let dir = self.dir.clone();
-        let written =
-            ogee_common::sim::spawn_blocking(move || dir.write_small(COPY_FILE, &copy.encode()))
-                .await;
+        let (dir, catalog) = (self.dir.clone(), self.catalog.clone());
+        let write = move || -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+            let bytes = copy.encode();
+            // The file first: on a full disk that fails, and the store is left alone.
+            dir.write_small(COPY_FILE, &bytes)?;
+            let mut catalog = catalog.lock().unwrap_or_else(PoisonError::into_inner);
+            Ok(catalog.as_mut().map_or(Ok(()), |catalog| catalog.write(&bytes))?)
+        };
+        let written = ogee_common::sim::spawn_blocking(write).await;
         let written = written.map_err(|e| Status::unavailable(e.to_string()))?;
         written.map_err(|e| Status::unavailable(format!("keep a copy of the metadata: {e}")))?;
         Ok(first.mark)
     }
 
-    /// The bytes of the copy, if there is one that is not damaged.
+    /// The bytes of the copy, or else of the catalog, if they are not damaged.
     pub(super) async fn copy_bytes(&self) -> Option<Bytes> {
-        let dir = self.dir.clone();
-        let read = move || {
+        let (dir, catalog) = (self.dir.clone(), self.catalog.clone());
+        let file = move || {
             let bytes = Bytes::from(dir.read_small(COPY_FILE, COPY_BYTES_MAX).ok()??);
             MetadataCopy::decode(&bytes).is_ok().then_some(bytes)
         };
-        ogee_common::sim::spawn_blocking(read).await.ok()?
+        let catalog =
+            move || catalog.lock().unwrap_or_else(PoisonError::into_inner).as_mut()?.read();
+        ogee_common::sim::spawn_blocking(move || file().or_else(catalog)).await.ok()?
     }
 }
 

@@ -7,6 +7,7 @@
 //! says that it never existed ([`copysets`]); a request of an older connection is dropped once a
 //! newer connection of its session said hello ([`sessions`]).
 
+mod catalog;
 mod claim;
 pub mod config;
 mod control;

@@ -135,6 +135,7 @@ impl Process {
             network: network.clone(),
         };
         let raft = RaftProcess::new(identity, wal.clone(), book.clone(), RaftTuning::default());
+        keeper.keep_catalog_in(meta.clone());
         let store = store_of(config, &dir, meta.clone(), &keeper);
         let copysets =
             Arc::new(Copysets::new(raft.clone(), store.clone(), meta.clone(), path.clone()));
