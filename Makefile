@@ -111,14 +111,15 @@ compat: $(if $(OGEE_BINARY),,build) ## QEMU, libvirt and NBD clients of three De
 
 # TORTURE_ARGS is for the torture: `make torture TORTURE_ARGS='--seconds 90 --runs 20 --seed 7'`. It needs root.
 TORTURE_ARGS ?= --minutes 20
-torture: rocksdb ## real processes under kills, stops, partitions and full disks, the whole history checked
-	cargo build $(CARGO_FLAGS) --bin ogee --example torture
+torture: rocksdb ## real processes under kills, stops, partitions and full disks, the whole history checked; then the random operator
+	cargo build $(CARGO_FLAGS) --bin ogee --example torture --example operator
 	$(if $(AS_ROOT),sudo -E) "$(CARGO_TARGET_DIR)/release/examples/torture" $(TORTURE_ARGS)
+	"$(CARGO_TARGET_DIR)/release/examples/operator" $(or $(SEED),1) $(STEPS)
 
 # make operator SEED=7 STEPS=2000; the same seed types the same commands.
-STEPS ?= 1000
+STEPS ?= 2000
 operator: build ## all volume commands in random order at a real cluster under kills, every page compared
-	cargo build $(CARGO_FLAGS) -p ogee-vm-tests --example operator
+	cargo build $(CARGO_FLAGS) --example operator
 	"$(CARGO_TARGET_DIR)/release/examples/operator" $(or $(SEED),1) $(STEPS)
 
 stalls: build ## how long IO stands still when a chunkserver dies or hangs, held to its bars: on a quiet machine

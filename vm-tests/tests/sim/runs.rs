@@ -17,7 +17,7 @@ use std::sync::{Mutex, PoisonError};
 
 /// Seeds of a run in CI, and those within which each canary must be found.
 const SEEDS: u64 = 200;
-/// Worlds with disasters in CI; each takes ten seconds.
+/// Worlds with disasters in CI; each takes five seconds.
 const DISASTERS: u64 = 12;
 /// The canaries: name, and the profile in which they are looked for.
 const CANARIES: [(&str, Canary, Profile); 8] = [
@@ -155,6 +155,8 @@ fn start(seed: u64, names: &[&str]) -> Result<(bool, String)> {
         .args(names)
         .stdin(Stdio::null())
         .env("RUST_BACKTRACE", "0");
+    // Else the allocator reads the simulated clock, and each reading shows in the trace.
+    command.env("MIMALLOC_PURGE_DELAY", "-1");
     let done = command.output().context("start a simulation")?;
     let text = format!(
         "{}{}",
