@@ -300,6 +300,13 @@ impl Director<'_> {
             self.world.hosts.replace_disk(node, None)?;
             self.may_refuse(&[node], false)?;
             self.world.hosts.start(node)?;
+            if !done {
+                // The operator gives up, or he would take out the new node on this host.
+                self.world.desk().ask(Errand::Nothing);
+                // A voter has lost its disk, and counts as up for four more seconds. If the cluster
+                // looked whole now, this script would wipe a second one of three (seed 195).
+                self.pass(5_000, false)?;
+            }
             self.make_whole()?;
         }
         Ok(())
