@@ -59,7 +59,7 @@ deb: $(if $(OGEE_BINARY),,dist) ## make the Debian package: $(CARGO_TARGET_DIR)/
 	scripts/deb.sh "$(or $(OGEE_BINARY),$(CARGO_TARGET_DIR)/dist/ogee)" "$(CARGO_TARGET_DIR)/deb"
 
 demo: rocksdb ## boot a VM from a lazy clone on an embedded cluster, snapshot, damage, roll back, kill a chunkserver
-	cargo build --locked --workspace --profile demo --bin ogee --bin demo
+	CARGO_INCREMENTAL=0 cargo build $(CARGO_FLAGS) --bin ogee --bin demo
 	@scripts/demo.sh
 
 lint: rocksdb ## rustfmt, and clippy with the workspace lints
