@@ -1,4 +1,4 @@
-//! The command line as a whole. Each group of commands has its arguments in its own file.
+//! The top-level command line. Each command group defines its arguments in its own file.
 
 use crate::backup::{BackupCommand, RestoreArgs};
 use crate::bench::{self, BenchArgs};
@@ -60,7 +60,7 @@ pub(crate) struct Cli {
     /// Options of every command.
     #[command(flatten)]
     pub global: GlobalArgs,
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 }
@@ -71,7 +71,7 @@ pub(crate) enum Command {
     /// A whole cluster on this machine: up, status, down, destroy
     #[command(subcommand)]
     Dev(DevCommand),
-    /// Write the configuration of a host of a cluster, and start its daemons
+    /// Configure this host for a cluster and start its daemons
     #[command(after_help = setup::EXAMPLES)]
     Setup(SetupArgs),
     /// The cluster at a glance
@@ -82,23 +82,22 @@ pub(crate) enum Command {
     /// Chunkservers, copysets and pools of the cluster
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Read and verify all data of chunkservers, and mend what is bad
+    /// Verify all data on chunkservers and repair any damage
     #[command(subcommand)]
     Scrub(ScrubCommand),
-    /// Read and verify every replica of a volume, and mend what is bad
+    /// Verify every replica of a volume and repair any damage
     #[command(subcommand)]
     Verify(VerifyCommand),
-    /// Make and list pools of chunkservers
+    /// Create and list pools of chunkservers
     #[command(subcommand)]
     Pool(PoolCommand),
-    /// Make volumes from image files
+    /// Create volumes from image files
     #[command(subcommand)]
     Image(ImageCommand),
     /// Write a volume or a snapshot to an image file, a block device or a pipe
     #[command(after_help = export::EXAMPLES)]
     Export(ExportArgs),
-    /// Bring a copy of a volume up to date with what `ogee export --since` or `rbd export-diff`
-    /// wrote
+    /// Update a copy of a volume with a diff from `ogee export --since` or `rbd export-diff`
     #[command(after_help = import_diff::EXAMPLES)]
     ImportDiff(ImportDiffArgs),
     /// SHA-256 of the content of a volume or a snapshot
@@ -112,55 +111,53 @@ pub(crate) enum Command {
     /// Create, list and delete snapshots
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
-    /// Make a volume that shares all data with a snapshot, at once, whatever its size
+    /// Create a volume that shares all data with a snapshot; instant at any size
     #[command(
         after_help = "Examples:\n  ogee clone golden@v1 vm1\n  ogee clone golden vm2 --owner tenant-a"
     )]
     Clone(CloneArgs),
-    /// Take a volume back to one of its snapshots, at once, whatever its size
+    /// Roll a volume back to one of its snapshots; instant at any size
     #[command(after_help = "Example:\n  ogee rollback vm1@before-upgrade")]
     Rollback(RollbackArgs),
-    /// Bring back volumes and snapshots that were deleted, and what a volume held before a rollback
+    /// Restore deleted volumes and snapshots, or a volume's content from before a rollback
     #[command(subcommand, after_help = trash::EXAMPLES)]
     Trash(TrashCommand),
     /// Back volumes up to a folder or to S3: create, list, show, verify, remove, collect garbage
     #[command(subcommand)]
     Backup(BackupCommand),
-    /// Make a new volume from a backup
+    /// Create a volume from a backup
     #[command(
         after_help = "Examples:\n  ogee restore vm1@nightly vm1-old --repo file:///srv/backup\n  \
         ogee restore vm1@nightly vm1 --replace --repo file:///srv/backup       roll vm1 back to a backup"
     )]
     Restore(RestoreArgs),
-    /// Backups and restores that snapclone does in the background: list, show, watch, cancel
+    /// Manage snapclone's background backups and restores: list, show, watch, cancel
     #[command(subcommand)]
     Task(TaskCommand),
     /// Serve volumes to virtual machines (QEMU, libvirt) over vhost-user sockets: one in the
-    /// foreground, or many by serve, attach, detach
+    /// foreground, or many with serve, attach and detach
     #[command(after_help = vhost::EXAMPLES)]
     VhostBlk(Box<VhostArgs>),
-    /// Print what libvirt has to be told to use a volume: a disk element, or a whole domain
+    /// Print the libvirt XML for a volume: a disk element or a whole domain
     #[command(after_help = libvirt::EXAMPLES)]
     LibvirtXml(LibvirtXmlArgs),
-    /// Serve volumes and snapshots over NBD, for bare hosts, backup tools and anything else that
-    /// speaks it
+    /// Serve volumes and snapshots to NBD clients such as bare-metal hosts and backup tools
     #[command(subcommand)]
     Nbd(NbdCommand),
-    /// Put load on volumes and report rates, latencies and what they cost
+    /// Benchmark volumes and report throughput, latency and resource usage
     #[command(after_help = bench::EXAMPLES)]
     Bench(Box<BenchArgs>),
-    /// Make certificates for encrypted connections
+    /// Create certificates for encrypted connections
     #[command(subcommand)]
     Tls(TlsCommand),
-    /// Run a metadata server in the foreground; list and remove the nodes of the MDS; back up and
-    /// recover the metadata
+    /// Run a metadata server in the foreground; list and remove MDS nodes; back up and recover the
+    /// metadata
     #[command(after_help = mds::EXAMPLES)]
     Mds(MdsArgs),
     /// Run a chunkserver in the foreground
     #[command(after_help = "Example:\n  ogee chunkserver --config /etc/ogee/chunkserver.toml")]
     Chunkserver(ChunkserverArgs),
-    /// Do the tasks that commands with --detach leave, in the foreground; any number of these may
-    /// run
+    /// Run a worker for tasks submitted with --detach, in the foreground; you can run any number
     #[command(after_help = "Example:\n  ogee snapclone --config /etc/ogee/snapclone.toml")]
     Snapclone(DaemonArgs),
     /// Write the man pages and the shell completion into a folder, for packages
@@ -168,19 +165,15 @@ pub(crate) enum Command {
     Manual(ManualArgs),
 }
 
-/// What the arguments came to.
 #[derive(Debug)]
 pub(crate) enum Parsed {
-    /// A command.
     Run(Box<Cli>),
-    /// Help or the version, which was asked for.
+    /// The requested help or version text.
     Show(String),
 }
 
-/// Parses the arguments, the program's name first.
-///
-/// # Errors
-/// [`ErrorKind::Usage`], in one sentence that names the argument.
+/// Parses the arguments, starting with the program name. An error is an [`ErrorKind::Usage`] with
+/// one sentence that names the bad argument.
 pub(crate) fn parse<I, T>(arguments: I) -> Result<Parsed, CliError>
 where
     I: IntoIterator<Item = T>,
@@ -201,7 +194,7 @@ where
     }
 }
 
-/// One sentence of clap's several lines: without `error:`, the usage and the pointer to the help.
+/// Reduces clap's message to one line, without the `error:` prefix and the usage text.
 fn sentence(rendered: &str) -> String {
     let text = rendered.strip_prefix("error: ").unwrap_or(rendered);
     let text = text.split("\n\nUsage:").next().unwrap_or(text);

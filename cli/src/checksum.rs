@@ -1,5 +1,4 @@
-//! `ogee checksum`: SHA-256 of what a volume or snapshot reads as; the same as `sha256sum` of its
-//! raw export.
+//! `ogee checksum`: SHA-256 of a volume or snapshot, equal to `sha256sum` of its raw export.
 //!
 //! SHA-256 cannot skip zeros: 16 TiB of them take hours. `--tree` can (`tree_hash.rs`).
 
@@ -22,8 +21,7 @@ pub(crate) struct ChecksumArgs {
     /// What to read. A snapshot always gives the same sum; a volume that is being written does not
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
     source: VolumeRef,
-    /// A SHA-256 tree hash instead, in parts of 1 MiB, as S3 Glacier has it: empty space costs no
-    /// time
+    /// Compute a SHA-256 tree hash over 1 MiB parts, as in S3 Glacier; empty space costs no time
     #[arg(long)]
     tree: bool,
 }
@@ -38,11 +36,10 @@ struct Checksum {
     seconds: f64,
 }
 
-/// Hashes what it is given.
 #[derive(Debug, Default)]
 struct HashSink(Sha256);
 
-/// Zeros to hash where a read gave none.
+/// Hash input for holes.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 impl Sink for HashSink {
@@ -81,10 +78,6 @@ fn hex(digest: &[u8]) -> String {
     digest.iter().map(|b| format!("{b:02x}")).collect()
 }
 
-/// Carries out `ogee checksum`.
-///
-/// # Errors
-/// The volume cannot be opened or read.
 pub(crate) async fn run(context: &Context, args: ChecksumArgs) -> Result<(), CliError> {
     let name = args.source;
     let (_cluster, volume) = open_for_reading(context, &name).await?;

@@ -1,4 +1,4 @@
-//! `ogee status`, `ogee cluster` and `ogee pool`: what the cluster consists of and how it is.
+//! `ogee status`, `ogee cluster` and `ogee pool`: the cluster's members and health.
 
 mod health;
 mod moves;
@@ -26,9 +26,8 @@ use std::time::Duration;
 
 /// How long `pool create` waits for a new pool to serve.
 const POOL_SERVES: Duration = Duration::from_secs(60);
-/// A pause between two looks.
 const POOL_POLL: Duration = Duration::from_millis(100);
-/// A pause until a new leader of the MDS has heard of more chunkservers.
+/// Poll interval while a new MDS leader waits for chunkserver heartbeats.
 const UNHEARD_PAUSE: Duration = Duration::from_millis(200);
 
 /// The commands of `ogee cluster`.
@@ -36,27 +35,26 @@ const UNHEARD_PAUSE: Duration = Duration::from_millis(200);
 pub(crate) enum ClusterCommand {
     /// The cluster at a glance (the same as: ogee status)
     Status(StatusArgs),
-    /// Chunkservers: state, place, space
+    /// Chunkservers: state, location, space
     #[command(after_help = "Example:\n  ogee cluster chunkservers --json")]
     Chunkservers,
     /// Copysets: replicas and leaders, as last reported
     Copysets,
     /// Pools (the same as: ogee pool ls)
     Pools,
-    /// Give a chunkserver up: its replicas are rebuilt on others, and it gets no new ones
+    /// Mark a chunkserver out: its replicas are rebuilt on others, and it gets no new ones
     #[command(
         after_help = "Examples:\n  ogee cluster out 4          # its disk is dead: rebuild now, do not wait\n  \
         ogee cluster out 4          # it is well: drain it before it is taken away\n\n\
         The replicas are copied from the others of their copysets. See: ogee cluster moves --watch"
     )]
     Out(ChunkserverArg),
-    /// Take a chunkserver back that was given up
+    /// Return a chunkserver that was marked out to service
     In(ChunkserverArg),
-    /// Forget a chunkserver that was given up and has no replicas any more
+    /// Remove a chunkserver that is out and has no replicas left
     #[command(after_help = "Example:\n  ogee cluster rm 4")]
     Rm(ChunkserverArg),
-    /// Replicas on disks that the metadata knows nothing of: they are kept until you say that
-    /// nobody needs them
+    /// Replicas on disk that are unknown to the metadata; they are kept until you delete them
     #[command(
         after_help = "Examples:\n  ogee cluster orphans\n  ogee cluster orphans --delete 5:17   # replica 17 on chunkserver 5"
     )]
@@ -66,22 +64,21 @@ pub(crate) enum ClusterCommand {
         after_help = "Examples:\n  ogee cluster moves\n  ogee cluster moves --watch   # until all is done, with ETA"
     )]
     Moves(MovesArgs),
-    /// Whether daemons may be stopped for a while: ends with 4 if guests would have to wait
+    /// Check whether daemons can be stopped temporarily; exits with 4 if guests would stall
     #[command(
         after_help = "Examples:\n  ogee cluster ok-to-stop 4             # chunkserver 4\n  \
         ogee cluster ok-to-stop 4 5 --mds-node 2   # a host with two disks and a node of the MDS\n  \
         until ogee cluster ok-to-stop 4; do sleep 5; done; systemctl restart ogee-chunkserver@disk1"
     )]
     OkToStop(OkToStopArgs),
-    /// How replicas are spread over the disks; the cluster moves them by itself until each disk has
-    /// its share
+    /// Show how replicas are spread over the disks; the cluster balances them automatically
     #[command(
         after_help = "Examples:\n  ogee cluster rebalance            # shares, and what is still to move\n  \
         ogee cluster rebalance --pause    # move nothing but what is lost\n  \
         ogee cluster rebalance --resume"
     )]
     Rebalance(RebalanceArgs),
-    /// Which version each daemon runs; and the end of an upgrade, after which no daemon can go back
+    /// Show each daemon's version, or finalize an upgrade, after which no daemon can be downgraded
     #[command(
         after_help = "Examples:\n  ogee cluster upgrade              # versions, and what to do next\n  \
         ogee cluster upgrade --finalize   # everything works: keep the new version, and use what it adds"
@@ -92,7 +89,7 @@ pub(crate) enum ClusterCommand {
 /// Arguments of `status`.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct StatusArgs {
-    /// End with exit code 8 when guests are at risk, and 9 when IO stands still
+    /// Exit with code 8 if guests are at risk, and 9 if IO is stalled
     #[arg(long)]
     exit_code: bool,
 }
@@ -100,7 +97,7 @@ pub(crate) struct StatusArgs {
 /// A chunkserver.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct ChunkserverArg {
-    /// Its id, as in: ogee cluster chunkservers
+    /// Chunkserver id; see: ogee cluster chunkservers
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     id: u32,
 }
@@ -108,7 +105,7 @@ pub(crate) struct ChunkserverArg {
 /// Arguments of `cluster orphans`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct OrphansArgs {
-    /// Delete this one: chunkserver and replica, as the list shows them
+    /// Delete this orphan, identified as in the list
     #[arg(long, value_name = "CHUNKSERVER:REPLICA", value_parser = orphans::parse)]
     delete: Option<(u32, u64)>,
 }
@@ -116,7 +113,7 @@ pub(crate) struct OrphansArgs {
 /// Arguments of `cluster moves`.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct MovesArgs {
-    /// Stay until nothing is left to move
+    /// Wait until nothing is left to move
     #[arg(long)]
     watch: bool,
 }
@@ -124,10 +121,10 @@ pub(crate) struct MovesArgs {
 /// Arguments of `cluster ok-to-stop`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct OkToStopArgs {
-    /// Chunkservers, all at once: ogee cluster chunkservers
+    /// Chunkservers to stop together; see: ogee cluster chunkservers
     #[arg(value_name = "CHUNKSERVER", required_unless_present = "mds_node", value_parser = clap::value_parser!(u32).range(1..))]
     chunkservers: Vec<u32>,
-    /// Nodes of the MDS: ogee mds ls
+    /// MDS nodes to stop; see: ogee mds ls
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u32).range(1..))]
     mds_node: Vec<u32>,
 }
@@ -135,10 +132,10 @@ pub(crate) struct OkToStopArgs {
 /// Arguments of `cluster rebalance`.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct RebalanceArgs {
-    /// Begin no more moves for balance; those that go on end, and lost replicas are still rebuilt
+    /// Start no new balancing moves; running ones finish, and lost replicas are still rebuilt
     #[arg(long, conflicts_with = "resume")]
     pause: bool,
-    /// Let replicas move for balance again
+    /// Resume balancing
     #[arg(long)]
     resume: bool,
 }
@@ -146,10 +143,10 @@ pub(crate) struct RebalanceArgs {
 /// Arguments of `cluster upgrade`.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct UpgradeArgs {
-    /// Use what the new version adds. Refused while a daemon is older
+    /// Enable the new version's features. Refused while any daemon is older
     #[arg(long)]
     finalize: bool,
-    /// Also while daemons are silent: those are lost for good, or start with the new version
+    /// Ignore silent daemons; they must be gone for good or restart with the new version
     #[arg(long, requires = "finalize")]
     without_silent: bool,
 }
@@ -157,7 +154,7 @@ pub(crate) struct UpgradeArgs {
 /// The commands of `ogee pool`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum PoolCommand {
-    /// Make a pool of the chunkservers that named it in their configuration
+    /// Create a pool from the chunkservers that name it in their configuration
     #[command(after_help = "Example:\n  ogee pool create default --replicas 3 --copysets 16")]
     Create(PoolCreateArgs),
     /// List the pools
@@ -170,15 +167,15 @@ pub(crate) struct PoolCreateArgs {
     /// The pool
     #[arg(value_parser = names::plain)]
     name: String,
-    /// Replicas of each chunk, each in a zone of its own
+    /// Replicas of each chunk, each in a different zone
     #[arg(long, default_value_t = REPLICAS_DEFAULT)]
     replicas: u32,
-    /// Copysets; 0 lets the MDS choose
+    /// Number of copysets; 0 lets the MDS choose
     #[arg(long, default_value_t = 0)]
     copysets: u32,
 }
 
-/// The cluster at a glance, as programs see it.
+/// JSON output of `ogee status`.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct StatusView {
     cluster: String,
@@ -196,27 +193,27 @@ pub(crate) struct StatusView {
     moves: u32,
     moves_waiting: u32,
     chunkservers_full: u32,
-    /// A chunkserver that has seen newer metadata than this; 0: none.
+    /// A chunkserver that has seen newer metadata than the MDS has; 0 if none.
     outdated_by: u32,
     /// Replicas on disks that the metadata does not know.
     orphans: u32,
-    /// Without a majority of replicas that work: IO on them waits.
+    /// Copysets without a working majority. Their IO is stalled.
     copysets_stopped: u32,
-    /// That the loss of one more replica stops.
+    /// Copysets that stop if they lose one more replica.
     copysets_at_risk: u32,
     /// Replicas that do not catch up with their group.
     replicas_stuck: u32,
-    /// Their last backup failed, or nobody began it.
+    /// Schedules whose last backup failed or never started.
     schedules_failing: u32,
     /// An upgrade is not finalised.
     upgrading: bool,
-    /// Daemons that are still of an older version than the leader of the MDS.
+    /// Daemons that run an older version than the MDS leader.
     daemons_older: u32,
     /// `served`, `at-risk` or `standing-still`.
     health: Health,
-    /// Why, a sentence each.
+    /// Reasons for `health`, one sentence each.
     reasons: Vec<String>,
-    /// What takes space on the disks; absent as long as nothing was counted.
+    /// Disk usage; `None` until it has been counted.
     #[serde(skip_serializing_if = "Option::is_none")]
     space: Option<SpaceView>,
 }
@@ -257,11 +254,8 @@ impl From<m::ClusterStatusReply> for StatusView {
 }
 
 impl StatusView {
-    /// Asks the MDS. A leader that has just begun takes chunkservers to be up until it should have
-    /// heard of them; so long it is asked again.
-    ///
-    /// # Errors
-    /// It does not answer.
+    /// Queries the MDS. A new leader assumes that chunkservers are up until their heartbeats are
+    /// overdue, so this retries during that period.
     pub(crate) async fn ask(mds: &MdsClient) -> Result<Self, MdsCallError> {
         let mut status = mds.cluster_status().await?;
         let asked = now();
@@ -272,7 +266,7 @@ impl StatusView {
         Ok(Self { space: SpaceView::ask(mds, "").await, ..Self::from(status) })
     }
 
-    /// Chunkservers that work, and those that hold up the others.
+    /// Describes how many chunkservers are up and how many are full.
     fn up(&self) -> String {
         let up = format!("{} of {} up", self.chunkservers_up, self.chunkservers);
         match self.chunkservers_full {
@@ -283,7 +277,7 @@ impl StatusView {
         }
     }
 
-    /// The nodes of the MDS, and how many of them it can still lose.
+    /// Describes the MDS nodes and how many more may fail.
     fn mds(&self) -> String {
         let nodes: Vec<String> = self.mds.iter().map(MdsNodeView::brief).collect();
         let tells = self.mds.len() > 1 && self.mds.iter().all(|n| !n.role.is_empty());
@@ -291,7 +285,7 @@ impl StatusView {
         format!("{}{margin}", nodes.join(", "))
     }
 
-    /// Copysets that lack a replica, and what is done about it.
+    /// Describes the degraded copysets and their rebuild.
     fn degraded(&self) -> String {
         if self.copysets_degraded == 0 && self.moves + self.moves_waiting == 0 {
             return "none".to_owned();
@@ -302,7 +296,6 @@ impl StatusView {
         )
     }
 
-    /// As lines for people.
     #[must_use]
     pub(crate) fn text(&self) -> String {
         let lines = [
@@ -340,14 +333,14 @@ struct ChunkserverView {
     leaders: u32,
     silent_ms: u64,
     disk_error: String,
-    /// `silent` or `asked` when it is given up, else empty.
+    /// `silent` or `asked` if the chunkserver is out, otherwise empty.
     out: String,
-    /// Its disk takes no new data.
+    /// The disk accepts no new data.
     full: bool,
 }
 
 impl ChunkserverView {
-    /// Its state, with what else keeps data from it.
+    /// The state, followed by `full` and `out` where they apply.
     fn standing(&self) -> String {
         let full = if self.full { ", full" } else { "" };
         let out = if self.out.is_empty() { String::new() } else { format!(", out ({})", self.out) };
@@ -428,10 +421,6 @@ impl From<m::Pool> for PoolView {
     }
 }
 
-/// Carries out a command of `ogee cluster`.
-///
-/// # Errors
-/// The MDS does not answer.
 pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<(), CliError> {
     match command {
         ClusterCommand::Status(args) => status(context, args).await,
@@ -449,10 +438,6 @@ pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<()
     }
 }
 
-/// Carries out `ogee status`.
-///
-/// # Errors
-/// The MDS does not answer.
 pub(crate) async fn status(context: &Context, args: StatusArgs) -> Result<(), CliError> {
     let view =
         StatusView::ask(&*context.mds()?).await.map_err(|e| call_failed("cluster status", &e))?;
@@ -488,10 +473,6 @@ async fn wait_led(mds: &MdsClient, out: Output, pool: &m::Pool) {
     }
 }
 
-/// Carries out a command of `ogee pool`.
-///
-/// # Errors
-/// What the MDS refused, with the pool's name.
 pub(crate) async fn run_pool(context: &Context, command: PoolCommand) -> Result<(), CliError> {
     let mds = context.mds()?;
     match command {

@@ -1,9 +1,9 @@
-//! Which cluster a command talks to, and the connection.
+//! Selects the cluster for a command and connects to it.
 //!
 //! The addresses come, in this order, from `--mds`, `--dir` (a dev cluster), `OGEE_MDS`,
-//! `OGEE_DIR`, `./ogee-dev` if that is a dev cluster, and the host's own configuration
-//! ([`HostConf`]). That one is used whole or not at all, so that one cluster's certificates are
-//! never shown to another. Nothing is asked of the MDS before the command's first call.
+//! `OGEE_DIR`, `./ogee-dev` if that is a dev cluster, and the host's configuration ([`HostConf`]).
+//! The host's configuration is used entirely or not at all, so that one cluster's certificates are
+//! never presented to another. The MDS is not contacted before the command's first call.
 
 use crate::dev;
 use crate::error::{CliError, ErrorKind};
@@ -39,18 +39,18 @@ pub(crate) struct GlobalArgs {
         help_heading = "Global options"
     )]
     pub mds: Vec<String>,
-    /// Folder of a dev cluster, to find the MDS in [env: OGEE_DIR] [default: ./ogee-dev]
+    /// Folder of the dev cluster to use [env: OGEE_DIR] [default: ./ogee-dev]
     #[arg(long, global = true, value_name = "DIR", help_heading = "Global options")]
     pub dir: Option<PathBuf>,
     /// Folder with ca.pem, cert.pem and key.pem: connections to other hosts use TLS [env:
     /// OGEE_TLS_DIR]
     #[arg(long, global = true, value_name = "DIR", help_heading = "Global options")]
     pub tls_dir: Option<PathBuf>,
-    /// Use TLS on loopback too, where it is off [env: OGEE_TLS_LOOPBACK=1]
+    /// Use TLS on loopback too; off by default [env: OGEE_TLS_LOOPBACK=1]
     #[arg(long, global = true, help_heading = "Global options")]
     pub tls_loopback: bool,
-    /// The configuration of snapclone, or its [[repository]] tables: for volumes that stand on
-    /// backups [env: OGEE_REPO_CONFIG]
+    /// snapclone's configuration, or just its [[repository]] tables; needed for lazily restored
+    /// volumes [env: OGEE_REPO_CONFIG]
     #[arg(long, global = true, value_name = "FILE", help_heading = "Global options")]
     pub repo_config: Option<PathBuf>,
     /// Print JSON: one document on one line, errors too (on standard error)
@@ -58,17 +58,16 @@ pub(crate) struct GlobalArgs {
     pub json: bool,
 }
 
-/// What a command has besides its own arguments.
+/// Settings shared by all commands.
 #[derive(Debug, Clone)]
 pub(crate) struct Context {
-    /// As given.
+    /// The global options as given.
     pub global: GlobalArgs,
     /// Where results go.
     pub out: Output,
 }
 
-/// What a person needs to know when an IO takes long: commands give up, a served disk waits for
-/// ever.
+/// Commands time out on slow IO so that the user sees an error. A served disk waits forever.
 pub(crate) const COMMAND_IO_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Context {
@@ -80,27 +79,19 @@ impl Context {
         named.unwrap_or_else(|| PathBuf::from(DEFAULT_DIR))
     }
 
-    /// A connection to the cluster. `io_timeout` bounds each IO on volumes; `None` waits for ever.
-    ///
-    /// # Errors
-    /// No address is known ([`ErrorKind::Usage`]), or no thread can be started.
+    /// Connects to the cluster. `io_timeout` bounds each volume IO; `None` waits forever. Fails
+    /// with [`ErrorKind::Usage`] if no address is known.
     pub(crate) fn cluster(&self, io_timeout: Option<Duration>) -> Result<Cluster, CliError> {
         self.cluster_as(None, io_timeout)
     }
 
-    /// A connection for a command that copies volumes: limits of volumes do not concern it.
-    ///
-    /// # Errors
-    /// As [`Context::cluster`].
+    /// Connects for a command that copies volumes. The connection ignores their IO limits.
     pub(crate) fn copying_cluster(&self) -> Result<Cluster, CliError> {
         let config = self.config(None, Some(COMMAND_IO_TIMEOUT))?;
         connect(ClusterConfig { limits: LimitsPolicy::Ignore, ..config })
     }
 
-    /// The same, which reads these backups below volumes, and no others.
-    ///
-    /// # Errors
-    /// As [`Context::cluster`].
+    /// Like [`Context::copying_cluster`], but reads backups only from the given repositories.
     pub(crate) fn copying_cluster_with(&self, backups: Repositories) -> Result<Cluster, CliError> {
         let config = self.config(None, Some(COMMAND_IO_TIMEOUT))?;
         connect(ClusterConfig {
@@ -110,10 +101,7 @@ impl Context {
         })
     }
 
-    /// As [`Context::cluster`], as a known client.
-    ///
-    /// # Errors
-    /// The same.
+    /// Like [`Context::cluster`], with a given client id.
     pub(crate) fn cluster_as(
         &self,
         client: Option<NonZeroU64>,
@@ -141,10 +129,7 @@ impl Context {
         })
     }
 
-    /// The repositories that this process has access to; `None` when no file names any.
-    ///
-    /// # Errors
-    /// The file cannot be read or makes no sense.
+    /// Loads the repositories available to this process; `None` if no file is configured.
     pub(crate) fn repositories(&self) -> Result<Option<Repositories>, CliError> {
         let named =
             std::env::var_os("OGEE_REPO_CONFIG").filter(|path| !path.is_empty()).map(PathBuf::from);
@@ -161,19 +146,13 @@ impl Context {
         Ok(Some(Repositories::new(all.into_iter().map(|r| (r.name, r.place)))))
     }
 
-    /// Calls to the MDS, for commands that open no volume.
-    ///
-    /// # Errors
-    /// As [`Context::cluster`].
+    /// An MDS client for commands that open no volume.
     pub(crate) fn mds(&self) -> Result<Mds, CliError> {
         let cluster = self.cluster(Some(COMMAND_IO_TIMEOUT))?;
         Ok(Mds { client: cluster.mds().clone(), _cluster: cluster })
     }
 
-    /// As [`Context::mds`], connected: what is timed afterwards is the call and not the connection.
-    ///
-    /// # Errors
-    /// Also when the MDS does not answer.
+    /// Like [`Context::mds`], but connects now, so that later timings exclude connection setup.
     pub(crate) async fn connected_mds(&self) -> Result<Mds, CliError> {
         let mds = self.mds()?;
         mds.cluster_status().await.map_err(|e| call_failed("connect", &e))?;
@@ -192,14 +171,14 @@ impl Context {
         Some(self.dev_dir()).filter(|dir| !elsewhere && dev::is_dev_dir(dir))
     }
 
-    /// Whether anything names a cluster, as for [`Context::cluster`].
+    /// Whether a cluster is configured for [`Context::cluster`].
     #[must_use]
     pub(crate) fn names_cluster(&self) -> bool {
         self.names_other_cluster()
             || self.host_conf().is_ok_and(|conf| conf.get("OGEE_MDS").is_some())
     }
 
-    /// The host's own configuration; nothing is in it when anything else names a cluster.
+    /// The host's configuration, or an empty one if another source selects the cluster.
     fn host_conf(&self) -> Result<HostConf, CliError> {
         if self.names_other_cluster() { Ok(HostConf::default()) } else { HostConf::load() }
     }
@@ -214,7 +193,7 @@ impl Context {
             || dev::is_dev_dir(&self.dev_dir())
     }
 
-    /// How connections are made: as the options say, or as the dev cluster has it.
+    /// Takes the TLS settings from the options, the dev cluster or the host's configuration.
     fn network(&self) -> Result<Network, CliError> {
         let dir = self
             .global
@@ -264,10 +243,8 @@ impl Context {
     }
 }
 
-/// Opens for reading. A failure to close later is only a warning, because everything was read.
-///
-/// # Errors
-/// As [`open_volume`].
+/// Opens a volume or snapshot read-only. Callers only warn if closing fails, because by then they
+/// have read everything.
 pub(crate) async fn open_for_reading(
     context: &Context,
     name: &VolumeRef,
@@ -296,8 +273,8 @@ impl std::ops::Deref for Mds {
     }
 }
 
-/// Every address must look like `host:port`; said here, because a typo would otherwise look like a
-/// dead cluster.
+/// Checks that every address has the form `host:port`. A typo would otherwise look like a dead
+/// cluster.
 fn checked(list: &[String], origin: &str) -> Result<Vec<String>, CliError> {
     let list: Vec<String> = list.iter().map(|a| a.trim().to_owned()).collect();
     let is_addr = |a: &str| {
@@ -312,7 +289,7 @@ fn checked(list: &[String], origin: &str) -> Result<Vec<String>, CliError> {
     }
 }
 
-/// The host's name, for people only.
+/// The host name, for display only.
 pub(crate) fn host_name() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let name = name.trim();

@@ -1,9 +1,9 @@
-//! Reads a whole device in order with many reads in flight, and hands the data to a [`Sink`] on a
-//! thread of its own.
+//! Reads a device sequentially with many reads in flight, and passes the data to a [`Sink`] on a
+//! separate thread.
 //!
-//! Used by `export` and `checksum`. What holds nothing is not read and costs no time, however large
-//! it is. Invariants: the sink sees every byte of the device once, in order; a failed read or a
-//! failed sink ends the copy, and the sink's error is the one that is told.
+//! Used by `export` and `checksum`. Holes of any size are skipped without reading. Invariants: the
+//! sink sees every byte once, in order. A read error or sink error stops the copy; the sink's error
+//! takes precedence.
 
 use crate::error::{CliError, ErrorKind};
 use crate::output::Progress;
@@ -13,32 +13,23 @@ use ogee_client::{BlockDevice, Extent, ExtentKind, ExtentWalk, IoError, Moment, 
 use ogee_common::limits::REQUEST_BYTES_MAX;
 use tokio::sync::mpsc;
 
-/// Reads in flight, and pieces that wait for the sink: 16 MiB each.
+/// Bounds both the reads in flight and the sink's queue, to 16 MiB each.
 const PIECES_IN_FLIGHT: usize = 16;
-/// Bytes that are read at once.
+/// Size of one read.
 const BLOCK_BYTES: u64 = REQUEST_BYTES_MAX as u64;
-/// Most zeros that a sink gets at once: some of them must be written or hashed after all.
+/// Maximum zero range per call, because some sinks must write or hash the zeros.
 const ZEROS_BYTES: u64 = 1 << 30;
 
-/// Takes the bytes of a device in order. Called on a thread that may block.
+/// Consumes a device's bytes in order. Methods may block. An error stops the copy.
 pub(crate) trait Sink: Send + 'static {
-    /// Takes `data`, which lies at byte `offset`: whole blocks of 1 MiB but for the last one.
-    ///
-    /// # Errors
-    /// When it cannot be kept; the copy ends.
+    /// Consumes `data` at byte `offset`. [`copy_out`] passes whole 1 MiB blocks, except at the end.
     fn put(&mut self, offset: u64, data: &ReadData) -> Result<(), CliError>;
 
-    /// Takes `len` bytes of zeros, which lie at byte `offset`: whole blocks too.
-    ///
-    /// # Errors
-    /// As [`Sink::put`].
+    /// Consumes `len` zero bytes at byte `offset`, aligned as for [`Sink::put`].
     fn zeros(&mut self, offset: u64, len: u64) -> Result<(), CliError>;
 }
 
-/// Copies the whole device into the sink and hands the sink back.
-///
-/// # Errors
-/// A read that failed, or what the sink said.
+/// Copies the whole device into the sink and returns the sink.
 pub(crate) async fn copy_out<D: BlockDevice, S: Sink>(
     device: &D,
     sink: S,
@@ -47,11 +38,8 @@ pub(crate) async fn copy_out<D: BlockDevice, S: Sink>(
     copy(device, pieces(device), sink, progress).await
 }
 
-/// Copies what changed after a moment, also what became zeros; without a moment, all that holds
-/// data. The sink gets ranges of any length, at most 1 MiB of data at once.
-///
-/// # Errors
-/// As [`copy_out`].
+/// Copies the ranges that changed after `since`, including zeroed ones, or all data if it is
+/// `None`. The sink gets ranges of any length, with at most 1 MiB of data per call.
 pub(crate) async fn copy_changes<D: BlockDevice, S: Sink>(
     device: &D,
     since: Option<Moment>,
@@ -63,14 +51,14 @@ pub(crate) async fn copy_changes<D: BlockDevice, S: Sink>(
 
 async fn copy<D: BlockDevice, S: Sink>(
     device: &D,
-    pieces: impl Stream<Item = Result<Piece, IoError>>,
+    pieces: impl Stream<Item = Result<CopyRange, IoError>>,
     sink: S,
     progress: &Progress,
 ) -> Result<S, CliError> {
     let (sender, receiver) = mpsc::channel(PIECES_IN_FLIGHT);
     let told = progress.clone();
     let writer = tokio::task::spawn_blocking(move || drain(sink, receiver, &told));
-    // Ends early when the sink failed: then nobody receives.
+    // Returns early if the sink fails, because that drops the receiver.
     let fed = feed(device, pieces, &sender).await;
     drop(sender);
     let drained = match writer.await {
@@ -84,14 +72,14 @@ async fn copy<D: BlockDevice, S: Sink>(
 
 /// A part of the device.
 #[derive(Debug)]
-struct Piece {
+struct CopyRange {
     offset: u64,
     len: u64,
-    content: Content,
+    content: RangeContent,
 }
 
 #[derive(Debug)]
-enum Content {
+enum RangeContent {
     Zeros,
     /// Not read yet.
     Unread,
@@ -99,31 +87,34 @@ enum Content {
 }
 
 /// All pieces in order: blocks to read, and zeros between them.
-fn pieces<D: BlockDevice>(device: &D) -> impl Stream<Item = Result<Piece, IoError>> {
+fn pieces<D: BlockDevice>(device: &D) -> impl Stream<Item = Result<CopyRange, IoError>> {
     stream::try_unfold(ExtentWalk::new(device, None), |mut walk| async move {
         let offset = walk.position();
         let skipped = walk.skip_empty(BLOCK_BYTES, offset + ZEROS_BYTES).await?;
         if skipped > 0 {
-            return Ok(Some((Piece { offset, len: skipped, content: Content::Zeros }, walk)));
+            return Ok(Some((
+                CopyRange { offset, len: skipped, content: RangeContent::Zeros },
+                walk,
+            )));
         }
-        let mut content = Content::Zeros;
+        let mut content = RangeContent::Zeros;
         while let Some(extent) = walk.next(offset + BLOCK_BYTES).await? {
             if extent.kind == ExtentKind::Data {
-                content = Content::Unread;
+                content = RangeContent::Unread;
             }
         }
         let len = walk.position() - offset;
-        Ok((len > 0).then_some((Piece { offset, len, content }, walk)))
+        Ok((len > 0).then_some((CopyRange { offset, len, content }, walk)))
     })
 }
 
-/// The ranges of [`copy_changes`] in order. What did not change is progress when it is passed.
+/// The ranges for [`copy_changes`], in order. Skipped ranges count as progress.
 fn changes<D: BlockDevice>(
     device: &D,
     since: Option<Moment>,
     progress: Progress,
-) -> impl Stream<Item = Result<Piece, IoError>> {
-    // Second: what is left of an extent with data.
+) -> impl Stream<Item = Result<CopyRange, IoError>> {
+    // The range is the remainder of the current data extent.
     let start = (ExtentWalk::new(device, since), 0..0);
     stream::try_unfold(start, move |(mut walk, mut data)| {
         let progress = progress.clone();
@@ -139,30 +130,30 @@ fn changes<D: BlockDevice>(
                     data = offset..offset + len;
                 } else {
                     return Ok(Some((
-                        Piece { offset, len, content: Content::Zeros },
+                        CopyRange { offset, len, content: RangeContent::Zeros },
                         (walk, data),
                     )));
                 }
             }
             let (offset, len) = (data.start, BLOCK_BYTES.min(data.end - data.start));
             data.start += len;
-            Ok(Some((Piece { offset, len, content: Content::Unread }, (walk, data))))
+            Ok(Some((CopyRange { offset, len, content: RangeContent::Unread }, (walk, data))))
         }
     })
 }
 
-async fn read<D: BlockDevice>(device: &D, piece: Piece) -> Result<Piece, IoError> {
-    let Content::Unread = piece.content else { return Ok(piece) };
+async fn read<D: BlockDevice>(device: &D, piece: CopyRange) -> Result<CopyRange, IoError> {
+    let RangeContent::Unread = piece.content else { return Ok(piece) };
     // A block is no longer than a request.
     let len = u32::try_from(piece.len).unwrap_or(REQUEST_BYTES_MAX);
     let data = device.read(piece.offset, len).await?;
-    Ok(Piece { content: Content::Data(data), ..piece })
+    Ok(CopyRange { content: RangeContent::Data(data), ..piece })
 }
 
 async fn feed<D: BlockDevice>(
     device: &D,
-    pieces: impl Stream<Item = Result<Piece, IoError>>,
-    sender: &mpsc::Sender<Piece>,
+    pieces: impl Stream<Item = Result<CopyRange, IoError>>,
+    sender: &mpsc::Sender<CopyRange>,
 ) -> Result<(), CliError> {
     let reads = pieces.map_ok(|piece| read(device, piece)).try_buffered(PIECES_IN_FLIGHT);
     let mut reads = std::pin::pin!(reads);
@@ -176,13 +167,13 @@ async fn feed<D: BlockDevice>(
 
 fn drain<S: Sink>(
     mut sink: S,
-    mut receiver: mpsc::Receiver<Piece>,
+    mut receiver: mpsc::Receiver<CopyRange>,
     progress: &Progress,
 ) -> Result<S, CliError> {
-    while let Some(Piece { offset, len, content }) = receiver.blocking_recv() {
+    while let Some(CopyRange { offset, len, content }) = receiver.blocking_recv() {
         match content {
-            Content::Data(data) => sink.put(offset, &data)?,
-            Content::Zeros | Content::Unread => sink.zeros(offset, len)?,
+            RangeContent::Data(data) => sink.put(offset, &data)?,
+            RangeContent::Zeros | RangeContent::Unread => sink.zeros(offset, len)?,
         }
         progress.advance(len);
     }

@@ -1,11 +1,10 @@
-//! A local file as a device: to measure `ogee nbd serve` beside other NBD servers over the same
+//! A local file as a device, to benchmark `ogee nbd serve` against other NBD servers on the same
 //! file.
 //!
-//! Served by `ogee nbd serve --file PATH`, which the help does not show. Reads and writes are done
-//! in the page cache by the thread that asks, so they cost what the kernel's copy costs as long as
-//! the file is in memory. **Not for data**: a completed write is durable only after a flush, which
-//! breaks the promise of [`BlockDevice`] (and FUA). Absent: waiting for a disk without blocking the
-//! thread, growth.
+//! Used by the hidden option `ogee nbd serve --file PATH`. The calling thread reads and writes
+//! through the page cache, so IO on a cached file costs only the kernel's copy. **Not for real
+//! data**: a completed write is durable only after a flush, which violates the contract of
+//! [`BlockDevice`] (and FUA). Non-blocking disk IO and resizing are not supported.
 
 use bytes::{Bytes, BytesMut};
 use ogee_client::{BlockDevice, DeviceInfo, IoError, IoErrorKind, ReadData, ReadPiece};
@@ -18,7 +17,6 @@ use std::path::Path;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// The device.
 #[derive(Debug, Clone)]
 pub(crate) struct FileDevice {
     file: Arc<File>,
@@ -27,10 +25,7 @@ pub(crate) struct FileDevice {
 }
 
 impl FileDevice {
-    /// Opens a file; its last bytes are left out if they fill no page.
-    ///
-    /// # Errors
-    /// It cannot be opened for reading and writing.
+    /// Opens a file for reading and writing. The size is rounded down to whole pages.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         let page = u64::from(PAGE_BYTES);

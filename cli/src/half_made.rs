@@ -1,8 +1,8 @@
-//! A volume that is being filled: it has another name until all its data is flushed, so that it
-//! never looks complete when it is not, not even after `kill -9`.
+//! Volumes that are being filled. Such a volume has a temporary name until all its data is flushed,
+//! so it never looks complete too early, even after `kill -9`.
 //!
-//! Used by `image import` and `restore`. Invariant: nothing is left after an error but, at worst,
-//! the volume under its temporary name, and then the message says so.
+//! Used by `image import` and `restore`. Invariant: a failure leaves at most the volume under its
+//! temporary name, and the error then says so.
 
 use crate::error::{CliError, ErrorKind};
 use crate::open::{give_back, open_volume};
@@ -16,29 +16,27 @@ use ogee_proto::mds as m;
 use serde::Serialize;
 use std::fmt;
 
-/// The volume that is wanted in the end.
+/// Describes the volume to create.
 #[derive(Debug)]
-pub(crate) struct Wish<'a> {
-    /// Its name.
+pub(crate) struct VolumeSpec<'a> {
+    /// The final name.
     pub path: &'a VolumePath,
-    /// What its name ends in until it is complete.
+    /// Appended to the name until the volume is complete.
     pub suffix: &'a str,
-    /// Its size.
+    /// Size of the volume.
     pub size_bytes: u64,
-    /// Who may delete it.
+    /// The owner, who may delete the volume.
     pub owner: Option<&'a str>,
     /// The pool of chunkservers that holds it.
     pub pool: &'a str,
-    /// Bytes of its logical sectors.
+    /// Logical sector size.
     pub sector_bytes: u32,
-    /// What its clients may do in a second.
+    /// IO rate limits.
     pub limits: Option<m::VolumeLimits>,
 }
 
-/// Says early that the name is taken, before gigabytes are copied; the rename at the end decides.
-///
-/// # Errors
-/// It is taken, or the MDS does not answer.
+/// Fails early if the name is taken, before gigabytes are copied. The final rename is the
+/// authoritative check.
 pub(crate) async fn refuse_taken(cluster: &Cluster, path: &VolumePath) -> Result<(), CliError> {
     match cluster.mds().stat_volume(m::StatVolumeRequest { path: path.to_string() }).await {
         Ok(_) => {
@@ -53,24 +51,21 @@ pub(crate) async fn refuse_taken(cluster: &Cluster, path: &VolumePath) -> Result
     }
 }
 
-/// Makes the volume under its temporary name.
-///
-/// # Errors
-/// What the MDS refused.
-pub(crate) async fn create(cluster: &Cluster, wish: &Wish<'_>) -> Result<VolumePath, CliError> {
+/// Creates the volume under its temporary name.
+pub(crate) async fn create(
+    cluster: &Cluster,
+    wish: &VolumeSpec<'_>,
+) -> Result<VolumePath, CliError> {
     let (path, request) = wish.request()?;
     let made = cluster.mds().create_volume(request).await;
     made.map_err(|e| not_created(&path, &e))?;
     Ok(path)
 }
 
-/// Makes the volume under its temporary name, standing on a backup; what the MDS says of it.
-///
-/// # Errors
-/// What the MDS refused.
+/// Creates the volume under its temporary name, with a backup as its parent.
 pub(crate) async fn create_on(
     cluster: &Cluster,
-    wish: &Wish<'_>,
+    wish: &VolumeSpec<'_>,
     backup: m::BackupParent,
 ) -> Result<(VolumePath, m::Volume), CliError> {
     let (path, request) = wish.request()?;
@@ -95,8 +90,8 @@ fn not_created(path: &VolumePath, error: &MdsCallError) -> CliError {
     }
 }
 
-impl Wish<'_> {
-    /// The temporary name, and the wish under it.
+impl VolumeSpec<'_> {
+    /// Returns the temporary name and the request to create it.
     fn request(&self) -> Result<(VolumePath, m::CreateVolumeRequest), CliError> {
         let name = format!("{}{}", self.path, self.suffix);
         let path = VolumePath::parse(&name)
@@ -114,10 +109,7 @@ impl Wish<'_> {
     }
 }
 
-/// Gives the volume its own name.
-///
-/// # Errors
-/// The name was taken meanwhile.
+/// Renames a volume. Fails if the new name is taken.
 pub(crate) async fn rename(
     cluster: &Cluster,
     from: &VolumePath,
@@ -136,10 +128,10 @@ pub(crate) async fn rename(
     done.map(drop).map_err(|e| call_failed(&format!("rename {from} to {to}"), &e))
 }
 
-/// What became of a volume whose place another one took.
+/// Describes a volume that another one replaced.
 #[derive(Debug, Serialize)]
-pub(crate) struct Replaced {
-    /// What it is called now.
+pub(crate) struct ReplacedVolume {
+    /// The old volume's new name.
     replaced: String,
     /// The serial number that guests see now.
     serial: String,
@@ -147,7 +139,7 @@ pub(crate) struct Replaced {
     serial_before: String,
 }
 
-impl fmt::Display for Replaced {
+impl fmt::Display for ReplacedVolume {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { replaced, serial, serial_before } = self;
         write!(
@@ -157,17 +149,17 @@ impl fmt::Display for Replaced {
     }
 }
 
-/// Gives the volume the name that another one has, which stays under a name of its own. The other
-/// one is attached meanwhile, so that nobody begins to use it under its old name.
+/// Renames `from` to `to`, and keeps the old `to` as `NAME.replaced-TIME`. Attaches the old volume
+/// meanwhile, so that no client can open it under its old name.
 ///
 /// # Errors
-/// It is in use, or the MDS does not answer; then both have the names that they had, or the message
-/// says which.
+/// The old volume is in use, or the MDS does not answer. Both volumes then keep their names, unless
+/// the error says otherwise.
 pub(crate) async fn take_place(
     cluster: &Cluster,
     from: &VolumePath,
     to: &VolumePath,
-) -> Result<Replaced, CliError> {
+) -> Result<ReplacedVolume, CliError> {
     let aside = format!("{to}.replaced-{}", clock::unix_ms() / 1000);
     let aside = VolumePath::parse(&aside)
         .map_err(|e| CliError::caused(ErrorKind::Usage, aside.clone(), e))?;
@@ -178,7 +170,7 @@ pub(crate) async fn take_place(
         Ok(()) => rename(cluster, from, to).await,
         refused => refused,
     };
-    // A rename whose answer was lost may have been done: so this is tried whichever of them failed.
+    // A rename whose reply was lost may have succeeded, so try to undo after either failure.
     let done = match moved {
         Ok(()) => Ok(()),
         Err(e) => match rename(cluster, &aside, to).await {
@@ -192,13 +184,12 @@ pub(crate) async fn take_place(
     done?;
     let [serial, serial_before] =
         [VolumeId(new.id), held.attach_info().volume].map(ogee_client::serial);
-    Ok(Replaced { replaced, serial, serial_before })
+    Ok(ReplacedVolume { replaced, serial, serial_before })
 }
 
-/// Deletes the half-made volume and gives back why; if that fails too, the message names what is
-/// left.
+/// Deletes the incomplete volume and returns `why`, with cleanup advice if the delete fails.
 pub(crate) async fn take_back(cluster: &Cluster, path: &VolumePath, why: CliError) -> CliError {
-    // An interrupted copy may hold the attach still.
+    // An interrupted copy may still have the volume attached.
     let request = m::DeleteVolumeRequest { path: path.to_string(), owner: String::new() };
     match cluster.mds().take_and_delete_volume(request).await {
         Ok(()) => why,

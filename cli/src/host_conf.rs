@@ -1,16 +1,15 @@
-//! `/etc/ogee/client.conf`: the cluster of this host, for commands that are told no other one.
+//! `/etc/ogee/client.conf`: the default cluster for commands on this host.
 //!
-//! Lines `NAME=VALUE` with the names of environment variables, as systemd's `EnvironmentFile=` has
-//! them: the units of this host's daemons read the same file.
+//! It sets environment variables as `NAME=VALUE` lines, in the format of systemd's
+//! `EnvironmentFile=`. The host's daemon units read the same file.
 
 use crate::error::CliError;
 use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
-/// Where it is.
 pub(crate) const PATH: &str = "/etc/ogee/client.conf";
-/// Names another file, for tests.
+/// Overrides the path, for tests.
 const PATH_VARIABLE: &str = "OGEE_CLIENT_CONF";
 
 /// The variables that the file sets.
@@ -18,10 +17,7 @@ const PATH_VARIABLE: &str = "OGEE_CLIENT_CONF";
 pub(crate) struct HostConf(HashMap<String, String>);
 
 impl HostConf {
-    /// Reads the file; without one nothing is set.
-    ///
-    /// # Errors
-    /// It is there and cannot be read.
+    /// Reads the file. A missing file counts as empty.
     pub(crate) fn load() -> Result<Self, CliError> {
         let path =
             std::env::var_os(PATH_VARIABLE).map_or_else(|| PathBuf::from(PATH), PathBuf::from);

@@ -1,12 +1,12 @@
-//! `ogee import-diff`: brings a copy of a volume from one snapshot to the next.
+//! `ogee import-diff`: advances a copy of a volume from one snapshot to the next.
 //!
-//! The difference comes from `ogee export --since` or `rbd export-diff` (`rbd_diff.rs`). Nothing is
-//! written before the volume is attached here alone, and known to be as it was at the snapshot that
-//! the difference starts from. The snapshot that it ends at is made last, so it exists only if
-//! everything is there. After a failure the volume is rolled back, but never once the snapshot was
-//! asked for: the cluster may make it later, and then it would show the volume as it was before.
-//! If the process died, the next one finds changes that it does not know, and `--rollback` undoes
-//! them.
+//! The diff comes from `ogee export --since` or `rbd export-diff` (`rbd_diff.rs`). Before writing,
+//! the command attaches the volume exclusively and checks that it matches the start snapshot. It
+//! creates the end snapshot last, so that snapshot exists only if the diff is fully applied.
+//!
+//! A failure rolls the volume back, unless the end snapshot was already requested: the cluster
+//! might still create it, and it would then capture the old content. If the process dies, the next
+//! run finds unexpected changes, and `--rollback` undoes them.
 
 use crate::connect::Context;
 use crate::error::{CliError, ErrorKind};
@@ -31,7 +31,6 @@ use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
 use tokio::sync::mpsc;
 
-/// How it is used.
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   ogee volume create copy --size 64G
@@ -42,25 +41,23 @@ The volume must be as it was at the snapshot that the difference starts from, an
 Afterwards it has the snapshot that the difference ends at. If the command was killed half way,
 repeat it with --rollback.";
 
-/// Changes that are written at once.
 const WRITES_IN_FLIGHT: usize = 16;
 
 /// Arguments of `ogee import-diff`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ImportDiffArgs {
-    /// The copy
+    /// The volume to update
     #[arg(value_parser = VolumePath::parse)]
     volume: VolumePath,
-    /// The difference; - for standard input
+    /// The diff file, or - for standard input
     file: PathBuf,
-    /// First roll back to the snapshot that the difference starts from: later writes are lost
+    /// First roll back to the diff's start snapshot; later writes are lost
     #[arg(long)]
     rollback: bool,
 }
 
-/// What `ogee import-diff` reports.
 #[derive(Debug, Serialize)]
-struct Applied {
+struct ImportDiffView {
     volume: String,
     from: Option<String>,
     to: Option<String>,
@@ -69,14 +66,13 @@ struct Applied {
     seconds: f64,
 }
 
-/// Something to write.
 #[derive(Debug)]
-enum Change {
+enum DiffChange {
     Data { offset: u64, data: Bytes },
     Zeros { offset: u64, len: u64 },
 }
 
-impl Change {
+impl DiffChange {
     fn range(&self) -> std::ops::Range<u64> {
         match self {
             Self::Data { offset, data } => *offset..offset + data.len() as u64,
@@ -85,16 +81,12 @@ impl Change {
     }
 }
 
-/// A difference whose header was read.
+/// A diff whose header has been read.
 struct Difference {
     header: DiffHeader,
     reader: DiffReader<Box<dyn Read + Send>>,
 }
 
-/// Carries out `ogee import-diff`.
-///
-/// # Errors
-/// The file is no difference, or does not fit the volume as it is; or it cannot be written.
 pub(crate) async fn run(context: &Context, args: ImportDiffArgs) -> Result<(), CliError> {
     let from = match args.file == Path::new("-") {
         true => "standard input".to_owned(),
@@ -126,7 +118,7 @@ async fn import(context: &Context, args: ImportDiffArgs) -> Result<(), CliError>
         () = signals.wait() => Err(interrupted()),
     };
     if let Err(e) = fits {
-        // Nothing was written, so nothing is taken back.
+        // Nothing was written, so no rollback is needed.
         give_back(&device).await;
         return Err(e);
     }
@@ -141,13 +133,13 @@ async fn import(context: &Context, args: ImportDiffArgs) -> Result<(), CliError>
     let closed = close_volume(&device).await;
     let data_bytes = match applied {
         Ok(data_bytes) => data_bytes,
-        Err(Unfinished::Data(e)) => return Err(undo(&cluster, volume, &header, e).await),
-        Err(Unfinished::Snapshot(e)) => return Err(left_there(volume, &header, e)),
+        Err(ApplyFailure::Data(e)) => return Err(undo(&cluster, volume, &header, e).await),
+        Err(ApplyFailure::Snapshot(e)) => return Err(left_there(volume, &header, e)),
     };
     closed?;
     let DiffHeader { from, to, .. } = header;
     let seconds = elapsed_ms(start) / 1000.0;
-    let result = Applied { volume: volume.to_string(), from, to, data_bytes, seconds };
+    let result = ImportDiffView { volume: volume.to_string(), from, to, data_bytes, seconds };
     context.out.result(&result, |r| {
         let now = r.to.as_ref().map_or_else(|| "up to date".to_owned(), |to| format!("at {to}"));
         format!("{} is {now}: {} written in {:.1} s", r.volume, ByteLen(r.data_bytes), r.seconds)
@@ -177,7 +169,7 @@ fn open(path: &Path) -> Result<Difference, CliError> {
     Ok(Difference { header, reader })
 }
 
-/// Checks the snapshots; the moment that the volume must be at.
+/// Checks that the start snapshot exists and the end snapshot does not. Returns the start moment.
 async fn check(
     cluster: &Cluster,
     volume: &VolumePath,
@@ -226,8 +218,8 @@ async fn roll_back(
     done.map(drop).map_err(|e| call_failed(&doing, &e))
 }
 
-/// Makes sure that the volume is as it was at the moment, and large enough. It is attached, so it
-/// stays so.
+/// Checks that the volume is unchanged after `since`, and grows it if needed. Our attach keeps
+/// other writers out.
 async fn check_content(
     cluster: &Cluster,
     device: &Volume,
@@ -263,27 +255,27 @@ async fn check_content(
     Ok(())
 }
 
-/// What was not finished.
+/// The step in which applying the diff failed.
 #[derive(Debug)]
-enum Unfinished {
-    /// A part of the data may be written.
+enum ApplyFailure {
+    /// The data may be partially written.
     Data(CliError),
-    /// All data are written, and the snapshot may exist or not.
+    /// All data is written; the snapshot may or may not exist.
     Snapshot(CliError),
 }
 
-/// Writes until it is stopped, and then seals what was written, which nothing stops.
+/// Runs `write`, then `seal`. `stop` cancels `write`, but never `seal`.
 async fn write_then_seal<T>(
     write: impl Future<Output = Result<T, CliError>>,
     stop: impl Future<Output = ()>,
     seal: impl Future<Output = Result<(), CliError>>,
-) -> Result<T, Unfinished> {
+) -> Result<T, ApplyFailure> {
     let written = tokio::select! {
         written = write => written,
         () = stop => Err(interrupted()),
     };
-    let written = written.map_err(Unfinished::Data)?;
-    seal.await.map_err(Unfinished::Snapshot)?;
+    let written = written.map_err(ApplyFailure::Data)?;
+    seal.await.map_err(ApplyFailure::Snapshot)?;
     Ok(written)
 }
 
@@ -296,7 +288,7 @@ async fn write_difference(
     let (sender, receiver) = mpsc::channel(WRITES_IN_FLIGHT);
     let reading = tokio::task::spawn_blocking(move || read_all(difference.reader, &sender));
     let written = write_all(device, receiver, progress).await;
-    // A reader that waits for more input is not waited for when writing failed.
+    // After a write error, do not join the reader: it may be blocked on input.
     let data_bytes = written?;
     let read = reading.await;
     let read = read.map_err(|e| CliError::caused(ErrorKind::Failure, "read the difference", e))?;
@@ -305,7 +297,7 @@ async fn write_difference(
     Ok(data_bytes)
 }
 
-/// Takes the snapshot that the difference ends at, if it ends at one.
+/// Creates the diff's end snapshot, if it has one.
 async fn take_snapshot(
     cluster: &Cluster,
     volume: &VolumePath,
@@ -320,13 +312,13 @@ async fn take_snapshot(
 /// Reads all changes, cut into requests. Blocks.
 fn read_all(
     mut reader: DiffReader<Box<dyn Read + Send>>,
-    sender: &mpsc::Sender<Change>,
+    sender: &mpsc::Sender<DiffChange>,
 ) -> Result<(), DiffError> {
     while let Some(range) = reader.next()? {
         let (mut offset, len) = match range {
             DiffRange::Data { offset, len } => (offset, len),
             DiffRange::Zeros { offset, len } => {
-                if sender.blocking_send(Change::Zeros { offset, len }).is_err() {
+                if sender.blocking_send(DiffChange::Zeros { offset, len }).is_err() {
                     return Ok(());
                 }
                 continue;
@@ -336,7 +328,7 @@ fn read_all(
         while offset < end {
             let now = u32::try_from(end - offset).unwrap_or(u32::MAX).min(REQUEST_BYTES_MAX);
             let data = Bytes::from(reader.data(now as usize)?);
-            if sender.blocking_send(Change::Data { offset, data }).is_err() {
+            if sender.blocking_send(DiffChange::Data { offset, data }).is_err() {
                 return Ok(());
             }
             offset += u64::from(now);
@@ -345,10 +337,11 @@ fn read_all(
     Ok(())
 }
 
-/// Writes changes, many at once while their offsets rise. One that goes back waits for the others.
+/// Writes changes concurrently while offsets ascend. A change at an earlier offset first waits for
+/// all writes in flight.
 async fn write_all<D: BlockDevice>(
     device: &D,
-    mut changes: mpsc::Receiver<Change>,
+    mut changes: mpsc::Receiver<DiffChange>,
     progress: &Progress,
 ) -> Result<u64, CliError> {
     let (mut writing, mut data_bytes, mut reached) = (FuturesUnordered::new(), 0, 0);
@@ -377,18 +370,18 @@ async fn write_all<D: BlockDevice>(
     Ok(data_bytes)
 }
 
-async fn write<D: BlockDevice>(device: &D, change: Change) -> Result<u64, CliError> {
+async fn write<D: BlockDevice>(device: &D, change: DiffChange) -> Result<u64, CliError> {
     let len = match change {
-        Change::Data { offset, data } => {
+        DiffChange::Data { offset, data } => {
             let len = data.len() as u64;
             device.write(offset, data).await.map(|()| len)
         }
-        Change::Zeros { offset, len } => device.discard(offset, len).await.map(|()| 0),
+        DiffChange::Zeros { offset, len } => device.discard(offset, len).await.map(|()| 0),
     };
     len.map_err(io_failed)
 }
 
-/// Takes back what was written, and gives back why it was not all.
+/// Rolls back if possible, and returns `why` with a note on the volume's state.
 async fn undo(
     cluster: &Cluster,
     volume: &VolumePath,
@@ -404,7 +397,7 @@ async fn undo(
     }
 }
 
-/// The message for a volume that keeps what was written.
+/// Adds advice for a volume that was not rolled back.
 fn left_there(volume: &VolumePath, header: &DiffHeader, why: CliError) -> CliError {
     let advice = match header.from {
         Some(_) => "what was written is still there; repeat this with --rollback".to_owned(),
@@ -425,8 +418,8 @@ mod tests {
     async fn a_later_record_wins_over_an_earlier_one() {
         let device = MemoryDevice::with_data(vec![9; 64 << 10], false);
         let (sender, receiver) = mpsc::channel(WRITES_IN_FLIGHT);
-        let data = |offset, byte| Change::Data { offset, data: Bytes::from(vec![byte; 4096]) };
-        let zeros = Change::Zeros { offset: 4096, len: 8192 };
+        let data = |offset, byte| DiffChange::Data { offset, data: Bytes::from(vec![byte; 4096]) };
+        let zeros = DiffChange::Zeros { offset: 4096, len: 8192 };
         for change in [data(0, 1), data(4096, 2), data(0, 3), zeros] {
             sender.send(change).await.expect("taken");
         }
@@ -453,6 +446,6 @@ mod tests {
         let stopped = write_then_seal(std::future::pending::<Result<u64, _>>(), async {}, async {
             panic!("sealed what is not complete")
         });
-        assert!(matches!(stopped.await, Err(Unfinished::Data(_))));
+        assert!(matches!(stopped.await, Err(ApplyFailure::Data(_))));
     }
 }

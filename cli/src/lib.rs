@@ -1,9 +1,9 @@
-//! The `ogee` command: parse the arguments, do one thing, say how it went.
+//! The `ogee` command: parses the arguments, runs one command and reports the result.
 //!
 //! | file or folder | what |
 //! | --- | --- |
 //! | `args.rs` | the command line as a whole; arguments of a group are in the group's file |
-//! | `connect.rs`, `host_conf.rs` | which cluster |
+//! | `connect.rs`, `host_conf.rs` | cluster selection |
 //! | `setup/` | `setup`: the configuration of a host |
 //! | `manual.rs` | the man pages and shell completion, for packages |
 //! | `cluster.rs` | `status`, `cluster`, `pool` |
@@ -23,15 +23,15 @@
 //! | `bench/` | `bench` |
 //! | `dev/` | `dev`: a cluster on this machine |
 //! | `daemon/` | `mds`, `chunkserver`, `snapclone` |
-//! | `task.rs` | `task`; leaving work to snapclone |
+//! | `task.rs` | `task`; submitting tasks to snapclone |
 //! | `output/`, `names.rs` | tables, JSON, progress; names |
 //!
-//! Errors with their exit codes, logs, signals and the opening of volumes are in [`ogee_host`].
+//! Errors and exit codes, logging, signals and opening volumes are in [`ogee_host`].
 //!
-//! Invariants: an error is exactly one line on standard error, and its exit code is the one
-//! `ogee --help` documents; nothing is printed on standard output by a command that fails; a name
-//! or size is checked before anything is done; the command never panics on input. Deliberately
-//! absent: policy of any kind (it is the servers') and retries (the SDK's).
+//! Invariants: an error is exactly one line on standard error, with the exit code that `ogee
+//! --help` documents; a failing command prints nothing on standard output; names and sizes are
+//! validated before any action; no input causes a panic. Policy belongs in the servers and retries
+//! in the SDK, not here.
 
 mod args;
 mod backup;
@@ -87,21 +87,19 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// Blocking work that is under way when a command ends gets this long; it is only reading or
-/// writing files then.
+/// How long to wait at exit for unfinished blocking tasks, which only do file IO.
 const BLOCKING_END_LIMIT: Duration = Duration::from_secs(5);
 
-/// Runs the command of these arguments (the program's name first) and says what went wrong, if
-/// anything did.
+/// Runs the command given by `arguments` (program name first) and prints any error.
 #[must_use]
 pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let arguments: Vec<OsString> = arguments.collect();
-    // Arguments that do not parse may still say how the error is wanted.
+    // Honour --json even if the arguments fail to parse.
     let json = arguments.iter().any(|a| a == "--json");
     match parse_and_act(arguments) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // Nobody reads standard error: the exit code remains.
+            // If standard error is closed, the exit code still reports the failure.
             let _ = writeln!(std::io::stderr(), "{}", error.render(json));
             ExitCode::from(error.kind().exit_code())
         }
@@ -170,8 +168,7 @@ async fn act_as_client(context: Context, command: Command) -> Result<(), CliErro
     }
 }
 
-/// Runs a client command. Its own runtime has two threads: one for the command's IO, one to spare
-/// for the rest.
+/// Runs a client command on a two-thread runtime: one thread for its IO, one for everything else.
 fn on_runtime(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();

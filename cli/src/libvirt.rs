@@ -1,8 +1,8 @@
-//! `ogee libvirt-xml`: what libvirt has to be told to use a volume that `ogee vhost-blk` serves.
+//! `ogee libvirt-xml`: prints the libvirt XML for a volume that `ogee vhost-blk` serves.
 //!
-//! It only prints: no cluster is asked, no socket is looked at, so it also works before the volume
-//! or its daemon exists. What the elements look like is known to `ogee-vhost-blk` alone; here are
-//! arguments, defaults and the three ways to print.
+//! It contacts neither the cluster nor the socket, so it works before the volume or its daemon
+//! exists. `ogee-vhost-blk` generates the XML; this file has the arguments, defaults and three
+//! output modes.
 
 use crate::connect::Context;
 use crate::error::{CliError, ErrorKind};
@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 
 /// Where the systemd unit puts its sockets.
 const SOCKET_FOLDER: &str = "/run/ogee";
-/// Least memory of a domain: less does not load a kernel.
+/// A domain with less memory cannot load a kernel.
 const MEMORY_MIN: u64 = 32 << 20;
 
 pub(crate) const EXAMPLES: &str = "\
@@ -40,17 +40,17 @@ pub(crate) struct LibvirtXmlArgs {
     /// The socket of its `ogee vhost-blk` [default: /run/ogee/VOLUME.sock]
     #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
-    /// Queues, best as many as the guest has CPUs; at most those that the daemon offers
+    /// Number of queues: ideally one per guest CPU, at most as many as the daemon offers
     #[arg(long, value_name = "N", default_value_t = NUM_QUEUES_DEFAULT, value_parser = clap::value_parser!(u16).range(1..=i64::from(VHOST_QUEUES_MAX)))]
     queues: u16,
-    /// Its place in the order of booting, from 1; with --domain it is 1. Not for a domain that has
-    /// <boot dev=.../> in its <os>
+    /// Boot order, from 1; defaults to 1 with --domain. Not for a domain that has <boot dev=.../>
+    /// in its <os>
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     boot: Option<u16>,
-    /// Its name in the domain: vda, vdb ...
+    /// Device name in the domain: vda, vdb ...
     #[arg(long, value_name = "NAME", default_value = "vda")]
     target: String,
-    /// Print the disk element alone, for virsh attach-device and detach-device
+    /// Print only the disk element, for virsh attach-device and detach-device
     #[arg(long, conflicts_with = "domain")]
     device: bool,
     /// Print a whole domain with this disk, for virsh define
@@ -65,16 +65,16 @@ pub(crate) struct LibvirtXmlArgs {
     /// The domain's CPUs
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=4096), requires = "domain")]
     vcpus: u16,
-    /// Who runs the domain's code
+    /// Virtualization type
     #[arg(long, value_name = "TYPE", value_enum, default_value_t = Virt::Kvm, requires = "domain")]
     virt_type: Virt,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Virt {
-    /// The processor
+    /// Hardware virtualization
     Kvm,
-    /// QEMU's translator: slow, works everywhere
+    /// Software emulation: slow, but works everywhere
     Qemu,
 }
 
@@ -88,7 +88,7 @@ fn memory(text: &str) -> Result<u64, String> {
 }
 
 #[derive(Debug, Serialize)]
-struct Printed {
+struct LibvirtXmlView {
     volume: String,
     socket: PathBuf,
     memory_backing_xml: &'static str,
@@ -99,12 +99,12 @@ struct Printed {
     device_alone: bool,
 }
 
-impl Printed {
+impl LibvirtXmlView {
     fn text(&self) -> String {
         match (&self.domain_xml, self.device_alone) {
             (Some(domain), _) => domain.clone(),
             (None, true) => self.disk_xml.clone(),
-            // No name may get into a comment: `--` would end it.
+            // Keep names out of XML comments, where `--` is not allowed.
             (None, false) => format!(
                 "<!-- into <domain>: memory that the daemon can map -->\n{}<!-- into <devices> -->\n{}",
                 self.memory_backing_xml, self.disk_xml
@@ -113,14 +113,9 @@ impl Printed {
     }
 }
 
-/// Carries out `ogee libvirt-xml`.
-///
-/// # Errors
-/// Something that libvirt cannot be told ([`ErrorKind::Usage`]), or standard output cannot be
-/// written.
 pub(crate) fn run(context: &Context, args: &LibvirtXmlArgs) -> Result<(), CliError> {
     let socket = match &args.socket {
-        // libvirt has another working directory.
+        // libvirt has a different working directory.
         Some(path) => std::path::absolute(path).map_err(|e| CliError::file("find", path, e))?,
         None => default_socket(&args.volume),
     };
@@ -133,7 +128,7 @@ pub(crate) fn run(context: &Context, args: &LibvirtXmlArgs) -> Result<(), CliErr
         return Err(CliError::new(ErrorKind::Usage, text));
     }
     let disk = disk(args, &socket).map_err(refused)?;
-    let printed = Printed {
+    let printed = LibvirtXmlView {
         volume: args.volume.to_string(),
         memory_backing_xml: LIBVIRT_MEMORY_BACKING,
         disk_xml: disk.xml(),
@@ -141,10 +136,10 @@ pub(crate) fn run(context: &Context, args: &LibvirtXmlArgs) -> Result<(), CliErr
         socket,
         device_alone: args.device,
     };
-    context.out.result(&printed, Printed::text)
+    context.out.result(&printed, LibvirtXmlView::text)
 }
 
-/// Where the host's daemon serves it.
+/// The socket on which the host's daemon serves the volume.
 fn default_socket(volume: &VolumeRef) -> PathBuf {
     Path::new(SOCKET_FOLDER).join(format!("{volume}.sock"))
 }

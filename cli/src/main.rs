@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-/// The C library's allocator trims its heap when a burst of writes has ended and faults the pages
-/// in again for the next.
+/// Replaces the libc allocator, which trims its heap after each burst of writes and then faults the
+/// pages in again for the next.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,6 +1,6 @@
-//! `ogee manual DIR`: man pages and shell completion, made of the definition of the command line.
+//! `ogee manual DIR`: generates man pages and shell completion from the clap definition.
 //!
-//! Hidden: packages are made with it. Each command has a page, `man1/ogee-volume-create.1`.
+//! This hidden command is for packaging. Each command gets a page like `man1/ogee-volume-create.1`.
 
 use crate::args::Cli;
 use crate::connect::Context;
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 /// Arguments of `manual`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ManualArgs {
-    /// The folder
+    /// The output folder
     #[arg(value_name = "DIR")]
     folder: PathBuf,
 }
@@ -25,10 +25,6 @@ struct ManualView {
     pages: usize,
 }
 
-/// Carries out the command.
-///
-/// # Errors
-/// A file cannot be written.
 pub(crate) fn run(context: &Context, args: &ManualArgs) -> Result<(), CliError> {
     let dir = &args.folder;
     let pages = write_all(dir).map_err(|e| {
@@ -48,7 +44,7 @@ fn write_all(dir: &Path) -> io::Result<usize> {
     write_pages(&command, &man)
 }
 
-/// Writes the page of a command and those of the commands below it; how many.
+/// Writes the pages of a command and its subcommands, and returns their number.
 fn write_pages(command: &clap::Command, dir: &Path) -> io::Result<usize> {
     let name = command.get_display_name().unwrap_or_else(|| command.get_name());
     std::fs::write(dir.join(format!("{name}.1")), page(command)?)?;
@@ -77,7 +73,7 @@ fn page(command: &clap::Command) -> io::Result<Vec<u8>> {
     Ok(page)
 }
 
-/// What `--help` says at its end, line by line as it stands there: mostly commands to type.
+/// Writes the trailing text of `--help` verbatim, because it is mostly example commands.
 fn write_notes(text: &str, page: &mut Vec<u8>) -> io::Result<()> {
     let (title, text) = match text.split_once('\n') {
         Some(("Example:" | "Examples:", examples)) => ("EXAMPLES", examples),
@@ -90,7 +86,7 @@ fn write_notes(text: &str, page: &mut Vec<u8>) -> io::Result<()> {
     writeln!(page, ".fi")
 }
 
-/// A line of text that roff(7) shows as it is.
+/// Escapes a line for roff(7).
 fn escaped(line: &str) -> String {
     let mut text = String::with_capacity(line.len());
     for character in line.chars() {

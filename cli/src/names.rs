@@ -1,4 +1,4 @@
-//! Arguments that name things, parsed once at the edge.
+//! Clap parsers for names.
 
 use ogee_common::name::{NameError, VolumePath, VolumeRef};
 
@@ -17,28 +17,19 @@ impl std::fmt::Display for SnapshotRef {
     }
 }
 
-/// Parses `volume@snapshot`, for clap.
-///
-/// # Errors
-/// [`NameError`] with the first thing wrong.
+/// Parses `volume@snapshot`.
 pub(crate) fn snapshot(text: &str) -> Result<SnapshotRef, NameError> {
     let (volume, name) = VolumeRef::parse_snapshot(text)?;
     Ok(SnapshotRef { volume, name })
 }
 
-/// Parses a name of an owner or a pool, for clap.
-///
-/// # Errors
-/// [`NameError`] with the first thing wrong.
+/// Parses a simple name, such as an owner or a pool.
 pub(crate) fn plain(text: &str) -> Result<String, NameError> {
     ogee_common::name::check_name(text)?;
     Ok(text.to_owned())
 }
 
-/// Parses a folder, for clap: a path, or nothing or `/` for the root.
-///
-/// # Errors
-/// [`NameError`] with the first thing wrong.
+/// Parses a folder path. An empty string or `/` means the root.
 pub(crate) fn folder(text: &str) -> Result<String, NameError> {
     let trimmed = text.trim_matches('/');
     if trimmed.is_empty() {

@@ -1,9 +1,9 @@
 //! `ogee nbd serve`: serves volumes and snapshots over NBD, in the foreground.
 //!
-//! Life: listen, look at every volume, open them all, say `ready`, serve, and on SIGINT or SIGTERM
-//! stop, answer what is in flight, detach and end with 0. A second signal ends it at once; nothing
-//! acknowledged is lost then either. Invariant: whatever was opened is given back, also when a
-//! later step fails.
+//! The command listens, checks every volume, opens them all, prints `ready` and serves. On SIGINT
+//! or SIGTERM it completes the requests in flight, detaches and exits with 0. A second signal exits
+//! immediately, still without losing acknowledged writes. Invariant: every opened volume is
+//! detached again, even if a later step fails.
 
 use crate::claim::Claim;
 use crate::connect::Context;
@@ -53,13 +53,13 @@ pub(crate) enum NbdCommand {
     /// Serve volumes and snapshots, in the foreground
     #[command(after_help = SERVE_EXAMPLES)]
     Serve(ServeArgs),
-    /// Make a volume or snapshot a block device of this host (/dev/nbdN), and keep it one
+    /// Map a volume or snapshot to a local block device (/dev/nbdN) and keep it connected
     #[command(after_help = nbd_map::MAP_EXAMPLES)]
     Map(nbd_map::MapArgs),
     /// Flush a mapped device and detach it
     #[command(after_help = nbd_map::UNMAP_EXAMPLES)]
     Unmap(nbd_map::UnmapArgs),
-    /// What is mapped on this host
+    /// List the devices mapped on this host
     #[command(after_help = "Example:\n  ogee nbd ls --json")]
     Ls(nbd_map::DirArgs),
 }
@@ -70,18 +70,17 @@ pub(crate) struct ServeArgs {
     /// What to export
     #[arg(required_unless_present = "file", value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
     volumes: Vec<VolumeRef>,
-    /// Export this file of this host in place of volumes, for measurements: a write is durable only
-    /// after a flush; needs no cluster
+    /// Export a local file instead of volumes, for benchmarks: a write is durable only after a
+    /// flush; needs no cluster
     #[arg(long, value_name = "PATH", hide = true, conflicts_with_all = ["volumes", "read_only", "steal", "io_timeout"])]
     file: Option<PathBuf>,
-    /// The one volume that is named is the one with this number, whatever it is called now: for
-    /// clients that go on with it
+    /// Find the single named volume by this id, even if it was renamed; for reconnecting clients
     #[arg(long, value_name = "N", hide = true, conflicts_with = "file")]
     number: Option<u64>,
     /// A UNIX socket to serve; at most 107 bytes
     #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
-    /// Permissions of the UNIX socket, octal; by default as the umask has it
+    /// Permissions of the UNIX socket, octal; by default set by the umask
     #[arg(long, value_name = "MODE", value_parser = socket_mode, requires = "socket")]
     socket_mode: Option<u32>,
     /// A TCP address to serve, ip:port; port 0 picks a free one
@@ -93,24 +92,24 @@ pub(crate) struct ServeArgs {
     /// Take the volumes from the clients that have them attached
     #[arg(long, conflicts_with = "read_only")]
     steal: bool,
-    /// Fail an IO that takes longer, in seconds; by default the client waits for ever
+    /// Fail an IO after this many seconds; by default the client waits forever
     #[arg(long, value_name = "SECONDS")]
     io_timeout: Option<u64>,
     /// Threads, each with its own connections to the cluster; by default as many as CPUs, at most 4
     #[arg(long, value_name = "N")]
     threads: Option<usize>,
-    /// Connections at the same time; more are refused
+    /// Maximum concurrent connections; further ones are refused
     #[arg(long, value_name = "N", default_value_t = NBD_CONNECTIONS_DEFAULT)]
     connections: usize,
     #[command(flatten)]
     tls: NbdTlsArgs,
-    /// Answer GET /metrics here, for Prometheus; by default nowhere
+    /// Serve Prometheus metrics (GET /metrics) on this address; off by default
     #[arg(long, value_name = "ADDR")]
     metrics: Option<SocketAddr>,
 }
 
 impl ServeArgs {
-    /// What is exported, for people.
+    /// The exports' names, for messages.
     fn subject(&self) -> String {
         let volumes =
             || self.volumes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
@@ -123,8 +122,8 @@ impl ServeArgs {
         if places.is_empty() { vec![ListenOn::Inherited] } else { places }
     }
 
-    /// The claim on the UNIX socket: whoever serves the same there after we were killed attaches as
-    /// the same client, at once.
+    /// Claims the UNIX socket. If this process is killed, a successor with the same socket and
+    /// volumes attaches immediately as the same client.
     fn claim(&self) -> Result<Option<Claim>, CliError> {
         let names: Vec<String> = self.volumes.iter().map(ToString::to_string).collect();
         self.socket.as_ref().map(|socket| Claim::take(socket, &names.join(" "))).transpose()
@@ -142,19 +141,19 @@ impl ServeArgs {
 #[derive(Debug, Serialize)]
 struct ReadyExport {
     name: String,
-    /// The volume's number, which it has for good.
+    /// The volume's permanent id.
     #[serde(skip_serializing_if = "Option::is_none")]
     volume_id: Option<u64>,
     size_bytes: u64,
     read_only: bool,
-    /// Where clients find it, one for each place.
+    /// One URI per listener.
     uris: Vec<String>,
-    /// Contexts for what changed since snapshots.
+    /// NBD metadata contexts for the changes since each snapshot.
     contexts: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
-struct Ready {
+struct NbdReadyView {
     ready: bool,
     socket: Option<PathBuf>,
     /// TCP addresses with their ports.
@@ -165,7 +164,7 @@ struct Ready {
     metrics: Option<SocketAddr>,
 }
 
-impl Ready {
+impl NbdReadyView {
     fn text(&self) -> String {
         let line = |export: &ReadyExport| {
             let (name, size) = (&export.name, ByteLen(export.size_bytes));
@@ -191,11 +190,6 @@ fn uris(name: &str, schemes: Schemes, socket: Option<&Path>, listen: &[SocketAdd
     unix.into_iter().chain(tcp).collect()
 }
 
-/// Carries out `ogee nbd`.
-///
-/// # Errors
-/// A volume cannot be opened or not be given back, or a socket not served; a device not attached or
-/// detached.
 pub(crate) async fn run(context: &Context, command: NbdCommand) -> Result<(), CliError> {
     let args = match command {
         NbdCommand::Serve(args) => args,
@@ -212,7 +206,7 @@ async fn serve(context: &Context, args: &ServeArgs) -> Result<(), CliError> {
     let tls = args.tls.load()?;
     if let Some(path) = &args.file {
         let export = file_export(path)?;
-        let place = Place::open(args, &[&export.name], tls)?;
+        let place = NbdListeners::open(args, &[&export.name], tls)?;
         return serve_open(context, args, vec![export], place, &mut signals).await;
     }
     let mut claim = args.claim()?;
@@ -236,15 +230,15 @@ async fn serve(context: &Context, args: &ServeArgs) -> Result<(), CliError> {
     closed
 }
 
-/// Where clients and scrapers find the server. It is had before any volume is.
-struct Place {
+/// The NBD and metrics listeners. They are opened before any volume is attached.
+struct NbdListeners {
     listening: NbdListening,
     metrics: Option<MetricsServer>,
-    /// Those whose figures `/metrics` has.
+    /// The volumes reported at `/metrics`.
     volumes: OpenVolumes,
 }
 
-impl Place {
+impl NbdListeners {
     fn open(args: &ServeArgs, names: &[&str], tls: Option<NbdTls>) -> Result<Self, CliError> {
         let mut config = NbdConfig::new(args.places());
         config.connections_max = args.connections;
@@ -260,26 +254,26 @@ impl Place {
     }
 }
 
-/// A volume that was looked at and is not attached yet.
-struct Looked<'a> {
+/// A volume that has been checked but not yet attached.
+struct CheckedVolume<'a> {
     name: &'a VolumeRef,
     volume_id: VolumeId,
-    /// Whether somebody has it attached and loses it when it is opened.
+    /// Whether opening the volume takes it from another client.
     takes: bool,
     snapshots: Vec<Snapshot>,
 }
 
-/// Opens the sockets, looks at every volume, and attaches them as the last step of all: a client
-/// that loses a volume by `--steal` must not lose it to a command that then fails. `volumes` has
-/// what was attached, also after an error.
+/// Opens the sockets, checks every volume, and attaches last: `--steal` must not take a volume from
+/// a client and then fail. `volumes` collects the attached volumes, even on error.
 async fn open_all(
     context: &Context,
     args: &ServeArgs,
     (tls, claim): (Option<NbdTls>, Option<&mut Claim>),
     volumes: &mut Vec<Volume>,
-) -> Result<(Place, Vec<Export<Volume>>), CliError> {
+) -> Result<(NbdListeners, Vec<Export<Volume>>), CliError> {
     let names: Vec<String> = args.volumes.iter().map(ToString::to_string).collect();
-    let place = Place::open(args, &names.iter().map(String::as_str).collect::<Vec<_>>(), tls)?;
+    let place =
+        NbdListeners::open(args, &names.iter().map(String::as_str).collect::<Vec<_>>(), tls)?;
     let client = claim.as_ref().and_then(|claim| NonZeroU64::new(claim.client()));
     let cluster = context.cluster_as(client, args.io_timeout.map(Duration::from_secs))?;
     let before = claim.as_ref().and_then(|claim| claim.served_before());
@@ -302,25 +296,25 @@ async fn open_all(
     Ok((place, opened.into_iter().map(export).collect()))
 }
 
-/// Attaches the volumes; each comes with its place in `looked`. At most one is taken from a running
-/// client, and that one last: if a second attach failed, the first client would have lost its disk
-/// for nothing.
+/// Attaches the volumes and returns each with its index in `looked`. Steals at most one volume from
+/// a running client, and does so last: if a later attach failed, that client would have lost its
+/// disk for nothing.
 async fn attach_all(
     cluster: &Cluster,
     args: &ServeArgs,
-    looked: &[Looked<'_>],
+    looked: &[CheckedVolume<'_>],
     volumes: &mut Vec<Volume>,
 ) -> Result<Vec<(usize, Volume)>, CliError> {
     let one_is_attached = looked.iter().filter(|one| one.takes).count() == 1;
     let (mut opened, mut in_use) = (vec![], vec![]);
     let mut free_first: Vec<_> = looked.iter().enumerate().collect();
     free_first.sort_by_key(|(_, one)| one.takes);
-    for (index, Looked { name, volume_id, takes, .. }) in free_first {
+    for (index, CheckedVolume { name, volume_id, takes, .. }) in free_first {
         if args.steal && *takes && one_is_attached {
             in_use.push(index);
             continue;
         }
-        // This gets the volumes of a dead client too.
+        // This also succeeds for a volume attached by a dead client.
         match open_same(cluster, name, args.mode(name), *volume_id).await {
             Ok(volume) => {
                 volumes.push(volume.clone());
@@ -339,7 +333,7 @@ async fn attach_all(
         return Err(CliError::new(ErrorKind::Conflict, text));
     }
     if let Some(index) = in_use.pop() {
-        let Looked { name, volume_id, .. } = looked[index];
+        let CheckedVolume { name, volume_id, .. } = looked[index];
         let volume =
             open_same(cluster, name, OpenMode::ReadWrite { steal: true }, volume_id).await?;
         volumes.push(volume.clone());
@@ -348,20 +342,20 @@ async fn attach_all(
     Ok(opened)
 }
 
-/// Looks at a volume: whether it is there and this process could serve it. Nothing is attached.
+/// Checks that a volume exists and that this process can serve it, without attaching.
 async fn look<'a>(
     cluster: &Cluster,
     args: &ServeArgs,
     name: &'a VolumeRef,
     before: Option<VolumeId>,
-) -> Result<Looked<'a>, CliError> {
+) -> Result<CheckedVolume<'a>, CliError> {
     let found = match args.number {
         Some(number) => look_up_known(cluster, name, VolumeId(number)).await?,
         None => look_up_served(cluster, name, before).await?,
     };
     let (path, writes) = (found.path.clone(), args.mode(name) != OpenMode::ReadOnly);
     if writes && let Ok(path) = VolumePath::parse(&path) {
-        // Also that its backup can be read, if it stands on one.
+        // For a lazily restored volume, also check that its backup is readable.
         look_up_incoming(cluster, &VolumeRef { path, snapshot: None }, None).await?;
     }
     let list = cluster.mds().list_snapshots(ListSnapshotsRequest { path: path.clone() }).await;
@@ -375,10 +369,15 @@ async fn look<'a>(
             format!("open {name}: there is no such snapshot"),
         ));
     }
-    Ok(Looked { name, volume_id: VolumeId(found.id), takes: found.attached && writes, snapshots })
+    Ok(CheckedVolume {
+        name,
+        volume_id: VolumeId(found.id),
+        takes: found.attached && writes,
+        snapshots,
+    })
 }
 
-/// Gives back all, whatever happens to each; the first error counts.
+/// Closes all volumes, even after a failure, and returns the first error.
 async fn close_all(volumes: &[Volume]) -> Result<(), CliError> {
     let mut result = Ok(());
     for volume in volumes {
@@ -387,8 +386,7 @@ async fn close_all(volumes: &[Volume]) -> Result<(), CliError> {
     result
 }
 
-/// The snapshots of a volume that what is served can be told from, the newest first, each with its
-/// context's name.
+/// The snapshots that the export can be compared with, newest first, with their context names.
 fn changed_since(volume: &Volume, snapshots: &[Snapshot]) -> Vec<(String, Moment)> {
     let mut list: Vec<&Snapshot> = snapshots.iter().collect();
     list.sort_by_key(|snapshot| std::cmp::Reverse((snapshot.layer, snapshot.seq)));
@@ -419,20 +417,20 @@ async fn serve_open<D: BlockDevice>(
     context: &Context,
     args: &ServeArgs,
     exports: Vec<Export<D>>,
-    place: Place,
+    place: NbdListeners,
     signals: &mut StopSignals,
 ) -> Result<(), CliError> {
-    let Place { listening, metrics, volumes } = place;
+    let NbdListeners { listening, metrics, volumes } = place;
     let server = listening.serve(exports.clone()).map_err(serve_failed)?;
     let at = metrics.as_ref().map(MetricsServer::addr);
     say_ready(context, args, &exports, (&server.tcp_addrs(), at, volumes.get()))?;
     drop(exports);
-    // From here on a person reads the log; before, an error is one line.
+    // Switch to daemon logging only now, so that a startup error is a single line.
     logging::start_for_daemon();
     args.tls.warn_of_open_addresses(&server.tcp_addrs());
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let running = server.run(async {
-        // An error: nobody waits for the server any more.
+        // A dropped sender also stops the server.
         let _ = stopped.await;
     });
     let mut running = std::pin::pin!(running);
@@ -455,7 +453,7 @@ fn say_ready<D: BlockDevice>(
     exports: &[Export<D>],
     (listen, metrics, volumes): (&[SocketAddr], Option<SocketAddr>, &[Volume]),
 ) -> Result<(), CliError> {
-    // A client finds the socket from its own working directory.
+    // Clients may have a different working directory.
     let socket =
         args.socket.as_ref().map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()));
     let export = |(index, export): (usize, &Export<D>)| {
@@ -473,9 +471,14 @@ fn say_ready<D: BlockDevice>(
         }
     };
     let exports = exports.iter().enumerate().map(export).collect();
-    let ready =
-        Ready { ready: true, socket: socket.clone(), listen: listen.to_vec(), exports, metrics };
-    context.out.result(&ready, Ready::text)
+    let ready = NbdReadyView {
+        ready: true,
+        socket: socket.clone(),
+        listen: listen.to_vec(),
+        exports,
+        metrics,
+    };
+    context.out.result(&ready, NbdReadyView::text)
 }
 
 fn serve_failed(error: ServeError) -> CliError {

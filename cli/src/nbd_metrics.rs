@@ -1,8 +1,7 @@
-//! What `ogee nbd serve` shows at `/metrics`: connections and requests as the server counts them,
-//! and what its volumes did.
+//! The metrics of `ogee nbd serve`: connections, requests and volume statistics.
 //!
-//! Invariant: nothing of the IO path is touched; counters are read as they are. Absent: names of
-//! exports and clients.
+//! Invariant: a scrape only reads counters and never touches the IO path. The NBD counters have no
+//! export or client labels.
 
 use crate::error::CliError;
 use crate::volume_metrics::{self, OpenVolumes};
@@ -17,10 +16,7 @@ struct ServedFigures {
     volumes: OpenVolumes,
 }
 
-/// Serves the figures of a server and its volumes until dropped.
-///
-/// # Errors
-/// The address cannot be had.
+/// Serves the metrics of a server and its volumes until the result is dropped.
 pub(crate) fn serve(
     addr: SocketAddr,
     stats: NbdStats,

@@ -1,9 +1,8 @@
-//! TLS of `ogee nbd serve`: its options, and what they mean for clients.
+//! TLS options of `ogee nbd serve`.
 //!
-//! The files are those of a daemon (`ogee tls daemon`), not of this process as a client of the
-//! cluster (`--tls-dir`). Policy: with certificates every client must use TLS and show one, unless
-//! asked for otherwise; without them everything goes in the clear, and if other hosts can connect,
-//! the log says so.
+//! These are server certificates (`ogee tls daemon`), separate from the client certificates for the
+//! cluster (`--tls-dir`). With them, every client must by default use TLS and present a
+//! certificate. Without them traffic is unencrypted, and the log warns if other hosts can connect.
 
 use crate::error::{CliError, ErrorKind};
 use clap::{Args, ValueEnum};
@@ -16,14 +15,14 @@ use std::sync::Arc;
 /// Options of `ogee nbd serve`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct NbdTlsArgs {
-    /// Serve with TLS: folder with ca.pem, cert.pem and key.pem, as `ogee tls daemon` makes it.
-    /// Clients must show a certificate of an authority in ca.pem
+    /// Serve with TLS: a folder with ca.pem, cert.pem and key.pem from `ogee tls daemon`. Clients
+    /// must present a certificate issued by an authority in ca.pem
     #[arg(long, value_name = "DIR")]
     tls: Option<PathBuf>,
     /// Which clients must use TLS [default: required]
     #[arg(long, value_name = "MODE", value_enum, requires = "tls")]
     tls_mode: Option<TlsModeArg>,
-    /// Let clients in that show no certificate; they still know whom they talk to
+    /// Accept clients without a certificate; they can still verify the server
     #[arg(long, requires = "tls")]
     tls_anonymous: bool,
 }
@@ -31,15 +30,15 @@ pub(crate) struct NbdTlsArgs {
 /// Which clients must use TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum TlsModeArg {
-    /// All
+    /// All clients
     Required,
-    /// Those that come by TCP; the UNIX socket has its permissions
+    /// TCP clients; the UNIX socket relies on its permissions
     Tcp,
-    /// None: who wants to uses it. Keeps nobody out
+    /// None: TLS is optional and provides no access control
     Allowed,
 }
 
-/// First words of the URIs of an export.
+/// URI schemes of an export.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Schemes {
     /// On the UNIX socket.
@@ -53,10 +52,7 @@ impl NbdTlsArgs {
         self.tls.as_ref().map(|_| self.tls_mode.unwrap_or(TlsModeArg::Required))
     }
 
-    /// Reads and checks the certificates.
-    ///
-    /// # Errors
-    /// They are of no use ([`ErrorKind::Usage`]).
+    /// Loads and validates the certificates.
     pub(crate) fn load(&self) -> Result<Option<NbdTls>, CliError> {
         let (Some(dir), Some(mode)) = (&self.tls, self.mode()) else { return Ok(None) };
         let proof =
@@ -73,7 +69,7 @@ impl NbdTlsArgs {
         Ok(Some(NbdTls { certificates: Arc::new(certificates), mode }))
     }
 
-    /// What clients write to be let in.
+    /// The URI schemes that clients must use.
     pub(crate) fn schemes(&self) -> Schemes {
         let mode = self.mode();
         Schemes {
@@ -86,8 +82,7 @@ impl NbdTlsArgs {
         }
     }
 
-    /// Says in the log when other hosts may read and write without anything that keeps them from
-    /// it.
+    /// Logs a warning for each address that gives other hosts unauthenticated access.
     pub(crate) fn warn_of_open_addresses(&self, listen: &[SocketAddr]) {
         let what = match self.mode() {
             None => "there is no TLS",

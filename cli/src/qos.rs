@@ -1,8 +1,8 @@
-//! Limits of volumes on the command line: `--iops 500`, `--write-mib 100:400:30`,
-//! `--read-iops none`.
+//! Volume IO limits on the command line: `--iops 500`, `--write-mib 100:400:30`, `--read-iops
+//! none`.
 //!
-//! Used by `ogee volume create`, `set`, `info` and `ls`. Invariant: what parses is within what a
-//! volume may have, so that a mistake is a usage error and the MDS is not asked.
+//! Used by `ogee volume create`, `set`, `info` and `ls`. Invariant: only valid limits parse, so a
+//! mistake is a usage error and never reaches the MDS.
 
 use crate::error::{CliError, ErrorKind};
 use crate::sdk_error::call_failed;
@@ -15,35 +15,33 @@ use ogee_proto::mds as m;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// Bytes of the unit of bandwidth.
 const MIB: u64 = 1 << 20;
 
-/// The limits that an option names.
+/// Options that set IO limits.
 #[derive(Debug, Clone, Copy, Default, Args)]
 #[command(next_help_heading = "Limits (each RATE, or RATE:BURST:SECONDS, or none)")]
 pub(crate) struct LimitArgs {
-    /// IOs a second; with a burst: after a rest so many for so long
+    /// IOs per second; with a burst, BURST per second for SECONDS after an idle period
     #[arg(long, value_name = "LIMIT", value_parser = |text: &str| parse(LimitKind::Iops, text))]
     iops: Option<RateLimit>,
-    /// Reads a second
+    /// Reads per second
     #[arg(long, value_name = "LIMIT", value_parser = |text: &str| parse(LimitKind::ReadIops, text))]
     read_iops: Option<RateLimit>,
-    /// Writes, discards and write-zeroes a second
+    /// Writes, discards and write-zeroes per second
     #[arg(long, value_name = "LIMIT", value_parser = |text: &str| parse(LimitKind::WriteIops, text))]
     write_iops: Option<RateLimit>,
-    /// MiB read and written a second
+    /// MiB read and written per second
     #[arg(long, value_name = "LIMIT", value_parser = |text: &str| parse(LimitKind::Bytes, text))]
     mib: Option<RateLimit>,
-    /// MiB read a second
+    /// MiB read per second
     #[arg(long, value_name = "LIMIT", value_parser = |text: &str| parse(LimitKind::ReadBytes, text))]
     read_mib: Option<RateLimit>,
-    /// MiB written a second
+    /// MiB written per second
     #[arg(long, value_name = "LIMIT", value_parser = |text: &str| parse(LimitKind::WriteBytes, text))]
     write_mib: Option<RateLimit>,
 }
 
 impl LimitArgs {
-    /// What is to change.
     #[must_use]
     pub(crate) fn changes(&self) -> LimitChanges {
         let given = [
@@ -70,10 +68,7 @@ pub(crate) struct SetArgs {
     limits: LimitArgs,
 }
 
-/// Sets the limits that are named.
-///
-/// # Errors
-/// None is named ([`ErrorKind::Usage`]), or what the MDS refused.
+/// Sets the given limits; at least one is required.
 pub(crate) async fn set(mds: &MdsClient, args: &SetArgs) -> Result<m::Volume, CliError> {
     let (path, changes) = (args.volume.to_string(), args.limits.changes());
     if changes.is_empty() {
@@ -95,7 +90,7 @@ fn parse(kind: LimitKind, text: &str) -> Result<RateLimit, String> {
     let wanted = || "write RATE or RATE:BURST:SECONDS in whole numbers, or none".to_owned();
     let numbers: Option<Vec<u64>> = text.split(':').map(|part| part.parse().ok()).collect();
     let unit = if kind.counts_bytes() { MIB } else { 1 };
-    // Too much for 64 bits is too much for a limit.
+    // A saturated value fails the range check below.
     let rate = |n: u64| n.saturating_mul(unit);
     let limit = match numbers.as_deref() {
         Some([only]) => RateLimit { rate: rate(*only), ..RateLimit::NONE },
@@ -112,7 +107,7 @@ fn parse(kind: LimitKind, text: &str) -> Result<RateLimit, String> {
     Ok(limit)
 }
 
-/// A limit as programs see it: IOs or bytes a second.
+/// JSON output for a limit, in IOs or bytes per second.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct LimitView {
     rate: u64,
@@ -126,10 +121,9 @@ const fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-/// The limits of a volume as programs see them: by kind, none of those that are not set.
+/// JSON output for a volume's limits, by kind. Unset limits are omitted.
 pub(crate) type LimitsView = BTreeMap<&'static str, LimitView>;
 
-/// The limits of a volume for programs.
 #[must_use]
 pub(crate) fn view(limits: VolumeLimits) -> LimitsView {
     let of = |limit: RateLimit| LimitView {
@@ -140,7 +134,7 @@ pub(crate) fn view(limits: VolumeLimits) -> LimitsView {
     limits.set().map(|(kind, limit)| (kind.as_str(), of(limit))).collect()
 }
 
-/// The limits of a volume for people: `iops 500 (2000 for 30 s), write_bytes 100 MiB/s`.
+/// Formats limits like `iops 500 (2000 for 30 s), write_bytes 100 MiB/s`.
 #[must_use]
 pub(crate) fn describe(limits: &LimitsView) -> String {
     let rate = |name: &str, rate: u64| {

@@ -1,22 +1,21 @@
-//! The format of a difference between two snapshots: "rbd diff v1", as `rbd export-diff` writes and
-//! `rbd import-diff` reads it (Ceph documentation, doc/dev/rbd-diff).
+//! The snapshot diff format "rbd diff v1" of `rbd export-diff` and `rbd import-diff` (Ceph
+//! documentation, doc/dev/rbd-diff).
 //!
-//! A header, then records that begin with a letter: first `f` (the snapshot it starts from), `t`
-//! (the one it ends at) and `s` (the disk's size), then `w` (data) and `z` (zeros), at last `e`.
-//! Numbers are little-endian. Invariant: what was cut short is never taken for complete.
+//! A magic line is followed by records with a one-letter tag: first `f` (start snapshot), `t` (end
+//! snapshot) and `s` (disk size), then `w` (data) and `z` (zeros), and finally `e`. Numbers are
+//! little-endian. Invariant: a truncated diff is never accepted as complete.
 
 use std::io::{self, Read, Write};
 
 const MAGIC: &[u8; 12] = b"rbd diff v1\n";
-/// Bytes of a snapshot's name; ours and Ceph's are shorter.
+/// Limit for a snapshot name; real names in Ogee and Ceph are shorter.
 const NAME_BYTES_MAX: u32 = 4096;
 
-/// What comes before the data.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct DiffHeader {
-    /// The snapshot that the other side must have; none: an empty disk.
+    /// The start snapshot, which the receiver must have; `None` for an empty disk.
     pub from: Option<String>,
-    /// The snapshot that the other side has afterwards.
+    /// The end snapshot, which the receiver creates.
     pub to: Option<String>,
     /// Size of the disk at the end.
     pub size_bytes: u64,
@@ -25,28 +24,20 @@ pub(crate) struct DiffHeader {
 /// A range that differs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DiffRange {
-    /// It has other data, which follows.
+    /// New data, which follows in the stream.
     Data { offset: u64, len: u64 },
-    /// It is zeros now.
+    /// The range now reads as zeros.
     Zeros { offset: u64, len: u64 },
 }
 
-/// Why something is not a difference.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DiffError {
-    /// It does not begin like one.
     #[error("it is no difference in the format \"rbd diff v1\"")]
     NotADiff,
-    /// It ends before its last record.
     #[error("it is cut short")]
     CutShort,
-    /// A record makes no sense.
     #[error("record {tag:?} is unknown, out of place or outside the disk")]
-    BadRecord {
-        /// Its letter.
-        tag: char,
-    },
-    /// The file failed.
+    BadRecord { tag: char },
     #[error("it cannot be read")]
     Io(#[source] io::Error),
 }
@@ -58,9 +49,6 @@ impl From<io::Error> for DiffError {
 }
 
 /// Writes the magic and the header.
-///
-/// # Errors
-/// The file failed.
 pub(crate) fn write_header(out: &mut impl Write, header: &DiffHeader) -> io::Result<()> {
     out.write_all(MAGIC)?;
     for (tag, name) in [(b'f', &header.from), (b't', &header.to)] {
@@ -75,10 +63,7 @@ pub(crate) fn write_header(out: &mut impl Write, header: &DiffHeader) -> io::Res
     out.write_all(&header.size_bytes.to_le_bytes())
 }
 
-/// Writes the start of a range; its data, if it has any, must follow.
-///
-/// # Errors
-/// The file failed.
+/// Writes a range's record header. For a data range, the caller must write the data next.
 pub(crate) fn write_range(out: &mut impl Write, range: DiffRange) -> io::Result<()> {
     let (tag, offset, len) = match range {
         DiffRange::Data { offset, len } => (b'w', offset, len),
@@ -89,28 +74,21 @@ pub(crate) fn write_range(out: &mut impl Write, range: DiffRange) -> io::Result<
     out.write_all(&len.to_le_bytes())
 }
 
-/// Writes the last record.
-///
-/// # Errors
-/// The file failed.
 pub(crate) fn write_end(out: &mut impl Write) -> io::Result<()> {
     out.write_all(b"e")
 }
 
-/// Reads a difference from its start to its end.
+/// Reads a diff sequentially.
 #[derive(Debug)]
 pub(crate) struct DiffReader<R> {
     file: R,
     size_bytes: u64,
-    /// The letter of the first record that is not of the header.
+    /// Lookahead: a tag that has been read but not consumed.
     next: Option<u8>,
 }
 
 impl<R: Read> DiffReader<R> {
     /// Reads the header.
-    ///
-    /// # Errors
-    /// [`DiffError`].
     pub(crate) fn open(mut file: R) -> Result<(DiffHeader, Self), DiffError> {
         let mut magic = [0; MAGIC.len()];
         match file.read_exact(&mut magic) {
@@ -132,10 +110,7 @@ impl<R: Read> DiffReader<R> {
         Ok((header, reader))
     }
 
-    /// The next range; `None` after the last one. The data of a range must be read before.
-    ///
-    /// # Errors
-    /// [`DiffError`].
+    /// The next range, or `None` at the end. The caller must first read the previous range's data.
     pub(crate) fn next(&mut self) -> Result<Option<DiffRange>, DiffError> {
         let tag = match self.next.take() {
             Some(tag) => tag,
@@ -159,10 +134,7 @@ impl<R: Read> DiffReader<R> {
         }))
     }
 
-    /// The next bytes of a range's data.
-    ///
-    /// # Errors
-    /// [`DiffError`].
+    /// Reads the next `len` bytes of the current range's data.
     pub(crate) fn data(&mut self, len: usize) -> Result<Vec<u8>, DiffError> {
         let mut data = vec![0; len];
         self.file.read_exact(&mut data)?;
@@ -195,7 +167,7 @@ fn name(file: &mut impl Read, tag: char) -> Result<String, DiffError> {
 mod tests {
     use super::*;
 
-    /// Byte by byte, as Ceph's documentation has it.
+    /// Written by hand from Ceph's documentation.
     fn sample() -> Vec<u8> {
         [
             b"rbd diff v1\n".as_slice(),

@@ -1,4 +1,4 @@
-//! `ogee scrub`: has chunkservers read and verify all their data, and shows how far they are.
+//! `ogee scrub`: tells chunkservers to verify all their data, and shows their progress.
 
 use crate::connect::{Context, Mds};
 use crate::error::{CliError, ErrorKind};
@@ -10,20 +10,20 @@ use ogee_proto::mds as m;
 use serde::Serialize;
 use std::time::Duration;
 
-/// How often `--watch` looks.
+/// Poll interval of `--watch`.
 const LOOK: Duration = Duration::from_millis(500);
 
 /// The commands of `ogee scrub`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ScrubCommand {
-    /// Read and verify all data now, and mend what is bad from other replicas
+    /// Verify all data now, and repair any damage from other replicas
     #[command(
         after_help = "Examples:\n  ogee scrub start --watch       # every chunkserver\n  ogee scrub start 3 4\n  \
         ogee scrub start --pool fast\n\nWithout it every chunkserver scrubs once a week (scrub_interval_hours).\n\
         Exit code of --watch: 1 if anything bad was found that could not be mended, or replicas differ."
     )]
     Start(StartArgs),
-    /// How far the scrub of each chunkserver is, and what the last one found
+    /// Show each chunkserver's scrub progress and latest results
     #[command(after_help = "Examples:\n  ogee scrub status\n  ogee scrub status --json")]
     Status(StatusArgs),
     /// Stop scrubs that are running
@@ -34,10 +34,10 @@ pub(crate) enum ScrubCommand {
 /// Which chunkservers.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct WhichArgs {
-    /// Their ids, as in: ogee cluster chunkservers; none: all
+    /// Chunkserver ids, by default all; see: ogee cluster chunkservers
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     ids: Vec<u32>,
-    /// Only those of this pool
+    /// Only chunkservers in this pool
     #[arg(long, default_value = "")]
     pool: String,
 }
@@ -48,7 +48,7 @@ pub(crate) struct StartArgs {
     /// Which chunkservers.
     #[command(flatten)]
     which: WhichArgs,
-    /// Stay until all have finished
+    /// Wait until all scrubs have finished
     #[arg(long)]
     watch: bool,
 }
@@ -56,17 +56,16 @@ pub(crate) struct StartArgs {
 /// Arguments of `scrub status`.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct StatusArgs {
-    /// Stay until nothing is running
+    /// Wait until no scrub is running
     #[arg(long)]
     watch: bool,
 }
 
-/// What a scrub, or a verification, of one chunkserver has come to.
+/// Progress and results of one chunkserver's scrub or verification.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct ScrubView {
-    /// Whose.
     pub(crate) chunkserver: u32,
-    /// `ordered`, `running`, `done`, `stopped`, `never` or `unknown` (not heard of).
+    /// `ordered`, `running`, `done`, `stopped`, `never` or `unknown` (no report).
     pub(crate) state: &'static str,
     done_rows: u64,
     total_rows: u64,
@@ -110,12 +109,11 @@ impl From<m::Scrub> for ScrubView {
 }
 
 impl ScrubView {
-    /// Whether there will be more.
     pub(crate) fn is_under_way(&self) -> bool {
         matches!(self.state, "ordered" | "running")
     }
 
-    /// Rows that are done, and that there are.
+    /// Returns `(done, total)` rows.
     pub(crate) fn rows(&self) -> (u64, u64) {
         (self.done_rows.min(self.total_rows), self.total_rows)
     }
@@ -129,7 +127,6 @@ impl ScrubView {
     }
 }
 
-/// A table of them.
 pub(crate) fn text(list: &Vec<ScrubView>) -> String {
     let now = clock::unix_ms();
     let ago = |at: u64| {
@@ -169,10 +166,7 @@ async fn list(mds: &Mds) -> Result<Vec<ScrubView>, CliError> {
     Ok(reply.scrubs.into_iter().map(ScrubView::from).collect())
 }
 
-/// Whether all is well in the end.
-///
-/// # Errors
-/// Bad pages that were not mended, records that differ, replicas that could not be looked at.
+/// Fails if there are unrepaired pages, mismatched records or skipped replicas.
 pub(crate) fn judge(verb: &str, views: &[ScrubView]) -> Result<(), CliError> {
     let left: u64 = views.iter().map(|s| s.bad_pages.saturating_sub(s.mended_pages)).sum();
     let skipped: u64 = views.iter().map(|s| s.skipped_copysets).sum();
@@ -186,7 +180,7 @@ pub(crate) fn judge(verb: &str, views: &[ScrubView]) -> Result<(), CliError> {
     Err(CliError::new(ErrorKind::Failure, what))
 }
 
-/// Waits until nothing is under way among `ids` (none: all), with a bar.
+/// Shows progress until the scrubs on `ids` (all chunkservers if empty) have ended.
 async fn watch(context: &Context, mds: &Mds, ids: &[u32]) -> Result<Vec<ScrubView>, CliError> {
     let mut shown = 0;
     let mut progress: Option<Progress> = None;
@@ -229,11 +223,6 @@ async fn order(mds: &Mds, which: WhichArgs, cancel: bool) -> Result<OrderView, C
     Ok(OrderView { order: reply.order, chunkservers: reply.chunkservers })
 }
 
-/// Carries out a command of `ogee scrub`.
-///
-/// # Errors
-/// The MDS does not answer or knows no such chunkserver; with `start --watch` also when bad pages
-/// were not mended.
 pub(crate) async fn run(context: &Context, command: ScrubCommand) -> Result<(), CliError> {
     let mds = context.mds()?;
     match command {

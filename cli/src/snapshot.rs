@@ -20,8 +20,7 @@ use serde::Serialize;
 /// The commands of `ogee snapshot`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum SnapshotCommand {
-    /// Take an exact snapshot, also of a volume that is being written; of several volumes as one
-    /// cut
+    /// Take a consistent snapshot, even during writes; several volumes are captured at one instant
     #[command(
         after_help = "Examples:\n  ogee snapshot create tenant-a/web/disk0@before-upgrade\n  \
         ogee snapshot create tenant-a/db/data@nightly tenant-a/db/log@nightly\n\n\
@@ -43,7 +42,7 @@ pub(crate) struct SnapshotRmArgs {
     /// The snapshot
     #[arg(value_name = "VOLUME@SNAPSHOT", value_parser = names::snapshot)]
     snapshot: SnapshotRef,
-    /// Delete it for good, not into the trash
+    /// Delete it permanently, bypassing the trash
     #[arg(long)]
     now: bool,
 }
@@ -51,7 +50,7 @@ pub(crate) struct SnapshotRmArgs {
 /// Arguments of `snapshot create`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SnapshotCreateArgs {
-    /// The snapshot; several, of different volumes, are taken as one cut
+    /// The snapshot; snapshots of several volumes are taken at the same instant
     #[arg(value_name = "VOLUME@SNAPSHOT", value_parser = names::snapshot, required = true)]
     snapshots: Vec<SnapshotRef>,
 }
@@ -67,13 +66,13 @@ pub(crate) struct SnapshotLsArgs {
 /// Arguments of `ogee clone`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct CloneArgs {
-    /// What to clone: a snapshot, or a volume as it is now (which takes a snapshot of its own)
+    /// What to clone: a snapshot, or a volume's current state (which is snapshotted first)
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
     source: VolumeRef,
-    /// The new volume; missing folders are made
+    /// The new volume; missing folders are created
     #[arg(value_name = "NEW_VOLUME", value_parser = VolumePath::parse)]
     target: VolumePath,
-    /// Who may delete the new volume
+    /// The owner, who may delete the new volume
     #[arg(long, value_parser = names::plain)]
     owner: Option<String>,
 }
@@ -89,7 +88,7 @@ pub(crate) struct RollbackArgs {
     detach: bool,
 }
 
-/// A snapshot as programs see it.
+/// JSON output for a snapshot.
 #[derive(Debug, Clone, Serialize)]
 struct SnapshotView {
     id: u64,
@@ -101,13 +100,13 @@ struct SnapshotView {
     seq: u64,
     ready: bool,
     clones: u32,
-    /// How exactness was got: `held`, `detached` or `bypassed`.
+    /// How consistency was ensured: `held`, `detached` or `bypassed`.
     hold: String,
     /// Snapshots with the same number were taken as one cut.
     group: Option<u64>,
 }
 
-/// Snapshots of one cut as programs see them.
+/// JSON output for the snapshots of one cut.
 #[derive(Debug, Serialize)]
 struct GroupView {
     group: u64,
@@ -132,7 +131,7 @@ impl From<m::Snapshot> for SnapshotView {
     }
 }
 
-/// A result and how long the MDS took for it, as seen from here.
+/// A result with the latency of its MDS call, measured by the client.
 #[derive(Debug, Serialize)]
 struct Timed<T> {
     #[serde(flatten)]
@@ -142,18 +141,14 @@ struct Timed<T> {
 
 /// A volume that was rolled back.
 #[derive(Debug, Serialize)]
-struct RolledBack {
+struct RollbackView {
     #[serde(flatten)]
     result: VolumeView,
-    /// Its size before, if that was another one.
+    /// The previous size, if the rollback changed it.
     #[serde(skip_serializing_if = "Option::is_none")]
     size_bytes_before: Option<u64>,
 }
 
-/// Carries out a command of `ogee snapshot`.
-///
-/// # Errors
-/// What the MDS refused, with the snapshot's name.
 pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(), CliError> {
     let (mds, out) = (context.connected_mds().await?, context.out);
     match command {
@@ -215,10 +210,7 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
     }
 }
 
-/// The snapshot of a volume that has this name; `None` if there is none.
-///
-/// # Errors
-/// There is no such volume, or the MDS does not answer.
+/// Looks up a snapshot by name. A missing snapshot is `None`; a missing volume is an error.
 pub(crate) async fn find_snapshot(
     cluster: &Cluster,
     volume: &VolumePath,
@@ -261,10 +253,6 @@ fn created(snapshots: &[SnapshotRef], timed: &Timed<GroupView>) -> String {
     )
 }
 
-/// Carries out `ogee clone`.
-///
-/// # Errors
-/// What the MDS refused, with both names.
 pub(crate) async fn clone_volume(context: &Context, args: CloneArgs) -> Result<(), CliError> {
     let mds = context.connected_mds().await?;
     let (source, target) = (args.source, args.target);
@@ -282,10 +270,6 @@ pub(crate) async fn clone_volume(context: &Context, args: CloneArgs) -> Result<(
     context.out.result(&timed, |t| format!("cloned {source} to {target} in {:.1} ms", t.elapsed_ms))
 }
 
-/// Carries out `ogee rollback`.
-///
-/// # Errors
-/// What the MDS refused, with the snapshot's name.
 pub(crate) async fn rollback(context: &Context, args: RollbackArgs) -> Result<(), CliError> {
     let mds = context.connected_mds().await?;
     let snapshot = args.snapshot;
@@ -302,7 +286,7 @@ pub(crate) async fn rollback(context: &Context, args: RollbackArgs) -> Result<()
         if e.kind == ogee_proto::MdsErrorKind::Attached { error.with_advice("stop that client first; --detach is for a client that is gone: a guest that runs there loses its disk") } else { error }
     })?;
     let resized = Some(before).filter(|before| *before != reply.size_bytes);
-    let done = RolledBack { size_bytes_before: resized, result: VolumeView::from(reply) };
+    let done = RollbackView { size_bytes_before: resized, result: VolumeView::from(reply) };
     let timed = Timed { result: done, elapsed_ms: elapsed_ms(start) };
     let (volume, name) = (&snapshot.volume, &snapshot.name);
     context.out.result(&timed, |t| {

@@ -1,19 +1,14 @@
-//! Who may connect to a UNIX socket of ours, as the command line says it: permission bits and a
-//! group.
+//! Clap parsers for a UNIX socket's mode and group, used by `vhost-blk` and `nbd serve`.
 //!
-//! Parsers for clap, used by `vhost-blk` and `nbd serve`. A group is a number or a name of the
-//! local files: names that only a directory service knows are not asked for, because the groups
-//! that hypervisors run in are local ones.
+//! A group is a number or a name from the local group files. Directory services are not queried,
+//! because hypervisors run in local groups.
 
 use std::io::ErrorKind;
 
-/// Where local groups are; the second on systems whose `/etc` has only what was added.
+/// Local group files. Some systems keep defaults in `/usr/lib` and only additions in `/etc`.
 const GROUP_FILES: [&str; 2] = ["/etc/group", "/usr/lib/group"];
 
-/// Nine permission bits in octal.
-///
-/// # Errors
-/// A sentence that says what is understood.
+/// Parses nine permission bits in octal.
 pub(crate) fn socket_mode(text: &str) -> Result<u32, String> {
     match u32::from_str_radix(text, 8) {
         Ok(mode) if mode <= 0o777 => Ok(mode),
@@ -21,13 +16,10 @@ pub(crate) fn socket_mode(text: &str) -> Result<u32, String> {
     }
 }
 
-/// The id of a group.
-///
-/// # Errors
-/// A sentence: no such group, or its file cannot be read.
+/// Resolves a group name or number to its id.
 pub(crate) fn socket_group(text: &str) -> Result<u32, String> {
     if text.bytes().all(|b| b.is_ascii_digit()) {
-        // The last id is the kernel's word for "leave it".
+        // To chown(2), `u32::MAX` means "leave unchanged".
         return text
             .parse()
             .ok()
@@ -48,7 +40,7 @@ pub(crate) fn socket_group(text: &str) -> Result<u32, String> {
     Err(format!("there is no group {text:?} in {}", GROUP_FILES[0]))
 }
 
-/// Looks in the lines of group(5): name, password, id, members.
+/// Searches group(5) lines: name, password, id, members.
 fn id_in(groups: &str, name: &str) -> Option<u32> {
     groups.lines().find_map(|line| {
         let mut fields = line.split(':');

@@ -1,7 +1,7 @@
-//! What a volume or the cluster takes on the disks, for people and programs.
+//! Disk usage of a volume or the cluster, as text and JSON.
 //!
-//! Invariant: an MDS that cannot say it, or has not heard of every disk yet, is no failure: the
-//! rest of a command is true without it.
+//! Invariant: missing or incomplete figures from the MDS never fail a command, because the rest of
+//! its output is still valid.
 
 use ogee_client::MdsClient;
 use ogee_common::clock;
@@ -9,16 +9,16 @@ use ogee_common::size::ByteLen;
 use ogee_proto::mds as m;
 use serde::Serialize;
 
-/// Bytes on all disks together.
+/// Disk usage, summed over all disks.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct SpaceView {
-    /// What volumes show, as far as it is their own.
+    /// Current volume data, excluding data inherited from parents.
     volume_bytes: u64,
-    /// What only snapshots need, and clones and volumes that stand on them.
+    /// Data needed only by snapshots and by the clones and volumes based on them.
     snapshot_bytes: u64,
-    /// What only the trash needs.
+    /// Data needed only by the trash.
     trash_bytes: u64,
-    /// Deleted or written over; freed soon.
+    /// Deleted or overwritten data that will be freed soon.
     to_be_freed_bytes: u64,
     /// Logs of the chunkservers; 0 for a volume.
     log_bytes: u64,
@@ -26,19 +26,18 @@ pub(crate) struct SpaceView {
     metadata_bytes: u64,
     /// Age of the oldest count, ms.
     counted_ms_ago: u64,
-    /// Disks that are counted in, and all.
+    /// How many of `disks` are included in the figures.
     disks_counted: u32,
     disks: u32,
 }
 
 impl SpaceView {
-    /// What the MDS knows of a volume, or of the cluster if `path` is empty.
+    /// Queries the usage of a volume, or of the cluster if `path` is empty.
     pub(crate) async fn ask(mds: &MdsClient, path: &str) -> Option<Self> {
         let space = mds.get_space(m::GetSpaceRequest { path: path.to_owned() }).await.ok()?;
         (space.counted > 0).then(|| Self::from(space))
     }
 
-    /// A line.
     pub(crate) fn text(&self) -> String {
         let parts = [
             (self.volume_bytes, "data"),

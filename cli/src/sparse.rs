@@ -1,15 +1,14 @@
-//! Finding what is not zeros: in memory, and in files with holes.
+//! Finds nonzero data in buffers and sparse files.
 //!
-//! Pure but for [`next_data`], which asks the file system (`lseek` with `SEEK_DATA` and
-//! `SEEK_HOLE`). A file system that knows no holes answers that everything is data, so holes are
-//! only ever a saving and never decide what is read.
+//! Only [`next_data`] does IO (`lseek` with `SEEK_DATA` and `SEEK_HOLE`). A file system without
+//! holes reports everything as data, so hole detection saves time but never changes the result.
 
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 use std::fs::File;
 use std::ops::Range;
 
-/// A stretch of zeros to compare with: one page is compared at a time, by `memcmp`.
+/// A zero page to `memcmp` against.
 static ZEROS: [u8; 4096] = [0; 4096];
 
 /// Whether all bytes are zero.
@@ -18,8 +17,7 @@ pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(ZEROS.len()).all(|c| c == &ZEROS[..c.len()])
 }
 
-/// The parts of `bytes` that are not zeros, as few ranges as possible, cut at multiples of
-/// `granularity` (at least 1).
+/// The maximal nonzero ranges of `bytes`, aligned to `granularity` (at least 1).
 pub(crate) fn nonzero_runs(
     bytes: &[u8],
     granularity: usize,
@@ -41,12 +39,8 @@ pub(crate) fn nonzero_runs(
     })
 }
 
-/// The first range at or after `from` that may hold data, within a file of `size` bytes; `None`
-/// when only a hole follows.
-///
-/// # Errors
-/// What `lseek` says, except that a file which cannot tell (a pipe, an odd file system) is data all
-/// over.
+/// The first range at or after `from` that may hold data, in a file of `size` bytes; `None` if only
+/// a hole follows. Without `SEEK_DATA` support the whole file counts as data.
 pub(crate) fn next_data(file: &File, from: u64, size: u64) -> std::io::Result<Option<Range<u64>>> {
     if from >= size {
         return Ok(None);

@@ -1,8 +1,6 @@
-//! `ogee task`: the work that commands with `--detach` leave to snapclone, and leaving it
-//! ([`leave`]).
+//! `ogee task`: manages snapclone's tasks. Commands with `--detach` submit them with [`leave`].
 //!
-//! Invariant: a command that leaves a task does so once, whatever answers are lost: its request has
-//! a key.
+//! Invariant: each request has an idempotency key, so a lost reply never creates a duplicate task.
 
 use crate::connect::{Context, Mds};
 use crate::error::{CliError, ErrorKind};
@@ -18,22 +16,22 @@ use serde::Serialize;
 use serde_json::Value;
 use std::time::Duration;
 
-/// Owners say every second how far they are.
+/// Poll interval. Task owners report progress once per second.
 const LOOK: Duration = Duration::from_millis(500);
 
 /// The commands of `ogee task`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum TaskCommand {
-    /// List tasks; those that ended long ago are forgotten
+    /// List tasks; old finished tasks are dropped
     #[command(after_help = "Examples:\n  ogee task ls\n  ogee task ls --open")]
     Ls(LsArgs),
-    /// Show a task: its arguments, how far it is, what came of it
+    /// Show a task's arguments, progress and result
     #[command(after_help = "Example:\n  ogee task show 7")]
     Show(TaskArg),
-    /// Wait for the end of a task, with a progress bar; fails as the task does
+    /// Wait for a task to finish, with a progress bar; fails if the task fails
     #[command(after_help = "Example:\n  ogee task watch 7")]
     Watch(TaskArg),
-    /// Have a task given up; what it began is undone
+    /// Cancel a task and undo its partial work
     #[command(after_help = "Example:\n  ogee task cancel 7")]
     Cancel(TaskArg),
 }
@@ -41,7 +39,7 @@ pub(crate) enum TaskCommand {
 /// Arguments of `task ls`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct LsArgs {
-    /// Only those that have not ended
+    /// Only unfinished tasks
     #[arg(long)]
     open: bool,
 }
@@ -49,12 +47,12 @@ pub(crate) struct LsArgs {
 /// A task.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TaskArg {
-    /// Its number
+    /// Task id
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     task: u64,
 }
 
-/// A task as programs see it.
+/// JSON output for a task.
 #[derive(Debug, Serialize)]
 struct TaskView {
     task: u64,
@@ -62,20 +60,20 @@ struct TaskView {
     repository: String,
     arguments: Value,
     state: String,
-    /// Who took it last, hexadecimal; empty: nobody.
+    /// Hex id of the latest owner; empty if there is none.
     owner: String,
-    /// How often it was taken.
+    /// How many times the task was claimed.
     takes: u64,
     done_bytes: u64,
     total_bytes: u64,
-    /// An object of what came of it, or the text why nothing did.
+    /// A result object, or an error message.
     result: Value,
     created_unix_ms: u64,
     started_unix_ms: u64,
     ended_unix_ms: u64,
 }
 
-/// JSON if it is, else the text as it is.
+/// Parses the text as JSON, falling back to a plain string.
 pub(crate) fn json_or_text(text: String) -> Value {
     serde_json::from_str(&text).unwrap_or(Value::String(text))
 }
@@ -156,10 +154,6 @@ impl TaskView {
     }
 }
 
-/// Carries out a command of `ogee task`.
-///
-/// # Errors
-/// There is no such task, the MDS does not answer, or the task that was watched failed.
 pub(crate) async fn run(context: &Context, command: TaskCommand) -> Result<(), CliError> {
     let mds = context.mds()?;
     match command {
@@ -180,10 +174,7 @@ pub(crate) async fn run(context: &Context, command: TaskCommand) -> Result<(), C
     }
 }
 
-/// Leaves work to snapclone.
-///
-/// # Errors
-/// What the MDS refused.
+/// Submits a snapclone task and prints its id.
 pub(crate) async fn leave(
     context: &Context,
     work: &Work,
@@ -194,10 +185,7 @@ pub(crate) async fn leave(
     context.out.result(&view, |v| format!("task {} is queued: ogee task watch {}", v.task, v.task))
 }
 
-/// Leaves the filling of a volume that stands on a backup to snapclone; the task's number.
-///
-/// # Errors
-/// What the MDS refused.
+/// Submits a task to hydrate a lazily restored volume, and returns its id.
 pub(crate) async fn leave_hydrate(
     mds: &MdsClient,
     path: &str,
@@ -276,7 +264,7 @@ async fn watch(context: &Context, mds: &Mds, id: u64) -> Result<(), CliError> {
             let total = view.total_bytes;
             let (progress, shown) =
                 bar.get_or_insert_with(|| (Progress::new("task", total, context.global.json), 0));
-            // An owner that takes the task over begins anew, but goes faster; the bar waits for it.
+            // A new owner restarts from zero but catches up quickly; hold the bar until then.
             progress.advance(view.done_bytes.saturating_sub(*shown));
             *shown = view.done_bytes.max(*shown);
         }

@@ -1,9 +1,8 @@
-//! `ogee tls`: an authority for the cluster, and certificates for its daemons and clients.
+//! `ogee tls`: creates a certificate authority (CA), and certificates for daemons and clients.
 //!
-//! Whoever has an authority already uses its own tools; these commands make what
-//! `docs/guide/tls.md` describes and nothing else. Invariants: nothing that exists is overwritten;
-//! private keys are readable by their owner alone; the authority's key never leaves its folder. All
-//! authorities made here have one name, so that only the key is needed to issue.
+//! These commands cover only the setup in `docs/guide/tls.md`; sites with a CA use its tools.
+//! Invariants: no file is overwritten; only the owner can read private keys; the CA key never
+//! leaves its folder. All CAs created here have the same subject, so issuing needs only the key.
 
 use crate::connect::Context;
 use crate::error::{CliError, ErrorKind};
@@ -24,31 +23,31 @@ use std::time::{Duration, UNIX_EPOCH};
 const CA_KEY_FILE: &str = "ca-key.pem";
 /// The subject of every authority made here.
 const CA_NAME: &str = "Ogee cluster authority";
-/// An authority is valid this long.
+/// Validity period of a CA.
 const CA_DAYS: u32 = 3650;
-/// A certificate is valid this long unless said otherwise.
+/// Default validity period of a certificate.
 const DAYS: u32 = 730;
-/// Names by which other NBD clients (libnbd, QEMU) look for a client's files: links to ours.
+/// File names that other NBD clients (libnbd, QEMU) expect, created as symlinks to ours.
 const NBD_NAMES: [(&str, &str); 3] =
     [(CA_FILE, "ca-cert.pem"), (CERTIFICATE_FILE, "client-cert.pem"), (KEY_FILE, "client-key.pem")];
-/// Certificates are valid from a little earlier, for hosts whose clocks differ.
+/// Certificates are backdated to tolerate clock skew.
 const BACKDATED: Duration = Duration::from_secs(3600);
 
 /// The commands.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum TlsCommand {
-    /// Make an authority: its certificate and its key, in a new folder
+    /// Create a certificate authority: its certificate and key, in a new folder
     #[command(
         after_help = "Example:\n  ogee tls authority /root/ogee-ca\n\nKeep the folder off the hosts of the cluster: who has ca-key.pem can make certificates."
     )]
     Authority(AuthorityArgs),
-    /// Make a certificate for the daemons of a host: all that others may call it by
+    /// Create a certificate for a host's daemons; list all of the host's addresses and names
     #[command(
         after_help = "Example:\n  ogee tls daemon 10.0.0.11 node-11.example --authority /root/ogee-ca --out node-11\n\n\
         Copy the folder to the host and name it in the daemons' configuration:\n  [tls]\n  dir = \"/etc/ogee/tls\""
     )]
     Daemon(DaemonCertificateArgs),
-    /// Make a certificate for a client: vhost-blk, commands, an NBD client
+    /// Create a certificate for a client: vhost-blk, commands, an NBD client
     #[command(
         after_help = "Example:\n  ogee tls client hypervisor-7 --authority /root/ogee-ca --out hypervisor-7\n\n\
         Use it with --tls-dir DIR or OGEE_TLS_DIR=DIR. NBD clients that are not ours find their names in it as well:\n  \
@@ -60,21 +59,21 @@ pub(crate) enum TlsCommand {
 /// Arguments of `tls authority`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct AuthorityArgs {
-    /// The folder to make
+    /// The folder to create
     #[arg(value_name = "DIR")]
     folder: PathBuf,
 }
 
-/// What every certificate needs.
+/// Options common to all certificates.
 #[derive(Debug, Clone, Args)]
-struct Issued {
+struct IssueArgs {
     /// Folder of the authority
     #[arg(long, value_name = "DIR")]
     authority: PathBuf,
-    /// The folder to make, with ca.pem, cert.pem and key.pem
+    /// The folder to create, with ca.pem, cert.pem and key.pem
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
-    /// Days until it expires
+    /// Days until the certificate expires
     #[arg(long, value_name = "N", default_value_t = DAYS, value_parser = clap::value_parser!(u32).range(1..=36500))]
     days: u32,
 }
@@ -86,30 +85,25 @@ pub(crate) struct DaemonCertificateArgs {
     #[arg(required = true, value_name = "ADDRESS")]
     addresses: Vec<String>,
     #[command(flatten)]
-    issued: Issued,
+    issued: IssueArgs,
 }
 
 /// Arguments of `tls client`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ClientCertificateArgs {
-    /// Who it is, for people
+    /// A descriptive name for the client
     #[arg(value_name = "NAME")]
     name: String,
     #[command(flatten)]
-    issued: Issued,
+    issued: IssueArgs,
 }
 
-/// What was made.
 #[derive(Debug, Serialize)]
 struct MadeView {
     dir: String,
     files: Vec<&'static str>,
 }
 
-/// Carries out a command.
-///
-/// # Errors
-/// A folder exists, the authority cannot be read, or a name is none.
 pub(crate) fn run(context: &Context, command: TlsCommand) -> Result<(), CliError> {
     let (dir, files) = match command {
         TlsCommand::Authority(args) => {
@@ -129,19 +123,16 @@ pub(crate) fn run(context: &Context, command: TlsCommand) -> Result<(), CliError
     context.out.result(&view, |v| format!("made {} in {}", v.files.join(", "), v.dir))
 }
 
-/// Who a certificate is for.
+/// The subject of a certificate.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Holder<'a> {
-    /// The daemons of a host, which is called by these addresses and names.
+    /// The daemons of a host with these addresses and names.
     Daemon(&'a [String]),
     /// A client of this name.
     Client(&'a str),
 }
 
-/// Makes an authority in the new folder `dir`.
-///
-/// # Errors
-/// The folder exists, or cannot be made.
+/// Creates a CA in `dir`, which must not exist yet.
 pub(crate) fn authority(dir: &Path) -> Result<(), CliError> {
     let failed = |e: rcgen::Error| CliError::caused(ErrorKind::Failure, "make an authority", e);
     let key = KeyPair::generate().map_err(failed)?;
@@ -171,10 +162,7 @@ fn validity(params: &mut CertificateParams, days: u32) {
     params.not_after = (now + Duration::from_secs(u64::from(days) * 86_400)).into();
 }
 
-/// Makes a certificate of the authority in the new folder `out`.
-///
-/// # Errors
-/// The authority cannot be read, an address or name is none, or the folder exists.
+/// Issues a certificate into `out`, which must not exist yet.
 pub(crate) fn issue(
     authority: &Path,
     out: &Path,
@@ -211,7 +199,7 @@ pub(crate) fn issue(
     let mut params = CertificateParams::new(names.clone()).map_err(bad_name)?;
     name(&mut params, common);
     validity(&mut params, days);
-    // QEMU wants the second for every key, although only RSA's can be used so.
+    // QEMU requires KeyEncipherment for every key, although only RSA keys support it.
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
     params.extended_key_usages = usages;
     params.use_authority_key_identifier_extension = true;
@@ -227,7 +215,7 @@ pub(crate) fn issue(
                 .map_err(|e| CliError::file("create", &link, e))?;
         }
     }
-    // The key comes last: a folder that has it is whole.
+    // Write the key last, so that its presence marks the folder as complete.
     write_new(&out.join(KEY_FILE), &key.serialize_pem(), 0o600)
 }
 

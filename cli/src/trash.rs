@@ -1,4 +1,4 @@
-//! `ogee trash`: volumes and snapshots that were deleted, and what volumes held before a rollback.
+//! `ogee trash`: deleted volumes and snapshots, and volume contents from before a rollback.
 
 use crate::connect::Context;
 use crate::error::{CliError, ErrorKind};
@@ -28,20 +28,20 @@ before as a snapshot here: restore it, and roll back to it.";
 /// The commands of `ogee trash`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum TrashCommand {
-    /// What was deleted and can be brought back
+    /// List deleted items that can be restored
     #[command(after_help = "Example:\n  ogee trash ls --json\n\n\
         HOLDS is space on all disks that only the trash needs. Snapshots of one volume are counted\n\
         together: for the newest one here, or as `snapshots` in ogee status while one is not deleted.")]
     Ls,
-    /// Bring a volume or snapshot back
+    /// Restore a volume or snapshot
     #[command(
         after_help = "Examples:\n  ogee trash restore vm1\n  ogee trash restore vm1@monday --as monday2"
     )]
     Restore(RestoreArgs),
-    /// Delete one of them for good
+    /// Permanently delete one item
     #[command(after_help = "Example:\n  ogee trash rm vm1 --id 12")]
     Rm(WhichArgs),
-    /// Delete everything for good that is in the trash
+    /// Permanently delete everything in the trash
     #[command(after_help = "Example:\n  ogee trash empty")]
     Empty,
     /// Set how long the trash keeps one volume and its snapshots when they are deleted later
@@ -57,21 +57,21 @@ pub(crate) struct KeepArgs {
     /// The volume
     #[arg(value_parser = VolumePath::parse)]
     volume: VolumePath,
-    /// So many hours, at least 1
+    /// Retention time in hours, at least 1
     #[arg(long, required_unless_present = "default")]
     hours: Option<u32>,
-    /// As long as the cluster keeps everything else
+    /// Use the cluster's retention time
     #[arg(long, conflicts_with = "hours")]
     default: bool,
 }
 
-/// Which one.
+/// Selects an item in the trash.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct WhichArgs {
-    /// The volume or snapshot, as it was called; of several the one that was deleted last
+    /// The former name of the volume or snapshot; if several match, the one deleted last
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
     what: VolumeRef,
-    /// The one with this number, as in: ogee trash ls
+    /// Select by id; see: ogee trash ls
     #[arg(long, value_name = "ID")]
     id: Option<u64>,
 }
@@ -81,25 +81,25 @@ pub(crate) struct WhichArgs {
 pub(crate) struct RestoreArgs {
     #[command(flatten)]
     which: WhichArgs,
-    /// Give it another name: of a volume its path, of a snapshot the part behind the @
+    /// Restore under another name: a path for a volume, the part after the @ for a snapshot
     #[arg(long = "as", value_name = "NAME", value_parser = VolumePath::parse)]
     new_name: Option<VolumePath>,
 }
 
-/// Something in the trash as programs see it.
+/// JSON output for an item in the trash.
 #[derive(Debug, Clone, Serialize)]
 struct TrashView {
     id: u64,
-    /// `volume`, `snapshot`, or `before-rollback`: what a volume held.
+    /// `volume`, `snapshot`, or `before-rollback` (a volume's earlier content).
     kind: &'static str,
     volume: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     snapshot: Option<String>,
-    /// Of `before-rollback`: the snapshot that the volume was rolled back to.
+    /// For `before-rollback`: the snapshot that the volume was rolled back to.
     #[serde(skip_serializing_if = "Option::is_none")]
     rolled_back_to: Option<String>,
     size_bytes: u64,
-    /// Space on all disks that only the trash needs for it; null until a disk was counted.
+    /// Space on all disks that only the trash needs for this item; null until it is counted.
     held_bytes: Option<u64>,
     deleted_unix_ms: u64,
     until_unix_ms: u64,
@@ -133,7 +133,7 @@ impl TrashView {
             .map_or_else(|| self.volume.clone(), |name| format!("{}@{name}", self.volume))
     }
 
-    /// Its number, for the calls about it: of the volume, or of the snapshot.
+    /// The `(volume, snapshot)` ids for MDS requests; the unused one is 0.
     fn numbers(&self) -> (u64, u64) {
         if self.snapshot.is_none() { (self.id, 0) } else { (0, self.id) }
     }
@@ -146,7 +146,7 @@ async fn list(mds: &MdsClient) -> Result<Vec<TrashView>, CliError> {
     Ok(all)
 }
 
-/// The one that is meant: the newest of its name, or that with the number.
+/// Finds the most recently deleted item that matches the name and the optional id.
 async fn find(mds: &MdsClient, which: &WhichArgs) -> Result<TrashView, CliError> {
     let name = which.what.to_string();
     let fits = |item: &TrashView| item.name() == name && which.id.is_none_or(|id| id == item.id);
@@ -159,10 +159,6 @@ async fn find(mds: &MdsClient, which: &WhichArgs) -> Result<TrashView, CliError>
     })
 }
 
-/// Carries out a command of `ogee trash`.
-///
-/// # Errors
-/// What the MDS refused; nothing of that name is in the trash.
 pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<(), CliError> {
     let (mds, out) = (context.connected_mds().await?, context.out);
     match command {
@@ -213,7 +209,7 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<(), 
     }
 }
 
-/// Sets the trash time of a volume; `None`: the cluster's.
+/// Sets a volume's trash retention time; `None` selects the cluster default.
 pub(crate) async fn keep(
     mds: &MdsClient,
     volume: &VolumePath,
@@ -223,7 +219,6 @@ pub(crate) async fn keep(
     done.map(drop).map_err(|e| call_failed(&format!("set the trash time of {volume}"), &e))
 }
 
-/// A volume's trash time, for people.
 pub(crate) fn describe_time(hours: Option<u32>) -> String {
     match hours {
         None => "that of the cluster".to_owned(),
@@ -231,7 +226,7 @@ pub(crate) fn describe_time(hours: Option<u32>) -> String {
     }
 }
 
-/// What to say of something that was deleted: how to have it back, if it is in the trash.
+/// The message after a deletion, with the restore command if the item is in the trash.
 pub(crate) fn how_to_restore(what: &str, until_unix_ms: u64) -> String {
     match until_unix_ms {
         0 => format!("deleted {what}"),

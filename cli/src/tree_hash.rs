@@ -1,9 +1,9 @@
-//! The SHA-256 tree hash of a disk: the root over the digests of its parts of 1 MiB.
+//! The SHA-256 tree hash of a disk: the Merkle root over its 1 MiB parts.
 //!
 //! Defined by Amazon S3 Glacier ("Computing Checksums", SHA-256 tree hash), and computed by its
-//! client libraries. Neighbours are hashed in pairs, level by level, and one without a neighbour
-//! moves up as it is. A subtree of zeros has the same digest wherever it is, so a run of zeros
-//! costs one step for each bit of its length.
+//! client libraries. Siblings are hashed in pairs, level by level; an unpaired node moves up
+//! unchanged. All zero subtrees of one height have the same digest, so a run of zeros takes
+//! logarithmic time.
 
 use crate::copy_out::Sink;
 use crate::error::CliError;
@@ -11,18 +11,16 @@ use crate::sparse::is_zero;
 use ogee_client::{ReadData, ReadPiece};
 use sha2::{Digest, Sha256};
 
-/// Bytes of a part.
 const PART_BYTES: usize = 1 << 20;
 
 type Hash = [u8; 32];
 
-/// Zeros to hash.
 static ZEROS: [u8; PART_BYTES] = [0; PART_BYTES];
 
 /// Collects the digests in order.
 #[derive(Debug, Default)]
 pub(crate) struct TreeHash {
-    /// Roots of complete subtrees that have no neighbour yet, with their heights, highest first.
+    /// Roots of complete subtrees that have no sibling yet, with their heights, highest first.
     roots: Vec<(u32, Hash)>,
     /// Digests of subtrees of zeros, by height.
     zeros: Vec<Hash>,
@@ -41,7 +39,7 @@ impl TreeHash {
     fn zero_parts(&mut self, parts: u64) {
         let mut left = parts;
         while left > 0 {
-            // The largest subtree that begins here and has no other parts.
+            // Take the largest all-zero subtree that is aligned at this position.
             let aligned = self.roots.last().map_or(u32::MAX, |(height, _)| *height);
             let height = aligned.min(left.ilog2());
             let digest = self.zero_subtree(height);

@@ -1,8 +1,8 @@
-//! `ogee verify volume`: has every replica of one volume read, verified and compared, as a scrub
-//! does with a whole disk.
+//! `ogee verify volume`: verifies and compares all replicas of one volume, as a scrub does for a
+//! whole disk.
 //!
-//! The MDS hands the order to the chunkservers that have replicas; its leader keeps it in memory
-//! until they have obeyed. Whoever waits here gives it again when it was lost with a leader.
+//! The MDS leader keeps the order only in memory until the chunkservers with replicas accept it. If
+//! a leader change loses the order, the waiting command resubmits it.
 
 use crate::connect::{Context, Mds};
 use crate::error::{CliError, ErrorKind};
@@ -15,16 +15,15 @@ use ogee_common::name::VolumeRef;
 use ogee_proto::mds as m;
 use std::time::Duration;
 
-/// How often it looks.
+/// Poll interval.
 const LOOK: Duration = Duration::from_millis(500);
-/// A chunkserver begins with its next heartbeat. One that has not begun after this long is given
-/// up.
+/// How long to wait for a chunkserver to start. It normally starts at its next heartbeat.
 const BEGIN_LIMIT: Duration = Duration::from_secs(30);
 
 /// The commands of `ogee verify`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum VerifyCommand {
-    /// Read and verify every replica of a volume or snapshot, with all that it was cloned from
+    /// Verify every replica of a volume or snapshot, including the parents it was cloned from
     #[command(
         after_help = "Examples:\n  ogee verify volume vm1\n  ogee verify volume vm1@before-upgrade --json\n  \
         ogee verify volume vm1 --cancel\n\n\
@@ -41,15 +40,11 @@ pub(crate) struct VerifyVolumeArgs {
     /// What to verify
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
     source: VolumeRef,
-    /// Stop a verification that is under way
+    /// Stop a running verification
     #[arg(long)]
     cancel: bool,
 }
 
-/// Carries out a command of `ogee verify`.
-///
-/// # Errors
-/// No such volume, the MDS does not answer; something is not well in the end.
 pub(crate) async fn run(context: &Context, command: VerifyCommand) -> Result<(), CliError> {
     let VerifyCommand::Volume(args) = command;
     let mds = context.mds()?;
@@ -86,7 +81,7 @@ async fn order(mds: &Mds, args: &VerifyVolumeArgs) -> Result<m::OrderScrubReply,
     mds.order_scrub(request).await.map_err(|e| call_failed("order a verification", &e))
 }
 
-/// Waits until nobody is verifying, with a bar.
+/// Shows progress until no chunkserver is verifying.
 async fn watch(
     context: &Context,
     mds: &Mds,

@@ -19,16 +19,16 @@ use ogee_proto::{MdsErrorKind, volume_limits};
 use serde::Serialize;
 use std::time::Duration;
 
-/// Volumes asked for at once in a listing.
+/// Page size of a listing.
 const PAGE_VOLUMES: u32 = 1000;
 
-/// How often `flatten --wait` looks.
+/// Poll interval of `flatten --wait`.
 const FLATTEN_LOOK: Duration = Duration::from_millis(500);
 
 /// The commands.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum VolumeCommand {
-    /// Make an empty volume
+    /// Create an empty volume
     #[command(
         after_help = "Example:\n  ogee volume create tenant-a/web/disk0 --size 64G --owner tenant-a"
     )]
@@ -36,7 +36,7 @@ pub(crate) enum VolumeCommand {
     /// List the volumes of a folder
     #[command(after_help = "Examples:\n  ogee volume ls\n  ogee volume ls tenant-a -r --json")]
     Ls(LsArgs),
-    /// Show one volume, and the space that it takes
+    /// Show a volume and its space usage
     #[command(
         after_help = "Examples:\n  ogee volume info tenant-a/web/disk0\n  ogee volume info tenant-a/web/disk0 --json --space-timeout 300\n\n\
         data is what the volume holds, by pages of 4 KiB: it grows by writes and shrinks by discards (fstrim). Of a clone, and after a rollback,\n\
@@ -51,7 +51,7 @@ pub(crate) enum VolumeCommand {
     /// Grow a volume; a running guest sees the new size
     #[command(after_help = "Example:\n  ogee volume resize tenant-a/web/disk0 --size 128G")]
     Resize(ResizeArgs),
-    /// Limit what a volume does in a second; whoever has it attached obeys at once
+    /// Set a volume's IO limits; the attached client applies them immediately
     #[command(
         after_help = "Examples:\n  ogee volume set tenant-a/web/disk0 --iops 500:2000:30 --write-mib 100\n  \
         ogee volume set tenant-a/web/disk0 --iops none\n\n\
@@ -59,19 +59,17 @@ pub(crate) enum VolumeCommand {
         A read-only attach keeps the limits it began with."
     )]
     Set(SetArgs),
-    /// Move a volume to another name; who has it attached does not notice
+    /// Rename a volume; an attached client is not affected
     #[command(after_help = "Example:\n  ogee volume rename tenant-a/web/disk0 tenant-a/old/disk0")]
     Rename(RenameArgs),
-    /// Copy what a clone reads from its parents into it, in the background, so that it stands on
-    /// nothing
+    /// Make a clone independent by copying its parents' data into it, in the background
     #[command(
         after_help = "Examples:\n  ogee volume flatten tenant-a/web/disk0 --wait\n  ogee volume flatten tenant-a/web/disk0 --cancel\n\n\
         Guests go on meanwhile. When it is done the parent's snapshot can be deleted.\n\
         Pace: flatten_mib_per_second of the chunkservers."
     )]
     Flatten(FlattenArgs),
-    /// Have a volume that stands on a backup filled by snapclone, so that it needs the backup no
-    /// more
+    /// Have snapclone fill a lazily restored volume, so that it no longer needs its backup
     #[command(
         after_help = "Example:\n  ogee volume hydrate tenant-a/web/disk0 --throttle 50MiB\n\n\
         ogee restore --lazy leaves such a task itself. One more does no harm."
@@ -82,19 +80,19 @@ pub(crate) enum VolumeCommand {
 /// Arguments of `volume create`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct CreateArgs {
-    /// The new volume; missing folders are made
+    /// The new volume; missing folders are created
     #[arg(value_parser = VolumePath::parse)]
     volume: VolumePath,
     /// Size, for example 64G; rounded up to 4 KiB
     #[arg(long, value_parser = volume_size)]
     size: u64,
-    /// Who may delete it
+    /// The owner, who may delete the volume
     #[arg(long, value_parser = names::plain)]
     owner: Option<String>,
     /// The pool of chunkservers that holds it
     #[arg(long, value_parser = names::plain, default_value = "default")]
     pool: String,
-    /// Bytes of a logical sector, 512 or 4096, for good; clones inherit it
+    /// Logical sector size, 512 or 4096; cannot be changed later, and clones inherit it
     #[arg(long, value_name = "BYTES", value_parser = sector_size, default_value_t = SECTOR_BYTES)]
     sector_size: u32,
     #[command(flatten)]
@@ -104,10 +102,10 @@ pub(crate) struct CreateArgs {
 /// Arguments of `volume ls`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct LsArgs {
-    /// The folder; none is the root
+    /// The folder; by default the root
     #[arg(value_parser = names::folder, default_value = "", hide_default_value = true)]
     folder: String,
-    /// Folders below it too
+    /// Include subfolders
     #[arg(short, long)]
     recursive: bool,
 }
@@ -118,13 +116,13 @@ pub(crate) struct RmArgs {
     /// The volume
     #[arg(value_parser = VolumePath::parse)]
     volume: VolumePath,
-    /// Take it first from the client that has it attached, also from one that is gone
+    /// First take the volume from the client that has it attached, whether running or dead
     #[arg(long)]
     force: bool,
     /// Delete only if it belongs to this owner
     #[arg(long, value_parser = names::plain)]
     owner: Option<String>,
-    /// Delete it for good, not into the trash
+    /// Delete it permanently, bypassing the trash
     #[arg(long)]
     now: bool,
 }
@@ -146,7 +144,7 @@ pub(crate) struct RenameArgs {
     /// The volume
     #[arg(value_parser = VolumePath::parse)]
     volume: VolumePath,
-    /// Its new path; missing folders are made
+    /// Its new path; missing folders are created
     #[arg(value_parser = VolumePath::parse)]
     new_name: VolumePath,
 }
@@ -157,10 +155,10 @@ pub(crate) struct FlattenArgs {
     /// The volume
     #[arg(value_parser = VolumePath::parse)]
     volume: VolumePath,
-    /// Wait until it is done, with a bar
+    /// Wait for completion, with a progress bar
     #[arg(long, conflicts_with = "cancel")]
     wait: bool,
-    /// Stop it; what was copied stays and is not copied again
+    /// Stop flattening; data already copied is kept and not copied again
     #[arg(long)]
     cancel: bool,
 }
@@ -171,15 +169,12 @@ pub(crate) struct HydrateArgs {
     /// The volume
     #[arg(value_parser = VolumePath::parse)]
     volume: VolumePath,
-    /// Bytes a second read from the repository, at most: 50MiB
+    /// Maximum bytes per second read from the repository, e.g. 50MiB
     #[arg(long, value_parser = parse_bytes, value_name = "BYTES")]
     throttle: Option<u64>,
 }
 
-/// Parses the size of a volume and rounds it up to whole pages, for clap.
-///
-/// # Errors
-/// Not a size, or outside what a volume may have.
+/// Parses a volume size, rounds it up to whole pages and checks its range.
 pub(crate) fn volume_size(text: &str) -> Result<u64, Box<dyn std::error::Error + Send + Sync>> {
     let bytes = parse_bytes(text)?;
     let page = u64::from(PAGE_BYTES);
@@ -191,10 +186,7 @@ pub(crate) fn volume_size(text: &str) -> Result<u64, Box<dyn std::error::Error +
     Err(format!("a volume has {min} to {max}").into())
 }
 
-/// Parses the size of a logical sector, for clap.
-///
-/// # Errors
-/// Neither 512 nor 4,096 bytes.
+/// Parses a logical sector size: 512 or 4,096 bytes.
 pub(crate) fn sector_size(text: &str) -> Result<u32, String> {
     match parse_bytes(text).ok().and_then(|bytes| u32::try_from(bytes).ok()) {
         Some(bytes @ (SECTOR_BYTES | PAGE_BYTES)) => Ok(bytes),
@@ -202,7 +194,7 @@ pub(crate) fn sector_size(text: &str) -> Result<u32, String> {
     }
 }
 
-/// A volume as programs see it.
+/// JSON output for a volume.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct VolumeView {
     id: u64,
@@ -211,9 +203,9 @@ pub(crate) struct VolumeView {
     pub(crate) size_bytes: u64,
     pool: u32,
     created_unix_ms: u64,
-    /// `path@snapshot` as named at the time; empty for none.
+    /// The parent's `path@snapshot` when it became the parent; empty if there is none.
     parent: String,
-    /// Layers below its own.
+    /// Number of ancestor layers.
     depth: u32,
     snapshots: u32,
     layer: u64,
@@ -222,22 +214,22 @@ pub(crate) struct VolumeView {
     attached: bool,
     attached_by: String,
     attach_epoch: u64,
-    /// A folder: only `path` means anything.
+    /// If set, the entry is a folder and only `path` is meaningful.
     folder: bool,
-    /// Copysets that a flatten is done with, of how many; 0: none is under way, or not asked for.
+    /// Flatten progress in copysets. Both are 0 if none is running or the reply omits it.
     flatten_done: u32,
     flatten_total: u32,
     /// Bytes of a logical sector.
     sector_bytes: u32,
     limits: LimitsView,
-    /// The backup that it stands on, 16 digits, and that one's repository; empty: none, or not
-    /// asked for.
+    /// Id (16 hex digits) and repository of the backup that the volume depends on. Empty if there
+    /// is none or the reply omits it.
     backup: String,
     backup_repository: String,
 }
 
 impl VolumeView {
-    /// Whether it may see what was written before it was made, or before a rollback.
+    /// Whether the volume has parent layers, from a clone or a rollback.
     pub(crate) const fn is_on_others(&self) -> bool {
         self.depth > 0
     }
@@ -264,7 +256,7 @@ impl From<m::Volume> for VolumeView {
             folder: v.directory,
             flatten_done: v.flatten_done,
             flatten_total: v.flatten_total,
-            // 0 of an MDS that knows no other.
+            // An older MDS sends 0 and supports only the default.
             sector_bytes: if v.sector_bytes == 0 { SECTOR_BYTES } else { v.sector_bytes },
             limits: qos::view(volume_limits(v.limits.as_ref())),
             backup: v.backup.as_ref().map_or_else(String::new, |b| format!("{:016x}", b.backup)),
@@ -273,10 +265,6 @@ impl From<m::Volume> for VolumeView {
     }
 }
 
-/// Carries out a command.
-///
-/// # Errors
-/// What the MDS refused, with the volume's name.
 pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<(), CliError> {
     let (mds, out) = (context.mds()?, context.out);
     match command {
@@ -318,10 +306,6 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<(),
     }
 }
 
-/// Asks for one volume.
-///
-/// # Errors
-/// What the MDS refused, with the volume's name.
 pub(crate) async fn stat(mds: &MdsClient, path: &VolumePath) -> Result<m::Volume, CliError> {
     let reply = mds.stat_volume(m::StatVolumeRequest { path: path.to_string() }).await;
     reply.map_err(|e| call_failed(&format!("volume {path}"), &e))
@@ -349,7 +333,7 @@ async fn remove(context: &Context, args: RmArgs) -> Result<(), CliError> {
     let path = args.volume.to_string();
     let mds = context.mds()?;
     let (owner, take) = (args.owner.unwrap_or_default(), args.force);
-    // One step: a deletion that is refused takes the volume from nobody.
+    // Use a single request, so that a refused delete does not detach the client.
     let done = match (args.now, take) {
         (false, _) => {
             mds.discard_volume(m::DiscardVolumeRequest { path: path.clone(), owner, take }).await
@@ -404,7 +388,7 @@ async fn flatten(mds: &MdsClient, out: Output, args: &FlattenArgs) -> Result<(),
     })
 }
 
-/// Leaves the filling of a volume to snapclone.
+/// Submits a snapclone task to hydrate the volume.
 async fn hydrate(mds: &MdsClient, out: Output, args: &HydrateArgs) -> Result<(), CliError> {
     let path = args.volume.to_string();
     let Some(parent) = stat(mds, &args.volume).await?.backup else {

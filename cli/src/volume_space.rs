@@ -1,8 +1,7 @@
-//! `ogee volume info`: the volume as the MDS has it, and the space that it takes, as its
-//! chunkservers have it.
+//! `ogee volume info`: a volume's metadata from the MDS, and its usage from the chunkservers.
 //!
-//! Invariants: what cannot be counted in time is told with its reason and is no failure of the
-//! command, because the rest is true without it.
+//! Invariant: if counting fails or times out, the command prints the reason and still succeeds,
+//! because the rest of its output is valid.
 
 use crate::connect::Context;
 use crate::error::CliError;
@@ -26,7 +25,7 @@ pub(crate) struct InfoArgs {
     /// The volume
     #[arg(value_parser = VolumePath::parse)]
     volume: VolumePath,
-    /// How long to count the space that it takes, seconds; 0: not at all
+    /// Time limit for counting used space, in seconds; 0 skips the count
     #[arg(long, value_name = "SECONDS", default_value_t = 20)]
     space_timeout: u32,
 }
@@ -36,16 +35,16 @@ pub(crate) struct InfoArgs {
 struct InfoView {
     #[serde(flatten)]
     volume: VolumeView,
-    /// How long the trash keeps it; absent: the cluster's time.
+    /// Trash retention time; `None` means the cluster default.
     #[serde(skip_serializing_if = "Option::is_none")]
     trash_hours: Option<u32>,
-    /// Data that is seen, bytes of one replica; absent if it was not counted.
+    /// Visible data, counted for one replica; `None` if it was not counted.
     #[serde(skip_serializing_if = "Option::is_none")]
     data_bytes: Option<u64>,
-    /// Of it what is not its parent's.
+    /// The part of `data_bytes` that is not inherited from a parent.
     #[serde(skip_serializing_if = "Option::is_none")]
     own_bytes: Option<u64>,
-    /// What the volume and its snapshots take on all disks; absent as long as no disk was counted.
+    /// Usage of the volume and its snapshots on all disks; `None` until it is counted.
     #[serde(skip_serializing_if = "Option::is_none")]
     space: Option<SpaceView>,
     /// Why the data was not counted.
@@ -53,10 +52,6 @@ struct InfoView {
     space_error: Option<String>,
 }
 
-/// Carries it out.
-///
-/// # Errors
-/// There is no such volume, or the MDS does not answer.
 pub(crate) async fn info(
     context: &Context,
     mds: &MdsClient,
@@ -103,7 +98,7 @@ async fn count(context: &Context, args: &InfoArgs) -> Result<VolumeSpace, CliErr
     );
     let counted = volume.space(|_, _| progress.advance(1)).await;
     progress.finish();
-    // A reader that is not given back blocks nobody.
+    // A timeout skips this close, which is harmless: a read-only attach blocks no other client.
     let closed = close_volume(&volume).await;
     let space = counted.map_err(io_failed)?;
     closed.map(|()| space)

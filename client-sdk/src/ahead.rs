@@ -1,20 +1,20 @@
-//! Fetching ahead of the guest what it will read next of a backup: the blocks of the boot profile
-//! in their order, then neighbours of what was read.
+//! Prefetches the backup blocks that the guest is likely to read next: first the boot profile, in
+//! order, then the neighbours of recent reads.
 //!
-//! One task for each volume that is open for writing and stands on a backup, started by `below.rs`.
-//! What it fetches it pastes, so the hydrator has that much less to do, and a small cache is
-//! enough. Invariants: at most `LAZY_AHEAD_PARALLEL` blocks are under way, and while a read of the
-//! guest waits for the repository no more than `LAZY_AHEAD_YIELDING`; a block that the layer has is
-//! not fetched; a read that wants a block which is on its way waits for that one fetch
-//! (`block_cache.rs`). Nothing depends on it: whatever fails is left to reads and to the hydrator.
-//! It ends with the volume, or when the layer is complete.
+//! `below.rs` starts one task per writable, lazily restored volume. The task pastes each block it
+//! fetches, which saves the hydrator work and lets the cache stay small. It is best effort: reads
+//! and the hydrator cover any failure. It ends with the volume, or when the layer is complete.
+//!
+//! Invariants: at most `LAZY_AHEAD_PARALLEL` blocks are in flight, or `LAZY_AHEAD_YIELDING` while a
+//! guest read waits for the repository. Blocks already in the layer are not fetched. A read of a
+//! block that is in flight shares that fetch (`block_cache.rs`).
 
 use crate::attachment::Attachment;
-use crate::attempt::{DataPath, Failure};
+use crate::attempt::{DataPath, IoFailure};
 use crate::backup_layer::is_present;
 use crate::io::Unplaced;
-use crate::lazy::{Lazy, Told};
-use crate::session::Session;
+use crate::lazy::{BackupAnswer, LazyBackup};
+use crate::session::ClientSession;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ogee_common::id::ChunkIndex;
@@ -27,33 +27,32 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use tokio::sync::Notify;
 
-/// What a volume's reads say to the task.
+/// Hints from a volume's reads to its prefetch task.
 #[derive(Debug, Default)]
-pub(crate) struct Ahead {
-    /// Neighbours of what was read; those of the last read first.
+pub(crate) struct PrefetchHints {
+    /// Neighbours of recently read blocks, most recent first.
     near: Mutex<VecDeque<u64>>,
     /// Reads of the guest that wait for the repository.
     waiting: AtomicUsize,
     woken: Notify,
 }
 
-/// A read that waits, until it is dropped.
-pub(crate) struct Waiting<'a>(&'a Ahead);
+/// Counts a guest read as waiting until this guard is dropped.
+pub(crate) struct WaitingRead<'a>(&'a PrefetchHints);
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitingRead<'_> {
     fn drop(&mut self) {
         self.0.waiting.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Ahead {
-    /// A read of the guest waits for the repository.
-    pub(crate) fn wait(&self) -> Waiting<'_> {
+impl PrefetchHints {
+    pub(crate) fn wait(&self) -> WaitingRead<'_> {
         self.waiting.fetch_add(1, Ordering::Relaxed);
-        Waiting(self)
+        WaitingRead(self)
     }
 
-    /// The guest has read a block that the layer lacks; `follows`: also the one before.
+    /// Records a guest read of a missing block. `follows` means that the read looks sequential.
     pub(crate) fn note(&self, block: u64, follows: bool) {
         let neighbours = if follows { LAZY_NEAR_SEQUENTIAL } else { 1 };
         {
@@ -64,7 +63,7 @@ impl Ahead {
         self.wake();
     }
 
-    /// There is something to do, or nothing any more.
+    /// Wakes the task because there is new work or the layer is complete.
     pub(crate) fn wake(&self) {
         self.woken.notify_one();
     }
@@ -73,7 +72,7 @@ impl Ahead {
         self.near.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
     }
 
-    /// How many blocks may be under way now.
+    /// The current limit on blocks in flight.
     fn most(&self) -> usize {
         if self.waiting.load(Ordering::Relaxed) > 0 {
             LAZY_AHEAD_YIELDING
@@ -83,8 +82,8 @@ impl Ahead {
     }
 }
 
-/// Fetches and pastes until the layer is complete; whoever closes the volume ends it.
-pub(crate) async fn run(at: Weak<Attachment>, lazy: Arc<Lazy>, session: Arc<Session>) {
+/// Fetches and pastes until the layer is complete. Closing the volume aborts the task.
+pub(crate) async fn run(at: Weak<Attachment>, lazy: Arc<LazyBackup>, session: Arc<ClientSession>) {
     let mut profile: VecDeque<u64> = lazy.profile().await.into();
     let mut under_way = FuturesUnordered::new();
     while !lazy.is_complete() {
@@ -101,9 +100,9 @@ pub(crate) async fn run(at: Weak<Attachment>, lazy: Arc<Lazy>, session: Arc<Sess
     }
 }
 
-/// Bounded in time, so that neither a repository nor a copyset that does not answer keeps a volume
-/// alive that nobody uses any more.
-async fn one(at: &Weak<Attachment>, lazy: &Lazy, session: &Session, block: u64) {
+/// Prefetches one block. The timeout stops an unresponsive repository or copyset from keeping an
+/// unused volume alive.
+async fn one(at: &Weak<Attachment>, lazy: &LazyBackup, session: &ClientSession, block: u64) {
     let Some(at) = at.upgrade() else { return };
     if block >= lazy.parent.blocks() || !lazy.claim(block) {
         return;
@@ -118,7 +117,7 @@ async fn one(at: &Weak<Attachment>, lazy: &Lazy, session: &Session, block: u64) 
     }
 }
 
-async fn fill(path: DataPath<'_>, lazy: &Lazy, block: u64) -> Result<(), Failure> {
+async fn fill(path: DataPath<'_>, lazy: &LazyBackup, block: u64) -> Result<(), IoFailure> {
     let chunk = ChunkIndex(
         u32::try_from(lazy.parent.block_start(block) / u64::from(CHUNK_BYTES))
             .expect("volumes are bounded"),
@@ -129,8 +128,10 @@ async fn fill(path: DataPath<'_>, lazy: &Lazy, block: u64) -> Result<(), Failure
         return Ok(());
     }
     match lazy.fetch(path.at, block).await? {
-        Told::Held(Some(content)) => path.paste(lazy, copyset, (block, &content), |_| true).await,
-        Told::Held(None) | Told::Complete => Ok(()),
+        BackupAnswer::Held(Some(content)) => {
+            path.paste(lazy, copyset, (block, &content), |_| true).await
+        }
+        BackupAnswer::Held(None) | BackupAnswer::Complete => Ok(()),
     }
 }
 
@@ -140,7 +141,7 @@ mod tests {
 
     #[test]
     fn the_neighbours_of_the_last_read_come_first() {
-        let ahead = Ahead::default();
+        let ahead = PrefetchHints::default();
         ahead.note(10, false);
         ahead.note(20, true);
         let all: Vec<u64> = std::iter::from_fn(|| ahead.next()).collect();
@@ -151,7 +152,7 @@ mod tests {
 
     #[test]
     fn it_yields_while_a_read_waits() {
-        let ahead = Ahead::default();
+        let ahead = PrefetchHints::default();
         let (first, second) = (ahead.wait(), ahead.wait());
         drop(first);
         assert_eq!(ahead.most(), LAZY_AHEAD_YIELDING);

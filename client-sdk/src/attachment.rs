@@ -1,17 +1,16 @@
-//! What the handles of one open volume share.
+//! State shared by the handles, the IO path and the control task of one open volume.
 //!
-//! Made by `volume.rs`, used by every handle, the IO path and the control task. Invariant: the
-//! identity of the attach (volume, layer, epoch, ancestry) never changes; what changes is in the
-//! gate (seq, life), the caches and the size, which only grows. Absent: sessions, which belong to a
-//! handle.
+//! Invariant: the identity of the attach (volume, layer, epoch, ancestry) never changes. Only the
+//! gate (seq, lifecycle), the caches and the size do, and the size only grows. Sessions are not
+//! shared: each handle has its own.
 
 use crate::block_device::{IoErrorKind, Moment};
 use crate::cluster::{ClusterInner, LimitsPolicy};
 use crate::fence::FenceTable;
 use crate::gate::Gate;
 use crate::layout::LayoutCache;
-use crate::lazy::Lazy;
-use crate::profile::Recorder;
+use crate::lazy::LazyBackup;
+use crate::profile::ProfileRecorder;
 use crate::stats::Stats;
 use crate::throttle::{self, Throttle};
 use crate::write_order::WriteOrder;
@@ -23,32 +22,31 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
-/// What an open volume is.
+/// The identity of an open volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AttachInfo {
-    /// What was opened.
+    /// The name of the volume or snapshot.
     pub name: VolumeRef,
     /// The volume.
     pub volume: VolumeId,
     /// The layer read and written.
     pub layer: LayerId,
-    /// The attach; 0 when read-only.
+    /// The attach epoch; 0 when read-only.
     pub epoch: AttachEpoch,
     /// Bytes of a logical sector: IO is in multiples of it.
     pub sector_bytes: u32,
 }
 
-/// See the module's documentation.
 #[derive(Debug)]
 pub(crate) struct Attachment {
     pub(crate) cluster: Arc<ClusterInner>,
     pub(crate) info: AttachInfo,
     /// Parents of the layer, nearest first.
     pub(crate) chain: Vec<Ancestor>,
-    /// What the last of the chain, or the layer without one, stands on.
-    pub(crate) lazy: Option<Arc<Lazy>>,
-    /// What is read first, if that is recorded.
-    pub(crate) recorder: OnceLock<Recorder>,
+    /// The backup below the oldest ancestor, or below the layer if it has no ancestors.
+    pub(crate) lazy: Option<Arc<LazyBackup>>,
+    /// Records the boot profile, if enabled.
+    pub(crate) recorder: OnceLock<ProfileRecorder>,
     pub(crate) gate: Gate,
     pub(crate) throttle: Throttle,
     pub(crate) order: Arc<WriteOrder>,
@@ -62,25 +60,24 @@ pub(crate) struct Attachment {
 }
 
 impl Attachment {
-    /// Whether writes are refused.
     pub(crate) fn is_read_only(&self) -> bool {
         self.info.epoch.0 == 0
     }
 
-    /// The layers that are looked through, nearest first, each with the seq it is seen at.
+    /// The layers that reads search, nearest first, each with the seq it is read at.
     pub(crate) fn moments(&self) -> impl Iterator<Item = Moment> {
         let own = Moment { layer: self.info.layer, seq: self.gate.seq() };
         std::iter::once(own).chain(self.chain.iter().map(|a| Moment { layer: a.layer, seq: a.seq }))
     }
 
-    /// Whether what is seen can be told from a moment: it is one of those looked through, or before
-    /// it in the same layer.
+    /// Whether changes since `moment` can be computed: it must be one of `moments()`, or an earlier
+    /// seq of one of their layers.
     pub(crate) fn can_compare(&self, moment: Moment) -> bool {
         let seen = self.moments().find(|seen| seen.layer == moment.layer);
         seen.is_some_and(|seen| moment.seq <= seen.seq)
     }
 
-    /// The MDS's word on the size; it never shrinks.
+    /// Applies a size reported by the MDS. The size never shrinks.
     pub(crate) fn grow(&self, size_bytes: u64) {
         self.size.send_if_modified(|size| {
             let grows = size_bytes > *size;
@@ -89,7 +86,7 @@ impl Attachment {
         });
     }
 
-    /// The MDS's word on the limits, unless this client does not obey any.
+    /// Applies limits reported by the MDS, unless this client ignores limits.
     pub(crate) fn limit(self: &Arc<Self>, limits: VolumeLimits) {
         if self.cluster.config.limits == LimitsPolicy::Obey && self.throttle.set(limits) {
             let task = self.cluster.control().spawn(throttle::run(Arc::downgrade(self)));
@@ -97,14 +94,13 @@ impl Attachment {
         }
     }
 
-    /// Ends the attach: the gate refuses all IO, also what waits for limits.
+    /// Ends the attach: the gate refuses all IO, including IO that waits in the throttle.
     pub(crate) fn end(&self, fenced: bool) {
         self.gate.end(fenced);
         self.throttle.close();
     }
 
-    /// Ends the attach because the cluster says that the layer is no more; what IO fails with from
-    /// now on.
+    /// Ends the attach because the layer no longer exists. Returns the error for all further IO.
     pub(crate) fn lose(&self) -> IoErrorKind {
         if !self.is_read_only() {
             self.end(false);
@@ -115,7 +111,6 @@ impl Attachment {
         IoErrorKind::Gone
     }
 
-    /// Ends the control tasks.
     pub(crate) fn stop_tasks(&self) {
         for task in self.tasks.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
             task.abort();

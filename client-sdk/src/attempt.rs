@@ -1,25 +1,23 @@
-//! One request to one copyset, tried until it has a final outcome.
+//! Sends one request to one copyset and retries it until the outcome is final.
 //!
-//! Used by `io.rs`, under an IO's ticket and timeout. Each turn of the loop: find the leader, make
-//! sure that the fence is up, send, and act on the answer (`verdict.rs` has the table). The loop
-//! has no end of its own: the policy "for ever or for a set time" is the caller's timeout. Only
-//! checksum mismatches are bounded here, because asking again for ever cannot mend them.
-//! Invariants: the order of retries (`session.rs`), no request before the fence (`fence.rs`), the
-//! seq is read anew for every attempt (`gate.rs`).
+//! `io.rs` calls this under an IO's ticket and timeout. Each attempt raises the fence if needed,
+//! finds the leader, sends, and acts on the reply (`verdict.rs`). The caller's timeout bounds the
+//! loop. Only checksum mismatches have a retry limit, because endless retries cannot fix them.
+//! Invariants: retries stay ordered (`session.rs`), no request precedes the fence (`fence.rs`), and
+//! every attempt reads the current seq (`gate.rs`).
 //!
-//! A write whose seq became stale is sent again with the new one. Its earlier attempts carried a
-//! lower seq; the copyset that said so refuses them from now on, so none can be applied after the
-//! new one.
+//! A write with a stale seq is resent with the new one. The copyset now refuses the lower seq, so
+//! no earlier attempt can be applied after the new one.
 
 use crate::attachment::Attachment;
 use crate::block_device::{IoErrorKind, Moment, ReadPiece};
 use crate::cluster::NoSpacePolicy;
-use crate::gate::Unsettled;
+use crate::gate::UnsettledAttempts;
 use crate::resolve::resolve;
-use crate::routing::{Target, Witness};
-use crate::session::{Connection, Session};
+use crate::routing::{HintSource, LeaderTarget};
+use crate::session::{ClientSession, Connection};
 use crate::stats::bump;
-use crate::verdict::{Next, judge, settle};
+use crate::verdict::{AttemptVerdict, judge, settle};
 use bytes::Bytes;
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::geometry::{ChunkSpan, page_fragments};
@@ -38,59 +36,57 @@ use std::pin::Pin;
 use std::sync::Once;
 use std::time::Duration;
 
-/// Retries without a pause in a row: enough for a redirect, a new seq and a fence.
+/// Consecutive retries without backoff: enough for a redirect, a new seq and a fence.
 const QUICK_RETRIES_MAX: u32 = 4;
 
-/// Why a part of an IO failed for good.
+/// A permanent failure of one part of an IO.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub(crate) struct IoFailure {
     pub(crate) kind: IoErrorKind,
     pub(crate) source: Option<Box<dyn Error + Send + Sync>>,
 }
 
-impl From<IoErrorKind> for Failure {
+impl From<IoErrorKind> for IoFailure {
     fn from(kind: IoErrorKind) -> Self {
         Self { kind, source: None }
     }
 }
 
-/// What a chunkserver said that explains a failure.
+/// The chunkserver reply that caused a failure.
 #[derive(Debug, thiserror::Error)]
 #[error("{copyset} answered {status:?} {note}")]
-struct Answer {
+struct ReplyError {
     copyset: CopysetId,
     status: Status,
     note: String,
 }
 
-/// What to do in a copyset.
 #[derive(Debug)]
-pub(crate) enum Action {
+pub(crate) enum CopysetAction {
     /// Raise the fence.
     Open,
     /// Read the span.
     Read,
-    /// Say what the chunk holds, and what of it may have changed since a moment.
+    /// Get the chunk's page map, optionally with the pages that may have changed since a moment.
     PageMap(Option<Moment>),
-    /// Read the span, and say which of its pages no version has.
+    /// Read the span and report its missing pages.
     ReadThin,
-    /// Fill pages of a layer with what the backup that it stands on holds; the span says only the
-    /// chunk.
+    /// Fill pages of a layer with data from its backup. Only the chunk of the span is used.
     Paste { layer: LayerId, pages: Box<PastePages>, data: Bytes },
-    /// As a page map without comparison, of a chunkserver that can paste: "data" is no guess of
-    /// ours about an older one.
+    /// Like `PageMap(None)`, but waits for a chunkserver that supports paste instead of assuming
+    /// "all data" for an older one.
     Present,
-    /// Zero the span; `masks` where a backup may lie below.
+    /// Zero the span. `masks` is set if a backup may lie below.
     Zero { masks: bool },
-    /// Write the span; with the checksums of its page fragments.
+    /// Write the span. `crcs` has one checksum per page fragment.
     Write { data: Bytes, crcs: Vec<u32> },
 }
 
-/// Said once in a process: every IO of such a volume meets it.
+/// Logs the error once per process, because every IO of an affected volume would trigger it.
 static OLD_CHUNKSERVER: Once = Once::new();
 
-impl Action {
-    /// Whether a chunkserver that does not know of missing pages would do something else.
+impl CopysetAction {
+    /// Whether the action needs a chunkserver that supports missing pages.
     const fn needs_paste(&self) -> bool {
         matches!(
             self,
@@ -105,21 +101,17 @@ impl Action {
     }
 }
 
-/// What a request came to.
 #[derive(Debug)]
-pub(crate) enum Outcome {
-    /// It was done.
+pub(crate) enum RequestOutcome {
     Done,
-    /// What was read.
     Read(ReadPiece),
-    /// What was read, and for each page of it whether it is missing.
+    /// The data, and for each page whether it is missing.
     Thin(ReadPiece, Vec<bool>),
-    /// What the chunk holds.
     PageMap(Box<PageMapReply>),
 }
 
-impl Outcome {
-    /// What was read of `len` bytes.
+impl RequestOutcome {
+    /// The data that was read, or `len` zeros if the request was not a read.
     pub(crate) fn into_piece(self, len: u32) -> ReadPiece {
         match self {
             Self::Read(piece) | Self::Thin(piece, _) => piece,
@@ -128,28 +120,27 @@ impl Outcome {
     }
 }
 
-/// A request to a copyset.
 #[derive(Debug)]
 pub(crate) struct Request {
     pub(crate) copyset: CopysetId,
     pub(crate) span: ChunkSpan,
-    pub(crate) action: Action,
+    pub(crate) action: CopysetAction,
 }
 
-/// The pauses between the attempts of one request.
-struct Pauses {
+/// Backoff between the attempts of one request.
+struct RetryBackoff {
     next: Duration,
     max: Duration,
     quick: u32,
     mismatches: u32,
 }
 
-impl Pauses {
+impl RetryBackoff {
     async fn pause(&mut self) {
         self.quick = 0;
         tokio::time::sleep(rng::jitter(self.next)).await;
-        // By half, not double: the longest wait after a leader is there again is a third of the
-        // time without one.
+        // Grow by 1.5, not 2: once a leader is back, the extra wait is at most a third of the
+        // outage.
         self.next = (self.next * 3 / 2).min(self.max);
     }
 
@@ -161,16 +152,15 @@ impl Pauses {
     }
 }
 
-/// One handle's way to the copysets.
+/// The data path of one handle: the shared attachment and the handle's own session.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DataPath<'a> {
     pub(crate) at: &'a Attachment,
-    pub(crate) session: &'a Session,
+    pub(crate) session: &'a ClientSession,
 }
 
-/// An attempt that was sent.
-struct Sent {
-    target: Target,
+struct SentAttempt {
+    target: LeaderTarget,
     seq: VolumeSeq,
     /// Round of the fence it relied on.
     round: u64,
@@ -178,15 +168,19 @@ struct Sent {
 }
 
 impl<'a> DataPath<'a> {
-    /// Tries until there is a final outcome. `account` is there for what changes data.
+    /// Retries until the outcome is final. Writes pass `account` to track attempts that may land.
     pub(crate) async fn run(
         &self,
         request: &mut Request,
-        mut account: Option<&mut Unsettled<'_>>,
-    ) -> Result<Outcome, Failure> {
+        mut account: Option<&mut UnsettledAttempts<'_>>,
+    ) -> Result<RequestOutcome, IoFailure> {
         let timing = &self.at.cluster.config.timing;
-        let mut pauses =
-            Pauses { next: timing.backoff_min, max: timing.backoff_max, quick: 0, mismatches: 0 };
+        let mut pauses = RetryBackoff {
+            next: timing.backoff_min,
+            max: timing.backoff_max,
+            quick: 0,
+            mismatches: 0,
+        };
         loop {
             self.at.gate.check()?;
             let floor = self.at.gate.floor();
@@ -196,10 +190,10 @@ impl<'a> DataPath<'a> {
                 continue;
             };
             // An older chunkserver would end the connection.
-            if matches!(request.action, Action::PageMap(_))
+            if matches!(request.action, CopysetAction::PageMap(_))
                 && connection.link.version() < PAGE_MAP_SINCE
             {
-                return Ok(Outcome::PageMap(Box::new(PageMapReply::unknown())));
+                return Ok(RequestOutcome::PageMap(Box::new(PageMapReply::unknown())));
             }
             if request.action.needs_paste() && connection.link.version() < PASTE_SINCE {
                 OLD_CHUNKSERVER.call_once(|| {
@@ -211,22 +205,22 @@ impl<'a> DataPath<'a> {
             }
             // No await from here until the request is queued; see `session.rs`.
             let seq = self.at.gate.seq();
-            // A snapshot has gone round this client since the fence was looked at: the copyset has
-            // to know before it is asked.
+            // A snapshot bypassed this client after the fence check. The copyset must learn the new
+            // seq before it gets this request.
             if self.at.gate.floor() > floor {
                 continue;
             }
             let before = account.as_mut().map(|a| a.sending(seq));
             let answer = self.send(request, &target, seq, &connection).await;
-            let sent = Sent { target, seq, round, answer };
+            let sent = SentAttempt { target, seq, round, answer };
             let next = match &sent.answer {
                 Some(frame) => judge(Status::parse(frame.header.status), frame.head()),
-                None => Next::Lost,
+                None => AttemptVerdict::Lost,
             };
             if let (Some(account), Some(before)) = (account.as_mut(), before) {
                 settle(account, before, next);
             }
-            if next == Next::Done
+            if next == AttemptVerdict::Done
                 && let Some(outcome) =
                     sent.answer.as_ref().and_then(|frame| verified(request, frame))
             {
@@ -237,9 +231,11 @@ impl<'a> DataPath<'a> {
         }
     }
 
-    /// The round of the copyset's fence; raises it if it is not up. 0 where none is needed.
-    async fn fence_round(&self, request: &Request, floor: VolumeSeq) -> Result<u64, Failure> {
-        if self.at.is_read_only() || matches!(request.action, Action::Open | Action::Paste { .. }) {
+    /// Raises the copyset's fence if necessary and returns its round, or 0 if no fence is needed.
+    async fn fence_round(&self, request: &Request, floor: VolumeSeq) -> Result<u64, IoFailure> {
+        if self.at.is_read_only()
+            || matches!(request.action, CopysetAction::Open | CopysetAction::Paste { .. })
+        {
             return Ok(0);
         }
         match self.at.fences.of(request.copyset).round(floor) {
@@ -248,13 +244,12 @@ impl<'a> DataPath<'a> {
         }
     }
 
-    /// Raises the fence of a copyset, once for all who wait. Boxed: it runs a request of its own,
-    /// and it is rare.
+    /// Raises a copyset's fence once for all waiters. Boxed because it is rare and recursive.
     fn open(
         &self,
         copyset: CopysetId,
         floor: VolumeSeq,
-    ) -> Pin<Box<dyn Future<Output = Result<u64, Failure>> + Send + 'a>> {
+    ) -> Pin<Box<dyn Future<Output = Result<u64, IoFailure>> + Send + 'a>> {
         let path = *self;
         Box::pin(async move {
             let fence = path.at.fences.of(copyset);
@@ -262,18 +257,20 @@ impl<'a> DataPath<'a> {
             if let Some(round) = fence.round(floor) {
                 return Ok(round);
             }
-            // What is sent below carries this, or more.
+            // The request below carries at least this seq.
             let seq = path.at.gate.seq();
             let span = ChunkSpan { chunk: Default::default(), offset: 0, len: 0, buffer_offset: 0 };
-            let mut request = Request { copyset, span, action: Action::Open };
+            let mut request = Request { copyset, span, action: CopysetAction::Open };
             path.run(&mut request, None).await?;
             Ok(fence.opened(&mut count, seq))
         })
     }
 
-    /// The leader and an open connection to it. What is rare is boxed, so that an IO's future stays
-    /// small.
-    pub(crate) async fn connection(&self, copyset: CopysetId) -> Option<(Target, Connection)> {
+    /// The leader and an open connection to it. Rare paths are boxed to keep an IO's future small.
+    pub(crate) async fn connection(
+        &self,
+        copyset: CopysetId,
+    ) -> Option<(LeaderTarget, Connection)> {
         let routes = &self.at.cluster.routes;
         let target = match routes.target(copyset) {
             Some(target) => target,
@@ -287,17 +284,16 @@ impl<'a> DataPath<'a> {
             routes.forget(copyset, &target);
             return None;
         }
-        // Asked anew: what was true before the await may not be true now, and the term may have
-        // risen.
+        // Look again: the leader or the term may have changed during the await.
         let target = routes.target(copyset)?;
         self.session.link(&target).map(|connection| (target, connection))
     }
 
-    /// Queues the request at the call and waits for its answer; `None` if the outcome is unknown.
+    /// Queues the request immediately. The future yields `None` if the outcome is unknown.
     fn send<'b>(
         &self,
         request: &Request,
-        target: &Target,
+        target: &LeaderTarget,
         seq: VolumeSeq,
         connection: &'b Connection,
     ) -> impl Future<Output = Option<Frame>> + Send + use<'a, 'b> {
@@ -324,7 +320,7 @@ impl<'a> DataPath<'a> {
     fn encode(
         &self,
         request: &Request,
-        target: &Target,
+        target: &LeaderTarget,
         seq: VolumeSeq,
     ) -> (Opcode, Bytes, SmallVec<[Bytes; 2]>) {
         let (info, span) = (&self.at.info, &request.span);
@@ -341,11 +337,11 @@ impl<'a> DataPath<'a> {
         let none = SmallVec::new();
         let chain = || if self.at.is_read_only() { self.at.chain.clone() } else { Vec::new() };
         match &request.action {
-            Action::Read | Action::ReadThin => {
-                let tells_missing = matches!(request.action, Action::ReadThin);
+            CopysetAction::Read | CopysetAction::ReadThin => {
+                let tells_missing = matches!(request.action, CopysetAction::ReadThin);
                 (Opcode::Read, ReadHead { at, tells_missing, chain: chain() }.encode(), none)
             }
-            Action::Paste { layer, pages, data } => {
+            CopysetAction::Paste { layer, pages, data } => {
                 let head = PasteHead {
                     copyset: request.copyset,
                     layer: *layer,
@@ -354,19 +350,21 @@ impl<'a> DataPath<'a> {
                 };
                 (Opcode::Paste, head.encode(), smallvec::smallvec![data.clone()])
             }
-            Action::Present => {
+            CopysetAction::Present => {
                 (Opcode::PageMap, PageMapHead { at, since: None, chain: chain() }.encode(), none)
             }
-            Action::PageMap(since) => {
+            CopysetAction::PageMap(since) => {
                 let since = since.map(|moment| Ancestor { layer: moment.layer, seq: moment.seq });
                 (Opcode::PageMap, PageMapHead { at, since, chain: chain() }.encode(), none)
             }
-            Action::Zero { masks } => (Opcode::Zero, ZeroHead { at, masks: *masks }.encode(), none),
-            Action::Write { data, crcs } => {
+            CopysetAction::Zero { masks } => {
+                (Opcode::Zero, ZeroHead { at, masks: *masks }.encode(), none)
+            }
+            CopysetAction::Write { data, crcs } => {
                 let head = WriteHead { at, crcs: crcs.clone() };
                 (Opcode::Write, head.encode(), smallvec::smallvec![data.clone()])
             }
-            Action::Open => {
+            CopysetAction::Open => {
                 let (copyset, layer, epoch, term) =
                     (request.copyset, info.layer, info.epoch, target.term);
                 let chain = self.at.chain.clone();
@@ -379,34 +377,34 @@ impl<'a> DataPath<'a> {
         }
     }
 
-    /// Does what an answer asks for before the next attempt.
+    /// Acts on a failed attempt before the next one. Returns an error if the failure is final.
     async fn prepare_retry(
         &self,
         request: &mut Request,
-        sent: &Sent,
-        next: Next,
-        pauses: &mut Pauses,
-    ) -> Result<(), Failure> {
+        sent: &SentAttempt,
+        next: AttemptVerdict,
+        pauses: &mut RetryBackoff,
+    ) -> Result<(), IoFailure> {
         let (at, copyset) = (self.at, request.copyset);
         let routes = &at.cluster.routes;
         match next {
-            Next::Moved(redirect) => {
+            AttemptVerdict::Moved(redirect) => {
                 bump(&at.stats.redirects);
                 routes.forget(copyset, &sent.target);
                 let known = redirect.is_some_and(|r| {
                     let leader = ChunkserverId(r.leader);
                     let by_itself = leader == sent.target.chunkserver;
-                    let witness = if by_itself { Witness::Leader } else { Witness::Other };
+                    let witness = if by_itself { HintSource::Leader } else { HintSource::Other };
                     routes.learn(copyset, leader, r.term, witness)
                 });
                 if known { pauses.quick().await } else { pauses.pause().await }
             }
-            Next::Lost | Next::Misplaced => {
+            AttemptVerdict::Lost | AttemptVerdict::Misplaced => {
                 routes.forget(copyset, &sent.target);
                 pauses.quick().await;
             }
-            Next::Again => pauses.pause().await,
-            Next::Stale(minimum) => match minimum.filter(|m| *m > sent.seq) {
+            AttemptVerdict::Again => pauses.pause().await,
+            AttemptVerdict::Stale(minimum) => match minimum.filter(|m| *m > sent.seq) {
                 Some(minimum) => {
                     at.gate.raise_seq(minimum);
                     pauses.quick().await;
@@ -416,23 +414,25 @@ impl<'a> DataPath<'a> {
                     pauses.pause().await;
                 }
             },
-            Next::Reopen => {
+            AttemptVerdict::Reopen => {
                 at.fences.of(copyset).invalidate(sent.round);
                 pauses.quick().await;
             }
-            Next::NoSpace if at.cluster.config.no_space == NoSpacePolicy::Wait => {
+            AttemptVerdict::NoSpace if at.cluster.config.no_space == NoSpacePolicy::Wait => {
                 pauses.pause().await
             }
-            Next::NoSpace => return Err(failure(request, sent, IoErrorKind::NoSpace)),
-            Next::Never(kind) => return Err(failure(request, sent, end_by(at, request, kind))),
-            Next::Mismatch | Next::Done => {
+            AttemptVerdict::NoSpace => return Err(failure(request, sent, IoErrorKind::NoSpace)),
+            AttemptVerdict::Never(kind) => {
+                return Err(failure(request, sent, end_by(at, request, kind)));
+            }
+            AttemptVerdict::Mismatch | AttemptVerdict::Done => {
                 bump(&at.stats.checksum_mismatches);
                 pauses.mismatches += 1;
                 if pauses.mismatches > CORRUPT_RETRIES_MAX {
                     return Err(failure(request, sent, IoErrorKind::Corrupt));
                 }
                 // The owner of the buffer may have changed it meanwhile.
-                if let Action::Write { data, crcs } = &mut request.action {
+                if let CopysetAction::Write { data, crcs } = &mut request.action {
                     *crcs = fragment_crcs(request.span.offset, data).collect();
                 }
                 pauses.pause().await;
@@ -442,11 +442,11 @@ impl<'a> DataPath<'a> {
     }
 }
 
-/// Ends the attach if a final refusal means that; what the IO fails with.
+/// Ends the attach if this final refusal requires it. Returns the error for the IO.
 fn end_by(at: &Attachment, request: &Request, kind: IoErrorKind) -> IoErrorKind {
     match kind {
-        // A paste is refused for the layer below, which says nothing of the own one.
-        _ if matches!(request.action, Action::Paste { .. }) => kind,
+        // A paste targets the bottom layer, so its refusal says nothing about the attached layer.
+        _ if matches!(request.action, CopysetAction::Paste { .. }) => kind,
         IoErrorKind::InvalidInput => kind,
         IoErrorKind::Closed => at.lose(),
         _ => {
@@ -456,7 +456,7 @@ fn end_by(at: &Attachment, request: &Request, kind: IoErrorKind) -> IoErrorKind 
     }
 }
 
-fn failure(request: &Request, sent: &Sent, kind: IoErrorKind) -> Failure {
+fn failure(request: &Request, sent: &SentAttempt, kind: IoErrorKind) -> IoFailure {
     let status =
         sent.answer.as_ref().map_or(Status::Unknown, |frame| Status::parse(frame.header.status));
     let note = match (&sent.answer, status) {
@@ -464,25 +464,27 @@ fn failure(request: &Request, sent: &Sent, kind: IoErrorKind) -> Failure {
         (_, Status::Ok) => "with data that does not match its checksums".to_owned(),
         _ => String::new(),
     };
-    Failure { kind, source: Some(Box::new(Answer { copyset: request.copyset, status, note })) }
+    IoFailure {
+        kind,
+        source: Some(Box::new(ReplyError { copyset: request.copyset, status, note })),
+    }
 }
 
-/// What a good answer says, or `None` if it does not match its checksums.
-fn verified(request: &Request, frame: &Frame) -> Option<Outcome> {
+/// Decodes a successful reply. Returns `None` if it is malformed or fails its checksums.
+fn verified(request: &Request, frame: &Frame) -> Option<RequestOutcome> {
     match request.action {
-        Action::Read => {
-            read_data(request, frame, &ReadReply::decode(frame.head()).ok()?).map(Outcome::Read)
-        }
-        Action::ReadThin => {
+        CopysetAction::Read => read_data(request, frame, &ReadReply::decode(frame.head()).ok()?)
+            .map(RequestOutcome::Read),
+        CopysetAction::ReadThin => {
             let ThinReply { read, missing } = ThinReply::decode(frame.head()).ok()?;
             let pages = page_fragments(request.span.offset, request.span.len as usize).count();
             let piece = read_data(request, frame, &read).filter(|_| missing.len() == pages)?;
-            Some(Outcome::Thin(piece, missing))
+            Some(RequestOutcome::Thin(piece, missing))
         }
-        Action::PageMap(_) | Action::Present => {
-            PageMapReply::decode(frame.head()).ok().map(|map| Outcome::PageMap(Box::new(map)))
-        }
-        _ => Some(Outcome::Done),
+        CopysetAction::PageMap(_) | CopysetAction::Present => PageMapReply::decode(frame.head())
+            .ok()
+            .map(|map| RequestOutcome::PageMap(Box::new(map))),
+        _ => Some(RequestOutcome::Done),
     }
 }
 

@@ -1,10 +1,8 @@
-//! What a volume that stands on a backup needs from outside: the traits by which its missing pages
-//! are read.
+//! Traits through which a lazily restored volume reads its missing pages from a backup.
 //!
-//! Implemented over a repository by `snapclone`, which knows formats, keys and servers; used by
-//! `lazy.rs`. Invariants: a source gives content that it has proved, or an error; a backup never
-//! changes, so one content belongs to a block for ever. Absent: caching and retries, which are
-//! `lazy.rs`; what is done with the content.
+//! `snapclone` implements them, since it knows the formats, keys and servers. `lazy.rs` calls them
+//! and adds caching and retries. Invariants: a source returns verified content or an error. Backups
+//! are immutable, so a block's content never changes.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -14,31 +12,27 @@ use ogee_proto::mds;
 use std::fmt::Debug;
 use std::sync::Arc;
 
-/// The backup that a layer stands on.
+/// The backup from which a layer reads its missing pages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupParent {
     /// The layer, at the bottom of an ancestry.
     pub layer: LayerId,
-    /// The repository's name, in the configuration of whoever reads it.
+    /// The repository's name in the reader's configuration.
     pub repository: String,
     /// Number of the run that made the backup.
     pub backup: u64,
     /// Its Merkle root.
     pub root: [u8; 32],
-    /// SHA-256 over the places of its leaves.
+    /// SHA-256 over the locations of its leaves.
     pub leaves: [u8; 32],
-    /// Bytes that it holds, from the start of the volume on.
+    /// Bytes covered by the backup, from the start of the volume.
     pub size_bytes: u64,
-    /// Bytes of a block: a power of two from 256 KiB to 1 MiB, so that a block lies in one metadata
-    /// row.
+    /// Block size: a power of two from 256 KiB to 1 MiB, so that a block lies in one metadata row.
     pub block_bytes: u32,
 }
 
 impl BackupParent {
-    /// Checks what the MDS says; the error names what is wrong.
-    ///
-    /// # Errors
-    /// A field that cannot be.
+    /// Validates a message from the MDS. The error names the invalid field.
     pub fn of(message: &mds::BackupParent) -> Result<Self, &'static str> {
         let digest = |bytes: &[u8]| bytes.try_into().map_err(|_| "backup digest");
         let blocks = BACKUP_BLOCK_BYTES_MIN..=BACKUP_BLOCK_BYTES_MAX;
@@ -71,7 +65,7 @@ impl BackupParent {
         block * u64::from(self.block_bytes)
     }
 
-    /// Bytes of a block; the last one may be shorter, and behind the end there are none.
+    /// Length of a block in bytes. The last block may be short; past the end the length is 0.
     #[must_use]
     pub fn block_len(&self, block: u64) -> usize {
         let left = self.size_bytes.saturating_sub(self.block_start(block));
@@ -85,44 +79,41 @@ impl BackupParent {
     }
 }
 
-/// What a caller can do about a backup that was not read.
+/// Whether a failed backup read is worth retrying.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BackupErrorKind {
-    /// It may be read later: no answer, no permission now, a server that is overloaded.
+    /// Temporary: no reply, access denied for now, or an overloaded server.
     Unavailable,
-    /// What is stored is not the backup: it will not become so.
+    /// Permanent: the stored data does not match the backup.
     Damaged,
 }
 
-/// A backup was not read.
+/// A failed read of a backup.
 #[derive(Debug, thiserror::Error)]
 #[error("read backup")]
 pub struct BackupError {
-    /// What a caller can do.
+    /// Whether a retry may help.
     pub kind: BackupErrorKind,
-    /// Why.
+    /// The cause.
     #[source]
     pub source: Box<dyn std::error::Error + Send + Sync>,
 }
 
-/// What a block holds, without its content: a digest that no other content of the repository has;
-/// `None`: nothing but zeros.
+/// Identifies a block's content within its repository. `None` means all zeros.
 pub type BlockDigest = Option<[u8; 32]>;
 
-/// An open backup. One attempt each; the caller repeats.
+/// An open backup. Each call makes one attempt; the caller retries.
 pub trait BackupSource: Debug + Send + Sync {
-    /// What a block holds, if that is known without asking the repository. Does not wait.
+    /// A block's digest, if it is known without asking the repository. Never blocks.
     fn known_digest(&self, block: u64) -> Option<BlockDigest>;
 
-    /// What a block holds.
+    /// Fetches a block's digest.
     fn digest(&self, block: u64) -> BoxFuture<'_, Result<BlockDigest, BackupError>>;
 
-    /// The content of a block, proved, [`BackupParent::block_len`] bytes; `None`: all of it is
-    /// zeros.
+    /// Fetches and verifies a block of [`BackupParent::block_len`] bytes. `None` means all zeros.
     fn block(&self, block: u64) -> BoxFuture<'_, Result<Option<Bytes>, BackupError>>;
 
-    /// The blocks that a boot reads, in their order, as the backup's profile has them; none without
-    /// one. A hint.
+    /// The blocks that a boot is likely to read, in order. Empty if the backup has no boot profile.
     fn profile(&self) -> BoxFuture<'_, Result<Vec<u64>, BackupError>>;
 }
 
@@ -133,22 +124,16 @@ pub struct UnknownRepository(pub String);
 
 /// The repositories that a process has access to.
 pub trait BackupOpener: Debug + Send + Sync {
-    /// A source for a backup. Nothing is asked of the repository yet.
-    ///
-    /// # Errors
-    /// [`UnknownRepository`].
+    /// Creates a source for a backup without contacting the repository.
     fn open(&self, parent: &BackupParent) -> Result<Arc<dyn BackupSource>, UnknownRepository>;
 }
 
-/// Whether a process with these repositories reads the backup that a volume stands on.
-///
-/// # Errors
-/// [`UnknownRepository`].
+/// Checks that this process has access to the backup's repository.
 pub(crate) fn can_read(
     opener: Option<&Arc<dyn BackupOpener>>,
     message: &mds::BackupParent,
 ) -> Result<(), UnknownRepository> {
-    // What makes no sense is told by the attach.
+    // The attach reports a malformed message.
     let Ok(parent) = BackupParent::of(message) else { return Ok(()) };
     match opener {
         Some(opener) => opener.open(&parent).map(drop),

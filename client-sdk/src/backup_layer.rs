@@ -1,23 +1,20 @@
-//! [`BackupLayer`]: a layer that stands on a backup, as its hydrator sees it: what it still lacks,
-//! and pasting.
+//! [`BackupLayer`]: lets the hydrator in `snapclone` find and paste a layer's missing blocks.
 //!
-//! Used by `snapclone`. It is attached to no volume and fenced by nobody: it looks at the layer's
-//! own versions with a seq up to the first one that was ever written with, and pastes. Why that is
-//! enough (ADR 0016): a page that is present there is present for every seq that is read of the
-//! layer, now and ever after; what is present only for later seqs is pasted too, below them. Once
-//! the snapshot at that first seq is deleted, nobody may read there any more: then only what was
-//! pasted or flattened counts as present (the base version, which no merge touches). Absent: the
-//! backup's content and its order.
+//! It has no attach and is never fenced. It looks only at the layer's own versions up to the first
+//! seq used for writes. That is enough (ADR 0016): a page present there is present at every seq
+//! that can ever be read. A page present only at later seqs is pasted too, below them. Once the
+//! snapshot at the first seq is deleted, that seq can no longer be read. Then only the base version
+//! counts, which holds pasted and flattened pages and is never touched by a merge.
 
 use crate::attachment::{AttachInfo, Attachment};
-use crate::attempt::{Action, DataPath, Failure, Outcome, Request};
+use crate::attempt::{CopysetAction, DataPath, IoFailure, Request, RequestOutcome};
 use crate::backup::BackupParent;
 use crate::block_device::{IoError, IoErrorKind};
 use crate::cluster::Cluster;
 use crate::gate::Gate;
 use crate::io::Unplaced;
 use crate::layout::LayoutCache;
-use crate::session::Session;
+use crate::session::ClientSession;
 use crate::stats::Stats;
 use crate::thin::paste_of;
 use crate::throttle::Throttle;
@@ -32,31 +29,31 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 
-/// Every seq that is written with is this one or a later one.
+/// The lowest seq that a write can carry.
 const FIRST_SEQ: VolumeSeq = VolumeSeq(1);
-/// That of the base version, below everything that was written.
+/// The seq of the base version, below all writes.
 const BASE_SEQ: VolumeSeq = VolumeSeq(0);
-/// Bytes in flight that a question counts as: its answer.
+/// A page map query counts as this many bytes in flight, for its reply.
 const ANSWER_BYTES: u32 = 4096;
 
-/// See the module's documentation. Clones share the connections.
+/// The hydrator's view of a lazily restored layer. Clones share the connections.
 #[derive(Debug, Clone)]
 pub struct BackupLayer {
     parent: BackupParent,
-    /// Looks at what is there for every seq, as long as that can be seen.
+    /// Sees the pages that are present at every seq, while `FIRST_SEQ` is still readable.
     first: Arc<Attachment>,
-    /// Looks at the base version, and pastes.
+    /// Sees the base version. Also used for pasting.
     base: Arc<Attachment>,
-    session: Arc<Session>,
+    session: Arc<ClientSession>,
 }
 
 impl BackupLayer {
-    /// The layer of a backup's row, in the cluster with this identity. Nothing is asked of it yet.
+    /// Creates a view of `parent`'s layer in the cluster with this identity. Does no IO.
     #[must_use]
     pub fn new(cluster: &Cluster, identity: [u8; 16], parent: BackupParent) -> Self {
         let first = Arc::new(Self::attachment(cluster, &parent, FIRST_SEQ));
         let base = Arc::new(Self::attachment(cluster, &parent, BASE_SEQ));
-        let session = Session::new(identity, cluster.0.config.network.clone());
+        let session = ClientSession::new(identity, cluster.0.config.network.clone());
         Self { parent, first, base, session }
     }
 
@@ -88,13 +85,13 @@ impl BackupLayer {
         }
     }
 
-    /// What it stands on.
+    /// The backup below the layer.
     #[must_use]
     pub fn parent(&self) -> &BackupParent {
         &self.parent
     }
 
-    /// The blocks that are looked at together with a block, by one question.
+    /// The blocks in the same chunk as `block`. One query covers them all.
     #[must_use]
     pub fn neighbours(&self, block: u64) -> Range<u64> {
         let together = u64::from(CHUNK_BYTES / self.parent.block_bytes);
@@ -102,11 +99,10 @@ impl BackupLayer {
         first..(first + together).min(self.parent.blocks())
     }
 
-    /// Of the neighbours of a block those that have a page which is not present for everybody who
-    /// reads the layer.
+    /// The blocks in `block`'s chunk that have a page missing for some reader of the layer.
     ///
     /// # Errors
-    /// `Gone` when the layer is, `TimedOut` by the cluster's policy.
+    /// `Gone` if the layer no longer exists; `TimedOut` according to the cluster's policy.
     pub async fn lacking(&self, block: u64) -> Result<Vec<u64>, IoError> {
         let blocks = self.neighbours(block);
         let chunk = u32::try_from(self.parent.block_start(blocks.start) / u64::from(CHUNK_BYTES))
@@ -131,10 +127,10 @@ impl BackupLayer {
             let copyset = self.copyset(chunk).await?;
             let _in_flight = self.session.admit(ANSWER_BYTES).await;
             let span = ChunkSpan { chunk, offset: 0, len: CHUNK_BYTES, buffer_offset: 0 };
-            let mut request = Request { copyset, span, action: Action::Present };
+            let mut request = Request { copyset, span, action: CopysetAction::Present };
             match path.run(&mut request, None).await? {
-                Outcome::PageMap(map) => Ok::<_, Failure>(map.data.union(&map.zero)),
-                Outcome::Done | Outcome::Read(_) | Outcome::Thin(..) => {
+                RequestOutcome::PageMap(map) => Ok::<_, IoFailure>(map.data.union(&map.zero)),
+                RequestOutcome::Done | RequestOutcome::Read(_) | RequestOutcome::Thin(..) => {
                     Err(IoErrorKind::InvalidInput.into())
                 }
             }
@@ -148,10 +144,10 @@ impl BackupLayer {
         .await
     }
 
-    /// Pastes the content of a block of the backup: what the layer lacks of it.
+    /// Pastes a backup block into the pages that the layer is missing.
     ///
     /// # Errors
-    /// `Closed` when the layer is gone, `NoSpace` and `TimedOut` by the cluster's policy.
+    /// `Closed` if the layer is gone; `NoSpace` and `TimedOut` according to the cluster's policy.
     pub async fn paste(&self, block: u64, content: &Bytes) -> Result<(), IoError> {
         let start = self.parent.block_start(block);
         let paste = async {
@@ -162,7 +158,8 @@ impl BackupLayer {
             let _in_flight =
                 self.session.admit(u32::try_from(data.len()).unwrap_or(u32::MAX)).await;
             let span = ChunkSpan { chunk, offset: 0, len: CHUNK_BYTES, buffer_offset: 0 };
-            let action = Action::Paste { layer: self.parent.layer, pages: Box::new(pages), data };
+            let action =
+                CopysetAction::Paste { layer: self.parent.layer, pages: Box::new(pages), data };
             self.path().run(&mut Request { copyset, span, action }, None).await.map(drop)
         };
         self.limited("paste", start, content.len() as u64, paste).await
@@ -173,7 +170,7 @@ impl BackupLayer {
     }
 
     /// Every segment of the backup was placed when the layer was made.
-    async fn copyset(&self, chunk: ChunkIndex) -> Result<CopysetId, Failure> {
+    async fn copyset(&self, chunk: ChunkIndex) -> Result<CopysetId, IoFailure> {
         self.path().copyset(chunk, Unplaced::Fine).await?.ok_or(IoErrorKind::InvalidInput.into())
     }
 
@@ -182,7 +179,7 @@ impl BackupLayer {
         verb: &'static str,
         offset: u64,
         len: u64,
-        io: impl Future<Output = Result<T, Failure>>,
+        io: impl Future<Output = Result<T, IoFailure>>,
     ) -> Result<T, IoError> {
         let done = match self.base.cluster.config.io_timeout {
             None => io.await,
@@ -190,7 +187,7 @@ impl BackupLayer {
                 tokio::time::timeout(limit, io).await.unwrap_or(Err(IoErrorKind::TimedOut.into()))
             }
         };
-        done.map_err(|Failure { kind, source }| IoError { kind, verb, offset, len, source })
+        done.map_err(|IoFailure { kind, source }| IoError { kind, verb, offset, len, source })
     }
 }
 

@@ -1,17 +1,15 @@
-//! What a granted attach stands on, if that is a backup: checked, opened, and started with the
-//! volume.
+//! Validates and opens the backup below a newly attached volume, and starts its background tasks.
 //!
-//! Used by `volume.rs`. Invariants: a grant whose backup is not that of the last of its ancestry is
-//! refused; an attach of a volume whose backup this process cannot read is not asked for, as far as
-//! that is known before, or given back before anything was done with it. Absent: the IO, which is
-//! `thin.rs`.
+//! Used by `volume.rs`; the IO is in `thin.rs`. Invariants: a grant is rejected unless its backup
+//! belongs to the bottom layer of its ancestry. If this process cannot read the backup, it does not
+//! attach. If it finds out only from the grant, it detaches before doing any IO.
 
 use crate::ahead;
 use crate::attachment::Attachment;
 use crate::backup::{BackupParent, UnknownRepository, can_read};
 use crate::cluster::Cluster;
-use crate::lazy::Lazy;
-use crate::session::Session;
+use crate::lazy::LazyBackup;
+use crate::session::ClientSession;
 use crate::thin;
 use crate::volume::OpenError;
 use ogee_common::id::VolumeId;
@@ -20,26 +18,22 @@ use ogee_proto::mds::{AttachGrant, DetachVolumeRequest, StatVolumeRequest};
 use std::sync::{Arc, PoisonError};
 use tokio::sync::mpsc;
 
-/// A backup below an attach, and where its offers come out.
-pub(crate) struct Below {
-    pub(crate) lazy: Arc<Lazy>,
+/// The backup below an attach, and the queue of blocks offered for pasting.
+pub(crate) struct AttachedBackup {
+    pub(crate) lazy: Arc<LazyBackup>,
     offers: mpsc::Receiver<u64>,
 }
 
-/// Why there is no [`Below`].
 #[derive(Debug)]
-pub(crate) enum BadBelow {
-    /// A field of the grant makes no sense.
+pub(crate) enum AttachedBackupError {
+    /// The named field of the grant is invalid.
     Field(&'static str),
     /// This process has no access to the repository.
     NoAccess(UnknownRepository),
 }
 
-/// Refuses to attach a volume for writing whose backup this process cannot read, before its present
-/// writer is fenced. The grant is checked again: another volume may have the name by then.
-///
-/// # Errors
-/// [`OpenError::NoRepository`]; what the MDS refused.
+/// Checks that this process can read the volume's backup before a write attach fences the current
+/// writer. The grant is checked again later, because the name may pass to another volume.
 pub(crate) async fn look_first(
     cluster: &Cluster,
     number: Option<VolumeId>,
@@ -47,7 +41,7 @@ pub(crate) async fn look_first(
 ) -> Result<(), OpenError> {
     let opener = cluster.0.config.backups.as_ref();
     if opener.is_none() {
-        // The MDS itself grants such a volume only to who says that it reads backups.
+        // The MDS never grants such a volume to a client without repositories.
         return Ok(());
     }
     let found = match number {
@@ -59,28 +53,28 @@ pub(crate) async fn look_first(
     readable.map_err(|source| OpenError::NoRepository { volume: name.to_string(), source })
 }
 
-/// What a granted volume stands on.
-///
-/// # Errors
-/// [`BadBelow`].
-pub(crate) fn of(cluster: &Cluster, grant: &AttachGrant) -> Result<Option<Below>, BadBelow> {
+/// Opens the backup below a granted volume, if there is one.
+pub(crate) fn of(
+    cluster: &Cluster,
+    grant: &AttachGrant,
+) -> Result<Option<AttachedBackup>, AttachedBackupError> {
     let Some(message) = &grant.backup else { return Ok(None) };
-    let parent = BackupParent::of(message).map_err(BadBelow::Field)?;
+    let parent = BackupParent::of(message).map_err(AttachedBackupError::Field)?;
     let bottom = grant.ancestry.last().map_or(grant.layer, |ancestor| ancestor.layer);
     if parent.layer.0 != bottom {
-        return Err(BadBelow::Field("backup layer"));
+        return Err(AttachedBackupError::Field("backup layer"));
     }
-    // Who has no repositories at all said so, and is granted no such volume.
-    let opener = cluster.0.config.backups.as_ref().ok_or(BadBelow::Field("backup"))?;
-    let source = opener.open(&parent).map_err(BadBelow::NoAccess)?;
-    let (lazy, offers) = Lazy::new(parent, source, &cluster.0);
-    Ok(Some(Below { lazy, offers }))
+    // A client without repositories says so when it attaches, so the MDS must not grant this.
+    let opener = cluster.0.config.backups.as_ref().ok_or(AttachedBackupError::Field("backup"))?;
+    let source = opener.open(&parent).map_err(AttachedBackupError::NoAccess)?;
+    let (lazy, offers) = LazyBackup::new(parent, source, &cluster.0);
+    Ok(Some(AttachedBackup { lazy, offers }))
 }
 
-impl Below {
-    /// Pastes from now on what is offered, with connections like those of `session`, and fetches
-    /// ahead for who writes: a guest. Others read a volume once, from its start to its end.
-    pub(crate) fn start(self, at: &Arc<Attachment>, session: &Session) {
+impl AttachedBackup {
+    /// Starts pasting offered blocks in a new session. Prefetches only for writers, which are
+    /// guests; other clients read a volume once from start to end.
+    pub(crate) fn start(self, at: &Arc<Attachment>, session: &ClientSession) {
         let control = at.cluster.control();
         let pasting =
             control.spawn(thin::run_offers(Arc::downgrade(at), session.another(), self.offers));
@@ -93,7 +87,7 @@ impl Below {
     }
 }
 
-/// Ends an attach that nothing was done with.
+/// Releases an unused attach.
 pub(crate) async fn give_back(cluster: &Cluster, grant: &AttachGrant) {
     let Some(volume) = grant.volume.as_ref().filter(|_| grant.epoch != 0) else { return };
     let request = DetachVolumeRequest { volume: volume.id, epoch: grant.epoch, unclean: false };

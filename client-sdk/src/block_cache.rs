@@ -1,43 +1,40 @@
-//! Content of backups in memory, one cache for all volumes that a [`crate::Cluster`] has open on
-//! them.
+//! An LRU cache of backup blocks, shared by all volumes of a [`crate::Cluster`]. Used by `lazy.rs`.
 //!
-//! Used by `lazy.rs`. A block is known by its repository and its digest there, so that volumes on
-//! one backup share it, and volumes on two backups of one image what these have in common.
-//! Invariants: only content that its source has proved comes in; the length is a part of the name,
-//! so that whoever is told a false one finds nothing and has the source refuse it; what was used
-//! last stays longest, within `LAZY_CACHE_BYTES` for each open volume, of which
-//! `LAZY_CACHE_VOLUMES_MAX` count; one at a time fetches a block, and if it gives up the next who
-//! waits goes on; when the last volume is gone, or needs its backup no more, nothing is kept.
+//! Blocks are keyed by repository and digest, so volumes share equal blocks, even across backups.
+//! Invariants:
+//! - Only content that its source has verified is inserted.
+//! - The length is part of the key, so a wrong length misses and the source rejects it.
+//! - The capacity is `LAZY_CACHE_BYTES` per open volume, up to `LAZY_CACHE_VOLUMES_MAX` volumes.
+//! - Only one task fetches a given block. If it gives up, the next waiter takes over.
+//! - The cache is emptied when the last volume closes or no longer needs its backup.
 
 use bytes::Bytes;
 use ogee_common::limits::{LAZY_CACHE_BYTES, LAZY_CACHE_VOLUMES_MAX};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-/// What a block is known by.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct BlockKey {
-    /// The repository's name.
     pub(crate) repository: Arc<str>,
-    /// The content's digest, as the repository makes it.
+    /// The content's digest, as the repository computes it.
     pub(crate) digest: [u8; 32],
     /// Bytes.
     pub(crate) len: usize,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
-    /// With the moment of the last use.
+struct BlockLru {
+    /// Each block with the value of `now` at its last use.
     blocks: HashMap<BlockKey, (Bytes, u64)>,
     by_use: BTreeMap<u64, BlockKey>,
-    /// Counts uses.
+    /// Logical clock: ticks on every use.
     now: u64,
     bytes: usize,
-    /// Open volumes that stand on a backup.
+    /// Open volumes that still need a backup.
     volumes: usize,
 }
 
-impl Kept {
+impl BlockLru {
     fn get(&mut self, key: &BlockKey) -> Option<Bytes> {
         let (content, used) = self.blocks.get_mut(key)?;
         self.now += 1;
@@ -63,13 +60,12 @@ impl Kept {
     }
 }
 
-/// The right to fetch a block, once it is locked.
-pub(crate) type Turn = Arc<tokio::sync::Mutex<()>>;
+/// Locked by the task that fetches a block.
+pub(crate) type FetchLock = Arc<tokio::sync::Mutex<()>>;
 
-/// See the module's documentation.
 #[derive(Debug, Default)]
 pub(crate) struct BlockCache {
-    kept: Mutex<Kept>,
+    kept: Mutex<BlockLru>,
     fetching: Mutex<HashMap<BlockKey, Weak<tokio::sync::Mutex<()>>>>,
 }
 
@@ -78,43 +74,42 @@ fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl BlockCache {
-    /// One more volume uses it.
+    /// Registers a volume as a user of the cache.
     pub(crate) fn join(&self) {
         lock(&self.kept).volumes += 1;
     }
 
-    /// A volume that joined uses it no more.
+    /// Undoes `join`.
     pub(crate) fn leave(&self) {
         let mut kept = lock(&self.kept);
         kept.volumes -= 1;
         if kept.volumes == 0 {
-            *kept = Kept::default();
+            *kept = BlockLru::default();
         }
     }
 
-    /// A block's content, if it is there.
     pub(crate) fn get(&self, key: &BlockKey) -> Option<Bytes> {
         lock(&self.kept).get(key)
     }
 
-    /// Keeps a block's content, which the source has proved.
+    /// Inserts content that the source has verified.
     pub(crate) fn insert(&self, key: BlockKey, content: Bytes) {
         let mut kept = lock(&self.kept);
-        // None is left when the last one needed the backup no more while this was fetched.
+        // The last volume may have left during the fetch.
         if kept.volumes > 0 {
             let max = LAZY_CACHE_BYTES * kept.volumes.min(LAZY_CACHE_VOLUMES_MAX);
             kept.insert(key, content, max);
         }
     }
 
-    /// Who fetches a block locks this first, and looks again then.
-    pub(crate) fn turn(&self, key: &BlockKey) -> Turn {
+    /// The lock to take before fetching a block. Check the cache again after taking it.
+    pub(crate) fn turn(&self, key: &BlockKey) -> FetchLock {
         let mut fetching = lock(&self.fetching);
         if let Some(turn) = fetching.get(key).and_then(Weak::upgrade) {
             return turn;
         }
         fetching.retain(|_, turn| turn.strong_count() > 0);
-        let turn = Turn::default();
+        let turn = FetchLock::default();
         fetching.insert(key.clone(), Arc::downgrade(&turn));
         turn
     }
@@ -128,7 +123,7 @@ mod tests {
         BlockKey { repository: "main".into(), digest: [n; 32], len: 100 }
     }
 
-    fn digests(kept: &Kept) -> Vec<u8> {
+    fn digests(kept: &BlockLru) -> Vec<u8> {
         let mut all: Vec<u8> = kept.blocks.keys().map(|key| key.digest[0]).collect();
         all.sort_unstable();
         all
@@ -136,7 +131,7 @@ mod tests {
 
     #[test]
     fn it_is_bounded_and_keeps_what_was_used_last() {
-        let mut kept = Kept::default();
+        let mut kept = BlockLru::default();
         for n in 0..4 {
             kept.insert(key(n), Bytes::from(vec![n; 100]), 450);
         }

@@ -10,7 +10,7 @@ use ogee_common::id::{LayerId, VolumeSeq};
 use smallvec::SmallVec;
 use std::future::Future;
 
-/// What a front end must know of a device.
+/// The properties of a device that a front end needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeviceInfo {
     /// Size in bytes; a multiple of 4,096.
@@ -23,17 +23,17 @@ pub struct DeviceInfo {
     pub serial: String,
 }
 
-/// A piece of read data, in order of the volume's addresses.
+/// A contiguous piece of read data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReadPiece {
     /// Bytes that were written, verified against their checksums.
     Data(Bytes),
-    /// So many bytes of zeros.
+    /// This many zero bytes.
     Zeros(u32),
 }
 
 impl ReadPiece {
-    /// Bytes of the piece.
+    /// Length in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         match self {
@@ -49,7 +49,7 @@ impl ReadPiece {
     }
 }
 
-/// The answer to a read: pieces whose lengths add up to what was asked.
+/// The result of a read: pieces that add up to the requested length.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReadData {
     /// The pieces in order.
@@ -57,7 +57,7 @@ pub struct ReadData {
 }
 
 impl ReadData {
-    /// Bytes in all.
+    /// Total length in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.pieces.iter().map(ReadPiece::len).sum()
@@ -83,38 +83,35 @@ impl ReadData {
     }
 }
 
-/// What is known of a run of bytes.
+/// The allocation state of an extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExtentKind {
-    /// It may hold anything.
+    /// May contain any data.
     Data,
-    /// It was made zeros and takes no space.
+    /// Explicitly zeroed. Takes no space.
     Zero,
-    /// It was never written, also not in what the volume stands on: it reads as zeros and takes no
-    /// space.
+    /// Never written, not even in a parent or backup. Reads as zeros and takes no space.
     Hole,
 }
 
 /// A run of bytes of one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Extent {
-    /// Bytes, not 0.
+    /// Length in bytes, never 0.
     pub len: u64,
-    /// What it is.
+    /// The allocation state.
     pub kind: ExtentKind,
-    /// Whether it may differ from the moment that it was compared with; true if it was not
-    /// compared.
+    /// Whether the extent may have changed since the given moment. True without a comparison.
     pub changed: bool,
 }
 
-/// A moment in the life of a layer, that of a volume snapshot: what the layer shows up to a seq.
-/// Neither number is ever used again in a cluster, so a moment stays what it is after its snapshot
-/// was deleted.
+/// A point in a layer's history, such as a volume snapshot: the layer's content up to a seq. A
+/// cluster never reuses either number, so a moment keeps its meaning after its snapshot is deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Moment {
     /// The layer.
     pub layer: LayerId,
-    /// The newest seq that is seen.
+    /// The newest visible seq.
     pub seq: VolumeSeq,
 }
 
@@ -129,15 +126,14 @@ pub enum IoErrorKind {
     Fenced,
     /// The cluster has no space for new data.
     NoSpace,
-    /// The policy's time ran out; the outcome of a write is unknown.
+    /// The IO timeout expired. The outcome of a write is unknown.
     TimedOut,
     /// Data failed its checksum on every replica.
     Corrupt,
     /// The device was detached or is shutting down.
     Closed,
-    /// What was read is no more: the snapshot or the volume was deleted, or the volume was rolled
-    /// back and shows something else now. Only of devices that are opened for reading; who opens it
-    /// again sees what there is now.
+    /// The snapshot or volume was deleted, or the volume was rolled back. Only read-only devices
+    /// report this. Reopen the volume to see its current content.
     Gone,
 }
 
@@ -145,28 +141,28 @@ pub enum IoErrorKind {
 #[derive(Debug, thiserror::Error)]
 #[error("{verb} of {len} bytes at {offset}: {kind:?}")]
 pub struct IoError {
-    /// What a caller can act on.
+    /// The category of the failure.
     pub kind: IoErrorKind,
     /// `read`, `write`, `flush`, `discard`, `write zeroes` or `extents`.
     pub verb: &'static str,
-    /// Byte of the volume.
+    /// Byte offset in the volume.
     pub offset: u64,
-    /// Bytes.
+    /// Length in bytes.
     pub len: u64,
-    /// What lay below, if anything.
+    /// The underlying cause, if any.
     #[source]
     pub source: Option<Box<dyn std::error::Error + Send + Sync>>,
 }
 
-/// Where a guest comes from that is about to use a device.
+/// How a guest came to use a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Arrival {
-    /// It boots here: its hypervisor and its driver are new to the device.
+    /// The guest boots here. Both its hypervisor and its driver are new to the device.
     New,
-    /// It has run elsewhere, and was brought here by a live migration or from a file: its
-    /// hypervisor is new to the device and its driver is not.
+    /// The guest arrives by live migration or from a saved state file. Its hypervisor is new to the
+    /// device, but its driver is not.
     Migrated,
-    /// Its hypervisor has used the device before, through a daemon that is dead, and comes back.
+    /// The hypervisor reconnects after the daemon that served it has died.
     Back,
 }
 
@@ -182,9 +178,6 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
     fn for_thread(&self) -> Self;
 
     /// Reads `len` bytes at `offset`.
-    ///
-    /// # Errors
-    /// [`IoErrorKind`] says what a caller can do.
     fn read(&self, offset: u64, len: u32)
     -> impl Future<Output = Result<ReadData, IoError>> + Send;
 
@@ -201,30 +194,21 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
     /// [`IoErrorKind::Closed`], [`IoErrorKind::Fenced`].
     fn flush(&self) -> impl Future<Output = Result<(), IoError>> + Send;
 
-    /// Makes the range read as zeros and gives its space back.
-    ///
-    /// # Errors
-    /// As [`BlockDevice::write`].
+    /// Makes the range read as zeros and frees its space. Fails like [`BlockDevice::write`].
     fn discard(&self, offset: u64, len: u64) -> impl Future<Output = Result<(), IoError>> + Send;
 
-    /// Makes the range read as zeros.
-    ///
-    /// # Errors
-    /// As [`BlockDevice::write`].
+    /// Makes the range read as zeros. Fails like [`BlockDevice::write`].
     fn write_zeroes(
         &self,
         offset: u64,
         len: u64,
     ) -> impl Future<Output = Result<(), IoError>> + Send;
 
-    /// What a range holds, and what of it may have changed since an earlier moment: extents from
-    /// `offset` on, at least one if `len` is not 0, together at most `len` bytes. They may cover
-    /// less than asked for. No change is missed; what was written with the content it had counts as
-    /// changed. A device that knows nothing says that there is data everywhere, and that all of it
-    /// changed.
+    /// Reports which parts of a range hold data, and which may have changed since a moment.
     ///
-    /// # Errors
-    /// As [`BlockDevice::read`].
+    /// The extents start at `offset` and cover at most `len` bytes, possibly fewer. There is at
+    /// least one unless `len` is 0. No change is missed; rewriting the same content counts as a
+    /// change. By default the whole range is reported as changed data.
     fn extents(
         &self,
         _offset: u64,
@@ -234,35 +218,33 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
         async move { Ok(vec![Extent { len, kind: ExtentKind::Data, changed: true }]) }
     }
 
-    /// A guest is about to send IO. Said before the first IO, and again whenever it starts anew;
-    /// returns at once. For devices that are taken only when a guest needs them
-    /// ([`crate::IncomingVolume`]).
+    /// Announces a guest before its first IO, and again whenever it restarts. Returns immediately.
+    /// For devices that attach on demand ([`crate::IncomingVolume`]).
     fn guest_starts(&self, _arrival: Arrival) {}
 
-    /// The front end of that guest is gone, and nobody waits for its IO any more. Not said when it
-    /// is the daemon that ends.
+    /// Announces that the guest's front end has disconnected, so nothing waits for its IO any more.
+    /// Not called when the daemon itself exits.
     fn guest_left(&self) {}
 
-    /// Makes ready what the first IO through this handle would have to wait for, as far as it can
-    /// be without being attached for writing. Called on the runtime that will drive the handle's
-    /// IO; sends no IO and never fails.
+    /// Prepares this handle for its first IO, as far as possible without a write attach. Call it on
+    /// the runtime that will drive the handle. Sends no IO and never fails.
     fn warm_up(&self) -> impl Future<Output = ()> + Send {
         async {}
     }
 
-    /// Whether [`BlockDevice::leave`] is possible: not while the device is being taken, for what is
-    /// asked for may be granted later.
+    /// Whether [`BlockDevice::leave`] is allowed. False while an attach request is in flight,
+    /// because the MDS may still grant it.
     fn may_leave(&self) -> bool {
         true
     }
 
-    /// Another process goes on with the device as the same client: from now on no IO is sent
-    /// through any handle, and the attach is not given back.
+    /// Hands the device over to another process with the same client id. All handles stop sending
+    /// IO, but the volume stays attached.
     fn leave(&self) {}
 
-    /// The device for a client that comes now, if that is another one than this: while a volume is
-    /// served for reading it may be rolled back, and its name may pass to another volume. Whoever
-    /// came before keeps what it has.
+    /// The device to give to a new client, if it differs from this one. A volume that is served
+    /// read-only may be rolled back, or its name may pass to another volume. Existing clients keep
+    /// their device.
     fn renewed(&self) -> impl Future<Output = Option<Self>> + Send {
         async { None }
     }

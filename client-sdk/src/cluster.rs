@@ -1,8 +1,8 @@
-//! A connection to a cluster: the MDS client, the control thread, and what its volumes share.
+//! A connection to a cluster: the MDS client, the control thread, and state shared by its volumes.
 //!
-//! Called by every front end before it opens a volume. Invariants: one [`Cluster`] has one client
-//! identity; the knowledge of who leads a copyset is shared by all volumes and threads, and its
-//! term never goes back (`routing.rs`). Absent: IO.
+//! Every front end creates one before it opens a volume. Invariants: a [`Cluster`] has one client
+//! identity. All volumes and threads share one table of copyset leaders, in which terms never
+//! decrease (`routing.rs`).
 
 use crate::backup::BackupOpener;
 use crate::block_cache::BlockCache;
@@ -19,46 +19,45 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
 
-/// What a full cluster does to a write.
+/// How a write behaves when the cluster is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum NoSpacePolicy {
-    /// The write fails with [`crate::IoErrorKind::NoSpace`]; the front end or the guest decides.
-    /// The default, because a guest's file system can act on an error, and nobody can act on
-    /// silence.
+    /// The write fails with [`crate::IoErrorKind::NoSpace`], and the front end or guest decides
+    /// what to do. This is the default, because a file system can react to an error but not a hang.
     #[default]
     Fail,
     /// The write waits until there is space, or until the IO timeout.
     Wait,
 }
 
-/// What a client makes of the limits of a volume.
+/// Whether a client enforces a volume's rate limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum LimitsPolicy {
-    /// It does no more than they allow. The default, for whoever serves a volume.
+    /// Enforce them. The default, for daemons that serve a volume.
     #[default]
     Obey,
-    /// They do not concern it: a command that copies a volume for an administrator.
+    /// Ignore them. For administrative commands that copy a volume.
     Ignore,
 }
 
-/// How long things may take. The defaults are those of [`ogee_common::limits`]; tests shorten them.
+/// Timeouts and intervals. The defaults come from [`ogee_common::limits`]; tests shorten them.
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
-    /// One attempt of a data request.
+    /// Timeout for one attempt of a data request.
     pub attempt_timeout: Duration,
-    /// Waiting for an answer to "who leads".
+    /// Timeout for asking a replica who the leader is.
     pub status_timeout: Duration,
-    /// First pause of a retry.
+    /// Pause before the first retry.
     pub backoff_min: Duration,
     /// Longest pause between retries.
     pub backoff_max: Duration,
     /// In-flight writes must drain within this time for a hold to be acknowledged.
     pub hold_timeout: Duration,
-    /// A hold that was not acknowledged is let go after this time.
+    /// An unacknowledged hold is released after this time.
     pub hold_release_after: Duration,
     /// How long a read-only client of a live volume believes that a segment is unallocated.
     pub live_layout_ttl: Duration,
-    /// The MDS is asked this often where the replicas of copysets are, also if no IO needs it.
+    /// How often replica addresses are refreshed from the MDS, even without IO.
     pub replicas_interval: Duration,
 }
 
@@ -82,24 +81,24 @@ impl Default for Timing {
 pub struct ClusterConfig {
     /// Addresses of the MDS nodes, `host:port`; at least one.
     pub mds: Vec<String>,
-    /// How connections are made: plainly by default, or with certificates.
+    /// The transport: plain TCP by default, or TLS.
     pub network: Network,
-    /// Shown to people in `volume info` as the one who attached: host, program, pid.
+    /// Describes this client in `volume info`: host, program, pid.
     pub description: String,
-    /// Who attaches: a client may take a volume from itself at once. `None`: somebody new. Only for
-    /// a process that knows that its predecessor of this id is dead.
+    /// The client id; `None` picks a new one. A client can take over its own attach immediately, so
+    /// set this only if the previous process with this id is known to be dead.
     pub client: Option<NonZeroU64>,
     /// An IO that takes longer fails with [`crate::IoErrorKind::TimedOut`]; `None` retries for
     /// ever.
     pub io_timeout: Option<Duration>,
-    /// What a full cluster does to a write.
+    /// How a write behaves when the cluster is full.
     pub no_space: NoSpacePolicy,
-    /// What limits of volumes are to this client.
+    /// Whether this client enforces rate limits.
     pub limits: LimitsPolicy,
-    /// The repositories that it can read backups from. Without it volumes that stand on a backup
-    /// are refused to it.
+    /// The repositories this client can read. If `None`, the MDS refuses it any volume that still
+    /// needs a backup.
     pub backups: Option<Arc<dyn BackupOpener>>,
-    /// Times of single steps.
+    /// Timeouts and intervals of individual steps.
     pub timing: Timing,
 }
 
@@ -109,7 +108,7 @@ pub(crate) struct ClusterInner {
     pub(crate) mds: MdsClient,
     pub(crate) client: u64,
     pub(crate) routes: RouteTable,
-    /// What volumes that stand on backups have read of them.
+    /// Backup blocks cached for lazily restored volumes.
     pub(crate) blocks: Arc<BlockCache>,
     control: ControlThread,
 }
@@ -127,8 +126,7 @@ impl ClusterInner {
 pub struct Cluster(pub(crate) Arc<ClusterInner>);
 
 impl Cluster {
-    /// Starts the control thread and asks the MDS for the cluster's identity, to say early that
-    /// nobody answers.
+    /// Starts the control thread and queries the MDS, to fail early if it is unreachable.
     ///
     /// # Errors
     /// `invalid-argument` without an address, `unavailable` when no MDS leader answers within
@@ -168,7 +166,7 @@ impl Cluster {
         Ok(Self(inner))
     }
 
-    /// Calls to the MDS.
+    /// The MDS client.
     #[must_use]
     pub fn mds(&self) -> &MdsClient {
         &self.0.mds

@@ -1,10 +1,8 @@
-//! The control thread: one background thread per [`crate::Cluster`] with a current-thread runtime
-//! named `ogee-control`.
+//! The control thread, `ogee-control`: one current-thread runtime per [`crate::Cluster`].
 //!
-//! Everything that talks to the MDS runs here, so that gRPC never runs on a thread that serves a
-//! virtqueue and the caller's runtimes may come and go. Invariant: the thread ends, and is joined,
-//! when its owner is dropped (except when the last owner is a task of the thread itself, which
-//! cannot join itself). Absent: any knowledge of what runs here.
+//! All MDS calls run here, so gRPC never runs on a thread that serves a virtqueue, and the caller's
+//! runtimes may come and go. Dropping the owner stops and joins the thread. The join is skipped if
+//! the last owner is a task on the thread itself.
 
 use std::io;
 use std::thread::{self, JoinHandle};

@@ -1,13 +1,12 @@
-//! Walks what a device holds, from its start to its end, so that empty space costs nothing.
+//! Iterates over a device's extents, so that export, checksum and backup can skip empty space.
 //!
-//! For everything that copies or compares whole devices: export, checksum, backup. One answer of a
-//! device may cover terabytes without data. The walk remembers it instead of asking again for each
-//! piece. Invariants: every byte is told once, in order; what a device does not tell is data.
+//! One reply from a device may cover terabytes without data, so the walk caches it. Invariants:
+//! every byte is reported once, in order. A range that the device does not describe counts as data.
 
 use crate::block_device::{BlockDevice, Extent, ExtentKind, IoError, Moment};
 use std::collections::VecDeque;
 
-/// A position in a device, and what is known of the bytes after it.
+/// A position in a device, and the cached extents that follow it.
 #[derive(Debug)]
 pub struct ExtentWalk<D> {
     device: D,
@@ -18,23 +17,20 @@ pub struct ExtentWalk<D> {
 }
 
 impl<D: BlockDevice> ExtentWalk<D> {
-    /// Begins at byte 0. With `since`, extents also tell what changed after that moment.
+    /// Starts at byte 0. With `since`, extents also report changes after that moment.
     #[must_use]
     pub fn new(device: &D, since: Option<Moment>) -> Self {
         let size_bytes = device.info().size_bytes;
         Self { device: device.clone(), since, size_bytes, position: 0, known: VecDeque::new() }
     }
 
-    /// The first byte that was not told yet.
+    /// The first byte not yet reported.
     #[must_use]
     pub const fn position(&self) -> u64 {
         self.position
     }
 
-    /// The next extent, cut at byte `end`. `None` at `end` and at the end of the device.
-    ///
-    /// # Errors
-    /// The device cannot be asked.
+    /// The next extent, truncated at byte `end`. `None` at `end` or at the end of the device.
     pub async fn next(&mut self, end: u64) -> Result<Option<Extent>, IoError> {
         let end = end.min(self.size_bytes);
         if self.position >= end {
@@ -47,11 +43,8 @@ impl<D: BlockDevice> ExtentWalk<D> {
         Ok(next)
     }
 
-    /// Passes over units of `unit` bytes that hold no data, as far as `end`, and returns how many
-    /// bytes that were. 0: the next unit may hold data. The last unit before `end` may be shorter.
-    ///
-    /// # Errors
-    /// The device cannot be asked.
+    /// Skips empty units of `unit` bytes, up to `end`. Returns the number of bytes skipped, or 0 if
+    /// the next unit may hold data. The last unit before `end` may be shorter.
     pub async fn skip_empty(&mut self, unit: u64, end: u64) -> Result<u64, IoError> {
         let end = end.min(self.size_bytes);
         if self.position >= end {
@@ -66,7 +59,7 @@ impl<D: BlockDevice> ExtentWalk<D> {
         Ok(skipped)
     }
 
-    /// Asks the device if nothing is known of the next byte.
+    /// Queries the device if no extent is cached.
     async fn look_ahead(&mut self) -> Result<(), IoError> {
         if !self.known.is_empty() {
             return Ok(());
@@ -103,7 +96,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
     use tokio::sync::watch;
 
-    /// Tells two extents with each answer, as a volume may.
+    /// Returns only two extents per call, as a volume may.
     #[derive(Debug, Clone)]
     struct Mapped {
         extents: Arc<Vec<(u64, ExtentKind)>>,

@@ -1,15 +1,14 @@
-//! Extents of a volume, by page: what it holds, and what may have changed since an earlier moment.
+//! Reports which pages of a volume hold data, and which may have changed since an earlier moment.
 //!
-//! Called by `volume.rs`. Segments without a placement are holes and cost no question; for every
-//! other chunk its copyset is asked for a page map. Invariants: an answer begins where it was asked
-//! for and has no gaps; it ends early rather than growing (`EXTENT_CHUNKS_MAX`); what is not known
-//! is data, and changed. A caller that wants only the first extent costs one or two questions: more
-//! than one chunk is asked for at once only while everything is of one kind.
+//! Called by `volume.rs`. Unplaced segments are holes; every other chunk costs one page map query.
+//! Invariants: a result starts at the requested offset, has no gaps, and may end early
+//! (`EXTENT_CHUNKS_MAX`). Unknown ranges count as changed data. Chunks are queried in parallel only
+//! while the first extent continues, so a short first extent costs one or two queries.
 
-use crate::attempt::{Action, DataPath, Failure, Outcome, Request};
+use crate::attempt::{CopysetAction, DataPath, IoFailure, Request, RequestOutcome};
 use crate::block_device::{Extent, ExtentKind, Moment};
 use crate::io::Unplaced;
-use crate::lazy::Told;
+use crate::lazy::BackupAnswer;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_common::geometry::{ChunkSpan, chunk_spans, segment_of};
 use ogee_common::id::{ChunkIndex, CopysetId};
@@ -19,14 +18,14 @@ use ogee_common::limits::{
 };
 use ogee_proto::data::{ChunkPages, PageMapReply};
 
-/// Bytes in flight that a question counts as: its answer.
+/// A page map query counts as this many bytes in flight, for its reply.
 const ANSWER_BYTES: u32 = 4096;
 
-/// Extents that grow at their end.
+/// A list of extents that merges neighbours of the same kind.
 #[derive(Debug, Default)]
-struct Runs(Vec<Extent>);
+struct ExtentList(Vec<Extent>);
 
-impl Runs {
+impl ExtentList {
     fn push(&mut self, len: u64, kind: ExtentKind, changed: bool) {
         match self.0.last_mut().filter(|last| last.kind == kind && last.changed == changed) {
             Some(last) => last.len += len,
@@ -34,7 +33,7 @@ impl Runs {
         }
     }
 
-    /// Adds the bytes of a span of the chunk that the map is of. `is_compared`: the map tells what
+    /// Appends a span of the chunk that `map` describes. Unless `is_compared`, it counts as
     /// changed.
     fn push_span(&mut self, span: &ChunkSpan, map: &PageMapReply, is_compared: bool) {
         let all = ChunkPages::all();
@@ -59,15 +58,15 @@ fn chunk_at(offset: u64) -> ChunkIndex {
 }
 
 impl DataPath<'_> {
-    /// Extents of a range that was checked, from its start on; they may end early.
+    /// Extents from the start of a validated range. They may not cover all of it.
     pub(crate) async fn extents(
         &self,
         offset: u64,
         len: u64,
         since: Option<Moment>,
-    ) -> Result<Vec<Extent>, Failure> {
+    ) -> Result<Vec<Extent>, IoFailure> {
         let since = since.filter(|moment| self.at.can_compare(*moment));
-        let mut runs = Runs::default();
+        let mut runs = ExtentList::default();
         let (mut at, end) = (offset, offset + len);
         let (mut segments, mut chunks, mut ahead) = (0, 0, 1);
         while at < end
@@ -85,7 +84,7 @@ impl DataPath<'_> {
             let stop =
                 segment_end.min((u64::from(chunk.0) + ahead as u64) * u64::from(CHUNK_BYTES));
             let ask = |span: ChunkSpan| async move {
-                Ok::<_, Failure>((span, self.page_map(span.chunk, since).await?))
+                Ok::<_, IoFailure>((span, self.page_map(span.chunk, since).await?))
             };
             let maps = stream::iter(chunk_spans(at, stop - at, CHUNK_BYTES))
                 .map(ask)
@@ -102,35 +101,39 @@ impl DataPath<'_> {
         &self,
         chunk: ChunkIndex,
         since: Option<Moment>,
-    ) -> Result<PageMapReply, Failure> {
+    ) -> Result<PageMapReply, IoFailure> {
         let Some(copyset) = self.copyset(chunk, Unplaced::Fine).await? else {
             return Ok(PageMapReply::unknown());
         };
-        // Before the map: with a layer that becomes complete behind it, holes of the map would hide
-        // what was pasted since.
+        // Check before fetching the map. If the layer became complete after the fetch, the map's
+        // holes would hide the pages pasted in between.
         let lazy = self.lazy_at(chunk, 0);
         let mut map = self.ask_page_map(copyset, chunk, since).await?;
         match lazy {
-            Some(lazy) if self.tell_backup(lazy, chunk, &mut map).await? == Told::Complete => {
+            Some(lazy)
+                if self.tell_backup(lazy, chunk, &mut map).await? == BackupAnswer::Complete =>
+            {
                 self.ask_page_map(copyset, chunk, since).await
             }
             _ => Ok(map),
         }
     }
 
-    /// What the cluster holds of a chunk, without what is in a backup alone.
+    /// The chunk's page map in the cluster, excluding data that exists only in a backup.
     pub(crate) async fn ask_page_map(
         &self,
         copyset: CopysetId,
         chunk: ChunkIndex,
         since: Option<Moment>,
-    ) -> Result<PageMapReply, Failure> {
+    ) -> Result<PageMapReply, IoFailure> {
         let _in_flight = self.session.admit(ANSWER_BYTES).await;
         let span = ChunkSpan { chunk, offset: 0, len: CHUNK_BYTES, buffer_offset: 0 };
-        let mut request = Request { copyset, span, action: Action::PageMap(since) };
+        let mut request = Request { copyset, span, action: CopysetAction::PageMap(since) };
         Ok(match self.run(&mut request, None).await? {
-            Outcome::PageMap(map) => *map,
-            Outcome::Done | Outcome::Read(_) | Outcome::Thin(..) => PageMapReply::unknown(),
+            RequestOutcome::PageMap(map) => *map,
+            RequestOutcome::Done | RequestOutcome::Read(_) | RequestOutcome::Thin(..) => {
+                PageMapReply::unknown()
+            }
         })
     }
 }
@@ -157,7 +160,7 @@ mod tests {
         };
         let span = |offset, len| ChunkSpan { chunk: ChunkIndex(0), offset, len, buffer_offset: 0 };
         let told = |span: ChunkSpan, is_compared| {
-            let mut runs = Runs::default();
+            let mut runs = ExtentList::default();
             runs.push_span(&span, &map, is_compared);
             runs.0.into_iter().map(|e| (e.len, e.kind, e.changed)).collect::<Vec<_>>()
         };
@@ -173,7 +176,7 @@ mod tests {
         );
         assert_eq!(told(span(0, 8192), false), [(8192, Data, true)], "nothing was compared");
         let silent = PageMapReply { changed: None, ..map.clone() };
-        let mut runs = Runs::default();
+        let mut runs = ExtentList::default();
         runs.push_span(&span(8192, 8192), &silent, true);
         assert!(runs.0.iter().all(|e| e.changed), "{runs:?}");
     }

@@ -1,14 +1,14 @@
-//! The fence: before this attach touches a copyset, OpenLayer must have succeeded there, once.
+//! The fence: OpenLayer must succeed on a copyset before this attach uses it.
 //!
-//! Used by `attempt.rs`. Invariant (`docs/internals/invariants.md`, "two writers never
-//! interleave"): a read or write of a write-attached client is sent to a copyset only after the
-//! copyset's state machine accepted the attach's epoch, so that every request of an earlier epoch
-//! is refused from then on. It is raised lazily and single-flight per copyset and shared by all
-//! handles; a copyset without quorum does not hold up the others. When a copyset says that the
-//! layer is not open, the fence is raised again; if another client has taken the volume meanwhile,
-//! that is refused with `Fenced`, so raising it twice is never wrong. OpenLayer carries the seq
-//! too, and below it the copyset takes no write any more: after a snapshot that went round this
-//! client every copyset is opened once more (`gate.rs` says why). Absent: the request itself.
+//! Invariant (`docs/internals/invariants.md`, "two writers never interleave"): a write-attached
+//! client sends reads and writes to a copyset only after its state machine has accepted the attach
+//! epoch. From then on the copyset refuses all earlier epochs.
+//!
+//! `attempt.rs` raises the fence lazily, once per copyset for all handles, so a copyset without
+//! quorum does not block the others. It does so again if the copyset reports that the layer is not
+//! open. That is always safe: if another client has taken the volume, the reply is `Fenced`.
+//! OpenLayer also sets the minimum seq for writes, so every copyset is reopened after a snapshot
+//! bypassed this client (`gate.rs` explains why).
 
 use ogee_common::id::{CopysetId, VolumeSeq};
 use std::collections::HashMap;
@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 pub(crate) struct Fence {
     /// Number of the OpenLayer that succeeded last; 0 when the layer must be opened (again).
     round: AtomicU64,
-    /// A seq that this OpenLayer carried, or less.
+    /// A lower bound for the seq that this OpenLayer carried.
     seq: AtomicU64,
     /// Held while opening; counts the successes.
     pub(crate) opening: tokio::sync::Mutex<u64>,
@@ -30,13 +30,13 @@ impl Fence {
     /// The round in which the layer was opened with a seq of at least `floor`, if it is open.
     pub(crate) fn round(&self, floor: VolumeSeq) -> Option<u64> {
         let round = self.round.load(Ordering::Acquire);
-        // It only grows, and what was once opened with a seq takes nothing below it for ever,
-        // whichever round that was.
+        // The seq need not be from the same round: it only grows, and a copyset opened with a seq
+        // never accepts a lower one again.
         let is_open = round != 0 && self.seq.load(Ordering::Acquire) >= floor.0;
         is_open.then_some(round)
     }
 
-    /// The layer was opened with a seq of at least `seq`; `count` is what `opening` guards.
+    /// Records that the layer was opened with at least `seq`. `count` is the value in `opening`.
     pub(crate) fn opened(&self, count: &mut u64, seq: VolumeSeq) -> u64 {
         *count += 1;
         self.seq.fetch_max(seq.0, Ordering::AcqRel);
@@ -44,19 +44,18 @@ impl Fence {
         *count
     }
 
-    /// The copyset does not know the layer that was opened in `round`. A newer round stays.
+    /// Marks the layer as not open, unless it was reopened after `round`.
     pub(crate) fn invalidate(&self, round: u64) {
-        // An error means that it was opened again meanwhile, which is what was wanted.
+        // An error means that the layer has already been reopened.
         let _ = self.round.compare_exchange(round, 0, Ordering::AcqRel, Ordering::Acquire);
     }
 }
 
-/// The fences of one attach; as many as the volume has copysets.
+/// The fences of one attach, one per copyset.
 #[derive(Debug, Default)]
 pub(crate) struct FenceTable(Mutex<HashMap<CopysetId, Arc<Fence>>>);
 
 impl FenceTable {
-    /// The fence of a copyset.
     pub(crate) fn of(&self, copyset: CopysetId) -> Arc<Fence> {
         let mut map = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         map.entry(copyset).or_default().clone()

@@ -1,4 +1,4 @@
-//! The hold gate: lets IO in, counts it, and stops writes for an exact volume snapshot.
+//! The hold gate: admits IO, counts it, and pauses writes for an exact volume snapshot.
 //!
 //! ```text
 //!            Hold(token)                    drained, ack about to be sent
@@ -7,31 +7,29 @@
 //!    └───────────────────────┴────────────────────────────────────────────────┘
 //! ```
 //!
-//! Why a snapshot is exact (`docs/internals/invariants.md`). A write is counted from before its
-//! first attempt until its final outcome, and it reads the seq to write with only while it is
-//! counted. An acknowledgement is sent only when no write is counted, so afterwards no write with
-//! the old seq is under way and none starts. An **acknowledged** hold is let go only by the MDS,
-//! which has then either raised the seq or given the snapshot up: were it let go by time, a write
-//! with the old seq could follow the commit of the snapshot, and no copyset would refuse it. A hold
-//! that was **not** acknowledged is let go after `HOLD_RELEASE_AFTER`, because the MDS does not
-//! count on it: it raises the minimum seq in every copyset instead, writes with the old seq are
-//! refused, and the client learns the new one from the refusal.
+//! Why a snapshot is exact (`docs/internals/invariants.md`): a write is counted from before its
+//! first attempt until its final outcome, and it reads the seq only while it is counted. The client
+//! acknowledges a hold only at a count of zero, so no write with the old seq is in flight or can
+//! start. Only the MDS releases an **acknowledged** hold, after it has raised the seq or abandoned
+//! the snapshot. With a timeout, a write with the old seq could follow the snapshot's commit, and
+//! no copyset would refuse it. An **unacknowledged** hold expires after `HOLD_RELEASE_AFTER`,
+//! because the MDS does not rely on it. The MDS *bypasses* the client instead: it raises the
+//! minimum seq in every copyset, and the client learns the new seq when a write is refused.
 //!
-//! So bypassed, writes with the old seq may still be on their way to copysets that are not sealed
-//! yet, and they belong to the snapshot, while those that begin now do not. What this client sees
-//! or writes anywhere with the new seq must come after them: a copyset is therefore opened anew,
-//! with the new seq, before the first request that follows (`fence.rs`, [`Gate::floor`]). Whatever
-//! the old attempt did there, it did before, and nobody saw the copyset without it in between; it
-//! counts as done when the seq was raised. An acknowledged hold needs none of that. (A *read-only*
-//! client of the live volume opens nothing: it may see new content in one copyset and then old
-//! content, which belongs to the snapshot, arrive in another.)
+//! After a bypass, old writes may still be in flight to copysets that are not sealed yet. They
+//! belong to the snapshot; new writes do not. Everything this client reads or writes with the new
+//! seq must come after them, so it first reopens each copyset with that seq (`fence.rs`,
+//! [`Gate::floor`]). An old attempt lands before the reopen or never. The client cannot observe the
+//! copyset in between, so the attempt counts as applied when the seq was raised. An acknowledged
+//! hold needs none of this. (A *read-only* client of the live volume opens nothing. It may see new
+//! data in one copyset, and then see old data, which belongs to the snapshot, arrive in another.)
 //!
-//! A write that was given up with an unknown outcome (IO timeout, dropped future) may still land.
-//! It is remembered as *abandoned* with its seq, and as long as that is the current seq no hold is
-//! acknowledged: the MDS then bypasses this client, and its seal bounds the stray attempt. A detach
-//! tells the MDS of it, with the same effect on later snapshots.
+//! A write that is *abandoned* with an unknown outcome (IO timeout, dropped future) may still land.
+//! The gate records its seq and acknowledges no hold while that seq is current. The MDS then
+//! bypasses this client, and the seal cuts off the stray attempt. A detach reports abandoned writes
+//! to the MDS, with the same effect on later snapshots.
 //!
-//! Used by `io.rs` (entering), `attempt.rs` (seq) and `watch.rs` (holding). Absent: time, the MDS.
+//! Used by `volume.rs` (admission), `attempt.rs` (seq) and `watch.rs` (holds and their timers).
 
 use crate::block_device::IoErrorKind;
 use ogee_common::id::VolumeSeq;
@@ -41,9 +39,9 @@ use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
-/// Life of the attach, in `Gate::life`.
+/// The normal value of `Gate::life`, the lifecycle state of the attach.
 const RUNNING: u8 = 0;
-/// No new IO; what is in flight may finish.
+/// New IO is refused; IO in flight may finish.
 const CLOSING: u8 = 1;
 /// All IO fails with `Closed`.
 const CLOSED: u8 = 2;
@@ -59,7 +57,7 @@ struct Hold {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct GateState {
     hold: Option<Hold>,
     /// Number of the next write.
     next: u64,
@@ -67,22 +65,21 @@ struct State {
     inflight: BTreeSet<u64>,
     /// Highest seq of an abandoned attempt.
     abandoned: VolumeSeq,
-    /// How many tasks wait for writes to end; nobody is woken when it is 0.
+    /// Number of tasks waiting for writes to end. At 0, the wakeup is skipped.
     watchers: usize,
 }
 
 /// Whether a hold may be acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Drained {
-    /// Yes; from now on only the MDS lets it go.
+pub(crate) enum DrainOutcome {
+    /// From now on only the MDS can release the hold.
     Yes,
-    /// Never: an abandoned write may still land.
+    /// An abandoned write may still land.
     Never,
     /// The hold is over, or another one took its place.
     Over,
 }
 
-/// See the module's documentation.
 #[derive(Debug)]
 pub(crate) struct Gate {
     seq: AtomicU64,
@@ -90,7 +87,7 @@ pub(crate) struct Gate {
     floor: AtomicU64,
     life: AtomicU8,
     reads: AtomicUsize,
-    state: Mutex<State>,
+    state: Mutex<GateState>,
     changed: Notify,
 }
 
@@ -102,12 +99,12 @@ impl Gate {
             floor: AtomicU64::new(0),
             life: AtomicU8::new(RUNNING),
             reads: AtomicUsize::new(0),
-            state: Mutex::new(State { next: 1, ..State::default() }),
+            state: Mutex::new(GateState { next: 1, ..GateState::default() }),
             changed: Notify::new(),
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, GateState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -116,24 +113,23 @@ impl Gate {
         VolumeSeq(self.seq.load(Ordering::SeqCst))
     }
 
-    /// With what seq, at least, a copyset must have been opened before it is asked anything. Never
-    /// above [`Gate::seq`] for longer than a moment.
+    /// The minimum seq with which a copyset must be opened before it gets any other request.
+    /// Exceeds [`Gate::seq`] only briefly.
     pub(crate) fn floor(&self) -> VolumeSeq {
         VolumeSeq(self.floor.load(Ordering::SeqCst))
     }
 
-    /// Raises the seq while writes with a lower one may be under way; a lower one changes nothing.
-    /// Copysets only ever name a seq that the MDS has committed, so a seq learned from a refusal is
-    /// as good as one from the MDS.
+    /// Raises the seq while older writes may be in flight; never lowers it. Copysets report only
+    /// seqs that the MDS has committed, so a seq from a refusal is as good as one from the MDS.
     pub(crate) fn raise_seq(&self, seq: VolumeSeq) {
         if seq > self.seq() {
-            // First, so that whoever reads the new seq finds the floor raised.
+            // Floor first, so that a reader of the new seq also sees the new floor.
             self.floor.fetch_max(seq.0, Ordering::SeqCst);
             self.seq.fetch_max(seq.0, Ordering::SeqCst);
         }
     }
 
-    /// Whether a write that was given up may still land with the current seq.
+    /// Whether an abandoned write may still land with the current seq.
     pub(crate) fn has_strays(&self) -> bool {
         self.state().abandoned >= self.seq()
     }
@@ -154,19 +150,19 @@ impl Gate {
         }
     }
 
-    /// Ends the attach for good; the first reason stays, but a fence is never hidden by a close.
+    /// Ends the attach permanently. `Fenced` takes precedence over `Closed`.
     pub(crate) fn end(&self, fenced: bool) {
         self.life.fetch_max(if fenced { FENCED } else { CLOSED }, Ordering::SeqCst);
         self.changed.notify_waiters();
     }
 
-    /// Ends a reading attach for good: what it reads is no more.
+    /// Ends a read-only attach permanently because its content no longer exists.
     pub(crate) fn lose(&self) {
         self.life.fetch_max(GONE, Ordering::SeqCst);
         self.changed.notify_waiters();
     }
 
-    /// Lets a write in, after a hold is over.
+    /// Admits a write, after waiting for any hold to end.
     pub(crate) async fn enter_write(&self) -> Result<WriteTicket<'_>, IoErrorKind> {
         loop {
             if let Some(ticket) = self.try_enter_write()? {
@@ -194,7 +190,7 @@ impl Gate {
         Ok(Some(WriteTicket { gate: self, number }))
     }
 
-    /// Lets a read in; holds do not concern it.
+    /// Admits a read. Holds do not affect reads.
     pub(crate) fn enter_read(&self) -> Result<ReadTicket<'_>, IoErrorKind> {
         self.reads.fetch_add(1, Ordering::SeqCst);
         let ticket = ReadTicket { gate: self };
@@ -212,7 +208,7 @@ impl Gate {
         self.check()
     }
 
-    /// Refuses new IO; what is in flight may finish.
+    /// Refuses new IO. IO in flight may finish.
     pub(crate) fn refuse_new(&self) {
         self.life.fetch_max(CLOSING, Ordering::SeqCst);
         self.changed.notify_waiters();
@@ -227,7 +223,7 @@ impl Gate {
         .await;
     }
 
-    /// Stops new writes. A hold that is under way is replaced.
+    /// Pauses new writes. Replaces any current hold.
     pub(crate) fn hold(&self, token: u64) {
         self.state().hold = Some(Hold { token, acknowledged: false });
         self.changed.notify_waiters();
@@ -235,7 +231,7 @@ impl Gate {
 
     /// Waits until the hold `token` may be acknowledged, and if so marks it as acknowledged in the
     /// same step.
-    pub(crate) async fn drained(&self, token: u64) -> Drained {
+    pub(crate) async fn drained(&self, token: u64) -> DrainOutcome {
         self.wait(|state| {
             let seq = self.seq();
             match &mut state.hold {
@@ -244,18 +240,18 @@ impl Gate {
                         return None;
                     }
                     if state.abandoned >= seq {
-                        return Some(Drained::Never);
+                        return Some(DrainOutcome::Never);
                     }
                     hold.acknowledged = true;
-                    Some(Drained::Yes)
+                    Some(DrainOutcome::Yes)
                 }
-                _ => Some(Drained::Over),
+                _ => Some(DrainOutcome::Over),
             }
         })
         .await
     }
 
-    /// The MDS refused the acknowledgement of `token`: it does not count on it.
+    /// Records that the MDS refused the acknowledgement of `token` and does not rely on the hold.
     pub(crate) fn ack_refused(&self, token: u64) {
         let mut state = self.state();
         if let Some(hold) = state.hold.as_mut().filter(|h| h.token == token) {
@@ -263,7 +259,7 @@ impl Gate {
         }
     }
 
-    /// Lets go the hold `token` unless it was acknowledged. Returns whether it is still there.
+    /// Releases the hold `token` unless it was acknowledged. Returns whether it is still active.
     pub(crate) fn release_unacknowledged(&self, token: u64) -> bool {
         let mut state = self.state();
         match state.hold {
@@ -278,12 +274,12 @@ impl Gate {
         }
     }
 
-    /// The MDS's word: writes carry `seq` from now on, and whatever hold there was is over.
+    /// Applies the state from the MDS: writes carry `seq` from now on, and any hold ends.
     pub(crate) fn release(&self, seq: VolumeSeq) {
         let mut state = self.state();
         // Before the hold ends, so that no write enters with the old seq.
         if state.hold.is_some_and(|hold| hold.acknowledged) {
-            // No write is under way.
+            // No write is in flight, so the floor can stay.
             self.seq.fetch_max(seq.0, Ordering::SeqCst);
         } else {
             self.raise_seq(seq);
@@ -293,8 +289,8 @@ impl Gate {
         self.changed.notify_waiters();
     }
 
-    async fn wait<T>(&self, mut ready: impl FnMut(&mut State) -> Option<T>) -> T {
-        let mut watcher = Watcher { gate: self, counted: false };
+    async fn wait<T>(&self, mut ready: impl FnMut(&mut GateState) -> Option<T>) -> T {
+        let mut watcher = GateWaiter { gate: self, counted: false };
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
@@ -314,13 +310,13 @@ impl Gate {
     }
 }
 
-/// Counts a waiting task, also when it is dropped.
-struct Watcher<'a> {
+/// Keeps the count of waiting tasks correct if a wait is cancelled.
+struct GateWaiter<'a> {
     gate: &'a Gate,
     counted: bool,
 }
 
-impl Drop for Watcher<'_> {
+impl Drop for GateWaiter<'_> {
     fn drop(&mut self) {
         if self.counted {
             self.gate.state().watchers -= 1;
@@ -328,7 +324,7 @@ impl Drop for Watcher<'_> {
     }
 }
 
-/// What IO fails with in a life that is over.
+/// The IO error for a `life` other than `RUNNING`.
 const fn ended(life: u8) -> IoErrorKind {
     match life {
         FENCED => IoErrorKind::Fenced,
@@ -345,9 +341,9 @@ pub(crate) struct WriteTicket<'a> {
 }
 
 impl WriteTicket<'_> {
-    /// Starts the account of one part of the write.
-    pub(crate) fn part(&self) -> Unsettled<'_> {
-        Unsettled { gate: self.gate, seq: VolumeSeq(0) }
+    /// Starts tracking the attempts of one part of the write.
+    pub(crate) fn part(&self) -> UnsettledAttempts<'_> {
+        UnsettledAttempts { gate: self.gate, seq: VolumeSeq(0) }
     }
 }
 
@@ -378,30 +374,30 @@ impl Drop for ReadTicket<'_> {
     }
 }
 
-/// Attempts of one part of a write whose outcome is not known. Dropped while there are any, the
-/// write is abandoned.
+/// Tracks the attempts of one part of a write that have an unknown outcome. Dropping it while any
+/// remain marks the write as abandoned.
 #[derive(Debug)]
-pub(crate) struct Unsettled<'a> {
+pub(crate) struct UnsettledAttempts<'a> {
     gate: &'a Gate,
     /// Highest seq of such attempts; 0 if none.
     seq: VolumeSeq,
 }
 
-impl Unsettled<'_> {
-    /// An attempt with `seq` is about to be sent. Returns what [`Unsettled::refused`] wants back.
+impl UnsettledAttempts<'_> {
+    /// Records an attempt with `seq` before it is sent. Pass the result to [`Self::refused`].
     pub(crate) fn sending(&mut self, seq: VolumeSeq) -> VolumeSeq {
         let before = self.seq;
         self.seq = before.max(seq);
         before
     }
 
-    /// The attempt that [`Unsettled::sending`] announced was refused: it will never be applied.
+    /// The attempt that [`Self::sending`] announced was refused: it will never be applied.
     pub(crate) fn refused(&mut self, before: VolumeSeq) {
         self.seq = before;
     }
 
-    /// The attempt was refused because the copyset accepts only a seq of at least `minimum` now.
-    /// Nothing lower can land any more, on this copyset, where all attempts of the part went.
+    /// Records that the copyset refused the attempt because it now requires seq `minimum`. All
+    /// attempts of this part went to that copyset, so none with a lower seq can land any more.
     pub(crate) fn settled_below(&mut self, minimum: VolumeSeq, before: VolumeSeq) {
         self.seq = if self.seq < minimum { VolumeSeq(0) } else { before };
     }
@@ -413,7 +409,7 @@ impl Unsettled<'_> {
     }
 }
 
-impl Drop for Unsettled<'_> {
+impl Drop for UnsettledAttempts<'_> {
     fn drop(&mut self) {
         if self.seq.0 != 0 {
             let mut state = self.gate.state();
@@ -443,7 +439,7 @@ mod tests {
         let mut drained = Box::pin(gate.drained(7));
         assert!(drained.as_mut().now_or_never().is_none());
         drop(inflight);
-        assert_eq!(drained.as_mut().now_or_never(), Some(Drained::Yes));
+        assert_eq!(drained.as_mut().now_or_never(), Some(DrainOutcome::Yes));
         assert!(gate.release_unacknowledged(7), "an acknowledged hold is not let go by time");
         assert!(waiting.as_mut().now_or_never().is_none());
         gate.release(VolumeSeq(4));
@@ -472,11 +468,11 @@ mod tests {
         gate.hold(7);
         assert!(!gate.release_unacknowledged(7));
         drop(enter(&gate));
-        assert_eq!(gate.drained(7).now_or_never(), Some(Drained::Over));
+        assert_eq!(gate.drained(7).now_or_never(), Some(DrainOutcome::Over));
         drop(inflight);
         gate.hold(8);
-        assert_eq!(gate.drained(7).now_or_never(), Some(Drained::Over));
-        assert_eq!(gate.drained(8).now_or_never(), Some(Drained::Yes));
+        assert_eq!(gate.drained(7).now_or_never(), Some(DrainOutcome::Over));
+        assert_eq!(gate.drained(8).now_or_never(), Some(DrainOutcome::Yes));
         gate.ack_refused(8);
         assert!(!gate.release_unacknowledged(8));
     }
@@ -495,7 +491,7 @@ mod tests {
         drop(part);
         gate.hold(1);
         drop(ticket);
-        assert_eq!(gate.drained(1).now_or_never(), Some(Drained::Yes));
+        assert_eq!(gate.drained(1).now_or_never(), Some(DrainOutcome::Yes));
         gate.release(SEQ);
 
         let ticket = enter(&gate);
@@ -506,10 +502,10 @@ mod tests {
         drop(part);
         drop(ticket);
         gate.hold(2);
-        assert_eq!(gate.drained(2).now_or_never(), Some(Drained::Never));
+        assert_eq!(gate.drained(2).now_or_never(), Some(DrainOutcome::Never));
         gate.release(VolumeSeq(4));
         gate.hold(3);
-        assert_eq!(gate.drained(3).now_or_never(), Some(Drained::Yes));
+        assert_eq!(gate.drained(3).now_or_never(), Some(DrainOutcome::Yes));
     }
 
     #[test]

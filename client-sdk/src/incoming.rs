@@ -1,10 +1,8 @@
-//! A volume that is attached only when a guest starts to use it: the destination of a live
-//! migration.
+//! The destination of a live migration: a volume that attaches only when its guest starts.
 //!
-//! Used by `ogee vhost-blk --incoming`. While the guest still runs elsewhere this device tells its
-//! size and serial and touches nothing; the source stays attached, and needs no MDS, whatever
-//! becomes of the migration. The start of the guest here is the moment at which the migration
-//! cannot be taken back, and that is when the volume is taken.
+//! Used by `ogee vhost-blk --incoming`. While the guest runs elsewhere, this device only reports
+//! its size and serial. The source stays attached and needs no MDS, however the migration ends.
+//! Once the guest starts here the migration cannot be undone, so that is when we take the volume.
 //!
 //! ```text
 //!             guest_starts                     granted
@@ -15,22 +13,19 @@
 //!    └──────────── guest_left, the attach was taken by another ┘
 //! ```
 //!
-//! Invariants:
-//! - Nobody is stolen from but for a guest that was **migrated** here ([`Arrival::Migrated`]): the
-//!   source has stopped its guest before, and a guest that has run here never goes on at the
-//!   source. A guest that boots here ([`Arrival::New`]) waits until nobody else has the volume: it
-//!   may have been started by mistake, while the guest runs elsewhere. A hypervisor that comes
-//!   **back** gets the volume only if its last daemon here, which was the same client, still has it
-//!   attached: it may be the stopped source of a migration, whose ring holds requests that the
-//!   guest has long had answered elsewhere. See docs/adr/0013-live-migration.md.
-//! - So that a guest may come back after its daemon was stopped, the volume is not given back while
-//!   a guest uses it.
-//! - No IO is sent before the attach is granted, so the fence (`fence.rs`) holds for every IO as
-//!   for any other attach.
-//! - An attempt ends with the guest it was made for: a volume is not taken for a guest that is
-//!   gone.
-//! - IO waits for the attach, at most for the cluster's IO timeout; it fails only if the attach is
-//!   refused for good, or its guest left.
+//! Invariants (see docs/adr/0013-live-migration.md):
+//! - Only a **migrated** guest ([`Arrival::Migrated`]) steals the volume. The source has already
+//!   stopped the guest, and never resumes a guest that has run here.
+//! - A guest that **boots** here ([`Arrival::New`]) waits until the volume is free. It may have
+//!   been started by mistake while it still runs elsewhere.
+//! - A hypervisor that comes **back** gets the volume only if its previous daemon, the same client,
+//!   still has it attached. It may be the stopped source of a migration, whose ring holds requests
+//!   that have long since completed elsewhere.
+//! - The volume is not detached while a guest uses it, so the guest survives a daemon restart.
+//! - No IO is sent before the attach is granted, so the fence (`fence.rs`) covers every IO.
+//! - An attach attempt is cancelled when its guest leaves.
+//! - IO waits for the attach, up to the IO timeout. Otherwise it fails only if the attach is
+//!   refused permanently or the guest leaves.
 
 use crate::backup::can_read;
 use crate::block_device::{
@@ -52,7 +47,7 @@ use tokio::task::JoinHandle;
 
 /// See the drawing of the module.
 #[derive(Debug, Clone)]
-enum State {
+enum IncomingState {
     Waiting,
     Attaching,
     Attached(Volume),
@@ -62,57 +57,56 @@ enum State {
 /// How the use of an incoming volume ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IncomingEnd {
-    /// It was attached, and is no more.
+    /// The volume was attached and is now detached.
     GivenBack,
-    /// It stays attached, for the guest that uses it and the next daemon of this client.
+    /// The volume stays attached for its guest and for this client's next daemon.
     Kept,
     /// No guest came.
     NeverAttached,
-    /// An attempt to attach was cut short: the MDS may have the volume as attached by this client.
+    /// An attach attempt was cancelled, but the MDS may have granted it.
     Unknown,
 }
 
-/// What runs in the background.
+/// The background attach task and its bookkeeping.
 #[derive(Debug, Default)]
-struct Tasks {
+struct IncomingTasks {
     attach: Option<JoinHandle<()>>,
-    /// Whether an attempt was given up whose outcome nobody knows.
+    /// Whether an attempt was cancelled with an unknown outcome.
     unknown: bool,
-    /// Whether the volume was taken from us by another attach, or an attach was refused for good.
+    /// Whether another attach took the volume, or ours was refused permanently.
     lost: bool,
     /// Whether a guest has started and its front end has not left.
     guest: bool,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct IncomingShared {
     cluster: Cluster,
     name: VolumeRef,
     id: VolumeId,
     layer: LayerId,
     serial: String,
     sector_bytes: u32,
-    state: watch::Sender<State>,
+    state: watch::Sender<IncomingState>,
     size: watch::Sender<u64>,
-    tasks: Mutex<Tasks>,
+    tasks: Mutex<IncomingTasks>,
 }
 
-/// See the module's documentation. Clones share the attach; [`BlockDevice::for_thread`] makes a
-/// handle with connections of its own.
+/// A volume that attaches when its guest starts. Clones share the attach;
+/// [`BlockDevice::for_thread`] makes a handle with its own connections.
 #[derive(Debug, Clone)]
 pub struct IncomingVolume {
-    shared: Arc<Shared>,
-    /// This handle of the attached volume, once it was used.
+    shared: Arc<IncomingShared>,
+    /// This thread's handle of the attached volume, created on first use.
     handle: Arc<OnceLock<Volume>>,
 }
 
 impl IncomingVolume {
-    /// Looks the volume up; nothing is attached. It shows `serial`, if there is one, in place of
-    /// its own (see [`DeviceInfo`]).
+    /// Looks up the volume without attaching it. `serial` overrides the one in [`DeviceInfo`].
     ///
     /// # Errors
-    /// The MDS does not know the volume, does not answer, or says something that makes no sense;
-    /// the volume stands on a backup that this process cannot read.
+    /// The volume does not exist or needs a backup that this process cannot read; the MDS is
+    /// unreachable or its reply is invalid.
     pub async fn look_up(
         cluster: &Cluster,
         path: &VolumePath,
@@ -132,25 +126,25 @@ impl IncomingVolume {
             return Err(OpenError::BadGrant { volume: name.to_string(), field: "sector size" });
         }
         if let Some(message) = &found.backup {
-            // Said now, and not when a guest has arrived.
+            // Fail now rather than after the guest has arrived.
             let known = can_read(cluster.0.config.backups.as_ref(), message);
             known.map_err(|source| OpenError::NoRepository { volume: name.to_string(), source })?;
         }
-        let shared = Shared {
+        let shared = IncomingShared {
             cluster: cluster.clone(),
             name,
             id: VolumeId(found.id),
             layer: LayerId(found.layer),
             serial: serial.map_or_else(|| own_serial(VolumeId(found.id)), str::to_owned),
             sector_bytes,
-            state: watch::Sender::new(State::Waiting),
+            state: watch::Sender::new(IncomingState::Waiting),
             size: watch::Sender::new(found.size_bytes),
             tasks: Mutex::default(),
         };
         Ok(Self { shared: Arc::new(shared), handle: Arc::default() })
     }
 
-    /// The volume's number.
+    /// The volume's id.
     #[must_use]
     pub fn id(&self) -> VolumeId {
         self.shared.id
@@ -166,8 +160,8 @@ impl IncomingVolume {
     #[must_use]
     pub fn attached(&self) -> Option<Volume> {
         match &*self.shared.state.borrow() {
-            State::Attached(volume) => Some(volume.clone()),
-            State::Waiting | State::Attaching | State::Refused => None,
+            IncomingState::Attached(volume) => Some(volume.clone()),
+            IncomingState::Waiting | IncomingState::Attaching | IncomingState::Refused => None,
         }
     }
 
@@ -184,11 +178,8 @@ impl IncomingVolume {
         }
     }
 
-    /// Ends attempts to attach, and gives the volume back if it is attached and no guest uses it.
-    /// The caller has ended all IO.
-    ///
-    /// # Errors
-    /// As [`Volume::detach`].
+    /// Cancels any attach attempt, and calls [`Volume::detach`] unless a guest uses the volume. The
+    /// caller must have finished all IO.
     pub async fn detach(&self) -> Result<IncomingEnd, DetachError> {
         let (unknown, guest) = {
             let mut tasks = self.shared.tasks();
@@ -203,14 +194,14 @@ impl IncomingVolume {
         }
     }
 
-    /// The attached volume, as soon as there is one.
+    /// Waits for a pending attach and returns the volume.
     async fn volume(&self, verb: &'static str, offset: u64, len: u64) -> Result<&Volume, IoError> {
         if let Some(volume) = self.handle.get() {
             return Ok(volume);
         }
         let failed = |kind| IoError { kind, verb, offset, len, source: None };
         let mut state = self.shared.state.subscribe();
-        let decided = state.wait_for(|state| !matches!(state, State::Attaching));
+        let decided = state.wait_for(|state| !matches!(state, IncomingState::Attaching));
         let decided = match self.shared.cluster.0.config.io_timeout {
             None => decided.await,
             Some(limit) => tokio::time::timeout(limit, decided)
@@ -218,48 +209,46 @@ impl IncomingVolume {
                 .map_err(|_| failed(IoErrorKind::TimedOut))?,
         };
         let volume = match decided.as_deref() {
-            Ok(State::Attached(volume)) => volume.for_thread(),
-            Ok(State::Refused) => return Err(failed(IoErrorKind::Fenced)),
+            Ok(IncomingState::Attached(volume)) => volume.for_thread(),
+            Ok(IncomingState::Refused) => return Err(failed(IoErrorKind::Fenced)),
             _ => return Err(failed(IoErrorKind::Closed)),
         };
         Ok(self.handle.get_or_init(|| volume))
     }
 }
 
-/// What becomes of an attach that was not granted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Refusal {
+enum AttachRefusal {
     Again,
     ForGood,
 }
 
-/// Whether an attach may be granted when it is asked for again.
-fn after(error: &OpenError, arrival: Arrival) -> Refusal {
+/// Whether a failed attach is worth retrying.
+fn after(error: &OpenError, arrival: Arrival) -> AttachRefusal {
     let OpenError::Attach { source: MdsCallError { kind, .. }, .. } = error else {
-        return Refusal::ForGood;
+        return AttachRefusal::ForGood;
     };
     match (kind, arrival) {
-        // One that boots waits for the other client. One that was migrated takes the volume from
-        // anybody; somebody came between.
-        (MdsErrorKind::Attached, Arrival::New | Arrival::Migrated) => Refusal::Again,
-        (kind, _) if kind.passes() => Refusal::Again,
-        _ => Refusal::ForGood,
+        // A booting guest waits for the other client. A migrated guest steals, so it has only lost
+        // a race with another attach.
+        (MdsErrorKind::Attached, Arrival::New | Arrival::Migrated) => AttachRefusal::Again,
+        (kind, _) if kind.passes() => AttachRefusal::Again,
+        _ => AttachRefusal::ForGood,
     }
 }
 
-impl Shared {
-    fn tasks(&self) -> MutexGuard<'_, Tasks> {
+impl IncomingShared {
+    fn tasks(&self) -> MutexGuard<'_, IncomingTasks> {
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends an attempt that is under way. The caller holds the lock, under which a granted attach
-    /// is published too.
-    fn stop_attaching(&self, tasks: &mut Tasks) {
-        let under_way = matches!(*self.state.borrow(), State::Attaching);
+    /// Cancels an attach attempt in progress. A grant is published under the same lock.
+    fn stop_attaching(&self, tasks: &mut IncomingTasks) {
+        let under_way = matches!(*self.state.borrow(), IncomingState::Attaching);
         if let Some(task) = tasks.attach.take().filter(|_| under_way) {
             task.abort();
             tasks.unknown = true;
-            self.state.send_replace(State::Waiting);
+            self.state.send_replace(IncomingState::Waiting);
         }
     }
 
@@ -284,7 +273,7 @@ impl Shared {
                             "a guest has started here and the volume is not attached; its IO waits unless that is for good");
                         said = Some(text);
                     }
-                    if next == Refusal::ForGood {
+                    if next == AttachRefusal::ForGood {
                         return self.refused();
                     }
                 }
@@ -297,19 +286,19 @@ impl Shared {
     /// Publishes that there will be no attach for this guest.
     fn refused(&self) {
         let mut tasks = self.tasks();
-        let under_way = matches!(*self.state.borrow(), State::Attaching);
+        let under_way = matches!(*self.state.borrow(), IncomingState::Attaching);
         if under_way {
             tasks.lost = true;
-            self.state.send_replace(State::Refused);
+            self.state.send_replace(IncomingState::Refused);
         }
     }
 
-    /// Publishes an attach, and tells of its size from now on.
+    /// Publishes the attach and forwards its size changes from now on.
     fn attached(self: Arc<Self>, volume: Volume) {
         let tasks = self.tasks();
-        let under_way = matches!(*self.state.borrow(), State::Attaching);
+        let under_way = matches!(*self.state.borrow(), IncomingState::Attaching);
         if !under_way {
-            // Ended between the grant and now; the abort finds nothing to end any more.
+            // Cancelled after the grant, too late for the abort to stop this task.
             return;
         }
         tracing::info!(target: "controlpath", volume = %self.name, epoch = volume.attach_info().epoch.0,
@@ -317,7 +306,7 @@ impl Shared {
         let mut sizes = volume.resized();
         let size = self.size.clone();
         tell(&size, *sizes.borrow_and_update());
-        self.state.send_replace(State::Attached(volume));
+        self.state.send_replace(IncomingState::Attached(volume));
         drop(tasks);
         // Ends with the volume.
         self.cluster.0.control().spawn(async move {
@@ -328,7 +317,7 @@ impl Shared {
     }
 }
 
-/// Publishes a size, if it is another one.
+/// Publishes the size if it has changed.
 fn tell(size: &watch::Sender<u64>, found: u64) {
     size.send_if_modified(|size| std::mem::replace(size, found) != found);
 }
@@ -379,17 +368,17 @@ impl BlockDevice for IncomingVolume {
     fn guest_starts(&self, arrival: Arrival) {
         let mut tasks = self.shared.tasks();
         tasks.guest = true;
-        let waits = matches!(*self.shared.state.borrow(), State::Waiting);
+        let waits = matches!(*self.shared.state.borrow(), IncomingState::Waiting);
         if !waits {
             return;
         }
         if tasks.lost && arrival == Arrival::Back {
             tracing::error!(target: "controlpath", volume = %self.shared.name,
                 "another client has taken the volume from the guest that comes back: its IO fails");
-            self.shared.state.send_replace(State::Refused);
+            self.shared.state.send_replace(IncomingState::Refused);
             return;
         }
-        self.shared.state.send_replace(State::Attaching);
+        self.shared.state.send_replace(IncomingState::Attaching);
         let attach = Arc::clone(&self.shared).attach(arrival);
         tasks.attach = Some(self.shared.cluster.0.control().spawn(attach));
     }
@@ -399,24 +388,24 @@ impl BlockDevice for IncomingVolume {
         tasks.guest = false;
         self.shared.stop_attaching(&mut tasks);
         let (fenced, refused) = match &*self.shared.state.borrow() {
-            State::Attached(volume) => (volume.is_fenced(), false),
-            State::Refused => (false, true),
-            State::Waiting | State::Attaching => (false, false),
+            IncomingState::Attached(volume) => (volume.is_fenced(), false),
+            IncomingState::Refused => (false, true),
+            IncomingState::Waiting | IncomingState::Attaching => (false, false),
         };
         tasks.lost |= fenced;
         if fenced || refused {
-            self.shared.state.send_replace(State::Waiting);
+            self.shared.state.send_replace(IncomingState::Waiting);
         }
     }
 
     fn may_leave(&self) -> bool {
-        !matches!(*self.shared.state.borrow(), State::Attaching)
+        !matches!(*self.shared.state.borrow(), IncomingState::Attaching)
     }
 
     fn leave(&self) {
         let mut tasks = self.shared.tasks();
         self.shared.stop_attaching(&mut tasks);
-        if let State::Attached(volume) = &*self.shared.state.borrow() {
+        if let IncomingState::Attached(volume) = &*self.shared.state.borrow() {
             volume.leave();
         }
     }

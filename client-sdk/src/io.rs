@@ -1,18 +1,17 @@
-//! One IO of a front end: checked, cut at chunk bounds, its parts run side by side, the results put
-//! together.
+//! Validates one IO, splits it at chunk boundaries and runs the parts concurrently.
 //!
-//! Called by `volume.rs`. Invariants: the payload of a request is a slice of the caller's buffer,
-//! never a copy; an IO that lies in one chunk is a plain future without a set of futures around it;
-//! the parts of a write run to their end even when one fails, so that nothing of it is still under
-//! way when the error is returned; a part counts against the session's limits while it is in
-//! flight. Absent: what happens to a request, which is `attempt.rs`.
+//! Called by `volume.rs`; `attempt.rs` sends each part. Invariants:
+//! - A request's payload is a slice of the caller's buffer, never a copy.
+//! - An IO with a single part is a plain future, without a `FuturesUnordered`.
+//! - All parts of a write finish even if one fails, so none is still running when the call returns.
+//! - A part counts against the session's limits while it is in flight.
 
 use crate::attachment::Attachment;
-use crate::attempt::{Action, DataPath, Failure, Request};
+use crate::attempt::{CopysetAction, DataPath, IoFailure, Request};
 use crate::block_device::{IoErrorKind, ReadData, ReadPiece};
 use crate::cluster::NoSpacePolicy;
 use crate::gate::WriteTicket;
-use crate::layout::Lookup;
+use crate::layout::LayoutLookup;
 use crate::mds_client::MdsCallError;
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -29,8 +28,7 @@ use ogee_proto::mds::GetCopysetsRequest;
 use smallvec::SmallVec;
 use std::time::Duration;
 
-/// Whether an IO of `len` bytes at `offset` may be done on a device of `size` bytes in sectors of
-/// `sector` bytes. Pure.
+/// Checks that an IO is sector-aligned, inside the device and at most `len_max` bytes long.
 pub(crate) fn check_range(
     (offset, len): (u64, u64),
     (size, sector): (u64, u32),
@@ -48,18 +46,18 @@ pub(crate) fn check_range(
 /// Longest read or write, bytes.
 pub(crate) const LEN_MAX: u64 = IO_BYTES_MAX as u64;
 
-/// What an unplaced segment means to an IO.
+/// How an IO treats an unplaced segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unplaced {
-    /// It needs no placement: it reads as zeros.
+    /// Leave it unplaced: it reads as zeros.
     Fine,
-    /// Give it one.
+    /// Ask the MDS to place it.
     Place,
 }
 
 impl DataPath<'_> {
-    /// Reads a range that was checked.
-    pub(crate) async fn read(&self, offset: u64, len: u32) -> Result<ReadData, Failure> {
+    /// Reads a validated range.
+    pub(crate) async fn read(&self, offset: u64, len: u32) -> Result<ReadData, IoFailure> {
         let mut spans = chunk_spans(offset, u64::from(len), REQUEST_BYTES_MAX);
         let Some(first) = spans.next() else { return Ok(ReadData::default()) };
         if first.len == len {
@@ -79,7 +77,7 @@ impl DataPath<'_> {
         Ok(ReadData { pieces })
     }
 
-    async fn read_span(&self, span: ChunkSpan) -> Result<ReadPiece, Failure> {
+    async fn read_span(&self, span: ChunkSpan) -> Result<ReadPiece, IoFailure> {
         let Some(copyset) = self.copyset(span.chunk, Unplaced::Fine).await? else {
             return Ok(ReadPiece::Zeros(span.len));
         };
@@ -89,24 +87,25 @@ impl DataPath<'_> {
         self.read_plain(copyset, span).await
     }
 
-    /// Reads a span of which nothing is read from a backup.
+    /// Reads a span that needs no data from a backup.
     pub(crate) async fn read_plain(
         &self,
         copyset: CopysetId,
         span: ChunkSpan,
-    ) -> Result<ReadPiece, Failure> {
+    ) -> Result<ReadPiece, IoFailure> {
         let _in_flight = self.session.admit(span.len).await;
-        let outcome = self.run(&mut Request { copyset, span, action: Action::Read }, None).await?;
+        let outcome =
+            self.run(&mut Request { copyset, span, action: CopysetAction::Read }, None).await?;
         Ok(outcome.into_piece(span.len))
     }
 
-    /// Writes to a range that was checked.
+    /// Writes to a validated range.
     pub(crate) async fn write(
         &self,
         ticket: &WriteTicket<'_>,
         offset: u64,
         data: Bytes,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), IoFailure> {
         let mut spans = chunk_spans(offset, data.len() as u64, REQUEST_BYTES_MAX);
         let Some(first) = spans.next() else { return Ok(()) };
         if first.len as usize == data.len() {
@@ -132,7 +131,7 @@ impl DataPath<'_> {
         ticket: &WriteTicket<'_>,
         span: ChunkSpan,
         data: Bytes,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), IoFailure> {
         let Some(copyset) = self.copyset(span.chunk, Unplaced::Place).await? else {
             return Err(IoErrorKind::ReadOnly.into());
         };
@@ -140,23 +139,23 @@ impl DataPath<'_> {
             Box::pin(self.make_present(copyset, &span)).await?;
         }
         let _in_flight = self.session.admit(span.len).await;
-        let mut request = Request { copyset, span, action: Action::write(span.offset, data) };
+        let mut request =
+            Request { copyset, span, action: CopysetAction::write(span.offset, data) };
         self.run(&mut request, Some(&mut ticket.part())).await.map(drop)
     }
 
-    /// Makes a range that was checked read as zeros. Segments without a placement do already:
-    /// nothing is sent for them, but the MDS is asked, so that a client that was taken over has no
-    /// success here either (ADR 0014).
+    /// Zeroes a validated range. Unplaced segments already read as zeros and need no request. The
+    /// MDS is still asked about them, so that a fenced client cannot succeed here (ADR 0014).
     pub(crate) async fn zero(
         &self,
         ticket: &WriteTicket<'_>,
         offset: u64,
         len: u64,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), IoFailure> {
         let mut parts = FuturesUnordered::new();
         let mut result = Ok(());
         let (mut at, end) = (offset, offset + len);
-        // The MDS was asked during this request about the segments below.
+        // The MDS has confirmed the segments below this index during this request.
         let mut asked = SegmentIndex(0);
         while at < end && result.is_ok() {
             let chunk = ChunkIndex(
@@ -164,7 +163,7 @@ impl DataPath<'_> {
             );
             let segment = segment_of(chunk);
             let stop = ((u64::from(segment.0) + 1) * SEGMENT_BYTES).min(end);
-            if matches!(self.at.layout.lookup(chunk), Lookup::At(_)) {
+            if matches!(self.at.layout.lookup(chunk), LayoutLookup::At(_)) {
                 for span in chunk_spans(at, stop - at, ZERO_BYTES_MAX) {
                     if parts.len() >= ZERO_SPANS_PARALLEL {
                         result = result.and(parts.next().await.unwrap_or(Ok(())));
@@ -188,7 +187,7 @@ impl DataPath<'_> {
         result
     }
 
-    async fn zero_span(&self, ticket: &WriteTicket<'_>, span: ChunkSpan) -> Result<(), Failure> {
+    async fn zero_span(&self, ticket: &WriteTicket<'_>, span: ChunkSpan) -> Result<(), IoFailure> {
         let Some(copyset) = self.copyset(span.chunk, Unplaced::Place).await? else {
             return Err(IoErrorKind::ReadOnly.into());
         };
@@ -197,17 +196,17 @@ impl DataPath<'_> {
             Box::pin(self.make_present(copyset, &span)).await?;
         }
         let _in_flight = self.session.admit(0).await;
-        let mut request = Request { copyset, span, action: Action::Zero { masks } };
+        let mut request = Request { copyset, span, action: CopysetAction::Zero { masks } };
         self.run(&mut request, Some(&mut ticket.part())).await.map(drop)
     }
 
-    /// Asks the MDS, until it answers, for up to `count` segments from `first` on, and whether this
-    /// client is still the writer; the segment behind the last one that was asked for.
+    /// Fetches up to `count` segments from `first` and confirms that this client is still the
+    /// writer. Retries until the MDS replies. Returns the exclusive end of the fetched range.
     async fn confirm_layout(
         &self,
         first: SegmentIndex,
         count: u32,
-    ) -> Result<SegmentIndex, Failure> {
+    ) -> Result<SegmentIndex, IoFailure> {
         let at = self.at;
         let behind = SegmentIndex(first.0 + count.min(LAYOUT_PREFETCH_SEGMENTS));
         let mut pause = at.cluster.config.timing.backoff_min;
@@ -232,10 +231,10 @@ impl DataPath<'_> {
         &self,
         chunk: ChunkIndex,
         unplaced: Unplaced,
-    ) -> Result<Option<CopysetId>, Failure> {
+    ) -> Result<Option<CopysetId>, IoFailure> {
         match (self.at.layout.lookup(chunk), unplaced) {
-            (Lookup::At(copyset), _) => Ok(Some(copyset)),
-            (Lookup::Unplaced, Unplaced::Fine) => Ok(None),
+            (LayoutLookup::At(copyset), _) => Ok(Some(copyset)),
+            (LayoutLookup::Unplaced, Unplaced::Fine) => Ok(None),
             // Boxed: it is rare, and its future is large.
             _ => Box::pin(self.find_copyset(chunk, unplaced)).await,
         }
@@ -246,18 +245,18 @@ impl DataPath<'_> {
         &self,
         chunk: ChunkIndex,
         unplaced: Unplaced,
-    ) -> Result<Option<CopysetId>, Failure> {
+    ) -> Result<Option<CopysetId>, IoFailure> {
         let at = self.at;
         let mut pause = at.cluster.config.timing.backoff_min;
         loop {
             at.gate.check()?;
             let asked = match at.layout.lookup(chunk) {
-                Lookup::At(copyset) => return Ok(Some(copyset)),
-                Lookup::Unplaced if unplaced == Unplaced::Fine => return Ok(None),
-                Lookup::Unplaced => {
+                LayoutLookup::At(copyset) => return Ok(Some(copyset)),
+                LayoutLookup::Unplaced if unplaced == Unplaced::Fine => return Ok(None),
+                LayoutLookup::Unplaced => {
                     at.layout.place(&at.cluster.mds, at.info.volume, at.info.epoch, chunk).await
                 }
-                Lookup::Unknown => at.layout.fetch(&at.cluster.mds, chunk).await,
+                LayoutLookup::Unknown => at.layout.fetch(&at.cluster.mds, chunk).await,
             };
             match asked {
                 Ok(copysets) => at.learn_replicas(&copysets).await,
@@ -266,13 +265,12 @@ impl DataPath<'_> {
         }
     }
 
-    /// Waits for the time to repeat a failed call to the MDS, if it may be repeated; the next pause
-    /// is longer.
+    /// Backs off exponentially after a failed MDS call, or fails if the call cannot be retried.
     async fn pause_before_repeating(
         &self,
         error: MdsCallError,
         pause: &mut Duration,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), IoFailure> {
         self.at.judge_mds(error)?;
         tokio::time::sleep(rng::jitter(*pause)).await;
         *pause = (*pause * 2).min(self.at.cluster.config.timing.backoff_max);
@@ -281,12 +279,9 @@ impl DataPath<'_> {
 }
 
 impl Attachment {
-    /// Whether a failed call to the MDS may be repeated; ends the attach when the refusal means
-    /// that.
-    ///
-    /// # Errors
-    /// What the IO that made the call comes to.
-    pub(crate) fn judge_mds(&self, error: MdsCallError) -> Result<(), Failure> {
+    /// Returns `Ok` if a failed MDS call may be retried, or else the error for the IO. Ends the
+    /// attach if the refusal requires it.
+    pub(crate) fn judge_mds(&self, error: MdsCallError) -> Result<(), IoFailure> {
         let kind = match error.kind {
             kind if kind.passes() => return Ok(()),
             MdsErrorKind::NoSpace if self.cluster.config.no_space == NoSpacePolicy::Wait => {
@@ -300,11 +295,11 @@ impl Attachment {
             MdsErrorKind::NotFound => self.lose(),
             _ => IoErrorKind::InvalidInput,
         };
-        Err(Failure { kind, source: Some(Box::new(error)) })
+        Err(IoFailure { kind, source: Some(Box::new(error)) })
     }
 
-    /// Asks the MDS for the replicas of copysets that are new to this process. A failure is no
-    /// harm: `resolve.rs` asks again when they are needed.
+    /// Asks the MDS for the replicas of copysets that are new to this process. A failure is
+    /// harmless: `resolve.rs` asks again when they are needed.
     pub(crate) async fn learn_replicas(&self, copysets: &[CopysetId]) {
         let ids = self.cluster.routes.unknown(copysets);
         if ids.is_empty() {

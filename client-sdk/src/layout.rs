@@ -1,17 +1,16 @@
-//! The layout cache: which copyset holds a chunk.
+//! The layout cache: maps a chunk to its copyset for the IO path.
 //!
-//! Used by the IO path. A segment's placement never changes once it exists, so it is cached for
-//! ever. That a segment has **no** placement is cached too, and then a read returns zeros without
-//! asking any chunkserver. Invariant: this is believed only as long as nobody else can have
-//! written. A write-attached client is the only one who can place a segment of its layer, a
-//! snapshot's layer is not written below its seq, and a read-only client of a live volume asks
-//! again after `live_layout_ttl`. (A client that was fenced and has not heard of it may still read
-//! zeros here: that is what it could have read a moment earlier. What it zeroes is confirmed by the
-//! MDS, ADR 0014.) A segment that an ancestor has is placed in the clone as well, so an unplaced
-//! segment has no ancestor's data.
+//! A segment's placement never changes, so it is cached forever. The **absence** of a placement is
+//! cached too, so that reads return zeros without asking a chunkserver. Invariant: an absence is
+//! trusted only while no other client can have written there. Only the write-attached client can
+//! place a segment of its layer. A snapshot's layer is not written below its seq. A read-only
+//! client of a live volume asks again after `live_layout_ttl`. (A client that does not yet know it
+//! is fenced may still read zeros here, as it could have a moment earlier. The MDS confirms its
+//! zeroing requests, ADR 0014.) A clone inherits its ancestors' placements, so an unplaced segment
+//! hides no ancestor's data.
 //!
-//! At most one question to the MDS is under way for reading and one for placing. Bounded by the
-//! volume's size: 256 bytes for each GiB. Absent: retries.
+//! At most one fetch and one allocation are in flight to the MDS; the caller retries. The cache
+//! takes 256 bytes per GiB of volume.
 
 use crate::mds_client::{MdsCallError, MdsClient};
 use ogee_common::clock::{self, Instant};
@@ -30,14 +29,13 @@ use std::time::Duration;
 pub(crate) type Placement = Arc<[CopysetId; CHUNKS_PER_SEGMENT as usize]>;
 
 #[derive(Debug, Clone)]
-enum Known {
+enum CachedSegment {
     Placed(Placement),
     Absent { since: Instant },
 }
 
-/// What the cache says of a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Lookup {
+pub(crate) enum LayoutLookup {
     /// The chunk lies in this copyset.
     At(CopysetId),
     /// The segment has no placement: it reads as zeros.
@@ -46,22 +44,21 @@ pub(crate) enum Lookup {
     Unknown,
 }
 
-/// The volume whose live content is read. The MDS refuses it the layout of a layer that the volume
-/// has left behind.
+/// The volume whose live content is read. The MDS refuses layout requests for a layer that this
+/// volume no longer uses.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LiveVolume {
     pub(crate) volume: VolumeId,
-    /// How long "no placement" is believed.
+    /// How long the absence of a placement is cached.
     pub(crate) absent_ttl: Duration,
 }
 
-/// See the module's documentation.
 #[derive(Debug)]
 pub(crate) struct LayoutCache {
     layer: LayerId,
     /// Set for a client that reads a live volume while others write it.
     live: Option<LiveVolume>,
-    segments: RwLock<HashMap<u32, Known>>,
+    segments: RwLock<HashMap<u32, CachedSegment>>,
     asking: tokio::sync::Mutex<()>,
     placing: tokio::sync::Mutex<()>,
 }
@@ -73,52 +70,52 @@ impl LayoutCache {
         Self { layer, live, segments: RwLock::default(), asking, placing }
     }
 
-    /// Whether it is that of a live volume which others write.
+    /// Whether this client reads a live volume that others may write.
     pub(crate) const fn is_live(&self) -> bool {
         self.live.is_some()
     }
 
-    /// What is known of a chunk.
-    pub(crate) fn lookup(&self, chunk: ChunkIndex) -> Lookup {
+    pub(crate) fn lookup(&self, chunk: ChunkIndex) -> LayoutLookup {
         let segments = self.segments.read().unwrap_or_else(PoisonError::into_inner);
         match segments.get(&segment_of(chunk).0) {
-            Some(Known::Placed(placement)) => Lookup::At(placement[slot_in_segment(chunk)]),
-            Some(Known::Absent { since })
+            Some(CachedSegment::Placed(placement)) => {
+                LayoutLookup::At(placement[slot_in_segment(chunk)])
+            }
+            Some(CachedSegment::Absent { since })
                 if self.live.is_none_or(|live| since.elapsed() < live.absent_ttl) =>
             {
-                Lookup::Unplaced
+                LayoutLookup::Unplaced
             }
-            _ => Lookup::Unknown,
+            _ => LayoutLookup::Unknown,
         }
     }
 
-    /// Whether none of these bytes was ever written, as far as is known; false if nothing is known.
+    /// Whether the whole range is known to be unplaced, and thus was never written.
     pub(crate) fn is_unplaced(&self, bytes: std::ops::Range<u64>) -> bool {
         let chunk_of = |byte: u64| u32::try_from(byte / u64::from(CHUNK_BYTES)).unwrap_or(u32::MAX);
         let (first, last) = (chunk_of(bytes.start), chunk_of(bytes.end.saturating_sub(1)));
         let step = CHUNKS_PER_SEGMENT as usize;
         let in_segments = (first - first % CHUNKS_PER_SEGMENT..=last).step_by(step);
-        in_segments.into_iter().all(|chunk| self.lookup(ChunkIndex(chunk)) == Lookup::Unplaced)
+        in_segments
+            .into_iter()
+            .all(|chunk| self.lookup(ChunkIndex(chunk)) == LayoutLookup::Unplaced)
     }
 
-    /// Asks the MDS for the segment of `chunk` and its neighbours, and returns the copysets it
-    /// named.
-    ///
-    /// # Errors
-    /// Those of the call; `invalid-argument` for an answer that makes no sense.
+    /// Fetches the segment of `chunk` and its neighbours, and returns their copysets. A malformed
+    /// reply gives `invalid-argument`.
     pub(crate) async fn fetch(
         &self,
         mds: &MdsClient,
         chunk: ChunkIndex,
     ) -> Result<Vec<CopysetId>, MdsCallError> {
         let _one_at_a_time = self.asking.lock().await;
-        if self.lookup(chunk) != Lookup::Unknown {
+        if self.lookup(chunk) != LayoutLookup::Unknown {
             return Ok(Vec::new());
         }
         let segment = segment_of(chunk).0;
         let first = segment - segment % LAYOUT_PREFETCH_SEGMENTS;
         let before = first.checked_sub(1).map(|segment| ChunkIndex(segment * CHUNKS_PER_SEGMENT));
-        let is_sparse = before.is_some_and(|chunk| self.lookup(chunk) == Lookup::Unplaced);
+        let is_sparse = before.is_some_and(|chunk| self.lookup(chunk) == LayoutLookup::Unplaced);
         let count = if is_sparse { LAYOUT_SPARSE_SEGMENTS } else { LAYOUT_PREFETCH_SEGMENTS };
         let volume = self.live.map_or(0, |live| live.volume.0);
         let (layer, live) = (self.layer.0, self.is_live());
@@ -126,12 +123,10 @@ impl LayoutCache {
         self.ask(mds, request).await
     }
 
-    /// Asks the MDS for `range` as the writer of this layer, whatever is known, and returns the
-    /// copysets it named.
+    /// Fetches `range` as the layer's writer, bypassing the cache, and returns its copysets.
     ///
     /// # Errors
-    /// Those of the call: `fenced` when `epoch` is not the current attach; `invalid-argument` for
-    /// an answer that makes no sense.
+    /// `fenced` if `epoch` is not the current attach; `invalid-argument` for a malformed reply.
     pub(crate) async fn confirm(
         &self,
         mds: &MdsClient,
@@ -159,48 +154,47 @@ impl LayoutCache {
         Ok(copysets)
     }
 
-    /// Takes over the placements that another cache of the same layer knows: they never change.
-    /// That a segment has none is not taken over.
+    /// Copies the placements from another cache of the same layer. Absences may be stale and are
+    /// not copied.
     pub(crate) fn learn_from(&self, other: &Self) {
         if self.layer == other.layer {
             let known = other.segments.read().unwrap_or_else(PoisonError::into_inner);
             let placed = known.iter().filter_map(|(index, known)| match known {
-                Known::Placed(placement) => Some((*index, Known::Placed(Arc::clone(placement)))),
-                Known::Absent { .. } => None,
+                CachedSegment::Placed(placement) => {
+                    Some((*index, CachedSegment::Placed(Arc::clone(placement))))
+                }
+                CachedSegment::Absent { .. } => None,
             });
             self.segments.write().unwrap_or_else(PoisonError::into_inner).extend(placed);
         }
     }
 
-    /// The copysets of the segments that are known, each once, at most `max`.
+    /// Up to `max` distinct copysets of the cached segments.
     pub(crate) fn copysets(&self, max: usize) -> Vec<CopysetId> {
         let segments = self.segments.read().unwrap_or_else(PoisonError::into_inner);
         let mut found = BTreeSet::new();
         for known in segments.values() {
-            if let Known::Placed(placement) = known {
+            if let CachedSegment::Placed(placement) = known {
                 found.extend(placement.iter().map(|copyset| copyset.0));
             }
         }
         found.into_iter().take(max).map(CopysetId).collect()
     }
 
-    /// Takes over what was asked at `since`: of the segments in `range`, those in `placed` have a
-    /// placement.
+    /// Stores the reply to a query sent at `since`. Segments of `range` not in `placed` are absent.
     fn merge(&self, range: std::ops::Range<u32>, placed: Vec<(u32, Placement)>, since: Instant) {
         let mut segments = self.segments.write().unwrap_or_else(PoisonError::into_inner);
         for index in range {
-            // A placement that was made while the question was under way is not forgotten.
-            if !matches!(segments.get(&index), Some(Known::Placed(_))) {
-                segments.insert(index, Known::Absent { since });
+            // Keep a placement that was made while the query was in flight.
+            if !matches!(segments.get(&index), Some(CachedSegment::Placed(_))) {
+                segments.insert(index, CachedSegment::Absent { since });
             }
         }
-        segments.extend(placed.into_iter().map(|(index, p)| (index, Known::Placed(p))));
+        segments.extend(placed.into_iter().map(|(index, p)| (index, CachedSegment::Placed(p))));
     }
 
-    /// Gives the segment of `chunk` a placement, and returns its copysets.
-    ///
-    /// # Errors
-    /// Those of the call; `invalid-argument` for an answer that makes no sense.
+    /// Places the segment of `chunk` and returns its copysets. A malformed reply gives
+    /// `invalid-argument`.
     pub(crate) async fn place(
         &self,
         mds: &MdsClient,
@@ -209,7 +203,7 @@ impl LayoutCache {
         chunk: ChunkIndex,
     ) -> Result<Vec<CopysetId>, MdsCallError> {
         let _one_at_a_time = self.placing.lock().await;
-        if matches!(self.lookup(chunk), Lookup::At(_)) {
+        if matches!(self.lookup(chunk), LayoutLookup::At(_)) {
             return Ok(Vec::new());
         }
         let SegmentIndex(index) = segment_of(chunk);
@@ -225,11 +219,11 @@ impl LayoutCache {
             placed.into_iter().next().ok_or_else(|| malformed("the segment is missing"))?;
         let copysets = placement.to_vec();
         let mut segments = self.segments.write().unwrap_or_else(PoisonError::into_inner);
-        segments.insert(index, Known::Placed(placement));
+        segments.insert(index, CachedSegment::Placed(placement));
         Ok(copysets)
     }
 
-    /// The placements in an answer, if it is about this layer and complete.
+    /// Validates a reply and returns its placements.
     fn check(
         &self,
         layout: &mds::Layout,
@@ -298,9 +292,9 @@ mod tests {
             (ChunkIndex(3 * CHUNKS_PER_SEGMENT), ChunkIndex(4 * CHUNKS_PER_SEGMENT));
         assert_eq!(
             (writer.lookup(chunk), writer.lookup(other)),
-            (Lookup::At(CopysetId(9)), Lookup::Unknown)
+            (LayoutLookup::At(CopysetId(9)), LayoutLookup::Unknown)
         );
-        assert_eq!(stranger.lookup(chunk), Lookup::Unknown);
+        assert_eq!(stranger.lookup(chunk), LayoutLookup::Unknown);
     }
 
     #[test]
@@ -309,16 +303,16 @@ mod tests {
         let (chunk, other) =
             (ChunkIndex(3 * CHUNKS_PER_SEGMENT), ChunkIndex(4 * CHUNKS_PER_SEGMENT));
         let for_ever = LayoutCache::new(LayerId(7), None);
-        assert_eq!(for_ever.lookup(chunk), Lookup::Unknown);
+        assert_eq!(for_ever.lookup(chunk), LayoutLookup::Unknown);
         for_ever.merge(0..64, vec![(3, placement)], clock::now());
         // An older answer comes late.
         for_ever.merge(0..64, Vec::new(), clock::now());
         assert_eq!(
             (for_ever.lookup(chunk), for_ever.lookup(other)),
-            (Lookup::At(CopysetId(9)), Lookup::Unplaced)
+            (LayoutLookup::At(CopysetId(9)), LayoutLookup::Unplaced)
         );
         let for_a_moment = LayoutCache::new(LayerId(7), Some(SHORT));
         for_a_moment.merge(0..64, Vec::new(), clock::now());
-        assert_eq!(for_a_moment.lookup(other), Lookup::Unknown);
+        assert_eq!(for_a_moment.lookup(other), LayoutLookup::Unknown);
     }
 }

@@ -1,30 +1,27 @@
-//! The backup below an open volume: its blocks, fetched once for all who wait, and offered to be
-//! pasted.
+//! Fetches blocks of the backup below an open volume and offers them for pasting.
 //!
-//! Made by `below.rs` for a volume that stands on a backup, used by `thin.rs` and `ahead.rs`.
-//! Invariants: what comes out was proved by the source; content is kept in `block_cache.rs`, which
-//! all volumes of the process share, and so is who fetches what; the blocks in flight are bounded
-//! by what the front ends have in flight; offers are bounded and dropped when nobody keeps up,
-//! because the hydrator comes by anyway. A repository that does not answer makes IO wait without
-//! end, as a copyset without quorum does: the policy's timeout is the caller's. A damaged block is
-//! an error of its read, at once.
+//! Created by `below.rs`, used by `thin.rs` and `ahead.rs`. Invariants:
+//! - The source has verified all content. Volumes share content and fetches via `block_cache.rs`.
+//! - The front ends' IO in flight bounds the blocks in flight.
+//! - Offers are dropped when their queue is full; the hydrator pastes those blocks later.
+//! - An unresponsive repository blocks IO until the caller's timeout, like a copyset without
+//!   quorum. A damaged block fails its read immediately.
 //!
 //! # When the layer is complete
 //!
-//! Once every page with data is in the layer, the MDS drops its row, and the backup may be removed.
-//! A client that opened the volume before learns of it from the state of its attach (`watch.rs`),
-//! or asks when the backup fails or hangs: **no error and no endless wait comes from a backup that
-//! the volume does not need any more**. Then nothing is made of what was missing in an earlier
-//! answer of a copyset: the caller asks the copyset again, whose answer from now on holds all that
-//! the backup had. That the row is gone proves this only while the layer that is read is there: a
-//! volume that is deleted loses the row at once and its content later, so the MDS is asked for that
-//! layer, after the row. Then the row cannot have gone with its layer: what is read stood on it.
+//! Once the layer has every page with data, the MDS drops its backup record, and the backup may be
+//! deleted. An attached client learns this from `watch.rs`, or asks the MDS when the backup fails
+//! or hangs. **A backup that is no longer needed never causes an error or an endless wait.** The
+//! caller then discards the copyset's earlier reply and asks again, because the copyset now has all
+//! of the backup's data.
 //!
-//! Absent: what is missing, and pasting.
+//! A missing record proves completion only if the layer being read still exists: a deleted volume
+//! loses the record at once and its content later. So we ask for the record first and then for that
+//! layer. If it exists, so does the backup's layer below it, and no deletion removed the record.
 
-use crate::ahead::Ahead;
+use crate::ahead::PrefetchHints;
 use crate::attachment::Attachment;
-use crate::attempt::Failure;
+use crate::attempt::IoFailure;
 use crate::backup::{BackupError, BackupErrorKind, BackupParent, BackupSource, BlockDigest};
 use crate::block_cache::{BlockCache, BlockKey};
 use crate::block_device::IoErrorKind;
@@ -48,64 +45,62 @@ use tokio::task::JoinHandle;
 /// The content of a block; `None`: zeros.
 pub(crate) type Block = Option<Bytes>;
 
-/// What the backup holds, or that nobody needs it any more.
+/// An answer from the backup, unless the backup is no longer needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Told<T> {
-    /// The backup's word.
+pub(crate) enum BackupAnswer<T> {
     Held(T),
     /// The layer is complete; see the module's documentation.
     Complete,
 }
 
-/// What the MDS says of the layer.
+/// The layer's state according to the MDS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Standing {
-    /// It stands on the backup.
+enum RestoreStatus {
+    /// The layer still needs the backup.
     OnBackup,
-    /// It is complete.
     Complete,
     /// No answer.
     Unknown,
 }
 
-/// One log line for each so many failed attempts in a row.
+/// Log once per this many consecutive failures.
 const LOG_EVERY: u32 = 16;
 
-/// See the module's documentation.
+/// The backup below an open volume.
 #[derive(Debug)]
-pub(crate) struct Lazy {
+pub(crate) struct LazyBackup {
     pub(crate) parent: BackupParent,
     source: Arc<dyn BackupSource>,
-    /// Where the source's work runs: not on a thread that serves a virtqueue.
+    /// Runs the source's work, to keep it off the threads that serve virtqueues.
     control: Handle,
     cache: Arc<BlockCache>,
     /// The repository's name, for the cache.
     repository: Arc<str>,
-    pub(crate) ahead: Ahead,
+    pub(crate) ahead: PrefetchHints,
     offers: mpsc::Sender<u64>,
     /// Blocks that were pasted from here, or are about to be.
     offered: Mutex<HashSet<u64>>,
-    /// The MDS has said that the layer is complete; never taken back.
+    /// Set when the MDS reports that the layer is complete; never cleared.
     complete: AtomicBool,
-    /// When the MDS was asked last, and what it said; locked while it is asked.
-    asked: tokio::sync::Mutex<Option<(Instant, Standing)>>,
+    /// Time and result of the last MDS query. Locked during a query.
+    asked: tokio::sync::Mutex<Option<(Instant, RestoreStatus)>>,
 }
 
 fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
     m.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A task that ends with who waits for it.
-struct Owned<T>(JoinHandle<T>);
+/// Aborts a task when its waiter is dropped.
+struct OwnedTask<T>(JoinHandle<T>);
 
-impl<T> Drop for Owned<T> {
+impl<T> Drop for OwnedTask<T> {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
-impl Lazy {
-    /// The backup below a volume, and where its offers come out.
+impl LazyBackup {
+    /// Also returns the queue of blocks offered for pasting.
     pub(crate) fn new(
         parent: BackupParent,
         source: Arc<dyn BackupSource>,
@@ -138,12 +133,11 @@ impl Lazy {
         offset < self.parent.size_bytes && !self.is_complete()
     }
 
-    /// Whether the MDS has said so.
     pub(crate) fn is_complete(&self) -> bool {
         self.complete.load(Ordering::Acquire)
     }
 
-    /// The MDS says that the layer is complete: the backup is asked for nothing any more.
+    /// Records that the layer is complete, so that the backup is no longer read.
     pub(crate) fn complete(&self) {
         if !self.complete.swap(true, Ordering::AcqRel) {
             tracing::info!(target: "controlpath", layer = self.parent.layer.0, backup = self.parent.backup, "the volume needs its backup no more");
@@ -164,27 +158,32 @@ impl Lazy {
         BlockKey { repository: self.repository.clone(), digest, len: self.parent.block_len(block) }
     }
 
-    /// The content of a block for a guest; waits as long as the repository does not answer.
+    /// Reads a block for a guest. Retries until the repository replies.
     ///
     /// # Errors
-    /// `Corrupt` when it is damaged; what the gate says when the volume is closed.
-    pub(crate) async fn block(&self, at: &Attachment, block: u64) -> Result<Told<Block>, Failure> {
+    /// `Corrupt` if the block is damaged; the gate's error if the volume is closed.
+    pub(crate) async fn block(
+        &self,
+        at: &Attachment,
+        block: u64,
+    ) -> Result<BackupAnswer<Block>, IoFailure> {
         if let Some(content) = self.cached(block) {
-            return Ok(Told::Held(content));
+            return Ok(BackupAnswer::Held(content));
         }
         let _others_yield = self.ahead.wait();
         self.fetch(at, block).await
     }
 
-    /// The same for who fetches ahead.
-    ///
-    /// # Errors
-    /// The same.
-    pub(crate) async fn fetch(&self, at: &Attachment, block: u64) -> Result<Told<Block>, Failure> {
+    /// Like `block`, but does not slow down prefetching.
+    pub(crate) async fn fetch(
+        &self,
+        at: &Attachment,
+        block: u64,
+    ) -> Result<BackupAnswer<Block>, IoFailure> {
         let digest = match self.digest(at, block).await? {
-            Told::Held(Some(digest)) => digest,
-            Told::Held(None) => return Ok(Told::Held(None)),
-            Told::Complete => return Ok(Told::Complete),
+            BackupAnswer::Held(Some(digest)) => digest,
+            BackupAnswer::Held(None) => return Ok(BackupAnswer::Held(None)),
+            BackupAnswer::Complete => return Ok(BackupAnswer::Complete),
         };
         let key = self.key(block, digest);
         let turn = self.cache.turn(&key);
@@ -194,45 +193,46 @@ impl Lazy {
             // Another volume fetches it, and may need the backup for longer than this one.
             complete = Box::pin(self.until_complete(at)) => {
                 complete?;
-                return Ok(Told::Complete);
+                return Ok(BackupAnswer::Complete);
             }
         };
         if let Some(content) = self.cache.get(&key) {
-            return Ok(Told::Held(Some(content)));
+            return Ok(BackupAnswer::Held(Some(content)));
         }
         let told =
             self.patiently(at, block, |source| async move { source.block(block).await }).await?;
-        if let Told::Held(Some(content)) = &told {
+        if let BackupAnswer::Held(Some(content)) = &told {
             self.cache.insert(key, content.clone());
         }
         Ok(told)
     }
 
-    /// Whether a block holds anything but zeros; waits as [`Lazy::block`].
-    ///
-    /// # Errors
-    /// The same.
+    /// Whether a block has any non-zero data. Retries and fails like [`LazyBackup::block`].
     pub(crate) async fn holds_data(
         &self,
         at: &Attachment,
         block: u64,
-    ) -> Result<Told<bool>, Failure> {
+    ) -> Result<BackupAnswer<bool>, IoFailure> {
         Ok(match self.digest(at, block).await? {
-            Told::Held(digest) => Told::Held(digest.is_some()),
-            Told::Complete => Told::Complete,
+            BackupAnswer::Held(digest) => BackupAnswer::Held(digest.is_some()),
+            BackupAnswer::Complete => BackupAnswer::Complete,
         })
     }
 
-    async fn digest(&self, at: &Attachment, block: u64) -> Result<Told<BlockDigest>, Failure> {
+    async fn digest(
+        &self,
+        at: &Attachment,
+        block: u64,
+    ) -> Result<BackupAnswer<BlockDigest>, IoFailure> {
         match self.source.known_digest(block) {
-            Some(digest) => Ok(Told::Held(digest)),
+            Some(digest) => Ok(BackupAnswer::Held(digest)),
             None => {
                 self.patiently(at, block, |source| async move { source.digest(block).await }).await
             }
         }
     }
 
-    /// The blocks of the boot profile, in their order; one that cannot be read is a pity.
+    /// The blocks of the boot profile, in order. Empty if the profile cannot be read.
     pub(crate) async fn profile(&self) -> Vec<u64> {
         self.source.profile().await.unwrap_or_else(|error| {
             let why: &dyn std::error::Error = &error;
@@ -246,7 +246,7 @@ impl Lazy {
         at: &Attachment,
         block: u64,
         ask: impl Fn(Arc<dyn BackupSource>) -> F,
-    ) -> Result<Told<T>, Failure>
+    ) -> Result<BackupAnswer<T>, IoFailure>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, BackupError>> + Send + 'static,
@@ -255,37 +255,40 @@ impl Lazy {
         loop {
             at.gate.check()?;
             if self.is_complete() {
-                return Ok(Told::Complete);
+                return Ok(BackupAnswer::Complete);
             }
-            let mut work = Owned(self.control.spawn(ask(self.source.clone())));
+            let mut work = OwnedTask(self.control.spawn(ask(self.source.clone())));
             let done = tokio::select! {
                 biased;
                 done = &mut work.0 => done,
-                // A server that takes its time over a refusal, or a folder that hangs.
+                // The server may be slow to refuse, or the repository's file system may hang.
                 complete = Box::pin(self.until_complete(at)) => {
                     complete?;
-                    return Ok(Told::Complete);
+                    return Ok(BackupAnswer::Complete);
                 }
             };
             let error = match done {
-                Ok(Ok(answer)) => return Ok(Told::Held(answer)),
+                Ok(Ok(answer)) => return Ok(BackupAnswer::Held(answer)),
                 Ok(Err(error)) => error,
                 // The control thread ends with the cluster.
                 Err(_) => return Err(IoErrorKind::Closed.into()),
             };
             let BackupParent { repository, backup, .. } = &self.parent;
             let is_damaged = error.kind == BackupErrorKind::Damaged;
-            // What is damaged may have been collected since the layer is complete: only a younger
-            // answer says that it was not.
+            // The backup may look damaged because it was collected after the layer became complete.
+            // Only an MDS reply newer than the failure rules that out.
             let since = if is_damaged { clock::now() } else { clock::now() - LAZY_ASK_EVERY };
             let standing = Box::pin(self.standing(at, since)).await?;
-            if standing == Standing::Complete {
-                return Ok(Told::Complete);
+            if standing == RestoreStatus::Complete {
+                return Ok(BackupAnswer::Complete);
             }
-            if is_damaged && standing == Standing::OnBackup {
+            if is_damaged && standing == RestoreStatus::OnBackup {
                 let why: &dyn std::error::Error = &error;
                 tracing::error!(target: "datapath", repository, backup, block, error = why, "the backup below the volume is damaged");
-                return Err(Failure { kind: IoErrorKind::Corrupt, source: Some(Box::new(error)) });
+                return Err(IoFailure {
+                    kind: IoErrorKind::Corrupt,
+                    source: Some(Box::new(error)),
+                });
             }
             if failures.is_multiple_of(LOG_EVERY) {
                 let why: &dyn std::error::Error = &error;
@@ -298,21 +301,21 @@ impl Lazy {
     }
 
     /// Waits until the MDS says that the layer is complete.
-    async fn until_complete(&self, at: &Attachment) -> Result<(), Failure> {
+    async fn until_complete(&self, at: &Attachment) -> Result<(), IoFailure> {
         loop {
             tokio::time::sleep(LAZY_ASK_EVERY).await;
-            if self.standing(at, clock::now() - LAZY_ASK_EVERY).await? == Standing::Complete {
+            if self.standing(at, clock::now() - LAZY_ASK_EVERY).await? == RestoreStatus::Complete {
                 return Ok(());
             }
         }
     }
 
-    /// What the MDS said of the layer at `since` or later; asked once for all who wait.
-    async fn standing(&self, at: &Attachment, since: Instant) -> Result<Standing, Failure> {
+    /// The layer's state at `since` or later. Concurrent callers share one MDS query.
+    async fn standing(&self, at: &Attachment, since: Instant) -> Result<RestoreStatus, IoFailure> {
         let answer = async {
             let mut asked = self.asked.lock().await;
             if self.is_complete() {
-                return Ok(Standing::Complete);
+                return Ok(RestoreStatus::Complete);
             }
             if let Some((_, known)) = asked.filter(|(when, _)| *when >= since) {
                 return Ok(known);
@@ -320,16 +323,16 @@ impl Lazy {
             let begun = clock::now();
             let standing = self.ask(at).await?;
             *asked = Some((begun, standing));
-            if standing == Standing::Complete {
+            if standing == RestoreStatus::Complete {
                 self.complete();
             }
             Ok(standing)
         };
-        tokio::time::timeout(LAZY_ASK_TIMEOUT, answer).await.unwrap_or(Ok(Standing::Unknown))
+        tokio::time::timeout(LAZY_ASK_TIMEOUT, answer).await.unwrap_or(Ok(RestoreStatus::Unknown))
     }
 
-    /// Asks the MDS for the row, and, if that is gone, whether the layer that is read is there.
-    async fn ask(&self, at: &Attachment) -> Result<Standing, Failure> {
+    /// Asks the MDS for the backup record and, if that is gone, whether our layer still exists.
+    async fn ask(&self, at: &Attachment) -> Result<RestoreStatus, IoFailure> {
         let mds = &at.cluster.mds;
         let bottom = self.parent.layer.0;
         let list = match mds
@@ -340,14 +343,14 @@ impl Lazy {
             Err(error) => {
                 tracing::debug!(target: "controlpath", layer = bottom, %error, "ask whether the volume stands on its backup");
                 return Ok(if error.kind.passes() {
-                    Standing::Unknown
+                    RestoreStatus::Unknown
                 } else {
-                    Standing::OnBackup
+                    RestoreStatus::OnBackup
                 });
             }
         };
         if list.parents.iter().any(|parent| parent.layer == bottom) {
-            return Ok(Standing::OnBackup);
+            return Ok(RestoreStatus::OnBackup);
         }
         let (layer, volume, epoch) = (at.info.layer.0, at.info.volume.0, at.info.epoch.0);
         match mds
@@ -361,13 +364,12 @@ impl Lazy {
             })
             .await
         {
-            Ok(_) => Ok(Standing::Complete),
-            Err(error) => at.judge_mds(error).map(|()| Standing::Unknown),
+            Ok(_) => Ok(RestoreStatus::Complete),
+            Err(error) => at.judge_mds(error).map(|()| RestoreStatus::Unknown),
         }
     }
 
-    /// The guest has read a block that the layer lacks: it is offered to be pasted, once, and its
-    /// neighbours are fetched.
+    /// Offers a missing block that the guest has read for pasting, once. Prefetches its neighbours.
     pub(crate) fn offer(&self, block: u64) {
         if self.claim(block) && self.offers.try_send(block).is_err() {
             self.disclaim(block);
@@ -376,7 +378,7 @@ impl Lazy {
         self.ahead.note(block, follows);
     }
 
-    /// Whether the caller is the first who is to paste a block.
+    /// Claims a block for pasting. Returns false if it is already claimed.
     pub(crate) fn claim(&self, block: u64) -> bool {
         let mut offered = lock(&self.offered);
         if offered.len() >= LAZY_OFFERS_REMEMBERED {
@@ -385,13 +387,13 @@ impl Lazy {
         offered.insert(block)
     }
 
-    /// A block that was claimed is not pasted.
+    /// Releases the claim on a block that was not pasted.
     pub(crate) fn disclaim(&self, block: u64) {
         lock(&self.offered).remove(&block);
     }
 }
 
-impl Drop for Lazy {
+impl Drop for LazyBackup {
     fn drop(&mut self) {
         if !self.is_complete() {
             self.cache.leave();

@@ -1,10 +1,9 @@
 //! Client SDK of Ogee: [`Cluster`] (the control plane), [`Volume`] (an open volume) and the
 //! [`BlockDevice`] trait that front ends are written against.
 //!
-//! Used by vhost-blk, nbd, snapclone and the command line. Invariants:
-//! `docs/internals/invariants.md`; the arguments for them are in the module docs of `session.rs`
-//! (order of retries), `gate.rs` (exact snapshots), `fence.rs` (one writer) and `token_bucket.rs`
-//! (limits). Absent: virtio, NBD, files.
+//! Used by vhost-blk, nbd, snapclone and the command line. `docs/internals/invariants.md` lists the
+//! invariants. The arguments for them are in `session.rs` (order of retries), `gate.rs` (exact
+//! snapshots), `fence.rs` (one writer) and `token_bucket.rs` (limits).
 
 mod ahead;
 mod attachment;

@@ -1,9 +1,8 @@
-//! The rpcs of the MDS, one method each, with the messages of `mds.proto`.
+//! One method per MDS rpc, using the messages of `mds.proto`.
 //!
-//! Used by the command line and by the volume. Invariant: a mutation is carried out once, however
-//! often it has to be asked for, and its answer is that of the attempt which did it: each call has
-//! a number that its repetitions share. Making a snapshot is the exception. If its repetition finds
-//! the name taken, it gives the snapshot that is there.
+//! Invariant: a mutation in `slow_rpcs!` runs once, however often it is retried. All attempts share
+//! a request number, and the MDS returns the reply of the attempt that ran. Snapshot creation is
+//! the exception: a retry that finds the name taken returns the existing snapshot.
 
 use crate::mds_client::{MdsCallError, MdsClient};
 use ogee_common::id::VolumeId;
@@ -19,9 +18,6 @@ macro_rules! rpcs {
         impl MdsClient {
             $(
                 $(#[$doc])*
-                ///
-                /// # Errors
-                /// [`MdsCallError`]; its kind says what to do.
                 $vis async fn $name(&self, request: $request) -> Result<$reply, MdsCallError> {
                     self.call(stringify!($name), move |mut client| {
                         let request = request.clone();
@@ -59,83 +55,78 @@ rpcs! {
     pub list_volumes(m::ListVolumesRequest) -> m::ListVolumesReply;
     /// Grows a volume; an equal size is no error.
     pub extend_volume(m::ExtendVolumeRequest) -> m::Volume;
-    /// Sets some of the limits of a volume; an attached client hears of it at once. Repeating it is
-    /// no error.
+    /// Sets some of a volume's limits and notifies its client immediately. Idempotent.
     pub set_volume_limits(m::SetVolumeLimitsRequest) -> m::Volume;
-    /// Has a volume copy what it reads from its ancestors, in the background, or stops that;
-    /// repeating either is no error.
+    /// Starts or stops copying the ancestors' data into a volume in the background. Idempotent.
     pub flatten_volume(m::FlattenVolumeRequest) -> m::Volume;
     /// The snapshots of a volume, oldest first.
     pub list_snapshots(m::ListSnapshotsRequest) -> m::ListSnapshotsReply;
-    /// Attaches a volume or snapshot. [`crate::Volume::open`] does this and everything that belongs
-    /// to it.
+    /// Attaches a volume or snapshot. [`crate::Volume::open`] calls this and sets up the IO path.
     pub attach_volume(m::AttachVolumeRequest) -> m::AttachGrant;
-    /// Gives up an attach. [`crate::Volume::detach`] does this when all IO is done.
+    /// Releases an attach. [`crate::Volume::detach`] calls this when all IO is done.
     pub detach_volume(m::DetachVolumeRequest) -> m::Empty;
     /// The event stream of an attach.
     pub(crate) watch_attach(m::WatchAttachRequest) -> tonic::Streaming<m::AttachEvent>;
-    /// Says that all writes are held and drained.
+    /// Reports that all writes are held and drained.
     pub(crate) ack_hold(m::AckHoldRequest) -> m::Empty;
     /// The placement of a range of segments.
     pub get_layout(m::GetLayoutRequest) -> m::Layout;
     /// Gives a segment its placement, if it has none.
     pub allocate_segment(m::AllocateSegmentRequest) -> m::Layout;
-    /// Says that nobody needs a replica that the metadata does not know: its chunkserver deletes
-    /// it.
+    /// Tells a chunkserver to delete a replica that the metadata does not know.
     pub delete_orphan(m::Orphan) -> m::Empty;
     /// A page of a copy of the whole metadata.
     pub copy_metadata(m::CopyMetadataRequest) -> m::CopyMetadataReply;
-    /// Has chunkservers report what they know to a recovery of the metadata; repeated, it says how
-    /// far that is.
+    /// Asks chunkservers to report their state for a metadata recovery. Call again for progress.
     pub gather_recovery(m::GatherRecoveryRequest) -> m::RecoveryState;
-    /// Gives a recovery a piece of a copy of the metadata.
+    /// Uploads one piece of a metadata copy for a recovery.
     pub offer_copy(m::CopyPiece) -> m::OfferCopyReply;
-    /// Gives a chunkserver up, or takes it back.
+    /// Marks a chunkserver as out, or as back in.
     pub set_out(m::SetOutRequest) -> m::Empty;
     /// Whether every copyset would keep a majority without some chunkservers.
     pub check_stop(m::CheckStopRequest) -> m::CheckStopReply;
-    /// Which build each daemon is of; or finalises an upgrade. Repeating it is no error.
+    /// Reports each daemon's build, or finalises an upgrade. Idempotent.
     pub upgrade_cluster(m::UpgradeClusterRequest) -> m::ClusterVersions;
-    /// Has replicas move only for rebuilds, or for balance again; repeating it is no error.
+    /// Pauses or resumes rebalancing; rebuilds continue. Idempotent.
     pub pause_rebalance(m::PauseRebalanceRequest) -> m::Empty;
     /// Forgets a chunkserver that is out and has no replicas.
     pub remove_chunkserver(m::RemoveChunkserverRequest) -> m::Empty;
-    /// Takes a node of the MDS out for good; repeating it is no error.
+    /// Removes an MDS node permanently. Idempotent.
     pub remove_mds_node(m::RemoveMdsNodeRequest) -> m::Empty;
-    /// Has chunkservers scrub their data, or stop.
+    /// Starts or stops a scrub on chunkservers.
     pub order_scrub(m::OrderScrubRequest) -> m::OrderScrubReply;
-    /// Makes a service task; with a key that is known already, the one that it made.
+    /// Creates a service task, or returns the existing one with the same key.
     pub create_service_task(m::CreateServiceTaskRequest) -> m::ServiceTask;
     /// A service task.
     pub stat_service_task(m::ServiceTaskRequest) -> m::ServiceTask;
     /// One page of the service tasks, in the order of their ids.
     pub list_service_tasks(m::ListServiceTasksRequest) -> m::ServiceTaskList;
-    /// Wishes that a service task be given up; no error if it has ended.
+    /// Requests cancellation of a service task. Succeeds if the task has already ended.
     pub cancel_service_task(m::ServiceTaskRequest) -> m::ServiceTask;
-    /// Takes a service task that nobody is at. If the answer is lost the task is free again after
-    /// its lease.
+    /// Claims an unowned service task. If the reply is lost, the task is free again after its
+    /// lease.
     pub take_service_task(m::TakeServiceTaskRequest) -> m::TakeServiceTaskReply;
-    /// Says that an owner is at a service task; refused as `fenced` if it is not its any more.
+    /// Renews the lease on a service task. Fails with `fenced` if the caller no longer owns it.
     pub renew_service_task(m::RenewServiceTaskRequest) -> m::ServiceTask;
-    /// Notes what the next owner of a service task must know.
+    /// Saves state for the next owner of a service task.
     pub note_service_task(m::NoteServiceTaskRequest) -> m::ServiceTask;
-    /// Ends a service task, or gives it back; repeating it is no error.
+    /// Ends or releases a service task. Idempotent.
     pub end_service_task(m::EndServiceTaskRequest) -> m::ServiceTask;
-    /// Has service tasks made every so often, or changes that.
+    /// Creates or updates a schedule that creates service tasks periodically.
     pub set_schedule(m::SetScheduleRequest) -> m::Schedule;
-    /// Ends that; the tasks stay.
+    /// Deletes a schedule but keeps its tasks.
     pub delete_schedule(m::DeleteScheduleRequest) -> m::Empty;
     /// One page of the schedules, in the order of their names.
     pub list_schedules(m::ListSchedulesRequest) -> m::ScheduleList;
-    /// Says that a layer needs the backup that it stands on no more; repeating it is no error.
+    /// Reports that a layer no longer needs its backup. Idempotent.
     pub complete_backup_parent(m::CompleteBackupParentRequest) -> m::Empty;
-    /// One page of the layers that stand on backups, in the order of their numbers.
+    /// One page of the layers that need a backup, ordered by id.
     pub list_backup_parents(m::ListBackupParentsRequest) -> m::BackupParentList;
-    /// Deletes something for good that is in the trash, or all of it.
+    /// Permanently deletes one item in the trash, or all of them.
     pub purge_trash(m::PurgeTrashRequest) -> m::PurgeTrashReply;
     /// Sets how long the trash keeps one volume and its snapshots.
     pub set_trash_time(m::SetTrashTimeRequest) -> m::Volume;
-    /// What a volume takes on the disks, or the whole cluster if the path is empty.
+    /// Disk usage of a volume, or of the whole cluster if the path is empty.
     pub get_space(m::GetSpaceRequest) -> m::Space;
     /// Replicas of copysets, with addresses.
     pub get_copysets(m::GetCopysetsRequest) -> m::CopysetList;
@@ -159,25 +150,24 @@ slow_rpcs! {
     create_pool_raw create_pool(m::CreatePoolRequest) -> m::Pool;
 }
 
-/// By this the MDS knows a repetition, and answers as to the first attempt.
+/// Lets the MDS recognise a retry and return the reply of the first attempt.
 fn request_number() -> MetadataValue<Ascii> {
     let digits = format!("{:016x}{:016x}", rng::nonzero_u64(), rng::nonzero_u64());
     MetadataValue::try_from(digits).expect("hex digits are ASCII")
 }
 
-/// Whether a refusal says that an earlier attempt of the same call was carried out. Only of
-/// snapshots, which hold a client's writes anew in each attempt.
+/// Whether a refusal suggests that an earlier attempt of this call succeeded. Only needed for
+/// snapshots, where each attempt holds the client's writes again.
 fn already_done(error: &MdsCallError, kind: MdsErrorKind) -> bool {
     error.outcome_unknown && error.kind == kind
 }
 
 impl MdsClient {
-    /// Makes an empty volume.
+    /// Creates an empty volume.
     ///
     /// # Errors
-    /// `already-exists`, `not-found` (parent folder or pool), `invalid-argument` (also when the MDS
-    /// is of an older build and left options out that it does not know; the volume is there then),
-    /// `limit`, `unavailable`.
+    /// `already-exists`, `not-found` (parent folder or pool), `invalid-argument` (also if an older
+    /// MDS created the volume but ignored some options), `limit`, `unavailable`.
     pub async fn create_volume(
         &self,
         request: m::CreateVolumeRequest,
@@ -210,12 +200,11 @@ impl MdsClient {
         self.delete_volume_raw(request).await.map(drop)
     }
 
-    /// As [`MdsClient::delete_volume`], whoever has the volume attached. If it is refused, that
-    /// client keeps the volume.
+    /// Like [`MdsClient::delete_volume`], even if a client has the volume attached. If the MDS
+    /// refuses, that client keeps the volume.
     ///
     /// # Errors
-    /// `not-found`, `in-use`, `wrong-owner`, `unavailable`; `invalid-argument` from an MDS of an
-    /// older build.
+    /// `not-found`, `in-use`, `wrong-owner`, `unavailable`; `invalid-argument` from an older MDS.
     pub async fn take_and_delete_volume(
         &self,
         request: m::DeleteVolumeRequest,
@@ -223,8 +212,8 @@ impl MdsClient {
         self.take_and_delete_volume_raw(request).await.map(drop)
     }
 
-    /// The volume with this number, whatever it is called now. An MDS of an older build finds
-    /// volumes by name alone: there `last_name` must still mean it.
+    /// Finds a volume by id, even after a rename. An older MDS can only search by name, so there
+    /// `last_name` must still be current.
     ///
     /// # Errors
     /// `not-found`, `unavailable`.
@@ -237,7 +226,7 @@ impl MdsClient {
         let found = self
             .call("find_volume", move |mut c| async move { c.find_volume(request).await })
             .await;
-        // The only refusal of this kind: it does not know the call.
+        // For this rpc, `InvalidArgument` can only mean that the MDS does not support it.
         let is_older = found.as_ref().is_err_and(|e| e.kind == MdsErrorKind::InvalidArgument);
         if !is_older {
             return found;
@@ -246,7 +235,7 @@ impl MdsClient {
         if found.id == volume.0 {
             return Ok(found);
         }
-        // Not gone, only renamed: once the MDS is upgraded it is found.
+        // Not `NotFound`: the volume may only be renamed, and an upgraded MDS would find it.
         let message = format!(
             "{last_name} is {} now, and an MDS of an older build cannot find {volume} by its number",
             VolumeId(found.id)
@@ -288,8 +277,8 @@ impl MdsClient {
         }
     }
 
-    /// Takes snapshots of several volumes as one cut, all or none; may hold the writes of all their
-    /// clients while the slowest of them drains. A cut that has a write has every write that was
+    /// Snapshots several volumes atomically, as one cut. May hold the writes of all their clients
+    /// until the slowest has drained. If the cut contains a write, it also contains every write
     /// acknowledged before that one began.
     ///
     /// # Errors
@@ -308,7 +297,7 @@ impl MdsClient {
         }
     }
 
-    /// The group of which all these snapshots are, if they are of one.
+    /// The group that contains all these snapshots, if there is one.
     async fn find_group(
         &self,
         members: &[m::CreateSnapshotRequest],
@@ -327,11 +316,11 @@ impl MdsClient {
         Ok(whole.then_some(m::SnapshotGroup { group, snapshots }))
     }
 
-    /// Makes a volume that stands on a backup.
+    /// Creates a volume that is lazily restored from a backup.
     ///
     /// # Errors
-    /// `already-exists`, `not-found` (pool), `invalid-argument`, `no-space`, `unavailable`; the
-    /// call is unknown to an MDS of an older build.
+    /// `already-exists`, `not-found` (pool), `invalid-argument` (also from an older MDS),
+    /// `no-space`, `unavailable`.
     pub async fn create_lazy_volume(
         &self,
         request: m::CreateLazyVolumeRequest,
@@ -361,7 +350,7 @@ impl MdsClient {
         self.clone_volume_raw(request).await
     }
 
-    /// Takes a volume back to a snapshot of it.
+    /// Rolls a volume back to one of its snapshots.
     ///
     /// # Errors
     /// `not-found`, `attached` (without `detach`), `limit`, `unavailable`.
@@ -395,7 +384,7 @@ impl MdsClient {
         self.discard_snapshot_raw(request).await
     }
 
-    /// Brings back what was deleted.
+    /// Recovers a volume or snapshot from the trash.
     ///
     /// # Errors
     /// `not-found`, `already-exists`, `limit`, `unavailable`.
@@ -406,10 +395,7 @@ impl MdsClient {
         self.recover_trash_raw(request).await
     }
 
-    /// What was deleted and can be brought back.
-    ///
-    /// # Errors
-    /// `unavailable`.
+    /// The contents of the trash.
     pub async fn list_trash(&self) -> Result<m::TrashList, MdsCallError> {
         self.call("list_trash", |mut c| async move { c.list_trash(m::Empty {}).await }).await
     }
@@ -427,9 +413,6 @@ impl MdsClient {
     }
 
     /// Every chunkserver that ever registered.
-    ///
-    /// # Errors
-    /// `unavailable`.
     pub async fn list_chunkservers(&self) -> Result<m::ChunkserverList, MdsCallError> {
         self.call(
             "list_chunkservers",
@@ -439,47 +422,32 @@ impl MdsClient {
     }
 
     /// Every pool.
-    ///
-    /// # Errors
-    /// `unavailable`.
     pub async fn list_pools(&self) -> Result<m::PoolList, MdsCallError> {
         self.call("list_pools", |mut c| async move { c.list_pools(m::Empty {}).await }).await
     }
 
-    /// Every copyset with replicas and the leader as last reported.
-    ///
-    /// # Errors
-    /// `unavailable`.
+    /// Every copyset, with its replicas and its last reported leader.
     pub async fn list_copysets(&self) -> Result<m::CopysetList, MdsCallError> {
         self.call("list_copysets", |mut c| async move { c.list_copysets(m::Empty {}).await }).await
     }
 
-    /// Replicas that move to other chunkservers.
-    ///
-    /// # Errors
-    /// `unavailable`.
+    /// Replicas that are moving to other chunkservers.
     pub async fn list_moves(&self) -> Result<m::MoveList, MdsCallError> {
         self.call("list_moves", |mut c| async move { c.list_moves(m::Empty {}).await }).await
     }
 
-    /// How replicas are spread over the disks, and what is still to move for balance.
-    ///
-    /// # Errors
-    /// `unavailable`.
+    /// How replicas are spread over the disks, and the moves still needed to balance them.
     pub async fn show_rebalance(&self) -> Result<m::Rebalance, MdsCallError> {
         self.call("show_rebalance", |mut c| async move { c.show_rebalance(m::Empty {}).await })
             .await
     }
 
-    /// Replicas on disks that the metadata does not know.
-    ///
-    /// # Errors
-    /// `unavailable`.
+    /// Replicas that exist on a disk but not in the metadata.
     pub async fn list_orphans(&self) -> Result<m::OrphanList, MdsCallError> {
         self.call("list_orphans", |mut c| async move { c.list_orphans(m::Empty {}).await }).await
     }
 
-    /// Puts recovered metadata in the place of the old, or says what that would be.
+    /// Replaces the metadata with the recovered version, or previews the result.
     ///
     /// # Errors
     /// `invalid-argument` when the metadata is current or the recovery is gone, `unavailable`.
@@ -490,27 +458,18 @@ impl MdsClient {
         self.finish_recovery_raw(request).await
     }
 
-    /// How far the scrub of each chunkserver is.
-    ///
-    /// # Errors
-    /// `unavailable`.
+    /// The scrub progress of each chunkserver.
     pub async fn list_scrubs(&self) -> Result<m::ScrubList, MdsCallError> {
         self.call("list_scrubs", |mut c| async move { c.list_scrubs(m::Empty {}).await }).await
     }
 
-    /// The cluster at a glance.
-    ///
-    /// # Errors
-    /// `unavailable`.
+    /// A summary of the cluster's state.
     pub async fn cluster_status(&self) -> Result<m::ClusterStatusReply, MdsCallError> {
         self.call("cluster_status", |mut c| async move { c.cluster_status(m::Empty {}).await })
             .await
     }
 
-    /// Every node of the MDS that there ever was.
-    ///
-    /// # Errors
-    /// [`MdsCallError`].
+    /// Every current and former MDS node.
     pub async fn list_mds_nodes(&self) -> Result<m::MdsNodeList, MdsCallError> {
         self.call("list_mds_nodes", |mut c| async move { c.list_mds_nodes(m::Empty {}).await })
             .await

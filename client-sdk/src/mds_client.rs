@@ -1,11 +1,9 @@
-//! Calls to the MDS group: finds the leader, follows redirects, tries the other nodes, retries with
-//! a deadline.
+//! Calls the MDS group: finds the leader, follows redirects, and retries until a deadline.
 //!
-//! Used by the volume's control task, by the IO path for layouts, and by the command line.
-//! Invariants: every call ends within [`MDS_CALL_TIMEOUT`]; a refusal by the leader is returned at
-//! once and never retried; a call whose outcome is unknown is repeated (the MDS's operations are
-//! idempotent or tell by their refusal that they were carried out, see `mds_calls.rs`). All calls
-//! run on the control thread, so they may be awaited from any runtime. Absent: what calls mean.
+//! Invariants: no attempt starts after [`MDS_CALL_TIMEOUT`]. A refusal by the leader is returned
+//! immediately and never retried. A call with an unknown outcome is retried: MDS operations are
+//! idempotent, or their refusal shows that they already ran (see `mds_calls.rs`). All calls run on
+//! the control thread, so any runtime can await them.
 
 use ogee_common::clock;
 use ogee_common::limits::{
@@ -30,11 +28,11 @@ const REDIRECTS_MAX: u32 = 3;
 #[derive(Debug, thiserror::Error)]
 #[error("{rpc}: {} ({message})", kind.as_str())]
 pub struct MdsCallError {
-    /// What a program can act on.
+    /// The machine-readable category.
     pub kind: MdsErrorKind,
     /// The rpc, in snake case.
     pub rpc: &'static str,
-    /// A sentence for people, from the MDS.
+    /// A human-readable message from the MDS.
     pub message: String,
     /// Whether an attempt may have been carried out although the call failed.
     pub outcome_unknown: bool,
@@ -56,20 +54,20 @@ struct Nodes {
 }
 
 #[derive(Debug)]
-struct Inner {
-    /// Addresses that it was made with: they stay, whatever it is told.
+struct MdsClientInner {
+    /// The configured addresses. They are kept even if the MDS reports others.
     configured: Vec<String>,
     control: Handle,
     network: Network,
     nodes: Mutex<Nodes>,
 }
 
-/// The asking side of the control plane. Clones share connections and the leader's address.
+/// The control plane client. Clones share connections and the leader's address.
 #[derive(Debug, Clone)]
-pub struct MdsClient(Arc<Inner>);
+pub struct MdsClient(Arc<MdsClientInner>);
 
-/// A call that nobody waits for any more ends: an acknowledgement that is retried after its hold is
-/// over would be a lie.
+/// Cancels a call when its caller is dropped. Otherwise a retry could acknowledge a hold that has
+/// already ended.
 struct AbortOnDrop<T>(JoinHandle<T>);
 
 impl<T> Drop for AbortOnDrop<T> {
@@ -78,15 +76,15 @@ impl<T> Drop for AbortOnDrop<T> {
     }
 }
 
-/// What a person is told when no node knows a call.
+/// The error message when no node supports an rpc.
 const OLDER_MDS: &str =
     "the MDS is of an older version, which does not know this: upgrade it first";
 
 /// What to do after one attempt.
-enum Verdict {
+enum MdsVerdict {
     /// Return the error.
     Refused(MdsErrorKind),
-    /// The node does not know the call.
+    /// The node is too old to support the rpc.
     Older,
     /// Ask the named node, or the next one if there is no name.
     Redirect(Option<String>),
@@ -98,7 +96,7 @@ impl MdsClient {
     /// A client of the nodes at `addrs` (`host:port`); connects when first used.
     pub(crate) fn new(control: Handle, addrs: &[String], network: Network) -> Self {
         let list = addrs.iter().map(|a| Node { addr: a.clone(), client: None }).collect();
-        Self(Arc::new(Inner {
+        Self(Arc::new(MdsClientInner {
             configured: addrs.to_vec(),
             control,
             network,
@@ -118,8 +116,8 @@ impl MdsClient {
         self.0.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes the call on the control thread, again and again until it has an answer or the deadline
-    /// passed.
+    /// Runs the call on the control thread and retries until it gets a reply or the deadline
+    /// passes.
     pub(crate) async fn call<T, F, Fut>(&self, rpc: &'static str, ask: F) -> Result<T, MdsCallError>
     where
         F: Fn(Client) -> Fut + Send + 'static,
@@ -171,36 +169,36 @@ impl MdsClient {
         let mut older = 0;
         while clock::now() < deadline {
             let verdict = match self.current() {
-                None => Verdict::Redirect(None),
+                None => MdsVerdict::Redirect(None),
                 Some(client) => match tokio::time::timeout(attempt, ask(client)).await {
                     Ok(Ok(reply)) => return Ok(reply.into_inner()),
                     Ok(Err(status)) => {
                         status.message().clone_into(&mut message);
                         judge(&status)
                     }
-                    Err(_) => Verdict::Unknown,
+                    Err(_) => MdsVerdict::Unknown,
                 },
             };
             match verdict {
-                Verdict::Refused(kind) => {
+                MdsVerdict::Refused(kind) => {
                     return Err(MdsCallError { kind, rpc, message, outcome_unknown: unknown });
                 }
                 // While the MDS is upgraded, another node may know the call.
-                Verdict::Older if older + 1 < self.nodes().list.len() => {
+                MdsVerdict::Older if older + 1 < self.nodes().list.len() => {
                     older += 1;
                     self.advance();
                 }
-                Verdict::Older => {
+                MdsVerdict::Older => {
                     let (kind, message) = (MdsErrorKind::InvalidArgument, OLDER_MDS.to_owned());
                     return Err(MdsCallError { kind, rpc, message, outcome_unknown: unknown });
                 }
-                Verdict::Redirect(Some(leader)) if redirects < REDIRECTS_MAX => {
+                MdsVerdict::Redirect(Some(leader)) if redirects < REDIRECTS_MAX => {
                     redirects += 1;
                     self.point_to(&leader);
                     continue;
                 }
-                Verdict::Redirect(_) => self.advance(),
-                Verdict::Unknown => {
+                MdsVerdict::Redirect(_) => self.advance(),
+                MdsVerdict::Unknown => {
                     unknown = true;
                     self.advance();
                 }
@@ -217,7 +215,7 @@ impl MdsClient {
         })
     }
 
-    /// The client of the node to ask; `None` if its address makes no URI.
+    /// The client for the node to ask next; `None` if its address is not a valid URI.
     fn current(&self) -> Option<Client> {
         let mut nodes = self.nodes();
         let at = nodes.current;
@@ -234,8 +232,8 @@ impl MdsClient {
         nodes.current = (nodes.current + 1) % nodes.list.len().max(1);
     }
 
-    /// Takes over where the nodes of the MDS listen now, as the MDS says. So it finds them also
-    /// when all that it was made with were replaced.
+    /// Adopts the node addresses that the MDS reports, so that the client can still reach it after
+    /// all configured nodes have been replaced.
     pub(crate) fn learn(&self, told: &[String]) {
         if told.is_empty() {
             return;
@@ -269,34 +267,34 @@ impl MdsClient {
 /// The kind of a refusal, `None` if asking again may help.
 pub(crate) fn refusal(status: &Status) -> Option<MdsErrorKind> {
     match judge(status) {
-        Verdict::Refused(kind) => Some(kind),
-        Verdict::Older => Some(MdsErrorKind::InvalidArgument),
+        MdsVerdict::Refused(kind) => Some(kind),
+        MdsVerdict::Older => Some(MdsErrorKind::InvalidArgument),
         _ => None,
     }
 }
 
 /// What a status means for the call. Pure.
-fn judge(status: &Status) -> Verdict {
+fn judge(status: &Status) -> MdsVerdict {
     let text = |key| status.metadata().get(key).and_then(|v| v.to_str().ok());
     let kind = text(ERROR_METADATA).and_then(MdsErrorKind::parse);
     let leader = text(LEADER_METADATA);
     match (kind, leader) {
         (Some(MdsErrorKind::NotLeader), leader) => {
-            Verdict::Redirect(leader.filter(|l| !l.is_empty()).map(Into::into))
+            MdsVerdict::Redirect(leader.filter(|l| !l.is_empty()).map(Into::into))
         }
         (None, Some(leader)) if status.code() == Code::FailedPrecondition => {
-            Verdict::Redirect((!leader.is_empty()).then(|| leader.to_owned()))
+            MdsVerdict::Redirect((!leader.is_empty()).then(|| leader.to_owned()))
         }
-        (Some(MdsErrorKind::Unavailable), _) => Verdict::Unknown,
-        (Some(kind), _) => Verdict::Refused(kind),
+        (Some(MdsErrorKind::Unavailable), _) => MdsVerdict::Unknown,
+        (Some(kind), _) => MdsVerdict::Refused(kind),
         (None, _) => match status.code() {
-            Code::NotFound => Verdict::Refused(MdsErrorKind::NotFound),
-            Code::AlreadyExists => Verdict::Refused(MdsErrorKind::AlreadyExists),
-            Code::Unimplemented => Verdict::Older,
+            Code::NotFound => MdsVerdict::Refused(MdsErrorKind::NotFound),
+            Code::AlreadyExists => MdsVerdict::Refused(MdsErrorKind::AlreadyExists),
+            Code::Unimplemented => MdsVerdict::Older,
             Code::InvalidArgument | Code::OutOfRange => {
-                Verdict::Refused(MdsErrorKind::InvalidArgument)
+                MdsVerdict::Refused(MdsErrorKind::InvalidArgument)
             }
-            _ => Verdict::Unknown,
+            _ => MdsVerdict::Unknown,
         },
     }
 }
@@ -331,7 +329,7 @@ mod tests {
     #[test]
     fn every_verdict_follows_from_the_status() {
         let redirect = |s: &Status| match judge(s) {
-            Verdict::Redirect(to) => to,
+            MdsVerdict::Redirect(to) => to,
             _ => panic!("not a redirect: {s:?}"),
         };
         let named = status(Code::FailedPrecondition, Some("not-leader"), Some("a:1"));
@@ -342,11 +340,11 @@ mod tests {
         );
         assert_eq!(redirect(&status(Code::FailedPrecondition, None, Some(""))), None);
         let refused = status(Code::FailedPrecondition, Some("attached"), None);
-        assert!(matches!(judge(&refused), Verdict::Refused(MdsErrorKind::Attached)));
-        assert!(matches!(judge(&status(Code::Unavailable, None, None)), Verdict::Unknown));
+        assert!(matches!(judge(&refused), MdsVerdict::Refused(MdsErrorKind::Attached)));
+        assert!(matches!(judge(&status(Code::Unavailable, None, None)), MdsVerdict::Unknown));
         assert!(matches!(
             judge(&status(Code::Internal, Some("unavailable"), None)),
-            Verdict::Unknown
+            MdsVerdict::Unknown
         ));
     }
 }

@@ -1,7 +1,7 @@
-//! A [`BlockDevice`] in memory: for tests of the front ends and as the null backend of benchmarks.
+//! An in-memory [`BlockDevice`], for front end tests and as the null backend of benchmarks.
 //!
-//! It keeps the promises of the trait (a completed write is visible to every later read) under one
-//! lock, and counts what it was asked. It is not durable: that is the one promise it cannot keep.
+//! It counts requests and keeps every guarantee of the trait except durability. A single lock makes
+//! a completed write visible to every later read.
 
 use crate::block_device::{BlockDevice, DeviceInfo, IoError, IoErrorKind, ReadData, ReadPiece};
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
-/// What a [`MemoryDevice`] was asked so far.
+/// Request counters of a [`MemoryDevice`].
 #[derive(Debug, Default)]
 pub struct MemoryCounters {
     /// Reads.
@@ -26,7 +26,7 @@ pub struct MemoryCounters {
 }
 
 #[derive(Debug)]
-struct Shared {
+struct MemoryDeviceInner {
     data: Mutex<Vec<u8>>,
     read_only: bool,
     sector_bytes: u32,
@@ -36,7 +36,7 @@ struct Shared {
 
 /// A device in memory. Clones share the data.
 #[derive(Debug, Clone)]
-pub struct MemoryDevice(Arc<Shared>);
+pub struct MemoryDevice(Arc<MemoryDeviceInner>);
 
 impl MemoryDevice {
     /// A writable device of `size_bytes` zeros.
@@ -60,10 +60,16 @@ impl MemoryDevice {
     fn made(data: Vec<u8>, read_only: bool, sector_bytes: u32) -> Self {
         let size = watch::Sender::new(data.len() as u64);
         let counters = MemoryCounters::default();
-        Self(Arc::new(Shared { data: Mutex::new(data), read_only, sector_bytes, size, counters }))
+        Self(Arc::new(MemoryDeviceInner {
+            data: Mutex::new(data),
+            read_only,
+            sector_bytes,
+            size,
+            counters,
+        }))
     }
 
-    /// What was asked so far.
+    /// The request counters.
     #[must_use]
     pub fn counters(&self) -> &MemoryCounters {
         &self.0.counters

@@ -1,8 +1,7 @@
-//! Which pages of a volume are read first, in which order: what a boot from it needs soonest.
+//! Records a boot profile: the order in which the pages of a volume are first read.
 //!
-//! Off until [`crate::Volume::record`]; then each read costs a lock until enough pages are known,
-//! and an atomic load afterwards. Invariant: memory is bounded by the limit: at most as many pages
-//! are remembered. A page counts once, when it is first read. Absent: where a record is kept.
+//! Off until [`crate::Volume::record`]. Each read then costs a lock until the page limit is
+//! reached, and an atomic load afterwards. The limit bounds the memory. Each page is recorded once.
 
 use ogee_common::limits::PAGE_BYTES;
 use std::collections::HashSet;
@@ -14,33 +13,32 @@ use std::sync::{Mutex, PoisonError};
 pub struct PageRun {
     /// The first page, counted from the start of the volume.
     pub first: u64,
-    /// How many, not 0.
+    /// The number of pages, never 0.
     pub pages: u32,
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct RecordedPages {
     pages: HashSet<u64>,
     runs: Vec<PageRun>,
 }
 
-/// See the module's documentation.
 #[derive(Debug)]
-pub(crate) struct Recorder {
+pub(crate) struct ProfileRecorder {
     limit_pages: usize,
     is_full: AtomicBool,
-    seen: Mutex<Seen>,
+    seen: Mutex<RecordedPages>,
 }
 
-impl Recorder {
-    /// Remembers so many bytes' worth of pages.
+impl ProfileRecorder {
+    /// Records up to `limit_bytes` worth of pages.
     pub(crate) fn new(limit_bytes: u64) -> Self {
         let limit_pages =
             usize::try_from(limit_bytes / u64::from(PAGE_BYTES)).unwrap_or(usize::MAX);
         Self { limit_pages, is_full: AtomicBool::new(limit_pages == 0), seen: Mutex::default() }
     }
 
-    /// A range is read.
+    /// Records a read.
     pub(crate) fn touch(&self, offset: u64, len: u32) {
         if self.is_full.load(Ordering::Relaxed) {
             return;
@@ -61,7 +59,7 @@ impl Recorder {
         }
     }
 
-    /// What was read so far, in order.
+    /// The pages read so far, in order.
     pub(crate) fn runs(&self) -> Vec<PageRun> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner).runs.clone()
     }
@@ -77,7 +75,7 @@ mod tests {
 
     #[test]
     fn pages_count_once_in_the_order_of_their_first_read() {
-        let recorder = Recorder::new(1 << 20);
+        let recorder = ProfileRecorder::new(1 << 20);
         for (offset, len) in [(8192, 4096), (12288, 512), (0, 1024), (512, 16384), (1 << 30, 4096)]
         {
             recorder.touch(offset, len);
@@ -87,12 +85,12 @@ mod tests {
 
     #[test]
     fn no_more_than_the_limit_is_remembered() {
-        let recorder = Recorder::new(3 * 4096);
+        let recorder = ProfileRecorder::new(3 * 4096);
         recorder.touch(0, 4096);
         recorder.touch(1 << 20, 1 << 20);
         recorder.touch(0, 4096);
         assert_eq!(recorder.runs(), [run(0, 1), run(256, 2)]);
-        let none = Recorder::new(0);
+        let none = ProfileRecorder::new(0);
         none.touch(0, 4096);
         assert!(none.runs().is_empty());
     }

@@ -1,13 +1,11 @@
-//! A live volume that is served for reading to one client after another: what a new client is
-//! shown.
+//! Gives each new client of a read-only live volume the volume's current content.
 //!
-//! Used by the NBD server through [`crate::BlockDevice::renewed`]. A reading attach names a layer.
-//! After a rollback the volume has another one, and after a restore its name may belong to another
-//! volume. Copysets refuse the live content of a layer that was left behind, but they learn of it
-//! up to a heartbeat later. So the MDS is asked for every new client: whoever connects after `ogee
-//! rollback` has returned sees what it brought back. While the MDS does not answer, readers go on
-//! with what they have. Snapshots are not asked for: a client that comes back must find the content
-//! that it had.
+//! The NBD server uses this through [`crate::BlockDevice::renewed`]. A read-only attach is bound to
+//! a layer, but a rollback replaces the layer, and a restore may give the name to another volume.
+//! Copysets refuse live reads of the old layer, but only up to a heartbeat later. So we ask the MDS
+//! for every new client: one that connects after `ogee rollback` has returned sees the result. If
+//! the MDS does not reply, readers keep the current attach. Snapshots are never renewed, because a
+//! reconnecting client must find the same content.
 
 use crate::block_device::IoErrorKind;
 use crate::cluster::Cluster;
@@ -16,10 +14,10 @@ use ogee_common::id::{LayerId, VolumeId};
 use ogee_proto::mds::AttachVolumeRequest;
 use std::time::Duration;
 
-/// A new client is let wait for the MDS this long.
+/// How long a new client waits for the MDS.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// The volume that the name of a reading attach means now; `None`: the same, or nobody knows.
+/// Reopens a read-only volume by name. Returns `None` if it is unchanged or the lookup fails.
 pub(crate) async fn renewed(volume: &Volume) -> Option<Volume> {
     let now = tokio::time::timeout(PATIENCE, look(volume)).await;
     let name = &volume.attach_info().name;

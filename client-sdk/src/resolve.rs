@@ -1,13 +1,13 @@
-//! Finds the leader of a copyset: asks its replicas, and the MDS where the replicas are.
+//! Finds a copyset's leader by asking its replicas, whose addresses come from the MDS.
 //!
-//! Used by `attempt.rs` when `routing.rs` knows no leader. Invariants: at most one round per
-//! copyset and session at a time, and rounds are at least [`ROUND_INTERVAL`] apart however many IOs
-//! wait; a round in which most replicas answered does not wait for one that hangs; an MDS that does
-//! not answer holds up nobody who has replicas to ask. Absent: retries, which belong to the caller.
+//! `attempt.rs` calls this, and retries, when `routing.rs` knows no leader. Invariants: each
+//! session runs one round per copyset at a time, at least [`ROUND_INTERVAL`] apart, however many
+//! IOs wait. Once a majority has replied, a hung replica does not stall the round. An unresponsive
+//! MDS does not delay a round if the replicas are already known.
 
 use crate::cluster::ClusterInner;
-use crate::routing::{ReplicaAddr, Target, Witness};
-use crate::session::Session;
+use crate::routing::{HintSource, LeaderTarget, ReplicaAddr};
+use crate::session::ClientSession;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ogee_common::clock;
@@ -25,17 +25,17 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(10);
 const STRAGGLER_GRACE: Duration = Duration::from_millis(50);
 /// The MDS is asked again for the replicas of a copyset without leader after this time.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
-/// Copysets that are asked for at once.
+/// Maximum number of copysets per MDS request.
 const REFRESH_COPYSETS_MAX: usize = 1024;
-/// The MDS is waited for this long.
+/// Timeout for that MDS request.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(1000);
 
-/// The leader of `copyset`, or `None` if nobody names one now.
+/// The leader of `copyset`, or `None` if no replica currently names one.
 pub(crate) async fn resolve(
     cluster: &Arc<ClusterInner>,
-    session: &Session,
+    session: &ClientSession,
     copyset: CopysetId,
-) -> Option<Target> {
+) -> Option<LeaderTarget> {
     let round = session.round(copyset);
     let mut last = round.lock().await;
     let routes = &cluster.routes;
@@ -48,7 +48,8 @@ pub(crate) async fn resolve(
     if routes.replicas(copyset).is_empty() {
         refresh(cluster, vec![copyset.0]).await;
     } else if last.refreshed.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL) {
-        // Beside the round, and ended by its own timeout: the replicas may have moved.
+        // The replicas may have moved. Refresh them in the background; the task has its own
+        // timeout.
         last.refreshed = Some(clock::now());
         let cluster = cluster.clone();
         cluster.clone().control().spawn(async move { refresh(&cluster, vec![copyset.0]).await });
@@ -58,8 +59,7 @@ pub(crate) async fn resolve(
     routes.target(copyset)
 }
 
-/// Keeps the replicas of all copysets known while the cluster is in use, so that nobody needs the
-/// MDS to find them.
+/// Refreshes the replicas of all known copysets periodically, so that IO does not need the MDS.
 pub(crate) async fn follow_replicas(cluster: Weak<ClusterInner>, interval: Duration) {
     loop {
         tokio::time::sleep(rng::jitter(interval)).await;
@@ -80,8 +80,8 @@ async fn refresh(cluster: &ClusterInner, ids: Vec<u32>) {
     }
 }
 
-/// Asks all replicas at once; ends when one names a leader that may be believed.
-async fn ask_replicas(cluster: &ClusterInner, session: &Session, copyset: CopysetId) {
+/// Asks all replicas in parallel, until one names a credible leader.
+async fn ask_replicas(cluster: &ClusterInner, session: &ClientSession, copyset: CopysetId) {
     let replicas = cluster.routes.replicas(copyset);
     let mut answers: FuturesUnordered<_> =
         replicas.iter().map(|replica| ask(cluster, session, copyset, *replica)).collect();
@@ -92,7 +92,7 @@ async fn ask_replicas(cluster: &ClusterInner, session: &Session, copyset: Copyse
         let Some((from, reply)) = answer else { continue };
         answered += 1;
         let leader = ChunkserverId(reply.at.leader);
-        let witness = if leader == from { Witness::Leader } else { Witness::Other };
+        let witness = if leader == from { HintSource::Leader } else { HintSource::Other };
         cluster.routes.learn(copyset, leader, reply.at.term, witness);
         if cluster.routes.target(copyset).is_some() {
             return;
@@ -102,7 +102,7 @@ async fn ask_replicas(cluster: &ClusterInner, session: &Session, copyset: Copyse
 
 async fn ask(
     cluster: &ClusterInner,
-    session: &Session,
+    session: &ClientSession,
     copyset: CopysetId,
     replica: ReplicaAddr,
 ) -> Option<(ChunkserverId, StatusReply)> {

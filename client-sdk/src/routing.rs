@@ -1,12 +1,12 @@
-//! Who leads a copyset, and where its replicas are. Shared by all volumes and threads of a
-//! [`crate::Cluster`]. Pure bookkeeping, no IO (that is in `resolve.rs`).
+//! The leader and replica addresses of each copyset, shared by all volumes and threads of a
+//! [`crate::Cluster`]. Pure bookkeeping; the IO is in `resolve.rs`.
 //!
-//! Invariant: the term of a copyset's target never goes back. `session.rs` rests on it: a retry is
-//! never sent with a lower term than an earlier attempt. A hint of a lower term is ignored, and
-//! when a leader is forgotten its term stays.
+//! Invariant: the term of a copyset's target never decreases, so a retry never has a lower term
+//! than an earlier attempt. `session.rs` relies on this. Hints with a lower term are ignored, and
+//! forgetting a leader keeps its term.
 //!
-//! A leader that did not answer is *suspect*: the same leader and term named by another replica is
-//! no news (it has not noticed yet either) and is not believed; the leader's own word is.
+//! A leader that did not reply is *suspect*. Only that leader can confirm that it still leads in
+//! the same term, because other replicas may not have noticed its failure yet.
 
 use ogee_common::id::{ChunkserverId, CopysetId, Term};
 use ogee_proto::mds;
@@ -24,14 +24,13 @@ pub(crate) struct ReplicaAddr {
 
 /// Where to send a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Target {
+pub(crate) struct LeaderTarget {
     pub(crate) chunkserver: ChunkserverId,
     pub(crate) addr: SocketAddr,
     pub(crate) term: Term,
 }
 
-impl Target {
-    /// The replica that it is.
+impl LeaderTarget {
     pub(crate) fn replica(&self) -> ReplicaAddr {
         ReplicaAddr { chunkserver: self.chunkserver, addr: self.addr }
     }
@@ -48,16 +47,16 @@ struct Route {
     suspect: Option<(ChunkserverId, Term)>,
 }
 
-/// Who says who leads.
+/// The source of a leader hint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Witness {
+pub(crate) enum HintSource {
     /// The leader itself.
     Leader,
     /// A follower, or the MDS.
     Other,
 }
 
-/// What is known of copysets; one entry for each copyset that was ever used.
+/// One route for each copyset that was ever used.
 #[derive(Debug, Default)]
 pub(crate) struct RouteTable(Mutex<HashMap<CopysetId, Route>>);
 
@@ -67,12 +66,12 @@ impl RouteTable {
     }
 
     /// The leader, if one is known and its address too.
-    pub(crate) fn target(&self, copyset: CopysetId) -> Option<Target> {
+    pub(crate) fn target(&self, copyset: CopysetId) -> Option<LeaderTarget> {
         let map = self.map();
         let route = map.get(&copyset)?;
         let leader = route.leader?;
         let replica = route.replicas.iter().find(|r| r.chunkserver == leader)?;
-        Some(Target { chunkserver: leader, addr: replica.addr, term: route.term })
+        Some(LeaderTarget { chunkserver: leader, addr: replica.addr, term: route.term })
     }
 
     /// The replicas; empty if nothing is known of the copyset.
@@ -85,7 +84,7 @@ impl RouteTable {
         self.map().keys().map(|c| c.0).collect()
     }
 
-    /// Of `copysets`, those that are not known yet, without repetition.
+    /// The distinct ids in `copysets` whose replicas are not known yet.
     pub(crate) fn unknown(&self, copysets: &[CopysetId]) -> Vec<u32> {
         let map = self.map();
         let mut ids: Vec<u32> = copysets
@@ -98,7 +97,7 @@ impl RouteTable {
         ids
     }
 
-    /// Takes over what the MDS knows. Replicas without a usable address are left out.
+    /// Stores the copysets reported by the MDS. Skips replicas without a usable address.
     pub(crate) fn install(&self, copysets: &[mds::Copyset]) {
         for c in copysets {
             let replicas: Replicas = c
@@ -117,32 +116,32 @@ impl RouteTable {
             if !replicas.is_empty() {
                 self.map().entry(CopysetId(c.id)).or_default().replicas = replicas;
             }
-            self.learn(CopysetId(c.id), ChunkserverId(c.leader), Term(c.term), Witness::Other);
+            self.learn(CopysetId(c.id), ChunkserverId(c.leader), Term(c.term), HintSource::Other);
         }
     }
 
-    /// Takes over a hint. Returns whether the copyset has a leader now that may be asked.
+    /// Applies a leader hint. Returns whether the copyset now has a known leader.
     pub(crate) fn learn(
         &self,
         copyset: CopysetId,
         leader: ChunkserverId,
         term: Term,
-        witness: Witness,
+        witness: HintSource,
     ) -> bool {
         let mut map = self.map();
         let route = map.entry(copyset).or_default();
         let is_news = leader.0 != 0
             && term.0 != 0
             && (term > route.term || (term == route.term && route.leader.is_none()))
-            && (witness == Witness::Leader || route.suspect != Some((leader, term)));
+            && (witness == HintSource::Leader || route.suspect != Some((leader, term)));
         if is_news {
             (route.leader, route.term, route.suspect) = (Some(leader), term, None);
         }
         route.leader.is_some()
     }
 
-    /// The target did not serve a request; if it is still the presumed leader, it is so no more.
-    pub(crate) fn forget(&self, copyset: CopysetId, target: &Target) {
+    /// Marks a target that failed a request as suspect, if it is still the presumed leader.
+    pub(crate) fn forget(&self, copyset: CopysetId, target: &LeaderTarget) {
         if let Some(route) = self.map().get_mut(&copyset)
             && route.leader == Some(target.chunkserver)
             && route.term == target.term
@@ -176,18 +175,18 @@ mod tests {
     #[test]
     fn a_suspect_is_believed_only_by_its_own_word() {
         let table = table();
-        assert!(table.learn(C, ChunkserverId(1), Term(4), Witness::Other));
+        assert!(table.learn(C, ChunkserverId(1), Term(4), HintSource::Other));
         let target = table.target(C).expect("a leader is known");
         table.forget(C, &target);
         assert_eq!(table.target(C), None);
-        assert!(!table.learn(C, ChunkserverId(1), Term(4), Witness::Other));
+        assert!(!table.learn(C, ChunkserverId(1), Term(4), HintSource::Other));
         assert!(
-            !table.learn(C, ChunkserverId(2), Term(3), Witness::Leader),
+            !table.learn(C, ChunkserverId(2), Term(3), HintSource::Leader),
             "an older term is no news"
         );
-        assert!(table.learn(C, ChunkserverId(1), Term(4), Witness::Leader));
+        assert!(table.learn(C, ChunkserverId(1), Term(4), HintSource::Leader));
         table.forget(C, &target);
-        assert!(table.learn(C, ChunkserverId(2), Term(5), Witness::Other));
+        assert!(table.learn(C, ChunkserverId(2), Term(5), HintSource::Other));
         table.forget(C, &target);
         assert_eq!(
             table.target(C).map(|t| t.chunkserver),
@@ -199,7 +198,7 @@ mod tests {
     #[test]
     fn a_leader_without_address_is_no_target() {
         let table = table();
-        assert!(table.learn(C, ChunkserverId(9), Term(1), Witness::Other));
+        assert!(table.learn(C, ChunkserverId(9), Term(1), HintSource::Other));
         assert_eq!(table.target(C), None);
         assert_eq!(table.unknown(&[C, CopysetId(6), CopysetId(6)]), vec![6]);
     }
@@ -212,7 +211,7 @@ mod tests {
             let table = table();
             let mut highest = Term(0);
             for (leader, term, by_itself, fails) in steps {
-                let witness = if by_itself { Witness::Leader } else { Witness::Other };
+                let witness = if by_itself { HintSource::Leader } else { HintSource::Other };
                 table.learn(C, ChunkserverId(leader), Term(term), witness);
                 if let Some(target) = table.target(C) {
                     prop_assert!(target.term >= highest);

@@ -1,39 +1,37 @@
-//! A session: the connections of one thread to chunkservers, and its limits in flight.
+//! A session: one thread's connections to chunkservers, and its limits on requests in flight.
 //!
-//! Made by `Volume::for_thread`; connections are made when first needed, on the runtime that needs
-//! them. Used by `attempt.rs` and `resolve.rs`.
+//! `Volume::for_thread` creates it; `attempt.rs` and `resolve.rs` use it. Connections are opened on
+//! demand, on the runtime that needs them.
 //!
 //! # Why a retried write is never applied after a later write
 //!
-//! One of `docs/internals/invariants.md`. Let A be an attempt of a write W whose outcome is
-//! unknown, and B the attempt of W that succeeded. A later write starts when W is complete, so
-//! after B was applied; it is therefore enough that **A is applied before B or never**. A and B are
-//! of the same session (a write stays on its handle).
+//! See `docs/internals/invariants.md`. Let A be an attempt of a write W with an unknown outcome,
+//! and B the attempt of W that succeeded. A later write starts only after B was applied, so it is
+//! enough that **A is applied before B or never**. A and B belong to the same session, because a
+//! write stays on its handle.
 //!
-//! 1. Every attempt names the Raft term it was sent to, and a leader as well as the state machine
-//!    refuses it under any other term. So A can only become a log entry of A's term, and B is one
-//!    of B's term.
-//! 2. The term of a copyset's target never goes back (`routing.rs`), so term(A) <= term(B). Terms
-//!    in a Raft log do not go back either. If term(A) < term(B), then A's entry lies before B's or
-//!    is not in the log of B's leader, and then it will never be committed.
-//! 3. If term(A) = term(B), both can only be proposed by the one leader of that term, one
-//!    chunkserver.
-//!    - *On the same connection*: requests are queued at the call and leave in that order
-//!      (`ogee_proto::link`), and a chunkserver proposes the requests of a connection in order of
-//!      arrival. A was proposed before B, or it was refused.
-//!    - *On different connections*: the session numbers its connections to a chunkserver with a
-//!      generation that only grows, one connection attempt at a time. B's connection is newer than
-//!      A's: a request is queued on the newest one, and [`Session::link`] and the call happen
-//!      without an await in between. Once the chunkserver has answered the newer hello, it drops
-//!      what it had not proposed of older generations. B was sent after that answer.
+//! 1. Every attempt names a Raft term. Both the leader and the state machine refuse it in any other
+//!    term. So A can only become a log entry of term(A), and B is an entry of term(B).
+//! 2. The term of a copyset's target never decreases (`routing.rs`), so term(A) <= term(B). Terms
+//!    in a Raft log never decrease either. If term(A) < term(B), then A's entry either precedes
+//!    B's, or is missing from the log of B's leader and will never be committed.
+//! 3. If term(A) = term(B), only one chunkserver can propose them: the leader of that term.
+//!    - *On the same connection*: requests are queued at the call and sent in that order
+//!      (`ogee_proto::link`). The chunkserver proposes them in order of arrival. So A was proposed
+//!      before B, or it was refused.
+//!    - *On different connections*: the session connects to a chunkserver one attempt at a time,
+//!      with an increasing generation. B's connection is newer than A's: a request is queued on the
+//!      newest one, with no await between [`ClientSession::link`] and the call. Once the
+//!      chunkserver has answered the newer hello, it drops all unproposed requests of older
+//!      generations. B was sent after that answer.
 //!
-//! That holds whether the old connection was closed or is merely believed dead
-//! ([`Session::retire`]). An attempt that ended with a refusal needs no argument unless the leader
-//! lost its office after proposing it; then the answer is `NotLeader`, the entry has term(A), and
-//! (2) holds. A write that is given up (IO timeout, dropped future) is unknown for ever, as that
-//! section says; `gate.rs` says what that means for snapshots.
+//! This holds whether the old connection was closed or is only presumed dead
+//! ([`ClientSession::retire`]). A refused attempt matters only if the leader lost leadership after
+//! proposing it. Then the reply is `NotLeader`, the entry has term(A), and (2) applies. The outcome
+//! of an abandoned write (IO timeout, dropped future) stays unknown forever; `gate.rs` explains the
+//! effect on snapshots.
 
-use crate::routing::{ReplicaAddr, Target};
+use crate::routing::{LeaderTarget, ReplicaAddr};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, ConnectionGeneration, CopysetId, SessionId};
 use ogee_common::limits::{INFLIGHT_BYTES_MAX, INFLIGHT_REQUESTS_MAX};
@@ -59,37 +57,37 @@ fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The session's connection to one chunkserver.
 #[derive(Debug, Default)]
-struct Slot {
+struct ConnectionSlot {
     link: Mutex<Option<(ConnectionGeneration, Link)>>,
     /// Held while connecting.
-    attempts: tokio::sync::Mutex<Attempts>,
+    attempts: tokio::sync::Mutex<ConnectHistory>,
 }
 
 /// The attempts to connect to one chunkserver.
 #[derive(Debug, Default)]
-struct Attempts {
-    /// The newest one.
+struct ConnectHistory {
+    /// The generation of the newest attempt.
     generation: ConnectionGeneration,
-    /// Where nobody tries again before which time.
+    /// No new attempt goes to this address before this time.
     quiet: Option<(SocketAddr, Instant)>,
 }
 
-/// An attempt under way. If it fails, or is given up, none follows before as much time has passed
-/// as it took: a chunkserver that hangs costs the many that want it one wait, not one after the
-/// other, and a refusal, which comes at once, next to nothing.
-struct Attempt<'a> {
-    attempts: tokio::sync::MutexGuard<'a, Attempts>,
+/// A connection attempt in progress. If it fails or is cancelled, further attempts fail fast for as
+/// long as it took. So all waiters share one timeout on a hung chunkserver, while an immediate
+/// refusal causes almost no delay.
+struct ConnectAttempt<'a> {
+    attempts: tokio::sync::MutexGuard<'a, ConnectHistory>,
     addr: SocketAddr,
     begun: Instant,
 }
 
-impl Drop for Attempt<'_> {
+impl Drop for ConnectAttempt<'_> {
     fn drop(&mut self) {
         self.attempts.quiet = Some((self.addr, clock::now() + self.begun.elapsed()));
     }
 }
 
-/// The last round of asking "who leads"; locked during a round.
+/// The last round of leader discovery; locked during a round.
 #[derive(Debug, Default)]
 pub(crate) struct LastRound {
     pub(crate) ended: Option<Instant>,
@@ -100,10 +98,9 @@ pub(crate) struct LastRound {
 /// The rounds of one copyset.
 pub(crate) type Round = Arc<tokio::sync::Mutex<LastRound>>;
 
-/// Keeps a timer under way on the session's thread, while there are requests, that ends before any
-/// of theirs. tokio wakes its thread, though it is awake, for each new timer that would be the next
-/// to end: with few requests in flight a system call, and a turn of the loop for nothing, for each
-/// of two timers.
+/// While there are requests, keeps a timer pending that expires before any of their timeouts. tokio
+/// wakes its thread, even if it is awake, whenever a new timer becomes the earliest. With few
+/// requests in flight, each of two timers would otherwise waste a system call and a loop iteration.
 #[derive(Debug, Default)]
 struct Metronome {
     beats: AtomicBool,
@@ -114,7 +111,7 @@ struct Metronome {
 impl Metronome {
     fn keep(self: &Arc<Self>) {
         self.wanted.store(true, Ordering::Relaxed);
-        // A simulation has no system calls to save, and its seeds stay what they are.
+        // A simulation has no system calls to save, and an extra task would change its seeded runs.
         if self.beats.load(Ordering::Relaxed)
             || sim::running()
             || self.beats.swap(true, Ordering::Relaxed)
@@ -131,34 +128,32 @@ impl Metronome {
     }
 }
 
-/// See the module's documentation.
 #[derive(Debug)]
-pub(crate) struct Session {
+pub(crate) struct ClientSession {
     id: SessionId,
     cluster: [u8; 16],
     network: Network,
-    slots: Mutex<HashMap<ChunkserverId, Arc<Slot>>>,
+    slots: Mutex<HashMap<ChunkserverId, Arc<ConnectionSlot>>>,
     rounds: Mutex<HashMap<CopysetId, Round>>,
     requests: Semaphore,
     bytes: Semaphore,
     metronome: Arc<Metronome>,
 }
 
-/// A connection and which one it is.
 #[derive(Debug, Clone)]
 pub(crate) struct Connection {
     pub(crate) link: Link,
     generation: ConnectionGeneration,
 }
 
-/// The right to have one request in flight.
+/// A permit for one request in flight.
 #[derive(Debug)]
 pub(crate) struct InFlight<'a> {
     _request: SemaphorePermit<'a>,
     _bytes: SemaphorePermit<'a>,
 }
 
-impl Session {
+impl ClientSession {
     /// A session with a new identity and no connection.
     pub(crate) fn new(cluster: [u8; 16], network: Network) -> Arc<Self> {
         Arc::new(Self {
@@ -178,8 +173,8 @@ impl Session {
         Self::new(self.cluster, self.network.clone())
     }
 
-    /// Waits until a request with so many bytes of payload may be in flight. Who has the first
-    /// permit and waits for the second holds up nobody who has both, so this cannot lock up.
+    /// Waits for room for one request with `bytes` of payload. Permits are always taken in the same
+    /// order, so this cannot deadlock.
     pub(crate) async fn admit(&self, bytes: u32) -> InFlight<'_> {
         self.metronome.keep();
         let units = bytes.div_ceil(1024).max(1);
@@ -189,23 +184,22 @@ impl Session {
         }
     }
 
-    /// The lock of a copyset's "who leads" rounds.
+    /// The lock for a copyset's leader discovery.
     pub(crate) fn round(&self, copyset: CopysetId) -> Round {
         lock(&self.rounds).entry(copyset).or_default().clone()
     }
 
-    fn slot(&self, chunkserver: ChunkserverId) -> Arc<Slot> {
+    fn slot(&self, chunkserver: ChunkserverId) -> Arc<ConnectionSlot> {
         lock(&self.slots).entry(chunkserver).or_default().clone()
     }
 
     /// The open connection to a target, if there is one. Queue the request on it at once, without
     /// awaiting anything.
-    pub(crate) fn link(&self, target: &Target) -> Option<Connection> {
+    pub(crate) fn link(&self, target: &LeaderTarget) -> Option<Connection> {
         self.slot(target.chunkserver).usable(target.addr)
     }
 
-    /// Makes sure that there is a connection to a replica. One attempt at a time; who waited for
-    /// another's attempt uses its result, a failure too.
+    /// Connects to a replica if necessary. Concurrent callers share one attempt, even if it fails.
     pub(crate) async fn connect(&self, to: ReplicaAddr) -> Result<Connection, LinkError> {
         let slot = self.slot(to.chunkserver);
         if let Some(connection) = slot.usable(to.addr) {
@@ -223,7 +217,7 @@ impl Session {
         }
         attempts.generation.0 += 1;
         let generation = attempts.generation;
-        let mut attempt = Attempt { attempts, addr: to.addr, begun: clock::now() };
+        let mut attempt = ConnectAttempt { attempts, addr: to.addr, begun: clock::now() };
         let hello = HelloHead {
             version_min: PROTOCOL_MIN,
             version_max: PROTOCOL_MAX,
@@ -239,13 +233,12 @@ impl Session {
             return Err(LinkError::Refused { addr: to.addr, status: Status::WrongTarget });
         }
         *lock(&slot.link) = Some((generation, link.clone()));
-        // Nothing to wait for.
+        // A successful attempt needs no quiet period.
         attempt.begun = clock::now();
         Ok(Connection { link, generation })
     }
 
-    /// The connection is believed dead although it is not closed: it is dropped, and the next
-    /// request makes a new one.
+    /// Drops a connection that is open but presumed dead. The next request reconnects.
     pub(crate) fn retire(&self, chunkserver: ChunkserverId, connection: &Connection) {
         let slot = self.slot(chunkserver);
         let mut link = lock(&slot.link);
@@ -255,7 +248,7 @@ impl Session {
     }
 }
 
-impl Slot {
+impl ConnectionSlot {
     fn usable(&self, addr: SocketAddr) -> Option<Connection> {
         let link = lock(&self.link);
         let (generation, link) = link.as_ref()?;
@@ -278,7 +271,7 @@ mod tests {
             chunkserver: ChunkserverId(1),
             addr: hung.local_addr().expect("an address"),
         };
-        let (session, start) = (Session::new([0; 16], Network::default()), clock::now());
+        let (session, start) = (ClientSession::new([0; 16], Network::default()), clock::now());
         let all: futures_util::stream::FuturesUnordered<_> =
             (0..16).map(|_| session.connect(to)).collect();
         let results: Vec<_> = futures_util::StreamExt::collect(all).await;
@@ -315,7 +308,7 @@ mod tests {
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
         let _inside = runtime.enter();
-        let session = Session::new([0; 16], Network::default());
+        let session = ClientSession::new([0; 16], Network::default());
         let bytes = u32::try_from(INFLIGHT_BYTES_MAX / 2).expect("the limit fits");
         let first = session.admit(bytes).now_or_never().expect("there is room");
         let _second = session.admit(bytes).now_or_never().expect("there is room");

@@ -1,12 +1,10 @@
-//! The space that a volume takes: pages with data, counted by asking every copyset that has a part
-//! of it.
+//! Measures a volume's space by asking its copysets which pages hold data.
 //!
-//! Called by `volume.rs` on demand (`ogee volume info`); nothing is counted on the way of a write.
-//! Invariants: only what the cluster holds counts, not what is still in a backup alone; the count
-//! is of no single moment while somebody writes; what cannot be asked is an error, not a guess.
-//! Absent: what only snapshots keep, and how many replicas there are.
+//! Runs on demand (`ogee volume info`); the write path counts nothing. The result covers one
+//! replica and excludes data kept only by a backup or by snapshots. It is not atomic with respect
+//! to concurrent writes. A failed query is an error, not a guess.
 
-use crate::attempt::{DataPath, Failure};
+use crate::attempt::{DataPath, IoFailure};
 use crate::block_device::Moment;
 use crate::io::Unplaced;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -16,14 +14,12 @@ use ogee_common::limits::{
 };
 use ogee_proto::data::{ChunkPages, PageMapReply};
 
-/// What a volume or a snapshot holds in the cluster, in bytes of one replica, by whole pages of 4
-/// KiB.
+/// The space that one replica of a volume or snapshot uses, counted in whole 4 KiB pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct VolumeSpace {
-    /// Data that is seen, whoever wrote it.
+    /// All visible data, including data inherited from ancestors.
     pub data_bytes: u64,
-    /// Of it what was written since the volume was cloned or rolled back; all, if it stands on
-    /// nothing.
+    /// The part written since the volume was cloned or rolled back; all of it without a parent.
     pub own_bytes: u64,
 }
 
@@ -41,19 +37,18 @@ impl VolumeSpace {
 }
 
 impl DataPath<'_> {
-    /// Counts the space of a volume of `size` bytes; `told` hears after each segment how many are
-    /// done, of how many.
+    /// Measures a volume of `size` bytes. Calls `told(done, total)` after each segment.
     pub(crate) async fn space(
         &self,
         size: u64,
         mut told: impl FnMut(u32, u32),
-    ) -> Result<VolumeSpace, Failure> {
+    ) -> Result<VolumeSpace, IoFailure> {
         let parent: Option<Moment> = self.at.moments().nth(1);
         let segments = u32::try_from(size.div_ceil(SEGMENT_BYTES)).expect("volumes are bounded");
         let mut space = VolumeSpace::default();
         for segment in 0..segments {
             let first = segment * CHUNKS_PER_SEGMENT;
-            // Every chunk of it has a copyset then, each its own.
+            // If a segment's first chunk is placed, all its chunks are, each in its own copyset.
             if self.copyset(ChunkIndex(first), Unplaced::Fine).await?.is_some() {
                 let chunks = u32::try_from(size.div_ceil(u64::from(CHUNK_BYTES)))
                     .expect("volumes are bounded");
@@ -71,12 +66,12 @@ impl DataPath<'_> {
         Ok(space)
     }
 
-    /// What the cluster holds of a chunk.
+    /// The chunk's page map; empty if the chunk is unplaced.
     async fn stored(
         &self,
         chunk: ChunkIndex,
         since: Option<Moment>,
-    ) -> Result<PageMapReply, Failure> {
+    ) -> Result<PageMapReply, IoFailure> {
         match self.copyset(chunk, Unplaced::Fine).await? {
             Some(copyset) => self.ask_page_map(copyset, chunk, since).await,
             None => Ok(PageMapReply {

@@ -1,21 +1,19 @@
-//! A volume that another process of the same client still writes: everything for its IO is made
-//! ready, then it is attached.
+//! Prepares to take over a volume that another process of the same client is still writing.
 //!
-//! Used by `ogee vhost-blk --upgrade`. The volume is opened for reading first, which takes nothing
-//! from the process that writes it and costs the MDS nothing: layout, leaders and connections are
-//! learned through that attach. When the other process has ended its IO for good, the attach is
-//! *resumed* ([`OpenMode::Resume`]): granted only if this very client still has the volume, with a
-//! higher epoch. From then on IO goes through the new attach and the connections that are there.
+//! Used by `ogee vhost-blk --upgrade`. We first open the volume read-only, to load the layout, find
+//! the leaders and connect. That does not disturb the writer or change anything in the MDS. Once
+//! the other process has stopped its IO permanently, we *resume* the attach ([`OpenMode::Resume`]).
+//! The MDS grants that, with a higher epoch, only if this client still has the volume. IO then uses
+//! the new attach over the existing connections.
 //!
 //! ```text
 //!             attach granted
 //!   Standby ─────────────────► Attached
 //! ```
 //!
-//! Invariants: no IO before the attach is granted (it fails with [`IoErrorKind::Closed`]), so the
-//! fence (`fence.rs`) holds for every IO; what the reading attach knew is only believed as far as
-//! it cannot change (placements). Absent: who says that the other process has ended
-//! (docs/adr/0015-upgrade-without-reconnection.md).
+//! Invariants: IO before the grant fails with [`IoErrorKind::Closed`], so the fence (`fence.rs`)
+//! covers every IO. Only immutable state (placements) carries over from the read-only attach. The
+//! caller decides when the other process is done (docs/adr/0015-upgrade-without-reconnection.md).
 
 use crate::block_device::{
     BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, Moment, ReadData,
@@ -30,28 +28,25 @@ use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 
 #[derive(Debug)]
-struct Shared {
+struct StandbyShared {
     cluster: Cluster,
     name: VolumeRef,
     attached: OnceLock<Volume>,
 }
 
-/// See the module's documentation. Clones share the attach; [`BlockDevice::for_thread`] makes a
-/// handle with connections of its own.
+/// A volume that is ready to be taken over from another process. Clones share the attach;
+/// [`BlockDevice::for_thread`] makes a handle with its own connections.
 #[derive(Debug, Clone)]
 pub struct StandbyVolume {
-    shared: Arc<Shared>,
+    shared: Arc<StandbyShared>,
     reader: Volume,
-    /// This handle of the attached volume, once it was used.
+    /// This thread's handle of the attached volume, created on first use.
     handle: Arc<OnceLock<Volume>>,
 }
 
 impl StandbyVolume {
-    /// Opens the volume for reading and loads its layout. It shows `serial`, if there is one, in
-    /// place of its own (see [`DeviceInfo`]).
-    ///
-    /// # Errors
-    /// As [`Volume::open`].
+    /// Opens the volume read-only with [`Volume::open`] and loads its layout. `serial` overrides
+    /// the one in [`DeviceInfo`].
     pub async fn prepare(
         cluster: &Cluster,
         name: &VolumeRef,
@@ -60,12 +55,15 @@ impl StandbyVolume {
         let reader = Volume::open(cluster, name, OpenMode::ReadOnly).await?;
         let reader = if let Some(serial) = serial { reader.with_serial(serial) } else { reader };
         reader.load_layout().await;
-        let shared =
-            Shared { cluster: cluster.clone(), name: name.clone(), attached: OnceLock::new() };
+        let shared = StandbyShared {
+            cluster: cluster.clone(),
+            name: name.clone(),
+            attached: OnceLock::new(),
+        };
         Ok(Self { shared: Arc::new(shared), reader, handle: Arc::default() })
     }
 
-    /// The volume's number: what was opened, whatever its name means later.
+    /// The id of the opened volume. Later renames do not affect it.
     #[must_use]
     pub fn id(&self) -> VolumeId {
         self.reader.attach_info().volume
@@ -77,12 +75,11 @@ impl StandbyVolume {
         self.reader.attach_info().layer
     }
 
-    /// Attaches as the client that has the volume attached, whose IO the caller knows to have ended
-    /// for good. Waits for the MDS, however long that takes: a guest waits behind it. A second call
-    /// gives the same volume.
+    /// Resumes this client's attach. The previous process must have stopped its IO permanently.
+    /// Retries until the MDS replies, because a guest depends on it. Idempotent.
     ///
     /// # Errors
-    /// [`OpenError`]: somebody else has the volume, or it is gone.
+    /// Another client has the volume, or the volume is gone.
     pub async fn attach(&self) -> Result<Volume, OpenError> {
         let timing = self.shared.cluster.0.config.timing;
         let mut pause = timing.backoff_min;
@@ -134,7 +131,7 @@ impl BlockDevice for StandbyVolume {
     fn info(&self) -> DeviceInfo {
         match self.shared.attached.get() {
             Some(volume) => self.reader.with_attach_of(volume).info(),
-            // As it will be.
+            // The device will be writable once it is attached.
             None => DeviceInfo { read_only: false, ..self.reader.info() },
         }
     }
@@ -186,7 +183,7 @@ impl BlockDevice for StandbyVolume {
         }
     }
 
-    /// Of the attach, once there is one: ask after it.
+    /// Call this after `attach`: only the write attach learns of new sizes.
     fn resized(&self) -> watch::Receiver<u64> {
         self.shared.attached.get().unwrap_or(&self.reader).resized()
     }

@@ -1,19 +1,18 @@
-//! What a volume did: counters and coarse latency histograms.
+//! Per-volume IO counters and coarse latency histograms.
 //!
-//! Written by the IO path with relaxed atomics, read by the command line. Invariant: a counter
-//! never goes back, except the gauge `inflight`. Absent: rates and percentiles over time; a reader
-//! takes two snapshots and subtracts.
+//! The IO path updates them with relaxed atomics; the command line reads them. Only the gauge
+//! `inflight` ever decreases. To get rates or percentiles, subtract two samples.
 
 use ogee_common::clock;
 use serde::Serialize;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Buckets of a latency histogram: bucket `i` counts IOs that took `[2^i, 2^(i+1))` microseconds,
-/// the last all longer.
+/// Buckets of a latency histogram. Bucket `i` counts IOs that took `[2^i, 2^(i+1))` microseconds;
+/// the last bucket has no upper bound.
 pub const LATENCY_BUCKETS: usize = 26;
 
-/// What was asked.
+/// The kind of an IO.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verb {
     Read,
@@ -38,17 +37,17 @@ impl Verb {
 /// Counters of one kind of IO.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct OpStats {
-    /// IOs that ended, well or not.
+    /// Finished IOs, including failed ones.
     pub ops: u64,
-    /// Of these, those that failed.
+    /// Failed IOs.
     pub errors: u64,
-    /// Bytes of those that ended well.
+    /// Bytes of successful IOs.
     pub bytes: u64,
     /// Histogram of durations, see [`LATENCY_BUCKETS`].
     pub latency_us_log2: [u64; LATENCY_BUCKETS],
 }
 
-/// What a volume did since it was opened, all handles together.
+/// Counters for all handles of a volume since it was opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct VolumeStats {
     /// Reads.
@@ -61,13 +60,13 @@ pub struct VolumeStats {
     pub discard: OpStats,
     /// Write-zeroes.
     pub write_zeroes: OpStats,
-    /// IOs that have not ended.
+    /// IOs in flight.
     pub inflight: u64,
     /// Attempts that did not end in success, redirects included.
     pub retries: u64,
-    /// Attempts answered by a chunkserver that does not lead.
+    /// Attempts that got a `NotLeader` reply.
     pub redirects: u64,
-    /// Attempts without an answer in time or with a broken connection.
+    /// Attempts that timed out or lost their connection.
     pub unknown_outcomes: u64,
     /// Read replies and writes whose checksums did not match.
     pub checksum_mismatches: u64,
@@ -110,7 +109,6 @@ pub(crate) struct Stats {
     pub(crate) throttled: AtomicU64,
 }
 
-/// Adds one to a counter.
 pub(crate) fn bump(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
@@ -122,7 +120,7 @@ impl Stats {
         OpTimer { stats: self, verb, started: clock::now(), bytes: None }
     }
 
-    /// The counters as of now; not one instant for all of them.
+    /// Samples the counters one by one, not atomically.
     pub(crate) fn snapshot(&self) -> VolumeStats {
         let get = |a: &AtomicU64| a.load(Ordering::Relaxed);
         let of = |verb: Verb| self.verbs[verb as usize].snapshot();
@@ -143,7 +141,7 @@ impl Stats {
     }
 }
 
-/// The count of one IO.
+/// Times one IO and records it on drop.
 #[derive(Debug)]
 pub(crate) struct OpTimer<'a> {
     stats: &'a Stats,
@@ -153,7 +151,7 @@ pub(crate) struct OpTimer<'a> {
 }
 
 impl OpTimer<'_> {
-    /// The IO ended well and moved so many bytes.
+    /// Marks the IO as successful.
     pub(crate) fn done(mut self, bytes: u64) {
         self.bytes = Some(bytes);
     }

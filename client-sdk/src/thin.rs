@@ -1,31 +1,26 @@
-//! IO on a volume that stands on a backup (ADR 0016): reads that fill missing pages, and what comes
-//! before a change of a part of a page.
+//! IO on a lazily restored volume (ADR 0016): fills missing pages on reads, and pastes them before
+//! partial writes.
 //!
-//! Used by `io.rs` and `extents.rs`. A page is *missing* when no version of the layer or of an
-//! ancestor has it, neither as data nor as zeros; then it is what the backup holds. Invariants:
-//! - **A read is right at the moment of the chunkserver's answer.** A page that was told as missing
-//!   had the backup's content then, whatever is written or pasted while that is fetched; a later
-//!   write is a later write.
-//! - **No part of a page is changed while the page is missing and the backup has something there.**
-//!   The copyset would take the rest for zeros. So the page is looked at first and pasted if need
-//!   be, and only when the paste was applied, or the page was present, or the backup has zeros
-//!   there, the write or zeroing is sent. A page that is present stays present
-//!   (`ogee_chunkserver::store::paste`), so nothing that happens in between, and no repetition of
-//!   the request, can make it missing again.
-//! - Zeroings of whole pages say that they mask: without anything below them a copyset would record
-//!   nothing.
-//! - A layer that became complete is asked again (`lazy.rs`): no zeros are made of an answer from
-//!   before. A part of a page may be changed then without a second look: the page is present by
-//!   now, or the backup has zeros there.
-//! - Pasting is never needed for a read to be right; what is offered in the background may fail or
-//!   be dropped.
+//! Used by `io.rs` and `extents.rs`. A page is *missing* if no version of the layer or its
+//! ancestors has it as data or zeros. Its content is then the backup's. Invariants:
+//! - **A read takes effect when the chunkserver replies.** A page reported as missing had the
+//!   backup's content then. Writes and pastes during the fetch are ordered after the read.
+//! - **A missing page is never partially changed if the backup has data there.** The copyset would
+//!   treat the rest of the page as zeros. So a partial write or zeroing is sent only once the page
+//!   is known to be present, pasted, or zero in the backup. A present page stays present
+//!   (`ogee_chunkserver::store::paste`), whatever happens in between, including retries.
+//! - Zeroing sets `masks`. Otherwise a copyset with nothing below the pages would record nothing.
+//! - If the layer becomes complete, we ask the copyset again (`lazy.rs`) and never turn a stale
+//!   "missing" into zeros. A partial write needs no second check: by then the page is present, or
+//!   zero in the backup.
+//! - Reads never depend on pasting, so background pastes may fail or be dropped.
 
 use crate::attachment::Attachment;
-use crate::attempt::{Action, DataPath, Failure, Outcome, Request};
+use crate::attempt::{CopysetAction, DataPath, IoFailure, Request, RequestOutcome};
 use crate::block_device::ReadPiece;
 use crate::io::Unplaced;
-use crate::lazy::{Lazy, Told};
-use crate::session::Session;
+use crate::lazy::{BackupAnswer, LazyBackup};
+use crate::session::ClientSession;
 use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt, stream};
 use ogee_common::geometry::ChunkSpan;
@@ -68,13 +63,13 @@ fn missing_ranges(span: &ChunkSpan, missing: &[bool]) -> Vec<Range<usize>> {
     ranges
 }
 
-/// What was read; copied only if something of it was missing.
-enum Filled {
+/// Read data, copied only if missing pages must be filled in.
+enum FilledRead {
     AsRead(ReadPiece),
     Changed(BytesMut),
 }
 
-impl Filled {
+impl FilledRead {
     fn put(&mut self, at: usize, bytes: &[u8]) {
         if let Self::AsRead(piece) = self {
             let buffer = match piece {
@@ -98,21 +93,21 @@ impl Filled {
 
 impl DataPath<'_> {
     /// The backup below a byte of the volume, if there may be one.
-    pub(crate) fn lazy_at(&self, chunk: ChunkIndex, offset: u32) -> Option<&Arc<Lazy>> {
+    pub(crate) fn lazy_at(&self, chunk: ChunkIndex, offset: u32) -> Option<&Arc<LazyBackup>> {
         self.at.lazy.as_ref().filter(|lazy| lazy.reaches(chunk_start(chunk) + u64::from(offset)))
     }
 
-    /// Reads a span, and what is missing of it from the backup.
+    /// Reads a span and fills its missing pages from the backup.
     pub(crate) async fn read_thin(
         &self,
-        lazy: &Lazy,
+        lazy: &LazyBackup,
         copyset: CopysetId,
         span: ChunkSpan,
-    ) -> Result<ReadPiece, Failure> {
+    ) -> Result<ReadPiece, IoFailure> {
         let (piece, missing) = self.ask_thin(copyset, span).await?;
-        let mut filled = Filled::AsRead(piece);
+        let mut filled = FilledRead::AsRead(piece);
         for range in missing_ranges(&span, &missing) {
-            if self.fill(lazy, &span, range, &mut filled).await? == Told::Complete {
+            if self.fill(lazy, &span, range, &mut filled).await? == BackupAnswer::Complete {
                 return self.read_plain(copyset, span).await;
             }
         }
@@ -123,30 +118,33 @@ impl DataPath<'_> {
         &self,
         copyset: CopysetId,
         span: ChunkSpan,
-    ) -> Result<(ReadPiece, Vec<bool>), Failure> {
+    ) -> Result<(ReadPiece, Vec<bool>), IoFailure> {
         let _in_flight = self.session.admit(span.len).await;
-        match self.run(&mut Request { copyset, span, action: Action::ReadThin }, None).await? {
-            Outcome::Thin(piece, missing) => Ok((piece, missing)),
+        match self
+            .run(&mut Request { copyset, span, action: CopysetAction::ReadThin }, None)
+            .await?
+        {
+            RequestOutcome::Thin(piece, missing) => Ok((piece, missing)),
             other => Ok((other.into_piece(span.len), vec![])),
         }
     }
 
-    /// Puts in what the backup holds of a range of the span.
+    /// Fills one range of the span from the backup.
     async fn fill(
         &self,
-        lazy: &Lazy,
+        lazy: &LazyBackup,
         span: &ChunkSpan,
         range: Range<usize>,
-        filled: &mut Filled,
-    ) -> Result<Told<()>, Failure> {
+        filled: &mut FilledRead,
+    ) -> Result<BackupAnswer<()>, IoFailure> {
         let start = chunk_start(span.chunk) + u64::from(span.offset);
         let (mut at, end) =
             (start + range.start as u64, (start + range.end as u64).min(lazy.parent.size_bytes));
         while at < end {
             let block = lazy.parent.block_of(at);
             let stop = end.min(lazy.parent.block_start(block + 1));
-            let Told::Held(content) = lazy.block(self.at, block).await? else {
-                return Ok(Told::Complete);
+            let BackupAnswer::Held(content) = lazy.block(self.at, block).await? else {
+                return Ok(BackupAnswer::Complete);
             };
             if let Some(content) = content {
                 let within =
@@ -157,15 +155,15 @@ impl DataPath<'_> {
             }
             at = stop;
         }
-        Ok(Told::Held(()))
+        Ok(BackupAnswer::Held(()))
     }
 
-    /// Makes sure of the pages that a span covers in part, before they are changed.
+    /// Pastes any missing page that `span` covers only partially. Call it before changing the span.
     pub(crate) async fn make_present(
         &self,
         copyset: CopysetId,
         span: &ChunkSpan,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), IoFailure> {
         for page in partial_pages(span.offset, span.len) {
             if let Some(lazy) = self.lazy_at(span.chunk, page * PAGE_BYTES) {
                 self.make_page_present(lazy, copyset, span.chunk, page).await?;
@@ -176,11 +174,11 @@ impl DataPath<'_> {
 
     async fn make_page_present(
         &self,
-        lazy: &Lazy,
+        lazy: &LazyBackup,
         copyset: CopysetId,
         chunk: ChunkIndex,
         page: u32,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), IoFailure> {
         let span =
             ChunkSpan { chunk, offset: page * PAGE_BYTES, len: PAGE_BYTES, buffer_offset: 0 };
         let (_, missing) = self.ask_thin(copyset, span).await?;
@@ -189,37 +187,40 @@ impl DataPath<'_> {
         }
         let at = chunk_start(chunk) + u64::from(span.offset);
         let block = lazy.parent.block_of(at);
-        // Of zeros nothing needs to be pasted: that is what the copyset takes a missing page for.
-        let Told::Held(Some(content)) = lazy.block(self.at, block).await? else { return Ok(()) };
+        // Zeros need no paste: the copyset treats a missing page as zeros.
+        let BackupAnswer::Held(Some(content)) = lazy.block(self.at, block).await? else {
+            return Ok(());
+        };
         self.paste(lazy, copyset, (block, &content), |p| p == page % PAGES_PER_ROW).await
     }
 
-    /// Pastes those of a block's pages that are wanted, by their number in their row.
+    /// Pastes the pages of a block that `wanted` selects by their index in the row.
     pub(crate) async fn paste(
         &self,
-        lazy: &Lazy,
+        lazy: &LazyBackup,
         copyset: CopysetId,
         (block, content): (u64, &Bytes),
         wanted: impl Fn(u32) -> bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), IoFailure> {
         let Some((chunk, pages, data)) = paste_of(lazy.parent.block_start(block), content, wanted)
         else {
             return Ok(());
         };
         let _in_flight = self.session.admit(u32::try_from(data.len()).unwrap_or(u32::MAX)).await;
         let span = ChunkSpan { chunk, offset: 0, len: CHUNK_BYTES, buffer_offset: 0 };
-        let action = Action::Paste { layer: lazy.parent.layer, pages: Box::new(pages), data };
+        let action =
+            CopysetAction::Paste { layer: lazy.parent.layer, pages: Box::new(pages), data };
         self.run(&mut Request { copyset, span, action }, None).await.map(drop)
     }
 
-    /// Says of pages that are missing, and of which the backup may hold something, that they are
-    /// data. `Complete`: the map is of before the layer was that.
+    /// Marks missing pages as data where the backup may have data. `Complete` means that the layer
+    /// has since become complete, so `map` is stale.
     pub(crate) async fn tell_backup(
         &self,
-        lazy: &Lazy,
+        lazy: &LazyBackup,
         chunk: ChunkIndex,
         map: &mut PageMapReply,
-    ) -> Result<Told<()>, Failure> {
+    ) -> Result<BackupAnswer<()>, IoFailure> {
         let end = (chunk_start(chunk) + u64::from(CHUNK_BYTES)).min(lazy.parent.size_bytes);
         for block in lazy.parent.block_of(chunk_start(chunk))..=lazy.parent.block_of(end - 1) {
             let first = page_in_chunk(chunk, lazy.parent.block_start(block));
@@ -235,8 +236,8 @@ impl DataPath<'_> {
             if !pages.clone().any(|page| is_missing(map, page)) {
                 continue;
             }
-            let Told::Held(holds_data) = lazy.holds_data(self.at, block).await? else {
-                return Ok(Told::Complete);
+            let BackupAnswer::Held(holds_data) = lazy.holds_data(self.at, block).await? else {
+                return Ok(BackupAnswer::Complete);
             };
             for page in pages.filter(|_| holds_data) {
                 if is_missing(map, page) {
@@ -244,18 +245,18 @@ impl DataPath<'_> {
                 }
             }
         }
-        Ok(Told::Held(()))
+        Ok(BackupAnswer::Held(()))
     }
 }
 
-/// The page of a chunk at a byte of the volume, which lies in the chunk or right behind it.
+/// Converts a volume offset inside `chunk`, or at its end, to a page index.
 fn page_in_chunk(chunk: ChunkIndex, offset: u64) -> u32 {
     u32::try_from((offset - chunk_start(chunk)) / u64::from(PAGE_BYTES))
         .expect("a chunk has few pages")
 }
 
-/// Where content that begins at a byte of the volume, a multiple of a block, belongs: its chunk,
-/// and its pages with their data; `None` if none is wanted. Pure.
+/// Builds the paste for a block at volume offset `start`: its chunk, pages and payload. Returns
+/// `None` if no page is wanted.
 pub(crate) fn paste_of(
     start: u64,
     content: &Bytes,
@@ -266,7 +267,7 @@ pub(crate) fn paste_of(
     let first = page_in_chunk(chunk, start);
     let row = u8::try_from(first / PAGES_PER_ROW).expect("a chunk has few rows");
     let page = PAGE_BYTES as usize;
-    // The last page of a backup whose size is no multiple of a page ends in zeros.
+    // Pad the last page with zeros if the backup's size is not page-aligned.
     let whole = match content.len() % page {
         0 => content.clone(),
         rest => {
@@ -279,10 +280,10 @@ pub(crate) fn paste_of(
     (!pages.is_empty()).then_some((chunk, pages, data))
 }
 
-/// Pastes what is offered, as long as the volume is open.
+/// Pastes offered blocks while the volume is open.
 pub(crate) async fn run_offers(
     at: Weak<Attachment>,
-    session: Arc<Session>,
+    session: Arc<ClientSession>,
     mut offers: mpsc::Receiver<u64>,
 ) {
     let offers = stream::poll_fn(move |cx| offers.poll_recv(cx));
@@ -293,8 +294,7 @@ pub(crate) async fn run_offers(
                 && let Some(lazy) = at.lazy.clone()
                 && let Some(Some(content)) = lazy.cached(block)
             {
-                // Bounded, so that a copyset without quorum does not keep a volume alive that
-                // nobody uses any more.
+                // The timeout stops a copyset without quorum from keeping an unused volume alive.
                 let pasted = tokio::time::timeout(
                     LAZY_PASTE_TIMEOUT,
                     paste_offer(&at, &session, &lazy, (block, &content)),
@@ -310,10 +310,10 @@ pub(crate) async fn run_offers(
 
 async fn paste_offer(
     at: &Attachment,
-    session: &Session,
-    lazy: &Lazy,
+    session: &ClientSession,
+    lazy: &LazyBackup,
     (block, content): (u64, &Bytes),
-) -> Result<(), Failure> {
+) -> Result<(), IoFailure> {
     let path = DataPath { at, session };
     let chunk = ChunkIndex(
         u32::try_from(lazy.parent.block_start(block) / u64::from(CHUNK_BYTES))

@@ -1,20 +1,18 @@
-//! The limits of an open volume: where IOs wait until they may begin.
+//! Delays IO to enforce the rate limits of an open volume.
 //!
-//! `volume.rs` sends every read, write, discard and write-zeroes through [`Throttle::enter`] before
-//! anything else: before the gate, so that a hold for a volume snapshot and a flush wait for no IO
-//! that has not begun, and before the order of writes, so that one that waits here keeps nobody's
-//! place. Two writes to one place that are in flight together have no order then, as without
-//! limits; one that began after another was answered still comes after it.
+//! `volume.rs` calls [`Throttle::enter`] first for reads, writes, discards and write-zeroes. It
+//! precedes the gate, so holds and flushes never wait for throttled IO. It also precedes the write
+//! order, so a throttled write blocks no overlapping one. As without limits, concurrent overlapping
+//! writes are unordered, and a write that starts after another has completed is applied after it.
 //!
-//! Invariants: without limits it costs one load and one branch; nothing is allocated for an IO but
-//! its entry in the line, whose memory is kept; who waits is woken by a task of the control thread,
-//! which sleeps until something is due and is started with the first limit; after
-//! [`Throttle::close`] everybody passes, to be refused by the gate. The IO timeout does not count
-//! the time spent here. Absent: what the limits are, which the MDS says (`watch.rs`); all clients
-//! of a volume together: each obeys by itself.
+//! Invariants: without limits, an IO costs one load and one branch. An IO allocates only its queue
+//! entry, whose memory is reused. A timer task on the control thread, started with the first limit,
+//! wakes the waiters. After [`Throttle::close`] all IO passes, and the gate refuses it. Time spent
+//! here does not count towards the IO timeout. The limits come from the MDS (`watch.rs`), and each
+//! client of a volume enforces them separately.
 
 use crate::attachment::Attachment;
-use crate::token_bucket::{Lane, Lines};
+use crate::token_bucket::{Lane, ThrottleQueues};
 use ogee_common::clock::{self, Instant};
 use ogee_common::qos::VolumeLimits;
 use smallvec::SmallVec;
@@ -26,25 +24,24 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Woken after the lock is let go; more spill to the heap.
+/// Collected under the lock and woken after it is released.
 type Wakers = SmallVec<[Waker; 16]>;
 
 #[derive(Debug)]
-struct State {
-    lines: Lines<Option<Waker>>,
+struct ThrottleState {
+    lines: ThrottleQueues<Option<Waker>>,
     closed: bool,
 }
 
-/// See the module's documentation.
 #[derive(Debug)]
 pub(crate) struct Throttle {
-    /// Whether there are limits; a hint that may be a moment old.
+    /// Whether there are limits. A hint that may be briefly stale.
     active: AtomicBool,
     /// Whether [`run`] was started.
     timed: AtomicBool,
     start: Instant,
-    state: Mutex<State>,
-    /// Wakes [`run`] when something may be due earlier than it knows.
+    state: Mutex<ThrottleState>,
+    /// Wakes [`run`] when the next deadline may have moved earlier.
     timer: Arc<Notify>,
 }
 
@@ -54,14 +51,14 @@ impl Default for Throttle {
             active: AtomicBool::new(false),
             timed: AtomicBool::new(false),
             start: clock::now(),
-            state: Mutex::new(State { lines: Lines::new(), closed: false }),
+            state: Mutex::new(ThrottleState { lines: ThrottleQueues::new(), closed: false }),
             timer: Arc::default(),
         }
     }
 }
 
 impl Throttle {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ThrottleState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -69,13 +66,11 @@ impl Throttle {
         clock::now().saturating_duration_since(self.start)
     }
 
-    /// The limits as they are.
     pub(crate) fn limits(&self) -> VolumeLimits {
         self.state().lines.limits()
     }
 
-    /// Sets the limits; who waits and may pass now is woken. Returns whether [`run`] is to be
-    /// started.
+    /// Sets the limits and wakes IOs that may now pass. If true, the caller must start [`run`].
     #[must_use]
     pub(crate) fn set(&self, limits: VolumeLimits) -> bool {
         let mut state = self.state();
@@ -89,7 +84,7 @@ impl Throttle {
         !limits.is_none() && !self.timed.swap(true, Ordering::Relaxed)
     }
 
-    /// Lifts the limits for good.
+    /// Removes the limits permanently.
     pub(crate) fn close(&self) {
         let mut state = self.state();
         state.closed = true;
@@ -98,23 +93,23 @@ impl Throttle {
         self.advance(state);
     }
 
-    /// Waits until an IO may begin, and says whether it had to wait. Cancellation-safe: one that is
-    /// given up takes no tokens.
+    /// Waits until an IO may start, and returns whether it had to wait. Cancellation-safe: an IO
+    /// that is dropped while queued takes no tokens.
     pub(crate) async fn enter(&self, lane: Lane, bytes: u64) -> bool {
         if !self.active.load(Ordering::Relaxed) {
             return false;
         }
         let Some(number) = self.ask(lane, bytes) else { return false };
-        Waiting { throttle: self, lane, number, passed: false }.await;
+        ThrottleWait { throttle: self, lane, number, passed: false }.await;
         true
     }
 
-    /// The number of an IO that must wait; `None`: it has passed.
+    /// Queues an IO. Returns its number if it must wait, or `None` if it has passed.
     fn ask(&self, lane: Lane, bytes: u64) -> Option<u64> {
         let mut wakers = Wakers::new();
         let mut state = self.state();
         let number = state.lines.join(lane, bytes);
-        // Others too: the timer may be late.
+        // Admit other IOs too, since the timer may be late.
         state.lines.advance(self.now(), |waker| wakers.extend(waker));
         let waits = state.lines.waker(lane, number).is_some();
         let is_head = state.lines.is_head(lane, number);
@@ -126,8 +121,8 @@ impl Throttle {
         waits.then_some(number)
     }
 
-    /// Lets pass who may, and says when somebody else may.
-    fn advance(&self, mut state: MutexGuard<'_, State>) -> Option<Duration> {
+    /// Admits all eligible IOs and returns the time until the next one is due.
+    fn advance(&self, mut state: MutexGuard<'_, ThrottleState>) -> Option<Duration> {
         let mut wakers = Wakers::new();
         let due = state.lines.advance(self.now(), |waker| wakers.extend(waker));
         drop(state);
@@ -136,7 +131,7 @@ impl Throttle {
     }
 }
 
-/// Wakes whoever may pass when the time has come; the task of one attach, ended by its owner.
+/// The timer task of one attach: wakes IOs when they are due. The attachment aborts it.
 pub(crate) async fn run(at: Weak<Attachment>) {
     loop {
         let Some(strong) = at.upgrade() else { return };
@@ -144,22 +139,21 @@ pub(crate) async fn run(at: Weak<Attachment>) {
             (strong.throttle.advance(strong.throttle.state()), strong.throttle.timer.clone());
         drop(strong);
         match due {
-            // Either way somebody may be due.
+            // After either a timeout or a notification, an IO may be due.
             Some(due) => _ = tokio::time::timeout(due, timer.notified()).await,
             None => timer.notified().await,
         }
     }
 }
 
-/// An IO in its line.
-struct Waiting<'a> {
+struct ThrottleWait<'a> {
     throttle: &'a Throttle,
     lane: Lane,
     number: u64,
     passed: bool,
 }
 
-impl Future for Waiting<'_> {
+impl Future for ThrottleWait<'_> {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
@@ -181,7 +175,7 @@ impl Future for Waiting<'_> {
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for ThrottleWait<'_> {
     fn drop(&mut self) {
         if !self.passed {
             let mut state = self.throttle.state();

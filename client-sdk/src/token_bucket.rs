@@ -1,40 +1,36 @@
-//! The limits of a volume as token buckets, and the order in which IOs pass them. Pure: time is
-//! given.
+//! Token buckets for a volume's limits, and the order in which IOs pass them. Time is injected.
 //!
-//! A **bucket** gains `rate` tokens a second up to its capacity; an IO takes one token (of IOs) or
-//! its bytes (of bytes). It passes when the tokens are there **or the bucket is full**: then it
-//! takes what it costs, and the bucket is in debt. So IOs above the capacity pass too, and in any
-//! time `t` no more than `rate * t` and the larger of capacity and largest IO passes. A limit with
-//! a burst has two buckets. The one of the rate holds what a volume saves up while it rests:
-//! `(burst - rate) * seconds`, so that one that does `burst` empties it in just these seconds. The
-//! one of the burst keeps it from doing more than that. Each holds what [`SLACK`] gives besides,
-//! because a timer may come late.
+//! A **bucket** gains `rate` tokens per second, up to its capacity. An IO costs one token (IOPS) or
+//! one per byte (bandwidth). It passes if there are enough tokens **or the bucket is full**, which
+//! can leave the bucket in debt. So IOs larger than the capacity pass too, and any interval `t`
+//! admits at most `rate * t + max(capacity, largest IO)`. A limit with a burst has two buckets. The
+//! sustained bucket saves up `(burst - rate) * seconds` tokens while the volume is idle, so running
+//! at `burst` empties it in exactly `seconds`. The peak bucket caps the rate at `burst`. Both hold
+//! an extra [`SLACK`] worth of tokens, because timers can fire late.
 //!
-//! **Order.** Reads wait in one line and writes (discards and write-zeroes too) in another, each
-//! first come, first served, so that a limit on writes alone holds up no read. Where both lines
-//! want tokens of the same bucket, the older head comes first and the younger waits for it, however
-//! small it is. A head that waits for tokens of its own line alone does not hold up the other line.
-//! So nobody starves: a head's own buckets fill for nobody else, and once they have what it wants,
-//! it is the oldest in the end.
+//! **Order.** Reads wait in one FIFO queue; writes, discards and write-zeroes in another. So a
+//! write limit never delays a read. If both heads need a shared bucket, the older goes first,
+//! however small the younger is. A head that waits for its own lane's buckets does not block the
+//! other lane. No IO starves: a head's own buckets fill only for it, and once they suffice, it
+//! eventually becomes the oldest.
 //!
-//! Used by `throttle.rs` under its lock. Memory: one small entry for each IO that waits, as many as
-//! front ends have in flight (`VHOST_QUEUE_REQUESTS_MAX` for each virtqueue,
-//! `NBD_CONNECTION_REQUESTS_MAX` for each NBD connection).
+//! Used by `throttle.rs` under its lock. Each waiting IO takes one small entry. The front ends
+//! bound their number (`VHOST_QUEUE_REQUESTS_MAX` per virtqueue, `NBD_CONNECTION_REQUESTS_MAX` per
+//! NBD connection).
 
 use ogee_common::qos::{LimitKind, RateLimit, VolumeLimits};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// What every bucket holds besides its burst: what the rate gives in this time, at least one token.
-/// Timers are precise to a millisecond, and a busy machine may wake a thread late by more.
+/// Besides its burst, every bucket holds the tokens it gains in this time, and at least one. Timers
+/// have millisecond precision, and a busy machine can wake a thread even later.
 const SLACK: Duration = Duration::from_millis(100);
-/// Levels are counted in parts of a token, so that a rate of one a second is one part a nanosecond.
+/// Parts per token, chosen so that one token per second is one part per nanosecond.
 const PARTS: i128 = 1_000_000_000;
 
-/// The line that an IO waits in.
+/// Selects the queue that an IO waits in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Lane {
-    /// Reads.
     Read = 0,
     /// Writes, discards, write-zeroes.
     Write = 1,
@@ -43,7 +39,7 @@ pub(crate) enum Lane {
 impl Lane {
     const BOTH: [Self; 2] = [Self::Read, Self::Write];
 
-    /// The limits that concern only this line.
+    /// The limits that apply only to this lane.
     const fn own(self) -> [LimitKind; 2] {
         match self {
             Self::Read => [LimitKind::ReadIops, LimitKind::ReadBytes],
@@ -52,7 +48,7 @@ impl Lane {
     }
 }
 
-/// The limits that both lines share.
+/// The limits that both lanes share.
 const SHARED: [LimitKind; 2] = [LimitKind::Iops, LimitKind::Bytes];
 
 /// One bucket. Levels and capacity are in [`PARTS`].
@@ -60,7 +56,7 @@ const SHARED: [LimitKind; 2] = [LimitKind::Iops, LimitKind::Bytes];
 struct Bucket {
     rate: i128,
     capacity: i128,
-    /// Negative: a debt.
+    /// Negative when the bucket is in debt.
     level: i128,
 }
 
@@ -78,14 +74,13 @@ impl Bucket {
         self.level = self.level.saturating_add(gained).min(self.capacity);
     }
 
-    /// Until an IO of this cost may pass; zero: now. One that costs nothing does not wait for a
-    /// debt.
+    /// Time until an IO of this cost may pass. An IO with cost 0 passes even if there is a debt.
     fn wait(&self, cost: u64) -> Duration {
         let missing = parts(cost).min(self.capacity) - self.level;
         if missing <= 0 || cost == 0 {
             return Duration::ZERO;
         }
-        // Rounded up, so that nobody looks too early again and again. A debt is bounded by one IO.
+        // Round up to avoid repeated early wakeups. The debt is at most one IO.
         let wait = missing.div_euclid(self.rate).saturating_add(1);
         Duration::from_nanos(u64::try_from(wait).unwrap_or(u64::MAX))
     }
@@ -103,7 +98,7 @@ fn parts(tokens: u64) -> i128 {
     i128::from(tokens) * PARTS
 }
 
-/// One limit.
+/// The buckets of one limit.
 #[derive(Debug, Clone, Copy)]
 struct Meter {
     limit: RateLimit,
@@ -120,8 +115,8 @@ impl Meter {
         (!limit.is_none()).then(|| Self { limit, sustained: Bucket::full(limit.rate, saved), peak })
     }
 
-    /// The meter of a new limit after one of another limit: what was saved up stays, as far as it
-    /// fits; a debt is let go.
+    /// Carries saved tokens over from the previous limit, up to the new capacity. Forgives any
+    /// debt.
     fn after(mut self, before: &Self) -> Self {
         self.sustained.level = before.sustained.level.clamp(0, self.sustained.capacity);
         self
@@ -137,39 +132,37 @@ impl Meter {
     }
 }
 
-/// An IO that waits.
 #[derive(Debug)]
-struct Waiting<W> {
+struct QueuedIo<W> {
     bytes: u64,
-    /// Its place among those of both lines.
+    /// Arrival order across both lanes.
     arrival: u64,
-    /// Nobody waits for it any more.
+    /// The IO was cancelled.
     gone: bool,
     waker: W,
 }
 
-/// A line: the entry at position `i` has the number `first + i`; all lower numbers have passed.
+/// The entry at position `i` has the number `first + i`. All lower numbers have passed.
 #[derive(Debug)]
-struct Line<W> {
+struct LaneQueue<W> {
     first: u64,
-    queue: VecDeque<Waiting<W>>,
+    queue: VecDeque<QueuedIo<W>>,
 }
 
-/// The limits of a volume and the IOs that wait for them; `W` is what wakes one.
+/// A volume's limits and the IOs that wait for them. `W` is the waker type.
 #[derive(Debug)]
-pub(crate) struct Lines<W> {
+pub(crate) struct ThrottleQueues<W> {
     limits: VolumeLimits,
     meters: [Option<Meter>; LimitKind::ALL.len()],
-    lines: [Line<W>; 2],
+    lines: [LaneQueue<W>; 2],
     arrivals: u64,
     now: Duration,
 }
 
-impl<W: Default> Lines<W> {
-    /// Nobody waits, and nothing is limited. Times are durations since a moment of the caller's
-    /// choice.
+impl<W: Default> ThrottleQueues<W> {
+    /// Starts empty and unlimited. Times are durations since an origin that the caller chooses.
     pub(crate) fn new() -> Self {
-        let line = || Line { first: 0, queue: VecDeque::new() };
+        let line = || LaneQueue { first: 0, queue: VecDeque::new() };
         let meters = [None; LimitKind::ALL.len()];
         Self {
             limits: VolumeLimits::NONE,
@@ -180,13 +173,12 @@ impl<W: Default> Lines<W> {
         }
     }
 
-    /// The limits as they are.
     pub(crate) fn limits(&self) -> VolumeLimits {
         self.limits
     }
 
-    /// Sets the limits. Meters of limits that stay go on; a limit that is new begins with
-    /// everything saved up. Whoever may pass now does with the next [`Lines::advance`].
+    /// Sets the limits. Unchanged limits keep their buckets; new limits start full. IOs that become
+    /// eligible pass on the next [`ThrottleQueues::advance`].
     pub(crate) fn set(&mut self, now: Duration, limits: VolumeLimits) {
         self.gain(now);
         for kind in LimitKind::ALL {
@@ -200,28 +192,27 @@ impl<W: Default> Lines<W> {
         self.limits = limits;
     }
 
-    /// Puts an IO at the end of its line and gives its number.
+    /// Appends an IO to its queue and returns its number.
     pub(crate) fn join(&mut self, lane: Lane, bytes: u64) -> u64 {
         let arrival = self.arrivals;
         self.arrivals += 1;
         let line = &mut self.lines[lane as usize];
-        line.queue.push_back(Waiting { bytes, arrival, gone: false, waker: W::default() });
+        line.queue.push_back(QueuedIo { bytes, arrival, gone: false, waker: W::default() });
         line.first + line.queue.len() as u64 - 1
     }
 
-    /// Where to put what wakes an IO; `None`: it has passed.
+    /// The IO's waker slot, or `None` if the IO has passed.
     pub(crate) fn waker(&mut self, lane: Lane, number: u64) -> Option<&mut W> {
         let line = &mut self.lines[lane as usize];
         let at = usize::try_from(number.checked_sub(line.first)?).ok()?;
         line.queue.get_mut(at).map(|waiting| &mut waiting.waker)
     }
 
-    /// Whether an IO is the first of its line.
     pub(crate) fn is_head(&self, lane: Lane, number: u64) -> bool {
         self.lines[lane as usize].first == number
     }
 
-    /// An IO that has not passed is given up: it takes no tokens.
+    /// Cancels a waiting IO. It takes no tokens.
     pub(crate) fn leave(&mut self, lane: Lane, number: u64) {
         let line = &mut self.lines[lane as usize];
         let at = number.checked_sub(line.first).and_then(|at| usize::try_from(at).ok());
@@ -231,8 +222,8 @@ impl<W: Default> Lines<W> {
         }
     }
 
-    /// Lets everything pass that may, in order, and says how long it will be until something else
-    /// may; `None` when nobody waits. `passed` is given what wakes each.
+    /// Admits all eligible IOs in order and calls `passed` with each waker. Returns the time until
+    /// the next IO is due, or `None` if no IO is waiting.
     pub(crate) fn advance(&mut self, now: Duration, mut passed: impl FnMut(W)) -> Option<Duration> {
         self.gain(now);
         loop {
@@ -272,7 +263,7 @@ impl<W: Default> Lines<W> {
             .for_each(|bucket| bucket.gain(elapsed));
     }
 
-    /// Arrival and bytes of the first in a line that is still waited for.
+    /// Arrival number and size of the first IO in the lane that was not cancelled.
     fn head(&mut self, lane: Lane) -> Option<(u64, u64)> {
         let line = &mut self.lines[lane as usize];
         while line.queue.front().is_some_and(|waiting| waiting.gone) {
@@ -298,7 +289,7 @@ impl<W: Default> Lines<W> {
     }
 }
 
-/// What an IO of so many bytes takes of a kind.
+/// The tokens that an IO of `bytes` costs under this kind of limit.
 const fn cost(kind: LimitKind, bytes: u64) -> u64 {
     if kind.counts_bytes() { bytes } else { 1 }
 }

@@ -1,76 +1,75 @@
-//! What an answer of a chunkserver means: the table of statuses, and which attempts of a write can
-//! still land after it.
+//! Maps a chunkserver's status to the next step, and decides which write attempts can still land.
 //!
-//! Used by `attempt.rs`. Pure. Invariant: an attempt counts as refused only when its answer says
-//! that it was never proposed, or that the state machine refused it; `NotLeader` and `NotReady` do
-//! not say so, because a leader may lose its office, or its quorum, after it proposed. Absent: what
-//! is done about it.
+//! Pure; `attempt.rs` acts on the result. Invariant: an attempt counts as refused only if the reply
+//! shows that it was never proposed or that the state machine refused it. `NotLeader` and
+//! `NotReady` show neither, because a leader can lose its leadership or quorum after proposing.
 
 use crate::block_device::IoErrorKind;
-use crate::gate::Unsettled;
+use crate::gate::UnsettledAttempts;
 use ogee_common::id::VolumeSeq;
 use ogee_proto::data::{Redirect, Status};
 
-/// What an answer asks the loop to do.
+/// The retry loop's next step after a reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Next {
-    /// It succeeded.
+pub(crate) enum AttemptVerdict {
     Done,
-    /// Somebody else leads, or in another term. It may have been proposed.
+    /// The leader or the term has changed. The request may have been proposed.
     Moved(Option<Redirect>),
-    /// This chunkserver is of no use now: find another. It may have been proposed.
+    /// Try another chunkserver. The request may have been proposed.
     Lost,
-    /// This chunkserver is of no use, and never took it.
+    /// Try another chunkserver. The request was not proposed.
     Misplaced,
-    /// Send it again; it was not taken.
+    /// Retry. The request was not proposed.
     Again,
-    /// Send it again with a seq of at least this.
+    /// Retry with at least this seq.
     Stale(Option<VolumeSeq>),
     /// Raise the fence first.
     Reopen,
-    /// There is no space.
     NoSpace,
     /// Data and checksums differ.
     Mismatch,
-    /// It will never succeed.
+    /// A permanent failure.
     Never(IoErrorKind),
 }
 
-/// The table of answers. Pure.
-pub(crate) fn judge(status: Status, head: &[u8]) -> Next {
+pub(crate) fn judge(status: Status, head: &[u8]) -> AttemptVerdict {
     match status {
-        Status::Ok => Next::Done,
-        Status::NotLeader => Next::Moved(Redirect::decode(head).ok().filter(|r| r.leader != 0)),
-        Status::NotReady | Status::DiskFailed | Status::Unknown => Next::Lost,
-        Status::UnknownCopyset | Status::WrongTarget | Status::Version => Next::Misplaced,
-        Status::Overloaded | Status::OldGeneration => Next::Again,
-        Status::StaleSeq => {
-            Next::Stale(head.try_into().ok().map(|b| VolumeSeq(u64::from_le_bytes(b))))
+        Status::Ok => AttemptVerdict::Done,
+        Status::NotLeader => {
+            AttemptVerdict::Moved(Redirect::decode(head).ok().filter(|r| r.leader != 0))
         }
-        Status::LayerNotOpen => Next::Reopen,
-        Status::NoSpace => Next::NoSpace,
-        Status::PayloadChecksum | Status::Corrupt => Next::Mismatch,
-        Status::Fenced => Next::Never(IoErrorKind::Fenced),
-        Status::LayerGone => Next::Never(IoErrorKind::Closed),
-        Status::BadRequest | Status::Forbidden => Next::Never(IoErrorKind::InvalidInput),
+        Status::NotReady | Status::DiskFailed | Status::Unknown => AttemptVerdict::Lost,
+        Status::UnknownCopyset | Status::WrongTarget | Status::Version => AttemptVerdict::Misplaced,
+        Status::Overloaded | Status::OldGeneration => AttemptVerdict::Again,
+        Status::StaleSeq => {
+            AttemptVerdict::Stale(head.try_into().ok().map(|b| VolumeSeq(u64::from_le_bytes(b))))
+        }
+        Status::LayerNotOpen => AttemptVerdict::Reopen,
+        Status::NoSpace => AttemptVerdict::NoSpace,
+        Status::PayloadChecksum | Status::Corrupt => AttemptVerdict::Mismatch,
+        Status::Fenced => AttemptVerdict::Never(IoErrorKind::Fenced),
+        Status::LayerGone => AttemptVerdict::Never(IoErrorKind::Closed),
+        Status::BadRequest | Status::Forbidden => AttemptVerdict::Never(IoErrorKind::InvalidInput),
     }
 }
 
-/// Which attempts can still land after this answer.
-pub(crate) fn settle(account: &mut Unsettled<'_>, before: VolumeSeq, next: Next) {
+/// Records in `account` which attempts can still land after this reply.
+pub(crate) fn settle(account: &mut UnsettledAttempts<'_>, before: VolumeSeq, next: AttemptVerdict) {
     match next {
-        Next::Done | Next::Never(IoErrorKind::Fenced | IoErrorKind::Closed) => account.settled(),
-        Next::Stale(Some(minimum)) => account.settled_below(minimum, before),
-        Next::Moved(_) | Next::Lost => {}
-        Next::Misplaced
-        | Next::Again
-        | Next::Stale(None)
-        | Next::Reopen
-        | Next::NoSpace
-        | Next::Mismatch => {
+        AttemptVerdict::Done | AttemptVerdict::Never(IoErrorKind::Fenced | IoErrorKind::Closed) => {
+            account.settled()
+        }
+        AttemptVerdict::Stale(Some(minimum)) => account.settled_below(minimum, before),
+        AttemptVerdict::Moved(_) | AttemptVerdict::Lost => {}
+        AttemptVerdict::Misplaced
+        | AttemptVerdict::Again
+        | AttemptVerdict::Stale(None)
+        | AttemptVerdict::Reopen
+        | AttemptVerdict::NoSpace
+        | AttemptVerdict::Mismatch => {
             account.refused(before);
         }
-        Next::Never(_) => account.refused(before),
+        AttemptVerdict::Never(_) => account.refused(before),
     }
 }
 
@@ -81,13 +80,16 @@ mod tests {
     #[test]
     fn every_status_has_a_verdict_and_hints_are_read() {
         for status in Status::ALL {
-            assert_eq!(judge(*status, &[]) == Next::Done, *status == Status::Ok);
+            assert_eq!(judge(*status, &[]) == AttemptVerdict::Done, *status == Status::Ok);
         }
         let hint = Redirect { leader: 3, term: ogee_common::id::Term(9) };
-        assert_eq!(judge(Status::NotLeader, &hint.encode()), Next::Moved(Some(hint)));
-        assert_eq!(judge(Status::NotLeader, &[1]), Next::Moved(None));
-        assert_eq!(judge(Status::StaleSeq, &7u64.to_le_bytes()), Next::Stale(Some(VolumeSeq(7))));
-        assert_eq!(judge(Status::StaleSeq, &[7]), Next::Stale(None));
+        assert_eq!(judge(Status::NotLeader, &hint.encode()), AttemptVerdict::Moved(Some(hint)));
+        assert_eq!(judge(Status::NotLeader, &[1]), AttemptVerdict::Moved(None));
+        assert_eq!(
+            judge(Status::StaleSeq, &7u64.to_le_bytes()),
+            AttemptVerdict::Stale(Some(VolumeSeq(7)))
+        );
+        assert_eq!(judge(Status::StaleSeq, &[7]), AttemptVerdict::Stale(None));
     }
 
     #[test]
@@ -95,7 +97,7 @@ mod tests {
         use futures_util::FutureExt;
         let seq = VolumeSeq(3);
         // Whether a write whose only attempt got this answer may still land.
-        let may_land = |next: Next| {
+        let may_land = |next: AttemptVerdict| {
             let gate = crate::gate::Gate::new(seq);
             let ticket = gate.enter_write().now_or_never().expect("open").expect("running");
             let mut part = ticket.part();
@@ -104,7 +106,7 @@ mod tests {
             drop(part);
             drop(ticket);
             gate.hold(1);
-            gate.drained(1).now_or_never() == Some(crate::gate::Drained::Never)
+            gate.drained(1).now_or_never() == Some(crate::gate::DrainOutcome::Never)
         };
         for status in Status::ALL {
             let unsure = matches!(
@@ -113,6 +115,6 @@ mod tests {
             );
             assert_eq!(may_land(judge(*status, &4u64.to_le_bytes())), unsure, "{status:?}");
         }
-        assert!(may_land(Next::Lost), "no answer at all");
+        assert!(may_land(AttemptVerdict::Lost), "no answer at all");
     }
 }

@@ -1,15 +1,14 @@
 //! An open volume: attach, IO through handles, detach.
 //!
-//! Called by the front ends. A guest's write takes these steps: [`Volume`] (here: limits, checks,
-//! ticket, order, statistics) -> `io.rs` (cut at chunk bounds, placement) -> `attempt.rs` (fence,
-//! leader, retries) -> `session.rs` (connection). Invariants: no IO is sent after detach told the
-//! MDS; all handles of a volume share its fate, its seq and its statistics; every handle has its
-//! own connections. Absent: anything about VMs.
+//! A write from a front end passes through [`Volume`] (limits, checks, ticket, order, statistics)
+//! -> `io.rs` (split by chunk, placement) -> `attempt.rs` (fence, leader, retries) -> `session.rs`
+//! (connection). Invariants: no IO is sent after the detach request. All handles of a volume share
+//! its lifecycle, seq and statistics, but each has its own connections.
 
 use crate::attachment::{AttachInfo, Attachment};
-use crate::attempt::{DataPath, Failure};
+use crate::attempt::{DataPath, IoFailure};
 use crate::backup::UnknownRepository;
-use crate::below::{self, BadBelow};
+use crate::below::{self, AttachedBackupError};
 use crate::block_device::{
     BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, Moment, ReadData,
 };
@@ -17,11 +16,11 @@ use crate::cluster::Cluster;
 use crate::gate::Gate;
 use crate::io::{LEN_MAX, check_range};
 use crate::layout::{LayoutCache, LiveVolume};
-use crate::lazy::Lazy;
+use crate::lazy::LazyBackup;
 use crate::mds_client::MdsCallError;
-use crate::profile::{PageRun, Recorder};
+use crate::profile::{PageRun, ProfileRecorder};
 use crate::renew;
-use crate::session::Session;
+use crate::session::ClientSession;
 use crate::space::VolumeSpace;
 use crate::stats::{Stats, Verb, VolumeStats, bump};
 use crate::throttle::Throttle;
@@ -39,8 +38,8 @@ use std::future::Future;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 
-/// Copysets whose leaders are connected to ahead of the first IO; the leaders of so many are on
-/// nearly every chunkserver of a cluster.
+/// Maximum number of copysets to connect to before the first IO. This many leaders cover nearly
+/// every chunkserver of a cluster.
 const WARM_COPYSETS_MAX: usize = 1024;
 
 /// How to open a volume.
@@ -51,8 +50,8 @@ pub enum OpenMode {
         /// Take it from another client that has it attached.
         steal: bool,
     },
-    /// Read and write, as the client that has it attached now; refused (`attached`, `fenced`) if
-    /// that is not this very client.
+    /// Read and write, continuing this client's attach. The MDS refuses (`attached`, `fenced`)
+    /// unless this client currently has the volume.
     Resume,
     /// Read a snapshot, or the live volume while others may write it.
     ReadOnly,
@@ -64,7 +63,7 @@ pub enum OpenError {
     /// The MDS refused; the source says why (`not-found`, `attached`, ...).
     #[error("attach {volume}")]
     Attach {
-        /// What was asked for.
+        /// The requested name.
         volume: String,
         /// The refusal.
         #[source]
@@ -73,41 +72,41 @@ pub enum OpenError {
     /// A snapshot cannot be written.
     #[error("{volume} is a snapshot; open it read-only or clone it")]
     SnapshotIsReadOnly {
-        /// What was asked for.
+        /// The requested name.
         volume: String,
     },
-    /// It stands on a backup in a repository that this process has no access to: it was not
-    /// attached, or the attach was given back.
+    /// The volume needs a backup in a repository that this process cannot access. The volume was
+    /// not attached, or has been detached again.
     #[error("{volume} stands on a backup that this process cannot read")]
     NoRepository {
-        /// What was asked for.
+        /// The requested name.
         volume: String,
-        /// Which repository.
+        /// The repository.
         #[source]
         source: UnknownRepository,
     },
-    /// The name means another volume by now, and the MDS, of an older build, goes by names. The
-    /// attach was given back.
+    /// An older MDS attached by name, but the name now belongs to another volume. That volume has
+    /// been detached again.
     #[error("{volume} is {granted} now, not {wanted}")]
     OtherVolume {
-        /// What was asked for.
+        /// The requested name.
         volume: String,
-        /// The number of the volume that was wanted.
+        /// The requested volume.
         wanted: VolumeId,
-        /// The one that has the name.
+        /// The volume that now has the name.
         granted: VolumeId,
     },
-    /// The MDS granted something that makes no sense; nothing was touched.
+    /// The MDS returned an invalid grant. No IO was sent.
     #[error("the MDS granted an attach of {volume} with a bad {field}")]
     BadGrant {
-        /// What was asked for.
+        /// The requested name.
         volume: String,
-        /// The field.
+        /// The invalid field.
         field: &'static str,
     },
 }
 
-/// The name with the path that the MDS says.
+/// `name` with the volume's current path from the grant.
 fn called_now(name: &VolumeRef, grant: &AttachGrant) -> VolumeRef {
     let path = grant.volume.as_ref().and_then(|volume| VolumePath::parse(&volume.path).ok());
     VolumeRef { path: path.unwrap_or_else(|| name.path.clone()), snapshot: name.snapshot.clone() }
@@ -124,18 +123,15 @@ pub struct DetachError(#[source] pub MdsCallError);
 #[derive(Debug, Clone)]
 pub struct Volume {
     at: Arc<Attachment>,
-    session: Arc<Session>,
-    /// What this handle says it is, if not the volume's own serial.
+    session: Arc<ClientSession>,
+    /// Overrides the volume's serial for this handle.
     serial: Option<Arc<str>>,
 }
 
 impl Volume {
-    /// Attaches a volume, or a snapshot of one. Connections to chunkservers are made when first
-    /// needed. A second `open` for writing of the same volume through the same [`Cluster`] takes it
-    /// from the first without being asked to steal: to the MDS it is the same client.
-    ///
-    /// # Errors
-    /// [`OpenError`].
+    /// Attaches a volume or snapshot. Connects to chunkservers on demand. A second `open` for
+    /// writing through the same [`Cluster`] fences the first even without `steal`, because the MDS
+    /// sees the same client.
     pub async fn open(
         cluster: &Cluster,
         volume: &VolumeRef,
@@ -144,12 +140,8 @@ impl Volume {
         Self::open_as(cluster, None, volume, mode).await
     }
 
-    /// As [`Volume::open`], of the volume with this number or of one of its snapshots, whatever it
-    /// is called now. `last_name` is what it was called when somebody looked: names move, and
-    /// nobody must be given another volume because of that, or take it from its client.
-    ///
-    /// # Errors
-    /// [`OpenError`].
+    /// Like [`Volume::open`], but identifies the volume by id; `last_name` is its last known name.
+    /// This keeps a rename from making the caller open, or steal, the wrong volume.
     pub async fn open_known(
         cluster: &Cluster,
         volume: VolumeId,
@@ -188,7 +180,7 @@ impl Volume {
             attach.await.map_err(|source| OpenError::Attach { volume: name.clone(), source })?;
         let granted = grant.volume.as_ref().map_or(0, |volume| volume.id);
         if let Some(wanted) = number.filter(|wanted| wanted.0 != granted) {
-            // An MDS of an older build goes by the path.
+            // An older MDS ignores the id and attaches by path.
             below::give_back(cluster, &grant).await;
             return Err(OpenError::OtherVolume {
                 volume: name,
@@ -200,8 +192,8 @@ impl Volume {
         let bad = |field| OpenError::BadGrant { volume: name.clone(), field };
         let below = match below::of(cluster, &grant) {
             Ok(below) => below,
-            Err(BadBelow::Field(field)) => return Err(bad(field)),
-            Err(BadBelow::NoAccess(source)) => {
+            Err(AttachedBackupError::Field(field)) => return Err(bad(field)),
+            Err(AttachedBackupError::NoAccess(source)) => {
                 below::give_back(cluster, &grant).await;
                 return Err(OpenError::NoRepository { volume: name, source });
             }
@@ -223,7 +215,7 @@ impl Volume {
     fn with_grant(
         cluster: &Cluster,
         name: &VolumeRef,
-        (mode, lazy): (OpenMode, Option<Arc<Lazy>>),
+        (mode, lazy): (OpenMode, Option<Arc<LazyBackup>>),
         grant: &AttachGrant,
     ) -> Result<Self, &'static str> {
         let volume = grant.volume.as_ref().filter(|v| v.id != 0).ok_or("volume")?;
@@ -277,64 +269,61 @@ impl Volume {
             resubscribe: Arc::default(),
             tasks: Default::default(),
         };
-        let session = Session::new(identity, cluster.0.config.network.clone());
+        let session = ClientSession::new(identity, cluster.0.config.network.clone());
         Ok(Self { at: Arc::new(at), session, serial: None })
     }
 
-    /// What is open.
+    /// The identity of this attach.
     #[must_use]
     pub fn attach_info(&self) -> &AttachInfo {
         &self.at.info
     }
 
-    /// What is seen, nearest first: the layer with the seq it is read at (of a snapshot, that is
-    /// the snapshot's moment), then its ancestors.
+    /// The visible layers with the seq that each is read at: the attached layer (for a snapshot, at
+    /// the snapshot's seq), then its ancestors, nearest first.
     #[must_use]
     pub fn moments(&self) -> Vec<Moment> {
         self.at.moments().collect()
     }
 
-    /// Whether what is seen can be told from a moment, page by page: it is one of
-    /// [`Volume::moments`], or earlier in the same layer. Of any other everything counts as
-    /// changed.
+    /// Whether the pages changed since `moment` can be computed. It must be one of
+    /// [`Volume::moments`] or earlier in the same layer. Otherwise every page counts as changed.
     #[must_use]
     pub fn can_compare(&self, moment: Moment) -> bool {
         self.at.can_compare(moment)
     }
 
-    /// The limits that it obeys now.
+    /// The limits currently enforced.
     #[must_use]
     pub fn limits(&self) -> VolumeLimits {
         self.at.throttle.limits()
     }
 
-    /// This handle, and those made from it, with another serial in [`DeviceInfo`]; see there for
-    /// what it may be.
+    /// Overrides the serial for this handle and those made from it. [`DeviceInfo`] has the format.
     #[must_use]
     pub fn with_serial(self, serial: &str) -> Self {
         Self { serial: Some(serial.into()), ..self }
     }
 
-    /// What it did since it was opened, all handles together.
+    /// Counters for all handles since the volume was opened.
     #[must_use]
     pub fn stats(&self) -> VolumeStats {
         self.at.stats.snapshot()
     }
 
-    /// Counts what it holds in the cluster. A question to a copyset for each chunk (16 MiB) of a
-    /// segment (1 GiB) that was ever written; `told` hears after each segment how many are done, of
-    /// how many. Obeys no limits, and no timeout of IO: it may be dropped at any time.
+    /// Measures the volume's space in the cluster. Sends one query per chunk (16 MiB) of every
+    /// placed segment (1 GiB), and calls `told(done, total)` after each segment. Ignores rate
+    /// limits and the IO timeout, and waits for copysets without a leader. Cancellation-safe.
     ///
     /// # Errors
-    /// A copyset cannot be asked for good, or the volume was closed. One without a leader is waited
-    /// for.
+    /// A query fails permanently, or the volume was closed.
     pub async fn space(&self, told: impl FnMut(u32, u32)) -> Result<VolumeSpace, IoError> {
         let size = self.info().size_bytes;
         let counted = async {
             let _ticket = self.at.gate.enter_read()?;
             self.path().space(size, told).await
         };
-        counted.await.map_err(|Failure { kind, source }| IoError {
+        counted.await.map_err(|IoFailure { kind, source }| IoError {
             kind,
             verb: "space",
             offset: 0,
@@ -343,27 +332,25 @@ impl Volume {
         })
     }
 
-    /// From now on records which pages are read first, of all handles together, until so many bytes
-    /// of pages are known. Once for a volume.
+    /// Starts recording the order in which pages are first read through any handle, up to
+    /// `limit_bytes` of pages. Only the first call has an effect.
     pub fn record(&self, limit_bytes: u64) {
         // An error means that it is recording already.
-        let _ = self.at.recorder.set(Recorder::new(limit_bytes));
+        let _ = self.at.recorder.set(ProfileRecorder::new(limit_bytes));
     }
 
-    /// What [`Volume::record`] has seen so far, in order.
+    /// The pages that [`Volume::record`] has recorded so far, in order.
     #[must_use]
     pub fn recorded(&self) -> Vec<PageRun> {
-        self.at.recorder.get().map(Recorder::runs).unwrap_or_default()
+        self.at.recorder.get().map(ProfileRecorder::runs).unwrap_or_default()
     }
 
-    /// Refuses further IO through every handle, waits for IO in flight, and gives the attach back
-    /// to the MDS. IO that cannot end (its copyset has no quorum and there is no IO timeout) is
-    /// waited for without limit.
+    /// Refuses new IO on all handles, drains IO in flight, and releases the attach at the MDS.
+    /// Without an IO timeout, this waits indefinitely for IO to a copyset that has no quorum.
     ///
-    /// # Errors
-    /// [`DetachError`]; the volume is closed for IO either way, and detaching may be tried again.
+    /// On error the volume stays closed for IO, and the caller may retry.
     pub async fn detach(&self) -> Result<(), DetachError> {
-        // First the gate, which refuses what waits for limits and is let go then.
+        // Close the gate first, so that it refuses the IO that the throttle releases.
         self.at.gate.refuse_new();
         self.at.throttle.close();
         self.at.gate.close().await;
@@ -372,7 +359,7 @@ impl Volume {
             let (volume, epoch) = (self.at.info.volume.0, self.at.info.epoch.0);
             let request = DetachVolumeRequest { volume, epoch, unclean: self.at.gate.has_strays() };
             match self.at.cluster.mds.detach_volume(request).await {
-                // Whoever took it has ended this attach already.
+                // `Fenced` and `NotFound` mean that the attach has already ended.
                 Err(e) if !matches!(e.kind, MdsErrorKind::Fenced | MdsErrorKind::NotFound) => {
                     return Err(DetachError(e));
                 }
@@ -384,7 +371,7 @@ impl Volume {
         Ok(())
     }
 
-    /// Waits until the layout is loaded, as far as the MDS answers.
+    /// Loads the layout, skipping any part for which the MDS does not reply.
     pub(crate) async fn load_layout(&self) {
         let loading =
             self.at.cluster.control().spawn(control::load_layout(Arc::downgrade(&self.at)));
@@ -398,12 +385,12 @@ impl Volume {
         self.at.layout.learn_from(&other.at.layout);
     }
 
-    /// The attach of `granted` through the connections of this handle, with its serial.
+    /// Combines the attach of `granted` with this handle's connections and serial.
     pub(crate) fn with_attach_of(&self, granted: &Self) -> Self {
         Self { at: granted.at.clone(), session: self.session.clone(), serial: self.serial.clone() }
     }
 
-    /// Whether another attach has taken the volume; this one never serves IO again then.
+    /// Whether another attach has taken the volume. If so, this one never serves IO again.
     #[must_use]
     pub fn is_fenced(&self) -> bool {
         self.at.gate.check() == Err(IoErrorKind::Fenced)
@@ -425,7 +412,7 @@ impl Volume {
         check_range((offset, len), (self.size(), self.at.info.sector_bytes), len_max)
     }
 
-    fn check_write(&self, offset: u64, len: u64, len_max: u64) -> Result<(), Failure> {
+    fn check_write(&self, offset: u64, len: u64, len_max: u64) -> Result<(), IoFailure> {
         self.check(offset, len, len_max)?;
         if self.at.is_read_only() { Err(IoErrorKind::ReadOnly.into()) } else { Ok(()) }
     }
@@ -434,7 +421,7 @@ impl Volume {
         let io = async {
             self.check_write(offset, len, u64::MAX)?;
             let ticket = self.at.gate.enter_write().await?;
-            // After the ticket: a flush, a hold and a detach wait for whoever waits here.
+            // Take the ticket first, so that flush, hold and detach wait for writes queued here.
             let place = self.at.order.enter(offset..offset + len);
             place.turn().await;
             self.path().zero(&ticket, offset, len).await
@@ -442,8 +429,11 @@ impl Volume {
         self.timed(verb, offset, len, io).await
     }
 
-    /// Runs an IO under the policy's time.
-    async fn limited<T>(&self, io: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    /// Runs an IO under the IO timeout.
+    async fn limited<T>(
+        &self,
+        io: impl Future<Output = Result<T, IoFailure>>,
+    ) -> Result<T, IoFailure> {
         match self.at.cluster.config.io_timeout {
             None => io.await,
             Some(limit) => match tokio::time::timeout(limit, io).await {
@@ -453,8 +443,8 @@ impl Volume {
         }
     }
 
-    /// Waits until an IO may begin. What will be refused waits too. To zero what was never written
-    /// is no work, and a new file system does that to the whole disk.
+    /// Applies the rate limits, even to IO that will be refused. Zeroing unplaced segments is
+    /// exempt: it costs nothing, and creating a file system does it to the whole disk.
     async fn throttle(&self, verb: Verb, offset: u64, len: u64) {
         let (lane, bytes) = match verb {
             Verb::Read => (Lane::Read, len.min(LEN_MAX)),
@@ -472,14 +462,13 @@ impl Volume {
         }
     }
 
-    /// Runs an IO within the volume's limits and under the policy's time, counts it, and says in
-    /// its error what it was.
+    /// Runs an IO under the rate limits and the timeout, counts it, and adds context to its error.
     async fn timed<T>(
         &self,
         verb: Verb,
         offset: u64,
         len: u64,
-        io: impl Future<Output = Result<T, Failure>>,
+        io: impl Future<Output = Result<T, IoFailure>>,
     ) -> Result<T, IoError> {
         let timer = self.at.stats.start(verb);
         self.throttle(verb, offset, len).await;
@@ -488,14 +477,14 @@ impl Volume {
                 timer.done(len);
                 Ok(value)
             }
-            Err(Failure { kind, source }) => {
+            Err(IoFailure { kind, source }) => {
                 Err(IoError { kind, verb: verb.as_str(), offset, len, source })
             }
         }
     }
 }
 
-/// The serial number that guests see of a volume, unless another one is wished for.
+/// The default serial number that guests see for a volume.
 #[must_use]
 pub fn serial(volume: VolumeId) -> String {
     format!("ogee{:016x}", volume.0)
@@ -535,7 +524,7 @@ impl BlockDevice for Volume {
         let io = async {
             self.check_write(offset, len, LEN_MAX)?;
             let ticket = self.at.gate.enter_write().await?;
-            // After the ticket: a flush, a hold and a detach wait for whoever waits here.
+            // Take the ticket first, so that flush, hold and detach wait for writes queued here.
             let place = self.at.order.enter(offset..offset + len);
             place.turn().await;
             self.path().write(&ticket, offset, data).await
@@ -546,7 +535,7 @@ impl BlockDevice for Volume {
     /// A write is durable when it completes, so there is nothing to send. Waits for the writes of
     /// all handles that started before, as `docs/internals/invariants.md` promises.
     async fn flush(&self) -> Result<(), IoError> {
-        let io = async { self.at.gate.settle().await.map_err(Failure::from) };
+        let io = async { self.at.gate.settle().await.map_err(IoFailure::from) };
         self.timed(Verb::Flush, 0, 0, io).await
     }
 
@@ -558,11 +547,10 @@ impl BlockDevice for Volume {
         self.zero(Verb::WriteZeroes, offset, len).await
     }
 
-    /// By page. The answer ends soon after the second extent began, or after 1 GiB of what was
-    /// written. A moment can be compared with that is one of [`Volume::moments`], or earlier in the
-    /// same layer; of any other (after a rollback: of what was given up) everything counts as
-    /// changed. So it does where a chunkserver is too old to say. One question to a copyset for
-    /// each chunk (16 MiB) of a segment that was ever written. Counts in no statistics.
+    /// Extents have page granularity. The result ends soon after the second extent starts, or after
+    /// 1 GiB of placed chunks. `since` must be one of [`Volume::moments`] or earlier in the same
+    /// layer. Otherwise (say, if a rollback discarded it) everything counts as changed, as it does
+    /// on older chunkservers. Sends one query per placed chunk (16 MiB). Not counted as an IO.
     async fn extents(
         &self,
         offset: u64,
@@ -575,19 +563,19 @@ impl BlockDevice for Volume {
             self.path().extents(offset, len, since).await
         };
         let failed =
-            |Failure { kind, source }| IoError { kind, verb: "extents", offset, len, source };
+            |IoFailure { kind, source }| IoError { kind, verb: "extents", offset, len, source };
         self.limited(io).await.map_err(failed)
     }
 
     /// Finds the leaders of the copysets that the layout names and connects to them.
     async fn warm_up(&self) {
         for copyset in self.at.layout.copysets(WARM_COPYSETS_MAX) {
-            // One that cannot be reached is asked for again when it is needed.
+            // The first IO retries an unreachable leader.
             let _ = self.path().connection(copyset).await;
         }
     }
 
-    /// Only of a live volume that is open for reading.
+    /// Applies only to a live volume that is open read-only.
     async fn renewed(&self) -> Option<Self> {
         if !self.at.is_read_only() || self.at.info.name.snapshot.is_some() {
             return None;

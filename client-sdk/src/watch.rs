@@ -1,18 +1,17 @@
-//! The control task of a write attach: listens to the MDS for holds, new seqs, sizes and limits,
-//! that the backup below is needed no more, and the end of the attach.
+//! The control task of a write attach. It watches the MDS for holds, new seqs, sizes and limits,
+//! the completion of a lazy restore, and the end of the attach.
 //!
-//! Runs on the control thread; owned by the `Attachment`, which it knows only weakly. Invariants:
-//! IO never waits for this task unless a hold is under way; when the stream ends, a new one is
-//! opened to whoever leads the MDS, for ever; the acknowledgement of a hold is sent by a task that
-//! ends as soon as the hold is over, so none is sent late.
+//! It runs on the control thread and has a weak reference to the `Attachment` that owns it.
+//! Invariants: IO waits for this task only during a hold. When the stream ends, the task keeps
+//! reconnecting to the MDS leader. The task that acknowledges a hold is aborted when the hold ends,
+//! so it never acknowledges late.
 //!
-//! What it relies on at the MDS: the first message of a stream is the state; when a stream is
-//! opened while a hold that this client acknowledged is pending, the MDS must not count on that
-//! acknowledgement any more (bypass instead), for the state lets go; hold tokens do not repeat
-//! across MDS leaders.
+//! The MDS must start every stream with the current state. That state releases any hold, so on a
+//! new stream the MDS must discard a pending acknowledgement and bypass the client instead. Hold
+//! tokens must not repeat across MDS leaders.
 
 use crate::attachment::Attachment;
-use crate::gate::Drained;
+use crate::gate::DrainOutcome;
 use crate::mds_client::{MdsClient, refusal};
 use crate::stats::bump;
 use ogee_common::clock;
@@ -25,9 +24,9 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
 /// A task that ends with its owner.
-struct Owned(JoinHandle<()>);
+struct HoldTask(JoinHandle<()>);
 
-impl Drop for Owned {
+impl Drop for HoldTask {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -40,7 +39,7 @@ pub(crate) fn start(at: &Arc<Attachment>) {
         epoch: at.info.epoch.0,
         client: at.cluster.client,
     };
-    let watcher = Watcher {
+    let watcher = AttachWatcher {
         at: Arc::downgrade(at),
         mds: at.cluster.mds.clone(),
         request,
@@ -52,14 +51,13 @@ pub(crate) fn start(at: &Arc<Attachment>) {
     at.tasks.lock().unwrap_or_else(PoisonError::into_inner).push(task);
 }
 
-/// Loads the layout in the background, so that running IO does not notice when the MDS is lost.
+/// Loads the layout in the background, so that a later MDS outage does not affect IO.
 pub(crate) fn warm_up(at: &Arc<Attachment>) {
     let task = at.cluster.control().spawn(load_layout(Arc::downgrade(at)));
     at.tasks.lock().unwrap_or_else(PoisonError::into_inner).push(task);
 }
 
-/// Loads the whole layout and the replicas of its copysets. What it misses is asked for when
-/// needed.
+/// Loads the whole layout and its copysets' replicas. Parts that fail are fetched later on demand.
 pub(crate) async fn load_layout(weak: Weak<Attachment>) {
     use ogee_common::{geometry::segment_of, id::ChunkIndex, limits};
     let step = limits::LAYOUT_PREFETCH_SEGMENTS * limits::CHUNKS_PER_SEGMENT;
@@ -77,31 +75,31 @@ pub(crate) async fn load_layout(weak: Weak<Attachment>) {
     }
 }
 
-struct Watcher {
+struct AttachWatcher {
     at: Weak<Attachment>,
     mds: MdsClient,
     request: WatchAttachRequest,
     resubscribe: Arc<Notify>,
     backoff: (Duration, Duration),
     /// The task that drains and acknowledges the present hold.
-    holding: Option<Owned>,
+    holding: Option<HoldTask>,
 }
 
-/// What comes after a stream or an event.
+/// Whether to keep watching after a stream or an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Then {
+enum WatchFlow {
     GoOn,
     Stop,
 }
 
-impl Watcher {
+impl AttachWatcher {
     async fn run(mut self) {
         let (mut pause, pause_max) = self.backoff;
         loop {
             match self.mds.watch_attach(self.request).await {
                 Ok(stream) => {
                     pause = self.backoff.0;
-                    if self.follow(stream).await == Then::Stop {
+                    if self.follow(stream).await == WatchFlow::Stop {
                         return;
                     }
                 }
@@ -121,32 +119,32 @@ impl Watcher {
     }
 
     /// Acts on the events of one stream.
-    async fn follow(&mut self, mut stream: tonic::Streaming<AttachEvent>) -> Then {
+    async fn follow(&mut self, mut stream: tonic::Streaming<AttachEvent>) -> WatchFlow {
         loop {
             let message = tokio::select! {
                 message = stream.message() => message,
-                () = self.resubscribe.notified() => return Then::GoOn,
+                () = self.resubscribe.notified() => return WatchFlow::GoOn,
             };
             match message {
                 Ok(Some(AttachEvent { event: Some(event) })) => {
-                    if self.act(event) == Then::Stop {
-                        return Then::Stop;
+                    if self.act(event) == WatchFlow::Stop {
+                        return WatchFlow::Stop;
                     }
                 }
                 // An event that this build does not know.
                 Ok(Some(AttachEvent { event: None })) => {}
-                Ok(None) => return Then::GoOn,
+                Ok(None) => return WatchFlow::GoOn,
                 Err(status) => {
                     return match refusal(&status) {
-                        Some(kind) if self.is_over(kind) => Then::Stop,
-                        _ => Then::GoOn,
+                        Some(kind) if self.is_over(kind) => WatchFlow::Stop,
+                        _ => WatchFlow::GoOn,
                     };
                 }
             }
         }
     }
 
-    /// Whether a refusal means that the attach is over; then IO ends too.
+    /// Ends the attach, and returns true, if the refusal means that it is over.
     fn is_over(&self, kind: MdsErrorKind) -> bool {
         let over =
             matches!(kind, MdsErrorKind::Fenced | MdsErrorKind::NotFound | MdsErrorKind::Attached);
@@ -157,11 +155,11 @@ impl Watcher {
         over
     }
 
-    fn act(&mut self, event: Event) -> Then {
-        let Some(at) = self.at.upgrade() else { return Then::Stop };
+    fn act(&mut self, event: Event) -> WatchFlow {
+        let Some(at) = self.at.upgrade() else { return WatchFlow::Stop };
         match event {
             Event::State(state) => {
-                // First the task, so that no acknowledgement is sent for a hold that is over.
+                // Abort the task first, so that it cannot acknowledge a hold that has ended.
                 self.holding = None;
                 at.gate.release(ogee_common::id::VolumeSeq(state.seq));
                 if let Some(lazy) = at.lazy.as_ref().filter(|_| state.complete) {
@@ -176,15 +174,15 @@ impl Watcher {
                 bump(&at.stats.holds);
                 at.gate.hold(token);
                 let hold = drain_and_acknowledge(Arc::downgrade(&at), token);
-                self.holding = Some(Owned(tokio::spawn(hold)));
+                self.holding = Some(HoldTask(tokio::spawn(hold)));
             }
             Event::Detached(_) => {
                 tracing::warn!(target: "controlpath", volume = %at.info.name, "the volume was taken by another attach");
                 at.end(true);
-                return Then::Stop;
+                return WatchFlow::Stop;
             }
         }
-        Then::GoOn
+        WatchFlow::GoOn
     }
 }
 
@@ -194,7 +192,7 @@ async fn drain_and_acknowledge(at: Weak<Attachment>, token: u64) {
     let timing = strong.cluster.config.timing;
     let began = clock::now();
     let drained = tokio::time::timeout(timing.hold_timeout, strong.gate.drained(token)).await;
-    if let Ok(Drained::Yes) = drained {
+    if let Ok(DrainOutcome::Yes) = drained {
         let request =
             AckHoldRequest { volume: strong.info.volume.0, epoch: strong.info.epoch.0, token };
         let mds = strong.cluster.mds.clone();
@@ -220,7 +218,7 @@ async fn drain_and_acknowledge(at: Weak<Attachment>, token: u64) {
         if !at.gate.release_unacknowledged(token) {
             return;
         }
-        // Acknowledged, and no word since: ask for the state.
+        // The hold is acknowledged but the MDS has not released it: ask for the current state.
         at.resubscribe.notify_one();
     }
 }

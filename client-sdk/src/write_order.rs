@@ -1,20 +1,17 @@
-//! The order of writes to one volume: two that overlap never run at the same time, whatever handles
-//! they came by.
+//! Serialises overlapping writes to one volume, across all its handles.
 //!
-//! Why this is needed: an answer may be lost, and then the write A is sent once more. A write B to
-//! the same place that runs beside it could land between the two: a reader sees A, B completes, and
-//! the repeated A is there again. So B waits until A has its outcome. `volume.rs` enters every
-//! write, discard and write-zeroes here. A front end whose client repeats requests by itself keeps
-//! an order of its own, from the moment it took a request from the socket: an NBD client that loses
-//! a connection sends the write that was not answered on another one, and then something newer to
-//! the same place.
+//! If the reply to write A is lost, A is resent. A concurrent write B to the same range could land
+//! between the two attempts: a reader sees A, B completes, and A reappears. So B waits for A's
+//! outcome. `volume.rs` enters every write, discard and write-zeroes here. A front end whose client
+//! retries on its own keeps a second order, starting when it reads a request from the socket. For
+//! example, an NBD client that loses a connection resends an unanswered write on another one, and
+//! may then overwrite the same range.
 //!
-//! Invariants: a write waits only for overlapping ones that entered before it, so nobody waits in a
-//! circle; whoever leaves (or is dropped) wakes all that wait for it. Bounded by what front ends
-//! have in flight. Cost without overlap: a lock and a walk over the writes in flight. A write that
-//! was given up (IO timeout, dropped future) leaves, and may still land: its outcome is unknown
-//! (`docs/internals/invariants.md`). Absent: reads; a client that reads and writes one place at
-//! once has no order between them.
+//! Invariants: a write waits only for earlier overlapping writes, so this cannot deadlock. A write
+//! that finishes or is dropped wakes all its waiters. The front ends' IO in flight bounds the
+//! memory. Without overlap, a write costs a lock and a scan of the writes in flight. An abandoned
+//! write (IO timeout, dropped future) leaves the order but may still land
+//! (`docs/internals/invariants.md`). Reads are not ordered against concurrent writes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -22,23 +19,23 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 
 #[derive(Debug)]
-struct Entry {
+struct OrderedWrite {
     range: Range<u64>,
     /// Dropped when the entry goes, which wakes the receivers.
     waiters: Vec<oneshot::Sender<()>>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct WriteOrderState {
     next: u64,
-    active: BTreeMap<u64, Entry>,
+    active: BTreeMap<u64, OrderedWrite>,
 }
 
 /// The writes in flight to one volume.
 #[derive(Debug, Default)]
-pub struct WriteOrder(Mutex<State>);
+pub struct WriteOrder(Mutex<WriteOrderState>);
 
-/// The place of one write in the order; it leaves when dropped.
+/// One write's position in the order. Dropping it removes the write.
 #[derive(Debug)]
 pub struct WritePlace {
     order: Arc<WriteOrder>,
@@ -52,11 +49,11 @@ impl WriteOrder {
         let mut state = self.lock();
         let number = state.next;
         state.next += 1;
-        state.active.insert(number, Entry { range, waiters: vec![] });
+        state.active.insert(number, OrderedWrite { range, waiters: vec![] });
         WritePlace { order: self.clone(), number }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, WriteOrderState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -65,16 +62,17 @@ impl WritePlace {
     /// Waits until no earlier write overlaps this one. Cancellation-safe.
     pub async fn turn(&self) {
         while let Some(gone) = self.earlier() {
-            // An error: the sender was dropped with the entry, which is what is waited for.
+            // An error is the expected signal: the sender was dropped with the entry.
             let _ = gone.await;
         }
     }
 
-    /// The end of an earlier write that overlaps.
+    /// If an earlier write overlaps, returns a receiver that completes when that write ends.
     fn earlier(&self) -> Option<oneshot::Receiver<()>> {
         let mut state = self.order.lock();
         let mine = state.active.get(&self.number)?.range.clone();
-        let overlaps = |entry: &Entry| entry.range.start < mine.end && mine.start < entry.range.end;
+        let overlaps =
+            |entry: &OrderedWrite| entry.range.start < mine.end && mine.start < entry.range.end;
         let (_, entry) =
             state.active.range_mut(..self.number).find(|(_, entry)| overlaps(entry))?;
         let (sender, receiver) = oneshot::channel();

@@ -20,14 +20,14 @@ pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
     low(digest.finalize())
 }
 
-/// A CRC of 32 bits, which the library gives in 64.
+/// The library returns a 32-bit CRC in a `u64`.
 #[expect(clippy::cast_possible_truncation, reason = "the upper half is zero")]
 const fn low(crc: u64) -> u32 {
     crc as u32
 }
 
-/// One CRC32C for each page that `bytes` touches when it lies at byte `offset` of a chunk: the CRC
-/// of the fragment inside that page. For a page that is covered whole it is the CRC of the page.
+/// One CRC32C per page that `bytes` touches when placed at byte `offset` of a chunk. Each covers
+/// only the fragment inside its page.
 pub fn fragment_crcs(offset: u32, bytes: &[u8]) -> impl Iterator<Item = u32> + '_ {
     crate::geometry::page_fragments(offset, bytes.len()).map(|f| crc32c(&bytes[f.range]))
 }

@@ -12,7 +12,7 @@ pub fn now() -> Instant {
     Instant::now()
 }
 
-/// Milliseconds since the Unix epoch; for records that people read, never for decisions.
+/// Wall-clock milliseconds since the Unix epoch. It can jump, so use [`now`] for timeouts.
 #[must_use]
 #[allow(clippy::disallowed_methods)] // this is the seam the lint points to
 pub fn unix_ms() -> u64 {

@@ -1,23 +1,22 @@
-//! Locks of files that keep other processes out.
+//! Exclusive file locks between processes.
 //!
-//! A lock belongs to the open file, not to the process. A child that is being started shares all
-//! open files until it runs its program, and a killed process keeps them until the kernel has taken
-//! it apart. So a lock that was just given up can look taken for a moment, and whoever asks for one
-//! waits a little before it believes that.
+//! A lock belongs to the open file, not to the process. A forked child shares all open files until
+//! it execs, and a killed process keeps them until the kernel has torn it down. So a lock that was
+//! just released can still look taken, and we retry briefly before giving up.
 
 use std::fs::{File, TryLockError};
 use std::time::Duration;
 
-/// Long enough for what is described above, short enough for a person who waits.
+/// Long enough for a released lock to clear, short enough for an interactive command.
 pub const BRIEF: Duration = Duration::from_millis(500);
 
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Takes the exclusive lock of `file`, and tries for about `limit`. Blocks.
+/// Locks `file` exclusively, blocking for up to about `limit`.
 ///
 /// # Errors
-/// [`TryLockError::WouldBlock`] when somebody else keeps it; [`TryLockError::Error`] when the file
-/// system refuses.
+/// [`TryLockError::WouldBlock`] if the lock is still held; [`TryLockError::Error`] if the file
+/// system fails.
 pub fn take(file: &File, limit: Duration) -> Result<(), TryLockError> {
     let mut pauses = limit.as_millis() / PAUSE.as_millis();
     loop {

@@ -26,12 +26,12 @@ pub struct PageFragment {
     pub page: u32,
     /// First byte in the page.
     pub offset: usize,
-    /// Bytes of the caller's buffer.
+    /// The byte range in the caller's buffer.
     pub range: Range<usize>,
 }
 
 impl PageFragment {
-    /// Whether the fragment covers its page whole.
+    /// Whether the fragment covers its entire page.
     #[must_use]
     pub fn is_whole_page(&self) -> bool {
         self.range.len() == PAGE

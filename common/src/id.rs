@@ -46,7 +46,7 @@ id_type!(
     SnapshotGroupId, u64, "group-"
 );
 id_type!(
-    /// A service task: work that one instance of a daemon such as snapclone does, kept by the MDS
+    /// A service task: a job for one instance of a daemon such as snapclone. The MDS tracks it
     /// until it is done.
     ServiceTaskId, u64, "task-"
 );

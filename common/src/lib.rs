@@ -1,11 +1,9 @@
-//! Domain words shared by every Ogee crate: ids, units, limits, geometry, checksums, clock and
-//! random source.
+//! Basics shared by every Ogee crate: ids, units, limits, geometry, checksums, time and randomness.
 //!
-//! Called by every other crate. It keeps three invariants: an id of one kind cannot be passed for
-//! another; every limit has one name ([`limits`]) and the relations between limits are asserted at
-//! compile time; time and randomness are only read through [`clock`] and [`rng`], so that a
-//! simulation can replace them. Deliberately absent: IO, async tasks, configuration, anything that
-//! only one crate needs.
+//! Invariants: each kind of id has its own type. Every limit has one name ([`limits`]), and their
+//! relations are asserted at compile time. Time and randomness come only from [`clock`] and
+//! [`rng`], so that a simulation can replace them. IO, async tasks, configuration and anything that
+//! only one crate needs belong elsewhere.
 
 pub mod checksum;
 pub mod clock;

@@ -35,15 +35,15 @@ pub const ZERO_BYTES_MAX: u32 = CHUNK_BYTES;
 /// Body bytes of one frame: one request payload plus 64 KiB for headers, or a batch of Raft entries
 /// of that size.
 pub const FRAME_BODY_BYTES_MAX: u32 = 8 << 20;
-/// Memory that a process keeps for its next large frames: the bodies of a few deep queues of 128
-/// KiB, or two of the largest.
+/// Size of a process's buffer pool for large frames: enough for a few deep queues of 128 KiB
+/// requests, or two frames of the maximum size.
 pub const FRAME_MEMORY_KEPT_BYTES: usize = 16 << 20;
 /// Bytes of one IO given to the SDK: 64 MiB. Larger ones are refused, not split without bound.
 pub const IO_BYTES_MAX: u32 = 64 << 20;
 /// Longest ancestry of a layer. Clones beyond this depth are refused until the cluster has
 /// flattened a layer below.
 pub const ANCESTRY_DEPTH_MAX: usize = 64;
-/// A layer with so many below it is flattened by the cluster itself.
+/// The cluster automatically flattens a layer with this many ancestors.
 pub const FLATTEN_DEPTH: u32 = 32;
 
 /// Bytes of one name in a path.
@@ -52,15 +52,14 @@ pub const NAME_BYTES_MAX: usize = 255;
 pub const PATH_BYTES_MAX: usize = 4096;
 /// Depth of a path.
 pub const PATH_DEPTH_MAX: usize = 32;
-/// Bytes of an owner.
+/// Bytes of an owner name.
 pub const OWNER_BYTES_MAX: usize = 255;
 
 /// Replicas of a copyset.
 pub const REPLICAS_DEFAULT: u32 = 3;
-/// Copyset replicas on one chunkserver that placement may not exceed unless the MDS is told
-/// otherwise.
+/// Default limit on the copyset replicas that the MDS places on one chunkserver.
 pub const COPYSETS_PER_CHUNKSERVER_MAX: u32 = 50;
-/// The most that it may be told. Each costs a heartbeat's line and idle CPU.
+/// Highest configurable value of that limit. Each replica costs a heartbeat entry and idle CPU.
 pub const COPYSETS_PER_CHUNKSERVER_LIMIT: u32 = 1024;
 
 /// Requests in flight of one SDK session; more wait in the SDK.
@@ -70,9 +69,9 @@ pub const INFLIGHT_BYTES_MAX: usize = 64 << 20;
 /// Requests of one connection that a chunkserver holds unanswered; more stay in the socket.
 pub const CONNECTION_REQUESTS_MAX: usize = 2048;
 
-/// One attempt of a data request; then the SDK asks again, maybe elsewhere.
+/// Timeout for one attempt of a data request. The SDK then retries, possibly on another replica.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// First pause of a retry.
+/// Pause before the first retry.
 pub const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(5);
 /// Longest pause between retries.
 pub const RETRY_BACKOFF_MAX: Duration = Duration::from_millis(500);
@@ -83,21 +82,19 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 pub const HEARTBEAT_DOWN_AFTER: Duration = Duration::from_secs(5);
 /// The MDS waits this long for an attached client to hold its writes, then bypasses it.
 pub const HOLD_TIMEOUT: Duration = Duration::from_secs(2);
-/// A client that was told to hold and did not acknowledge lets go by itself after this time, so a
-/// dead MDS cannot stop it: without the acknowledgement the snapshot is sealed. An acknowledged
-/// hold is ended by the MDS only; after this time the client asks another node.
+/// A client releases an unacknowledged hold after this time, so a dead MDS cannot block it; the
+/// snapshot then relies on a seal. Only the MDS releases an acknowledged hold, so in that case the
+/// client asks the MDS again.
 pub const HOLD_RELEASE_AFTER: Duration = Duration::from_secs(5);
 
-/// Volumes of which one group snapshot may be taken: all their clients hold while the slowest of
-/// them drains.
+/// Volumes in one group snapshot. All their clients hold writes until the slowest has drained.
 pub const SNAPSHOT_GROUP_VOLUMES_MAX: usize = 64;
 
-/// IOs a second that a volume may be limited to: more than any client does.
+/// Highest IOPS limit of a volume: more than any client can reach.
 pub const QOS_IOPS_MAX: u64 = 100_000_000;
-/// Fewest bytes a second that a volume may be limited to: 64 KiB, so that a request of 4 MiB takes
-/// a minute and not days.
+/// Lowest bandwidth limit: 64 KiB/s, so that a 4 MiB request takes a minute and not days.
 pub const QOS_BYTES_PER_SECOND_MIN: u64 = 64 << 10;
-/// Most bytes a second that a volume may be limited to: 1 TiB, more than any client does.
+/// Highest bandwidth limit: 1 TiB/s, more than any client can reach.
 pub const QOS_BYTES_PER_SECOND_MAX: u64 = 1 << 40;
 /// Seconds that a burst may last: an hour.
 pub const QOS_BURST_SECONDS_MAX: u32 = 3600;
@@ -114,8 +111,8 @@ const _: () = assert!(HOLD_TIMEOUT.as_millis() < HOLD_RELEASE_AFTER.as_millis())
 /// Virtqueues of one vhost-user-blk device: the back end assigns queues to threads by a 64-bit
 /// mask.
 pub const VHOST_QUEUES_MAX: u16 = 64;
-/// Entries of one virtqueue: the longest split ring (virtio 1.2, 2.7). The driver chooses, and no
-/// front end has to ask us before; QEMU's rings have at most 1,024.
+/// Entries of one virtqueue: the largest split ring (virtio 1.2, 2.7). The driver picks the size
+/// without asking the back end. QEMU's rings have at most 1,024.
 pub const VHOST_QUEUE_SIZE_MAX: u16 = 1 << 15;
 /// Requests in flight of one virtqueue, however long its ring is; further ones wait in the ring.
 pub const VHOST_QUEUE_REQUESTS_MAX: u16 = 1024;
@@ -125,8 +122,8 @@ pub const VHOST_MEMORY_REGIONS_MAX: usize = 509;
 /// Bytes of the dirty log that a front end shares for a live migration: a bit for each 4 KiB up to
 /// guest-physical address 32 TiB.
 pub const VHOST_LOG_BYTES_MAX: u64 = 1 << 30;
-/// Descriptors of one request; a longer chain is refused, as by QEMU's own devices. Drivers are
-/// told to stay below.
+/// Descriptors per request. Like QEMU's own devices, we refuse longer chains and tell drivers to
+/// stay below the limit.
 pub const VHOST_CHAIN_DESCRIPTORS_MAX: usize = 1024;
 /// Payload bytes in flight of one virtqueue before further requests wait in the ring; one request
 /// may exceed it.
@@ -138,53 +135,44 @@ pub const VHOST_ZERO_SECTORS_MAX: u32 = (1 << 30) / SECTOR_BYTES;
 /// A stopping vhost-user-blk daemon waits this long for requests in flight, then leaves them
 /// unanswered.
 pub const VHOST_STOP_DRAIN: Duration = Duration::from_secs(5);
-/// A running vhost-user-blk daemon waits this long for the one that is to take over to have made
-/// everything ready. The guest runs meanwhile.
+/// How long a vhost-user-blk daemon waits for its successor to get ready. The guest keeps running.
 pub const VHOST_UPGRADE_PREPARE: Duration = Duration::from_secs(60);
-/// At a hand-over, a step that takes well under a millisecond (a message answered, a turn of a loop
-/// ended) is given up after this.
+/// Timeout for a hand-over step (one reply, one loop iteration) that normally takes under 1 ms.
 pub const VHOST_UPGRADE_STEP: Duration = Duration::from_millis(100);
-/// At a hand-over, requests in flight are waited for this long; what is not answered then is run
-/// again by the new daemon. Longer than a write takes on a healthy cluster, and a fifth of the
-/// pause that is allowed.
+/// How long a hand-over drains requests in flight; the new daemon resubmits the rest. This is
+/// longer than a write on a healthy cluster, and a fifth of the allowed pause.
 pub const VHOST_UPGRADE_DRAIN: Duration = Duration::from_millis(10);
-/// The same where the front end keeps no in-flight memory, so that the new daemon could not run
-/// them again.
+/// The drain time if the front end has no in-flight memory, so that requests cannot be resubmitted.
 pub const VHOST_UPGRADE_DRAIN_UNRECORDED: Duration = Duration::from_millis(500);
-/// With its rings stopped, the old daemon waits this long for the new one to accept them, then goes
-/// on.
+/// How long the old daemon waits for the new one to accept the stopped rings before it resumes.
 pub const VHOST_UPGRADE_ACCEPT: Duration = Duration::from_secs(1);
-/// A new daemon opens connections this long before it takes over without those that are missing.
+/// How long a new daemon spends opening connections before it takes over anyway.
 pub const VHOST_UPGRADE_WARM_UP: Duration = Duration::from_secs(5);
 
-/// Volumes of one `ogee vhost-blk serve`: each has a socket, and while a front end is connected a
-/// thread for each queue.
+/// Volumes per `ogee vhost-blk serve`. Each has a socket and, while in use, a thread per queue.
 pub const VHOST_VOLUMES_MAX: usize = 1024;
-/// Attaches of one `ogee vhost-blk serve` under way at once; more wait, so that a start with many
-/// volumes does not flood the MDS.
+/// Concurrent attaches per `ogee vhost-blk serve`, so that startup does not flood the MDS.
 pub const VHOST_ATTACHES_PARALLEL: usize = 16;
-/// A volume that could not be attached at the start, or whose server ended, is tried again after
-/// this pause.
+/// Pause before retrying a volume whose attach failed at startup or whose server exited.
 pub const VHOST_REATTACH_PAUSE: Duration = Duration::from_secs(1);
-/// Bytes of one request line on a control socket, without its end; far above a path of 107 bytes
-/// and a volume's name.
+/// Bytes of one request line on a control socket, excluding the newline. Far more than a 107-byte
+/// path and a volume name need.
 pub const VHOST_CONTROL_LINE_BYTES_MAX: usize = 64 << 10;
-/// Bytes of one reply line: the figures of [`VHOST_VOLUMES_MAX`] volumes, five kinds of IO with a
-/// histogram each.
+/// Bytes of one reply line: statistics for [`VHOST_VOLUMES_MAX`] volumes with five histograms each.
 pub const VHOST_CONTROL_REPLY_BYTES_MAX: usize = 16 << 20;
-/// Connections of a control socket at the same time; more are told so and closed.
+/// Concurrent connections to a control socket. Further ones get an error and are closed.
 pub const VHOST_CONTROL_CONNECTIONS_MAX: usize = 32;
-/// A control connection that sends no whole line for so long, or takes no reply, is closed.
+/// A control connection is closed if it sends no complete line, or reads no reply, for this long.
 pub const VHOST_CONTROL_IDLE: Duration = Duration::from_secs(30);
-/// A command waits so long for the answer on a control socket: an attach or detach while the MDS
-/// has no leader is the longest.
+/// Timeout for a reply on a control socket. The slowest case is an attach or detach while the MDS
+/// has no leader.
 pub const VHOST_CONTROL_REPLY_LIMIT: Duration = Duration::from_secs(60);
-/// Bytes of the file in which `ogee vhost-blk serve` keeps what is attached.
+/// Bytes of the state file in which `ogee vhost-blk serve` lists its attached volumes.
 pub const VHOST_STATE_BYTES_MAX: usize = 8 << 20;
 /// Pause after a failed accept (no descriptors left) on a control socket.
 pub const VHOST_CONTROL_ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-// A name of 4,351 bytes, a path of 107 that is escaped, options.
+// Per volume: a 4,351-byte name, an escaped 107-byte path, and options.
 const _: () = assert!(VHOST_VOLUMES_MAX * 8192 <= VHOST_STATE_BYTES_MAX);
 const _: () = assert!(VHOST_VOLUMES_MAX * 16_384 <= VHOST_CONTROL_REPLY_BYTES_MAX);
 const _: () = assert!(VHOST_QUEUE_BYTES_MAX >= IO_BYTES_MAX as usize);
@@ -203,8 +191,7 @@ pub const NBD_OPTIONS_MAX: u32 = 1024;
 /// An NBD handshake must be over within this time, so that a silent client does not hold a
 /// connection.
 pub const NBD_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Payload bytes of one NBD request or of the data of one reply: what proto.md, "Size constraints",
-/// wants at least (32 MiB).
+/// Data bytes of one NBD request or reply: 32 MiB, the minimum in proto.md, "Size constraints".
 pub const NBD_PAYLOAD_BYTES_MAX: u32 = 32 << 20;
 /// Requests of one NBD connection that are not answered; more stay in the socket. Above the
 /// kernel's 128 tags, so that no request of a well-behaved client waits in the socket.
@@ -212,16 +199,16 @@ pub const NBD_CONNECTION_REQUESTS_MAX: usize = 256;
 /// Payload bytes of one NBD connection in requests and unsent replies before further requests stay
 /// in the socket.
 pub const NBD_CONNECTION_BYTES_MAX: usize = 64 << 20;
-/// Bytes that one read from an NBD connection asks for at least, unless a payload needs more.
+/// Minimum size of a read from an NBD socket. A payload may need a larger one.
 pub const NBD_READ_BYTES: usize = 64 << 10;
-/// Bytes that one read from an NBD connection asks for at most while its writes are large, so that
-/// few payloads lie across two buffers and are copied. A buffer stays as long as one payload of it
-/// is in use: with [`NBD_CONNECTION_REQUESTS_MAX`] this bounds what a connection holds.
+/// Maximum size of a read from an NBD socket, used during large writes so that few payloads span
+/// two buffers and need a copy. A buffer lives as long as any payload in it, so this and
+/// [`NBD_CONNECTION_REQUESTS_MAX`] bound a connection's memory.
 pub const NBD_READ_BYTES_MAX: usize = 512 << 10;
-/// What the kernel may hold of replies on a UNIX socket, so that a large one goes with one call.
-/// The kernel's default holds one of 128 KiB.
+/// Send buffer of an NBD UNIX socket, sized so that a large reply needs one system call. The
+/// kernel's default fits one 128 KiB reply.
 pub const NBD_UNIX_SEND_BYTES: usize = 512 << 10;
-/// Connections of one NBD server unless configured.
+/// Default connection limit of one NBD server.
 pub const NBD_CONNECTIONS_DEFAULT: usize = 64;
 /// Connections of one NBD server: with [`NBD_CONNECTION_BYTES_MAX`] this bounds its memory.
 pub const NBD_CONNECTIONS_MAX: usize = 1024;
@@ -229,22 +216,20 @@ pub const NBD_CONNECTIONS_MAX: usize = 1024;
 pub const NBD_THREADS_MAX: usize = 64;
 /// Bytes that one NBD cache request reads; the rest of its range is not read ahead.
 pub const NBD_CACHE_BYTES_MAX: u64 = 32 << 20;
-/// Contexts for changes of one NBD export: a set of contexts is a word.
+/// Changed-block contexts per NBD export, so that a set of contexts fits in a 64-bit mask.
 pub const NBD_CHANGED_CONTEXTS_MAX: usize = 63;
-/// Extents that one NBD reply tells in one context: 32 KiB with extended headers.
+/// Extents per context in one NBD reply: 32 KiB with extended headers.
 pub const NBD_EXTENTS_MAX: usize = 2048;
-/// Times that a device is asked on for one NBD block status while all of it is of one kind.
+/// Device queries per NBD block status request, as long as they all extend the same extent.
 pub const NBD_STATUS_QUESTIONS_MAX: usize = 16;
-/// Writes of real zeros that one NBD request with NO_HOLE has under way; each is
-/// [`REQUEST_BYTES_MAX`].
+/// Concurrent zero-filled writes, of [`REQUEST_BYTES_MAX`] each, per NBD request with NO_HOLE.
 pub const NBD_ZERO_WRITES_PARALLEL: usize = 8;
 /// A stopping NBD server waits this long for requests in flight, then leaves them unanswered.
 pub const NBD_STOP_DRAIN: Duration = Duration::from_secs(10);
 /// After its last reply a stopping NBD server waits this long for the client to close, so that the
 /// reply is not lost.
 pub const NBD_LINGER: Duration = Duration::from_secs(1);
-/// A TCP connection of an NBD client that was silent this long is probed, so that a dead machine
-/// does not hold it.
+/// Idle time before TCP keepalive probes start, so that a dead NBD client frees its connection.
 pub const NBD_KEEPALIVE: Duration = Duration::from_secs(60);
 /// Time between two probes; after nine (the kernel's default) the connection ends.
 pub const NBD_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -262,10 +247,9 @@ pub const RAFT_COMMAND_BYTES_MAX: usize = 4 << 20;
 pub const RAFT_APPEND_BYTES_MAX: usize = FRAME_BODY_BYTES_MAX as usize - (512 << 10);
 /// Entries of one AppendEntries frame: their headers (16 B each) stay below 128 KiB.
 pub const RAFT_APPEND_ENTRIES_MAX: usize = 8192;
-/// AppendEntries frames under way to one follower of one group; more wait in the log.
+/// AppendEntries frames in flight to one follower of one group; more wait in the log.
 pub const RAFT_PIPELINE_FRAMES_MAX: usize = 16;
-/// Entry payload bytes under way to one follower of one group before further frames wait; one frame
-/// may exceed it.
+/// Entry payload bytes in flight to one follower of one group. One frame may exceed the limit.
 pub const RAFT_PIPELINE_BYTES_MAX: usize = 16 << 20;
 /// Proposals of one group that are not yet applied; more are refused as overloaded.
 pub const RAFT_PROPOSALS_MAX: usize = 4096;
@@ -275,53 +259,50 @@ pub const RAFT_PROPOSAL_BYTES_MAX: usize = 64 << 20;
 pub const RAFT_APPLY_ENTRIES_MAX: usize = 256;
 /// Bytes of one request that a replica sends while it installs a Raft snapshot.
 pub const RAFT_FETCH_REQUEST_BYTES_MAX: usize = 64 << 10;
-/// One part of a Raft snapshot (a few MiB at most) must arrive within this time. A sender that
-/// hangs holds up the replica for as long, or until there is another leader.
+/// Timeout for one part of a Raft snapshot (a few MiB at most). A hung sender stalls the replica
+/// for this long, or until the leader changes.
 pub const RAFT_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// First pause before a lost Raft connection is made again.
+/// Initial pause before reopening a lost Raft connection.
 pub const RAFT_RECONNECT_MIN: Duration = Duration::from_millis(20);
 /// Longest pause between two attempts to make a Raft connection.
 pub const RAFT_RECONNECT_MAX: Duration = Duration::from_millis(500);
-/// A Raft connection on which something was asked and nothing was answered for this long is
-/// replaced.
+/// A Raft connection is replaced if it has pending requests but gets no reply for this long.
 pub const RAFT_LINK_STALL: Duration = Duration::from_secs(3);
 
 const _: () = assert!(RAFT_COMMAND_BYTES_MAX <= RAFT_APPEND_BYTES_MAX);
 const _: () = assert!(RAFT_APPEND_ENTRIES_MAX * 16 <= 128 << 10);
 const _: () = assert!(RAFT_COMMAND_BYTES_MAX <= RAFT_PROPOSAL_BYTES_MAX);
 
-/// One attempt of a call to the MDS; then the SDK asks another node.
+/// Timeout for one attempt of an MDS call. The SDK then tries another node.
 pub const MDS_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// One attempt of a call that may hold an attached client or build a pool.
+/// Timeout for one attempt of an MDS call that may hold a client's writes or build a pool.
 pub const MDS_SLOW_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
-/// A call to the MDS with all its attempts.
+/// Deadline for retrying an MDS call.
 pub const MDS_CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Nodes of the MDS that are not removed, and addresses of them that a client or a configuration
-/// has.
+/// Maximum number of current MDS nodes, and of MDS addresses in a client or configuration.
 pub const MDS_NODES_MAX: usize = 16;
-/// A chunkserver that is asked who leads a copyset is waited for this long.
+/// Timeout for asking a chunkserver who leads a copyset.
 pub const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Segments asked for in one GetLayout call: 64 GiB of a volume, an answer of about 20 KiB.
 pub const LAYOUT_PREFETCH_SEGMENTS: u32 = 64;
-/// The same behind a segment without a placement: large volumes are empty for long stretches. 1
-/// TiB; the MDS answers for up to 4,096.
+/// Segments per GetLayout call after an unplaced segment, because large volumes have long empty
+/// stretches. Covers 1 TiB; the MDS allows up to 4,096 segments.
 pub const LAYOUT_SPARSE_SEGMENTS: u32 = 1024;
 /// A read-only client of a live volume believes for this long that a segment has no placement.
 pub const LIVE_LAYOUT_TTL: Duration = Duration::from_secs(1);
-/// A client asks the MDS this often where replicas are. One that was idle while all replicas of a
-/// copyset moved could not find them while the MDS is away.
+/// How often a client refreshes replica addresses. Without this, a client that was idle while all
+/// replicas of a copyset moved could not find them during an MDS outage.
 pub const REPLICAS_INTERVAL: Duration = Duration::from_secs(60);
-/// Segments without a placement of which one call of the SDK says that they are holes: 4 TiB, at
-/// most 64 questions to the MDS.
+/// Unplaced segments that one `extents` call reports as holes: 4 TiB, at most 64 MDS queries.
 pub const EXTENT_SEGMENTS_MAX: usize = 4096;
-/// Chunks that one call of the SDK says the extents of: 1 GiB, 64 questions to chunkservers. The
-/// last eight of them may have an extent for each of their pages, so an answer has at most 32,769.
+/// Chunks that one `extents` call covers: 1 GiB, 64 chunkserver queries. The last eight chunks may
+/// have one extent per page, so a result has at most 32,769 extents.
 pub const EXTENT_CHUNKS_MAX: usize = 64;
-/// Questions of them that are under way at once.
+/// Concurrent page map queries per call.
 pub const EXTENT_CHUNKS_PARALLEL: usize = 8;
 /// Chunks that one discard or write-zeroes of the SDK works on at once.
 pub const ZERO_SPANS_PARALLEL: usize = 32;
-/// Times that a request is sent again because data and checksums did not match, before it fails.
+/// Retries after a checksum mismatch before a request fails.
 pub const CORRUPT_RETRIES_MAX: u32 = 4;
 
 const _: () = assert!(MDS_SLOW_ATTEMPT_TIMEOUT.as_millis() > HOLD_TIMEOUT.as_millis());
@@ -348,14 +329,14 @@ pub const WRITEBACK_LAG_MAX: u64 = 8;
 /// checkpoints and entries that were already proposed (1 GiB).
 pub const SPACE_RESERVE_BYTES: u64 = 1 << 30;
 
-/// The same on a disk of this size, unless it is configured.
+/// The default space reserve for a disk of this size: 5 %, up to [`SPACE_RESERVE_BYTES`].
 #[must_use]
 pub const fn space_reserve_bytes(disk_bytes: u64) -> u64 {
     if disk_bytes / 20 < SPACE_RESERVE_BYTES { disk_bytes / 20 } else { SPACE_RESERVE_BYTES }
 }
 
-/// Log entries by which a copyset's recovery horizon runs ahead of its checkpoint; one more flush
-/// per so many entries.
+/// Log entries by which a copyset's recovery horizon runs ahead of its checkpoint. Costs one extra
+/// flush per this many entries.
 pub const HORIZON_ENTRIES: u64 = 16_384;
 /// Bytes of one answer to a replica that installs a Raft snapshot (4 MiB): three to four full
 /// metadata rows.
@@ -363,65 +344,56 @@ pub const FETCH_BYTES_MAX: usize = 4 << 20;
 /// Bytes per second that all rebuilds of a chunkserver fetch from others, unless configured
 /// otherwise.
 pub const INSTALL_BYTES_PER_SECOND: u64 = 128 << 20;
-/// Work in the background that meets with guests rests so many times as long as it has taken: it
-/// has an eighth of the time.
+/// Background work that competes with guests pauses for this multiple of its run time, so it gets
+/// an eighth of the time.
 pub const BACKGROUND_REST: u32 = 7;
-/// It rests this long at most, so that it comes to its end on the busiest machine. Far below
-/// [`RAFT_FETCH_TIMEOUT`]: whoever asks for a part of a Raft snapshot waits for the rest of who
-/// sends it.
+/// Longest such pause, so that the work finishes even on the busiest machine. Far below
+/// [`RAFT_FETCH_TIMEOUT`], because a Raft snapshot fetch also waits out the sender's pause.
 pub const BACKGROUND_REST_MAX: Duration = Duration::from_millis(500);
-/// Pause before a write of a committed entry that met a full disk is tried again.
+/// Pause before retrying the write of a committed entry on a full disk.
 pub const NO_SPACE_PAUSE: Duration = Duration::from_millis(500);
-/// A read waits this long for a write to the same pages that cannot finish, then is answered "not
-/// ready".
+/// How long a read waits for a stalled write to the same pages before it fails with "not ready".
 pub const BUSY_READ_WAIT: Duration = Duration::from_secs(1);
-/// Rows that one read of a client may have repaired from other replicas before it is answered
-/// "corrupt".
+/// Rows that one client read may repair from other replicas before it fails with "corrupt".
 pub const READ_REPAIRS_MAX: usize = 16;
 /// Times that a repair asks every other replica.
 pub const READ_REPAIR_ROUNDS: usize = 5;
-/// Pause between them: a follower learns of a commit with the next entries, or with a heartbeat.
+/// Pause between repair rounds: a follower learns of a commit with the next entries or heartbeat.
 pub const READ_REPAIR_PAUSE: Duration = Duration::from_millis(50);
-/// Rows whose digests travel in one answer.
+/// Row digests per reply when replicas are compared.
 pub const COMPARE_ROWS_MAX: usize = 512;
-/// Rows of a copyset that wait to be mended; what is found beyond is left to readers and the scrub.
+/// Damaged rows queued for repair per copyset. Further ones are left to reads and the scrub.
 pub const FOUND_ROWS_MAX: usize = 1024;
-/// Of these, those that are tried before the next copyset's turn: another replica that hangs costs
-/// seconds for each.
+/// Queued rows to try before moving on to the next copyset. A hung replica costs seconds per row.
 pub const MEND_ROWS: usize = 4;
-/// Times that a column is fetched anew because a version of it went during the fetch, before the
-/// install fails.
+/// Attempts to fetch a column whose versions are deleted during the fetch. Then the install fails.
 pub const COLUMN_FETCH_ATTEMPTS: usize = 8;
 
 const _: () = assert!(FETCH_BYTES_MAX >= 2 * (PAGES_PER_ROW * PAGE_BYTES) as usize);
 const _: () = assert!(FETCH_BYTES_MAX < FRAME_BODY_BYTES_MAX as usize);
 
-/// Bytes of one segment of the write-ahead log (32 MiB): written once when created, overwritten
-/// ever after.
+/// Bytes of one write-ahead log segment (32 MiB). It is filled on creation, then overwritten.
 pub const WAL_SEGMENT_BYTES: u64 = 32 << 20;
 /// Payload bytes of one log entry. Above the largest command of a copyset (1 MiB and its head) and
 /// of the MDS.
 pub const WAL_ENTRY_BYTES_MAX: usize = 4 << 20;
-/// Record bytes after which a batch of the log takes no more; one flush of this size is about 10
-/// ms.
+/// Record bytes at which a log batch is closed. Flushing a batch of this size takes about 10 ms.
 pub const WAL_BATCH_BYTES_MAX: usize = 4 << 20;
-/// Payload bytes that wait for the log's writer; above it appends wait.
+/// Payload bytes queued for the log writer before further appends wait.
 pub const WAL_QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Payload bytes of recent entries that the log keeps in memory for replication and apply.
 pub const WAL_CACHE_BYTES: usize = 64 << 20;
 /// Payload bytes that one read of the log returns at most (and at least one entry).
 pub const WAL_READ_BYTES_MAX: usize = 4 << 20;
-/// Raft groups of one log: their states head every segment, 104 bytes each.
+/// Raft groups per log. Every segment starts with their states, 104 bytes each.
 pub const WAL_GROUPS_MAX: usize = 4096;
 /// Freed segments that are kept for reuse; more are deleted.
 pub const WAL_SPARE_SEGMENTS: usize = 16;
-/// A log that found the disk full looks again after this time.
+/// Pause before the log retries on a full disk.
 pub const WAL_NO_SPACE_RETRY: Duration = Duration::from_millis(500);
-/// The place that a page turned away from keeps its blocks this long after the last placed write of
-/// its chunk version.
+/// How long a chunk version keeps the blocks of its unused plane after its last placed write.
 pub const PLANE_KEPT: Duration = Duration::from_secs(60);
-/// Pages of a chunk version that nobody reads by itself any more which are copied so that the
-/// version can go: 1 MiB.
+/// Pages that may be copied to free a chunk version that is no longer read on its own: 1 MiB.
 pub const FOLD_PAGES: usize = 256;
 /// A log that was idle this long marks its end.
 pub const WAL_MARK_AFTER: Duration = Duration::from_millis(200);
@@ -441,85 +413,78 @@ pub const BACKUP_LEAF_BLOCKS: usize = 1024;
 pub const BACKUP_INDEX_BYTES_MAX: usize = 32 << 20;
 /// Bytes of a run's record or of a repository's description.
 pub const BACKUP_RECORD_BYTES_MAX: usize = 64 << 10;
-/// Bytes that an object may be longer than its content: header, salt, tag.
+/// Bytes that an object adds to its content: header, salt, tag.
 pub const BACKUP_OBJECT_OVERHEAD: usize = 64;
-/// Blocks of one backup or restore that are read, packed or stored at once: with its copies below
-/// 64 MiB.
+/// Blocks that one backup or restore processes concurrently: under 64 MiB, including copies.
 pub const BACKUP_BLOCKS_PARALLEL: usize = 16;
-/// Blocks of other backups that a backup knows, to refer to them instead of storing them again:
-/// about 200 MiB.
+/// Blocks of other backups that a backup indexes for deduplication: about 200 MiB of memory.
 pub const BACKUP_KNOWN_BLOCKS_MAX: usize = 2 << 20;
 /// Other backups that one backup refers to.
 pub const BACKUP_BASES_MAX: usize = 64;
-/// Runs that died and whose blocks one backup takes over.
+/// Dead runs whose blocks one backup reuses.
 pub const BACKUP_ADOPTED_MAX: usize = 16;
-/// A run says this often that it lives.
+/// Interval between the heartbeats of a backup run.
 pub const BACKUP_RUN_REFRESH: Duration = Duration::from_secs(30);
 /// Objects that garbage collection deletes at once.
 pub const BACKUP_DELETES_PARALLEL: usize = 16;
-/// One attempt of a request to S3; then it is tried again.
+/// Timeout for one attempt of an S3 request.
 pub const S3_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
-/// A request to S3 with all its attempts.
+/// Timeout for an S3 request, including all retries.
 pub const S3_CALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// Attempts of a request to S3. With the pauses between them (40 to 81 s) a server that refuses
-/// everything for half a minute is waited out.
+/// Attempts per S3 request. The pauses total 40 to 81 s, enough to outlast a 30 s outage.
 pub const S3_ATTEMPTS: u32 = 32;
-/// Attempts of a request to a server that has not answered yet: its address may be wrong, and
-/// somebody may wait to be told. Two to three seconds.
+/// Attempts per request (2 to 3 s) until the server has replied once. Its address may be wrong, and
+/// a user may be waiting for the error.
 pub const S3_FIRST_ATTEMPTS: u32 = 6;
-/// First pause before a request to S3 is repeated; each is twice the one before.
+/// Pause before the first S3 retry. It doubles with each retry.
 pub const S3_RETRY_MIN: Duration = Duration::from_millis(100);
 /// Longest such pause.
 pub const S3_RETRY_MAX: Duration = Duration::from_secs(3);
-/// What was written to see what an S3 server can do is left alone for so long: longer than any
-/// process needs it.
+/// How long the objects that probe an S3 server's features are kept: longer than any probe runs.
 pub const S3_PROBE_KEPT: Duration = Duration::from_secs(24 * 3600);
 
 const _: () = assert!(BACKUP_BLOCK_BYTES_MAX <= REQUEST_BYTES_MAX);
 const _: () = assert!(BACKUP_LEAF_BLOCKS * 40 <= BACKUP_BLOCK_BYTES_MIN as usize);
 
-/// Content of backups that a process keeps in memory for each open volume which stands on one: what
-/// a boot reads again within seconds.
+/// Backup cache size per open, lazily restored volume: enough for data that a boot rereads within
+/// seconds.
 pub const LAZY_CACHE_BYTES: usize = 64 << 20;
-/// Volumes for which it does so; what more of them read they have in common, or it is read again.
+/// Volumes that count towards the cache size. Further ones share blocks or fetch them again.
 pub const LAZY_CACHE_VOLUMES_MAX: usize = 8;
-/// Blocks of a backup that are fetched and pasted at once ahead of the guest of a volume: enough to
-/// hide 25 ms of a server's answer behind 80 MB/s.
+/// Backup blocks prefetched concurrently per volume: enough to hide 25 ms of latency at 80 MB/s.
 pub const LAZY_AHEAD_PARALLEL: usize = 8;
-/// The same while a read of the guest waits for the repository.
+/// The prefetch limit while a guest read waits for the repository.
 pub const LAZY_AHEAD_YIELDING: usize = 2;
-/// Neighbours of blocks that were read which wait to be fetched.
+/// Length of the prefetch queue for neighbours of recently read blocks.
 pub const LAZY_NEAR_MAX: usize = 32;
-/// Neighbours that are fetched behind a block which was read after the one before it; behind any
-/// other it is one.
+/// Blocks prefetched after a sequential read. Any other read prefetches one.
 pub const LAZY_NEAR_SEQUENTIAL: u64 = 4;
 /// Blocks that wait to be pasted by an open volume; more are left to the hydrator.
 pub const LAZY_OFFERS_MAX: usize = 256;
-/// Blocks of which an open volume knows that it has offered them; then it forgets them all, and may
-/// paste some twice.
+/// Offered blocks that a volume remembers. At the limit it forgets all, and may paste some twice.
 pub const LAZY_OFFERS_REMEMBERED: usize = 65_536;
-/// Blocks that an open volume pastes at once, beside the IO of its guest.
+/// Blocks that an open volume pastes concurrently in the background.
 pub const LAZY_PASTES_PARALLEL: usize = 4;
 /// A block that was offered must be pasted within this time.
 pub const LAZY_PASTE_TIMEOUT: Duration = Duration::from_secs(30);
-/// First pause before a backup that was not read is asked again, while IO waits.
+/// Pause before the first retry of a failed backup read.
 pub const LAZY_RETRY_MIN: Duration = Duration::from_millis(100);
-/// Longest such pause: a repository that is back is noticed within it.
+/// Longest such pause. It bounds the time to notice that a repository is back.
 pub const LAZY_RETRY_MAX: Duration = Duration::from_secs(3);
-/// While a backup is not read, the MDS is asked this often whether the volume still stands on it.
+/// While backup reads fail or hang, how often to ask the MDS whether the backup is still needed.
 pub const LAZY_ASK_EVERY: Duration = Duration::from_secs(2);
-/// An answer to that is waited for this long before the backup is tried again.
+/// Timeout for that MDS query. The client then tries the backup again.
 pub const LAZY_ASK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Bytes of a boot profile: text of 65,536 runs of pages.
 pub const BACKUP_PROFILE_BYTES_MAX: usize = 2 << 20;
-/// Pages that are recorded for a boot profile: 256 MiB, more than an image needs to its prompt.
+/// Bytes recorded for a boot profile: 256 MiB, more than an image reads to reach its login prompt.
 pub const BOOT_PROFILE_RECORD_BYTES: u64 = 256 << 20;
 /// Blocks that a hydrator reads and pastes at once.
 pub const HYDRATE_BLOCKS_PARALLEL: usize = 8;
-/// A lazy restore waits this long for a removal of its backup that is under way: for as long as a
-/// remover waits for its cluster's word, and some more.
+/// How long a lazy restore waits for a pending removal of its backup: somewhat longer than the
+/// remover waits for its MDS.
 pub const REMOVAL_WAIT: Duration = Duration::from_secs(20);
-/// How often it looks meanwhile.
+/// Polling interval during that wait.
 pub const REMOVAL_ASK_EVERY: Duration = Duration::from_millis(500);
 /// Leaves of a backup that an open volume keeps in memory: 40 KiB each, for 256 MiB of blocks of
 /// 256 KiB.
@@ -528,10 +493,9 @@ pub const LAZY_LEAVES_MAX: usize = 256;
 const _: () = assert!(LAZY_CACHE_BYTES >= 16 * BACKUP_BLOCK_BYTES_MAX as usize);
 const _: () = assert!(BACKUP_BLOCK_BYTES_MAX <= PAGES_PER_ROW * PAGE_BYTES);
 
-/// Service tasks that have not ended; more are refused. A taker looks at all of them.
+/// Maximum number of unfinished service tasks. Claiming a task scans all of them.
 pub const SERVICE_TASKS_OPEN_MAX: usize = 1024;
-/// Service tasks that have ended and are still shown, and whose keys are still known; the oldest
-/// are forgotten.
+/// Finished service tasks that are kept, with their keys. The oldest are dropped first.
 pub const SERVICE_TASKS_KEPT_MAX: usize = 1024;
 /// Bytes of the arguments, the note or the result of a service task: a few names and numbers as
 /// JSON.
@@ -539,15 +503,14 @@ pub const SERVICE_TASK_TEXT_BYTES_MAX: usize = 4096;
 /// Service tasks of one page of a listing: three texts each, so that an answer stays below gRPC's 4
 /// MiB.
 pub const SERVICE_TASKS_LISTED_MAX: usize = 256;
-/// Kinds, and repositories, that one taker of service tasks knows.
+/// Task kinds, and repositories, that a worker may list when it claims a service task.
 pub const SERVICE_TASK_CHOICES_MAX: usize = 64;
-/// An owner of a service task says this often that it is at it.
+/// How often the owner of a service task renews its lease.
 pub const SERVICE_TASK_RENEW: Duration = Duration::from_secs(1);
-/// An owner that heard nothing of the MDS for this long stops by itself, before another may take
-/// the task.
+/// An owner that cannot reach the MDS for this long stops, before another can take the task.
 pub const SERVICE_TASK_GIVE_UP: Duration = Duration::from_secs(5);
-/// A service task whose owner was silent for this long may be taken by another. With a look of
-/// takers every second it is gone on with within 10 s.
+/// Another worker may take a service task whose owner was silent for this long. Workers poll every
+/// second, so the task resumes within 10 s.
 pub const SERVICE_TASK_LEASE: Duration = Duration::from_secs(6);
 /// Schedules of service tasks: the leader looks at all of them every second.
 pub const SCHEDULES_MAX: usize = 1024;
@@ -555,14 +518,13 @@ pub const SCHEDULES_MAX: usize = 1024;
 pub const SCHEDULE_EVERY_MIN: Duration = Duration::from_secs(10);
 /// Longest time between two tasks of a schedule: a year.
 pub const SCHEDULE_EVERY_MAX: Duration = Duration::from_secs(366 * 86_400);
-/// Times that a service task is taken: one that kills whoever does it ends as failed.
+/// A service task fails after this many claims, in case it crashes every worker that runs it.
 pub const SERVICE_TASK_TAKES_MAX: u64 = 30;
-/// Times that an owner tries what failed for a while only (a repository or a cluster that does not
-/// answer), before the task ends as failed.
+/// Attempts before a transient error (unreachable repository or cluster) fails a service task.
 pub const SERVICE_TASK_ATTEMPTS: u32 = 5;
-/// Pause before it tries again.
+/// Pause between those attempts.
 pub const SERVICE_TASK_RETRY_PAUSE: Duration = Duration::from_secs(3);
-/// Tasks that one snapclone does at once, at most: each has 16 blocks in memory.
+/// Concurrent tasks per snapclone. Each keeps 16 blocks in memory.
 pub const SNAPCLONE_TASKS_MAX: usize = 64;
 
 /// Bytes of the body of a request to snapclone's API: a few names and numbers as JSON.
@@ -573,19 +535,19 @@ pub const API_HEAD_BYTES_MAX: usize = 32 << 10;
 /// Connections that one listener of snapclone's API serves at once; more wait in the kernel's
 /// queue.
 pub const API_CONNECTIONS_MAX: usize = 256;
-/// A client of the API has sent the head of its request by then.
+/// Timeout for receiving the head of an API request.
 pub const API_HEAD_TIMEOUT: Duration = Duration::from_secs(15);
-/// A request to the API is answered by then. Longer than a call of the MDS with all its attempts.
+/// Timeout for handling an API request. Longer than an MDS call with all its retries.
 pub const API_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// Requests that are under way when a snapclone ends are waited for this long.
+/// How long a stopping snapclone waits for API requests in flight.
 pub const API_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Entries of one page of the API.
 pub const API_PAGE_MAX: usize = 256;
-/// Entries of one page of the API unless asked otherwise.
+/// Default number of entries per API page.
 pub const API_PAGE_DEFAULT: usize = 64;
 /// Tokens that a tokens file of the API may have.
 pub const API_TOKENS_MAX: usize = 256;
-/// Volumes whose paths an instance remembers for Curve's identities.
+/// Volume paths that a snapclone caches by id for the Curve API.
 pub const CURVE_PATHS_MAX: usize = 4096;
 
 const _: () = assert!(API_REQUEST_TIMEOUT.as_millis() > MDS_CALL_TIMEOUT.as_millis());

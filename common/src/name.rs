@@ -1,5 +1,4 @@
-//! Names that people give: paths of volumes, `volume@snapshot` references, owners. Parsed once, at
-//! the edge.
+//! User-supplied names: volume paths, `volume@snapshot` and owners. Parsed once, at the edge.
 
 use crate::limits::{NAME_BYTES_MAX, PATH_BYTES_MAX, PATH_DEPTH_MAX};
 use std::fmt;
@@ -17,9 +16,9 @@ pub enum NameError {
     BadCharacter(char),
     /// `.` or `..`.
     Dots,
-    /// A snapshot name was given where a volume is wanted, or the reverse.
+    /// Expected a volume, but got `volume@snapshot`.
     UnexpectedSnapshot,
-    /// `volume@snapshot` was wanted.
+    /// Expected `volume@snapshot`, but got a volume.
     MissingSnapshot,
 }
 
@@ -52,9 +51,6 @@ pub struct VolumePath(String);
 
 impl VolumePath {
     /// Parses a path; one leading slash is dropped.
-    ///
-    /// # Errors
-    /// [`NameError`] with the first thing wrong.
     pub fn parse(text: &str) -> Result<Self, NameError> {
         let text = text.strip_prefix('/').unwrap_or(text);
         if text.len() > PATH_BYTES_MAX {
@@ -101,9 +97,6 @@ pub struct VolumeRef {
 
 impl VolumeRef {
     /// Parses `path` or `path@snapshot`.
-    ///
-    /// # Errors
-    /// [`NameError`] with the first thing wrong.
     pub fn parse(text: &str) -> Result<Self, NameError> {
         match text.split_once('@') {
             None => Ok(Self { path: VolumePath::parse(text)?, snapshot: None }),
@@ -114,10 +107,7 @@ impl VolumeRef {
         }
     }
 
-    /// Parses `path@snapshot` and refuses a bare path.
-    ///
-    /// # Errors
-    /// [`NameError::MissingSnapshot`] and those of [`VolumeRef::parse`].
+    /// Parses `path@snapshot`. A bare path gives [`NameError::MissingSnapshot`].
     pub fn parse_snapshot(text: &str) -> Result<(VolumePath, String), NameError> {
         let r = Self::parse(text)?;
         Ok((r.path, r.snapshot.ok_or(NameError::MissingSnapshot)?))
@@ -134,9 +124,6 @@ impl fmt::Display for VolumeRef {
 }
 
 /// Checks one name (of a folder, volume, snapshot, owner, zone or host).
-///
-/// # Errors
-/// [`NameError`] with the first thing wrong.
 pub fn check_name(name: &str) -> Result<(), NameError> {
     if name.is_empty() {
         return Err(NameError::Empty);

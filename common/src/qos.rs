@@ -1,19 +1,19 @@
-//! Limits of a volume: how many IOs and bytes a second it may do, and how much more after a rest.
+//! Rate limits of a volume: IOPS, bandwidth, and bursts after idle time.
 //!
-//! Chosen on the command line, kept by the MDS in a row of the volume, applied by the client SDK to
-//! itself (`client-sdk/src/token_bucket.rs`). Invariants: the order of [`LimitKind`] is part of the
-//! MDS's row format, new kinds come at the end with a new version of that row; limits that passed
-//! [`RateLimit::check`] let every IO pass in the end. Absent: time, and what an IO costs.
+//! The operator sets them, the MDS stores them in a row of the volume, and the client enforces them
+//! (`client-sdk/src/token_bucket.rs`). Invariants: the order of [`LimitKind`] is part of the MDS's
+//! row format, so new kinds go at the end and need a new row version. Limits that pass
+//! [`RateLimit::check`] admit every IO eventually.
 
 use crate::limits::{
     QOS_BURST_SECONDS_MAX, QOS_BYTES_PER_SECOND_MAX, QOS_BYTES_PER_SECOND_MIN, QOS_IOPS_MAX,
 };
 use serde::{Deserialize, Serialize};
 
-/// What is limited. A volume has one limit of each kind; an IO obeys all that concern it.
+/// What a limit counts. A volume has one limit of each kind; an IO obeys all that apply to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum LimitKind {
-    /// IOs of all verbs.
+    /// IOs of all kinds.
     Iops,
     /// Reads.
     ReadIops,
@@ -23,7 +23,7 @@ pub enum LimitKind {
     Bytes,
     /// Bytes read.
     ReadBytes,
-    /// Bytes written; discards and write-zeroes have none.
+    /// Bytes written. Discards and write-zeroes do not count.
     WriteBytes,
 }
 
@@ -38,7 +38,7 @@ impl LimitKind {
         Self::WriteBytes,
     ];
 
-    /// As in JSON and messages.
+    /// The name used in JSON and messages.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -58,32 +58,32 @@ impl LimitKind {
     }
 }
 
-/// The most of one kind in a second.
+/// One rate limit, with an optional burst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RateLimit {
-    /// IOs or bytes a second; 0: no limit.
+    /// Sustained IOs or bytes per second; 0 means no limit.
     pub rate: u64,
-    /// IOs or bytes a second of a volume that has rested; 0: no burst.
+    /// Peak IOs or bytes per second after idle time; 0 means no burst.
     pub burst: u64,
-    /// For so many seconds a rested volume keeps `burst` up; 0 without one.
+    /// How long a previously idle volume can sustain `burst`; 0 without a burst.
     pub burst_seconds: u32,
 }
 
-/// Why a limit is refused; the text says what is wanted.
+/// Why a limit is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LimitProblem {
-    /// IOs a second out of range.
+    /// The IOPS rate is out of range.
     Iops,
-    /// Bytes a second out of range.
+    /// The bandwidth is out of range.
     Bytes,
-    /// A burst that is not above the rate, or one of no limit.
+    /// The burst is out of range, not above the rate, or set without a rate.
     Burst,
-    /// Seconds of a burst out of range, or seconds without a burst.
+    /// The burst duration is out of range, or set without a burst.
     BurstSeconds,
 }
 
 impl LimitProblem {
-    /// A sentence for people.
+    /// Describes the valid values for the user.
     #[must_use]
     pub const fn wanted(self) -> &'static str {
         match self {
@@ -99,16 +99,13 @@ impl RateLimit {
     /// No limit.
     pub const NONE: Self = Self { rate: 0, burst: 0, burst_seconds: 0 };
 
-    /// Whether everything may pass.
+    /// Whether the rate is unlimited.
     #[must_use]
     pub const fn is_none(&self) -> bool {
         self.rate == 0
     }
 
-    /// Whether a volume may have this limit of a kind.
-    ///
-    /// # Errors
-    /// [`LimitProblem`]: the first thing wrong.
+    /// Validates this limit for `kind`.
     pub fn check(&self, kind: LimitKind) -> Result<(), LimitProblem> {
         let (allowed, problem) = if kind.counts_bytes() {
             (QOS_BYTES_PER_SECOND_MIN..=QOS_BYTES_PER_SECOND_MAX, LimitProblem::Bytes)
@@ -143,14 +140,14 @@ impl VolumeLimits {
         self.0[kind as usize]
     }
 
-    /// These limits with another one of a kind.
+    /// Replaces the limit of one kind.
     #[must_use]
     pub const fn with(mut self, kind: LimitKind, limit: RateLimit) -> Self {
         self.0[kind as usize] = limit;
         self
     }
 
-    /// Whether everything may pass.
+    /// Whether no limit is set.
     #[must_use]
     pub fn is_none(&self) -> bool {
         self.0.iter().all(RateLimit::is_none)
@@ -171,7 +168,7 @@ impl VolumeLimits {
 pub struct LimitChanges([Option<RateLimit>; 6]);
 
 impl LimitChanges {
-    /// These changes and one more.
+    /// Adds a change for one kind.
     #[must_use]
     pub const fn with(mut self, kind: LimitKind, limit: RateLimit) -> Self {
         self.0[kind as usize] = Some(limit);
@@ -199,10 +196,7 @@ impl LimitChanges {
         LimitKind::ALL.into_iter().fold(to, changed)
     }
 
-    /// Whether a volume may have the new limits.
-    ///
-    /// # Errors
-    /// The first kind whose limit is wrong, and why.
+    /// Validates the new limits. The error names the first invalid one.
     pub fn check(&self) -> Result<(), (LimitKind, LimitProblem)> {
         LimitKind::ALL.into_iter().try_for_each(|kind| {
             self.get(kind)

@@ -1,18 +1,16 @@
-//! What a deterministic simulation tells the code that runs inside it. Used by the few seams that a
-//! thread-local can serve: the wall clock, blocking work, observation of Raft, and planted bugs.
+//! Thread-local hooks for the deterministic simulation: wall clock, blocking work, Raft events and
+//! planted bugs.
 //!
-//! A simulation runs all processes of a cluster on one thread, one after the other, each on a
-//! runtime of its own with a paused clock, and says so to this module on that thread. Invariants:
-//! on a thread that was never told, every question is answered with "no" (one look at a
-//! thread-local), so production behaves as if this module did not exist; only the simulation calls
-//! the functions that tell (`ogee-sim`; checked by `common/tests/tidy.rs`). Absent: network
-//! (`ogee_proto::net`) and disk (`ogee_disk`), which have their own seams of the same kind.
+//! A simulation runs all processes of a cluster in turn on one thread, each on its own runtime with
+//! a paused clock. Invariants: on any other thread a hook costs one thread-local read and changes
+//! nothing. Only the simulation turns the hooks on (checked by `common/tests/tidy.rs`). The network
+//! (`ogee_proto::net`) and the disk (`ogee_disk`) have similar seams of their own.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-/// A bug that can be planted, to see that it is found.
+/// A bug that can be planted to check that the simulation detects it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Canary {
     /// The log says that a batch is durable before it is written.
@@ -25,21 +23,21 @@ pub enum Canary {
     IgnoreLease,
     /// A hold is acknowledged before the writes in flight are done.
     EarlyHold,
-    /// The MDS does not care that chunkservers have seen newer metadata than it has.
+    /// The MDS ignores that chunkservers have seen newer metadata than its own.
     NumberFromTheFuture,
     /// An MDS node that lost its data votes under its old number.
     EmptyVoter,
-    /// A second process with the identity of a chunkserver is let in.
+    /// A second process with the same chunkserver identity is accepted.
     ClonedIdentity,
 }
 
 /// Voters that [`Seen::Members`] has room for: two memberships of five.
 pub const VOTERS_MAX: usize = 10;
 
-/// What a replica did, for invariants over all replicas.
+/// An event on one replica, recorded to check invariants across replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Seen {
-    /// It leads the group in a term.
+    /// The replica leads the group in a term.
     Leads {
         /// The group.
         group: u64,
@@ -48,7 +46,7 @@ pub enum Seen {
         /// Its replica id.
         replica: u64,
     },
-    /// It applied an entry.
+    /// The replica applied an entry.
     Applied {
         /// The group.
         group: u64,
@@ -61,22 +59,22 @@ pub enum Seen {
         /// Its replica id.
         replica: u64,
     },
-    /// It applied an entry that says who votes.
+    /// The replica applied a membership entry.
     Members {
         /// The group.
         group: u64,
         /// The entry's index.
         index: u64,
-        /// Ids of the replicas that vote, the old ones too while they change; 0: nobody.
+        /// Replica ids of the voters, including the old ones during a change. Unused slots are 0.
         voters: [u64; VOTERS_MAX],
     },
-    /// It is about to be deleted with its data.
+    /// The replica is about to be deleted with its data.
     Deleted {
         /// The group.
         group: u64,
         /// Its replica id.
         replica: u64,
-        /// It could not be used any more.
+        /// Whether the replica had become unusable.
         damaged: bool,
     },
 }
@@ -93,8 +91,8 @@ pub fn running() -> bool {
     NOW.get().is_some()
 }
 
-/// The time of the simulated world, nanoseconds; each call gives a later one, so that events can be
-/// ordered. `None` outside.
+/// Simulated time in nanoseconds, or `None` outside a simulation. Each call returns a later value,
+/// so that events can be ordered.
 #[must_use]
 pub fn tick_ns() -> Option<u64> {
     let now = NOW.get()?;
@@ -102,8 +100,7 @@ pub fn tick_ns() -> Option<u64> {
     Some(now)
 }
 
-/// Sets the time of the simulated world; it never goes back. From the first call on this thread
-/// runs a simulation.
+/// Advances simulated time, never backwards. The first call marks this thread as a simulation.
 pub fn set_ns(now: u64) {
     NOW.set(Some(NOW.get().unwrap_or(0).max(now)));
 }
@@ -119,14 +116,14 @@ pub fn planted(canary: Canary) -> bool {
     CANARY.get() == Some(canary) && running()
 }
 
-/// Notes what a replica did; nothing outside a simulation.
+/// Records a replica event. Does nothing outside a simulation.
 pub fn saw(seen: impl FnOnce() -> Seen) {
     if running() {
         SEEN.with_borrow_mut(|all| all.push(seen()));
     }
 }
 
-/// Takes what was noted since the last call.
+/// Takes the events recorded since the last call.
 #[must_use]
 pub fn take_seen() -> Vec<Seen> {
     SEEN.take()
@@ -140,8 +137,8 @@ pub fn spawn_blocking<T: Send + 'static>(
     if running() { tokio::spawn(async move { work() }) } else { tokio::task::spawn_blocking(work) }
 }
 
-/// How long a log write takes in a simulation, and how much of it would have reached the disk when
-/// it is cut off: both drawn anew.
+/// Draws a random duration for a simulated log write, and the fraction that reaches the disk if the
+/// write is interrupted.
 #[must_use]
 pub fn log_write() -> (Duration, f64) {
     (crate::rng::jitter(Duration::from_micros(1500)), crate::rng::share())

@@ -22,9 +22,6 @@ impl fmt::Display for ByteLen {
 }
 
 /// Parses `10G`, `10GiB`, `10g`, `512`, `1.5T`. Units are powers of two.
-///
-/// # Errors
-/// A sentence that names the text and shows what is understood.
 pub fn parse_bytes(text: &str) -> Result<u64, ParseBytesError> {
     let bad = || ParseBytesError(text.to_owned());
     let trimmed = text.trim();
@@ -53,7 +50,7 @@ pub fn parse_bytes(text: &str) -> Result<u64, ParseBytesError> {
     whole.checked_mul(unit).and_then(|w| w.checked_add(part)).ok_or_else(bad)
 }
 
-/// A size that could not be understood.
+/// An invalid size.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ParseBytesError(String);
 

@@ -1,34 +1,34 @@
-//! The claim of a daemon on its socket: a locked file beside it that names the client by which the
-//! daemon attached its volume.
+//! A daemon's claim on its socket: a locked file next to the socket that holds the client id under
+//! which the daemon attached its volume.
 //!
-//! A daemon that was killed is still attached at the MDS, which gives it up after some seconds; so
-//! long the guest would wait. The daemon that follows on the same socket finds the lock free, so
-//! its predecessor is dead, and attaches as the same client: the MDS lets that pass at once. The
-//! attach epoch rises all the same, so what the dead one sent is fenced.
+//! The MDS keeps a killed daemon's attach for a few seconds, which would stall the guest. The next
+//! daemon on the socket finds the lock free, so it knows that its predecessor is dead. It attaches
+//! as the same client, which the MDS grants immediately. The attach epoch still rises, so the dead
+//! daemon's requests are fenced.
 //!
 //! ```text
 //! PATH.sock.client, mode 0600:   ogee-client 1 / volume / id / volume's number / named / attaches FIRST LAST / guest MARK
 //! (one line each; numbers have 16 hexadecimal digits)
 //! ```
 //!
-//! The number tells that the name means the same volume still: the guest of a dead daemon has
-//! requests in flight for that one. It is there if the daemon serves one volume
-//! (`vhost/single.rs`), and not in files of older daemons, which read no further than the id.
+//! The volume's number shows whether the name still refers to the volume that the guest has
+//! requests in flight for. Only single-volume daemons write it (`vhost/single.rs`). Older daemons
+//! neither write nor read anything after the client id.
 //!
-//! `named` says that every guest of this socket knows which volume it was served: its in-flight
-//! memory has the number, and the server refuses a guest that comes back to another volume. Then a
-//! volume that was made anew under the old name is served at once. Guests of older daemons know
-//! nothing, so without this line such a volume is refused: one of them may wait.
+//! `named` means that every guest on this socket has its volume's identity in its in-flight memory,
+//! so the server can refuse a guest that reconnects to a different volume. A volume recreated under
+//! the old name can then be served immediately. Without this line it is refused, because an older
+//! daemon's guest, which has no identity, may be waiting.
 //!
-//! `attaches` are the first and the last attach by daemons of this socket between which nobody else
-//! wrote the volume or rolled it back. A guest that waits here may go on if it was served under one
-//! of them ([`ogee_vhost_blk::Identity`]).
+//! `attaches` is the range of this socket's attach epochs during which no other client wrote the
+//! volume or rolled it back. A waiting guest may resume if it was served within that range
+//! ([`ogee_vhost_blk::Identity`]).
 //!
-//! `guest` is the process that connected last (`process.rs`). While it runs, it may wait here.
+//! `guest` is the process that connected last (`process.rs`). While it runs, it may reconnect.
 //!
-//! Invariants: the id in the file is used only under its lock and for the volume it was written
-//! for; a file that is not ours is not touched; the file goes when the volume is given back and no
-//! guest waits for it, and stays while it is or may be attached.
+//! Invariants: the client id is used only under the lock and for the volume it was written for;
+//! foreign files are never modified; the file stays while the volume may be attached, and is
+//! removed once the volume is detached and no guest is waiting.
 
 use crate::error::{CliError, ErrorKind};
 use crate::process;
@@ -43,30 +43,27 @@ use std::path::{Path, PathBuf};
 
 /// First line of the file.
 const MAGIC: &str = "ogee-client 1";
-/// A line of a file whose guests all know their volume.
 const NAMED: &str = "named";
-/// Beginning of the line with the attaches.
 const ATTACHES: &str = "attaches ";
-/// Beginning of the line with the front end.
 const GUEST: &str = "guest ";
-/// More than any file of ours has.
+/// Larger than any valid claim file.
 const FILE_BYTES_MAX: u64 = 8192;
-/// The file may be removed by a daemon that ends, between our opening and locking it.
+/// Locking is retried because an exiting daemon may remove the file between our open and our lock.
 const ATTEMPTS: u32 = 5;
 
 /// A held claim.
 #[derive(Debug)]
 pub struct Claim {
     path: PathBuf,
-    /// The volume's name, as the daemon was told it.
+    /// The volume name that the daemon was started with.
     volume: String,
     /// Holds the lock.
     file: File,
     client: u64,
-    /// The predecessor's volume, if it said which.
+    /// The volume id in the file, if any.
     before: Option<VolumeId>,
     is_new: bool,
-    /// Whether every guest that may wait here knows its volume.
+    /// Whether every guest that may reconnect carries its volume's identity.
     is_named: bool,
     /// See [`Claim::attaches`].
     attaches: Option<(u64, u64)>,
@@ -74,18 +71,17 @@ pub struct Claim {
     guest: Option<String>,
 }
 
-/// Whom a daemon follows on its socket.
+/// How a daemon relates to its predecessor on the socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Follows {
-    /// Nobody, or one that served the same volume.
+    /// There was no predecessor, or it served the same volume.
     Itself,
-    /// One that served another volume: this daemon is another client ([`Claim::client`] has
-    /// changed).
+    /// The predecessor served a different volume, so [`Claim::client`] has changed.
     Another,
 }
 
-/// What a predecessor wrote.
-struct Found {
+/// The parsed contents of a claim file.
+struct ClaimContents {
     volume: String,
     client: u64,
     volume_id: Option<VolumeId>,
@@ -98,8 +94,7 @@ impl Claim {
     /// Claims `socket` for a daemon that will attach `volume`.
     ///
     /// # Errors
-    /// Another process serves the socket ([`ErrorKind::Conflict`]), there is a file that is not
-    /// ours, or the file system refuses.
+    /// [`ErrorKind::Conflict`] if another process holds the claim or the file is not a claim file.
     pub fn take(socket: &Path, volume: &str) -> Result<Self, CliError> {
         let path = Self::path_beside(socket);
         let file = Self::lock(&path, socket)?;
@@ -128,16 +123,16 @@ impl Claim {
         Ok(claim)
     }
 
-    /// Says which volume is meant, by its number at the MDS.
+    /// Records the id of the volume that this daemon will serve.
     ///
     /// # Errors
-    /// The dead predecessor served another one under this name, and a guest of it may wait that
-    /// does not know ([`ErrorKind::Conflict`]); or the file cannot be written.
+    /// [`ErrorKind::Conflict`] if the predecessor served a different volume under this name, and a
+    /// guest without an identity may still be waiting for it.
     pub fn identify(&mut self, volume_id: VolumeId) -> Result<Follows, CliError> {
         let follows = match self.before {
             Some(before) if before == volume_id => return Ok(Follows::Itself),
             None => Follows::Itself,
-            // The dead one may still have the other volume attached, and must be forgotten there.
+            // The old client id may still have the other volume attached. Let that expire.
             Some(_) if self.is_named => {
                 self.client = rng::nonzero_u64();
                 Follows::Another
@@ -156,34 +151,30 @@ impl Claim {
         Ok(follows)
     }
 
-    /// The first and the last attach under which a guest that waits here may have been served;
-    /// `None`: not known.
+    /// The range of attach epochs under which a waiting guest may have been served, if known.
     pub fn attaches(&self) -> Option<(u64, u64)> {
         self.attaches
     }
 
-    /// Writes down what [`Claim::attaches`] says from now on.
-    ///
-    /// # Errors
-    /// The file cannot be written.
+    /// Saves a new value for [`Claim::attaches`].
     pub fn attached(&mut self, attaches: Option<(u64, u64)>) -> Result<(), CliError> {
         self.attaches = attaches;
         self.save()
     }
 
-    /// Writes down that this process has connected.
+    /// Records `pid` as the most recent front end.
     pub(crate) fn serves(&mut self, pid: u32) -> Result<(), CliError> {
         self.guest = process::mark(pid);
         self.save()
     }
 
-    /// Whether the process that connected last is known to run still.
+    /// Whether the most recent front end is known to be still running.
     pub(crate) fn guest_runs(&self) -> bool {
         self.guest.as_deref().is_some_and(process::runs)
     }
 
-    /// Writes all that is known over what is there. That is as long as the beginning of it, and
-    /// nearly always the same: a death on the way loses nothing.
+    /// Overwrites the file in place. The leading lines keep their length and rarely change, so a
+    /// crash during the write loses nothing.
     fn save(&self) -> Result<(), CliError> {
         let failed = |e| CliError::file("write", &self.path, e);
         let mut text = self.text();
@@ -203,22 +194,15 @@ impl Claim {
         self.file.set_len(text.len() as u64).map_err(failed)
     }
 
-    /// As [`Claim::identify`], for clients that do not know which volume they were served: NBD has
-    /// no word for it, and the kernel connects again by itself. So a name that means another volume
-    /// by now is refused.
-    ///
-    /// # Errors
-    /// The same.
+    /// Like [`Claim::identify`], but always refuses a name that now refers to a different volume.
+    /// NBD needs this: the protocol has no volume identity, and the kernel reconnects by itself.
     pub fn identify_nameless(&mut self, volume_id: VolumeId) -> Result<(), CliError> {
         self.is_named = false;
         self.identify(volume_id).map(drop)
     }
 
-    /// The claim of a daemon that has handed its work and this file over: its lock is held as long
-    /// as any process has the file open.
-    ///
-    /// # Errors
-    /// The file cannot be read, or is not ours.
+    /// Adopts the claim file received in a hand-over. The lock stays held as long as either process
+    /// has the file open.
     pub fn handed_over(
         socket: &Path,
         volume: &str,
@@ -245,16 +229,13 @@ impl Claim {
         })
     }
 
-    /// [`Claim::attaches`] of the daemon that serves `socket`, before it hands over.
+    /// Reads [`Claim::attaches`] of the daemon that serves `socket`, without taking the lock.
     pub fn attaches_beside(socket: &Path) -> Option<(u64, u64)> {
         let path = Self::path_beside(socket);
         Self::read(&File::open(&path).ok()?, &path).ok()??.attaches
     }
 
-    /// The locked file once more, for a daemon that takes over.
-    ///
-    /// # Errors
-    /// No file descriptor.
+    /// Duplicates the locked file's descriptor for a hand-over.
     pub fn file(&self) -> Result<File, CliError> {
         self.file
             .try_clone()
@@ -267,7 +248,7 @@ impl Claim {
         PathBuf::from(name)
     }
 
-    /// The volume that a dead daemon served here under the same name, if it said which.
+    /// The recorded volume id, if any. Until [`Claim::identify`], this is the predecessor's.
     pub fn served_before(&self) -> Option<VolumeId> {
         self.before
     }
@@ -277,23 +258,23 @@ impl Claim {
         self.client
     }
 
-    /// The volume could not be attached. The id of a predecessor, which may still be, is kept.
+    /// Cleans up after a failed attach. Keeps a predecessor's file, as it may still be attached.
     pub fn not_attached(&self) {
         if self.is_new {
             self.given_back();
         }
     }
 
-    /// The volume is given back. The file goes, unless a guest waits here for the next daemon:
-    /// `guest` says whether one was there to the end, and nothing if none came.
+    /// Removes the file after a detach, unless a guest is waiting for the next daemon. `guest` says
+    /// whether a guest was still connected at the end, or is `None` if none ever connected.
     pub fn given_back_by_guest(&self, guest: Option<bool>) {
-        // One that has not come back from an earlier daemon still waits.
+        // If no guest connected, a predecessor's guest may still be waiting.
         if !guest.unwrap_or(!self.is_new) {
             self.given_back();
         }
     }
 
-    /// The volume is given back: nobody needs the id.
+    /// Removes the file after a detach.
     pub fn given_back(&self) {
         if let Err(error) = fs::remove_file(&self.path) {
             tracing::warn!(target: "controlpath", file = %self.path.display(), %error, "claim not removed");
@@ -339,8 +320,8 @@ impl Claim {
         Err(in_use())
     }
 
-    /// What a predecessor wrote; `None` if the file is empty.
-    fn read(mut file: &File, path: &Path) -> Result<Option<Found>, CliError> {
+    /// Parses the file. Returns `None` if it is empty or ends before the client id.
+    fn read(mut file: &File, path: &Path) -> Result<Option<ClaimContents>, CliError> {
         let mut text = String::new();
         file.rewind().map_err(|e| CliError::file("read", path, e))?;
         file.take(FILE_BYTES_MAX)
@@ -357,7 +338,7 @@ impl Claim {
             client.and_then(|hex| u64::from_str_radix(hex, 16).ok()).filter(|client| *client != 0);
         match (magic, volume, client) {
             (Some(MAGIC), Some(volume), Some(client)) => {
-                // Not one that was cut short.
+                // Ignore a truncated number.
                 let number = number
                     .filter(|hex| hex.len() == 16)
                     .and_then(|hex| u64::from_str_radix(hex, 16).ok());
@@ -371,7 +352,7 @@ impl Claim {
                     .and_then(|(first, last)| Some((hex(first)?, hex(last)?)));
                 let guest =
                     rest.iter().find_map(|line| line.strip_prefix(GUEST)).map(str::to_owned);
-                Ok(Some(Found {
+                Ok(Some(ClaimContents {
                     volume: volume.to_owned(),
                     client,
                     volume_id: number.map(VolumeId),
@@ -380,7 +361,7 @@ impl Claim {
                     guest,
                 }))
             }
-            // Cut short: its writer died before it attached.
+            // The file is truncated, so its writer died before attaching.
             (Some(MAGIC), _, _) => Ok(None),
             _ => {
                 let text = format!(
@@ -487,7 +468,6 @@ mod tests {
             );
             assert_eq!(next.client() == client, volume == 7);
         }
-        // A daemon that reads no further than the number leaves the rest.
         Claim::take(&socket, "vm1").expect("the one before is dead").given_back();
         assert_eq!(fs::read_dir(dir.path()).expect("the folder").count(), 0);
     }

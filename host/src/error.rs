@@ -1,18 +1,16 @@
-//! What the command says when it cannot do what it was asked: one line on standard error and an
-//! exit code.
+//! Command errors: one line on standard error and an exit code.
 //!
-//! A [`CliError`] has a kind (which decides the exit code and is the word programs read with
-//! `--json`), what was being done, and what lay below. The top prints the chain once: `ogee: import
-//! a.raw: open a.raw: No such file or directory`. Deliberately absent: retries. The SDK retries;
-//! what arrives here is final.
+//! A [`CliError`] has a kind, a context and a source. The kind determines the exit code and appears
+//! in `--json` output. The top level prints the chain once: `ogee: import a.raw: open a.raw: No
+//! such file or directory`. These errors are final, because the SDK has already retried.
 
 use std::error::Error;
 use std::fmt::{self, Write as _};
 
-/// Not `Sync`: errors of the vhost-user crates are not.
+/// Not `Sync`, because the errors of the vhost-user crates are not.
 type Source = Box<dyn Error + Send>;
 
-/// What a script can act on.
+/// The class of an error, for scripts to act on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorKind {
     /// Anything without a code of its own: a file that cannot be read, damaged data, a bug.
@@ -21,19 +19,19 @@ pub enum ErrorKind {
     Usage,
     /// A volume, snapshot, pool or file that was named does not exist.
     NotFound,
-    /// It exists already, is attached, is in use, or belongs to another owner.
+    /// The object already exists, is attached, is in use, or belongs to another owner.
     Conflict,
-    /// No answer from the cluster, or it has no leader, within the time.
+    /// The cluster did not answer in time or has no leader.
     Unavailable,
-    /// A limit, or no space left.
+    /// A limit was reached, or no space is left.
     NoSpace,
-    /// An upgrade was refused; the running daemon goes on, and trying again by itself would only
+    /// An upgrade was refused. The running daemon keeps serving, and automatic retries would only
     /// disturb it.
     NotTakenOver,
 }
 
 impl ErrorKind {
-    /// All, in the order of their exit codes.
+    /// All kinds, ordered by exit code.
     pub const ALL: [Self; 7] = [
         Self::Failure,
         Self::Usage,
@@ -58,7 +56,7 @@ impl ErrorKind {
         }
     }
 
-    /// The kind of an exit code of this program; anything else is [`ErrorKind::Failure`].
+    /// Maps an exit code back to its kind. Unknown codes map to [`ErrorKind::Failure`].
     #[must_use]
     pub fn of_exit_code(code: Option<i32>) -> Self {
         Self::ALL
@@ -67,7 +65,7 @@ impl ErrorKind {
             .unwrap_or(Self::Failure)
     }
 
-    /// The word in JSON errors.
+    /// The name used in JSON errors.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -82,7 +80,7 @@ impl ErrorKind {
     }
 }
 
-/// A command that failed.
+/// The error of a failed command.
 #[derive(Debug)]
 pub struct CliError {
     kind: ErrorKind,
@@ -92,12 +90,12 @@ pub struct CliError {
 }
 
 impl CliError {
-    /// An error that starts here: `context` says what is wrong and what to do.
+    /// Creates an error without a source. `context` says what is wrong and what to do.
     pub fn new(kind: ErrorKind, context: impl Into<String>) -> Self {
         Self { kind, reason: None, context: context.into(), source: None }
     }
 
-    /// An error of something below, with what was being done.
+    /// Wraps `source`. `context` names the operation that failed.
     pub fn caused(
         kind: ErrorKind,
         context: impl Into<String>,
@@ -117,7 +115,7 @@ impl CliError {
         Self::caused(kind, format!("{verb} {}", path.display()), source)
     }
 
-    /// Puts what was being done before the error; the kind stays.
+    /// Prefixes the error with an outer operation and keeps its kind.
     #[must_use]
     pub fn within(self, context: impl Into<String>) -> Self {
         Self {
@@ -128,14 +126,14 @@ impl CliError {
         }
     }
 
-    /// Adds the MDS's own word for it, which is finer than the kind; programs see it as `reason`.
+    /// Adds the MDS's more specific error code, shown as `reason` in JSON.
     #[must_use]
     pub const fn with_reason(mut self, reason: &'static str) -> Self {
         self.reason = Some(reason);
         self
     }
 
-    /// Adds what a person can do.
+    /// Appends advice for the user to the outermost context.
     #[must_use]
     pub fn with_advice(mut self, advice: &str) -> Self {
         // Writing to a String cannot fail.
@@ -143,14 +141,14 @@ impl CliError {
         self
     }
 
-    /// The same in one sentence, and then what became of things or what a person can do.
+    /// Flattens the chain and appends `more`, such as advice or the resulting state.
     #[must_use]
     pub fn followed_by(self, more: &str) -> Self {
         let context = format!("{}; {more}", self.chain());
         Self { kind: self.kind, reason: self.reason, context, source: None }
     }
 
-    /// What a script can act on.
+    /// Returns the class of the error.
     #[must_use]
     pub const fn kind(&self) -> ErrorKind {
         self.kind
@@ -163,7 +161,7 @@ impl CliError {
         let mut next = self.source();
         while let Some(cause) = next {
             let text = one_line(&cause.to_string());
-            // Some libraries print their source themselves; it is not said twice.
+            // Some libraries include the source in their message. Do not repeat it.
             if !line.ends_with(&text) {
                 // Writing to a String cannot fail.
                 let _ = write!(line, ": {text}");
@@ -173,7 +171,7 @@ impl CliError {
         line
     }
 
-    /// What is printed on standard error: one line for people, or one JSON object.
+    /// Formats the error for standard error, as one line of text or one JSON object.
     #[must_use]
     pub fn render(&self, json: bool) -> String {
         if !json {

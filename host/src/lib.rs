@@ -1,5 +1,5 @@
-//! What runs on a host that uses volumes. [`vhost`] is the daemon for virtual machines. The other
-//! modules are what it shares with the NBD server and the commands.
+//! Code for hosts that use volumes. [`vhost`] is the daemon for virtual machines. It shares the
+//! other modules with the NBD server and the commands.
 //!
 //! This crate parses no arguments and prints no results: `cli` does both.
 
@@ -13,7 +13,7 @@ pub mod signals;
 pub mod vhost;
 pub mod volume_metrics;
 
-/// The words in one line that a shell reads back as the same words.
+/// Joins `words` into a shell command line, with quotes where needed.
 pub fn shell_words(words: &[String]) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_=,./:@+%".contains(c);
     let quoted = |w: &String| {

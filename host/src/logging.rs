@@ -1,24 +1,22 @@
-//! Logs: on standard error, wanted or not by the environment variable `OGEE_LOG` (the syntax of
-//! `RUST_LOG`).
+//! Logging to standard error, filtered by `OGEE_LOG` (same syntax as `RUST_LOG`).
 //!
-//! Commands log nothing unless asked, so that an error is one line. Daemons log from `info`, the
-//! Raft library from `error`: it repeats itself while a peer is down.
+//! Commands log nothing by default, so that an error is one line. Daemons log at `info`. The Raft
+//! library is limited to `error`, because it floods the log while a peer is down.
 
 use std::io::IsTerminal;
 use tracing_subscriber::EnvFilter;
 
-/// The environment variable.
+/// The environment variable that holds the log filter.
 pub const VARIABLE: &str = "OGEE_LOG";
 
-/// Starts the log of a command: nothing, unless `OGEE_LOG` is set.
+/// Starts logging for a command, but only if `OGEE_LOG` is set.
 pub fn start_for_command() {
     if let Ok(filter) = std::env::var(VARIABLE) {
         start(EnvFilter::new(filter));
     }
 }
 
-/// Starts the log of a daemon: from `info` (the Raft library from `error`), unless `OGEE_LOG` says
-/// otherwise.
+/// Starts logging for a daemon. `OGEE_LOG` overrides the default filter.
 pub fn start_for_daemon() {
     start(EnvFilter::new(
         std::env::var(VARIABLE).unwrap_or_else(|_| "info,openraft=error,rustls=error".to_owned()),
@@ -30,6 +28,6 @@ fn start(filter: EnvFilter) {
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal());
-    // A second start leaves the first one in place.
+    // Fails harmlessly if logging has already started.
     let _ = log.try_init();
 }

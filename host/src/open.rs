@@ -8,24 +8,18 @@ use ogee_common::name::VolumeRef;
 use ogee_proto::{MdsErrorKind, mds};
 use std::time::Duration;
 
-/// A command waits this long for the IO in flight and the MDS when it gives a volume back.
+/// Timeout for a detach, including the wait for IO in flight.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What the MDS has under the name of a volume now; of a snapshot, its volume.
-///
-/// # Errors
-/// There is none, or the MDS does not answer.
+/// Looks up a volume by name. For a snapshot, returns its volume.
 pub async fn look_up(cluster: &Cluster, name: &VolumeRef) -> Result<mds::Volume, CliError> {
     let found =
         cluster.mds().stat_volume(mds::StatVolumeRequest { path: name.path.to_string() }).await;
     found.map_err(|e| call_failed(&format!("open {name}"), &e))
 }
 
-/// The same of the volume with this number, whatever it is called now; `last_name` is what it was
-/// called before.
-///
-/// # Errors
-/// It is gone ([`ErrorKind::NotFound`]), or the MDS does not answer.
+/// Looks up a volume by id, even if it is no longer called `last_name`. Fails with
+/// [`ErrorKind::NotFound`] if it was deleted.
 pub async fn look_up_known(
     cluster: &Cluster,
     last_name: &VolumeRef,
@@ -35,12 +29,8 @@ pub async fn look_up_known(
     found.map_err(|e| call_failed(&format!("open volume {} ({last_name})", volume_id.0), &e))
 }
 
-/// As [`look_up`], for a daemon that follows a dead one. If nothing has the name any more, it is
-/// the volume with the number that the dead one served under that name: it was renamed, and its
-/// client waits for it.
-///
-/// # Errors
-/// As [`look_up`].
+/// Like [`look_up`], for a restarted daemon. If the name no longer exists, falls back to `before`,
+/// the predecessor's volume: it may have been renamed while its client was waiting.
 pub async fn look_up_served(
     cluster: &Cluster,
     name: &VolumeRef,
@@ -55,9 +45,6 @@ pub async fn look_up_served(
 }
 
 /// Attaches a volume or a snapshot.
-///
-/// # Errors
-/// What the MDS refused, with the name and, for an attached volume, what can be done.
 pub async fn open_volume(
     cluster: &Cluster,
     name: &VolumeRef,
@@ -66,10 +53,7 @@ pub async fn open_volume(
     opened(name, Volume::open(cluster, name, mode).await)
 }
 
-/// As [`open_volume`], of the volume that was looked at: names move.
-///
-/// # Errors
-/// The same.
+/// Like [`open_volume`], but by id, because the name may have moved since the lookup.
 pub async fn open_same(
     cluster: &Cluster,
     name: &VolumeRef,
@@ -102,10 +86,7 @@ fn opened(name: &VolumeRef, outcome: Result<Volume, OpenError>) -> Result<Volume
     }
 }
 
-/// Makes an attached volume at least `size_bytes` large, and waits until this client knows it.
-///
-/// # Errors
-/// What the MDS refused.
+/// Grows an attached volume to at least `size_bytes` and waits until this client sees the new size.
 pub async fn grow_volume(
     cluster: &Cluster,
     volume: &Volume,
@@ -119,11 +100,10 @@ pub async fn grow_volume(
     known.map_err(|e| CliError::caused(ErrorKind::Failure, doing, e))
 }
 
-/// Waits for IO in flight and gives the volume back.
+/// Waits for IO in flight and detaches the volume.
 ///
 /// # Errors
-/// The MDS does not answer, or IO in flight does not end in time. The next attach takes the volume
-/// over by its fence.
+/// The MDS does not answer, or the IO times out. The next attach then fences this client.
 pub async fn close_volume(volume: &Volume) -> Result<(), CliError> {
     let name = &volume.attach_info().name;
     match tokio::time::timeout(DETACH_TIMEOUT, volume.detach()).await {
@@ -133,11 +113,8 @@ pub async fn close_volume(volume: &Volume) -> Result<(), CliError> {
     }
 }
 
-/// Looks up a volume that a guest will bring along by live migration; it is attached when that
-/// guest starts.
-///
-/// # Errors
-/// The MDS does not know it or does not answer, or the name is that of a snapshot.
+/// Looks up the volume of a guest that will migrate here. The volume is attached when that guest
+/// starts. Snapshots are rejected.
 pub async fn look_up_incoming(
     cluster: &Cluster,
     name: &VolumeRef,
@@ -158,7 +135,7 @@ pub async fn look_up_incoming(
     }
 }
 
-/// Gives a volume back that is not used after all; that this fails is only told in the log.
+/// Detaches a volume that turned out not to be needed. A failure is only logged.
 pub async fn give_back(volume: &Volume) {
     if let Err(error) = close_volume(volume).await {
         let name = &volume.attach_info().name;
@@ -166,10 +143,7 @@ pub async fn give_back(volume: &Volume) {
     }
 }
 
-/// As [`close_volume`], for a volume that may never have been attached.
-///
-/// # Errors
-/// The same.
+/// Like [`close_volume`], for a volume that may never have been attached.
 pub async fn close_incoming(
     volume: &IncomingVolume,
     name: &VolumeRef,

@@ -1,7 +1,7 @@
-//! Names a process of this host so that a later daemon can ask whether it still runs.
+//! Identifies a local process, so that a later daemon can check whether it is still running.
 
-/// Boot, number and start time of a process: numbers alone are used again. `None` if it has ended
-/// or cannot be seen from here.
+/// Identifies a process by pid, start time and boot id, since pids are reused. Returns `None` if
+/// the process has exited or is not visible.
 pub(crate) fn mark(pid: u32) -> Option<String> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // proc_pid_stat(5): the state is field 3, after the name; the start time is field 22.
@@ -16,7 +16,7 @@ pub(crate) fn runs(marked: &str) -> bool {
     pid.and_then(mark).is_some_and(|now| now == marked)
 }
 
-/// Linux draws it at each boot; empty where it cannot be read.
+/// Returns the kernel's random boot id, or an empty string if it is unreadable.
 pub(crate) fn this_boot() -> String {
     let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
     id.map(|id| id.trim().to_owned()).unwrap_or_default()

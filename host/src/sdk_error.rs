@@ -1,13 +1,11 @@
-//! Turns what the SDK says into what the command says: the kind (and so the exit code) and a
-//! sentence that names the object and what to do. Pure; one table for refusals of the MDS and one
-//! for failed IO.
+//! Converts SDK errors into command errors: a kind, which sets the exit code, and a message that
+//! names the object and gives advice. One table covers MDS errors, another IO errors.
 
 use crate::error::{CliError, ErrorKind};
 use ogee_client::{IoError, IoErrorKind, MdsCallError};
 use ogee_proto::MdsErrorKind;
 
-/// A call to the MDS that failed. `doing` is what was being done, with the object's name:
-/// `create volume golden`.
+/// Converts a failed MDS call. `doing` names the operation and its object: `create volume golden`.
 #[must_use]
 pub fn call_failed(doing: &str, error: &MdsCallError) -> CliError {
     let (kind, hint) = advice(error.kind);
@@ -17,14 +15,14 @@ pub fn call_failed(doing: &str, error: &MdsCallError) -> CliError {
     CliError::new(kind, text).with_reason(error.kind.as_str())
 }
 
-/// Whether a call changes nothing, so that nobody cares whether it was carried out.
+/// Whether an RPC is read-only, so that an unknown outcome does not matter.
 fn only_asks(rpc: &str) -> bool {
     ["stat_", "list_", "get_", "cluster_status", "connect"]
         .iter()
         .any(|start| rpc.starts_with(start))
 }
 
-/// The exit code's kind, and what a person can do where the MDS cannot know it.
+/// Returns the error kind, and advice that the MDS cannot give itself.
 const fn advice(kind: MdsErrorKind) -> (ErrorKind, &'static str) {
     match kind {
         MdsErrorKind::NotFound => (ErrorKind::NotFound, ""),
@@ -43,7 +41,7 @@ const fn advice(kind: MdsErrorKind) -> (ErrorKind, &'static str) {
     }
 }
 
-/// A failed IO on a volume.
+/// Converts a failed volume IO.
 #[must_use]
 pub fn io_failed(error: IoError) -> CliError {
     let (kind, hint) = match error.kind {

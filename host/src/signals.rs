@@ -1,9 +1,9 @@
-//! SIGINT and SIGTERM: the wish that a running command ends.
+//! SIGINT and SIGTERM, which ask a running command to stop.
 
 use crate::error::{CliError, ErrorKind};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Listens from its making on, so that a signal that comes early is not lost.
+/// Listens as soon as it is created, so that an early signal is not lost.
 #[derive(Debug)]
 pub struct StopSignals {
     interrupt: Signal,
@@ -11,10 +11,7 @@ pub struct StopSignals {
 }
 
 impl StopSignals {
-    /// Takes over SIGINT and SIGTERM of the process. Needs a tokio runtime.
-    ///
-    /// # Errors
-    /// When the handlers cannot be installed.
+    /// Installs handlers for SIGINT and SIGTERM. Needs a tokio runtime.
     pub fn listen() -> Result<Self, CliError> {
         let failed = |e| CliError::caused(ErrorKind::Failure, "listen for SIGINT and SIGTERM", e);
         let interrupt = signal(SignalKind::interrupt()).map_err(failed)?;

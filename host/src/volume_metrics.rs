@@ -1,7 +1,6 @@
-//! What `ogee vhost-blk` and `ogee nbd serve` show at `/metrics`: what their volumes did, as the
-//! SDK counts it.
+//! The per-volume SDK counters that `ogee vhost-blk` and `ogee nbd serve` export at `/metrics`.
 //!
-//! Invariant: nothing of the IO path is touched; the SDK's counters are read as they are.
+//! Invariant: this only reads counters and does not affect the IO path.
 
 use crate::error::{CliError, ErrorKind};
 use ogee_client::{OpStats, Volume, VolumeStats};
@@ -10,31 +9,30 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
-/// The figures of volumes that are opened after their address was had: nobody must lose a volume to
-/// a daemon that then ends because somebody has the address.
+/// The volumes to report, set after the metrics address is bound. Binding comes first, so that a
+/// daemon never steals a volume and then exits because the address is in use.
 #[derive(Debug, Clone, Default)]
 pub struct OpenVolumes(Arc<OnceLock<Vec<Volume>>>);
 
 impl OpenVolumes {
-    /// From now on these are shown. Once.
+    /// Sets the volumes to report. Only the first call has an effect.
     pub fn are(&self, volumes: Vec<Volume>) {
-        // An error means that they were known before.
         let _ = self.0.set(volumes);
     }
 
-    /// Those that are open.
+    /// Returns the volumes, or an empty slice if they are not set yet.
     pub fn get(&self) -> &[Volume] {
         self.0.get().map_or(&[], Vec::as_slice)
     }
 }
 
-/// The figures of one kind of IO.
+/// Selects the statistics for one kind of IO.
 type FiguresOf = fn(&VolumeStats) -> &OpStats;
 
-/// Serves figures until dropped.
+/// Serves metrics until the returned server is dropped.
 ///
 /// # Errors
-/// The address cannot be had ([`ErrorKind::Conflict`] if somebody has it).
+/// The address cannot be bound ([`ErrorKind::Conflict`] if it is in use).
 pub fn serve_figures(
     addr: SocketAddr,
     figures: Arc<dyn Figures>,
@@ -46,7 +44,6 @@ pub fn serve_figures(
     })
 }
 
-/// Kinds of IO and where their figures are.
 const KINDS: [(&str, FiguresOf); 5] = [
     ("read", |s| &s.read),
     ("write", |s| &s.write),
@@ -55,7 +52,7 @@ const KINDS: [(&str, FiguresOf); 5] = [
     ("write_zeroes", |s| &s.write_zeroes),
 ];
 
-/// A counter: its name, its meaning, its value.
+/// A counter's name, help text and getter.
 type Counter<T> = (&'static str, &'static str, fn(&T) -> u64);
 
 /// Counters of each kind of IO.
@@ -79,13 +76,10 @@ const OF_VOLUME: [Counter<VolumeStats>; 6] = [
     }),
 ];
 
-/// The one gauge.
+/// The gauge's name and help text.
 const IN_FLIGHT: (&str, &str) = ("volume_ios_in_flight", "IOs that have not ended");
 
-/// The figures of volumes, added up: names of volumes are not shown.
-///
-/// # Errors
-/// Only those of the page.
+/// Writes the metrics summed over all volumes, without volume names.
 pub fn fill(volumes: &[Volume], page: &mut Page<'_>) -> std::fmt::Result {
     let stats: Vec<VolumeStats> = volumes.iter().map(Volume::stats).collect();
     let sum = |value: fn(&VolumeStats) -> u64| stats.iter().map(value).sum::<u64>();
@@ -100,11 +94,8 @@ pub fn fill(volumes: &[Volume], page: &mut Page<'_>) -> std::fmt::Result {
     Ok(())
 }
 
-/// The figures of volumes, each under its name in the label `volume`; what has the same name is
-/// added up, because a page may not have the same figure twice.
-///
-/// # Errors
-/// Only those of the page.
+/// Writes the metrics with a `volume` label. Volumes with the same name are summed, because a page
+/// must not repeat a series.
 pub fn fill_by_volume(volumes: &[(String, VolumeStats)], page: &mut Page<'_>) -> std::fmt::Result {
     let mut by_name: BTreeMap<&str, Vec<&VolumeStats>> = BTreeMap::new();
     for (name, stats) in volumes {

@@ -1,11 +1,9 @@
-//! The client's side of the handshake, for connections that the kernel then uses: fixed newstyle,
-//! GO, simple replies.
+//! The client handshake for sockets handed to the kernel: fixed newstyle, GO, simple replies.
 //!
-//! Called by the CLI's `nbd map`, with a server of this host. Source: as `wire.rs`. The kernel's
-//! client knows neither structured replies nor metadata contexts, so they are not asked for.
-//! Invariants: every wait has a limit, and no limit is left on the socket that is handed out (the
-//! kernel would take it for its own); what the server says is bounded and never trusted. Absent:
-//! TLS, TCP, the transmission phase.
+//! The CLI's `nbd map` calls this with a local server; `wire.rs` names the specification. The
+//! kernel supports neither structured replies nor metadata contexts, so we do not request them.
+//! Invariants: every wait has a timeout, but the returned socket has none, or the kernel would
+//! inherit it. Server replies are bounded and untrusted. TLS and TCP are not supported.
 
 use crate::wire::{
     Fields, INIT_MAGIC, OPTION_MAGIC, OPTION_REPLY_MAGIC, handshake_flag, info, option,
@@ -17,35 +15,33 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Bytes of the head of a reply to an option: magic, option, type, length.
+/// Size of an option reply header: magic, option, type, length.
 const REPLY_HEAD_BYTES: usize = 20;
-/// Longest reply that is taken: an error's text may have 4,096 bytes.
+/// Longest accepted reply. An error message may have 4,096 bytes.
 const REPLY_BYTES_MAX: usize = 8192;
-/// Replies to GO before its acknowledgement; a server has a handful.
+/// Maximum replies to GO before the acknowledgement. A server sends only a few.
 const REPLIES_MAX: usize = 64;
 
-/// What a server said of the export.
+/// The export's properties, as the server reported them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Negotiated {
-    /// Its size.
+    /// The export's size.
     pub size_bytes: u64,
-    /// What it can do (`wire::transmission_flag`).
+    /// Its capabilities (`wire::transmission_flag`).
     pub flags: u16,
-    /// The smallest block that it is efficient to ask for: the volume's logical sector; 512 if the
-    /// server does not say.
+    /// The minimum block size, which is the volume's logical sector; 512 if not reported.
     pub block_bytes: u32,
 }
 
-/// Blocks of a server that says nothing of them.
 const BLOCK_BYTES_DEFAULT: u32 = 512;
 
-/// Why there is no connection.
+/// Why connecting failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// The socket.
+    /// A socket operation failed.
     #[error("{verb} {path}")]
     Io {
-        /// What was tried.
+        /// The operation.
         verb: &'static str,
         /// The server's socket.
         path: PathBuf,
@@ -53,7 +49,7 @@ pub enum ClientError {
         #[source]
         source: io::Error,
     },
-    /// The other side is not an NBD server as we know it.
+    /// The peer violated the NBD protocol.
     #[error("{path}: what listens there does not speak NBD: {what}")]
     Protocol {
         /// The server's socket.
@@ -61,37 +57,33 @@ pub enum ClientError {
         /// What was wrong.
         what: &'static str,
     },
-    /// It has no such export, or does not give it.
+    /// The server does not have the export, or refuses it.
     #[error("{path}: the server refuses export {export:?} (reply {reply:#x})")]
     Refused {
         /// The server's socket.
         path: PathBuf,
-        /// The name.
+        /// The export's name.
         export: String,
         /// The type of its reply.
         reply: u32,
     },
 }
 
-/// What went wrong in the exchange itself.
 #[derive(Debug)]
-enum Failure {
+enum NegotiationError {
     Io(io::Error),
     Protocol(&'static str),
     Refused(u32),
 }
 
-impl From<io::Error> for Failure {
+impl From<io::Error> for NegotiationError {
     fn from(source: io::Error) -> Self {
         Self::Io(source)
     }
 }
 
-/// Connects and negotiates, up to the first request. The socket comes back without time limits, in
-/// blocking mode.
-///
-/// # Errors
-/// See [`ClientError`]; also when the server is silent for `limit`.
+/// Connects and completes the handshake. The returned socket is blocking and has no timeouts. Fails
+/// if the server is silent for `limit`.
 pub fn connect(
     path: &Path,
     export: &str,
@@ -101,9 +93,9 @@ pub fn connect(
     let mut stream = UnixStream::connect(path).map_err(failed("connect to"))?;
     set_limit(&stream, Some(limit)).map_err(failed("set up connection to"))?;
     let negotiated = negotiate(&mut stream, export).map_err(|failure| match failure {
-        Failure::Io(source) => failed("negotiate with")(source),
-        Failure::Protocol(what) => ClientError::Protocol { path: path.to_owned(), what },
-        Failure::Refused(reply) => {
+        NegotiationError::Io(source) => failed("negotiate with")(source),
+        NegotiationError::Protocol(what) => ClientError::Protocol { path: path.to_owned(), what },
+        NegotiationError::Refused(reply) => {
             ClientError::Refused { path: path.to_owned(), export: export.to_owned(), reply }
         }
     })?;
@@ -116,15 +108,18 @@ fn set_limit(stream: &UnixStream, limit: Option<Duration>) -> io::Result<()> {
     stream.set_write_timeout(limit)
 }
 
-fn negotiate(stream: &mut (impl Read + Write), export: &str) -> Result<Negotiated, Failure> {
+fn negotiate(
+    stream: &mut (impl Read + Write),
+    export: &str,
+) -> Result<Negotiated, NegotiationError> {
     let greeting = receive::<18>(stream)?;
     let mut fields = Fields(&greeting);
     if fields.u64() != Some(INIT_MAGIC) || fields.u64() != Some(OPTION_MAGIC) {
-        return Err(Failure::Protocol("no greeting"));
+        return Err(NegotiationError::Protocol("no greeting"));
     }
     let offered = fields.u16().unwrap_or_default();
     if offered & handshake_flag::FIXED_NEWSTYLE == 0 {
-        return Err(Failure::Protocol("no fixed newstyle handshake"));
+        return Err(NegotiationError::Protocol("no fixed newstyle handshake"));
     }
     let flags = offered & (handshake_flag::FIXED_NEWSTYLE | handshake_flag::NO_ZEROES);
     stream.write_all(&[&u32::from(flags).to_be_bytes()[..], &go(export)?].concat())?;
@@ -134,22 +129,25 @@ fn negotiate(stream: &mut (impl Read + Write), export: &str) -> Result<Negotiate
         match reply {
             option_reply::ACK => {
                 let told = |(size_bytes, flags)| Negotiated { size_bytes, flags, block_bytes };
-                return negotiated.map(told).ok_or(Failure::Protocol("no size of the export"));
+                return negotiated
+                    .map(told)
+                    .ok_or(NegotiationError::Protocol("no size of the export"));
             }
             option_reply::INFO => {
                 negotiated = export_info(&data).or(negotiated);
                 block_bytes = block_info(&data).unwrap_or(block_bytes);
             }
-            error if error >> 31 == 1 => return Err(Failure::Refused(error)),
+            error if error >> 31 == 1 => return Err(NegotiationError::Refused(error)),
             _ => {}
         }
     }
-    Err(Failure::Protocol("replies without end"))
+    Err(NegotiationError::Protocol("replies without end"))
 }
 
-/// The option GO, with the wish to know the block sizes.
-fn go(export: &str) -> Result<Vec<u8>, Failure> {
-    let name_len = u32::try_from(export.len()).map_err(|_| Failure::Protocol("a name of 4 GiB"))?;
+/// Encodes a GO option that requests the block sizes.
+fn go(export: &str) -> Result<Vec<u8>, NegotiationError> {
+    let name_len =
+        u32::try_from(export.len()).map_err(|_| NegotiationError::Protocol("a name of 4 GiB"))?;
     let parts: [&[u8]; 7] = [
         &OPTION_MAGIC.to_be_bytes(),
         &option::GO.to_be_bytes(),
@@ -163,21 +161,21 @@ fn go(export: &str) -> Result<Vec<u8>, Failure> {
 }
 
 /// Type and data of a reply to GO.
-fn receive_reply(stream: &mut impl Read) -> Result<(u32, Vec<u8>), Failure> {
+fn receive_reply(stream: &mut impl Read) -> Result<(u32, Vec<u8>), NegotiationError> {
     let head = receive::<REPLY_HEAD_BYTES>(stream)?;
     let mut fields = Fields(&head);
     let is_ours = fields.u64() == Some(OPTION_REPLY_MAGIC) && fields.u32() == Some(option::GO);
     let (reply, len) = (fields.u32().unwrap_or_default(), fields.u32().unwrap_or_default());
     let len = usize::try_from(len).unwrap_or(usize::MAX);
     if !is_ours || len > REPLY_BYTES_MAX {
-        return Err(Failure::Protocol("not a reply to GO"));
+        return Err(NegotiationError::Protocol("not a reply to GO"));
     }
     let mut data = vec![0; len];
     stream.read_exact(&mut data)?;
     Ok((reply, data))
 }
 
-/// Size and flags, if that is what the information is about.
+/// Parses size and flags from an EXPORT info reply.
 fn export_info(data: &[u8]) -> Option<(u64, u16)> {
     let mut fields = Fields(data);
     if fields.u16()? != info::EXPORT {
@@ -186,7 +184,7 @@ fn export_info(data: &[u8]) -> Option<(u64, u16)> {
     Some((fields.u64()?, fields.u16()?))
 }
 
-/// The smallest block, if that is what the information is about and it makes sense.
+/// Parses the minimum block size from a BLOCK_SIZE info reply, if it is valid.
 fn block_info(data: &[u8]) -> Option<u32> {
     let mut fields = Fields(data);
     let bytes = if fields.u16()? == info::BLOCK_SIZE { fields.u32()? } else { return None };
@@ -194,7 +192,7 @@ fn block_info(data: &[u8]) -> Option<u32> {
         .then_some(bytes)
 }
 
-fn receive<const N: usize>(stream: &mut impl Read) -> Result<[u8; N], Failure> {
+fn receive<const N: usize>(stream: &mut impl Read) -> Result<[u8; N], NegotiationError> {
     let mut bytes = [0; N];
     stream.read_exact(&mut bytes)?;
     Ok(bytes)
@@ -204,7 +202,7 @@ fn receive<const N: usize>(stream: &mut impl Read) -> Result<[u8; N], Failure> {
 mod tests {
     use super::*;
 
-    /// A server that has written everything beforehand.
+    /// A fake server with canned replies.
     struct Script {
         says: io::Cursor<Vec<u8>>,
         heard: Vec<u8>,
@@ -237,7 +235,7 @@ mod tests {
         .concat()
     }
 
-    fn talk(parts: &[&[u8]]) -> (Result<Negotiated, Failure>, Vec<u8>) {
+    fn talk(parts: &[&[u8]]) -> (Result<Negotiated, NegotiationError>, Vec<u8>) {
         let mut script = Script { says: io::Cursor::new(parts.concat()), heard: vec![] };
         let result = negotiate(&mut script, "vm1");
         (result, script.heard)
@@ -264,7 +262,7 @@ mod tests {
     #[test]
     fn a_refusal_and_every_kind_of_nonsense_is_an_error() {
         let (refused, _) = talk(&[GREETING, &reply((1 << 31) + 6, b"no such export")]);
-        assert!(matches!(refused, Err(Failure::Refused(0x8000_0006))), "{refused:?}");
+        assert!(matches!(refused, Err(NegotiationError::Refused(0x8000_0006))), "{refused:?}");
         let endless: Vec<u8> = reply(3, EXPORT).repeat(REPLIES_MAX);
         let huge = [&reply(3, EXPORT)[..16], &[0xff; 4]].concat();
         let wrong_option = [&OPTION_REPLY_MAGIC.to_be_bytes()[..], &[0; 12]].concat();
@@ -276,8 +274,8 @@ mod tests {
             &[GREETING, &huge].concat(),
             &[GREETING, &wrong_option].concat(),
         ] {
-            assert!(matches!(talk(&[says]).0, Err(Failure::Protocol(_))), "{says:?}");
+            assert!(matches!(talk(&[says]).0, Err(NegotiationError::Protocol(_))), "{says:?}");
         }
-        assert!(matches!(talk(&[GREETING]).0, Err(Failure::Io(_))), "cut short");
+        assert!(matches!(talk(&[GREETING]).0, Err(NegotiationError::Io(_))), "cut short");
     }
 }

@@ -1,9 +1,8 @@
 //! One connection: the handshake, then `transmission.rs`, then a close that loses no reply.
 //!
-//! A task of one worker thread of the server. Invariants: whatever happens here ends this
-//! connection alone, with one line in the log that says why; the handshake has a time limit; a
-//! reply to an option is sent before the next option is looked at, so that output is bounded by one
-//! answer.
+//! Runs as a task on one worker thread. Invariants: an error ends only this connection and logs one
+//! line. The handshake has a timeout. Each option is answered before the next is parsed, which
+//! bounds the output buffer.
 
 use crate::execute::OpenExport;
 use crate::handshake::{Agreement, ExportInfo, Handshake, Progress};
@@ -23,48 +22,37 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 
-/// Asked for at least, so that a client's first options come with one read, and what is in the
-/// clear behind STARTTLS is seen. What is not seen goes into the TLS handshake, which it breaks.
+/// Minimum read size, so that one read gets the first options and reveals plaintext after STARTTLS.
+/// Plaintext that arrives later breaks the TLS handshake.
 const HANDSHAKE_READ_BYTES: usize = 1024;
 
-/// Why a connection ended otherwise than the client or a stop wanted.
+/// Why a connection ended abnormally.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConnectionError {
     /// The handshake broke the protocol.
     #[error("handshake")]
     Handshake(#[from] HandshakeError),
-    /// The client was told that TLS is demanded, and left.
+    /// The client left after learning that TLS is required.
     #[error("the client began no TLS, which is demanded here")]
     NoTls,
-    /// TLS did not come about.
     #[error("TLS handshake")]
     Tls(#[source] io::Error),
-    /// It took too long.
     #[error("handshake not over within {} s", limit.as_secs())]
-    HandshakeTimeout {
-        /// The limit.
-        limit: Duration,
-    },
+    HandshakeTimeout { limit: Duration },
     /// A request broke the protocol.
     #[error("transmission")]
     Request(#[from] RequestError),
     /// The client closed the connection within a message.
     #[error("the client closed the connection in the middle of a message")]
     Truncated,
-    /// The client cut it and left requests behind, which it may have repeated elsewhere.
+    /// The client hung up with requests pending, and may have retried them elsewhere.
     #[error(
         "the client cut the connection; {requests} requests that it left in the socket are not carried out"
     )]
-    Cut {
-        /// How many.
-        requests: usize,
-    },
-    /// The socket.
+    Cut { requests: usize },
     #[error("{verb}")]
     Io {
-        /// What was tried.
         verb: &'static str,
-        /// The cause.
         #[source]
         source: io::Error,
     },
@@ -74,24 +62,22 @@ pub(crate) fn io_error(verb: &'static str) -> impl FnOnce(io::Error) -> Connecti
     move |source| ConnectionError::Io { verb, source }
 }
 
-/// What the connections of one thread share.
+/// State shared by the connections of one thread.
 #[derive(Debug)]
-pub(crate) struct Thread<D> {
-    /// The exports; the index is that of an [`Agreement`].
+pub(crate) struct WorkerContext<D> {
+    /// Indexed by [`Agreement::export`].
     pub(crate) exports: Vec<OpenExport<D>>,
-    /// Name and description of each; size as of the start.
+    /// Each export's name and description, and its size at startup.
     pub(crate) infos: Vec<ExportInfo>,
     pub(crate) handshake_timeout: Duration,
-    /// Certificates, and who must use them.
     pub(crate) tls: Option<NbdTls>,
     pub(crate) counters: Arc<Counters>,
     /// True when the server stops.
     pub(crate) stop: watch::Receiver<bool>,
 }
 
-impl<D: BlockDevice> Thread<D> {
-    /// The exports that have become other devices since the server started, for a client that comes
-    /// now.
+impl<D: BlockDevice> WorkerContext<D> {
+    /// Returns fresh handles for exports whose device was replaced since the server started.
     async fn renewed(&self) -> Vec<Option<OpenExport<D>>> {
         let renewed = self.exports.iter().map(|export| async {
             let device = export.device.renewed().await?;
@@ -106,7 +92,7 @@ impl<D: BlockDevice> Thread<D> {
         futures_util::future::join_all(renewed).await
     }
 
-    /// What a client that comes now is told: volumes grow.
+    /// Returns the current export details, because volumes can grow.
     fn infos_now(&self, renewed: &[Option<OpenExport<D>>]) -> Vec<ExportInfo> {
         let now = self
             .exports
@@ -122,8 +108,12 @@ impl<D: BlockDevice> Thread<D> {
     }
 }
 
-/// Serves one client until it, an error or a stop ends the connection.
-pub(crate) async fn serve<D: BlockDevice>(mut stream: Stream, thread: &Thread<D>, peer: &str) {
+/// Serves one client until it disconnects, an error occurs, or the server stops.
+pub(crate) async fn serve<D: BlockDevice>(
+    mut stream: Stream,
+    thread: &WorkerContext<D>,
+    peer: &str,
+) {
     tracing::debug!(target: "controlpath", peer, "NBD client connected");
     thread.counters.connected();
     match run(&mut stream, thread, peer).await {
@@ -141,7 +131,7 @@ pub(crate) async fn serve<D: BlockDevice>(mut stream: Stream, thread: &Thread<D>
 
 async fn run<D: BlockDevice>(
     stream: &mut Stream,
-    thread: &Thread<D>,
+    thread: &WorkerContext<D>,
     peer: &str,
 ) -> Result<(), ConnectionError> {
     let mut renewed = thread.renewed().await;
@@ -152,7 +142,7 @@ async fn run<D: BlockDevice>(
         shaken = tokio::time::timeout(limit, shake_hands(stream, &infos, thread)) => {
             shaken.map_err(|_| ConnectionError::HandshakeTimeout { limit }).flatten()
         }
-        // The sender is gone: the server is, too.
+        // A dropped sender also means that the server has stopped.
         _ = stop.wait_for(|stop| *stop) => return Ok(()),
     };
     let shaken = shaken.inspect_err(|error| {
@@ -170,11 +160,11 @@ async fn run<D: BlockDevice>(
     ended.inspect_err(|_| thread.counters.failed(Stage::Transmission))
 }
 
-/// Negotiates; `None` if the client went.
+/// Runs the handshake. Returns `None` if the client left.
 async fn shake_hands<D: BlockDevice>(
     stream: &mut Stream,
     infos: &[ExportInfo],
-    thread: &Thread<D>,
+    thread: &WorkerContext<D>,
 ) -> Result<Option<(Agreement, BytesMut)>, ConnectionError> {
     let tls = thread.tls.as_ref();
     let offer = tls.map_or(TlsOffer::Absent, |tls| tls.mode.offer(stream.is_clear_tcp()));
@@ -199,7 +189,7 @@ async fn shake_hands<D: BlockDevice>(
             }
             Progress::StartTls => {
                 send(stream, &mut output).await?;
-                // What came in the clear is gone with its buffer, whatever it was.
+                // Discard the plaintext buffer.
                 input = BytesMut::new();
                 let certificates = &tls.expect("it was offered").certificates;
                 stream.start_tls(certificates).await.map_err(ConnectionError::Tls)?;
@@ -226,8 +216,8 @@ async fn send(stream: &mut Stream, output: &mut BytesMut) -> Result<(), Connecti
     stream.flush().await.map_err(io_error("send handshake"))
 }
 
-/// Says that nothing more will come, and waits a moment for the client to close: a socket that is
-/// closed with unread input is reset, which could take the last replies with it.
+/// Shuts down the write side and waits briefly for the client to close. Closing a socket with
+/// unread input sends a reset, which could discard the last replies.
 async fn linger(stream: &mut Stream) {
     let until_closed = async {
         stream.shutdown().await?;

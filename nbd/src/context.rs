@@ -1,11 +1,9 @@
-//! Metadata contexts: which an export has, which of them a query means, and what a device's extents
-//! are in each.
+//! Metadata contexts: matches queries for `handshake.rs` and maps extents for `execute.rs`.
 //!
-//! Called by `handshake.rs` (names, queries) and `execute.rs` (extents). The first context of every
-//! export is `base:allocation`; the others are `ogee:changed:SNAPSHOT`, as the export names them.
-//! In those, bit 0 says that the range may differ from the snapshot, the other bits are 0: what
-//! QEMU's `qemu:dirty-bitmap:` means by "dirty". Invariants: pure; a context has the same number on
-//! every connection to a server; neighbours that are alike are told as one.
+//! An export's first context is `base:allocation`; the others are `ogee:changed:SNAPSHOT`. In
+//! those, bit 0 means that the range may differ from the snapshot, like "dirty" in QEMU's
+//! `qemu:dirty-bitmap:`, and the other bits are 0. Invariants: no IO; a context has the same id on
+//! all connections to a server; adjacent extents with equal flags are merged.
 
 use crate::handshake::ExportInfo;
 use crate::wire::{self, STATE_CHANGED, STATE_HOLE, STATE_ZERO};
@@ -22,13 +20,13 @@ impl Contexts {
     /// `base:allocation` alone.
     pub const ALLOCATION: Self = Self(1);
 
-    /// Whether there is none.
+    /// Whether the set is empty.
     #[must_use]
     pub const fn is_empty(self) -> bool {
         self.0 == 0
     }
 
-    /// With one more: 0 is `base:allocation`, `i` the export's context `i - 1`.
+    /// Adds a context: 0 is `base:allocation`, and `i` is the export's context `i - 1`.
     #[must_use]
     pub const fn with(self, context: usize) -> Self {
         Self(self.0 | 1 << context)
@@ -40,7 +38,7 @@ impl Contexts {
     }
 }
 
-/// The number of a context in replies.
+/// The context's id on the wire.
 pub(crate) fn id(context: usize) -> u32 {
     wire::BASE_ALLOCATION_ID
         + u32::try_from(context).expect("contexts are bounded by NBD_CHANGED_CONTEXTS_MAX")
@@ -51,8 +49,8 @@ fn names(export: &ExportInfo) -> impl Iterator<Item = (usize, &str)> {
     std::iter::once(wire::BASE_ALLOCATION).chain(changed).enumerate()
 }
 
-/// The contexts that a listing is about: all, those of a name, and those whose name begins with a
-/// query that ends in a colon.
+/// Matches LIST_META_CONTEXT queries by name, or by prefix if the query ends in a colon. An empty
+/// list matches all contexts.
 pub(crate) fn listed<'a>(
     export: &'a ExportInfo,
     queries: &'a [&str],
@@ -65,7 +63,7 @@ pub(crate) fn listed<'a>(
     })
 }
 
-/// The contexts that are chosen: by their names.
+/// Matches SET_META_CONTEXT queries by exact name.
 pub(crate) fn chosen<'a>(
     export: &'a ExportInfo,
     queries: &'a [&str],
@@ -76,22 +74,22 @@ pub(crate) fn chosen<'a>(
 /// A run of bytes and its flags in a context.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StatusExtent {
-    /// Bytes, not 0.
+    /// Length in bytes, never 0.
     pub len: u64,
-    /// As the context defines them.
+    /// Context-specific flags.
     pub flags: u32,
 }
 
-/// What is told in one context.
+/// The block status of a range in one context.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContextExtents {
-    /// Its number.
+    /// The context's id.
     pub id: u32,
     /// Extents from the request's offset on; at least one.
     pub extents: Vec<StatusExtent>,
 }
 
-/// Adds a device's extents to those told so far.
+/// Appends a device's extents to `told`, merging neighbours with equal flags.
 pub(crate) fn tell(context: usize, told: &mut Vec<StatusExtent>, extents: &[Extent]) {
     for extent in extents.iter().filter(|extent| extent.len > 0) {
         let flags = match (context, extent.kind) {

@@ -1,14 +1,13 @@
-//! One request against the device.
+//! Executes one request against the device. `transmission.rs` owns the futures.
 //!
-//! Called by `connection.rs`, which owns the futures. Invariants: a failed IO becomes the error of
-//! one request and nothing else; an answer of a wrong length is an error, never shown to the
-//! client; a write holds its place in the export's order from before its first step to its end.
-//! Every write is durable when the device completes it, so the flag FUA asks for nothing more.
+//! Invariants: a failed IO fails only its own request. A read of the wrong length is an error, and
+//! its data never reaches the client. A write holds its place in the export's write order from
+//! before it starts until it ends. Every completed write is durable, so FUA needs no extra work.
 
 use crate::context::{self, ContextExtents, StatusExtent};
 use crate::odd_range;
-use crate::reply::Outcome;
-use crate::request::{Command, Refusal};
+use crate::reply::RequestOutcome;
+use crate::request::{Command, RequestRefusal};
 use crate::wire::Errno;
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
@@ -21,29 +20,29 @@ use ogee_common::limits::{
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// An export as one thread of the server has it.
+/// One server thread's view of an export.
 #[derive(Debug)]
 pub(crate) struct OpenExport<D> {
-    /// A handle of the thread's own.
+    /// This thread's own handle.
     pub(crate) device: D,
-    /// Its logical sector, the unit in which it is read and written.
+    /// The logical sector size, which is the unit of device IO.
     pub(crate) sector_bytes: u32,
     /// Shared by all threads.
     pub(crate) order: Arc<WriteOrder>,
-    /// The snapshot of each of its contexts for changes, in their order.
+    /// The snapshot of each `ogee:changed:` context, in order.
     pub(crate) changed_since: Vec<Moment>,
 }
 
-/// A request that has its place and can be carried out at any time.
+/// A request that is ready to run. A write already has its place in the write order.
 #[derive(Debug)]
-pub(crate) struct Work {
+pub(crate) struct RequestWork {
     command: Command,
     payload: Bytes,
     place: Option<WritePlace>,
 }
 
-impl Work {
-    /// Takes the place of a write in the order of its export.
+impl RequestWork {
+    /// Enters a write into the export's write order.
     pub(crate) fn new<D>(command: Command, payload: Bytes, export: &OpenExport<D>) -> Self {
         let range = match &command {
             Command::Write { offset } => Some(*offset..offset + payload.len() as u64),
@@ -52,13 +51,13 @@ impl Work {
             }
             _ => None,
         };
-        // What changes a part of a sector writes all of it.
+        // A partial-sector write rewrites the whole sector.
         let place =
             range.map(|range| export.order.enter(odd_range::whole(range, export.sector_bytes)));
         Self { command, payload, place }
     }
 
-    /// Whether it changes what the device holds.
+    /// Whether the request modifies the device.
     pub(crate) const fn is_change(&self) -> bool {
         self.place.is_some()
     }
@@ -74,13 +73,12 @@ impl Work {
     }
 }
 
-/// Carries out a request. `gone`: nobody waits for the answer, so work that comes in many steps may
-/// end early.
+/// Executes a request. `gone` means that the client has left, so multi-step work may stop early.
 pub(crate) async fn execute<D: BlockDevice>(
     export: &OpenExport<D>,
-    work: Work,
+    work: RequestWork,
     gone: &AtomicBool,
-) -> Outcome {
+) -> RequestOutcome {
     if let Some(place) = &work.place {
         place.turn().await;
     }
@@ -88,10 +86,10 @@ pub(crate) async fn execute<D: BlockDevice>(
         Ok(outcome) => outcome,
         Err(error) => {
             tracing::debug!(target: "datapath", %error, "request failed");
-            Outcome::Failed(refusal(error.kind))
+            RequestOutcome::Failed(refusal(error.kind))
         }
     }
-    // Here `work.place` is left.
+    // Dropping `work.place` here unblocks overlapping writes.
 }
 
 async fn call<D: BlockDevice>(
@@ -99,24 +97,24 @@ async fn call<D: BlockDevice>(
     command: Command,
     payload: Bytes,
     gone: &AtomicBool,
-) -> Result<Outcome, IoError> {
+) -> Result<RequestOutcome, IoError> {
     let (device, sector) = (&export.device, export.sector_bytes);
     match command {
         Command::Read { offset, len, one_chunk } => {
             let data = odd_range::read(device, sector, offset, len).await?;
             if data.len() != len as usize {
                 tracing::error!(target: "datapath", offset, len, got = data.len(), "read of a wrong length");
-                return Ok(Outcome::Failed(Refusal {
+                return Ok(RequestOutcome::Failed(RequestRefusal {
                     errno: Errno::Io,
                     reason: "the device answered wrongly",
                 }));
             }
-            return Ok(Outcome::Read { data, one_chunk });
+            return Ok(RequestOutcome::Read { data, one_chunk });
         }
         Command::Write { offset } => odd_range::write(device, sector, offset, payload).await?,
         Command::Flush => device.flush().await?,
         Command::Trim { offset, len } => {
-            // A part of a sector has no space of its own to give back.
+            // Only whole sectors can be discarded.
             let (_, sectors, _) = odd_range::cut_up(offset..offset + len, sector);
             if !sectors.is_empty() {
                 device.discard(sectors.start, sectors.end - sectors.start).await?;
@@ -125,7 +123,7 @@ async fn call<D: BlockDevice>(
         Command::WriteZeroes { offset, len, allocate } => {
             let (first, sectors, last) = odd_range::cut_up(offset..offset + len, sector);
             for part in [first, last].into_iter().filter(|part| !part.is_empty()) {
-                // Below a sector.
+                // The length is less than a sector.
                 let zeros =
                     BytesMut::zeroed(usize::try_from(part.end - part.start).unwrap_or(usize::MAX));
                 odd_range::write(device, sector, part.start, zeros.freeze()).await?;
@@ -148,15 +146,15 @@ async fn call<D: BlockDevice>(
                 let extents = block_status(export, context, (offset, len), extents_max).await?;
                 told.push(ContextExtents { id: context::id(context), extents });
             }
-            return Ok(Outcome::Extents(told));
+            return Ok(RequestOutcome::Extents(told));
         }
         Command::Disconnect => {}
     }
-    Ok(Outcome::Done)
+    Ok(RequestOutcome::Done)
 }
 
-/// The extents of a range in a context. The device may say less than asked for; it is asked on
-/// while all is of one kind.
+/// Returns a range's extents in a context. The device may cover only part of the range, so this
+/// keeps asking while the result is a single extent.
 async fn block_status<D: BlockDevice>(
     export: &OpenExport<D>,
     context: usize,
@@ -180,13 +178,13 @@ async fn block_status<D: BlockDevice>(
     Ok(told)
 }
 
-/// Zeros that take space, as NO_HOLE wants them.
+/// Writes allocated zeros, as NO_HOLE requires.
 async fn write_real_zeros<D: BlockDevice>(
     device: &D,
     offset: u64,
     len: u64,
     gone: &AtomicBool,
-) -> Result<Outcome, IoError> {
+) -> Result<RequestOutcome, IoError> {
     let zeros = BytesMut::zeroed(REQUEST_BYTES_MAX as usize).freeze();
     let (mut at, end) = (offset, offset + len);
     let mut writes = FuturesUnordered::new();
@@ -199,21 +197,21 @@ async fn write_real_zeros<D: BlockDevice>(
             result = writes.next().await.unwrap_or(Ok(()));
         }
     }
-    // Nothing may be under way when the range is left to others.
+    // No write may be in flight when the range is released.
     while let Some(write) = writes.next().await {
         result = result.and(write);
     }
     result?;
     if at < end {
-        return Ok(Outcome::Failed(Refusal {
+        return Ok(RequestOutcome::Failed(RequestRefusal {
             errno: Errno::Shutdown,
             reason: "the connection ended",
         }));
     }
-    Ok(Outcome::Done)
+    Ok(RequestOutcome::Done)
 }
 
-/// Reads and forgets, so that the chunkservers have it in memory.
+/// Reads and discards the range, to warm the chunkservers' caches.
 async fn read_ahead<D: BlockDevice>(
     device: &D,
     offset: u64,
@@ -229,8 +227,8 @@ async fn read_ahead<D: BlockDevice>(
     Ok(())
 }
 
-/// What a client is told of a failed IO.
-fn refusal(kind: IoErrorKind) -> Refusal {
+/// Maps an IO error to its NBD reply.
+fn refusal(kind: IoErrorKind) -> RequestRefusal {
     let (errno, reason) = match kind {
         IoErrorKind::InvalidInput => (Errno::Inval, "the request does not fit the volume"),
         IoErrorKind::ReadOnly => (Errno::Perm, "the volume is read-only"),
@@ -241,7 +239,7 @@ fn refusal(kind: IoErrorKind) -> Refusal {
         IoErrorKind::Closed => (Errno::Shutdown, "the volume was detached"),
         IoErrorKind::Gone => (Errno::Shutdown, "it was deleted, or the volume was rolled back"),
     };
-    Refusal { errno, reason }
+    RequestRefusal { errno, reason }
 }
 
 #[cfg(test)]
@@ -275,14 +273,17 @@ mod tests {
             changed_since: vec![],
         };
         let zeroes = |offset, len| Command::WriteZeroes { offset, len, allocate: true };
-        let work = Work::new(zeroes(512, (18 << 20) - 512), Bytes::new(), &export);
-        assert_eq!(execute(&export, work, &AtomicBool::new(false)).await, Outcome::Done);
+        let work = RequestWork::new(zeroes(512, (18 << 20) - 512), Bytes::new(), &export);
+        assert_eq!(execute(&export, work, &AtomicBool::new(false)).await, RequestOutcome::Done);
         let data = device.read(0, 20 << 20).await.unwrap().to_vec();
         assert!(data[..512].iter().all(|b| *b == 7) && data[18 << 20..].iter().all(|b| *b == 7));
         assert!(data[512..18 << 20].iter().all(|b| *b == 0));
         assert_eq!(device.counters().writes.load(Ordering::Relaxed), 18);
-        let work = Work::new(zeroes(0, 20 << 20), Bytes::new(), &export);
+        let work = RequestWork::new(zeroes(0, 20 << 20), Bytes::new(), &export);
         let outcome = execute(&export, work, &AtomicBool::new(true)).await;
-        assert!(matches!(outcome, Outcome::Failed(r) if r.errno == Errno::Shutdown), "{outcome:?}");
+        assert!(
+            matches!(outcome, RequestOutcome::Failed(r) if r.errno == Errno::Shutdown),
+            "{outcome:?}"
+        );
     }
 }

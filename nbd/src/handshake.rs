@@ -10,17 +10,16 @@
 //!                             └──> Aborted (ABORT)
 //! ```
 //!
-//! Called by `connection.rs` (and by the fuzz target). Invariants: total, whatever the input; one
-//! call takes at most one option, so that the caller sends its reply before it looks at the next;
-//! nothing is taken from the input before an option is complete; a refused option changes nothing
-//! but, for SET_META_CONTEXT, the choice (proto.md wants that); nothing that was agreed on or sent
-//! in the clear counts under TLS (what may be said before it: `protection.rs`). Absent: TLS itself,
-//! the old style.
+//! Called by `connection.rs` and the fuzz target. Invariants: no input causes a panic. Each call
+//! consumes at most one complete option, so the caller can reply before the next. A refused option
+//! changes nothing, except that SET_META_CONTEXT clears the selection, as proto.md requires.
+//! STARTTLS discards all plaintext input and negotiated options; `protection.rs` decides what is
+//! allowed before it. The oldstyle handshake is not supported.
 
 use crate::context::{self, Contexts};
 use crate::handshake_error::HandshakeError;
 use crate::option;
-use crate::protection::{Protection, TlsOffer, Verdict};
+use crate::protection::{OptionVerdict, Protection, TlsOffer};
 use crate::wire::{
     self, Fields, INIT_MAGIC, OPTION_HEAD_BYTES, OPTION_MAGIC, OPTION_REPLY_MAGIC, handshake_flag,
     option_reply,
@@ -28,20 +27,20 @@ use crate::wire::{
 use bytes::{Buf, BufMut, BytesMut};
 use ogee_common::limits::{NBD_OPTION_BYTES_MAX, NBD_OPTIONS_MAX, NBD_STRING_BYTES_MAX};
 
-/// What a client may know of an export.
+/// The export details that clients can query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExportInfo {
-    /// The name by which clients ask for it; at most `NBD_STRING_BYTES_MAX`.
+    /// The export's name; at most `NBD_STRING_BYTES_MAX` bytes.
     pub name: String,
-    /// A line for people.
+    /// A human-readable description.
     pub description: String,
     /// Size in bytes, a multiple of 512.
     pub size_bytes: u64,
     /// Whether writes are refused.
     pub read_only: bool,
-    /// Names of its contexts for changes, at most `NBD_CHANGED_CONTEXTS_MAX`.
+    /// Names of its `ogee:changed:` contexts; at most `NBD_CHANGED_CONTEXTS_MAX`.
     pub contexts: Vec<String>,
-    /// Bytes that offsets and lengths are multiples of: 512 or 4,096.
+    /// The logical sector size: 512 or 4,096 bytes.
     pub sector_bytes: u32,
 }
 
@@ -50,47 +49,46 @@ pub struct ExportInfo {
 pub enum Framing {
     /// 32-bit requests, simple replies.
     Simple,
-    /// 32-bit requests, structured replies where they say more.
+    /// 32-bit requests; structured replies for data, extents and errors.
     Structured,
     /// 64-bit requests, extended replies.
     Extended,
 }
 
-/// What was agreed on.
+/// The result of a successful handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Agreement {
     /// Index of the export.
     pub export: usize,
     /// Form of requests and replies.
     pub framing: Framing,
-    /// What was chosen for this export.
+    /// The metadata contexts selected for this export.
     pub contexts: Contexts,
-    /// The size that the client was told, bytes.
+    /// The size reported to the client, in bytes.
     pub size_bytes: u64,
-    /// Whether the client was told that it may not write.
+    /// Whether the export was reported as read-only.
     pub read_only: bool,
-    /// Bytes that offsets and lengths are multiples of.
+    /// The logical sector size in bytes.
     pub sector_bytes: u32,
 }
 
-/// What came of one call.
+/// What the caller of [`Handshake::advance`] must do next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Progress {
-    /// Nothing can be done before there are so many more bytes.
+    /// Read at least this many more bytes.
     NeedBytes(usize),
-    /// Something was done: send the output and call again.
+    /// Send the output and call again.
     Replied,
-    /// Send the output, which tells the client to begin TLS; what comes under TLS is the next
-    /// input. Nothing is left of the input in the clear.
+    /// Send the output, start TLS, and continue with decrypted input. No plaintext input remains.
     StartTls,
-    /// Send the output; what is left of the input are requests.
+    /// Send the output. The remaining input holds requests.
     Transmission(Agreement),
-    /// Send the output and close: the client wants to end.
+    /// Send the output and close: the client aborted.
     Aborted,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum HandshakePhase {
     Flags,
     Options,
 }
@@ -98,23 +96,23 @@ enum State {
 /// The server's side of one handshake.
 #[derive(Debug, Clone)]
 pub struct Handshake {
-    state: State,
+    state: HandshakePhase,
     no_zeroes: bool,
     framing: Framing,
-    /// The export for which contexts were chosen, and which.
+    /// The selected contexts and the export they belong to.
     chosen: Option<(usize, Contexts)>,
     options: u32,
     protection: Protection,
-    /// Whether something was refused because it came in the clear.
+    /// Whether an option was refused for lack of TLS.
     refused_in_clear: bool,
 }
 
 impl Handshake {
-    /// Before the client's first byte.
+    /// Starts a handshake.
     #[must_use]
     pub fn new(tls: TlsOffer) -> Self {
         Self {
-            state: State::Flags,
+            state: HandshakePhase::Flags,
             no_zeroes: false,
             framing: Framing::Simple,
             chosen: None,
@@ -124,23 +122,23 @@ impl Handshake {
         }
     }
 
-    /// Whether the client asked for what it gets under TLS alone, and has not begun TLS since.
+    /// Whether an option was refused for lack of TLS, and the client has not started TLS since.
     #[must_use]
     pub const fn lacks_tls(&self) -> bool {
         self.refused_in_clear && matches!(self.protection, Protection::Demanded)
     }
 
-    /// The server speaks first.
+    /// Writes the server's greeting, which opens the handshake.
     pub fn greet(out: &mut BytesMut) {
         out.put_u64(INIT_MAGIC);
         out.put_u64(OPTION_MAGIC);
         out.put_u16(handshake_flag::FIXED_NEWSTYLE | handshake_flag::NO_ZEROES);
     }
 
-    /// Takes at most one message from the input and appends the answer to `out`.
+    /// Consumes at most one message from `input` and appends the reply to `out`.
     ///
     /// # Errors
-    /// [`HandshakeError`]: close the connection, after sending nothing more.
+    /// The caller must close the connection without sending anything more.
     pub fn advance(
         &mut self,
         exports: &[ExportInfo],
@@ -148,8 +146,8 @@ impl Handshake {
         out: &mut BytesMut,
     ) -> Result<Progress, HandshakeError> {
         match self.state {
-            State::Flags => self.client_flags(input),
-            State::Options => self.option(exports, input, out),
+            HandshakePhase::Flags => self.client_flags(input),
+            HandshakePhase::Options => self.option(exports, input, out),
         }
     }
 
@@ -163,7 +161,7 @@ impl Handshake {
         }
         input.advance(4);
         self.no_zeroes = flags & u32::from(handshake_flag::NO_ZEROES) != 0;
-        self.state = State::Options;
+        self.state = HandshakePhase::Options;
         Ok(Progress::Replied)
     }
 
@@ -194,21 +192,23 @@ impl Handshake {
         let message = input.split_to(total);
         let data = &message[OPTION_HEAD_BYTES..];
         match self.protection.judge(code, data) {
-            Verdict::Answer => self.answer(exports, code, data, out),
-            Verdict::Refuse(kind, message) => {
+            OptionVerdict::Answer => self.answer(exports, code, data, out),
+            OptionVerdict::Refuse(kind, message) => {
                 self.refused_in_clear |= kind == option_reply::ERR_TLS_REQD;
-                Replies { option: code, out }.error(kind, message);
+                OptionReplies { option: code, out }.error(kind, message);
                 Ok(Progress::Replied)
             }
-            Verdict::Close => Err(HandshakeError::ExportNameWithoutTls),
-            Verdict::StartTls if input.is_empty() => Ok(self.start_tls(out)),
-            Verdict::StartTls => Err(HandshakeError::ClearBehindStartTls { bytes: input.len() }),
+            OptionVerdict::Close => Err(HandshakeError::ExportNameWithoutTls),
+            OptionVerdict::StartTls if input.is_empty() => Ok(self.start_tls(out)),
+            OptionVerdict::StartTls => {
+                Err(HandshakeError::ClearBehindStartTls { bytes: input.len() })
+            }
         }
     }
 
-    /// The client begins anew: only its flags stay, which it does not send again.
+    /// Resets the negotiation. Keeps the client flags, which the client does not resend.
     fn start_tls(&mut self, out: &mut BytesMut) -> Progress {
-        Replies { option: wire::option::STARTTLS, out }.ack();
+        OptionReplies { option: wire::option::STARTTLS, out }.ack();
         self.protection = Protection::Begun;
         (self.framing, self.chosen) = (Framing::Simple, None);
         Progress::StartTls
@@ -221,7 +221,7 @@ impl Handshake {
         data: &[u8],
         out: &mut BytesMut,
     ) -> Result<Progress, HandshakeError> {
-        let mut reply = Replies { option: code, out };
+        let mut reply = OptionReplies { option: code, out };
         let has_data = !data.is_empty();
         match code {
             wire::option::EXPORT_NAME => return self.export_name(exports, data, out),
@@ -305,8 +305,13 @@ impl Handshake {
         }
     }
 
-    /// Answers INFO and GO; the export, if that is not an error.
-    fn info(&self, exports: &[ExportInfo], data: &[u8], reply: &mut Replies<'_>) -> Option<usize> {
+    /// Answers INFO and GO. Returns the export's index on success.
+    fn info(
+        &self,
+        exports: &[ExportInfo],
+        data: &[u8],
+        reply: &mut OptionReplies<'_>,
+    ) -> Option<usize> {
         let Some(wanted) = option::InfoRequest::parse(data) else {
             reply.invalid("name and list of information requests do not fit the option's length");
             return None;
@@ -322,13 +327,13 @@ impl Handshake {
         Some(export)
     }
 
-    fn list_contexts(&self, exports: &[ExportInfo], data: &[u8], reply: &mut Replies<'_>) {
+    fn list_contexts(&self, exports: &[ExportInfo], data: &[u8], reply: &mut OptionReplies<'_>) {
         let Some((export, queries)) = self.context_request(exports, data, reply) else { return };
         context::listed(&exports[export], &queries).for_each(|(_, name)| reply.context(0, name));
         reply.ack();
     }
 
-    fn set_contexts(&mut self, exports: &[ExportInfo], data: &[u8], reply: &mut Replies<'_>) {
+    fn set_contexts(&mut self, exports: &[ExportInfo], data: &[u8], reply: &mut OptionReplies<'_>) {
         self.chosen = None;
         let Some((export, queries)) = self.context_request(exports, data, reply) else { return };
         let mut contexts = Contexts::default();
@@ -340,12 +345,12 @@ impl Handshake {
         reply.ack();
     }
 
-    /// Export and queries of a metadata option; nothing if an error was sent.
+    /// Parses the export and queries of a metadata option. Returns `None` after an error reply.
     fn context_request<'a>(
         &self,
         exports: &[ExportInfo],
         data: &'a [u8],
-        reply: &mut Replies<'_>,
+        reply: &mut OptionReplies<'_>,
     ) -> Option<(usize, Vec<&'a str>)> {
         if self.framing == Framing::Simple {
             reply.invalid("contexts need structured replies or extended headers");
@@ -367,7 +372,7 @@ impl Handshake {
     }
 }
 
-/// The export of a name. The empty name is the default export, if there is only one.
+/// Looks up an export. The empty name matches if there is exactly one export.
 fn find(exports: &[ExportInfo], name: &str) -> Option<usize> {
     if name.is_empty() && exports.len() == 1 {
         return Some(0);
@@ -376,12 +381,12 @@ fn find(exports: &[ExportInfo], name: &str) -> Option<usize> {
 }
 
 /// Writes replies to one option.
-struct Replies<'a> {
+struct OptionReplies<'a> {
     option: u32,
     out: &'a mut BytesMut,
 }
 
-impl Replies<'_> {
+impl OptionReplies<'_> {
     fn send(&mut self, kind: u32, data: &[u8]) {
         self.out.put_u64(OPTION_REPLY_MAGIC);
         self.out.put_u32(self.option);

@@ -1,7 +1,7 @@
-//! Ways in which a client breaks the handshake.
+//! Protocol violations that `handshake.rs` detects.
 //!
-//! Returned by `handshake.rs`. Invariant: each ends the connection; what the protocol lets a server
-//! refuse is refused with a reply instead. Absent: errors of sockets and of TLS (`connection.rs`).
+//! Invariant: each closes the connection. Where the protocol allows an error reply, the server
+//! sends that instead. Socket and TLS errors are in `connection.rs`.
 
 use ogee_common::limits::{NBD_OPTION_BYTES_MAX, NBD_OPTIONS_MAX};
 
@@ -11,13 +11,13 @@ pub enum HandshakeError {
     /// Flags that the server did not offer.
     #[error("client flags {flags:#x} were not offered")]
     ClientFlags {
-        /// As sent.
+        /// The client's flags.
         flags: u32,
     },
-    /// An option does not begin with its magic: the stream is out of step or not NBD.
+    /// An option has the wrong magic: the stream is out of sync or not NBD.
     #[error("an option begins with {magic:#018x}, not with IHAVEOPT")]
     Magic {
-        /// As sent.
+        /// The value received.
         magic: u64,
     },
     /// Longer than `NBD_OPTION_BYTES_MAX`.
@@ -25,29 +25,29 @@ pub enum HandshakeError {
     OptionTooLong {
         /// The option.
         option: u32,
-        /// As sent.
+        /// The length received.
         len: u32,
     },
     /// More than `NBD_OPTIONS_MAX`.
     #[error("more than {NBD_OPTIONS_MAX} options")]
     TooManyOptions,
-    /// EXPORT_NAME cannot be refused in another way.
+    /// EXPORT_NAME names an unknown export, and has no error reply.
     #[error("EXPORT_NAME asks for {name:?}, which is not exported")]
     UnknownExport {
-        /// As sent, cut.
+        /// The name received, truncated.
         name: String,
     },
     /// EXPORT_NAME may not follow EXTENDED_HEADERS.
     #[error("EXPORT_NAME after EXTENDED_HEADERS")]
     ExportNameAfterExtended,
-    /// EXPORT_NAME before TLS, which is demanded, cannot be refused in another way.
+    /// EXPORT_NAME arrived before the required TLS, and has no error reply.
     #[error("EXPORT_NAME without TLS, which is demanded here")]
     ExportNameWithoutTls,
-    /// A client waits for the answer to STARTTLS. What follows it was sent by somebody who wants it
-    /// to be taken as if it had come under TLS.
+    /// Plaintext follows STARTTLS. A real client waits for the reply, so this is an attempt to
+    /// inject data into the TLS session.
     #[error("{bytes} bytes in the clear behind STARTTLS")]
     ClearBehindStartTls {
-        /// How many.
+        /// Number of plaintext bytes.
         bytes: usize,
     },
 }

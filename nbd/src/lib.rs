@@ -1,30 +1,29 @@
-//! An NBD server: `BlockDevice`s of the client SDK as exports, over UNIX sockets and TCP.
+//! An NBD server that exports the client SDK's `BlockDevice`s over UNIX sockets and TCP.
 //!
-//! Called by the CLI's `nbd serve`, and for `/dev/nbdN` by its `nbd map`. It knows NBD, but no
-//! chunk, copyset or Raft. Where to read:
+//! The CLI uses it for `nbd serve`, and for `/dev/nbdN` in `nbd map`. This crate knows nothing of
+//! chunks, copysets or Raft.
 //!
-//! | file | what |
+//! | file | contents |
 //! | --- | --- |
-//! | `server.rs`, `listen.rs`, `stream.rs` | threads, sockets, stop |
+//! | `server.rs`, `listen.rs`, `stream.rs` | threads, sockets, shutdown |
 //! | `connection.rs` | one connection: handshake, transmission, close |
 //! | `handshake.rs`, `option.rs` | the handshake without IO (drawing; fuzzed) |
 //! | `context.rs` | metadata contexts: allocation, changes since snapshots |
-//! | `protection.rs` | what may be said before TLS (drawing) |
+//! | `protection.rs` | options allowed before TLS (drawing) |
 //! | `transmission.rs` | requests in, work in flight, replies out |
-//! | `request.rs` | requests decoded and checked (fuzzed) |
-//! | `execute.rs` | one request against the device |
-//! | `odd_range.rs` | ranges that are not in whole sectors |
-//! | `reply.rs` | replies encoded, sent without copies |
-//! | `stats.rs` | what was done, counted |
-//! | `wire.rs` | the protocol's numbers |
-//! | `client.rs` | a client's handshake, for connections that the kernel uses |
+//! | `request.rs` | request decoding and validation (fuzzed) |
+//! | `execute.rs` | runs one request against the device |
+//! | `odd_range.rs` | unaligned ranges |
+//! | `reply.rs` | zero-copy reply encoding |
+//! | `stats.rs` | counters |
+//! | `wire.rs` | protocol constants |
+//! | `client.rs` | the client handshake, for the kernel's connections |
 //! | `kernel/` | `/dev/nbdN` through netlink |
 //!
-//! Invariants across them: a client's bytes never make the server panic, wait for ever or allocate
-//! without bound; an error of one connection ends that connection, an error of one request that
-//! request; a write is answered after it is durable and visible to every connection, so FLUSH, FUA
-//! and CAN_MULTI_CONN hold; nothing that came in the clear is taken as if it had come under TLS.
-//! Deliberately absent: the old style handshake.
+//! Invariants: no client input makes the server panic, hang or allocate without bound. An error
+//! affects only its own connection or request. A write is answered once it is durable and visible
+//! to every connection, which satisfies FLUSH, FUA and CAN_MULTI_CONN. Plaintext is never treated
+//! as if it had arrived under TLS. The oldstyle handshake is not supported.
 
 pub mod client;
 mod connection;
@@ -50,7 +49,7 @@ pub use handshake::{Agreement, ExportInfo, Framing, Handshake, Progress};
 pub use handshake_error::HandshakeError;
 pub use listen::{ListenError, ListenOn};
 pub use protection::TlsOffer;
-pub use reply::{Outcome, Replies, ReplyTo};
-pub use request::{Command, Refusal, RequestError, RequestHead, check};
+pub use reply::{Replies, ReplyTo, RequestOutcome};
+pub use request::{Command, RequestError, RequestHead, RequestRefusal, check};
 pub use server::{Export, NbdConfig, NbdListening, NbdServer, NbdTls, ServeError, TlsMode};
 pub use stats::{CommandFigures, CommandKind, NbdFigures, NbdStats, Stage};

@@ -1,8 +1,7 @@
-//! Where the server listens: UNIX sockets, TCP, and sockets that systemd hands over.
+//! Listeners for `server.rs`: UNIX sockets, TCP, and sockets inherited from systemd.
 //!
-//! Called by `server.rs`. Invariants: a UNIX socket that was made here is removed at the end; one
-//! that was handed over is systemd's and stays. Absent: who may connect; that is the socket's
-//! directory and mode, or the network.
+//! Invariants: the server removes UNIX sockets that it created, and leaves inherited ones to
+//! systemd. Access control is left to the socket's directory and mode, or to the network.
 
 use crate::stream::Accepted;
 use listenfd::ListenFd;
@@ -12,14 +11,14 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use tokio::net::{TcpListener, UnixListener};
 
-/// One place to listen at.
+/// A listen address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ListenOn {
     /// A UNIX socket.
     Unix {
         /// Its path; at most 107 bytes.
         path: PathBuf,
-        /// Permission bits; `None`: as the umask has it.
+        /// Permission bits; `None` uses the umask.
         mode: Option<u32>,
     },
     /// A TCP address; port 0 picks a free one.
@@ -31,31 +30,31 @@ pub enum ListenOn {
 /// Why listening failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    /// The UNIX socket.
+    /// The UNIX socket cannot be bound.
     #[error(transparent)]
     Socket(#[from] SocketError),
-    /// The TCP address.
+    /// The TCP address cannot be bound.
     #[error("listen on {addr}")]
     Tcp {
-        /// As configured.
+        /// The configured address.
         addr: SocketAddr,
         /// The cause.
         #[source]
         source: io::Error,
     },
-    /// Nothing was handed over.
+    /// The process inherited no socket.
     #[error("no socket was handed over (LISTEN_FDS)")]
     NothingInherited,
-    /// What was handed over is not a listening stream socket.
+    /// An inherited descriptor is not a listening stream socket.
     #[error("socket {index} of LISTEN_FDS is neither a TCP nor a UNIX stream socket that listens")]
     NotAListener {
-        /// Counted from 0.
+        /// Its zero-based index.
         index: usize,
     },
-    /// A handed over socket cannot be used.
+    /// An inherited socket cannot be used.
     #[error("use socket {index} of LISTEN_FDS")]
     Inherited {
-        /// Counted from 0.
+        /// Its zero-based index.
         index: usize,
         /// The cause.
         #[source]
@@ -63,11 +62,10 @@ pub enum ListenError {
     },
 }
 
-/// A socket that listens.
 #[derive(Debug)]
 pub(crate) enum Listener {
     Tcp(TcpListener),
-    /// With what removes its path.
+    /// Dropping `_path` removes the socket file.
     Unix {
         listener: UnixListener,
         _path: Option<BoundSocket>,
@@ -75,7 +73,7 @@ pub(crate) enum Listener {
 }
 
 impl Listener {
-    /// Listens. Needs a tokio runtime.
+    /// Opens the listeners for `at`. Needs a tokio runtime.
     pub(crate) fn open(at: &ListenOn) -> Result<Vec<Self>, ListenError> {
         match at {
             ListenOn::Unix { path, mode } => {
@@ -88,7 +86,7 @@ impl Listener {
             }
             ListenOn::Tcp(addr) => {
                 let failed = |source| ListenError::Tcp { addr: *addr, source };
-                // Not tokio's own: that one is async without need.
+                // Use std's bind, because tokio's is needlessly async.
                 let listener = std::net::TcpListener::bind(addr).map_err(failed)?;
                 listener.set_nonblocking(true).map_err(failed)?;
                 Ok(vec![Self::Tcp(TcpListener::from_std(listener).map_err(failed)?)])
@@ -107,7 +105,7 @@ impl Listener {
 
     fn take(handed: &mut ListenFd, index: usize) -> Result<Self, ListenError> {
         let failed = |source| ListenError::Inherited { index, source };
-        // A socket of another type is left in its place by an attempt that fails.
+        // If the socket has another type, this attempt leaves it in place.
         if let Ok(Some(listener)) = handed.take_unix_listener(index) {
             listener.set_nonblocking(true).map_err(failed)?;
             let listener = UnixListener::from_std(listener).map_err(failed)?;
@@ -122,7 +120,6 @@ impl Listener {
         }
     }
 
-    /// The TCP address, for people.
     pub(crate) fn tcp_addr(&self) -> Option<SocketAddr> {
         match self {
             Self::Tcp(listener) => listener.local_addr().ok(),
@@ -130,7 +127,7 @@ impl Listener {
         }
     }
 
-    /// The next client, and who it is.
+    /// Accepts a client and describes the peer for the log.
     pub(crate) async fn accept(&self) -> io::Result<(Accepted, String)> {
         match self {
             Self::Tcp(listener) => {

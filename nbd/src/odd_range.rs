@@ -1,10 +1,9 @@
-//! Ranges that are not in whole logical sectors. A device takes none, and a client that did not ask
-//! for block sizes may send any (proto.md, "Size constraints"): the kernel's client does on volumes
-//! with sectors of 4,096 bytes.
+//! Unaligned IO for `execute.rs`. Devices accept only whole logical sectors, but a client that did
+//! not ask for block sizes may send any range (proto.md, "Size constraints"). The kernel's client
+//! does so on volumes with 4,096-byte sectors.
 //!
-//! Called by `execute.rs`. Invariants: a change of a part of a sector reads the sector, and writes
-//! it back as a whole; so the place that the change has in the export's order ([`whole`]) covers
-//! whole sectors, and no other change can come between. Requests in whole sectors cost a
+//! Invariant: a partial-sector write is a read-modify-write. Its place in the export's write order
+//! covers whole sectors ([`whole`]), so no other write can interleave. Aligned requests cost only a
 //! comparison.
 
 use crate::context::StatusExtent;
@@ -12,14 +11,14 @@ use bytes::{Bytes, BytesMut};
 use ogee_client::{BlockDevice, IoError, IoErrorKind, ReadData, ReadPiece};
 use std::ops::Range;
 
-/// The smallest range of whole sectors that has all of `range`.
+/// Expands `range` to sector boundaries.
 pub(crate) fn whole(range: Range<u64>, sector: u32) -> Range<u64> {
     let sector = u64::from(sector.max(1));
     range.start - range.start % sector
         ..range.end.checked_next_multiple_of(sector).unwrap_or(range.end)
 }
 
-/// A range cut up: a part of a sector, whole sectors, a part of a sector. Each may be empty.
+/// Splits a range into an unaligned head, whole sectors, and an unaligned tail. Each may be empty.
 pub(crate) fn cut_up(range: Range<u64>, sector: u32) -> (Range<u64>, Range<u64>, Range<u64>) {
     let bytes = u64::from(sector.max(1));
     let start = range.start.checked_next_multiple_of(bytes).unwrap_or(range.end).min(range.end);
@@ -27,10 +26,7 @@ pub(crate) fn cut_up(range: Range<u64>, sector: u32) -> (Range<u64>, Range<u64>,
     (range.start..start, start..end, end..range.end)
 }
 
-/// Reads any range.
-///
-/// # Errors
-/// The device's.
+/// Reads a range that may be unaligned.
 pub(crate) async fn read<D: BlockDevice>(
     device: &D,
     sector: u32,
@@ -54,15 +50,12 @@ pub(crate) async fn read<D: BlockDevice>(
     };
     let data =
         device.read(all.start, u32::try_from(all.end - all.start).map_err(too_long)?).await?;
-    // Below a sector.
+    // The difference is less than a sector.
     let before = usize::try_from(offset - all.start).unwrap_or(usize::MAX);
     Ok(part(data, before, len as usize))
 }
 
-/// Writes any range; see the module's invariant.
-///
-/// # Errors
-/// The device's.
+/// Writes a range that may be unaligned. The caller must hold its sectors in the write order.
 pub(crate) async fn write<D: BlockDevice>(
     device: &D,
     sector: u32,
@@ -83,12 +76,12 @@ pub(crate) async fn write<D: BlockDevice>(
     device.write(all.start, sectors.freeze()).await
 }
 
-/// Bytes of a part of a sector.
+/// Narrows a length that is known to fit.
 fn short(len: u64) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }
 
-/// `len` bytes of read data from `skip` on; fewer if it has no more.
+/// Returns up to `len` bytes of `data`, starting at `skip`.
 fn part(data: ReadData, mut skip: usize, mut len: usize) -> ReadData {
     let mut part = ReadData::default();
     for piece in data.pieces {
@@ -105,7 +98,7 @@ fn part(data: ReadData, mut skip: usize, mut len: usize) -> ReadData {
     part
 }
 
-/// The extents of a range within those of the whole sectors around it.
+/// Trims sector-aligned extents to the `len` bytes that start at `skip`.
 pub(crate) fn part_of_extents(told: &mut Vec<StatusExtent>, mut skip: u64, mut len: u64) {
     for extent in told.iter_mut() {
         let skipped = skip.min(extent.len);

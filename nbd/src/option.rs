@@ -1,7 +1,6 @@
-//! The data of handshake options, parsed, and what is said of an export.
+//! Parses handshake option payloads and encodes export information, for `handshake.rs`.
 //!
-//! Called by `handshake.rs`. Invariants: pure and total; a parse takes the data to its last byte or
-//! fails. Absent: the order of options.
+//! Invariants: no IO and no panics; a parser consumes the whole payload or fails.
 
 use crate::handshake::{ExportInfo, Framing};
 use crate::wire::{Fields, info, transmission_flag as flag};
@@ -17,7 +16,7 @@ pub(crate) struct InfoRequest<'a> {
 }
 
 impl<'a> InfoRequest<'a> {
-    /// `None`: lengths do not add up, or the name is no string of the protocol.
+    /// Returns `None` if the lengths do not add up or the name is not a valid NBD string.
     pub(crate) fn parse(data: &'a [u8]) -> Option<Self> {
         let mut fields = Fields(data);
         let name = fields.string()?;
@@ -31,8 +30,7 @@ impl<'a> InfoRequest<'a> {
     }
 }
 
-/// The payloads of the INFO replies for an export: size and flags always, the rest if it was asked
-/// for.
+/// Encodes an export's INFO replies: size and flags always, the rest on request.
 pub(crate) fn export_infos(
     export: &ExportInfo,
     framing: Framing,
@@ -62,8 +60,8 @@ pub(crate) fn export_infos(
     all
 }
 
-/// What may be done with an export. Every write is durable and visible to all connections when it
-/// is answered, so FUA, FLUSH and CAN_MULTI_CONN hold by themselves.
+/// An export's capabilities. An answered write is durable and visible to all connections, so FUA,
+/// FLUSH and CAN_MULTI_CONN need no extra work.
 pub(crate) fn transmission_flags(export: &ExportInfo, framing: Framing) -> u16 {
     let mut flags = flag::HAS_FLAGS
         | flag::SEND_FLUSH
@@ -87,7 +85,7 @@ pub(crate) fn parse_context_queries(data: &[u8]) -> Option<(&str, Vec<&str>)> {
     let count = fields.u32()?;
     let mut queries = vec![];
     for _ in 0..count {
-        // Ends at the latest with the data: every query takes four bytes.
+        // The payload bounds this loop: every query consumes at least four bytes.
         queries.push(fields.string()?);
     }
     fields.is_empty().then_some((name, queries))

@@ -1,4 +1,4 @@
-//! What a connection may say before TLS, and whether TLS can begin. Pure.
+//! Decides which options are allowed before TLS, and whether TLS can start. No IO.
 //!
 //! ```text
 //!   None       no TLS here: STARTTLS is refused, everything else is answered
@@ -7,22 +7,22 @@
 //! ```
 //!
 //! Called by `handshake.rs` for each option. Source: proto.md, "TLS support" (NOTLS, OPTIONALTLS,
-//! FORCEDTLS). Absent: SELECTIVETLS, where only some exports want TLS.
+//! FORCEDTLS). SELECTIVETLS, where only some exports require TLS, is not supported.
 
 use crate::wire::{option, option_reply};
 
-/// Whether a client finds TLS.
+/// Whether the server offers TLS to a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TlsOffer {
-    /// There is none.
+    /// TLS is not available.
     Absent,
-    /// A client may begin it.
+    /// The client may start TLS.
     Optional,
-    /// A client must begin it before it learns anything.
+    /// The client must start TLS before it learns anything.
     Demanded,
 }
 
-/// Where a connection stands.
+/// A connection's TLS state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Protection {
     None,
@@ -43,36 +43,36 @@ impl From<TlsOffer> for Protection {
 
 /// What to do with an option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    /// Answer it as it is.
+pub(crate) enum OptionVerdict {
+    /// Handle the option normally.
     Answer,
     /// Reply with this error and message.
     Refuse(u32, &'static str),
-    /// It has no reply that could refuse it.
+    /// Close the connection, because the option has no error reply.
     Close,
-    /// Agree, and begin TLS.
+    /// Acknowledge and start TLS.
     StartTls,
 }
 
 impl Protection {
-    pub(crate) fn judge(self, code: u32, data: &[u8]) -> Verdict {
+    pub(crate) fn judge(self, code: u32, data: &[u8]) -> OptionVerdict {
         match (code, self) {
             (option::STARTTLS, _) if !data.is_empty() => {
-                Verdict::Refuse(option_reply::ERR_INVALID, "this option takes no data")
+                OptionVerdict::Refuse(option_reply::ERR_INVALID, "this option takes no data")
             }
             (option::STARTTLS, Self::None) => {
-                Verdict::Refuse(option_reply::ERR_UNSUP, "this server has no TLS")
+                OptionVerdict::Refuse(option_reply::ERR_UNSUP, "this server has no TLS")
             }
             (option::STARTTLS, Self::Begun) => {
-                Verdict::Refuse(option_reply::ERR_INVALID, "TLS has begun already")
+                OptionVerdict::Refuse(option_reply::ERR_INVALID, "TLS has begun already")
             }
-            (option::STARTTLS, Self::Offered | Self::Demanded) => Verdict::StartTls,
-            (option::ABORT, Self::Demanded) => Verdict::Answer,
-            (option::EXPORT_NAME, Self::Demanded) => Verdict::Close,
+            (option::STARTTLS, Self::Offered | Self::Demanded) => OptionVerdict::StartTls,
+            (option::ABORT, Self::Demanded) => OptionVerdict::Answer,
+            (option::EXPORT_NAME, Self::Demanded) => OptionVerdict::Close,
             (_, Self::Demanded) => {
-                Verdict::Refuse(option_reply::ERR_TLS_REQD, "this server wants TLS")
+                OptionVerdict::Refuse(option_reply::ERR_TLS_REQD, "this server wants TLS")
             }
-            (_, Self::None | Self::Offered | Self::Begun) => Verdict::Answer,
+            (_, Self::None | Self::Offered | Self::Begun) => OptionVerdict::Answer,
         }
     }
 }

@@ -1,13 +1,13 @@
-//! Replies: encoded into a queue of buffers that is sent with vectored writes.
+//! Encodes replies into a queue of buffers, which `transmission.rs` sends with vectored writes.
 //!
-//! Called by `connection.rs`. Invariants: data is never copied, only queued; heads that follow each
-//! other lie in one buffer; the last chunk of a request, and only that, has the flag DONE; a read
-//! that failed has no data (the encoder gets outcomes, not progress). In structured framing a
-//! success without data is a simple reply, which is shorter and allowed. Absent: when to send.
+//! Invariants: data is queued, never copied. Consecutive headers share a buffer. Exactly the last
+//! chunk of a reply has the DONE flag. A failed read sends no data, because the encoder sees only
+//! finished requests. With structured framing, a success without data uses the shorter simple
+//! reply, as the protocol allows.
 
 use crate::context::{ContextExtents, StatusExtent};
 use crate::handshake::Framing;
-use crate::request::Refusal;
+use crate::request::RequestRefusal;
 use crate::wire::{
     EXTENDED_REPLY_MAGIC, Errno, REPLY_FLAG_DONE, SIMPLE_REPLY_MAGIC, STRUCTURED_REPLY_MAGIC, chunk,
 };
@@ -16,22 +16,21 @@ use ogee_client::{ReadData, ReadPiece};
 use std::collections::VecDeque;
 use std::io::IoSlice;
 
-/// Zeros that stand for a hole where the client wants bytes.
+/// Fills holes that must be sent as data.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
-/// Room for heads is made for this many bytes at once, and then cut up: an allocation for about a
-/// hundred replies.
+/// Headers are carved from buffers of this size: about one allocation per hundred replies.
 const HEADS_BYTES: usize = 4096;
-/// Room that any head finds at least, or makes.
+/// Free space to ensure before encoding a header.
 const HEAD_BYTES_MAX: usize = 64;
 /// Buffers given to one vectored write.
 pub(crate) const SLICES_MAX: usize = 64;
-/// Longest extent that fits a 32-bit descriptor and ends at a page.
+/// Longest page-aligned extent that fits a 32-bit descriptor.
 const EXTENT_32_MAX: u64 = (u32::MAX - 4095) as u64;
 
-/// The request that is answered.
+/// Identifies the request that a reply answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplyTo {
-    /// As the client sent it.
+    /// The client's cookie.
     pub cookie: u64,
     /// Offset of the request, as the client sent it.
     pub offset: u64,
@@ -39,27 +38,27 @@ pub struct ReplyTo {
 
 /// How a request ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
-    /// Done; there is nothing to say.
+pub enum RequestOutcome {
+    /// Success without data.
     Done,
-    /// What was read, from the request's offset on.
+    /// A successful read, starting at the request's offset.
     Read {
         /// The data.
         data: ReadData,
         /// Whether it must go in one chunk.
         one_chunk: bool,
     },
-    /// What the device holds, in each context that was agreed on; at least one.
+    /// The block status in each negotiated context; at least one.
     Extents(Vec<ContextExtents>),
     /// Refused or failed.
-    Failed(Refusal),
+    Failed(RequestRefusal),
 }
 
 /// The queue of replies of one connection.
 #[derive(Debug)]
 pub struct Replies {
     framing: Framing,
-    /// Heads not yet in the queue.
+    /// Headers not yet in the queue.
     heads: BytesMut,
     queue: VecDeque<Bytes>,
     bytes: usize,
@@ -79,24 +78,27 @@ impl Replies {
     }
 
     /// Queues the reply to a request.
-    pub fn push(&mut self, to: ReplyTo, outcome: Outcome) {
+    pub fn push(&mut self, to: ReplyTo, outcome: RequestOutcome) {
         if self.heads.capacity() - self.heads.len() < HEAD_BYTES_MAX {
             self.heads.reserve(HEADS_BYTES);
         }
         match (self.framing, outcome) {
-            (Framing::Simple, Outcome::Done) | (Framing::Structured, Outcome::Done) => {
-                self.simple(to, 0)
+            (Framing::Simple, RequestOutcome::Done)
+            | (Framing::Structured, RequestOutcome::Done) => self.simple(to, 0),
+            (Framing::Extended, RequestOutcome::Done) => {
+                self.chunk(to, chunk::NONE, REPLY_FLAG_DONE, 0)
             }
-            (Framing::Extended, Outcome::Done) => self.chunk(to, chunk::NONE, REPLY_FLAG_DONE, 0),
-            (Framing::Simple, Outcome::Read { data, .. }) => {
+            (Framing::Simple, RequestOutcome::Read { data, .. }) => {
                 self.simple(to, 0);
                 self.data(data.pieces.into_iter());
             }
-            (_, Outcome::Read { data, one_chunk }) => self.read(to, data, one_chunk),
-            (Framing::Simple, Outcome::Extents(_)) => self.simple(to, Errno::Inval.number()),
-            (_, Outcome::Extents(extents)) => self.extents(to, &extents),
-            (Framing::Simple, Outcome::Failed(refusal)) => self.simple(to, refusal.errno.number()),
-            (_, Outcome::Failed(refusal)) => {
+            (_, RequestOutcome::Read { data, one_chunk }) => self.read(to, data, one_chunk),
+            (Framing::Simple, RequestOutcome::Extents(_)) => self.simple(to, Errno::Inval.number()),
+            (_, RequestOutcome::Extents(extents)) => self.extents(to, &extents),
+            (Framing::Simple, RequestOutcome::Failed(refusal)) => {
+                self.simple(to, refusal.errno.number())
+            }
+            (_, RequestOutcome::Failed(refusal)) => {
                 let len = u16::try_from(refusal.reason.len()).expect("reasons are short");
                 self.chunk(to, chunk::ERROR, REPLY_FLAG_DONE, 6 + u64::from(len));
                 self.heads.put_u32(refusal.errno.number());
@@ -112,7 +114,7 @@ impl Replies {
         self.heads.put_u64(to.cookie);
     }
 
-    /// The head of a structured or extended chunk.
+    /// Encodes the header of a structured or extended chunk.
     fn chunk(&mut self, to: ReplyTo, kind: u16, flags: u16, len: u64) {
         let extended = self.framing == Framing::Extended;
         self.heads.put_u32(if extended { EXTENDED_REPLY_MAGIC } else { STRUCTURED_REPLY_MAGIC });
@@ -183,7 +185,7 @@ impl Replies {
             }
             return;
         }
-        // Fewer extents than asked for are allowed: the client asks again from the end of the last.
+        // A short reply is allowed: the client asks again from the end of the last extent.
         let whole = extents.iter().take_while(|extent| extent.len <= EXTENT_32_MAX).count();
         let cut = extents.get(whole).map(|extent| StatusExtent { len: EXTENT_32_MAX, ..*extent });
         let told = || extents[..whole].iter().copied().chain(cut);
@@ -232,7 +234,7 @@ impl Replies {
         self.queue.iter().take(SLICES_MAX).map(|bytes| IoSlice::new(bytes)).collect()
     }
 
-    /// So many bytes were sent.
+    /// Removes `bytes` sent bytes from the front of the queue.
     pub fn sent(&mut self, bytes: usize) {
         let mut left = bytes;
         while let Some(first) = self.queue.front_mut().filter(|_| left > 0) {
@@ -246,7 +248,7 @@ impl Replies {
         }
     }
 
-    /// Forgets what was not sent: nobody is there to read it.
+    /// Discards unsent replies, once the client is gone.
     pub fn clear(&mut self) {
         self.heads.clear();
         self.queue.clear();

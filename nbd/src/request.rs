@@ -1,10 +1,9 @@
-//! Requests: their heads decoded, and what they ask for checked before anything is done.
+//! Decodes and validates request headers.
 //!
-//! Called by `connection.rs` (and by the fuzz target): first [`RequestHead::decode`], then, with
-//! the payload at hand, [`check`]. Invariants: pure and total; no length is used for an allocation
-//! before `decode` has bounded it; a request that passes `check` lies inside the export and changes
-//! nothing on a read-only export. It may begin and end anywhere. Errors are those proto.md names
-//! ("Error values"). Absent: the payload itself.
+//! `transmission.rs` and the fuzz target call [`RequestHead::decode`], then [`check`] once the
+//! payload has arrived. Invariants: no IO and no panics. `decode` bounds a length before it is used
+//! for an allocation. A request that passes `check` lies inside the export and does not modify a
+//! read-only one, but may be unaligned. Errors follow proto.md ("Error values").
 
 use crate::context::Contexts;
 use crate::handshake::{Agreement, Framing};
@@ -14,44 +13,44 @@ use crate::wire::{
 };
 use ogee_common::limits::NBD_PAYLOAD_BYTES_MAX;
 
-/// The head of a request, as sent.
+/// A request header, not yet validated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestHead {
-    /// Flags.
+    /// The command flags.
     pub flags: u16,
-    /// Type.
+    /// The command type.
     pub kind: u16,
-    /// Named in the reply; opaque.
+    /// An opaque value that the reply echoes.
     pub cookie: u64,
-    /// Byte of the export.
+    /// Byte offset in the export.
     pub offset: u64,
-    /// Bytes: of the payload if there is one, else of the range.
+    /// Length in bytes of the payload if there is one, else of the range.
     pub len: u64,
-    /// Bytes that follow the head; at most `NBD_PAYLOAD_BYTES_MAX`.
+    /// Bytes that follow the header; at most `NBD_PAYLOAD_BYTES_MAX`.
     pub payload_len: usize,
 }
 
-/// Why the connection must be closed: what follows cannot be told apart any more, or is too much.
+/// A framing error or oversized payload, which closes the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
-    /// The stream is out of step.
+    /// The stream is out of sync.
     #[error("a request begins with {magic:#010x}, not with {expected:#010x}")]
     Magic {
-        /// As sent.
+        /// The value received.
         magic: u32,
-        /// As agreed.
+        /// The magic of the negotiated framing.
         expected: u32,
     },
     /// Longer than `NBD_PAYLOAD_BYTES_MAX`.
     #[error("a request has {len} bytes of payload, at most {NBD_PAYLOAD_BYTES_MAX} are taken")]
     PayloadTooLong {
-        /// As sent.
+        /// The length received.
         len: u64,
     },
 }
 
 impl RequestHead {
-    /// Bytes of a head.
+    /// The header size in bytes.
     #[must_use]
     pub const fn bytes(framing: Framing) -> usize {
         match framing {
@@ -60,10 +59,7 @@ impl RequestHead {
         }
     }
 
-    /// The head at the front of `input`; `None` if it is not complete.
-    ///
-    /// # Errors
-    /// [`RequestError`].
+    /// Decodes the header at the front of `input`. Returns `None` if it is incomplete.
     pub fn decode(framing: Framing, input: &[u8]) -> Result<Option<Self>, RequestError> {
         let mut fields = Fields(input);
         let Some(magic) = fields.u32() else { return Ok(None) };
@@ -79,7 +75,7 @@ impl RequestHead {
             Some((flags, kind, cookie, offset, len))
         };
         let Some((flags, kind, cookie, offset, len)) = read() else { return Ok(None) };
-        // A write always has one: QEMU 10.0 leaves the flag out that extended headers want for it.
+        // A write always has a payload: QEMU 10.0 omits the flag that extended headers require.
         let has_payload = kind == command::WRITE || (extended && flags & flag::PAYLOAD_LEN != 0);
         let payload_len = if has_payload { len } else { 0 };
         if payload_len > u64::from(NBD_PAYLOAD_BYTES_MAX) {
@@ -90,12 +86,12 @@ impl RequestHead {
     }
 }
 
-/// A request that may be carried out.
+/// A validated request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Command {
     /// Read.
     Read {
-        /// Byte of the export.
+        /// Byte offset in the export.
         offset: u64,
         /// Bytes; at most `NBD_PAYLOAD_BYTES_MAX`.
         len: u32,
@@ -104,67 +100,64 @@ pub enum Command {
     },
     /// Write the payload.
     Write {
-        /// Byte of the export.
+        /// Byte offset in the export.
         offset: u64,
     },
-    /// Make durable what was answered; it is already.
+    /// Flush. Answered writes are already durable.
     Flush,
     /// Discard.
     Trim {
-        /// Byte of the export.
+        /// Byte offset in the export.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u64,
     },
     /// Make the range read as zeros.
     WriteZeroes {
-        /// Byte of the export.
+        /// Byte offset in the export.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u64,
-        /// Whether the zeros must have space of their own.
+        /// Whether the zeros must be allocated (NO_HOLE).
         allocate: bool,
     },
     /// Read ahead.
     Cache {
-        /// Byte of the export.
+        /// Byte offset in the export.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u64,
     },
-    /// Say what is allocated, or what changed.
+    /// Report allocated or changed ranges.
     BlockStatus {
-        /// Byte of the export.
+        /// Byte offset in the export.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u64,
-        /// Whether one extent, not longer than asked for, is wanted.
+        /// Return a single extent, no longer than the request (REQ_ONE).
         one: bool,
-        /// In which contexts; at least one.
+        /// The contexts to report; at least one.
         contexts: Contexts,
     },
-    /// Answer what is in flight and close.
+    /// Answer the requests in flight and close.
     Disconnect,
 }
 
-/// Why a request is refused; the connection goes on.
+/// Why a request is refused. The connection stays open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Refusal {
-    /// As the protocol says it.
+pub struct RequestRefusal {
+    /// The NBD error code.
     pub errno: Errno,
-    /// For people, in the reply where it has room for it.
+    /// A human-readable message, sent with structured and extended replies.
     pub reason: &'static str,
 }
 
-const fn refuse<T>(errno: Errno, reason: &'static str) -> Result<T, Refusal> {
-    Err(Refusal { errno, reason })
+const fn refuse<T>(errno: Errno, reason: &'static str) -> Result<T, RequestRefusal> {
+    Err(RequestRefusal { errno, reason })
 }
 
-/// What a request asks for, if that is possible on this connection.
-///
-/// # Errors
-/// [`Refusal`].
-pub fn check(head: &RequestHead, agreed: &Agreement) -> Result<Command, Refusal> {
+/// Validates a request against what the connection negotiated.
+pub fn check(head: &RequestHead, agreed: &Agreement) -> Result<Command, RequestRefusal> {
     if head.kind == command::DISC {
         return Ok(Command::Disconnect);
     }
@@ -210,8 +203,8 @@ pub fn check(head: &RequestHead, agreed: &Agreement) -> Result<Command, Refusal>
     }
 }
 
-/// Flags, and what has to be agreed on for a command.
-fn check_flags(head: &RequestHead, agreed: &Agreement) -> Result<(), Refusal> {
+/// Checks the flags, and that the command's prerequisites were negotiated.
+fn check_flags(head: &RequestHead, agreed: &Agreement) -> Result<(), RequestRefusal> {
     let own = match head.kind {
         command::READ if agreed.framing != Framing::Simple => flag::DF,
         command::WRITE if agreed.framing == Framing::Extended => flag::PAYLOAD_LEN,
@@ -229,8 +222,8 @@ fn check_flags(head: &RequestHead, agreed: &Agreement) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Not empty, inside.
-fn check_range(head: &RequestHead, agreed: &Agreement) -> Result<(), Refusal> {
+/// Checks that the range is non-empty and inside the export.
+fn check_range(head: &RequestHead, agreed: &Agreement) -> Result<(), RequestRefusal> {
     if head.len == 0 {
         return refuse(Errno::Inval, "an empty range");
     }

@@ -1,12 +1,11 @@
-//! The server: listens, gives each connection to a thread, and stops without losing a reply.
+//! The server: accepts connections, assigns each to a thread, and stops without losing a reply.
 //!
-//! Called by the CLI. Each thread has a runtime of its own and its own handles of the devices, so
-//! that sockets and buffers of the SDK are not shared between threads; a connection stays on its
-//! thread. Invariants: at most `connections_max` connections, more are closed at once with a line
-//! in the log; a stop accepts nothing more, lets every connection answer what it took, and ends
-//! within `drain_timeout`.
+//! Each thread has its own runtime and device handles, so threads share no SDK sockets or buffers.
+//! A connection stays on its thread. Invariants: connections beyond `connections_max` are logged
+//! and closed at once. At shutdown the server stops accepting, answers the requests in flight, and
+//! ends within `drain_timeout`.
 
-use crate::connection::{Thread, serve};
+use crate::connection::{WorkerContext, serve};
 use crate::execute::OpenExport;
 use crate::handshake::ExportInfo;
 use crate::listen::{ListenError, ListenOn, Listener};
@@ -29,37 +28,34 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
-/// Threads unless configured, if the machine has as many CPUs.
+/// Default thread count, capped at the number of CPUs.
 const THREADS_DEFAULT: usize = 4;
 
 /// A device to serve.
 #[derive(Debug, Clone)]
 pub struct Export<D> {
-    /// The name by which clients ask for it.
+    /// The name that clients request.
     pub name: String,
-    /// A line for people.
+    /// A human-readable description.
     pub description: String,
-    /// The device; it says itself whether it can be written.
+    /// The device, which also determines whether the export is read-only.
     pub device: D,
-    /// Contexts that tell what changed since a snapshot, by their whole names; at most
-    /// `NBD_CHANGED_CONTEXTS_MAX`.
+    /// Full name and snapshot of each `ogee:changed:` context; at most `NBD_CHANGED_CONTEXTS_MAX`.
     pub changed_since: Vec<(String, Moment)>,
 }
 
-/// Who must use TLS.
+/// Which clients must use TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TlsMode {
     /// Every client.
     Required,
-    /// Clients that come by TCP; others may. Who may open a UNIX socket is said by its permissions.
+    /// TCP clients. TLS is optional on UNIX sockets, which file permissions protect.
     RequiredOnTcp,
-    /// Nobody; who wants to may. This keeps nobody out, and who can change packets can keep a
-    /// client from TLS.
+    /// TLS is optional. This gives no access control, and an active attacker can force a downgrade.
     Allowed,
 }
 
 impl TlsMode {
-    /// What a client is offered that came by TCP or not.
     pub(crate) const fn offer(self, is_tcp: bool) -> TlsOffer {
         match (self, is_tcp) {
             (Self::Required, _) | (Self::RequiredOnTcp, true) => TlsOffer::Demanded,
@@ -68,34 +64,34 @@ impl TlsMode {
     }
 }
 
-/// TLS of a server.
+/// A server's TLS settings.
 #[derive(Debug, Clone)]
 pub struct NbdTls {
-    /// Certificates, and what clients must show.
+    /// The certificates and the client authentication policy.
     pub certificates: Arc<ServerTls>,
-    /// Who must use it.
+    /// Which clients must use TLS.
     pub mode: TlsMode,
 }
 
-/// How to serve.
+/// The server's configuration.
 #[derive(Debug, Clone)]
 pub struct NbdConfig {
-    /// Where; at least one.
+    /// Listen addresses; at least one.
     pub listen: Vec<ListenOn>,
     /// Threads, 1 to 64; each has its own connections to chunkservers.
     pub threads: usize,
-    /// Connections at the same time, 1 to 1,024.
+    /// Maximum concurrent connections, 1 to 1,024.
     pub connections_max: usize,
-    /// A handshake must be over within this time.
+    /// Time allowed for a handshake.
     pub handshake_timeout: Duration,
-    /// At a stop, requests in flight are waited for this long.
+    /// How long shutdown waits for requests in flight.
     pub drain_timeout: Duration,
-    /// TLS; without it everything goes in the clear.
+    /// TLS settings; `None` means plaintext only.
     pub tls: Option<NbdTls>,
 }
 
 impl NbdConfig {
-    /// The defaults for these places.
+    /// The default configuration for these listen addresses.
     #[must_use]
     pub fn new(listen: Vec<ListenOn>) -> Self {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
@@ -110,28 +106,28 @@ impl NbdConfig {
     }
 }
 
-/// Why serving did not start or ended.
+/// Why the server failed to start or to stop cleanly.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// None, too many, or one twice.
+    /// There are no exports, or too many.
     #[error("{count} exports: 1 to {NBD_EXPORTS_MAX} can be served")]
     ExportCount {
-        /// As configured.
+        /// The configured count.
         count: usize,
     },
-    /// Two exports of one name.
+    /// Two exports have the same name.
     #[error("{name} is to be exported twice")]
     ExportTwice {
         /// The name.
         name: String,
     },
-    /// Longer than NBD allows.
+    /// An export name is longer than NBD allows.
     #[error("the name of an export has {len} bytes, NBD allows {NBD_STRING_BYTES_MAX}")]
     ExportName {
-        /// Its bytes.
+        /// Its length in bytes.
         len: usize,
     },
-    /// Too many contexts, or a name that is too long, not of the namespace, or there twice.
+    /// Too many contexts, or a name that is too long, outside the namespace, or duplicated.
     #[error(
         "the contexts of {export} cannot be served: at most {NBD_CHANGED_CONTEXTS_MAX}, each name once and in the namespace ogee"
     )]
@@ -142,34 +138,34 @@ pub enum ServeError {
     /// A number of threads outside 1 to 64.
     #[error("{threads} threads: 1 to {NBD_THREADS_MAX} are possible")]
     Threads {
-        /// As configured.
+        /// The configured count.
         threads: usize,
     },
     /// A number of connections outside 1 to 1,024.
     #[error("{connections} connections: 1 to {NBD_CONNECTIONS_MAX} are possible")]
     Connections {
-        /// As configured.
+        /// The configured count.
         connections: usize,
     },
-    /// Nowhere to listen, or it failed.
+    /// There is no listen address, or listening failed.
     #[error(transparent)]
     Listen(#[from] ListenError),
     /// A thread could not be started.
     #[error("start thread")]
     Thread(#[source] io::Error),
-    /// Requests in flight did not end.
+    /// Requests were still in flight after the drain timeout.
     #[error("{connections} connections had requests in flight {} s after the stop; they are left unanswered", limit.as_secs())]
     NotDrained {
-        /// How many.
+        /// Number of connections still open.
         connections: usize,
-        /// The limit.
+        /// The drain timeout.
         limit: Duration,
     },
 }
 
-/// The sockets of a server whose devices are not there yet; who connects waits. What can be refused
-/// about them, about the names of the exports and about the configuration has been refused: so a
-/// daemon opens them before it takes a volume from another client.
+/// A server that listens but has no devices yet; clients that connect wait. A daemon creates this
+/// before it takes a volume from another client, so that bad addresses, export names or settings
+/// fail first.
 #[derive(Debug)]
 pub struct NbdListening {
     config: NbdConfig,
@@ -178,11 +174,7 @@ pub struct NbdListening {
 }
 
 impl NbdListening {
-    /// Checks the configuration and the names of the exports to come, and listens. Needs a tokio
-    /// runtime.
-    ///
-    /// # Errors
-    /// [`ServeError`].
+    /// Validates the configuration and export names, then listens. Needs a tokio runtime.
     pub fn open(exports: &[&str], config: NbdConfig) -> Result<Self, ServeError> {
         if !(1..=NBD_EXPORTS_MAX).contains(&exports.len()) {
             return Err(ServeError::ExportCount { count: exports.len() });
@@ -213,13 +205,13 @@ impl NbdListening {
         Ok(Self { config, listeners, stats })
     }
 
-    /// What the server will do, counted.
+    /// The counters that the server will update.
     #[must_use]
     pub fn stats(&self) -> NbdStats {
         self.stats.clone()
     }
 
-    /// The server with its exports, which have the names that were checked.
+    /// Adds the exports, which must have the names passed to `open`.
     ///
     /// # Errors
     /// [`ServeError::Contexts`].
@@ -232,7 +224,7 @@ impl NbdListening {
     }
 }
 
-/// A server that listens.
+/// A listening server with its exports.
 #[derive(Debug)]
 pub struct NbdServer<D> {
     exports: Vec<Export<D>>,
@@ -242,17 +234,14 @@ pub struct NbdServer<D> {
 }
 
 impl<D: BlockDevice> NbdServer<D> {
-    /// Checks the configuration and listens. From here on clients can connect; they are answered by
-    /// [`NbdServer::run`]. Needs a tokio runtime.
-    ///
-    /// # Errors
-    /// [`ServeError`].
+    /// Validates the configuration and listens. Clients can connect now, and wait until
+    /// [`NbdServer::run`] serves them. Needs a tokio runtime.
     pub fn bind(exports: Vec<Export<D>>, config: NbdConfig) -> Result<Self, ServeError> {
         let names: Vec<&str> = exports.iter().map(|export| &export.name[..]).collect();
         NbdListening::open(&names, config)?.serve(exports)
     }
 
-    /// What it does, counted; can be read while it runs and afterwards.
+    /// The server's counters, readable while it runs and afterwards.
     #[must_use]
     pub fn stats(&self) -> NbdStats {
         self.stats.clone()
@@ -274,7 +263,7 @@ impl<D: BlockDevice> NbdServer<D> {
         let mut workers = vec![];
         for number in 0..self.config.threads {
             workers.push(
-                Worker::start(number, self.thread(number, &orders, &stopped))
+                ServerWorker::start(number, self.thread(number, &orders, &stopped))
                     .map_err(ServeError::Thread)?,
             );
         }
@@ -284,14 +273,14 @@ impl<D: BlockDevice> NbdServer<D> {
             () = stop => {}
             () = accepting => {}
         }
-        // New clients are refused by the kernel from here on.
+        // From here on, the kernel refuses new clients.
         drop(self.listeners);
         stopping.send_replace(true);
         let all = u32::try_from(self.config.connections_max).expect("it was bounded");
         let limit = self.config.drain_timeout;
         let drained = tokio::time::timeout(limit, slots.acquire_many(all)).await;
         let connections = self.config.connections_max - slots.available_permits();
-        workers.into_iter().for_each(Worker::end);
+        workers.into_iter().for_each(ServerWorker::end);
         match drained {
             Ok(_) => Ok(()),
             Err(_) => Err(ServeError::NotDrained { connections, limit }),
@@ -303,7 +292,7 @@ impl<D: BlockDevice> NbdServer<D> {
         number: usize,
         orders: &[Arc<WriteOrder>],
         stop: &watch::Receiver<bool>,
-    ) -> Thread<D> {
+    ) -> WorkerContext<D> {
         let open = |(export, order): (&Export<D>, &Arc<WriteOrder>)| OpenExport {
             device: export.device.for_thread(),
             sector_bytes: export.device.info().sector_bytes,
@@ -321,7 +310,7 @@ impl<D: BlockDevice> NbdServer<D> {
                 sector_bytes: device.sector_bytes,
             }
         };
-        Thread {
+        WorkerContext {
             exports: self.exports.iter().zip(orders).map(open).collect(),
             infos: self.exports.iter().map(info).collect(),
             handshake_timeout: self.config.handshake_timeout,
@@ -341,10 +330,10 @@ fn has_sound_contexts<D>(export: &Export<D>) -> bool {
         && names.iter().all(is_sound)
 }
 
-/// Accepts on every listener, for ever.
+/// Accepts on every listener, forever.
 async fn accept_all<D: BlockDevice>(
     listeners: &[Listener],
-    workers: &[Worker<D>],
+    workers: &[ServerWorker<D>],
     slots: &Arc<Semaphore>,
     stats: &NbdStats,
 ) {
@@ -374,21 +363,21 @@ async fn accept_all<D: BlockDevice>(
 
 /// One thread and what it needs to serve connections.
 #[derive(Debug)]
-struct Worker<D> {
+struct ServerWorker<D> {
     runtime: tokio::runtime::Handle,
-    shared: Arc<Thread<D>>,
+    shared: Arc<WorkerContext<D>>,
     end: oneshot::Sender<()>,
     thread: std::thread::JoinHandle<()>,
 }
 
-impl<D: BlockDevice> Worker<D> {
-    fn start(number: usize, shared: Thread<D>) -> io::Result<Self> {
+impl<D: BlockDevice> ServerWorker<D> {
+    fn start(number: usize, shared: WorkerContext<D>) -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let (end, ended) = oneshot::channel();
         let thread =
             std::thread::Builder::new().name(format!("nbd-{number}")).spawn(move || {
-                // An error: the server is gone, which is the end as well.
+                // An error means that the server is gone, so the thread exits either way.
                 let _ = runtime.block_on(ended);
             })?;
         Ok(Self { runtime: handle, shared: Arc::new(shared), end, thread })
@@ -408,7 +397,7 @@ impl<D: BlockDevice> Worker<D> {
         });
     }
 
-    /// Ends the thread; what it still served is dropped.
+    /// Stops the thread and drops its remaining connections.
     fn end(self) {
         let _ = self.end.send(());
         if self.thread.join().is_err() {

@@ -1,16 +1,15 @@
-//! What a server did, in counters that only grow.
+//! Monotonic server counters, without export or client names.
 //!
-//! Each thread of the server counts for itself, so that threads share no cache line on the way of a
-//! request; a reader adds them up. Invariants: a request is counted when it ends, well or not, and
-//! as in flight from when it was taken until then; a refused one too. DISC, which has no reply, is
-//! not. Absent: names of exports and clients.
+//! Each thread has its own counters, so the request path shares no cache line; a reader sums them.
+//! Invariants: a request is in flight from when it is received until it ends, and is counted then,
+//! even if it failed or was refused. DISC has no reply and is not counted.
 
 use crate::wire::command;
 use ogee_common::clock::Instant;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A request by its type.
+/// A request type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CommandKind {
     /// READ.
@@ -27,7 +26,7 @@ pub enum CommandKind {
     Cache,
     /// BLOCK_STATUS.
     BlockStatus,
-    /// One that is not known here.
+    /// An unknown command.
     Other,
 }
 
@@ -44,7 +43,7 @@ impl CommandKind {
         Self::Other,
     ];
 
-    /// A word for it.
+    /// The metric label.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -76,11 +75,11 @@ impl CommandKind {
 /// Where a connection failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// In the handshake of NBD, its time limit and a lack of TLS included.
+    /// The NBD handshake, including timeouts and missing TLS.
     Handshake,
-    /// In the handshake of TLS.
+    /// The TLS handshake.
     Tls,
-    /// Among requests.
+    /// The transmission phase.
     Transmission,
 }
 
@@ -88,7 +87,7 @@ impl Stage {
     /// Every stage.
     pub const ALL: [Self; 3] = [Self::Handshake, Self::Tls, Self::Transmission];
 
-    /// A word for it.
+    /// The metric label.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -99,16 +98,16 @@ impl Stage {
     }
 }
 
-/// Counters of one kind of requests.
+/// Counters for one request type.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CommandFigures {
-    /// Requests that ended, well or not.
+    /// Completed requests, including failed ones.
     pub requests: u64,
     /// Requests that were answered with an error.
     pub errors: u64,
-    /// Bytes of the ranges of requests that ended well.
+    /// Total length of successful requests, in bytes.
     pub bytes: u64,
-    /// Microseconds from when requests were taken to when their replies could be sent, added up.
+    /// Total time from receiving requests to queueing their replies, in microseconds.
     pub microseconds: u64,
 }
 
@@ -139,9 +138,9 @@ fn get(counter: &AtomicU64) -> u64 {
     counter.load(Ordering::Relaxed)
 }
 
-/// A request that was taken.
+/// Accounting data of a request in flight.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Taken {
+pub(crate) struct RequestStart {
     kind: CommandKind,
     range_len: u64,
     at: Instant,
@@ -164,14 +163,14 @@ impl Counters {
         add(&self.failed[stage as usize], 1);
     }
 
-    /// A request of this type was taken, now.
-    pub(crate) fn take(&self, kind: u16, range_len: u64, now: Instant) -> Taken {
+    /// Counts a request as in flight.
+    pub(crate) fn take(&self, kind: u16, range_len: u64, now: Instant) -> RequestStart {
         add(&self.taken, 1);
-        Taken { kind: CommandKind::of(kind), range_len, at: now }
+        RequestStart { kind: CommandKind::of(kind), range_len, at: now }
     }
 
-    /// It ended, now.
-    pub(crate) fn end(&self, taken: Taken, is_well: bool, now: Instant) {
+    /// Counts a request as completed.
+    pub(crate) fn end(&self, taken: RequestStart, is_well: bool, now: Instant) {
         let counters = &self.commands[taken.kind as usize];
         add(&counters.requests, 1);
         if is_well {
@@ -184,7 +183,7 @@ impl Counters {
     }
 }
 
-/// The counters of a server; clones are the same ones.
+/// A server's counters. Clones share them.
 #[derive(Debug, Clone)]
 pub struct NbdStats {
     threads: Arc<[Arc<Counters>]>,
@@ -194,15 +193,15 @@ pub struct NbdStats {
 /// [`NbdStats`] at one moment.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct NbdFigures {
-    /// Connections that were taken.
+    /// Connections accepted.
     pub connections: u64,
-    /// Those of them that have not ended.
+    /// Connections currently open.
     pub connections_open: u64,
-    /// Connections that were closed at once, because all were in use.
+    /// Connections closed at once because of the connection limit.
     pub connections_refused: u64,
-    /// Connections on which TLS began.
+    /// Connections that started TLS.
     pub tls_connections: u64,
-    /// Requests that were taken and have not ended.
+    /// Requests in flight.
     pub in_flight: u64,
     failed: [u64; Stage::ALL.len()],
     commands: [CommandFigures; CommandKind::ALL.len()],
@@ -236,13 +235,13 @@ impl NbdStats {
         add(&self.refused, 1);
     }
 
-    /// What was counted so far.
+    /// Sums the counters of all threads.
     #[must_use]
     pub fn now(&self) -> NbdFigures {
         let mut sum =
             NbdFigures { connections_refused: get(&self.refused), ..NbdFigures::default() };
         for thread in self.threads.iter() {
-            // What ends is read before what begins, so that nothing ends that has not begun.
+            // Read the end counters first, so that they do not exceed the start counters.
             let ended = get(&thread.connections_ended);
             let connections = get(&thread.connections);
             sum.connections += connections;

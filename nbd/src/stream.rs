@@ -1,10 +1,9 @@
-//! A client's connection, TCP or UNIX, in the clear or under TLS, as one type.
+//! A client connection: TCP or UNIX, plaintext or TLS.
 //!
-//! Made by `server.rs`, used by `connection.rs`. These are sockets to clients on this host or near
-//! it, not of the cluster's own network. Invariants: TCP connections have NODELAY, because replies
-//! are batched here, and keepalive, so that a client whose machine died does not hold a connection
-//! for hours; once TLS has begun no byte goes or comes in the clear. What was written may stay here
-//! until it is flushed.
+//! `server.rs` creates it for `connection.rs`. The peer is a local or nearby client, not a cluster
+//! node. Invariants: TCP uses NODELAY, because we batch replies ourselves, and keepalive, so that a
+//! dead host does not hold a connection for hours. Once TLS has started, no plaintext is sent or
+//! received. Writes may be buffered until a flush.
 
 use ogee_common::limits::{
     NBD_KEEPALIVE, NBD_KEEPALIVE_INTERVAL, NBD_READ_BYTES, NBD_UNIX_SEND_BYTES,
@@ -20,7 +19,7 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 
-/// An accepted connection that no runtime knows yet.
+/// An accepted connection, not yet registered with a runtime.
 #[derive(Debug)]
 pub(crate) enum Accepted {
     Tcp(std::net::TcpStream),
@@ -28,7 +27,7 @@ pub(crate) enum Accepted {
 }
 
 impl Accepted {
-    /// Hands the connection to the runtime that is running.
+    /// Registers the connection with the current runtime.
     pub(crate) fn register(self) -> io::Result<Stream> {
         match self {
             Self::Tcp(stream) => {
@@ -41,8 +40,8 @@ impl Accepted {
                 Ok(Socket::Tcp(TcpStream::from_std(stream)?).into())
             }
             Self::Unix(stream) => {
-                // Past the system's limit if we may, else up to it. Without either all works, in
-                // smaller pieces.
+                // Exceed the system limit if permitted, else go up to it. If both fail, sends are
+                // just smaller.
                 if set_socket_send_buffer_size_force(&stream, NBD_UNIX_SEND_BYTES).is_err() {
                     let _ = SockRef::from(&stream).set_send_buffer_size(NBD_UNIX_SEND_BYTES);
                 }
@@ -53,7 +52,6 @@ impl Accepted {
     }
 }
 
-/// A socket of the running runtime.
 #[derive(Debug)]
 enum Socket {
     Tcp(TcpStream),
@@ -61,72 +59,69 @@ enum Socket {
 }
 
 #[derive(Debug)]
-enum Kind {
+enum StreamKind {
     Clear(Socket),
-    /// TLS reads 4 KiB at a time; the buffer makes fewer calls of it.
+    /// TLS reads 4 KiB at a time, so the buffer saves system calls.
     Tls(Box<ServerTlsStream<BufReader<Socket>>>),
-    /// A TLS handshake that was given up has taken the socket with it.
+    /// A cancelled TLS handshake dropped the socket.
     Gone,
 }
 
-/// A connection of the running runtime.
+/// A connection registered with a runtime.
 #[derive(Debug)]
-pub(crate) struct Stream(Kind);
+pub(crate) struct Stream(StreamKind);
 
 impl From<Socket> for Stream {
     fn from(socket: Socket) -> Self {
-        Self(Kind::Clear(socket))
+        Self(StreamKind::Clear(socket))
     }
 }
 
 impl Stream {
-    /// Whether it is TCP, and still in the clear.
+    /// Whether this is a plaintext TCP connection.
     pub(crate) const fn is_clear_tcp(&self) -> bool {
-        matches!(self.0, Kind::Clear(Socket::Tcp(_)))
+        matches!(self.0, StreamKind::Clear(Socket::Tcp(_)))
     }
 
-    /// Whether TLS has begun.
     pub(crate) const fn is_tls(&self) -> bool {
-        matches!(self.0, Kind::Tls(_))
+        matches!(self.0, StreamKind::Tls(_))
     }
 
-    /// Shakes hands for TLS. The client decides how long that takes; if this future is dropped, the
-    /// socket is.
+    /// Runs the TLS handshake, without a timeout. Dropping the future closes the socket.
     ///
     /// # Errors
-    /// Why the client is not let in; the connection is good for nothing but to be shut down.
+    /// The client was rejected. The caller may only shut the connection down.
     pub(crate) async fn start_tls(&mut self, tls: &ServerTls) -> io::Result<()> {
-        let Kind::Clear(socket) = std::mem::replace(&mut self.0, Kind::Gone) else {
+        let StreamKind::Clear(socket) = std::mem::replace(&mut self.0, StreamKind::Gone) else {
             return Err(io::ErrorKind::InvalidInput.into());
         };
         let buffered = BufReader::with_capacity(NBD_READ_BYTES, socket);
         match Box::pin(tls.accept(buffered)).await {
             Ok(stream) => {
-                self.0 = Kind::Tls(Box::new(stream));
+                self.0 = StreamKind::Tls(Box::new(stream));
                 Ok(())
             }
             Err(refused) => {
-                self.0 = Kind::Clear(refused.io.into_inner());
+                self.0 = StreamKind::Clear(refused.io.into_inner());
                 Err(refused.error)
             }
         }
     }
 
-    /// Whether the client has closed the connection in both directions. On a UNIX socket this is so
-    /// from the moment it did; over TCP once its packets are here. A client that only says no more
-    /// (half a close) still waits for answers: that is no cut.
+    /// Whether the client has closed both directions. A UNIX socket shows this at once, TCP once
+    /// the packets arrive. A half-close does not count, because the client still expects replies.
     pub(crate) fn is_cut(&self) -> bool {
         let socket = match &self.0 {
-            Kind::Clear(socket) => socket,
-            Kind::Tls(stream) => stream.get_ref().0.get_ref(),
-            Kind::Gone => return true,
+            StreamKind::Clear(socket) => socket,
+            StreamKind::Tls(stream) => stream.get_ref().0.get_ref(),
+            StreamKind::Gone => return true,
         };
         let fd = match socket {
             Socket::Tcp(stream) => stream.as_fd(),
             Socket::Unix(stream) => stream.as_fd(),
         };
         let now = Timespec { tv_sec: 0, tv_nsec: 0 };
-        // Nothing is asked for: HUP and ERR are always told. A failed call says nothing.
+        // HUP and ERR are reported even with no events requested. A failed poll counts as open.
         let mut look = [PollFd::from_borrowed_fd(fd, PollFlags::empty())];
         poll(&mut look, Some(&now)).is_ok_and(|told| told > 0)
     }
@@ -139,25 +134,25 @@ impl AsyncRead for Stream {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         match &mut self.get_mut().0 {
-            Kind::Clear(socket) => Pin::new(socket).poll_read(cx, buf),
-            // The end without the alert that announces it: NBD has an end of its own, and a message
-            // that is cut short is found here as on a connection in the clear.
-            Kind::Tls(stream) => Pin::new(stream).poll_read(cx, buf).map(|read| match read {
+            StreamKind::Clear(socket) => Pin::new(socket).poll_read(cx, buf),
+            // Treat a missing close_notify as EOF. NBD has its own disconnect, and detects
+            // truncated messages just as it does without TLS.
+            StreamKind::Tls(stream) => Pin::new(stream).poll_read(cx, buf).map(|read| match read {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
                 other => other,
             }),
-            Kind::Gone => Poll::Ready(Ok(())),
+            StreamKind::Gone => Poll::Ready(Ok(())),
         }
     }
 }
 
-/// Calls a poll function of whatever is inside.
+/// Forwards a poll call to the inner stream.
 macro_rules! inside {
     ($self:expr, $call:ident($($argument:expr),*), gone $gone:expr) => {
         match &mut $self.get_mut().0 {
-            Kind::Clear(socket) => Pin::new(socket).$call($($argument),*),
-            Kind::Tls(stream) => Pin::new(stream).$call($($argument),*),
-            Kind::Gone => Poll::Ready($gone),
+            StreamKind::Clear(socket) => Pin::new(socket).$call($($argument),*),
+            StreamKind::Tls(stream) => Pin::new(stream).$call($($argument),*),
+            StreamKind::Gone => Poll::Ready($gone),
         }
     };
 }

@@ -1,5 +1,4 @@
-//! The transmission phase of one connection: requests in, work in flight, replies out, all in one
-//! task.
+//! The transmission phase of a connection. One task reads requests, runs them and sends replies.
 //!
 //! ```text
 //!             DISC, end of input, stop                 nothing in flight, nothing to send
@@ -7,23 +6,24 @@
 //!    └── broken protocol, socket error ────^ (with the error; replies that cannot be sent are dropped)
 //! ```
 //!
-//! Invariants: requests run concurrently and are answered in any order; what was taken from the
-//! socket is always carried out to its end, also when the client is gone (`WriteOrder` of the SDK
-//! says why). Taken is what has its place in that order while the client still holds the
-//! connection. A client that cuts it may repeat its requests elsewhere at once, so what it left
-//! behind in the socket or in the buffer must never be carried out: the cut is looked for between
-//! taking the places and the first step, and on a UNIX socket it is seen in the moment the client
-//! makes it. The bytes and requests held are bounded by `NBD_CONNECTION_BYTES_MAX` and
-//! `NBD_CONNECTION_REQUESTS_MAX`, then the socket is not read; a payload is a slice of the buffer
-//! that the socket was read into. A stop takes no further request: the client finds its connection
-//! closed, and what is not answered was not taken.
+//! Invariants:
+//! - Requests run concurrently and are answered in any order.
+//! - A request is accepted once it has its place in the SDK's `WriteOrder` while the client is
+//!   still connected. It then runs to its end even if the client leaves (`WriteOrder` explains
+//!   why).
+//! - A client that hangs up may retry elsewhere at once, so requests it left in the socket or
+//!   buffer must never run. We check for a hang-up after entering the write order and before
+//!   starting them. A UNIX socket shows a hang-up immediately.
+//! - Reading pauses at `NBD_CONNECTION_BYTES_MAX` or `NBD_CONNECTION_REQUESTS_MAX`. A payload is a
+//!   slice of the receive buffer.
+//! - Shutdown accepts no more requests and closes the connection. An unanswered request never ran.
 
 use crate::connection::{ConnectionError, io_error};
-use crate::execute::{OpenExport, Work, execute};
+use crate::execute::{OpenExport, RequestWork, execute};
 use crate::handshake::Agreement;
-use crate::reply::{Outcome, Replies, ReplyTo};
+use crate::reply::{Replies, ReplyTo, RequestOutcome};
 use crate::request::{Command, RequestHead, check};
-use crate::stats::{Counters, Taken};
+use crate::stats::{Counters, RequestStart};
 use crate::stream::Stream;
 use bytes::{Buf, BytesMut};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -40,58 +40,56 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::sync::watch;
 
-/// The socket is read when this much of the buffer is free, else a new buffer is taken.
+/// With less free space than this, a read allocates a new buffer.
 const SPARE_BYTES_MIN: usize = 4096;
-/// A new buffer has space for so many writes like the last one.
+/// A new buffer holds this many writes of the most recent size.
 const WRITES_IN_BUFFER: usize = 8;
 
-/// A request that ended.
-struct Finished {
+struct FinishedRequest {
     to: ReplyTo,
-    taken: Taken,
+    taken: RequestStart,
     held: usize,
-    outcome: Outcome,
+    outcome: RequestOutcome,
 }
 
-/// A request that has its place and has not begun.
-struct Fresh {
+/// A request that has its place in the write order but has not started.
+struct PendingRequest {
     to: ReplyTo,
-    taken: Taken,
+    taken: RequestStart,
     held: usize,
-    work: Work,
+    work: RequestWork,
 }
 
-/// What the input holds.
-enum Next {
-    /// Work, and what to hold for it.
-    Work(ReplyTo, Taken, Work),
-    /// A request that was refused, or one that ends the connection, is dealt with.
+/// The result of parsing the next request.
+enum NextRequest {
+    /// A valid request to execute.
+    Work(ReplyTo, RequestStart, RequestWork),
+    /// The request was refused or closes the connection.
     Handled,
-    /// So many more bytes are needed.
+    /// This many more bytes are needed.
     Incomplete(usize),
 }
 
-/// See the module's documentation.
 pub(crate) struct Transmission<'a> {
     stream: &'a mut Stream,
     agreed: Agreement,
     input: BytesMut,
-    /// Bytes of the next buffer.
+    /// Size of the next receive buffer.
     buffer_bytes: usize,
     replies: Replies,
-    /// Whether something that was sent may stay in the stream (TLS).
+    /// Whether the TLS stream may still buffer written data.
     unflushed: bool,
     /// Payload bytes of requests in flight.
     held: usize,
-    /// Set once; then nothing more is taken from the input.
+    /// Once set, no more requests are read.
     closing: Option<Result<(), ConnectionError>>,
     counters: &'a Counters,
-    /// The client said DISC.
+    /// The client sent DISC.
     disconnected: bool,
 }
 
 impl<'a> Transmission<'a> {
-    /// `input`: what the handshake has left.
+    /// `input` holds the bytes left over from the handshake.
     pub(crate) fn new(
         stream: &'a mut Stream,
         agreed: Agreement,
@@ -114,7 +112,7 @@ impl<'a> Transmission<'a> {
         }
     }
 
-    /// Serves until the client, an error or a stop ends it.
+    /// Serves until the client disconnects, an error occurs, or the server stops.
     pub(crate) async fn run<D: BlockDevice>(
         mut self,
         export: &OpenExport<D>,
@@ -122,14 +120,14 @@ impl<'a> Transmission<'a> {
     ) -> Result<(), ConnectionError> {
         let gone = AtomicBool::new(false);
         let mut stopped = pin!(async move {
-            // The sender is gone: so is the server.
+            // A dropped sender also means that the server has stopped.
             let _ = stop.wait_for(|stop| *stop).await;
         });
         let mut in_flight = FuturesUnordered::new();
-        let mut fresh: Vec<Fresh> = vec![];
+        let mut fresh: Vec<PendingRequest> = vec![];
         poll_fn(|cx| {
             loop {
-                while let Poll::Ready(Some(Finished { to, taken, held, outcome })) =
+                while let Poll::Ready(Some(FinishedRequest { to, taken, held, outcome })) =
                     in_flight.poll_next_unpin(cx)
                 {
                     self.held -= held;
@@ -141,14 +139,14 @@ impl<'a> Transmission<'a> {
                 let mut progress = self.poll_send(cx);
                 while self.takes_requests(in_flight.len() + fresh.len()) {
                     match self.next(export) {
-                        Next::Work(to, taken, work) => {
+                        NextRequest::Work(to, taken, work) => {
                             let held = work.bytes();
                             self.held += held;
-                            fresh.push(Fresh { to, taken, held, work });
+                            fresh.push(PendingRequest { to, taken, held, work });
                             progress = true;
                         }
-                        Next::Handled => progress = true,
-                        Next::Incomplete(missing) => {
+                        NextRequest::Handled => progress = true,
+                        NextRequest::Incomplete(missing) => {
                             if !self.poll_receive(cx, missing) {
                                 break;
                             }
@@ -157,10 +155,11 @@ impl<'a> Transmission<'a> {
                     }
                 }
                 self.drop_if_cut(&mut fresh);
-                for Fresh { to, taken, held, work } in fresh.drain(..) {
+                for PendingRequest { to, taken, held, work } in fresh.drain(..) {
                     let work = execute(export, work, &gone);
-                    in_flight
-                        .push(async move { Finished { to, taken, held, outcome: work.await } });
+                    in_flight.push(async move {
+                        FinishedRequest { to, taken, held, outcome: work.await }
+                    });
                 }
                 if matches!(self.closing, Some(Err(_))) {
                     gone.store(true, Ordering::Relaxed);
@@ -183,20 +182,19 @@ impl<'a> Transmission<'a> {
             && self.held + self.replies.bytes() < NBD_CONNECTION_BYTES_MAX
     }
 
-    fn answer(&mut self, to: ReplyTo, taken: Taken, outcome: Outcome) {
-        self.counters.end(taken, !matches!(outcome, Outcome::Failed(_)), clock::now());
+    fn answer(&mut self, to: ReplyTo, taken: RequestStart, outcome: RequestOutcome) {
+        self.counters.end(taken, !matches!(outcome, RequestOutcome::Failed(_)), clock::now());
         self.replies.push(to, outcome);
     }
 
-    /// Gives up requests that were taken after the client had cut the connection, without DISC, if
-    /// there are any that change something.
-    fn drop_if_cut(&mut self, fresh: &mut Vec<Fresh>) {
+    /// Drops the unstarted requests if any is a write and the client has hung up without DISC.
+    fn drop_if_cut(&mut self, fresh: &mut Vec<PendingRequest>) {
         if fresh.iter().any(|fresh| fresh.work.is_change())
             && !self.disconnected
             && self.stream.is_cut()
         {
             self.closing = Some(Err(ConnectionError::Cut { requests: fresh.len() }));
-            for Fresh { taken, held, .. } in fresh.drain(..) {
+            for PendingRequest { taken, held, .. } in fresh.drain(..) {
                 self.held -= held;
                 self.counters.end(taken, false, clock::now());
             }
@@ -208,16 +206,16 @@ impl<'a> Transmission<'a> {
     }
 
     /// Takes one request from the input.
-    fn next<D: BlockDevice>(&mut self, export: &OpenExport<D>) -> Next {
+    fn next<D: BlockDevice>(&mut self, export: &OpenExport<D>) -> NextRequest {
         let head_bytes = RequestHead::bytes(self.agreed.framing);
         let head = match RequestHead::decode(self.agreed.framing, &self.input) {
             Ok(Some(head)) => head,
             Ok(None) => {
-                return Next::Incomplete(head_bytes.saturating_sub(self.input.len()).max(1));
+                return NextRequest::Incomplete(head_bytes.saturating_sub(self.input.len()).max(1));
             }
             Err(error) => {
                 self.close(Err(error.into()));
-                return Next::Handled;
+                return NextRequest::Handled;
             }
         };
         if head.payload_len > 0 {
@@ -226,7 +224,7 @@ impl<'a> Transmission<'a> {
         }
         let total = head_bytes + head.payload_len;
         if self.input.len() < total {
-            return Next::Incomplete(total - self.input.len());
+            return NextRequest::Incomplete(total - self.input.len());
         }
         self.input.advance(head_bytes);
         let payload = self.input.split_to(head.payload_len).freeze();
@@ -237,17 +235,19 @@ impl<'a> Transmission<'a> {
                 self.disconnected = true;
                 self.close(Ok(()));
             }
-            Ok(command) => return Next::Work(to, take(), Work::new(command, payload, export)),
+            Ok(command) => {
+                return NextRequest::Work(to, take(), RequestWork::new(command, payload, export));
+            }
             Err(refusal) => {
                 tracing::debug!(target: "datapath", ?head, reason = refusal.reason, "request refused");
                 let taken = take();
-                self.answer(to, taken, Outcome::Failed(refusal));
+                self.answer(to, taken, RequestOutcome::Failed(refusal));
             }
         }
-        Next::Handled
+        NextRequest::Handled
     }
 
-    /// Reads from the socket; true if that changed anything.
+    /// Reads from the socket. Returns whether it made progress.
     fn poll_receive(&mut self, cx: &mut Context<'_>, missing: usize) -> bool {
         let spare = self.input.capacity() - self.input.len();
         if spare < missing || spare < SPARE_BYTES_MIN {
@@ -264,7 +264,7 @@ impl<'a> Transmission<'a> {
         true
     }
 
-    /// Sends what there is to send; true if that changed anything.
+    /// Sends queued replies. Returns whether it made progress.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> bool {
         let mut progress = false;
         while self.replies.bytes() > 0 {
@@ -292,7 +292,7 @@ impl<'a> Transmission<'a> {
         progress
     }
 
-    /// Nobody reads replies any more.
+    /// Discards the queued replies and closes, after a failed send.
     fn cannot_send(&mut self, source: io::Error) {
         self.replies.clear();
         self.unflushed = false;

@@ -1,37 +1,36 @@
-//! Numbers of the NBD protocol and the reading of big-endian fields.
+//! NBD protocol constants and a reader for big-endian fields.
 //!
-//! Source: proto.md of the NBD project (`NetworkBlockDevice/nbd`), with its branch
-//! `extension-ext-header`; names are those of the document without `NBD_`. Invariants: [`Fields`]
-//! never reads behind its end and never panics; every field on the wire is big-endian. Absent:
-//! meaning.
+//! Source: proto.md of the NBD project (`NetworkBlockDevice/nbd`) and its `extension-ext-header`
+//! branch. Names follow that document, without `NBD_`. Invariants: [`Fields`] never reads past the
+//! end or panics; every field on the wire is big-endian.
 
 /// First word of the greeting, `NBDMAGIC`.
 pub const INIT_MAGIC: u64 = 0x4e42_444d_4147_4943;
-/// Second word of the greeting and head of every option, `IHAVEOPT`.
+/// Second word of the greeting and magic of every option, `IHAVEOPT`.
 pub const OPTION_MAGIC: u64 = 0x4948_4156_454f_5054;
-/// Head of every reply to an option.
+/// Magic of an option reply.
 pub const OPTION_REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
-/// Head of a request with a 32-bit length.
+/// Magic of a request with a 32-bit length.
 pub const REQUEST_MAGIC: u32 = 0x2560_9513;
-/// Head of a request with a 64-bit length.
+/// Magic of a request with a 64-bit length.
 pub const EXTENDED_REQUEST_MAGIC: u32 = 0x21e4_1c71;
-/// Head of a simple reply.
+/// Magic of a simple reply.
 pub const SIMPLE_REPLY_MAGIC: u32 = 0x6744_6698;
-/// Head of a structured reply chunk.
+/// Magic of a structured reply chunk.
 pub const STRUCTURED_REPLY_MAGIC: u32 = 0x668e_33ef;
-/// Head of an extended reply chunk.
+/// Magic of an extended reply chunk.
 pub const EXTENDED_REPLY_MAGIC: u32 = 0x6e8a_278c;
 
 /// Bytes of a request with a 32-bit length, without payload.
 pub const REQUEST_BYTES: usize = 28;
 /// Bytes of a request with a 64-bit length, without payload.
 pub const EXTENDED_REQUEST_BYTES: usize = 32;
-/// Bytes of the head of an option: magic, option, length.
+/// Size of an option header: magic, option, length.
 pub const OPTION_HEAD_BYTES: usize = 16;
 
 /// Handshake flags of the server and of the client.
 pub mod handshake_flag {
-    /// Options may be refused, one after the other.
+    /// The server can refuse an option and continue the handshake.
     pub const FIXED_NEWSTYLE: u16 = 1;
     /// The 124 zeros after EXPORT_NAME are left out.
     pub const NO_ZEROES: u16 = 1 << 1;
@@ -39,11 +38,11 @@ pub mod handshake_flag {
 
 /// Options of the handshake.
 pub mod option {
-    /// Choose an export without a reply that could refuse it.
+    /// Choose an export. This option has no error reply.
     pub const EXPORT_NAME: u32 = 1;
     /// End the connection.
     pub const ABORT: u32 = 2;
-    /// Name all exports.
+    /// List all exports.
     pub const LIST: u32 = 3;
     /// Begin TLS.
     pub const STARTTLS: u32 = 5;
@@ -53,7 +52,7 @@ pub mod option {
     pub const GO: u32 = 7;
     /// Structured replies from now on.
     pub const STRUCTURED_REPLY: u32 = 8;
-    /// Name metadata contexts.
+    /// List metadata contexts.
     pub const LIST_META_CONTEXT: u32 = 9;
     /// Choose metadata contexts.
     pub const SET_META_CONTEXT: u32 = 10;
@@ -67,19 +66,19 @@ pub mod option_reply {
     pub const ACK: u32 = 1;
     /// An export's name.
     pub const SERVER: u32 = 2;
-    /// Something about an export.
+    /// Information about an export.
     pub const INFO: u32 = 3;
     /// A metadata context.
     pub const META_CONTEXT: u32 = 4;
     /// The option is not known.
     pub const ERR_UNSUP: u32 = (1 << 31) + 1;
-    /// The option makes no sense.
+    /// The option is invalid.
     pub const ERR_INVALID: u32 = (1 << 31) + 3;
-    /// The option is answered under TLS only.
+    /// The option requires TLS.
     pub const ERR_TLS_REQD: u32 = (1 << 31) + 5;
     /// There is no such export.
     pub const ERR_UNKNOWN: u32 = (1 << 31) + 6;
-    /// Extended headers were agreed on, which say more.
+    /// The option conflicts with the negotiated extended headers.
     pub const ERR_EXT_HEADER_REQD: u32 = (1 << 31) + 10;
 }
 
@@ -89,7 +88,7 @@ pub mod info {
     pub const EXPORT: u16 = 0;
     /// Its name.
     pub const NAME: u16 = 1;
-    /// A line for people.
+    /// A human-readable description.
     pub const DESCRIPTION: u16 = 2;
     /// Size constraints.
     pub const BLOCK_SIZE: u16 = 3;
@@ -111,7 +110,7 @@ pub mod transmission_flag {
     pub const SEND_WRITE_ZEROES: u16 = 1 << 6;
     /// The flag DF.
     pub const SEND_DF: u16 = 1 << 7;
-    /// Flushes hold for all connections.
+    /// A flush covers all connections.
     pub const CAN_MULTI_CONN: u16 = 1 << 8;
     /// CACHE.
     pub const SEND_CACHE: u16 = 1 << 10;
@@ -160,7 +159,7 @@ pub const REPLY_FLAG_DONE: u16 = 1;
 
 /// Types of structured and extended reply chunks.
 pub mod chunk {
-    /// Nothing more.
+    /// An empty chunk.
     pub const NONE: u16 = 0;
     /// Data with its offset.
     pub const OFFSET_DATA: u16 = 1;
@@ -174,9 +173,9 @@ pub mod chunk {
     pub const ERROR: u16 = (1 << 15) + 1;
 }
 
-/// The one metadata context there is.
+/// The metadata context that every export has.
 pub const BASE_ALLOCATION: &str = "base:allocation";
-/// Its number in replies; any number would do.
+/// Its id in replies, chosen arbitrarily.
 pub const BASE_ALLOCATION_ID: u32 = 1;
 /// `ogee:changed:SNAPSHOT`: may differ from the snapshot; QEMU's `NBD_STATE_DIRTY`.
 pub const STATE_CHANGED: u32 = 1;
@@ -185,7 +184,7 @@ pub const STATE_HOLE: u32 = 1;
 /// `base:allocation`: reads as zeros.
 pub const STATE_ZERO: u32 = 1 << 1;
 
-/// Why a request failed, as the protocol says it.
+/// NBD error codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Errno {
@@ -193,15 +192,15 @@ pub enum Errno {
     Perm = 1,
     /// The device failed.
     Io = 5,
-    /// The request makes no sense.
+    /// The request is invalid.
     Inval = 22,
     /// No space, or a write beyond the end.
     NoSpc = 28,
-    /// Too long.
+    /// The request is too long.
     Overflow = 75,
-    /// Not faster than writing.
+    /// FAST_ZERO would not be faster than writing.
     NotSup = 95,
-    /// The device goes away.
+    /// The device is shutting down.
     Shutdown = 108,
 }
 
@@ -218,7 +217,7 @@ impl Errno {
 pub struct Fields<'a>(pub &'a [u8]);
 
 impl<'a> Fields<'a> {
-    /// The next `len` bytes, if there are so many.
+    /// The next `len` bytes, if available.
     pub fn bytes(&mut self, len: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(len)?;
         self.0 = rest;
@@ -244,7 +243,7 @@ impl<'a> Fields<'a> {
         self.array().map(u64::from_be_bytes)
     }
 
-    /// A 32-bit length and so many bytes of UTF-8 without NUL, at most `NBD_STRING_BYTES_MAX`.
+    /// A UTF-8 string with a 32-bit length prefix: no NUL, at most `NBD_STRING_BYTES_MAX` bytes.
     pub fn string(&mut self) -> Option<&'a str> {
         let len = usize::try_from(self.u32()?).ok()?;
         let text = std::str::from_utf8(self.bytes(len)?).ok()?;

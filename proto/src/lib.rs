@@ -1,8 +1,8 @@
-//! Wire messages of Ogee: the binary data protocol ([`data`]), its connections ([`link`]) and the
-//! gRPC control plane ([`mds`]); also the [`unix_socket`] of front ends. Used by the client SDK and
-//! the servers. Invariants: everything decoded from a socket is checked before it is used, no
-//! length is trusted for an allocation before it was compared with a limit, and no decoder panics.
-//! Absent: any decision about what to do with a message.
+//! Ogee's wire protocols: the binary data protocol ([`data`]), its connections ([`link`]), the gRPC
+//! control plane ([`mds`]), and the [`unix_socket`] of front ends.
+//!
+//! Invariants: all input from a socket is validated before use, every length is checked against a
+//! limit before allocating, and no decoder panics.
 
 pub mod data;
 pub mod link;
@@ -20,15 +20,15 @@ pub mod mds {
     tonic::include_proto!("ogee.mds.v1");
 }
 
-/// The version of this build, for people.
+/// The human-readable version of this build.
 pub const BUILD_VERSION: &str = env!("CARGO_PKG_VERSION");
-/// The newest level that this build knows: a number for everything that a daemon writes to its disk
-/// or its log and that older builds cannot read. A cluster uses the level that its operator has
-/// finalised. 0 is the build of 2026-12-23. See `docs/internals/upgrades.md`.
+/// The newest feature level that this build supports. A level covers disk and log formats that
+/// older builds cannot read. A cluster uses the level that its operator has finalised. Level 0 is
+/// the build of 2026-12-23. See `docs/internals/upgrades.md`.
 pub const FEATURE_LEVEL: u32 = 1;
 
-/// Metadata key of a request's own number, 32 hex digits. The MDS carries a mutation out once and
-/// gives the same answer to each repetition.
+/// gRPC metadata key for a request's unique number, 32 hex digits. The MDS applies a mutation once
+/// and gives every retry the same reply.
 pub const REQUEST_METADATA: &str = "ogee-request";
 
 /// gRPC metadata key by which a non-leader MDS names the leader's address.
@@ -38,7 +38,7 @@ pub const ERROR_METADATA: &str = "ogee-error";
 
 macro_rules! error_kinds {
     ($($(#[$doc:meta])* $name:ident = $text:literal),+ $(,)?) => {
-        /// Why the MDS refused a call; what a program can act on. The status message is for people.
+        /// Why the MDS refused a call, in machine-readable form. The status message is for people.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         pub enum MdsErrorKind { $($(#[$doc])* $name),+ }
 
@@ -77,20 +77,18 @@ error_kinds! {
     NoSpace = "no-space",
     /// A limit of the system is reached (ancestry depth, path length).
     Limit = "limit",
-    /// This node is not the leader, or there is none now; try the named one or again.
+    /// This node is not the leader. Try the leader it names, or retry if it names none.
     NotLeader = "not-leader",
     /// The request belongs to another cluster, or a disk's identity does not match.
     WrongCluster = "wrong-cluster",
-    /// The MDS could not carry it out now; nothing was changed, or the outcome is unknown and a
-    /// retry is safe.
+    /// A temporary failure. The outcome may be unknown, but a retry is safe.
     Unavailable = "unavailable",
-    /// The metadata is older than the cluster. It changes nothing until a person has recovered it.
+    /// The metadata is older than the cluster. The MDS refuses changes until it has been recovered.
     Outdated = "outdated",
 }
 
 impl MdsErrorKind {
-    /// Whether the same call may succeed later without anything else being changed: what runs waits
-    /// for it.
+    /// Whether the error is transient, so that running clients should wait and retry.
     #[must_use]
     pub const fn passes(self) -> bool {
         matches!(self, Self::Unavailable | Self::NotLeader | Self::Outdated)

@@ -1,10 +1,10 @@
-//! Connections of the data protocol: many requests at once over one stream, replies in any order.
+//! Data protocol connections: many concurrent requests on one stream, with replies in any order.
 //!
-//! Used by the SDK and the Raft transport ([`Link`], the asking side) and by the servers
-//! ([`serve`], the answering side). Invariants: frames leave in the order in which they were
-//! queued; the handler sees requests in the order in which they arrived; when a connection ends,
-//! every unanswered call ends with [`LinkError::Closed`] and its outcome is unknown. Everything
-//! queued when the writer wakes goes out in one vectored system call. Absent: retries, routing.
+//! [`Link`] is the client side, used by the SDK and the Raft transport; [`serve`] is the server
+//! side. Invariants: frames are sent in queue order, and the handler sees requests in arrival
+//! order. When a connection ends, every pending call fails with [`LinkError::Closed`] and an
+//! unknown outcome. The writer batches all queued frames into vectored writes. Callers handle
+//! retries and routing.
 
 use crate::data::{
     DecodeError, Frame, FrameReader, HelloHead, HelloReply, Opcode, OutFrame, PROTOCOL_MAX,
@@ -27,7 +27,7 @@ use tokio::task::JoinHandle;
 
 /// Buffers given to one `writev`; the kernel takes at most 1,024.
 const IOV_MAX: usize = 256;
-/// A connection attempt with its hello may take this long.
+/// Timeout for connecting, including the hello.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// Why a call got no reply.
@@ -38,7 +38,7 @@ pub enum LinkError {
     Connect {
         /// The peer.
         addr: SocketAddr,
-        /// What the socket said.
+        /// The socket error.
         #[source]
         source: io::Error,
     },
@@ -50,7 +50,7 @@ pub enum LinkError {
         /// Its reason.
         status: Status,
     },
-    /// The peer sent something that is no message.
+    /// The peer sent a malformed message.
     #[error("malformed message")]
     Decode(#[from] DecodeError),
     /// The connection ended before the reply; the outcome is unknown.
@@ -132,11 +132,11 @@ async fn write_all_vectored(stream: &mut WriteHalf, batch: &VecDeque<OutFrame>) 
         }
         skip += written;
     }
-    // Under TLS the last bytes may wait in the session.
+    // TLS may still buffer the last bytes.
     stream.flush().await
 }
 
-type Pending = Mutex<Option<HashMap<u64, oneshot::Sender<Frame>>>>;
+type PendingCalls = Mutex<Option<HashMap<u64, oneshot::Sender<Frame>>>>;
 
 #[derive(Debug)]
 struct LinkInner {
@@ -145,7 +145,7 @@ struct LinkInner {
     version: u16,
     queue: Arc<SendQueue>,
     /// `None` once the connection ended.
-    pending: Arc<Pending>,
+    pending: Arc<PendingCalls>,
     next_request: AtomicU64,
     reader: JoinHandle<()>,
     writer: JoinHandle<()>,
@@ -154,23 +154,20 @@ struct LinkInner {
 impl Drop for LinkInner {
     fn drop(&mut self) {
         self.queue.close();
-        // Their callers hold no link: they learn it from here.
+        // Fail the pending calls. Their futures do not keep the link alive.
         lock(&self.pending).take();
         self.reader.abort();
         self.writer.abort();
     }
 }
 
-/// The asking side of a connection. Clones share it; it closes when the last one is dropped. Its
-/// tasks live on the runtime that connected.
+/// The client side of a connection. Clones share it; it closes when the last one is dropped. Its
+/// tasks run on the runtime that connected.
 #[derive(Debug, Clone)]
 pub struct Link(Arc<LinkInner>);
 
 impl Link {
     /// Connects, says hello and waits for the answer, at most a second.
-    ///
-    /// # Errors
-    /// [`LinkError`].
     pub async fn connect(
         network: &Network,
         addr: SocketAddr,
@@ -207,7 +204,7 @@ impl Link {
             return Err(LinkError::Refused { addr, status: Status::Version });
         }
         let queue = SendQueue::new();
-        let pending: Arc<Pending> = Arc::new(Mutex::new(Some(HashMap::new())));
+        let pending: Arc<PendingCalls> = Arc::new(Mutex::new(Some(HashMap::new())));
         let writer = tokio::spawn({
             let (queue, pending) = (queue.clone(), pending.clone());
             async move {
@@ -293,7 +290,7 @@ impl Link {
 
 /// Forgets an abandoned call, so that the table does not grow.
 struct PendingGuard {
-    pending: Arc<Pending>,
+    pending: Arc<PendingCalls>,
     request: u64,
 }
 
@@ -309,7 +306,7 @@ async fn read_replies(
     addr: SocketAddr,
     mut frames: FrameReader<ReadHalf>,
     queue: Arc<SendQueue>,
-    pending: Arc<Pending>,
+    pending: Arc<PendingCalls>,
 ) {
     loop {
         match frames.next().await {
@@ -317,7 +314,7 @@ async fn read_replies(
                 let waiter =
                     lock(&pending).as_mut().and_then(|map| map.remove(&frame.header.request));
                 if let Some(waiter) = waiter {
-                    // An error means that the caller gave up; its reply is of no use.
+                    // An error means that the caller no longer wants the reply.
                     let _ = waiter.send(frame);
                 }
             }
@@ -336,7 +333,7 @@ async fn read_replies(
     lock(&pending).take();
 }
 
-/// Answers one request. Dropping it without a reply leaves the asker waiting until its own timeout.
+/// Answers one request. Dropping it without a reply leaves the client waiting until its timeout.
 #[derive(Debug)]
 pub struct Responder {
     queue: Arc<SendQueue>,
@@ -356,47 +353,44 @@ impl Responder {
         self.send(status, &[], Bytes::new());
     }
 
-    /// Refuses a malformed request with a sentence for people.
+    /// Refuses a malformed request with a human-readable message.
     pub fn bad_request(self, why: &dyn std::fmt::Display) {
         self.send(Status::BadRequest, &[], Bytes::from(why.to_string()));
     }
 }
 
-/// What a server does with requests of one connection.
+/// Handles the requests of one connection.
 pub trait Handler: Send + Sync + 'static {
-    /// Called for each request in order of arrival, on the connection's task. It must not block;
-    /// what takes time is spawned with the responder.
+    /// Called for each request in arrival order, on the connection's task. It must not block: spawn
+    /// slow work and pass it the responder.
     fn handle(&self, frame: Frame, responder: Responder);
 
     /// Called once when the connection has ended.
     fn closed(&self) {}
 }
 
-/// Why a server does not want a connection.
-pub type Refusal = Status;
+/// The status with which a server refuses a connection.
+pub type HelloRefusal = Status;
 
-/// Serves one admitted connection until it ends. `accept` looks at the hello and returns the
-/// handler, or a refusal. Who has only a client's certificate is refused as a daemon.
+/// Serves one admitted connection until it ends. `accept` inspects the hello and returns a handler
+/// or a refusal. A peer with a client certificate cannot claim a daemon's role.
 ///
 /// # Errors
-/// Errors of the socket and malformed frames; the connection is closed in either case.
+/// Socket errors and malformed frames. Both close the connection.
 pub async fn serve<H: Handler>(
     stream: Stream,
     process: u32,
-    accept: impl FnOnce(&HelloHead) -> Result<H, Refusal> + Send,
+    accept: impl FnOnce(&HelloHead) -> Result<H, HelloRefusal> + Send,
 ) -> io::Result<()> {
     serve_up_to(PROTOCOL_MAX, stream, process, accept).await
 }
 
-/// As [`serve`], by a process that speaks the protocol up to a version: tests play older ones.
-///
-/// # Errors
-/// As [`serve`].
+/// Like [`serve`], but caps the protocol version, so that tests can imitate older servers.
 pub async fn serve_up_to<H: Handler>(
     version_max: u16,
     stream: Stream,
     process: u32,
-    accept: impl FnOnce(&HelloHead) -> Result<H, Refusal> + Send,
+    accept: impl FnOnce(&HelloHead) -> Result<H, HelloRefusal> + Send,
 ) -> io::Result<()> {
     let peer = stream.peer();
     let (read, mut write) = stream.into_split();
@@ -406,7 +400,7 @@ pub async fn serve_up_to<H: Handler>(
         .then(|| HelloHead::decode(first.head()))
         .ok_or(io::ErrorKind::InvalidData)?
         .map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
-    // The highest that both speak.
+    // The highest version that both sides support.
     let version = hello.version_max.min(version_max);
     let outcome = if version < hello.version_min.max(PROTOCOL_MIN) {
         Err(Status::Version)
@@ -430,18 +424,18 @@ pub async fn serve_up_to<H: Handler>(
             result
         }
     });
-    let _ending = Ending { writer, queue: queue.clone(), handler: &handler };
+    let _ending = ConnectionGuard { writer, queue: queue.clone(), handler: &handler };
     serve_requests(&mut frames, &queue, &handler).await
 }
 
-/// Ends both directions of a served connection, also when the serving task is aborted.
-struct Ending<'a, H: Handler> {
+/// Closes both directions of a served connection, even if the serving task is aborted.
+struct ConnectionGuard<'a, H: Handler> {
     writer: JoinHandle<io::Result<()>>,
     queue: Arc<SendQueue>,
     handler: &'a H,
 }
 
-impl<H: Handler> Drop for Ending<'_, H> {
+impl<H: Handler> Drop for ConnectionGuard<'_, H> {
     fn drop(&mut self) {
         self.handler.closed();
         self.queue.close();

@@ -1,4 +1,4 @@
-//! The file that holds a copy of the metadata: `ogee mds backup` writes it, and every chunkserver
+//! File format for a copy of the metadata. `ogee mds backup` writes one, and every chunkserver
 //! keeps one.
 //!
 //! | bytes | field |
@@ -11,8 +11,8 @@
 //! | 4 + n each | length of a page, page |
 //! | 4 | CRC32C of everything before |
 //!
-//! Integers are little-endian. What is in a page is the MDS's business. Invariant: a copy that
-//! decodes is whole.
+//! Integers are little-endian. Only the MDS interprets the pages. Invariant: a copy that decodes is
+//! complete.
 
 use crate::mds::MetadataMark;
 use bytes::Bytes;
@@ -22,12 +22,12 @@ const MAGIC: [u8; 8] = *b"OGEEMDC\x01";
 /// Bytes before the first page.
 const HEAD_BYTES: usize = 8 + 16 + 8 + 16 + 8 + 8 + 4;
 
-/// A copy of the metadata of one moment.
+/// A point-in-time copy of the metadata.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MetadataCopy {
-    /// Whose it is.
+    /// The cluster's identity.
     pub cluster: [u8; 16],
-    /// How new it is.
+    /// Identifies the state of the metadata that was copied.
     pub mark: MetadataMark,
     /// Milliseconds since 1970.
     pub taken_unix_ms: u64,
@@ -35,13 +35,13 @@ pub struct MetadataCopy {
     pub pages: Vec<Bytes>,
 }
 
-/// A file that is no whole copy of metadata.
+/// Why a file is not a valid copy of the metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MetadataCopyError {
     /// Another kind of file, or of a newer version.
     #[error("not a copy of Ogee's metadata, or one of a newer build")]
     Foreign,
-    /// Cut short or changed.
+    /// Truncated or corrupt.
     #[error("the copy of the metadata is damaged")]
     Damaged,
 }
@@ -74,9 +74,6 @@ impl MetadataCopy {
     }
 
     /// Reads a whole file.
-    ///
-    /// # Errors
-    /// [`MetadataCopyError`].
     pub fn decode(bytes: &Bytes) -> Result<Self, MetadataCopyError> {
         use MetadataCopyError::Damaged;
         let mut copy = Self::decode_head(bytes)?;
@@ -98,9 +95,6 @@ impl MetadataCopy {
     }
 
     /// Reads the beginning of a file: everything but the pages.
-    ///
-    /// # Errors
-    /// [`MetadataCopyError`].
     pub fn decode_head(bytes: &[u8]) -> Result<Self, MetadataCopyError> {
         use MetadataCopyError::{Damaged, Foreign};
         let rest = bytes.strip_prefix(&MAGIC).ok_or(Foreign)?;

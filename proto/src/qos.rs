@@ -1,8 +1,7 @@
-//! Limits of volumes between the words of `ogee_common::qos` and the messages of the MDS.
+//! Converts volume limits between the `ogee_common::qos` types and MDS messages.
 //!
-//! Used by the MDS, the client SDK and the command line. Invariant: a limit that is absent in a
-//! message and one whose rate is 0 mean the same in what the MDS says; in what it is asked, an
-//! absent one changes nothing. Absent: checks of ranges, which are the MDS's.
+//! In a reply, an absent limit is the same as a rate of 0. In a request, an absent limit means "no
+//! change". The MDS validates the ranges.
 
 use crate::mds;
 use ogee_common::qos::{LimitChanges, LimitKind, RateLimit, VolumeLimits};
@@ -48,7 +47,7 @@ impl From<LimitChanges> for mds::VolumeLimits {
     }
 }
 
-/// What a message changes.
+/// The changes that a message requests.
 #[must_use]
 pub fn limit_changes(message: Option<&mds::VolumeLimits>) -> LimitChanges {
     let Some(message) = message else { return LimitChanges::default() };
@@ -63,7 +62,7 @@ pub fn limit_changes(message: Option<&mds::VolumeLimits>) -> LimitChanges {
     })
 }
 
-/// The limits that a message of the MDS says; none if it says nothing, as an older MDS does.
+/// The limits in an MDS reply. An older MDS sends none, which means unlimited.
 #[must_use]
 pub fn volume_limits(message: Option<&mds::VolumeLimits>) -> VolumeLimits {
     limit_changes(message).apply(VolumeLimits::NONE)

@@ -1,6 +1,6 @@
-//! Tells systemd that a daemon serves (sd_notify(3)), so that `systemctl start` returns no earlier.
+//! Tells systemd that a daemon is ready (sd_notify(3)), so that `systemctl start` waits for that.
 //!
-//! A daemon that no unit with `Type=notify` has started says nothing.
+//! Does nothing unless a unit with `Type=notify` started the daemon.
 
 use std::ffi::OsStr;
 use std::io;
@@ -11,7 +11,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 /// The environment variable in which systemd names its socket.
 const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 
-/// Says that the daemon serves. It may be said more than once.
+/// Reports that the daemon is ready. Idempotent.
 pub fn notify_ready() {
     let Some(socket) = std::env::var_os(SOCKET_VARIABLE) else { return };
     if let Err(error) = send(&socket, b"READY=1") {
@@ -19,7 +19,7 @@ pub fn notify_ready() {
     }
 }
 
-/// The socket is a path, or after an `@` an abstract name.
+/// `socket` is a path, or an abstract name if it starts with `@`.
 fn send(socket: &OsStr, message: &[u8]) -> io::Result<()> {
     let to = match socket.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,

@@ -1,13 +1,12 @@
-//! A listening UNIX socket: made with care for what is at its path already, removed at the end.
+//! A listening UNIX socket for the vhost-blk and NBD servers, with safe creation and cleanup.
 //!
-//! Used by the servers of front ends (vhost-blk, nbd). Invariants: only a socket that nobody
-//! listens on is replaced, never a file and never a live socket; at the end only the socket that
-//! was made here is removed, not one that somebody put in its place.
+//! Invariants: only a stale socket is replaced, never a file or a live socket. Cleanup removes only
+//! our own socket, not one that has taken its place.
 //!
-//! A server that takes a volume from another client makes its socket first and listens last:
+//! A server that takes a volume from another client creates its socket first and listens last:
 //!
 //! ```text
-//!   reserve: path, mode and group are settled      take the volume      listen: clients can connect
+//!   reserve: path, mode and group are settled    take the volume    listen: clients can connect
 //! ```
 
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
@@ -31,7 +30,7 @@ pub enum SocketError {
     PathTooLong {
         /// The path.
         path: PathBuf,
-        /// Its bytes.
+        /// Its length in bytes.
         len: usize,
     },
     /// The directory does not exist or is not a directory.
@@ -55,7 +54,7 @@ pub enum SocketError {
     /// A system call failed.
     #[error("{verb} {path}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         verb: &'static str,
         /// The path.
         path: PathBuf,
@@ -68,7 +67,7 @@ pub enum SocketError {
 /// Connections that wait to be accepted, as in the standard library.
 const BACKLOG: i32 = 128;
 
-/// A socket that has its path, and that nobody can connect to yet.
+/// A socket that is bound to its path but not yet listening.
 #[derive(Debug)]
 pub struct ReservedSocket {
     socket: BoundSocket,
@@ -77,9 +76,6 @@ pub struct ReservedSocket {
 
 impl ReservedSocket {
     /// Makes the socket at `path`.
-    ///
-    /// # Errors
-    /// See [`SocketError`].
     pub fn make(path: &Path) -> Result<Self, SocketError> {
         let io_error = |verb| move |source| SocketError::Io { verb, path: path.to_owned(), source };
         check_path(path)?;
@@ -102,11 +98,11 @@ impl ReservedSocket {
         Ok(Self { socket: BoundSocket::adopt(path)?, fd })
     }
 
-    /// Lets clients connect.
+    /// Starts listening.
     ///
     /// # Errors
-    /// Somebody took the path meanwhile ([`SocketError::InUse`]): a socket that does not listen
-    /// looks like a dead one's.
+    /// [`SocketError::InUse`] if another process has replaced the socket, which looks stale until
+    /// it listens.
     pub fn listen(self) -> Result<(BoundSocket, UnixListener), SocketError> {
         let path = self.socket.path.clone();
         let failed = |errno: rustix::io::Errno| SocketError::Io {
@@ -132,10 +128,7 @@ pub struct BoundSocket {
 }
 
 impl BoundSocket {
-    /// Listens at `path`, with the permission bits `mode` if given, else as the umask has it.
-    ///
-    /// # Errors
-    /// See [`SocketError`].
+    /// Listens at `path`. The permission bits are `mode` if given, or else follow the umask.
     pub fn bind(path: &Path, mode: Option<u32>) -> Result<(Self, UnixListener), SocketError> {
         let reserved = ReservedSocket::make(path)?;
         if let Some(mode) = mode {
@@ -149,21 +142,15 @@ impl BoundSocket {
         reserved.listen()
     }
 
-    /// Whether [`BoundSocket::bind`] would find fault with the path or with what is there; changes
-    /// nothing. Whether the folder may be written to is not looked at.
-    ///
-    /// # Errors
-    /// See [`SocketError`].
+    /// Runs the path checks of [`BoundSocket::bind`] without changing anything. Does not check that
+    /// the directory is writable.
     pub fn check(path: &Path) -> Result<(), SocketError> {
         check_path(path)?;
         has_stale(path).map(drop)
     }
 
-    /// The socket of another process at `path`, whose listener was given to this one: from now on
-    /// it is removed here.
-    ///
-    /// # Errors
-    /// [`SocketError`]: there is none.
+    /// Takes ownership of the existing socket at `path`, e.g. after another process handed over its
+    /// listener. Dropping the result removes the socket.
     pub fn adopt(path: &Path) -> Result<Self, SocketError> {
         let metadata = fs::symlink_metadata(path);
         let metadata = metadata.map_err(|source| SocketError::Io {
@@ -177,9 +164,9 @@ impl BoundSocket {
         Ok(Self { path: path.to_owned(), device: metadata.dev(), inode: metadata.ino() })
     }
 
-    /// The listener was given to another process, which removes the socket: it stays.
+    /// Leaves the socket in place for the process that took over the listener.
     pub fn leave(mut self) {
-        // No socket has this number, so the drop finds another one's.
+        // No socket has inode 0, so `drop` does not recognise the socket as ours.
         self.inode = 0;
     }
 
@@ -212,7 +199,7 @@ fn check_path(path: &Path) -> Result<(), SocketError> {
     }
 }
 
-/// Whether a socket is there that nobody listens on; anything else that is there is the error.
+/// Whether `path` is a stale socket. A live socket or any other file is an error.
 fn has_stale(path: &Path) -> Result<bool, SocketError> {
     let metadata = match fs::symlink_metadata(path) {
         Ok(metadata) => metadata,

@@ -1,9 +1,8 @@
-//! The backup on which the next one is built: what did not change since is referred to without
-//! being read.
+//! The base of an incremental backup: `export.rs` reuses its unchanged blocks without reading them.
 //!
-//! Called by `export.rs`. Invariants: a base is one of the run's bases, so its blocks are protected
-//! and it was found whole; it is of a moment of the same cluster that the snapshot can be compared
-//! with; what cannot be told is read. Absent: finding out what changed, which is the device's.
+//! Invariants: the base is one of the run's bases, so it is intact and its blocks are protected. It
+//! comes from the same cluster, at a moment that the snapshot can be compared with. When in doubt,
+//! the export reads the block. The device, not this module, determines what changed.
 
 use crate::error::{RepoError, RepoErrorKind};
 use crate::index::Index;
@@ -12,7 +11,7 @@ use crate::repository::Repository;
 use ogee_client::Moment;
 use std::cmp::Reverse;
 
-/// A backup whose references may be kept, and its moment.
+/// A backup whose block references may be reused, and its moment.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Base<'a> {
     index: &'a Index,
@@ -20,8 +19,8 @@ pub(crate) struct Base<'a> {
 }
 
 impl<'a> Base<'a> {
-    /// The nearest to what is backed up: of the nearest layer that `moments` names, the newest not
-    /// behind it.
+    /// Picks the closest base: in the nearest layer of `moments`, the newest backup that is not
+    /// newer than that layer's moment.
     pub(crate) fn choose(bases: &'a [Index], cluster: &str, moments: &[Moment]) -> Option<Self> {
         let of_cluster = bases.iter().filter(|index| index.cluster == cluster);
         let ranked = of_cluster.filter_map(|index| {
@@ -33,11 +32,8 @@ impl<'a> Base<'a> {
         ranked.max_by_key(|(rank, _)| *rank).map(|(_, base)| base)
     }
 
-    /// Its blocks in a leaf, as far as they are as long as those of the new backup; none if it
-    /// cannot be read.
-    ///
-    /// # Errors
-    /// The repository does not answer.
+    /// Returns the base's blocks in a leaf, up to the first whose length differs in the new backup.
+    /// A damaged leaf yields no blocks.
     pub(crate) async fn leaf(
         &self,
         repo: &Repository,
@@ -52,7 +48,7 @@ impl<'a> Base<'a> {
             }
             blocks => blocks?,
         };
-        // The last block of a volume that has grown was shorter.
+        // If the volume has grown, the base's last block may be shorter.
         let first = crate::export::first_block(leaf);
         let same = (first..)
             .take(blocks.len())

@@ -1,12 +1,11 @@
-//! Compares what a device reads with a backup: whether a volume that was made of the backup is it.
+//! Compares a device with a backup. The restore drill uses this to check a restored volume.
 //!
-//! Called by the drill. Invariants: each block that is compared is held against the address by
-//! which the backup knows it, and the addresses against the backup's Merkle root, so no list of
-//! blocks is taken on trust; what the backup has as zeros must read as zeros. It ends at the first
-//! difference.
+//! Invariants: each compared block is checked against its content address, and the addresses
+//! against the Merkle root, so no leaf is trusted blindly. Zeros in the backup must read as zeros.
+//! The comparison stops at the first difference.
 
 use crate::error::{RepoError, TransferError};
-use crate::export::{Content, contents, first_block, leaf_bytes};
+use crate::export::{BlockState, contents, first_block, leaf_bytes};
 use crate::index::{Index, Merkle};
 use crate::layout::BlockRef;
 use crate::repository::Repository;
@@ -15,21 +14,21 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_client::{BlockDevice, ExtentWalk};
 use ogee_common::limits::BACKUP_BLOCKS_PARALLEL;
 
-/// What was compared.
+/// The result of [`compare`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CompareReport {
     /// Bytes that hold data in the backup and were read.
     pub data_bytes: u64,
-    /// The first byte of the first block that differs, if one does.
+    /// Byte offset of the first block that differs, if any.
     pub differs_at: Option<u64>,
 }
 
-/// Reads the device as far as the backup goes, or every `sample`th block of it (1 is all).
-/// `progress` is told of bytes that are done.
+/// Compares every `sample`th block (1 means all) up to the backup's size. Calls `progress` with the
+/// number of newly completed bytes.
 ///
 /// # Errors
-/// The device cannot be read, or the backup's lists of blocks are missing or damaged. A difference
-/// is no error: it is in the report.
+/// The device cannot be read, or the backup's leaves are missing or damaged. A difference is not an
+/// error: it is in the report.
 pub async fn compare<D: BlockDevice>(
     repo: &Repository,
     index: &Index,
@@ -49,10 +48,10 @@ pub async fn compare<D: BlockDevice>(
                 progress(leaf_bytes(index, leaf));
                 continue;
             }
-            None => vec![Content::default(); blocks.len()],
+            None => vec![BlockState::default(); blocks.len()],
         };
         let numbered = (first_block(leaf)..).zip(blocks.iter().copied()).zip(held);
-        // Where neither has anything, nothing is read.
+        // Skip blocks that are empty on both sides.
         let chosen = numbered
             .filter(|((i, block), held)| i % sample == 0 && (held.has_data || !block.is_zeros()));
         let read = |((i, block), _)| async move {

@@ -1,13 +1,13 @@
-//! A repository in a local directory: an object is a file.
+//! A repository in a local directory, with one file per object.
 //!
-//! An object is written to a file in `tmp/` and then linked under its name (which fails if the name
-//! exists) or renamed over it. Invariants: no object is seen half-written by a process; single
-//! objects are flushed when they are replaced, and all of them by [`DirBackend::settle`], so that
-//! an index is durable after what it refers to. A block that was created but not settled may be
-//! torn by a power cut: no published index refers to it. What is not there is told to be missing
-//! only if the repository's description is there: a folder that is not mounted looks empty. Nothing
-//! is made durable in a folder whose disk should be mounted and is not. All file work is done on
-//! threads that may block.
+//! An object is written to `tmp/`, then hard-linked to its name (which fails if the name exists) or
+//! renamed over it. File IO runs on blocking threads. Invariants:
+//! - No process sees a half-written object.
+//! - `replace` flushes one object and [`DirBackend::settle`] flushes all, so an index becomes
+//!   durable after its blocks. A power cut may tear an unsettled block, but no published index
+//!   refers to one.
+//! - An unmounted directory looks empty, so an object counts as missing only if the repository's
+//!   description exists. Nothing is made durable while the expected disk is not mounted.
 
 use crate::error::{RepoError, RepoErrorKind};
 use crate::layout::REPOSITORY;
@@ -20,14 +20,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// Where files are written before they have their name.
+/// Directory for files that are still being written.
 const TEMPORARY: &str = "tmp";
 
-/// Only for measurements: milliseconds that each read of an object takes longer, as if it lay
-/// behind a network.
+/// For benchmarks only: milliseconds added to each object read, to simulate a network.
 const DELAY: &str = "OGEE_TEST_REPO_DELAY_MS";
 
-/// A local directory.
 #[derive(Debug, Clone)]
 pub(crate) struct DirBackend {
     root: Arc<PathBuf>,
@@ -48,7 +46,7 @@ impl DirBackend {
         format!("file://{}", self.root.display())
     }
 
-    /// Why the folder is not to be used now, if its disk is missing.
+    /// Returns an error if the directory's disk is not mounted.
     pub(crate) fn unmounted(&self) -> Option<RepoError> {
         let point = self.mounts.missing(&self.root)?;
         let why = "by /etc/fstab a disk belongs there, and none is mounted; mount it first";
@@ -76,13 +74,13 @@ impl DirBackend {
         self.work(move |root| {
             let (path, temporary) = write_temporary(root, &key, &object)?;
             if key == REPOSITORY {
-                // Half of it after a power cut could neither be opened nor made again.
+                // After a power cut, a torn description could be neither opened nor recreated.
                 File::open(&temporary)
                     .and_then(|file| file.sync_all())
                     .map_err(|e| RepoError::file("write", &key, e))?;
             }
             let linked = fs::hard_link(&temporary, &path);
-            // What cannot be deleted here is swept later.
+            // If this fails, a later sweep deletes the file.
             let _ = fs::remove_file(&temporary);
             match linked {
                 Ok(()) => Ok(true),
@@ -162,15 +160,15 @@ impl DirBackend {
                 let failed = |e| RepoError::file("list", folder.clone(), e);
                 let entries = match look(root, "list", &folder, || fs::read_dir(root.join(&folder)))
                 {
-                    // Nothing was written there yet. Folders below it do not go: nobody deletes
-                    // them.
+                    // The prefix has no objects yet. Subdirectories are never deleted, so a missing
+                    // one is an error.
                     Err(e) if e.kind == RepoErrorKind::NotFound && folder == prefix => continue,
                     entries => entries?,
                 };
                 for entry in entries {
                     let entry = entry.map_err(failed)?;
                     let name = entry.file_name();
-                    // What has a name that is no text is not ours.
+                    // Our file names are always UTF-8.
                     let Some(name) = name.to_str() else { continue };
                     if entry.file_type().map_err(failed)?.is_dir() {
                         folders.push(format!("{folder}{name}/"));
@@ -199,7 +197,7 @@ impl DirBackend {
         self.work(move |root| {
             let mut swept = 0;
             for name in names {
-                // Gone meanwhile: its writer lives.
+                // The file is gone: its writer has finished.
                 let Ok(modified) = fs::metadata(root.join(&name)).and_then(|m| m.modified()) else {
                     continue;
                 };
@@ -214,8 +212,7 @@ impl DirBackend {
     }
 }
 
-/// An object could not get its name. Some file systems have no hard links: link(2) tells it by
-/// EPERM or EOPNOTSUPP.
+/// Converts a link(2) failure. EPERM or EOPNOTSUPP means that the file system has no hard links.
 fn not_linked(key: String, error: io::Error) -> RepoError {
     if matches!(Errno::from_io_error(&error), Some(Errno::PERM | Errno::OPNOTSUPP)) {
         let why = "the file system has no hard links, which a repository needs; \
@@ -225,8 +222,8 @@ fn not_linked(key: String, error: io::Error) -> RepoError {
     RepoError::file("write", key, error)
 }
 
-/// Looks at what may be missing. It is, if the repository's description is there, and it is still
-/// missing afterwards.
+/// Accesses a path that may be missing. Reports `NotFound` only if the repository's description
+/// exists and a second attempt also finds nothing.
 fn look<T>(
     root: &Path,
     verb: &'static str,
@@ -243,7 +240,7 @@ fn look<T>(
     }
 }
 
-/// Fails unless the repository's description is there.
+/// Fails unless the repository's description exists.
 fn is_there(root: &Path, verb: &'static str, key: &str) -> Result<(), RepoError> {
     if root.join(REPOSITORY).try_exists().map_err(|e| RepoError::file(verb, key, e))? {
         return Ok(());
@@ -252,8 +249,8 @@ fn is_there(root: &Path, verb: &'static str, key: &str) -> Result<(), RepoError>
     Err(RepoError::new(RepoErrorKind::NoStorage, verb, key, why))
 }
 
-/// Writes the object to a temporary file; its path to be and where it is. Not into the folder below
-/// a mount that went: nobody would find it again.
+/// Writes the object to a temporary file and returns its final and temporary paths. Refuses to
+/// write under a bare mount point, where the next mount would hide the object.
 fn write_temporary(root: &Path, key: &str, object: &[u8]) -> Result<(PathBuf, PathBuf), RepoError> {
     if key != REPOSITORY {
         is_there(root, "write", key)?;

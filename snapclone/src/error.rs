@@ -1,36 +1,34 @@
-//! What can go wrong with a repository. Every error names the object and what was being done with
-//! it.
+//! Repository errors. Each names the object and the operation that failed.
 
 use std::error::Error;
 
-/// What a caller can act on.
+/// The class of a [`RepoError`], for callers to act on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RepoErrorKind {
     /// There is no such backup or object.
     NotFound,
-    /// There is no repository at the place: none was made, or the disk that has it is not mounted.
+    /// The location has no repository: none was created, or its disk is not mounted.
     NoRepository,
-    /// A repository is to be made where there is one.
+    /// The location already has a repository.
     RepositoryExists,
-    /// The storage does not refuse to create an object that exists. All safety of backups rests on
-    /// that, so nothing is written to it. Reading is safe.
+    /// The storage does not support create-if-absent. Backup safety depends on it, so writes are
+    /// refused. Reading is safe.
     NoCreateIfAbsent,
-    /// What the repository lies in is not there: the bucket, or the folder, which may not be
-    /// mounted. That says nothing about its objects.
+    /// The bucket or directory is missing, perhaps not mounted. The objects may still exist.
     NoStorage,
-    /// The object's bytes are not what was written: cut short, changed, or of another object.
+    /// The object is truncated, modified, or has another object's content.
     Corrupt,
-    /// The storage refuses: credentials, permissions.
+    /// The storage denies access because of credentials or permissions.
     Denied,
-    /// The storage does not answer, or not in time, after all retries.
+    /// The storage is unreachable or times out, after all retries.
     Unavailable,
     /// The storage is full.
     NoSpace,
-    /// A key file is missing, not a key, or not the repository's.
+    /// The key file is missing, malformed, or does not match the repository.
     WrongKey,
-    /// The place, an option or the repository's format is not one this program can use.
+    /// The location, an option or the repository's format is invalid or not supported.
     Unusable,
-    /// The run was given up by garbage collection, or its base went; nothing was published.
+    /// Garbage collection abandoned the run or removal, or the backup is being removed.
     Abandoned,
     /// A limit of this program is exceeded.
     Limit,
@@ -42,21 +40,20 @@ pub enum RepoErrorKind {
 #[derive(Debug, thiserror::Error)]
 #[error("{verb} {object}: {why}")]
 pub struct RepoError {
-    /// What a caller can act on.
+    /// The class of the error.
     pub kind: RepoErrorKind,
-    /// What was being done: `read`, `write`, `list`, `open`, ...
+    /// The operation: `read`, `write`, `list`, `open`, ...
     pub verb: &'static str,
-    /// Which object, as a key within the repository, or the repository's place.
+    /// The object's key, or the repository's location.
     pub object: String,
     /// What is wrong, and what to do if that is known.
     pub why: &'static str,
-    /// What lay below.
+    /// The underlying error.
     #[source]
     pub source: Option<Box<dyn Error + Send + Sync>>,
 }
 
 impl RepoError {
-    /// An error that starts here.
     pub(crate) fn new(
         kind: RepoErrorKind,
         verb: &'static str,
@@ -66,12 +63,11 @@ impl RepoError {
         Self { kind, verb, object: object.into(), why, source: None }
     }
 
-    /// An object whose bytes are not what was written.
     pub(crate) fn corrupt(object: &str, why: &'static str) -> Self {
         Self::new(RepoErrorKind::Corrupt, "read", object, why)
     }
 
-    /// Adds what lay below.
+    /// Attaches the underlying error.
     pub(crate) fn because(mut self, source: impl Error + Send + Sync + 'static) -> Self {
         self.source = Some(Box::new(source));
         self
@@ -107,7 +103,7 @@ pub enum TransferError {
     /// The volume failed.
     #[error(transparent)]
     Volume(#[from] ogee_client::IoError),
-    /// Whoever guards the run does not want it to go on; nothing was published by it.
+    /// The run's guard stopped the run before it published.
     #[error("the backup was left to another run")]
     Withdrawn,
 }

@@ -1,9 +1,9 @@
-//! Makes a backup of a device that does not change: a snapshot opened for reading.
+//! Backs up an immutable device: a snapshot opened for reading.
 //!
-//! The device says what it holds, page by page. A block without data is not read; nor is one of
-//! which no page changed since the base (`base.rs`): its reference is kept. Invariants: the index
-//! is published after every block it refers to is stored; what the device does not know is read.
-//! Memory is bounded by the blocks in flight, two leaves, and the known blocks.
+//! The device reports which pages hold data and which changed since the base (`base.rs`). The
+//! export skips empty blocks and reuses the references of unchanged ones. Invariants: the index is
+//! published after all its blocks are stored; a block of unknown state is read. Memory is bounded
+//! by the blocks in flight, two leaves, and the deduplication table.
 
 use crate::base::Base;
 use crate::error::{RepoError, RepoErrorKind, TransferError};
@@ -21,7 +21,7 @@ use ogee_common::limits::{BACKUP_BLOCKS_PARALLEL, BACKUP_LEAF_BLOCKS};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// What a backup is of.
+/// The volume snapshot to back up.
 #[derive(Debug, Clone)]
 pub struct Source {
     /// The cluster's identity, hexadecimal.
@@ -34,47 +34,45 @@ pub struct Source {
     pub snapshot: String,
     /// When the snapshot was taken, milliseconds since 1970.
     pub snapshot_unix_ms: u64,
-    /// Its moment, then those of what it stands on, nearest first. Empty: not known; then
-    /// everything that holds data is read, and the next backup cannot be built on this one.
+    /// The snapshot's moment, then those of its ancestors, nearest first. If empty (unknown), all
+    /// data is read, and the next backup cannot use this one as its base.
     pub moments: Vec<Moment>,
-    /// Build on no other backup: read everything that holds data.
+    /// Read all data instead of building on an earlier backup.
     pub full: bool,
 }
 
-/// What was done.
+/// The result of [`export`].
 #[derive(Debug, Clone)]
 pub struct ExportReport {
     /// The index that was published.
     pub index: Index,
     /// Blocks that were stored, leaves included.
     pub new_blocks: u64,
-    /// Bytes read of the device.
+    /// Bytes read from the device.
     pub read_bytes: u64,
-    /// Bytes of blocks that were taken over from the base without being read.
+    /// Bytes reused from the base without being read.
     pub kept_bytes: u64,
 }
 
-/// What was done to the device.
 #[derive(Debug, Default)]
-struct Done {
+struct ExportCounters {
     read_bytes: AtomicU64,
     kept_bytes: AtomicU64,
 }
 
-/// What the device says of a block.
+/// What the device's extents say about one block.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Content {
-    /// Whether it holds anything.
+pub(crate) struct BlockState {
+    /// Whether any page holds data.
     pub has_data: bool,
     changed: bool,
 }
 
-/// Copies the whole device into the repository as one backup. `progress` is told of bytes that are
-/// done.
+/// Copies the whole device into the repository as one backup. Calls `progress` with the number of
+/// newly completed bytes.
 ///
 /// # Errors
-/// The device cannot be read or the repository not written; then no backup is made, and the next
-/// one goes on from there.
+/// If the device or the repository fails, no backup is made. The next one reuses the stored blocks.
 pub async fn export<D: BlockDevice>(
     repo: &Repository,
     device: &D,
@@ -85,10 +83,7 @@ pub async fn export<D: BlockDevice>(
     Box::pin(export_guarded(repo, device, source, (throttle, &Unguarded), progress)).await
 }
 
-/// As [`export`], with somebody who is asked before the run shows.
-///
-/// # Errors
-/// The same, and what the guard says.
+/// Like [`export`], but `guard` can stop the run after it opens and before it publishes.
 pub async fn export_guarded<D: BlockDevice>(
     repo: &Repository,
     device: &D,
@@ -121,7 +116,7 @@ pub async fn export_guarded<D: BlockDevice>(
     };
     let bases: &[Index] = if source.full { &[] } else { &run.bases };
     let base = Base::choose(bases, &index.cluster, &source.moments);
-    let (mut merkle, done) = (Merkle::new(&repo.sealer), Done::default());
+    let (mut merkle, done) = (Merkle::new(&repo.sealer), ExportCounters::default());
     let leaves = index.blocks().div_ceil(BACKUP_LEAF_BLOCKS as u64);
     let mut walk = ExtentWalk::new(device, base.map(|base| base.moment));
     for leaf in 0..leaves {
@@ -169,27 +164,27 @@ fn data_bytes(index: &Index, leaf: usize, blocks: &[BlockRef]) -> u64 {
     numbered.filter(|(_, b)| !b.is_zeros()).map(|(i, _)| u64::from(index.block_len(i))).sum()
 }
 
-/// Bytes of the volume that a leaf lists.
+/// Bytes of the volume that a leaf covers.
 pub(crate) fn leaf_bytes(index: &Index, leaf: usize) -> u64 {
     let start = first_block(leaf) * u64::from(index.block_bytes);
     let blocks = index.leaf_len(leaf) as u64;
     index.size_bytes.saturating_sub(start).min(blocks * u64::from(index.block_bytes))
 }
 
-/// What the device says of the blocks of a leaf; `None` if it holds nothing there. The walk stands
-/// at the start of the leaf.
+/// Returns the state of each block of a leaf, or `None` if the device has no data there. `walk`
+/// must be at the start of the leaf.
 pub(crate) async fn contents<D: BlockDevice>(
     walk: &mut ExtentWalk<D>,
     index: &Index,
     leaf: usize,
-) -> Result<Option<Vec<Content>>, IoError> {
+) -> Result<Option<Vec<BlockState>>, IoError> {
     let block = u64::from(index.block_bytes);
     let (start, len) = (first_block(leaf) * block, leaf_bytes(index, leaf));
     let end = start + len;
     if walk.skip_empty(len, end).await? == len {
         return Ok(None);
     }
-    let mut held = vec![Content::default(); index.leaf_len(leaf)];
+    let mut held = vec![BlockState::default(); index.leaf_len(leaf)];
     while let Some(extent) = walk.next(end).await? {
         let stop = walk.position() - start;
         for i in (stop - extent.len) / block..=(stop - 1) / block {
@@ -202,13 +197,13 @@ pub(crate) async fn contents<D: BlockDevice>(
     Ok(Some(held))
 }
 
-/// What is known of each block without reading it.
-fn plan(held: &[Content], kept: &[BlockRef]) -> Vec<Option<BlockRef>> {
+/// Returns each block's reference, or `None` if the block must be read.
+fn plan(held: &[BlockState], kept: &[BlockRef]) -> Vec<Option<BlockRef>> {
     let of_base = kept.iter().copied().map(Some).chain(std::iter::repeat(None));
-    let decide = |(content, base): (&Content, Option<BlockRef>)| match content {
-        Content { has_data: false, .. } => Some(BlockRef::ZEROS),
-        Content { changed: false, .. } => base,
-        Content { .. } => None,
+    let decide = |(content, base): (&BlockState, Option<BlockRef>)| match content {
+        BlockState { has_data: false, .. } => Some(BlockRef::ZEROS),
+        BlockState { changed: false, .. } => base,
+        BlockState { .. } => None,
     };
     held.iter().zip(of_base).map(decide).collect()
 }
@@ -218,7 +213,7 @@ async fn export_leaf<D: BlockDevice>(
     device: &D,
     (index, leaf): (&Index, usize),
     plan: Vec<Option<BlockRef>>,
-    (throttle, progress, done): (&Throttle, &(impl Fn(u64) + Sync), &Done),
+    (throttle, progress, done): (&Throttle, &(impl Fn(u64) + Sync), &ExportCounters),
 ) -> Result<Vec<BlockRef>, TransferError> {
     let copy = |(i, known): (u64, Option<BlockRef>)| async move {
         let len = index.block_len(i);

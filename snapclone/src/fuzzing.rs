@@ -1,16 +1,14 @@
-//! Decoders of this crate over hostile bytes, for the fuzz targets of `vm-tests`
-//! (`vm-tests/src/fuzz`). Each function panics when a promise of a decoder is broken. Not an
-//! interface.
+//! Runs this crate's decoders on untrusted bytes, for the fuzz targets in `vm-tests/src/fuzz`. Each
+//! function panics if a decoder violates its contract. Not a public API.
 
 use crate::index::{leaf_content, open_index, parse_leaf, seal_index};
 use crate::profile::BootProfile;
 use crate::seal::Sealer;
 
-/// Content of an object that may be opened here.
+/// Maximum content size of an object, in bytes.
 const CONTENT_MAX: usize = 1 << 16;
 
-/// Objects of a backup repository: sealed objects as they come, and indexes and leaves with a right
-/// seal around them.
+/// Decodes `data` as a sealed object, a correctly sealed index, a boot profile and a leaf.
 pub fn backup_objects(data: &[u8]) {
     let sealer = Sealer::default();
     if let Ok(content) = sealer.open("name", data, CONTENT_MAX) {

@@ -1,16 +1,15 @@
-//! Deletes what nothing refers to: blocks of removed backups and of runs that died.
+//! Garbage collection: deletes unreferenced blocks of removed backups and dead runs.
 //!
-//! Safe beside running backups, other collections, and a crash or a pause anywhere; the argument,
-//! step by step, is in `docs/internals/formats/backup.md`. Invariants: nothing is deleted unless
-//! all backups that show could be read; the order of the steps in [`collect`]; what the storage
-//! named once and does not find again must have left what explains it, else the storage is not
-//! believed.
+//! It may run concurrently with backups and other collections, and may crash or pause at any point;
+//! `docs/internals/formats/backup.md` explains why. Invariants: no block is deleted unless all
+//! visible backups were readable. The steps in [`collect`] keep their order. If a listed object
+//! disappears and no other object explains why, the collection distrusts the storage and stops.
 
 use crate::error::{RepoError, RepoErrorKind};
 use crate::index::{IndexKey, seal_index};
 use crate::layout::{BLOCKS, BlockRef, INDEXES, RUNS, parse_run_record, profile_key, run_record};
 use crate::removal;
-use crate::repository::{Published, Repository};
+use crate::repository::{IndexSlot, Repository};
 use crate::run::{RunRecord, read_record};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_common::clock;
@@ -18,49 +17,47 @@ use ogee_common::limits::BACKUP_DELETES_PARALLEL;
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
-/// What was done.
+/// The result of [`collect`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GcReport {
-    /// Runs that were given up.
+    /// Runs abandoned.
     pub runs_given_up: u64,
-    /// Removals that were given up.
+    /// Removals abandoned.
     pub removals_given_up: u64,
     /// Backups whose index was deleted.
     pub backups: u64,
     /// Blocks deleted.
     pub blocks: u64,
-    /// Blocks that stay.
+    /// Blocks kept.
     pub kept_blocks: u64,
-    /// Files of dead writers deleted.
+    /// Temporary files deleted.
     pub temporary: u64,
 }
 
-/// Collects garbage. Runs that did not say for `abandon_after` that they live are given up: should
-/// one live after all, it fails when it publishes.
+/// Collects garbage. Abandons runs without a heartbeat for `abandon_after`; if such a run is still
+/// alive, it fails when it publishes.
 ///
 /// # Errors
-/// The repository fails, or a backup is damaged: then nothing of a live backup was deleted. It can
-/// be run again.
+/// The repository fails, or a backup is damaged. Live backups are untouched, and a retry is safe.
 pub async fn collect(repo: &Repository, abandon_after: Duration) -> Result<GcReport, RepoError> {
     let mut report = GcReport::default();
     let backend = &repo.backend;
     backend.is_fit().await?;
-    // 0. Removals whose remover died.
+    // 0. Resolve removals whose process died.
     report.removals_given_up = removal::give_up(repo, abandon_after).await?;
-    // 1. Marks, before runs are looked at.
+    // 1. List removal marks before looking at runs.
     let removed: HashSet<IndexKey> = repo.removed_keys().await?.into_iter().collect();
-    // 2. Runs that died can never publish afterwards.
+    // 2. Abandon dead runs, so that they can never publish.
     let runs = give_up(repo, abandon_after, &mut report).await?;
-    // 3. Candidates, before open runs are looked at: a run that starts later has no block among
-    //    them.
+    // 3. List candidates before open runs, so that none belongs to a run that starts later.
     let candidates = backend.list(BLOCKS, BlockRef::parse).await?;
-    // 4. Open runs protect themselves, their bases and whom they adopted.
+    // 4. An open run protects itself, its bases and the runs it adopted.
     let (open, over) = open_or_over(repo, runs).await?;
     let protected: HashSet<u64> =
         open.iter().flat_map(|(run, r)| r.adopted.iter().chain([run]).copied()).collect();
     let bases: HashSet<&IndexKey> = open.iter().flat_map(|(_, r)| &r.bases).collect();
-    // 5. Indexes, after the runs: whoever is not open any more has published. Twice, because blocks
-    //    of one that a listing lacks would be garbage.
+    // 5. List indexes after runs: a run that is no longer open has published. List twice, because
+    //    the blocks of an index that a listing misses would count as garbage.
     let is_dead = |key: &IndexKey| removed.contains(key) && !bases.contains(key);
     let (mut indexes, mut live) = (HashSet::new(), HashSet::new());
     for _ in 0..2 {
@@ -74,7 +71,7 @@ pub async fn collect(repo: &Repository, abandon_after: Duration) -> Result<GcRep
     if let Some(run) = over.iter().find(|run| !published.contains(*run)) {
         return Err(lost(run_record(*run)));
     }
-    // 6. The indexes first, so that no index refers to a block that is gone; the marks last.
+    // 6. Delete indexes first, so that none refers to a deleted block. Delete the marks last.
     for key in removed.iter().filter(|key| is_dead(key)) {
         backend.delete(&profile_key(key.run)).await?;
         if indexes.contains(key) {
@@ -107,7 +104,7 @@ async fn delete_all(
         .await
 }
 
-/// Makes it impossible for dead runs to publish, then forgets them. All runs that had a record.
+/// Stops dead runs from publishing, then deletes their records. Returns all runs that had a record.
 async fn give_up(
     repo: &Repository,
     abandon_after: Duration,
@@ -122,8 +119,8 @@ async fn give_up(
             continue;
         }
         let key = record.target.key();
-        // If it exists, the run has published and died before it could delete its record, or was
-        // given up before.
+        // If the key exists, the run published and died before deleting its record, or it was
+        // already abandoned.
         report.runs_given_up +=
             u64::from(repo.backend.create(&key, seal_index(&repo.sealer, &key, None)).await?);
         repo.backend.settle().await?;
@@ -132,7 +129,7 @@ async fn give_up(
     Ok(runs)
 }
 
-/// Of these runs and those that a new listing names: the open ones, and those that are over.
+/// Lists the runs again, adds them to `runs`, and splits them into open and finished ones.
 async fn open_or_over(
     repo: &Repository,
     mut runs: BTreeSet<u64>,
@@ -148,24 +145,24 @@ async fn open_or_over(
     Ok((open, over))
 }
 
-/// Notes everything that an index refers to.
+/// Adds all leaves and blocks of an index to `live`.
 async fn mark(
     repo: &Repository,
     key: &IndexKey,
     live: &mut HashSet<BlockRef>,
 ) -> Result<(), RepoError> {
     let index = match repo.published(key).await? {
-        Published::Index(index) => index,
-        Published::GivenUp => return Ok(()),
-        // Removed a moment ago, and another collection is at it.
-        Published::Gone if repo.backend.exists(&key.removed_key()).await? => return Ok(()),
-        Published::Gone => return Err(lost(key.key())),
+        IndexSlot::Index(index) => index,
+        IndexSlot::GivenUp => return Ok(()),
+        // The backup was just removed, and another collection is deleting it.
+        IndexSlot::Gone if repo.backend.exists(&key.removed_key()).await? => return Ok(()),
+        IndexSlot::Gone => return Err(lost(key.key())),
     };
     live.extend(index.leaf_refs().flatten().filter(|b| !b.is_zeros()));
     repo.each_leaf(&index, |blocks| live.extend(blocks.iter().filter(|b| !b.is_zeros()))).await
 }
 
-/// The storage has named an object and does not find it, nor what should be there in its place.
+/// The error for a listed object that disappeared without an explanation.
 fn lost(object: String) -> RepoError {
     let why = "it was there a moment ago; no block was deleted. If another collection ran, start again; else look after the storage: ogee backup verify";
     RepoError::new(RepoErrorKind::Unavailable, "collect", object, why)

@@ -1,8 +1,8 @@
-//! The index of a backup: what it is a backup of, its leaves, and the Merkle root over its content.
+//! The index of a backup: its source, its leaves, and the Merkle root of its content. No IO.
 //!
-//! A leaf lists [`BACKUP_LEAF_BLOCKS`] blocks (40 bytes each: run, address) and is stored as a
-//! block itself. Invariant: the root depends on the volume's size and content (and the repository's
-//! key) and on nothing else, so equal content has equal roots wherever its blocks are. Pure.
+//! A leaf lists [`BACKUP_LEAF_BLOCKS`] blocks (40 bytes each: run, address) and is itself stored as
+//! a block. Invariant: the root depends only on the volume's size and content and on the
+//! repository's key, so equal content has equal roots wherever its blocks are stored.
 
 use crate::error::RepoError;
 use crate::layout::{Address, BlockRef, INDEXES, REMOVED, hex, parse_run, unhex};
@@ -34,7 +34,7 @@ impl std::fmt::Display for BackupId {
 pub(crate) struct IndexKey {
     /// The volume's identity: cluster and number.
     pub volume: String,
-    /// Counts the backups of the volume; of two with the same one neither is newer.
+    /// Counts the volume's backups. Two backups with the same generation are unordered.
     pub generation: u64,
     /// The run that made it.
     pub run: u64,
@@ -45,17 +45,17 @@ impl IndexKey {
         format!("{}/{:016x}-{:016x}", self.volume, self.generation, self.run)
     }
 
-    /// Its name.
+    /// The object key of the index.
     pub(crate) fn key(&self) -> String {
         format!("{INDEXES}{}", self.tail())
     }
 
-    /// The name of the mark that it is removed.
+    /// The object key of its removal mark.
     pub(crate) fn removed_key(&self) -> String {
         format!("{REMOVED}{}", self.tail())
     }
 
-    /// From the name of an index, or of a mark.
+    /// Parses the key of an index or a removal mark.
     pub(crate) fn parse(prefix: &str, key: &str) -> Option<Self> {
         let (volume, rest) = key.strip_prefix(prefix)?.split_once('/')?;
         let (generation, run) = rest.split_once('-')?;
@@ -67,7 +67,7 @@ impl IndexKey {
     }
 }
 
-/// What a backup is of and where its content lies.
+/// Describes a backup's source and where its content is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Index {
     /// Version of this format.
@@ -86,10 +86,10 @@ pub struct Index {
     pub snapshot: String,
     /// When the snapshot was taken, milliseconds since 1970.
     pub snapshot_unix_ms: u64,
-    /// The layer that the snapshot is of; 0, also in indexes of older programs: not known.
+    /// The snapshot's layer; 0 if unknown, as in indexes written by older versions.
     #[serde(default)]
     pub layer: u64,
-    /// The newest seq of the layer that it shows.
+    /// The newest seq of the layer that the snapshot includes.
     #[serde(default)]
     pub seq: u64,
     /// When the backup was complete, milliseconds since 1970.
@@ -106,7 +106,7 @@ pub struct Index {
     pub stored_bytes: u64,
     /// Merkle root over the content, hexadecimal.
     pub root: String,
-    /// The leaves: `run/address`, or nothing for one of zeros.
+    /// The leaves as `run/address`; an empty string for a leaf of zeros.
     pub(crate) leaves: Vec<String>,
 }
 
@@ -130,24 +130,24 @@ impl Index {
             .min(BACKUP_LEAF_BLOCKS)
     }
 
-    /// The leaves' places.
+    /// The leaves' references; `None` for a malformed one.
     pub(crate) fn leaf_refs(&self) -> impl Iterator<Item = Option<BlockRef>> + '_ {
         self.leaves.iter().map(|text| parse_ref(text))
     }
 
-    /// The moment that it is a backup of, if that is known.
+    /// The snapshot's moment, if known.
     #[must_use]
     pub fn moment(&self) -> Option<Moment> {
         (self.layer != 0).then_some(Moment { layer: LayerId(self.layer), seq: VolumeSeq(self.seq) })
     }
 
-    /// The identity.
+    /// The backup's id.
     #[must_use]
     pub fn backup_id(&self) -> BackupId {
         BackupId(parse_run(&self.id).unwrap_or_default())
     }
 
-    /// Whether everything in it fits together. Whoever wrote it may not be a friend.
+    /// Checks that the fields are consistent. An index is untrusted input.
     fn is_sound(&self) -> bool {
         self.format == FORMAT
             && parse_run(&self.id).is_some()
@@ -160,7 +160,6 @@ impl Index {
     }
 }
 
-/// A place as text.
 pub(crate) fn ref_text(place: BlockRef) -> String {
     if place.is_zeros() {
         String::new()
@@ -177,16 +176,13 @@ fn parse_ref(text: &str) -> Option<BlockRef> {
     Some(BlockRef { run: parse_run(run)?, address: unhex(address)? })
 }
 
-/// The object of an index, or (`None`) of the note that the run was given up and never publishes.
+/// Encodes an index or, for `None`, the tombstone that stops an abandoned run from publishing.
 pub(crate) fn seal_index(sealer: &Sealer, key: &str, index: Option<&Index>) -> Vec<u8> {
     let json = serde_json::to_vec(&index).expect("an index is text and numbers");
     sealer.seal(key, &[&sealer.address(&[&json])[..], &json].concat())
 }
 
-/// Opens what [`seal_index`] made.
-///
-/// # Errors
-/// [`crate::RepoErrorKind::Corrupt`].
+/// Decodes and validates the output of [`seal_index`].
 pub(crate) fn open_index(
     sealer: &Sealer,
     key: &str,
@@ -206,7 +202,7 @@ pub(crate) fn open_index(
     if is_sound { Ok(index) } else { Err(bad("it makes no sense, or is of a newer version")) }
 }
 
-/// The content of a leaf.
+/// Encodes a leaf.
 pub(crate) fn leaf_content(blocks: &[BlockRef]) -> Vec<u8> {
     let mut out = Vec::with_capacity(blocks.len() * REF_BYTES);
     for block in blocks {
@@ -216,7 +212,7 @@ pub(crate) fn leaf_content(blocks: &[BlockRef]) -> Vec<u8> {
     out
 }
 
-/// The blocks of a leaf's content; `None` if it is not `len` references.
+/// Decodes a leaf. Returns `None` unless it has exactly `len` valid references.
 pub(crate) fn parse_leaf(content: &[u8], len: usize) -> Option<Vec<BlockRef>> {
     let parse = |bytes: &[u8]| {
         let (mut run, mut address) = ([0; 8], Address::default());
@@ -231,12 +227,12 @@ pub(crate) fn parse_leaf(content: &[u8], len: usize) -> Option<Vec<BlockRef>> {
     content.chunks(REF_BYTES).map(parse).collect()
 }
 
-/// Collects the Merkle root, leaf by leaf in order.
+/// Computes the Merkle root from the leaves, in order.
 #[derive(Debug)]
 pub(crate) struct Merkle {
     sealer: Sealer,
     leaves: Vec<u8>,
-    /// The digest of a leaf of so many blocks of zeros: large volumes have thousands of them.
+    /// Cached block count and digest of an all-zero leaf. Large volumes have thousands of those.
     zeros: Option<(usize, Address)>,
 }
 
@@ -245,7 +241,7 @@ impl Merkle {
         Self { sealer: sealer.clone(), leaves: Vec::new(), zeros: None }
     }
 
-    /// The next leaf.
+    /// Adds the next leaf.
     pub(crate) fn leaf(&mut self, blocks: &[BlockRef]) {
         if blocks.iter().all(BlockRef::is_zeros) {
             return self.zeros(blocks.len());
@@ -253,7 +249,7 @@ impl Merkle {
         self.leaves.extend_from_slice(&self.digest(blocks));
     }
 
-    /// The next leaf, if it lists so many blocks of zeros.
+    /// Adds a leaf of `blocks` zero blocks.
     pub(crate) fn zeros(&mut self, blocks: usize) {
         let digest = match self.zeros {
             Some((known, digest)) if known == blocks => digest,
@@ -268,7 +264,7 @@ impl Merkle {
         self.sealer.address(&[b"leaf", &addresses])
     }
 
-    /// The root of a volume of so many bytes, as text.
+    /// Returns the root in hexadecimal.
     pub(crate) fn root(&self, size_bytes: u64) -> String {
         hex(&self.sealer.address(&[b"root", &size_bytes.to_le_bytes(), &self.leaves]))
     }

@@ -1,14 +1,14 @@
-//! The key of an encrypted repository, and the keys that are made from it.
+//! The master key of an encrypted repository, and the keys derived from it.
 //!
-//! Invariants: the key itself is used for nothing but HMAC; each purpose has its own derived key;
-//! no key is printed.
+//! Invariants: the master key is used only for HMAC; each purpose has its own derived key; no key
+//! is ever printed.
 
 use crate::error::{RepoError, RepoErrorKind};
 use crate::layout::{Address, hex, unhex};
 use ring::hmac;
 use std::path::Path;
 
-/// A key: a file with 64 hexadecimal digits (256 random bits), as `openssl rand -hex 32` makes it.
+/// A key from a file of 64 hexadecimal digits (256 random bits), as from `openssl rand -hex 32`.
 #[derive(Clone)]
 pub struct KeyFile {
     addresses: hmac::Key,
@@ -38,7 +38,7 @@ impl KeyFile {
         Ok(Self::new(&bytes))
     }
 
-    /// From 256 random bits.
+    /// Derives the keys from 256 random bits.
     #[must_use]
     pub fn new(bytes: &[u8; 32]) -> Self {
         let master = hmac::Key::new(hmac::HMAC_SHA256, bytes);
@@ -53,17 +53,17 @@ impl KeyFile {
         }
     }
 
-    /// What the repository keeps to tell a wrong key from damage.
+    /// The check value that the repository stores to tell a wrong key from corruption.
     pub(crate) fn check(&self) -> String {
         hex(&self.check)
     }
 
-    /// The address of content.
+    /// Computes the keyed content address.
     pub(crate) fn address(&self, parts: &[&[u8]]) -> Address {
         digest(&self.addresses, parts)
     }
 
-    /// The AES-256 key of one object, by its salt and name.
+    /// Derives an object's AES-256 key from its salt and name.
     pub(crate) fn object_key(&self, salt: &[u8], name: &[u8]) -> Address {
         digest(&self.objects, &[salt, name])
     }

@@ -1,31 +1,29 @@
-//! Names of the objects of a repository. Pure. The table is in `docs/internals/formats/backup.md`.
+//! Object keys of a repository, as listed in `docs/internals/formats/backup.md`. No IO.
 //!
-//! Invariant: a name that a run made is never made by another run, so that whoever was about to
-//! delete it (and slept) can never delete anything newer.
+//! Invariant: no run reuses a key of another run, so a delayed delete can never hit a newer object.
 
 use ring::digest::SHA256_OUTPUT_LEN;
 
 /// The repository's description.
 pub(crate) const REPOSITORY: &str = "repository.json";
-/// Prefix of the blocks; then run and address.
+/// Prefix of blocks, followed by run and address.
 pub(crate) const BLOCKS: &str = "blocks/";
-/// Prefix of the indexes; then volume, generation and run.
+/// Prefix of indexes, followed by volume, generation and run.
 pub(crate) const INDEXES: &str = "index/";
-/// Prefix of marks of removed indexes; then as the index.
+/// Prefix of removal marks, followed by the same parts as the index.
 pub(crate) const REMOVED: &str = "removed/";
-/// Prefix of the records of removals that have begun, and of what was decided about them; then run
-/// of the backup and number.
+/// Prefix of removal records and their decisions, followed by the backup's run and a number.
 pub(crate) const REMOVALS: &str = "removals/";
-/// What the name of a decision ends in.
+/// Suffix of a decision's key.
 const DECISION: &str = "-decision";
 /// Prefix of the records of open runs.
 pub(crate) const RUNS: &str = "runs/";
 
-/// Prefix of boot profiles; then the run of the backup.
+/// Prefix of boot profiles, followed by the backup's run.
 pub(crate) const PROFILES: &str = "profiles/";
 
-/// Prefix of what is written to see whether a server creates only what is absent; then the time in
-/// milliseconds since 1970, and a random number.
+/// Prefix of the probes that test a server for create-if-absent, followed by the time in
+/// milliseconds since 1970 and a random number.
 pub(crate) const PROBES: &str = "probes/";
 
 /// A content address: SHA-256, or HMAC-SHA-256 in an encrypted repository.
@@ -37,7 +35,7 @@ pub(crate) type Address = [u8; SHA256_OUTPUT_LEN];
 pub(crate) struct BlockRef {
     /// The run, never 0 for a block.
     pub run: u64,
-    /// The content.
+    /// The content address.
     pub address: Address,
 }
 
@@ -45,17 +43,14 @@ impl BlockRef {
     /// A range of zeros.
     pub(crate) const ZEROS: Self = Self { run: 0, address: [0; SHA256_OUTPUT_LEN] };
 
-    /// Whether it stands for zeros.
     pub(crate) fn is_zeros(&self) -> bool {
         self.run == 0
     }
 
-    /// Its name.
     pub(crate) fn key(&self) -> String {
         format!("{}{}", run_blocks(self.run), hex(&self.address))
     }
 
-    /// From its name.
     pub(crate) fn parse(key: &str) -> Option<Self> {
         let (run, address) = key.strip_prefix(BLOCKS)?.split_once('/')?;
         let found = Self { run: parse_run(run)?, address: unhex(address)? };
@@ -63,32 +58,32 @@ impl BlockRef {
     }
 }
 
-/// A removal of a backup.
+/// Identifies one attempt to remove a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RemovalKey {
     /// The backup.
     pub run: u64,
-    /// Random, of this removal only.
+    /// A random number, unique to this attempt.
     pub number: u64,
 }
 
 impl RemovalKey {
-    /// Prefix of the names of a backup's removals.
+    /// Key prefix of all removals of a backup.
     pub(crate) fn of(run: u64) -> String {
         format!("{REMOVALS}{run:016x}/")
     }
 
-    /// The name of its record.
+    /// The key of the removal's record.
     pub(crate) fn record(&self) -> String {
         format!("{}{:016x}", Self::of(self.run), self.number)
     }
 
-    /// The name of what was decided about it.
+    /// The key of the removal's decision.
     pub(crate) fn decision(&self) -> String {
         format!("{}{DECISION}", self.record())
     }
 
-    /// From the name of its record, or of the decision: then the second is `false`.
+    /// Parses the key of a record (`true`) or a decision (`false`).
     pub(crate) fn parse(key: &str) -> Option<(Self, bool)> {
         let (record, is_record) =
             key.strip_suffix(DECISION).map_or((key, true), |record| (record, false));
@@ -96,18 +91,16 @@ impl RemovalKey {
         Some((Self { run: parse_run(run)?, number: parse_run(number)? }, is_record))
     }
 
-    /// From the name of its record.
     pub(crate) fn parse_record(key: &str) -> Option<Self> {
         Self::parse(key).filter(|(_, is_record)| *is_record).map(|(key, _)| key)
     }
 }
 
-/// The name of a new probe.
 pub(crate) fn probe_key(unix_ms: u64, number: u64) -> String {
     format!("{PROBES}{unix_ms:016x}-{number:016x}")
 }
 
-/// When a probe was written, by its name.
+/// Returns the timestamp in a probe's key.
 pub(crate) fn parse_probe(key: &str) -> Option<u64> {
     let (unix_ms, number) = key.strip_prefix(PROBES)?.split_once('-')?;
     parse_run(number).and(parse_run(unix_ms))
@@ -118,22 +111,20 @@ pub(crate) fn run_blocks(run: u64) -> String {
     format!("{BLOCKS}{run:016x}/")
 }
 
-/// The boot profile of a backup.
 pub(crate) fn profile_key(run: u64) -> String {
     format!("{PROFILES}{run:016x}")
 }
 
-/// The record of an open run.
+/// The key of an open run's record.
 pub(crate) fn run_record(run: u64) -> String {
     format!("{RUNS}{run:016x}")
 }
 
-/// The run of a record's name.
 pub(crate) fn parse_run_record(key: &str) -> Option<u64> {
     parse_run(key.strip_prefix(RUNS)?)
 }
 
-/// 16 lower-case hexadecimal digits, not 0.
+/// Parses 16 lower-case hexadecimal digits. Rejects 0.
 pub(crate) fn parse_run(text: &str) -> Option<u64> {
     let is_digit = |b: u8| b.is_ascii_digit() || (b'a'..=b'f').contains(&b);
     let run = u64::from_str_radix(text, 16).ok()?;
@@ -145,7 +136,7 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
-/// The bytes of exactly as many lower-case hexadecimal digits as fit.
+/// Parses exactly `2 * N` lower-case hexadecimal digits.
 pub(crate) fn unhex<const N: usize>(text: &str) -> Option<[u8; N]> {
     let digit = |b: u8| match b {
         b'0'..=b'9' => Some(b - b'0'),

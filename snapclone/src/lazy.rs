@@ -1,14 +1,14 @@
-//! Backups as what volumes stand on: [`Repositories`] and its sources, by which the SDK reads
-//! missing pages (ADR 0016).
+//! Backups as volume parents: the SDK reads missing pages through [`Repositories`] (ADR 0016).
 //!
-//! Invariants: a source gives only blocks of the very backup that the MDS names: the index must
-//! have its root and size, and the leaves' places that were pinned when the volume was made; a leaf
-//! is proved by its place, a block by its leaf. Nothing is asked of the repository before something
-//! is wanted of the backup. Volumes on one backup share its index and leaves. What cannot be opened
-//! or found is taken for *unavailable*: a folder that is not mounted and a bucket that is misspelt
-//! look like a backup that is gone, and IO that waits can go on when somebody has looked. Only what
-//! is there and is not what it should be is damage. Content is not kept here, leaves are, at most
-//! `LAZY_LEAVES_MAX`.
+//! Invariants:
+//! - A source serves only the exact backup that the MDS names. The index must match the root, size
+//!   and leaf references pinned at volume creation. A leaf is verified against its reference, a
+//!   block against its leaf.
+//! - The repository is opened on first use. Volumes on the same backup share its index and up to
+//!   `LAZY_LEAVES_MAX` cached leaves. Block content is not cached.
+//! - A backup that cannot be opened or found is *unavailable*, so IO waits for the operator: an
+//!   unmounted directory or a misspelt bucket looks just like a deleted backup. Only wrong content
+//!   in a reachable repository counts as damage.
 
 use crate::error::{RepoError, RepoErrorKind};
 use crate::index::{BackupId, Index, IndexKey, Merkle};
@@ -34,23 +34,23 @@ use tokio::sync::OnceCell;
 #[derive(Debug, Clone, Default)]
 pub struct Repositories {
     places: BTreeMap<String, Place>,
-    /// Backups that volumes stand on now.
+    /// Backups that volumes are currently using.
     opened: Arc<Mutex<Vec<Weak<RepositoryBackup>>>>,
 }
 
 impl Repositories {
-    /// Places by name.
+    /// Takes pairs of name and location.
     pub fn new(places: impl IntoIterator<Item = (String, Place)>) -> Self {
         Self { places: places.into_iter().collect(), opened: Arc::default() }
     }
 
-    /// The place of a name.
+    /// Looks up a repository's location.
     #[must_use]
     pub fn place(&self, name: &str) -> Option<&Place> {
         self.places.get(name)
     }
 
-    /// The names.
+    /// The names of all repositories.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.places.keys().map(String::as_str)
     }
@@ -61,7 +61,7 @@ impl BackupOpener for Repositories {
         let place = self
             .place(&parent.repository)
             .ok_or_else(|| UnknownRepository(parent.repository.clone()))?;
-        // To the repository the volume's layer is nothing.
+        // Ignore the layer, so that volumes on the same backup share a source.
         let parent = BackupParent { layer: LayerId(0), ..parent.clone() };
         let mut opened = self.opened.lock().unwrap_or_else(PoisonError::into_inner);
         opened.retain(|backup| backup.strong_count() > 0);
@@ -76,9 +76,8 @@ impl BackupOpener for Repositories {
     }
 }
 
-/// What pins the leaves of a backup: their places, with the sizes by which they are read. Not
-/// keyed: the cluster keeps it, and it tells who sees it nothing but whether two volumes stand on
-/// the same backup.
+/// Hashes a backup's leaf references, size and block size. The cluster stores this unkeyed digest,
+/// which reveals only whether two volumes use the same backup.
 fn pin(index: &Index) -> [u8; 32] {
     let head =
         [index.size_bytes.to_le_bytes().as_slice(), index.block_bytes.to_le_bytes().as_slice()]
@@ -88,10 +87,10 @@ fn pin(index: &Index) -> [u8; 32] {
     Sealer::default().address(&[&head, &leaves])
 }
 
-/// A backup as the MDS keeps it for a volume that is to stand on it.
+/// Builds the record that the MDS keeps for a volume whose parent is this backup.
 ///
 /// # Errors
-/// [`RepoErrorKind::Corrupt`] for an index without a root, which none is.
+/// [`RepoErrorKind::Corrupt`] if the root is malformed, which a validated index rules out.
 pub fn parent_of(index: &Index, repository: &str) -> Result<mds::BackupParent, RepoError> {
     let root: [u8; 32] =
         unhex(&index.root).ok_or_else(|| RepoError::corrupt(&index.id, "its root is no digest"))?;
@@ -107,7 +106,7 @@ pub fn parent_of(index: &Index, repository: &str) -> Result<mds::BackupParent, R
     })
 }
 
-/// Whether an index is that of the backup that a volume stands on.
+/// Whether `index` is exactly the backup that `parent` pins.
 fn is_of(index: &Index, parent: &BackupParent) -> bool {
     index.backup_id() == BackupId(parent.backup)
         && unhex::<32>(&index.root) == Some(parent.root)
@@ -117,25 +116,25 @@ fn is_of(index: &Index, parent: &BackupParent) -> bool {
 }
 
 #[derive(Debug, Default)]
-struct Leaves {
+struct LeafCache {
     by_number: HashMap<usize, Arc<[BlockRef]>>,
-    /// In the order in which they came.
+    /// Insertion order, for eviction.
     order: VecDeque<usize>,
 }
 
-/// A backup below a volume. Opened when the first block is asked for.
+/// A backup that is a volume's parent. It is opened on first use.
 #[derive(Debug)]
 pub struct RepositoryBackup {
     place: Place,
     parent: BackupParent,
     opened: OnceCell<(Repository, Index)>,
-    leaves: Mutex<Leaves>,
-    /// Locked by who reads a leaf: at a boot's start many want the same.
+    leaves: Mutex<LeafCache>,
+    /// Serializes leaf reads, because many requests need the same leaf early in a boot.
     reading: tokio::sync::Mutex<()>,
 }
 
 impl RepositoryBackup {
-    /// The backup of a parent, in a repository at this place.
+    /// Creates a source for `parent` in the repository at `place`.
     #[must_use]
     pub fn new(place: Place, parent: BackupParent) -> Self {
         Self {
@@ -147,12 +146,9 @@ impl RepositoryBackup {
         }
     }
 
-    /// The repository and the index, which are opened if need be.
-    ///
-    /// # Errors
-    /// [`BackupError`].
+    /// Returns the repository and the index, opening them on first use.
     pub(crate) async fn open(&self) -> Result<&(Repository, Index), BackupError> {
-        // Large, and awaited once in the life of the volume.
+        // Boxed because the future is large and runs only once per volume.
         let open = Box::pin(async {
             let repo = self.place.open().await.map_err(unavailable)?;
             let index = find(&repo, self.parent.backup).await.map_err(judge)?;
@@ -183,7 +179,7 @@ impl RepositoryBackup {
         self.known_leaf(number).and_then(|leaf| leaf.get(within).copied()).ok_or_else(outside)
     }
 
-    /// Where a block is, if its leaf is in memory and has it.
+    /// Returns a block's reference if its leaf is cached.
     fn known_place(&self, block: u64) -> Option<BlockRef> {
         let (number, within) = leaf_of(block);
         self.known_leaf(number)?.get(within).copied()
@@ -215,10 +211,7 @@ impl RepositoryBackup {
         Ok(Some(Bytes::from(self.judged(repo, read).await?)))
     }
 
-    /// Reads all leaves in order and gives each of them on, then proves the Merkle root over them.
-    ///
-    /// # Errors
-    /// [`BackupError`].
+    /// Passes all leaves to `each` in order, then verifies the Merkle root.
     pub(crate) async fn prove(
         &self,
         mut each: impl FnMut(usize, &[BlockRef]),
@@ -238,7 +231,7 @@ impl RepositoryBackup {
         Err(damaged(RepoError::corrupt(&index.id, "the Merkle root is not that of its blocks")))
     }
 
-    /// An object that is missing is damage only if the repository is there.
+    /// Classifies a failed read. A missing object is damage only if the repository is reachable.
     async fn judged<T>(
         &self,
         repo: &Repository,
@@ -257,7 +250,7 @@ impl RepositoryBackup {
     }
 }
 
-/// The leaf that lists a block, and where in it.
+/// Returns the number of a block's leaf and the block's position in it.
 fn leaf_of(block: u64) -> (usize, usize) {
     let block = usize::try_from(block).unwrap_or(usize::MAX);
     (block / BACKUP_LEAF_BLOCKS, block % BACKUP_LEAF_BLOCKS)
@@ -267,8 +260,7 @@ fn digest_of(place: BlockRef) -> BlockDigest {
     (!place.is_zeros()).then_some(place.address)
 }
 
-/// The index of a run, also of a backup that is marked as removed: its blocks are there until they
-/// are collected.
+/// Finds a run's index, even if it is marked as removed: its blocks remain until collection.
 async fn find(repo: &Repository, run: u64) -> Result<Index, RepoError> {
     let missing = || {
         RepoError::new(

@@ -1,30 +1,29 @@
-//! Backups of volumes: the repository, making backups, restoring them, collecting garbage.
+//! Volume backups: the repository, backup, restore and garbage collection.
 //!
-//! Used by the command line and by the service that does tasks which the MDS keeps ([`service`]).
-//! The format, and why its garbage collection is safe, is `docs/internals/formats/backup.md`.
+//! The command line uses this crate, and so does the [`service`] that runs tasks stored in the MDS.
+//! `docs/internals/formats/backup.md` describes the format and why garbage collection is safe.
 //!
-//! | file | what |
+//! | file | contents |
 //! | --- | --- |
-//! | `backend.rs`, `dir.rs`, `s3.rs` | where objects lie: a local directory, S3 |
-//! | `patience.rs` | how long an S3 server is asked again |
-//! | `seal.rs`, `key_file.rs` | an object's bytes: compression, encryption, content addresses |
-//! | `layout.rs`, `index.rs` | names of objects; the index of a backup, its leaves and its Merkle root |
-//! | `repository.rs` | making, opening, listing and reading |
-//! | `mounts.rs` | is the disk mounted on which a folder should be? |
-//! | `removal.rs` | removing, beside lazy restores |
-//! | `run.rs` | a backup that is being made: its record, deduplication, publishing |
-//! | `base.rs` | the backup on which the next one is built |
-//! | `succession.rs` | several runs of which one makes the backup, because owners die |
-//! | `place.rs` | a repository's place as people write it |
-//! | `service/` | the daemon: takes tasks from the MDS and does them |
-//! | `lazy.rs` | backups as what volumes stand on |
+//! | `backend.rs`, `dir.rs`, `s3.rs` | object storage: a local directory, S3 |
+//! | `patience.rs` | S3 retries |
+//! | `seal.rs`, `key_file.rs` | object encoding: compression, encryption, content addresses |
+//! | `layout.rs`, `index.rs` | object keys; a backup's index, leaves and Merkle root |
+//! | `repository.rs` | creating, opening, listing and reading |
+//! | `mounts.rs` | detecting an unmounted disk |
+//! | `removal.rs` | removing backups without racing lazy restores |
+//! | `run.rs` | a backup in progress: its record, deduplication, publishing |
+//! | `base.rs` | the base of an incremental backup |
+//! | `succession.rs` | publishing at most once when a backup changes owners |
+//! | `place.rs` | a repository's location as the user configures it |
+//! | `service/` | the daemon that runs tasks from the MDS |
+//! | `lazy.rs` | backups as volume parents |
 //! | `profile.rs` | boot profiles |
-//! | `export.rs`, `restore.rs`, `verify.rs`, `compare.rs`, `gc.rs` | what is done with all of it |
+//! | `export.rs`, `restore.rs`, `verify.rs`, `compare.rs`, `gc.rs` | the top-level operations |
 //!
-//! Invariants: nothing that was read is returned unless it has the content it is addressed by; an
-//! index is written last, once, under a name of its own; an object that an index or an open run
-//! refers to is never deleted. Deliberately absent: placement (the MDS's), policy (the caller's);
-//! names of volumes, but in the service.
+//! Invariants: a read returns only content that matches its address; an index is written last,
+//! once, under a unique key; an object that an index or an open run refers to is never deleted.
+//! Placement is left to the MDS and policy to the caller. Only the service resolves volume names.
 
 mod backend;
 mod base;

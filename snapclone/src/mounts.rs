@@ -1,13 +1,12 @@
-//! Is the disk mounted on which a folder should be?
+//! Detects that a directory's disk is listed in `/etc/fstab` but not mounted.
 //!
-//! `/etc/fstab` names the folders that a disk belongs to. As long as such a disk is not mounted,
-//! its folder looks empty, or has what was once written there by mistake. Invariant: when nothing
-//! is known, nothing is said to be missing.
+//! A bare mount point looks empty, or holds files written there by mistake. Invariant: if the mount
+//! tables cannot be read, no disk is reported as missing.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Where the system says what is mounted, and what should be.
+/// Paths of the tables of expected and actual mounts.
 #[derive(Debug, Clone)]
 pub(crate) struct MountTables {
     pub fstab: PathBuf,
@@ -21,7 +20,7 @@ impl Default for MountTables {
 }
 
 impl MountTables {
-    /// The folder at or above `folder` to which a disk belongs that is not mounted.
+    /// Returns the mount point at or above `folder` whose disk is not mounted, if any.
     pub(crate) fn missing(&self, folder: &Path) -> Option<PathBuf> {
         // Column 2 of fstab(5); field 5 of proc_pid_mountinfo(5).
         let wanted = deepest(&fs::read_to_string(&self.fstab).ok()?, 1, folder)?;
@@ -30,7 +29,7 @@ impl MountTables {
     }
 }
 
-/// Of the mount points in a column, the deepest that has the folder.
+/// Returns the deepest mount point in `column` that contains `folder`.
 fn deepest(table: &str, column: usize, folder: &Path) -> Option<PathBuf> {
     let folder = real(folder);
     let lines = table.lines().filter(|line| !line.trim_start().starts_with('#'));
@@ -47,11 +46,11 @@ fn unescaped(text: &str) -> String {
     text.replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\")
 }
 
-/// The folder without symbolic links, as far as it exists.
+/// Resolves symbolic links in the part of the path that exists.
 fn real(folder: &Path) -> PathBuf {
     let found = folder.ancestors().find_map(|above| Some((above, above.canonicalize().ok()?)));
     let Some((above, real)) = found else { return folder.to_owned() };
-    // `join` of nothing would add a slash.
+    // Joining an empty path would add a slash.
     folder
         .strip_prefix(above)
         .ok()

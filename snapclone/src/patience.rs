@@ -1,12 +1,11 @@
-//! How long a server is asked again: each call by itself. Used by `s3.rs`.
+//! Retries for `s3.rs`, with a separate budget for each call.
 //!
-//! The retries of the S3 library draw on one budget of the whole process: a storm of refusals uses
-//! it up, and then calls fail at once that would have gone through a second later. So they are
-//! switched off, and this loop is around each call.
+//! The S3 library's retries share one budget per process. A burst of errors drains it, and then
+//! calls fail at once that would have succeeded a second later. This loop replaces those retries.
 //!
-//! Invariants: attempts and time of a call are bounded, whatever other calls do; pauses grow and
-//! are jittered; what cannot pass is not repeated. A server that has answered once is waited for
-//! long enough to sit out a storm of half a minute; one that never did, for a few seconds.
+//! Invariants: each call has bounded attempts and time, independent of other calls. Backoff is
+//! exponential, with jitter. Permanent errors are not retried. Retries outlast an outage of 30 s if
+//! the server has answered before, and take only a few seconds if it never has.
 
 use crate::error::{RepoError, RepoErrorKind};
 use ogee_common::clock;
@@ -18,18 +17,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-/// What is known of a server. Clones share it.
+/// Retry state of one server. Clones share it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Patience {
     has_answered: Arc<AtomicBool>,
 }
 
 impl Patience {
-    /// Makes attempts until one does not fail with [`RepoErrorKind::Unavailable`], or there were
-    /// enough. `verb` and `key` are for messages.
+    /// Retries `attempt` while it fails with [`RepoErrorKind::Unavailable`], within the budget.
+    /// `verb` and `key` are for error messages.
     ///
     /// # Errors
-    /// That of the last attempt; [`RepoErrorKind::Unavailable`] if it took too long.
+    /// The last attempt's error, or [`RepoErrorKind::Unavailable`] on timeout.
     pub(crate) async fn call<T, F>(
         &self,
         verb: &'static str,
@@ -43,7 +42,7 @@ impl Patience {
         let mut attempts = 0;
         let mut before = None;
         loop {
-            // Large, and there are many calls at once.
+            // Boxed because the future is large and many calls run concurrently.
             let error = match tokio::time::timeout_at(until, Box::pin(attempt())).await {
                 Ok(Err(error)) if error.kind == RepoErrorKind::Unavailable => error,
                 Ok(done) => {
@@ -80,7 +79,7 @@ impl Patience {
     }
 }
 
-/// The longest pause after so many attempts; half of it is the shortest.
+/// The maximum backoff after `attempts` attempts. Jitter shortens it by up to half.
 fn pause(attempts: u32) -> Duration {
     let doubled = 1u32.checked_shl(attempts.saturating_sub(1)).unwrap_or(u32::MAX);
     S3_RETRY_MIN.saturating_mul(doubled).min(S3_RETRY_MAX)
@@ -95,8 +94,7 @@ mod tests {
         RepoError::new(RepoErrorKind::Unavailable, "read", "x", "it is overloaded")
     }
 
-    /// What comes of a call to a server that refuses everything for `storm`; attempts and time that
-    /// it took.
+    /// Calls a server that fails for `storm`. Returns success, attempt count and elapsed time.
     async fn in_storm(patience: &Patience, storm: Duration) -> (bool, u32, Duration) {
         let (start, attempts) = (clock::now(), Cell::new(0));
         let attempt = || async {
@@ -116,7 +114,7 @@ mod tests {
             "{attempts} attempts in {took:?}"
         );
         assert!(in_storm(&patience, Duration::ZERO).await.0, "it answers");
-        // As many calls as would have used up any common budget.
+        // Enough calls to drain any shared budget.
         for _ in 0..200 {
             let (is_done, _, took) = in_storm(&patience, Duration::from_secs(35)).await;
             assert!(is_done && took <= Duration::from_secs(35) + S3_RETRY_MAX, "{took:?}");

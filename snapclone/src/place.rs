@@ -1,7 +1,6 @@
-//! Where a repository is and how it is opened, as people write it: on the command line, and in the
-//! service's configuration.
+//! A repository's location and access options, from the command line or the service configuration.
 //!
-//! Invariant: what makes no sense is said before anything is asked of a server.
+//! Invariant: invalid options are rejected before any server is contacted.
 
 use crate::backend::Backend;
 use crate::error::{RepoError, RepoErrorKind};
@@ -11,7 +10,7 @@ use crate::s3::S3Options;
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
 
-/// A place.
+/// A repository's location and access options.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Place {
@@ -26,11 +25,10 @@ pub struct Place {
     /// S3 region; by default `AWS_REGION` or `us-east-1`.
     #[serde(default)]
     pub region: Option<String>,
-    /// The bucket's name goes into the host name, not into the path. Amazon's server wants it so
-    /// and gets it.
+    /// Put the bucket name in the host name instead of the path. Always on for Amazon's server.
     #[serde(default)]
     pub virtual_hosts: bool,
-    /// Certificates (PEM) that the S3 server is checked by, instead of the system's.
+    /// CA certificates (PEM) to verify the S3 server with, instead of the system's.
     #[serde(default)]
     pub ca: Option<PathBuf>,
     /// Credentials file; by default the environment's keys, or `~/.aws/credentials`.
@@ -42,18 +40,18 @@ pub struct Place {
 }
 
 impl Place {
-    /// Opens the repository that is there.
+    /// Opens the repository.
     ///
     /// # Errors
-    /// [`RepoErrorKind::Unusable`] if the place makes no sense; what [`Repository::open`] says.
+    /// [`RepoErrorKind::Unusable`] if the location is invalid; see also [`Repository::open`].
     pub async fn open(&self) -> Result<Repository, RepoError> {
         Repository::open(self.backend()?, self.key()?).await
     }
 
-    /// Makes a repository there.
+    /// Creates the repository.
     ///
     /// # Errors
-    /// [`RepoErrorKind::Unusable`] if the place makes no sense; what [`Repository::create`] says.
+    /// [`RepoErrorKind::Unusable`] if the location is invalid; see also [`Repository::create`].
     pub async fn create(&self) -> Result<Repository, RepoError> {
         let new = NewRepository { key: self.key()?, block_bytes: None };
         Repository::create(self.backend()?, new).await
@@ -63,10 +61,10 @@ impl Place {
         self.key_file.as_deref().map(KeyFile::read).transpose()
     }
 
-    /// Where the objects lie. Nothing is asked of a server yet.
+    /// Builds the storage backend without contacting a server.
     ///
     /// # Errors
-    /// [`RepoErrorKind::Unusable`] if the place makes no sense; no credentials.
+    /// The location is invalid ([`RepoErrorKind::Unusable`]), or credentials are missing.
     pub fn backend(&self) -> Result<Backend, RepoError> {
         let bad = |what: &str, why| RepoError::new(RepoErrorKind::Unusable, "use", what, why);
         if let Some(path) = self.url.strip_prefix("file://") {

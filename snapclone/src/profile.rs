@@ -1,9 +1,8 @@
-//! Boot profiles: which pages a boot from a backup reads, in order, kept beside the backup for
-//! hydrators.
+//! Boot profiles: the pages that a boot reads, in order, stored with the backup for hydrators.
 //!
-//! A hint and nothing else: a wrong or missing one costs time, never content. Invariants: it is
-//! bounded ([`BACKUP_PROFILE_BYTES_MAX`]) and refused if it makes no sense; it goes when its backup
-//! is collected. The format is in `docs/internals/formats/backup.md`.
+//! A profile is only a hint: a wrong or missing one costs time, never data. Invariants: its size is
+//! bounded ([`BACKUP_PROFILE_BYTES_MAX`]), an invalid one is rejected, and it is collected with its
+//! backup. The format is in `docs/internals/formats/backup.md`.
 
 use crate::error::{RepoError, RepoErrorKind};
 use crate::index::BackupId;
@@ -17,10 +16,9 @@ use ogee_common::limits::{
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
 
-/// The format of profiles.
 const FORMAT: u32 = 1;
 
-/// Pages in the order in which they are wanted.
+/// Pages in the order in which a boot reads them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BootProfile {
@@ -30,16 +28,13 @@ pub struct BootProfile {
 }
 
 impl BootProfile {
-    /// A profile of what was recorded.
+    /// Builds a profile from recorded reads.
     #[must_use]
     pub fn new(runs: &[PageRun]) -> Self {
         Self { format: FORMAT, runs: runs.iter().map(|run| (run.first, run.pages)).collect() }
     }
 
-    /// Reads what [`BootProfile::json`] wrote.
-    ///
-    /// # Errors
-    /// [`RepoErrorKind::Corrupt`].
+    /// Parses and validates the output of [`BootProfile::json`].
     pub fn parse(name: &str, json: &[u8]) -> Result<Self, RepoError> {
         let profile: Self = serde_json::from_slice(json)
             .map_err(|e| RepoError::corrupt(name, "it is no boot profile").because(e))?;
@@ -57,26 +52,26 @@ impl BootProfile {
         }
     }
 
-    /// The profile as text.
+    /// Serializes the profile.
     #[must_use]
     pub fn json(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("a profile is numbers")
     }
 
-    /// Bytes of its pages.
+    /// Total size of its pages, in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.runs.iter().map(|(_, pages)| u64::from(*pages) * u64::from(PAGE_BYTES)).sum()
     }
 
-    /// Runs of pages in it.
+    /// Number of page runs.
     #[must_use]
     pub fn runs(&self) -> usize {
         self.runs.len()
     }
 
-    /// The blocks of its pages, each once, in order; blocks of `block_bytes`, of which there are
-    /// `blocks`.
+    /// Returns the blocks that hold the pages, in order and without duplicates. The backup has
+    /// `blocks` blocks of `block_bytes` each.
     #[must_use]
     pub fn blocks(&self, block_bytes: u32, blocks: u64) -> Vec<u64> {
         let pages_per_block = u64::from(block_bytes / PAGE_BYTES).max(1);
@@ -90,10 +85,7 @@ impl BootProfile {
 }
 
 impl Repository {
-    /// The profile of a backup, if it has one.
-    ///
-    /// # Errors
-    /// It cannot be read, or makes no sense.
+    /// Reads a backup's profile, if it has one.
     pub async fn profile(&self, backup: BackupId) -> Result<Option<BootProfile>, RepoError> {
         let name = profile_key(backup.0);
         match self.backend.get(&name, BACKUP_PROFILE_BYTES_MAX + BACKUP_OBJECT_OVERHEAD).await {
@@ -106,10 +98,7 @@ impl Repository {
         }
     }
 
-    /// Keeps a profile beside a backup, in the place of one that it may have.
-    ///
-    /// # Errors
-    /// [`RepoErrorKind::Limit`] for one that is too large; it cannot be written.
+    /// Stores or replaces a backup's profile. Fails with [`RepoErrorKind::Limit`] if too large.
     pub async fn set_profile(
         &self,
         backup: BackupId,

@@ -1,23 +1,22 @@
-//! Removing a backup that volumes may stand on, beside lazy restores of it.
+//! Removes a backup without racing a lazy restore of it.
 //!
 //! ```text
 //!   begun (a record) ──> asked: nothing stands on it ──> decided: "go" ──> marked as removed ──> over (no record)
 //!     │                    └── something does: taken back (no record)
 //!     └── the remover died: a collection decides "given up" ──> no record
 //! ```
-//! Who removes and who restores lazily each write first and look afterwards: the remover writes its
-//! record and then asks the cluster what stands on the backup; the restorer makes its volume and
-//! then looks for records, marks and the index ([`Repository::refuse_removed`]). So one of them
-//! sees the other. Invariants:
-//! - A record goes only after the backup was marked as removed, or when its remover can never mark
-//!   it any more. Each removal has a record of its own, so that one that is taken back hides no
-//!   other.
-//! - Whether a removal goes on or was given up is decided by one create-if-absent of one key: a
-//!   remover that slept for a week marks nothing.
-//! - The record goes after the mark was made, the mark after the index was deleted: who looks for
-//!   record, mark and index in this order misses none.
+//! Both sides write first and check afterwards, so at least one sees the other. The remover writes
+//! its record, then asks the cluster whether a volume depends on the backup. The restorer creates
+//! its volume, then checks records, marks and the index ([`Repository::refuse_removed`]).
+//! Invariants:
+//! - A record is deleted only once the backup is marked as removed, or its remover can no longer
+//!   mark it. Each removal has its own record, so cancelling one does not hide another.
+//! - A single create-if-absent decides whether a removal proceeds or is abandoned, so a remover
+//!   that stalled for a week marks nothing.
+//! - The record is deleted after the mark is written, and the mark after the index is deleted. A
+//!   reader that checks record, mark and index in this order cannot miss a removal.
 //!
-//! A repository does not know the clusters that use it: whoever removes asks those that it knows
+//! A repository does not know which clusters use it. The remover asks those it knows
 //! ([`standing_on`]).
 
 use crate::error::{RepoError, RepoErrorKind};
@@ -41,13 +40,13 @@ const GIVEN_UP: &[u8] = b"given up";
 
 /// The record of a removal, as it is stored.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Record {
+struct RemovalRecord {
     /// When it began, milliseconds since 1970.
     began_unix_ms: u64,
 }
 
-/// A removal that has begun. Dropped, it is as if its remover had died: nobody restores the backup
-/// lazily until a collection gives it up.
+/// A removal in progress. Dropping it acts like a crash: lazy restores of the backup are refused
+/// until a collection abandons the removal.
 #[derive(Debug)]
 #[must_use = "carry it out or take it back"]
 pub struct Removal {
@@ -57,16 +56,16 @@ pub struct Removal {
 }
 
 impl Removal {
-    /// Marks the backup as removed: it shows no more. Its space comes back with the next
-    /// collection.
+    /// Marks the backup as removed, which hides it. The next collection frees its space.
     ///
     /// # Errors
-    /// [`RepoErrorKind::Abandoned`] if a collection has given the removal up; the mark cannot be
-    /// written: then the next collection may still do it.
+    /// [`RepoErrorKind::Abandoned`] if a collection abandoned the removal. If writing the mark
+    /// fails, the next collection may still complete the removal.
     pub async fn carry_out(self) -> Result<(), RepoError> {
         let backend = &self.repo.backend;
         let decision = self.key.decision();
-        // The answer to a first attempt may have been lost: only a remover decides so.
+        // Only the remover writes `GO`, so an existing one is from our attempt whose reply was
+        // lost.
         if !backend.create(&decision, GO.to_vec()).await?
             && decided(&self.repo, &self.key).await?.as_deref() != Some(GO)
         {
@@ -83,19 +82,18 @@ impl Removal {
         finish(&self.repo, &self.index, &self.key).await
     }
 
-    /// The backup stays.
+    /// Cancels the removal and keeps the backup.
     ///
     /// # Errors
-    /// The storage fails: then nobody restores the backup lazily until a collection gives the
-    /// removal up.
+    /// If the storage fails, lazy restores are refused until a collection abandons the removal.
     pub async fn take_back(self) -> Result<(), RepoError> {
         self.repo.backend.delete(&self.key.record()).await
     }
 }
 
-/// Marks, then forgets: the record first, because a decision without a record is harmless.
+/// Writes the mark, then cleans up. The record goes first, since a decision alone is harmless.
 async fn finish(repo: &Repository, index: &IndexKey, key: &RemovalKey) -> Result<(), RepoError> {
-    // A mark that is there already is as good.
+    // An existing mark is fine.
     repo.backend.create(&index.removed_key(), b"removed".to_vec()).await?;
     repo.backend.settle().await?;
     repo.backend.delete(&key.record()).await?;
@@ -103,8 +101,8 @@ async fn finish(repo: &Repository, index: &IndexKey, key: &RemovalKey) -> Result
 }
 
 impl Repository {
-    /// Begins the removal of a backup, whole or damaged: from now on nobody restores it lazily. Ask
-    /// then what stands on it.
+    /// Starts removing a backup, intact or damaged, and blocks new lazy restores of it. The caller
+    /// must then check that no volume depends on it.
     ///
     /// # Errors
     /// [`RepoErrorKind::NotFound`], or the record cannot be written.
@@ -119,41 +117,37 @@ impl Repository {
             )
         };
         let index = keys.into_iter().find(|key| key.run == id.0).ok_or_else(missing)?;
-        // The note that a run was given up stays for ever: without it that run could publish.
+        // An abandoned run's tombstone stays forever, or the run could still publish.
         if let Ok(None) = self.index(&index).await {
             return Err(missing());
         }
         let key = RemovalKey { run: id.0, number: rng::nonzero_u64() };
-        let record = serde_json::to_vec(&Record { began_unix_ms: clock::unix_ms() })
+        let record = serde_json::to_vec(&RemovalRecord { began_unix_ms: clock::unix_ms() })
             .expect("a record is a number");
         self.backend.create(&key.record(), record).await?;
         self.backend.settle().await?;
         Ok(Removal { repo: self.clone(), index, key })
     }
 
-    /// Whether there is no backup of this identity any more.
-    ///
-    /// # Errors
-    /// The repository cannot be listed.
+    /// Whether the backup is marked as removed or does not exist.
     pub(crate) async fn is_removed(&self, id: BackupId) -> Result<bool, RepoError> {
         Ok(!self.index_keys().await?.iter().any(|key| key.run == id.0))
     }
 
-    /// Removes a backup of which the caller knows that nothing stands on it.
+    /// Removes a backup. The caller must know that no volume depends on it.
     ///
     /// # Errors
-    /// As [`Repository::begin_removal`] and [`Removal::carry_out`].
+    /// See [`Repository::begin_removal`] and [`Removal::carry_out`].
     pub async fn remove(&self, id: BackupId) -> Result<(), RepoError> {
         self.begin_removal(id).await?.carry_out().await
     }
 
-    /// Refuses a backup that is removed or about to be. Asked after a volume was made that stands
-    /// on it; then every later removal finds the volume. Waits a little for removals that are under
-    /// way.
+    /// Fails if the backup is removed or being removed. Call this after creating a volume on the
+    /// backup, so that every later removal finds the volume. Waits briefly for pending removals.
     ///
     /// # Errors
-    /// [`RepoErrorKind::NotFound`] when it is removed, [`RepoErrorKind::Abandoned`] while it is
-    /// being removed.
+    /// [`RepoErrorKind::NotFound`] if it is removed, [`RepoErrorKind::Abandoned`] while it is being
+    /// removed.
     pub async fn refuse_removed(&self, id: BackupId) -> Result<(), RepoError> {
         let refused = |kind, why| RepoError::new(kind, "stand on", id.to_string(), why);
         let until = clock::now() + REMOVAL_WAIT;
@@ -187,10 +181,7 @@ impl Repository {
     }
 }
 
-/// The first volume, or layer without one, of a cluster that stands on a backup, in words.
-///
-/// # Errors
-/// The MDS does not answer.
+/// Describes the first volume, or layer without a volume, that depends on `backup`.
 pub async fn standing_on(
     mds: &MdsClient,
     backup: BackupId,
@@ -198,7 +189,7 @@ pub async fn standing_on(
     let mut after = 0;
     loop {
         let list = match mds.list_backup_parents(ListBackupParentsRequest { after }).await {
-            // An MDS of an older build does not know the call, and has no such layers.
+            // An older MDS does not know this call, and has no such layers.
             Err(e) if e.kind == MdsErrorKind::InvalidArgument => return Ok(None),
             list => list?,
         };
@@ -217,8 +208,8 @@ pub async fn standing_on(
     }
 }
 
-/// Brings removals to an end that began longer than `abandon_after` ago: those that were decided
-/// are carried out, others given up. How many were given up.
+/// Resolves removals older than `abandon_after`: completes the decided ones and abandons the rest.
+/// Returns how many it abandoned.
 pub(crate) async fn give_up(repo: &Repository, abandon_after: Duration) -> Result<u64, RepoError> {
     let backend = &repo.backend;
     let keys = backend.list(REMOVALS, RemovalKey::parse).await?;
@@ -242,14 +233,14 @@ pub(crate) async fn give_up(repo: &Repository, abandon_after: Duration) -> Resul
         match decided(repo, &key).await?.as_deref() {
             Some(GO) => finish(repo, index, &key).await?,
             Some(GIVEN_UP) => backend.delete(&key.record()).await?,
-            // Its remover came to the end just now, or it is no decision of ours.
+            // The remover has just finished, or the decision is unknown.
             _ => {}
         }
     }
     Ok(given_up)
 }
 
-/// Forgets what is left of removals of backups that are gone.
+/// Deletes leftover removal records and decisions of backups that no longer exist.
 pub(crate) async fn forget(repo: &Repository) -> Result<(), RepoError> {
     let keys = repo.backend.list(REMOVALS, RemovalKey::parse).await?;
     if keys.is_empty() {
@@ -262,16 +253,15 @@ pub(crate) async fn forget(repo: &Repository) -> Result<(), RepoError> {
     Ok(())
 }
 
-/// The indexes that are there, by their runs. One that is not there after a removal of it was begun
-/// will never be there again; listed twice, because a removal that is forgotten although its backup
-/// is there could go on behind the back of a lazy restore.
+/// Lists the indexes by run. An index that is gone after its removal began never returns. Lists
+/// twice: if a missed index lost its removal record, a lazy restore would not see the removal.
 async fn indexes(repo: &Repository) -> Result<HashMap<u64, IndexKey>, RepoError> {
     let mut indexes = repo.backend.list(INDEXES, |key| IndexKey::parse(INDEXES, key)).await?;
     indexes.extend(repo.backend.list(INDEXES, |key| IndexKey::parse(INDEXES, key)).await?);
     Ok(indexes.into_iter().map(|key| (key.run, key)).collect())
 }
 
-/// What was decided about a removal, if anything is.
+/// Reads a removal's decision, if there is one.
 async fn decided(repo: &Repository, key: &RemovalKey) -> Result<Option<Vec<u8>>, RepoError> {
     match repo.backend.get(&key.decision(), BACKUP_RECORD_BYTES_MAX).await {
         Ok(decision) => Ok(Some(decision)),
@@ -280,7 +270,7 @@ async fn decided(repo: &Repository, key: &RemovalKey) -> Result<Option<Vec<u8>>,
     }
 }
 
-/// Whether a removal began longer ago than `limit` ms; no if it is over.
+/// Whether a removal began at least `limit` ms ago and is still pending.
 async fn began_before(repo: &Repository, key: &RemovalKey, limit: u64) -> Result<bool, RepoError> {
     let name = key.record();
     match repo.backend.get(&name, BACKUP_RECORD_BYTES_MAX).await {
@@ -288,7 +278,7 @@ async fn began_before(repo: &Repository, key: &RemovalKey, limit: u64) -> Result
         Err(e) => Err(e),
         Ok(json) => {
             let why = "it is no record of a removal; if no backup is being removed, delete it";
-            let record: Record = serde_json::from_slice(&json)
+            let record: RemovalRecord = serde_json::from_slice(&json)
                 .map_err(|e| RepoError::corrupt(&name, why).because(e))?;
             Ok(record.began_unix_ms.saturating_add(limit) <= clock::unix_ms())
         }

@@ -1,6 +1,6 @@
-//! An open repository: its description, listing and reading backups. Removing them is `removal.rs`.
+//! Creates and opens a repository, and lists and reads its backups. `removal.rs` removes them.
 //!
-//! Invariant: content is returned only if it has the address it was asked by.
+//! Invariant: a read returns only content that matches the requested address.
 
 use crate::backend::Backend;
 use crate::error::{RepoError, RepoErrorKind};
@@ -17,10 +17,10 @@ use ogee_common::rng;
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
 
-/// Bytes of a block unless chosen otherwise; see `docs/internals/formats/backup.md`.
+/// Default block size; see `docs/internals/formats/backup.md`.
 const BLOCK_BYTES: u32 = 256 << 10;
 
-/// What a new repository is to be like.
+/// Options for a new repository.
 #[derive(Debug, Clone, Default)]
 pub struct NewRepository {
     /// The key, if it is to be encrypted.
@@ -31,7 +31,7 @@ pub struct NewRepository {
 
 /// The description of a repository, as it is stored.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Description {
+struct RepoDescription {
     format: u32,
     id: String,
     block_bytes: u32,
@@ -54,12 +54,12 @@ pub struct Repository {
 }
 
 impl Repository {
-    /// Makes a repository. Nothing else does: a place without one is an error everywhere else,
-    /// because the disk that has the repository may not be mounted.
+    /// Creates a repository. No other operation does so implicitly, because a missing repository
+    /// may just be an unmounted disk.
     ///
     /// # Errors
     /// [`RepoErrorKind::RepositoryExists`]; [`RepoErrorKind::NoCreateIfAbsent`] if the storage is
-    /// not fit for one.
+    /// unsuitable.
     pub async fn create(backend: Backend, new: NewRepository) -> Result<Self, RepoError> {
         let exists = || {
             let why = "there is a repository already; nothing was changed";
@@ -78,7 +78,7 @@ impl Repository {
         }
         let is_made = backend.create(REPOSITORY, description.clone()).await?;
         backend.settle().await?;
-        // "It exists" may also be said of a put of ours whose answer was lost.
+        // The existing object may be from our own put whose reply was lost.
         if !is_made && backend.get(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await? != description {
             return Err(exists());
         }
@@ -88,15 +88,14 @@ impl Repository {
     /// Opens a repository.
     ///
     /// # Errors
-    /// [`RepoErrorKind::NoRepository`]; it is of a newer format, or the key is missing, needless or
-    /// wrong.
+    /// [`RepoErrorKind::NoRepository`], a newer format, or a missing, unneeded or wrong key.
     pub async fn open(backend: Backend, key: Option<KeyFile>) -> Result<Self, RepoError> {
         let found = match backend.get(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await {
             Err(e) if e.kind == RepoErrorKind::NotFound => return Err(backend.no_repository()),
             found => found?,
         };
         let bad = |kind, why| RepoError::new(kind, "open", REPOSITORY, why);
-        let description: Description = serde_json::from_slice(&found).map_err(|e| {
+        let description: RepoDescription = serde_json::from_slice(&found).map_err(|e| {
             bad(RepoErrorKind::Corrupt, "it is no description of a repository").because(e)
         })?;
         if description.format != FORMAT {
@@ -134,11 +133,8 @@ impl Repository {
         &self.id
     }
 
-    /// All backups that are complete and not removed, oldest first. One that cannot be read is an
-    /// error of its own.
-    ///
-    /// # Errors
-    /// The repository cannot be listed.
+    /// Lists all complete backups that are not removed, oldest first. Each unreadable backup yields
+    /// an inner error.
     pub async fn backups(&self) -> Result<Vec<Result<Index, RepoError>>, RepoError> {
         let read = self.read_indexes().await?;
         let mut found: Vec<_> = read.into_iter().map(|(_, index)| index).collect();
@@ -146,8 +142,7 @@ impl Repository {
         Ok(found)
     }
 
-    /// The indexes that show, and what is wrong with those that cannot be read; in the order of
-    /// their names.
+    /// Reads all visible indexes in key order, with an error for each unreadable one.
     async fn read_indexes(&self) -> Result<Vec<(IndexKey, Result<Index, RepoError>)>, RepoError> {
         let read = |key: IndexKey| async move {
             let index = self.index(&key).await;
@@ -162,13 +157,11 @@ impl Repository {
             .await)
     }
 
-    /// One backup, by the digits its identity starts with, or the newest by `volume` or
-    /// `volume@snapshot`.
+    /// Finds a backup by id prefix, or the newest one of `volume` or `volume@snapshot`.
     ///
     /// # Errors
-    /// [`RepoErrorKind::NotFound`]; [`RepoErrorKind::Unusable`] if several identities start so; why
-    /// an index cannot be read that may be the newest of this name: an older backup is not taken
-    /// for it.
+    /// [`RepoErrorKind::NotFound`]; [`RepoErrorKind::Unusable`] if the prefix is ambiguous. If an
+    /// unreadable index may be the newest match, returns its error instead of an older backup.
     pub async fn find(&self, name: &str) -> Result<Index, RepoError> {
         let keys = self.index_keys().await?;
         let by_id: Vec<_> = keys
@@ -191,7 +184,7 @@ impl Repository {
         newest(self.read_indexes().await?, name)
     }
 
-    /// Names of indexes that are not marked as removed, in the order of volumes and generations.
+    /// Keys of the indexes not marked as removed, sorted by volume and generation.
     pub(crate) async fn index_keys(&self) -> Result<Vec<IndexKey>, RepoError> {
         let removed: HashSet<_> = self.removed_keys().await?.into_iter().collect();
         let mut keys = self.backend.list(INDEXES, |key| IndexKey::parse(INDEXES, key)).await?;
@@ -205,31 +198,31 @@ impl Repository {
         self.backend.list(REMOVED, |key| IndexKey::parse(REMOVED, key)).await
     }
 
-    /// Reads an index; `None` if its run was given up, or the index is gone.
+    /// Reads an index; `None` if its run was abandoned or the index is gone.
     pub(crate) async fn index(&self, key: &IndexKey) -> Result<Option<Index>, RepoError> {
         match self.published(key).await? {
-            Published::Index(index) => Ok(Some(*index)),
-            Published::GivenUp | Published::Gone => Ok(None),
+            IndexSlot::Index(index) => Ok(Some(*index)),
+            IndexSlot::GivenUp | IndexSlot::Gone => Ok(None),
         }
     }
 
-    /// What lies where a run publishes.
-    pub(crate) async fn published(&self, key: &IndexKey) -> Result<Published, RepoError> {
+    /// Reads the object under a run's index key.
+    pub(crate) async fn published(&self, key: &IndexKey) -> Result<IndexSlot, RepoError> {
         let name = key.key();
         let read = || async {
             match self.backend.get(&name, BACKUP_INDEX_BYTES_MAX + BACKUP_OBJECT_OVERHEAD).await {
                 Ok(object) => {
                     let index = open_index(&self.sealer, &name, &object, BACKUP_INDEX_BYTES_MAX)?;
-                    Ok(index.map_or(Published::GivenUp, |index| Published::Index(Box::new(index))))
+                    Ok(index.map_or(IndexSlot::GivenUp, |index| IndexSlot::Index(Box::new(index))))
                 }
-                Err(e) if e.kind == RepoErrorKind::NotFound => Ok(Published::Gone),
+                Err(e) if e.kind == RepoErrorKind::NotFound => Ok(IndexSlot::Gone),
                 Err(e) => Err(e),
             }
         };
         twice(read).await
     }
 
-    /// Reads a block and proves it: `len` bytes with this address.
+    /// Reads a block and verifies its length and address.
     pub(crate) async fn block(&self, block: BlockRef, len: usize) -> Result<Vec<u8>, RepoError> {
         twice(|| self.block_once(block, len)).await
     }
@@ -257,7 +250,7 @@ impl Repository {
         })?
     }
 
-    /// The blocks of a leaf of an index.
+    /// Reads the block references of leaf `i`.
     pub(crate) async fn leaf(
         &self,
         index: &Index,
@@ -272,7 +265,7 @@ impl Repository {
         parse_leaf(&content, len).ok_or_else(|| RepoError::corrupt(&place.key(), "it is no leaf"))
     }
 
-    /// All leaves of an index in order, a few ahead.
+    /// Streams all leaves of an index in order, with read-ahead.
     pub(crate) fn leaves<'a>(
         &'a self,
         index: &'a Index,
@@ -285,7 +278,7 @@ impl Repository {
         stream::iter(index.leaf_refs().enumerate()).map(read).buffered(BACKUP_BLOCKS_PARALLEL)
     }
 
-    /// Blocks of all leaves, to be worked on; leaves themselves are not among them.
+    /// Calls `each` with the data blocks of every leaf, excluding the leaf's own block.
     pub(crate) async fn each_leaf(
         &self,
         index: &Index,
@@ -300,18 +293,17 @@ impl Repository {
     }
 }
 
-/// What a run has left where it publishes.
+/// The object under a run's index key.
 #[derive(Debug)]
-pub(crate) enum Published {
+pub(crate) enum IndexSlot {
     Index(Box<Index>),
-    /// The note that it never publishes.
+    /// A tombstone: the run can never publish.
     GivenUp,
-    /// Nothing, or not any more.
+    /// The key does not exist.
     Gone,
 }
 
-/// What was damaged on its way looks like what is damaged where it lies: only what is read so twice
-/// is damaged.
+/// Retries a corrupt read once, to tell damage in transit from damage at rest.
 pub(crate) async fn twice<T, F: Future<Output = Result<T, RepoError>>>(
     read: impl Fn() -> F,
 ) -> Result<T, RepoError> {
@@ -321,12 +313,12 @@ pub(crate) async fn twice<T, F: Future<Output = Result<T, RepoError>>>(
     }
 }
 
-/// By what backups are newer than others.
+/// The sort key that orders backups from oldest to newest.
 fn age(index: &Index) -> (u64, u64) {
     (index.made_unix_ms, index.generation)
 }
 
-/// The newest backup of a name, unless one that cannot be read may be newer.
+/// Returns the newest backup that matches `name`. Fails if an unreadable one may be newer.
 fn newest(read: Vec<(IndexKey, Result<Index, RepoError>)>, name: &str) -> Result<Index, RepoError> {
     let is_named = |i: &Index| i.volume == name || format!("{}@{}", i.volume, i.snapshot) == name;
     let is_of_volume = |i: &Index| {
@@ -340,8 +332,8 @@ fn newest(read: Vec<(IndexKey, Result<Index, RepoError>)>, name: &str) -> Result
         }
     }
     let found = whole.iter().filter(|(_, i)| is_named(i)).max_by_key(|(_, i)| age(i));
-    // It cannot be asked for its name. Others of the same volume tell it, if there are any; and
-    // their order tells which is older.
+    // An unreadable index has no name. Infer the name from other indexes of the same volume, if
+    // any, and the age from the generation.
     let may_be_newer = |key: &IndexKey| {
         let mut same = whole.iter().filter(|(other, _)| other.volume == key.volume).peekable();
         let is_other = same.peek().is_some() && !same.any(|(_, i)| is_of_volume(i));
@@ -365,7 +357,7 @@ fn newest(read: Vec<(IndexKey, Result<Index, RepoError>)>, name: &str) -> Result
     found.map(|(_, index)| index.clone()).ok_or_else(missing)
 }
 
-/// The description of a new repository, with an identity of its own.
+/// Encodes the description of a new repository, with a fresh id.
 fn describe(new: &NewRepository) -> Result<Vec<u8>, RepoError> {
     let block_bytes = new.block_bytes.unwrap_or(BLOCK_BYTES);
     let sizes = BACKUP_BLOCK_BYTES_MIN..=BACKUP_BLOCK_BYTES_MAX;
@@ -376,7 +368,7 @@ fn describe(new: &NewRepository) -> Result<Vec<u8>, RepoError> {
     let id = hex(&[rng::nonzero_u64().to_be_bytes(), rng::nonzero_u64().to_be_bytes()].concat());
     let encryption =
         |key: &KeyFile| Encryption { cipher: "aes-256-gcm".to_owned(), key_check: key.check() };
-    let description = Description {
+    let description = RepoDescription {
         format: FORMAT,
         id,
         block_bytes,

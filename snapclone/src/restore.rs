@@ -1,7 +1,7 @@
-//! Writes a backup to a device that reads as zeros, as a new volume does.
+//! Writes a backup to a device that reads as zeros, such as a new volume.
 //!
-//! Invariants: every byte is proved before it is written; what is zeros is not written; the device
-//! is flushed at the end.
+//! Invariants: every byte is verified before it is written; zeros are skipped; the device is
+//! flushed at the end.
 
 use crate::error::{RepoError, RepoErrorKind, TransferError};
 use crate::export::{first_block, leaf_bytes};
@@ -15,20 +15,20 @@ use futures_util::{TryStreamExt, stream};
 use ogee_client::BlockDevice;
 use ogee_common::limits::BACKUP_BLOCKS_PARALLEL;
 
-/// Zeros shorter than this are written with their neighbours: a request costs more than they do.
+/// Shorter runs of zeros are written with their neighbours, which is cheaper than another request.
 const CELL_BYTES: usize = 64 << 10;
 
-/// What was done.
+/// The result of [`restore`].
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RestoreReport {
-    /// Bytes read from the repository, as content.
+    /// Uncompressed bytes read from the repository.
     pub read_bytes: u64,
 }
 
-/// Copies the backup to the start of `device`. `progress` is told of bytes that are done.
+/// Copies the backup to the start of `device`. Calls `progress` with the newly completed bytes.
 ///
 /// # Errors
-/// A block that is missing or damaged, or the device cannot be written; it is then written in part.
+/// A block is missing or damaged, or a write fails. The device is then partly written.
 pub async fn restore<D: BlockDevice>(
     repo: &Repository,
     index: &Index,

@@ -1,13 +1,13 @@
-//! A backup that is being made: its record, what it may refer to, its blocks, its publishing.
+//! A run, that is, a backup in progress: its record, deduplication and publishing.
 //!
-//! States: open (its record exists) -> published (its index exists) or given up (garbage collection
-//! wrote a note under the index's name). Both are decided by one create-if-absent of the same key,
-//! so a run that slept for a week cannot publish what was collected. Invariant: a run refers only
-//! to blocks of its own, of its bases, and of runs it adopted; base and adopted runs are named in
-//! its record before they are looked at. The argument is in `docs/internals/formats/backup.md`.
+//! States: open (its record exists) -> published (its index exists) or abandoned (garbage
+//! collection wrote a tombstone under the index key). One create-if-absent of that key decides, so
+//! a run that stalled for a week cannot publish collected blocks. Invariant: a run refers only to
+//! its own blocks and those of its bases and adopted runs, and names both in its record before it
+//! reads them. The argument is in `docs/internals/formats/backup.md`.
 //!
-//! A run that fails leaves its record and blocks: the next backup of the volume adopts them, or
-//! they are collected.
+//! A failed run leaves its record and blocks. The volume's next backup adopts them, or they are
+//! collected.
 
 use crate::error::{RepoError, RepoErrorKind};
 use crate::index::{Index, IndexKey, leaf_content, seal_index};
@@ -31,13 +31,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 /// The record of an open run, as it is stored.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct RunRecord {
-    /// What it will publish.
+    /// The key of the index it will publish.
     pub target: IndexKey,
     /// Backups whose blocks it may refer to.
     pub bases: Vec<IndexKey>,
     /// Runs whose blocks it may refer to.
     pub adopted: Vec<u64>,
-    /// When it last said that it lives, milliseconds since 1970.
+    /// Time of the last heartbeat, milliseconds since 1970.
     pub seen_unix_ms: u64,
 }
 
@@ -67,7 +67,6 @@ async fn read_record_once(repo: &Repository, run: u64) -> Result<Option<RunRecor
     }
 }
 
-/// The open runs.
 pub(crate) async fn open_runs(repo: &Repository) -> Result<Vec<(u64, RunRecord)>, RepoError> {
     let mut open = Vec::new();
     for run in repo.backend.list(RUNS, parse_run_record).await? {
@@ -80,7 +79,7 @@ pub(crate) async fn open_runs(repo: &Repository) -> Result<Vec<(u64, RunRecord)>
 
 /// What a run added so far.
 #[derive(Debug, Default)]
-pub(crate) struct Added {
+pub(crate) struct RunCounters {
     /// Content bytes of new blocks.
     pub new_bytes: AtomicU64,
     /// Bytes of objects written.
@@ -94,15 +93,15 @@ pub(crate) struct Added {
 pub(crate) struct Run {
     pub repo: Repository,
     pub record: RunRecord,
-    pub added: Added,
-    /// The bases that are there and whole: their blocks may be referred to without being looked at.
+    pub added: RunCounters,
+    /// The intact bases. The run may refer to their blocks without reading them.
     pub bases: Vec<Index>,
     known: Mutex<HashMap<Address, u64>>,
     refreshed: Mutex<Instant>,
 }
 
 impl Run {
-    /// Opens a run for the next backup of `volume` and learns which blocks are there already.
+    /// Opens a run for the next backup of `volume` and loads the deduplication table.
     pub(crate) async fn start(repo: &Repository, volume: &str) -> Result<Self, RepoError> {
         let run = rng::nonzero_u64();
         let (bases, newest) = choose_bases(repo, volume).await?;
@@ -120,7 +119,7 @@ impl Run {
         let mut this = Self {
             repo: repo.clone(),
             record,
-            added: Added::default(),
+            added: RunCounters::default(),
             bases: Vec::new(),
             known: Mutex::default(),
             refreshed: Mutex::new(clock::now()),
@@ -143,12 +142,11 @@ impl Run {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Learns the blocks of the bases, which are protected now, and returns those that are whole. A
-    /// base that went before it was protected is left out, and so is what cannot be read of a
-    /// damaged one.
+    /// Learns the blocks of the now protected bases, and returns the intact bases. Skips bases that
+    /// were removed before they were protected, and the unreadable parts of damaged ones.
     async fn learn_bases(&self) -> Result<Vec<Index>, RepoError> {
         let mut whole = Vec::new();
-        // First the marks, then the indexes: collection deletes them in the other order.
+        // Read the marks before the indexes: collection deletes them in the opposite order.
         let removed = self.repo.removed_keys().await?;
         for base in self.record.bases.iter().filter(|base| !removed.contains(base)) {
             let index = match self.repo.index(base).await {
@@ -180,7 +178,7 @@ impl Run {
         }
     }
 
-    /// Learns the blocks of a run that was interrupted, unless it was given up meanwhile.
+    /// Learns the blocks of an interrupted run, unless it has since published or been abandoned.
     async fn learn_adopted(&self, run: u64, record: &RunRecord) -> Result<(), RepoError> {
         let backend = &self.repo.backend;
         if backend.exists(&record.target.key()).await? {
@@ -191,8 +189,7 @@ impl Run {
         Ok(())
     }
 
-    /// Stores a block unless its content is zeros or is there already. `kept` says which of the two
-    /// it was.
+    /// Stores a block unless it is all zeros or already stored, and returns its reference.
     pub(crate) async fn store(
         self: &Arc<Self>,
         content: Bytes,
@@ -204,9 +201,9 @@ impl Run {
             RepoError::new(RepoErrorKind::Failure, "pack", "block", "a thread ended").because(e)
         };
         let (block, len, object) = match packed.map_err(died)? {
-            Packed::Zeros => return Ok(BlockRef::ZEROS),
-            Packed::Known(block, len) => {
-                // What a run that died left may be torn; what was published was settled before.
+            PackedBlock::Zeros => return Ok(BlockRef::ZEROS),
+            PackedBlock::Known(block, len) => {
+                // A dead run's blocks may be torn. Published blocks were flushed first.
                 let is_sound = !self.record.adopted.contains(&block.run)
                     || self.repo.block(block, len).await.is_ok();
                 if is_sound {
@@ -215,7 +212,7 @@ impl Run {
                 self.known().remove(&block.address);
                 return Err(RepoError::corrupt(&block.key(), TORN));
             }
-            Packed::New(block, len, object) => (block, len, object),
+            PackedBlock::New(block, len, object) => (block, len, object),
         };
         let bytes = object.len() as u64;
         throttle.pass(bytes).await;
@@ -228,7 +225,7 @@ impl Run {
         Ok(block)
     }
 
-    /// As [`Run::store`], and once more if what an interrupted run left turns out to be torn.
+    /// Like [`Run::store`], but retries once if an adopted block turns out to be torn.
     pub(crate) async fn store_sound(
         self: &Arc<Self>,
         content: Bytes,
@@ -240,7 +237,6 @@ impl Run {
         }
     }
 
-    /// Stores a leaf.
     pub(crate) async fn store_leaf(
         self: &Arc<Self>,
         blocks: &[BlockRef],
@@ -252,19 +248,19 @@ impl Run {
         self.store_sound(Bytes::from(leaf_content(blocks)), throttle).await
     }
 
-    fn pack(&self, content: &[u8]) -> Packed {
+    fn pack(&self, content: &[u8]) -> PackedBlock {
         if is_zero(content) {
-            return Packed::Zeros;
+            return PackedBlock::Zeros;
         }
         let address = self.repo.sealer.address(&[content]);
         if let Some(run) = self.known().get(&address) {
-            return Packed::Known(BlockRef { run: *run, address }, content.len());
+            return PackedBlock::Known(BlockRef { run: *run, address }, content.len());
         }
         let block = BlockRef { run: self.record.target.run, address };
-        Packed::New(block, content.len(), self.repo.sealer.seal(&block.key(), content))
+        PackedBlock::New(block, content.len(), self.repo.sealer.seal(&block.key(), content))
     }
 
-    /// Says from time to time that the run lives.
+    /// Writes a heartbeat to the run's record if one is due.
     pub(crate) async fn refresh(&self) -> Result<(), RepoError> {
         {
             let mut refreshed = self.refreshed.lock().unwrap_or_else(PoisonError::into_inner);
@@ -281,7 +277,7 @@ impl Run {
         let (backend, target) = (&self.repo.backend, &self.record.target);
         backend.settle().await?;
         let object = seal_index(&self.repo.sealer, &target.key(), Some(index));
-        // "It exists" may also be said of a put of ours whose answer was lost.
+        // The existing object may be from our own put whose reply was lost.
         if !backend.create(&target.key(), object).await?
             && self.repo.index(target).await?.as_ref() != Some(index)
         {
@@ -290,8 +286,6 @@ impl Run {
         }
         backend.settle().await?;
         backend.delete(&run_record(target.run)).await?;
-        // What interrupted runs left and was of use is referred to now; their records need not wait
-        // for collection.
         Ok(())
     }
 }
@@ -299,7 +293,7 @@ impl Run {
 /// Why a block of an adopted run is stored again.
 const TORN: &str = "an interrupted backup left it half-written";
 
-enum Packed {
+enum PackedBlock {
     Zeros,
     Known(BlockRef, usize),
     New(BlockRef, usize, Vec<u8>),
@@ -311,8 +305,8 @@ pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(ZEROS.len()).all(|c| c == &ZEROS[..c.len()])
 }
 
-/// The newest backups: first of the volume itself, then of every other; and the newest generation
-/// ever used.
+/// Returns the volume's newest backups followed by the newest of each other volume, and the
+/// volume's highest generation, counting removed backups.
 async fn choose_bases(repo: &Repository, volume: &str) -> Result<(Vec<IndexKey>, u64), RepoError> {
     let removed = repo.backend.list(REMOVED, |key| IndexKey::parse(REMOVED, key)).await?;
     let mut keys = repo.backend.list(INDEXES, |key| IndexKey::parse(INDEXES, key)).await?;

@@ -1,13 +1,13 @@
 //! A repository in a bucket of any S3-compatible server that honours `If-None-Match: *`.
 //!
-//! Invariants: every request has a bounded time and a bounded number of attempts (`patience.rs`);
-//! an object is created by one conditional put, never by parts; an answer is not read beyond the
-//! caller's bound. An object counts as missing only if the server says so of the object, or lists
-//! its bucket without it: a 404 may be that of the bucket. Nothing but probes is written or deleted
-//! before the server has shown that it creates only what is absent ([`S3Backend::probe`]). A
-//! listing that broke off is no listing. A put whose answer was lost may be reported as "exists":
-//! callers look at whose the object is. Credentials come from the named profile, else from the
-//! environment, else from the default profile.
+//! Invariants: every request has bounded time and attempts (`patience.rs`). An object is created by
+//! one conditional put, never a multipart upload. Reads stop at the caller's size limit. A 404 may
+//! refer to the bucket, so an object is missing only if the server says `NoSuchKey` or a listing
+//! omits it. Only probes are written or deleted until the server has passed the create-if-absent
+//! test ([`S3Backend::probe`]). A listing that was cut off is an error. A put whose reply was lost
+//! may report "exists", so callers check who wrote the object.
+//!
+//! Credentials come from the named profile, else the environment, else the default profile.
 
 use crate::error::{RepoError, RepoErrorKind};
 use crate::layout::{PROBES, parse_probe, probe_key};
@@ -35,20 +35,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OnceCell;
 
-/// Where a bucket is and how to speak to its server.
+/// A bucket's location and connection options.
 #[derive(Debug, Clone, Default)]
 pub struct S3Options {
     /// The bucket.
     pub bucket: String,
-    /// Keys start with this; empty, or without a slash at its end.
+    /// Key prefix, without a trailing slash. May be empty.
     pub prefix: String,
-    /// `http://host:port`; `None` is Amazon's of the region.
+    /// `http://host:port`; `None` is Amazon's endpoint for the region.
     pub endpoint: Option<String>,
     /// The region; `None` is `AWS_REGION` or `us-east-1`.
     pub region: Option<String>,
-    /// Put the bucket into the host name; most servers but Amazon's want it in the path.
+    /// Put the bucket in the host name. Most servers other than Amazon's expect it in the path.
     pub virtual_hosts: bool,
-    /// Certificates (PEM) to believe instead of the system's.
+    /// CA certificates (PEM) to trust instead of the system's.
     pub ca: Option<PathBuf>,
     /// Credentials file; `None` is `AWS_SHARED_CREDENTIALS_FILE` or `~/.aws/credentials`.
     pub credentials: Option<PathBuf>,
@@ -56,17 +56,15 @@ pub struct S3Options {
     pub profile: Option<String>,
 }
 
-/// Bytes of a probe, at most.
 const PROBE_BYTES_MAX: usize = 16;
 
-/// A bucket.
 #[derive(Debug, Clone)]
 pub(crate) struct S3Backend {
     client: Client,
     bucket: String,
     prefix: String,
     patience: Patience,
-    /// Set once the server has shown that it creates only what is absent.
+    /// Set once the server has passed the create-if-absent probe.
     is_sound: Arc<OnceCell<()>>,
 }
 
@@ -96,7 +94,7 @@ impl S3Backend {
             .force_path_style(!options.virtual_hosts)
             .retry_config(RetryConfig::disabled())
             .timeout_config(timeouts)
-            // Newer checksums are unknown to many servers; our own are in the objects.
+            // Many servers do not support the newer checksums, and our objects carry their own.
             .request_checksum_calculation(RequestChecksumCalculation::WhenRequired)
             .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
             .http_client(http_client(options)?);
@@ -133,7 +131,7 @@ impl S3Backend {
         self.put(key, object, false).await.map(drop)
     }
 
-    /// `false` if there is an object already and only an absent one was to be made.
+    /// Returns `false` if `if_absent` is set and the object exists.
     async fn put(&self, key: &str, object: Vec<u8>, if_absent: bool) -> Result<bool, RepoError> {
         let (body, condition) = (Bytes::from(object), if_absent.then(|| "*".to_owned()));
         let attempt = || async {
@@ -152,19 +150,19 @@ impl S3Backend {
         self.patience.call("write", key, attempt).await
     }
 
-    /// Makes sure that the server creates only what is absent. It is asked once by each process
-    /// that changes something, because a repository can be moved to another server.
+    /// Checks that the server supports create-if-absent. Each writing process probes once, because
+    /// a repository can move to another server.
     pub(crate) async fn sound(&self) -> Result<(), RepoError> {
         self.is_sound.get_or_try_init(|| Box::pin(self.probe())).await.map(drop)
     }
 
-    /// Tries to create one object twice. The second attempt must be refused, and the first object
-    /// must stay. What is left of it when this process dies goes with a later [`S3Backend::sweep`].
+    /// Creates the same object twice. The server must refuse the second put and keep the first. If
+    /// this process dies, a later [`S3Backend::sweep`] deletes the object.
     async fn probe(&self) -> Result<(), RepoError> {
         let key = probe_key(clock::unix_ms(), rng::nonzero_u64());
         let unfit = |why| RepoError::new(RepoErrorKind::NoCreateIfAbsent, "use", self.place(), why);
         if let Err(error) = self.put(&key, b"first".to_vec(), true).await {
-            // Refused for the header, or would any object be?
+            // Find out whether the server rejects the header or every put.
             let is_header = matches!(error.kind, RepoErrorKind::Failure | RepoErrorKind::Unusable)
                 && self.put(&key, b"first".to_vec(), false).await.is_ok();
             if !is_header {
@@ -175,7 +173,7 @@ impl S3Backend {
         }
         let second = self.put(&key, b"second".to_vec(), true).await;
         let left = self.get(&key, PROBE_BYTES_MAX).await;
-        // What cannot be deleted is swept later.
+        // If this fails, a later sweep deletes the probe.
         let _ = self.remove(&key).await;
         match (second, left) {
             (Ok(false), Ok(left)) if left == b"first" => Ok(()),
@@ -185,8 +183,8 @@ impl S3Backend {
         }
     }
 
-    /// Deletes probes of processes that died. One that is used now must stay, whatever `age` says:
-    /// its server would seem to replace objects.
+    /// Deletes probes of dead processes. Keeps recent probes regardless of `age`: deleting one that
+    /// is in use would make the server appear to replace objects.
     pub(crate) async fn sweep(&self, age: Duration) -> Result<u64, RepoError> {
         let age = u64::try_from(age.max(S3_PROBE_KEPT).as_millis()).unwrap_or(u64::MAX);
         let written = |key: &str| parse_probe(key).map(|unix_ms| (key.to_owned(), unix_ms));
@@ -233,8 +231,7 @@ impl S3Backend {
         Ok(object)
     }
 
-    /// What a 404 means that does not say what is missing: an object is only if its bucket is
-    /// there.
+    /// Resolves an ambiguous 404: the object is missing only if its bucket exists.
     async fn not_found(&self, key: &str) -> RepoError {
         match self.exists(key).await {
             Ok(false) => RepoError::new(RepoErrorKind::NotFound, "read", key, "it does not exist"),
@@ -248,8 +245,7 @@ impl S3Backend {
         }
     }
 
-    /// Asks for a listing: the answer to a HEAD of an object does not tell a missing bucket from a
-    /// missing object.
+    /// Uses a listing, because HEAD cannot tell a missing bucket from a missing object.
     pub(crate) async fn exists(&self, key: &str) -> Result<bool, RepoError> {
         let found = self.list(key, |found| (found == key).then_some(())).await?;
         Ok(!found.is_empty())
@@ -279,8 +275,8 @@ impl S3Backend {
         }
     }
 
-    /// One page of a listing. The library takes what came of an answer that broke off for all of
-    /// it; whoever collects garbage would take the rest of the objects for gone.
+    /// Fetches one page of a listing and checks that it is complete. The library accepts a response
+    /// that was cut off, and garbage collection would treat the remaining objects as deleted.
     async fn page(
         &self,
         prefix: &str,
@@ -289,7 +285,7 @@ impl S3Backend {
         let list = self.client.list_objects_v2().bucket(&self.bucket).prefix(self.name(prefix));
         let page = list.set_continuation_token(token).send().await.map_err(|e| {
             let error = failed("list", prefix, e);
-            // Whatever a listing does not find, it is the bucket.
+            // For a listing, "not found" always means the bucket.
             let kind = if error.kind == RepoErrorKind::NotFound {
                 RepoErrorKind::NoStorage
             } else {
@@ -297,7 +293,7 @@ impl S3Backend {
             };
             RepoError { kind, ..error }
         })?;
-        // Some servers count first, some last.
+        // Some servers send the count before the keys, others after.
         let is_counted =
             page.key_count().is_some_and(|n| usize::try_from(n) == Ok(page.contents().len()));
         // The size comes after the key.
@@ -343,7 +339,7 @@ fn says_what_is_missing<E: ProvideErrorMetadata>(error: &SdkError<E, HttpRespons
     matches!(code(error), Some("NoSuchKey" | "NoSuchBucket"))
 }
 
-/// What a failed request means. What is unavailable is asked for again.
+/// Classifies a failed request. `Unavailable` errors are retried.
 fn failed<E>(verb: &'static str, key: &str, error: SdkError<E, HttpResponse>) -> RepoError
 where
     E: ProvideErrorMetadata + Error + Send + Sync + 'static,

@@ -1,5 +1,4 @@
-//! The bytes of an object: compressed if that helps, encrypted if the repository is, and opened
-//! again.
+//! Object encoding: compressed if that saves space, and encrypted if the repository has a key.
 //!
 //! | bytes | what |
 //! | --: | --- |
@@ -12,9 +11,9 @@
 //! | 32 | only if encrypted: salt |
 //! | n | the content; if encrypted with 16 bytes of tag |
 //!
-//! Invariants: no length is believed beyond the caller's bound; an encrypted object has a key of
-//! its own (from a salt of 256 random bits and its name), so that one nonce serves all; the tag
-//! covers the header and, by the key, the name.
+//! Invariants: no length above the caller's limit is trusted. Each encrypted object has its own
+//! key, derived from its name and a random 256-bit salt, so a fixed nonce is safe. The tag covers
+//! the header and, through the key, the name.
 
 use crate::error::RepoError;
 use crate::key_file::KeyFile;
@@ -41,7 +40,7 @@ pub(crate) struct Sealer {
 }
 
 impl Sealer {
-    /// The address of content, which may be given in parts.
+    /// Computes the content address of the concatenated `parts`.
     pub(crate) fn address(&self, parts: &[&[u8]]) -> Address {
         if let Some(key) = &self.key {
             return key.address(parts);
@@ -55,7 +54,7 @@ impl Sealer {
         out
     }
 
-    /// The object of this content, to be stored as `name`. Content is at most 4 GiB.
+    /// Encodes `content` (at most 4 GiB) as an object to be stored under `name`.
     pub(crate) fn seal(&self, name: &str, content: &[u8]) -> Vec<u8> {
         let packed = zstd::bulk::compress(content, LEVEL).ok().filter(|p| p.len() < content.len());
         let flags = if packed.is_some() { ZSTD } else { 0 }
@@ -91,10 +90,8 @@ impl Sealer {
         out
     }
 
-    /// The content of an object that was stored as `name`, at most `content_max` bytes.
-    ///
-    /// # Errors
-    /// [`crate::RepoErrorKind::Corrupt`], saying what is wrong.
+    /// Decodes the object stored under `name` into at most `content_max` bytes. Every failure is
+    /// [`crate::RepoErrorKind::Corrupt`].
     pub(crate) fn open(
         &self,
         name: &str,
@@ -180,7 +177,7 @@ mod tests {
                 prop_assert_eq!(&sealer.open("blocks/x", &object, 600).expect("opens"), &content);
                 let mut changed = object.clone();
                 changed[at.index(object.len())] ^= 1 << bit;
-                // Without encryption some changes show in the address only.
+                // Without encryption, only the address reveals some changes.
                 let is_same = sealer.open("blocks/x", &changed, 600).is_ok_and(|c| sealer.address(&[&c]) == address);
                 prop_assert!(!is_same || sealer.open("blocks/x", &changed, 600).expect("opened") == content);
                 prop_assert!(sealer.open("blocks/x", &object[..at.index(object.len())], 600).is_err());

@@ -1,15 +1,13 @@
-//! Several runs that are to make one backup: each takes over from those before it, because their
-//! owners died or seemed to.
+//! Makes exactly one backup from a series of runs, each taking over from an owner presumed dead.
 //!
-//! Whoever wants one backup and no second one writes each run down (durably, and fenced against
-//! owners before it) when it is opened ([`RunGuard::opened`]), and makes sure that no earlier one
-//! publishes any more ([`bury`]) before its own does ([`RunGuard::publishes`]). Invariant: of the
-//! runs that were written down at most one publishes, whoever sleeps for how long: for each of them
-//! one create-if-absent decides, and a later one publishes only after it has won those of all
-//! earlier ones.
+//! The owner records each run when it opens ([`RunGuard::opened`]), durably and fenced against
+//! earlier owners. Before its own run publishes ([`RunGuard::publishes`]), it stops all earlier
+//! runs from publishing ([`bury`]). Invariant: at most one recorded run publishes, however long any
+//! owner stalls. One create-if-absent decides each run, and a run publishes only after it has won
+//! that race against all earlier runs.
 //!
-//! A run that was buried is still adopted by the next one: it is buried after its blocks were
-//! referred to by a run with a record.
+//! The next run still adopts the earlier run's blocks: it buries that run only after its own record
+//! protects them.
 
 use crate::error::{RepoError, TransferError};
 use crate::index::{Index, IndexKey, seal_index};
@@ -17,12 +15,12 @@ use crate::layout::{INDEXES, run_record};
 use crate::repository::Repository;
 use serde::{Deserialize, Serialize};
 
-/// The name of a run: where it publishes. As text `VOLUME/GENERATION-RUN`.
+/// Names a run by its index key. The text form is `VOLUME/GENERATION-RUN`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct RunName(pub(crate) IndexKey);
 
-/// A text that is no name of a run.
+/// The text is not a valid run name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("it is no name of a run")]
 pub struct NoRunName;
@@ -42,16 +40,16 @@ impl From<RunName> for String {
     }
 }
 
-/// Who is asked before a run shows.
+/// Hooks that can stop a run before its backup becomes visible.
 pub trait RunGuard: Sync {
-    /// The run is open and has stored nothing yet. It goes on if there is no error.
+    /// Called once the run is open, before it stores anything. An error stops the run.
     fn opened(&self, run: &RunName) -> impl Future<Output = Result<(), TransferError>> + Send;
 
-    /// Everything is stored. It publishes if there is no error.
+    /// Called once all blocks are stored. An error stops the run from publishing.
     fn publishes(&self) -> impl Future<Output = Result<(), TransferError>> + Send;
 }
 
-/// A run that takes over from nobody.
+/// The guard for a run without predecessors.
 #[derive(Debug, Clone, Copy)]
 pub struct Unguarded;
 
@@ -65,10 +63,7 @@ impl RunGuard for Unguarded {
     }
 }
 
-/// What one of these runs has published, if one has.
-///
-/// # Errors
-/// The repository fails.
+/// Returns the index that one of `runs` published, if any.
 pub async fn published(repo: &Repository, runs: &[RunName]) -> Result<Option<Index>, RepoError> {
     for RunName(key) in runs {
         if let Some(index) = repo.index(key).await? {
@@ -78,17 +73,15 @@ pub async fn published(repo: &Repository, runs: &[RunName]) -> Result<Option<Ind
     Ok(None)
 }
 
-/// Makes sure that none of these runs publishes any more. If one has done so, that is what it
-/// published.
+/// Stops all of `runs` from publishing. If one has already published, returns its index.
 ///
 /// # Errors
-/// The repository fails; then some may be buried.
+/// If the repository fails, only some runs may be buried.
 pub async fn bury(repo: &Repository, runs: &[RunName]) -> Result<Option<Index>, RepoError> {
     let mut found = None;
     for RunName(key) in runs {
         let name = key.key();
-        // "It exists" may also be said of a note of ours whose answer was lost: then there is no
-        // index in it.
+        // The existing object may be our own tombstone whose reply was lost. It holds no index.
         if !repo.backend.create(&name, seal_index(&repo.sealer, &name, None)).await? {
             found = found.or(repo.index(key).await?);
         }
@@ -97,12 +90,8 @@ pub async fn bury(repo: &Repository, runs: &[RunName]) -> Result<Option<Index>, 
     Ok(found)
 }
 
-/// Deletes the records of runs, so that collection need not wait until they count as dead. All of
-/// them must have been given to [`bury`]: whoever adopts a run looks whether it was, and must not
-/// adopt one that nothing protects any more.
-///
-/// # Errors
-/// The repository fails.
+/// Deletes the records of `runs`, so that collection need not wait for them to time out. Call
+/// [`bury`] first: the tombstone keeps other runs from adopting blocks that are now unprotected.
 pub async fn forget(repo: &Repository, runs: &[RunName]) -> Result<(), RepoError> {
     for RunName(key) in runs {
         repo.backend.delete(&run_record(key.run)).await?;

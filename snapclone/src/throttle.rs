@@ -1,7 +1,6 @@
-//! A limit of bytes per second, shared by all transfers of one command.
+//! A bandwidth limit, shared by all transfers of one command.
 //!
-//! Invariant: over any time the bytes let through are at most the rate times that time and one
-//! second's worth.
+//! Invariant: in any interval, at most the rate times the interval passes, plus one request.
 
 use ogee_common::clock::{self, Instant};
 use std::sync::{Mutex, PoisonError};
@@ -12,7 +11,7 @@ use std::time::Duration;
 pub struct Throttle {
     /// Bytes per second; 0 is no limit.
     rate: u64,
-    /// When the bytes let through so far are paid for.
+    /// When the next request may pass.
     paid: Mutex<Option<Instant>>,
 }
 

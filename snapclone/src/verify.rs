@@ -1,7 +1,7 @@
-//! Reads a backup as a restore would and says what is wrong with it.
+//! Reads a backup as a restore would and reports any damage.
 //!
-//! Invariant: it goes on after a damaged block, so that all damage is counted; it stops when the
-//! repository does not answer, because that says nothing about the backup.
+//! Invariant: verification continues after a damaged block, so that it counts all damage. It stops
+//! if the repository is unreachable, because that says nothing about the backup.
 
 use crate::error::{RepoError, RepoErrorKind};
 use crate::export::first_block;
@@ -12,10 +12,10 @@ use futures_util::{StreamExt, stream};
 use ogee_common::limits::BACKUP_BLOCKS_PARALLEL;
 use std::collections::HashSet;
 
-/// Damage that is named; more is only counted.
+/// Maximum errors to list. Further ones are only counted.
 const NAMED_MAX: usize = 16;
 
-/// What was found.
+/// The result of [`verify`].
 #[derive(Debug, Default)]
 pub struct VerifyReport {
     /// Blocks and leaves read.
@@ -24,7 +24,7 @@ pub struct VerifyReport {
     pub bytes: u64,
     /// Blocks and leaves that are missing or damaged, or a root that does not match.
     pub damaged: u64,
-    /// The first of them.
+    /// The first few errors.
     pub damage: Vec<RepoError>,
 }
 
@@ -41,10 +41,10 @@ impl VerifyReport {
     }
 }
 
-/// Reads all of a backup, or every `sample`th block of it (1 is all).
+/// Verifies every `sample`th block of a backup (1 means all).
 ///
 /// # Errors
-/// The repository does not answer. Damage is no error: it is in the report.
+/// The repository is unreachable. Damage is not an error: it is in the report.
 pub async fn verify(
     repo: &Repository,
     index: &Index,

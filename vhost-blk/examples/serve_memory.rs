@@ -1,8 +1,8 @@
-//! Serves an image file, loaded into memory, on a socket until a line or the end of standard input.
+//! Loads an image file into memory and serves it until standard input has a line or closes.
 //!
-//! `cargo run --release -p ogee-vhost-blk --example serve_memory -- IMAGE SOCKET [QUEUES]`: what a
-//! guest writes is lost at the end. For trying a hypervisor without a cluster, and as the null back
-//! end of measurements.
+//! `cargo run --release -p ogee-vhost-blk --example serve_memory -- IMAGE SOCKET [QUEUES]`. Guest
+//! writes are lost on exit. Use it to try a hypervisor without a cluster, or as the null back end
+//! in benchmarks.
 
 use ogee_client::MemoryDevice;
 use ogee_vhost_blk::{

@@ -1,31 +1,30 @@
-//! The back end of one front end: the device, its queues and their threads.
+//! The back end for one front end: the device, its queues and their threads.
 //!
-//! Made by the server for each connection and dropped with it, so nothing of one front end
-//! (features, write cache mode, a broken ring) is left for the next. The protocol handler sets
-//! rings up; this module starts, stops and ends them. Invariants: one thread per queue; a ring is
-//! stopped only after the requests taken from it were completed; a thread ends only through
-//! [`Backend::end_threads`].
+//! The server creates one per connection, so no state (features, write cache mode, a broken ring)
+//! leaks to the next front end. The protocol handler configures rings; this module starts and stops
+//! them. Invariants: each queue has one thread; a ring stops only after the requests taken from it
+//! have completed; only [`Backend::end_threads`] ends a thread.
 //!
-//! | at the stop of a ring | requests in flight |
+//! | why a ring stops | requests in flight |
 //! | --- | --- |
-//! | GET_VRING_BASE | completed, then the reply is sent; it waits as long as the device does |
-//! | daemon stopped | completed, then the connection is closed; after `drain_timeout` they are dropped unanswered |
-//! | another daemon takes over | completed if they are so at once, else left to it (`handover.rs`) |
-//! | front end closed the connection | waited for before the next front end is served, but not answered |
-//! | daemon killed | unknown to the device |
+//! | GET_VRING_BASE | completed before the reply, with no timeout |
+//! | daemon stopped | completed before the connection closes; dropped after `drain_timeout` |
+//! | hand-over | completed if they finish quickly, else left to the new daemon (`handover.rs`) |
+//! | front end disconnected | awaited before the next front end is served, but not answered |
+//! | daemon killed | outcome unknown |
 //!
-//! What is left unanswered is noted in the shared in-flight memory (`inflight.rs`), if the front
-//! end keeps one, and submitted again by the back end of the next connection. Without it the front
-//! end starts again from the used index, so a request answered before an older one may run twice
-//! and the older one be left out.
+//! If the front end keeps in-flight memory (`inflight.rs`), unanswered requests are recorded there
+//! and the next connection's back end resubmits them. Otherwise the front end restarts from the
+//! used index. A request that completed before an older one may then run twice, and the older one
+//! may be skipped.
 
 use crate::config_space::ConfigSpace;
 use crate::dirty_log::QueueLog;
 use crate::identity::Identity;
 use crate::inflight::QueueRecord;
-use crate::queue_loop::{QueueLoop, Taken, Vring, started_kick};
+use crate::queue_loop::{QueueLoop, TakenChain, Vring, started_kick};
 use crate::queue_phase::QueuePhase;
-use crate::queue_thread::{Call, Summons};
+use crate::queue_thread::{QueueCommand, QueueMailbox};
 use crate::resubmit::{ResubmitError, recover};
 use crate::server::VhostBlkConfig;
 use crate::stats::VhostBlkStats;
@@ -47,17 +46,17 @@ use vhost_user_backend::VringT;
 use virtio_queue::QueueT;
 use vm_memory::{Bytes, GuestAddress, GuestAddressSpace, GuestMemoryAtomic, GuestMemoryMmap};
 
-/// Entries of a used ring start here, and have so many bytes.
+/// Offset of the first entry in a used ring.
 const USED_ENTRIES_AT: u64 = 4;
 const USED_ENTRY_BYTES: u64 = 8;
 
-/// What a queue's thread drives IO with, used by it alone.
-struct Worker<D> {
+/// The runtime and device handle owned by one queue thread.
+struct QueueWorker<D> {
     runtime: Runtime,
     device: D,
 }
 
-impl<D: BlockDevice> Worker<D> {
+impl<D: BlockDevice> QueueWorker<D> {
     /// Opens connections ahead of the first request.
     fn warm_up(&self, ready: &SyncSender<()>) {
         let warm =
@@ -65,7 +64,7 @@ impl<D: BlockDevice> Worker<D> {
         if self.runtime.block_on(warm).is_err() {
             tracing::warn!(target: "controlpath", "not all connections are open at the take-over");
         }
-        // Nobody waits any more: then nobody wants to know.
+        // The receiver may have stopped waiting.
         let _ = ready.send(());
     }
 }
@@ -74,13 +73,13 @@ impl<D: BlockDevice> Worker<D> {
 pub(crate) struct Queue {
     pub(crate) vring: Vring,
     phase: QueuePhase,
-    summons: Summons,
+    summons: QueueMailbox,
     reported: AtomicBool,
-    /// Where requests in flight are noted; taken out by the thread while the loop runs.
+    /// The in-flight record. The queue thread holds this lock while its loop runs.
     record: Mutex<Option<QueueRecord>>,
-    /// Whether the ring that was started last has such a record.
+    /// Whether the ring had an in-flight record when it last started.
     recorded: AtomicBool,
-    /// Set when the ring starts, until the thread has looked what a dead back end left.
+    /// Set when the ring starts, cleared once the thread has recovered the in-flight record.
     unrecovered: AtomicBool,
 }
 
@@ -94,30 +93,28 @@ pub(crate) struct Backend<D> {
     pub(crate) needs_seals: bool,
     pub(crate) queues: Vec<Queue>,
     pub(crate) memory: GuestMemoryAtomic<GuestMemoryMmap>,
-    /// Whether the front end has asked for what only a new hypervisor asks for; see
-    /// [`Backend::arrival`].
+    /// The front end sent a request that only a new hypervisor sends; see [`Backend::arrival`].
     pub(crate) is_new: AtomicBool,
-    /// Set when the first ring starts while all others stand; see [`Backend::must_tell_size`].
+    /// Set when a ring starts while no other ring runs; see [`Backend::must_tell_size`].
     has_begun: AtomicBool,
     arrival: OnceLock<Arrival>,
     stats: Arc<VhostBlkStats>,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// What a back end knows of the hypervisor, as far as the next one must know it; see
-/// [`Backend::arrival`].
+/// The state behind [`Backend::arrival`] that a hand-over passes to the new daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KnownArrival {
-    /// No ring has run, and nothing was asked.
+    /// No ring has run, and there is no sign of a new hypervisor.
     Unknown,
-    /// No ring has run, and it is a new one.
+    /// No ring has run, and the hypervisor is new.
     New,
     /// A ring has run.
     Used,
 }
 
-/// Requests in flight were dropped, so the ring's position says nothing; the connection ends
-/// without an answer.
+/// Requests in flight were dropped, so the ring's position is invalid. The connection closes
+/// without a reply.
 #[derive(Debug, thiserror::Error)]
 #[error("stop virtqueue {index}: requests in flight were given up")]
 pub(crate) struct GaveUp {
@@ -126,18 +123,15 @@ pub(crate) struct GaveUp {
 
 /// Why rings could not be stopped for a hand-over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NotStill {
-    /// Requests in flight did not end, and are noted nowhere.
+pub(crate) enum FreezeError {
+    /// Requests did not complete in time, and the ring has no in-flight record.
     InFlight,
-    /// A loop did not come to the end of its turn.
+    /// A queue loop did not finish its turn in time.
     Turning,
 }
 
 impl<D: BlockDevice> Backend<D> {
-    /// A back end with idle queues and their threads.
-    ///
-    /// # Errors
-    /// No file descriptors, runtime or thread for a queue.
+    /// Creates a back end with idle queues and starts their threads.
     pub(crate) fn start(
         device: D,
         config: &VhostBlkConfig,
@@ -150,7 +144,7 @@ impl<D: BlockDevice> Backend<D> {
             Ok(Queue {
                 vring,
                 phase: QueuePhase::new(),
-                summons: Summons::default(),
+                summons: QueueMailbox::default(),
                 reported: AtomicBool::new(false),
                 record: Mutex::new(None),
                 recorded: AtomicBool::new(false),
@@ -181,12 +175,12 @@ impl<D: BlockDevice> Backend<D> {
     }
 
     fn start_thread(self: &Arc<Self>, index: usize) -> io::Result<()> {
-        let worker = Worker {
+        let worker = QueueWorker {
             runtime: Builder::new_current_thread().enable_all().build()?,
             device: self.device.for_thread(),
         };
         let backend = Arc::clone(self);
-        // What the thread logs is told of the server's volume, where a process has many.
+        // The span names the volume in the thread's logs, since a process may serve many.
         let span = tracing::Span::current();
         let thread =
             std::thread::Builder::new().name(format!("vhost-queue-{index}")).spawn(move || {
@@ -194,8 +188,8 @@ impl<D: BlockDevice> Backend<D> {
                 let queue = &backend.queues[index];
                 while let Some(call) = queue.summons.wait() {
                     match call {
-                        Call::Run => backend.run_queue(index, &worker),
-                        Call::WarmUp(ready) => worker.warm_up(&ready),
+                        QueueCommand::Run => backend.run_queue(index, &worker),
+                        QueueCommand::WarmUp(ready) => worker.warm_up(&ready),
                     }
                 }
             });
@@ -203,7 +197,7 @@ impl<D: BlockDevice> Backend<D> {
         Ok(())
     }
 
-    /// Ends the threads and waits for them; only after every queue is closed and idle.
+    /// Stops and joins the threads. Every queue must be closed and idle.
     pub(crate) fn end_threads(&self) {
         self.queues.iter().for_each(|queue| queue.summons.end());
         let threads =
@@ -215,7 +209,7 @@ impl<D: BlockDevice> Backend<D> {
         }
     }
 
-    /// Closes every queue: nothing more is taken, what was taken is completed.
+    /// Closes every queue and lets requests in flight complete.
     pub(crate) fn close_and_drain(&self) {
         self.queues.iter().for_each(|queue| queue.phase.close_and_drain());
     }
@@ -225,12 +219,12 @@ impl<D: BlockDevice> Backend<D> {
         self.queues.iter().for_each(|queue| queue.phase.close_and_discard());
     }
 
-    /// Closes every queue and drops what is in flight.
+    /// Closes every queue and drops requests in flight.
     pub(crate) fn close_and_give_up(&self) {
         self.queues.iter().for_each(|queue| queue.phase.close_and_give_up());
     }
 
-    /// Waits until no queue runs; false if one still did when its `timeout` was over.
+    /// Waits until all queues are idle. Returns false on timeout.
     pub(crate) fn wait_idle(&self, timeout: Duration) -> bool {
         let deadline = ogee_common::clock::now() + timeout;
         self.queues.iter().all(|queue| {
@@ -243,17 +237,14 @@ impl<D: BlockDevice> Backend<D> {
         let (sender, ready) = sync_channel(self.queues.len());
         self.queues.iter().take(count).for_each(|queue| queue.summons.warm_up(sender.clone()));
         drop(sender);
-        // Ends when every thread has reported, each within its time.
+        // Cannot hang: each thread's warm-up has a timeout.
         while ready.recv().is_ok() {}
     }
 
-    /// Stops all rings for a hand-over: when this has succeeded guest memory is not written any
-    /// more, until [`Backend::thaw`]. Requests that are not answered then are in the in-flight
-    /// record of their ring, and go on at the device.
-    ///
-    /// # Errors
-    /// [`NotStill`]; the rings have to be thawed in this case too.
-    pub(crate) fn freeze(&self) -> Result<(), NotStill> {
+    /// Pauses all rings for a hand-over. On success, nothing writes guest memory until
+    /// [`Backend::thaw`]. Unanswered requests stay in their ring's in-flight record and keep
+    /// running on the device. The caller must thaw the rings after an error too.
+    pub(crate) fn freeze(&self) -> Result<(), FreezeError> {
         self.queues.iter().for_each(|queue| queue.phase.pause());
         if self.wait_idle(VHOST_UPGRADE_DRAIN) {
             return Ok(());
@@ -262,14 +253,14 @@ impl<D: BlockDevice> Backend<D> {
         for queue in self.queues.iter().filter(|queue| !queue.recorded.load(Ordering::Acquire)) {
             if !queue.phase.wait_idle(deadline.saturating_duration_since(ogee_common::clock::now()))
             {
-                return Err(NotStill::InFlight);
+                return Err(FreezeError::InFlight);
             }
         }
         let still = |queue: &Queue| queue.phase.hold(VHOST_UPGRADE_STEP);
-        if self.queues.iter().all(still) { Ok(()) } else { Err(NotStill::Turning) }
+        if self.queues.iter().all(still) { Ok(()) } else { Err(FreezeError::Turning) }
     }
 
-    /// The hand-over did not come about: the rings go on.
+    /// Resumes the rings after a failed hand-over.
     pub(crate) fn thaw(&self) {
         for queue in &self.queues {
             queue.phase.thaw();
@@ -277,15 +268,14 @@ impl<D: BlockDevice> Backend<D> {
         }
     }
 
-    /// The ring is set up: marks it as started, with its requests noted in `record` from now on,
-    /// and wakes its thread.
+    /// Starts a configured ring and wakes its thread. Requests in flight are tracked in `record`.
     pub(crate) fn start_ring(&self, queue: &Queue, record: Option<QueueRecord>) {
         queue.recorded.store(record.is_some(), Ordering::Release);
         *queue.record.lock().unwrap_or_else(PoisonError::into_inner) = record;
         queue.unrecovered.store(true, Ordering::Release);
         if !self.is_new.load(Ordering::Acquire) {
-            // Decided here, in the order of the front end's messages. The queue's thread may run
-            // only after the front end has read the size, which looks like a new hypervisor.
+            // Decide here, in message order. The queue thread might not run until the front end has
+            // read the size, and would then mistake it for a new hypervisor.
             self.arrival.get_or_init(|| Arrival::Back);
         }
         if self.rings_in_use() == 0 {
@@ -295,22 +285,18 @@ impl<D: BlockDevice> Backend<D> {
         queue.summons.call();
     }
 
-    /// Enables or disables a ring. A disabled one completes what it took.
+    /// Enables or disables a ring. A disabled ring still completes its requests in flight.
     pub(crate) fn enable_ring(&self, queue: &Queue, enabled: bool) {
         queue.vring.set_enabled(enabled);
         queue.summons.call();
     }
 
-    /// What the ring's loop writes into guest memory from now on is marked in `log`, and in no
-    /// other.
+    /// Switches the queue's dirty log. Later writes to guest memory are marked only in `log`.
     pub(crate) fn set_log(queue: &Queue, log: Option<QueueLog>) {
         queue.phase.set_log(log);
     }
 
-    /// Stops a ring after the requests taken from it are completed.
-    ///
-    /// # Errors
-    /// [`GaveUp`]: they were dropped meanwhile.
+    /// Stops a ring and waits for its requests in flight to complete.
     pub(crate) fn stop_ring(&self, index: usize, queue: &Queue) -> Result<(), GaveUp> {
         queue.vring.set_queue_ready(false);
         queue.phase.drain();
@@ -319,14 +305,13 @@ impl<D: BlockDevice> Backend<D> {
         if drained { Ok(()) } else { Err(GaveUp { index }) }
     }
 
-    /// The chains that a dead back end left in flight; nothing after the first look since the ring
-    /// started.
+    /// Recovers the chains that the previous back end left in flight, once per start of the ring.
     fn left_in_flight(
         &self,
         index: usize,
         queue: &Queue,
         record: Option<&mut QueueRecord>,
-    ) -> Result<VecDeque<Taken>, ResubmitError> {
+    ) -> Result<VecDeque<TakenChain>, ResubmitError> {
         let Some(record) = record.filter(|_| queue.unrecovered.load(Ordering::Acquire)) else {
             return Ok(VecDeque::new());
         };
@@ -340,10 +325,10 @@ impl<D: BlockDevice> Backend<D> {
         Ok(again)
     }
 
-    /// A hypervisor that has never used the device reads its configuration space (QEMU: when the
-    /// device is made) and has no in-flight memory to bring; one that comes back starts its rings
-    /// with what it has. What it asks later says nothing. A guest that boots has rings that no
-    /// driver has used; one that was migrated brings those that it used elsewhere.
+    /// Classifies the front end once; later messages do not change the result. A new hypervisor
+    /// reads the configuration space (QEMU does so when it creates the device) and has no in-flight
+    /// memory yet. A reconnecting one starts its rings with the state it has. A booting guest has
+    /// unused rings; a migrated guest has used ones.
     fn arrival(&self) -> Arrival {
         let found = || match self.is_new.load(Ordering::Acquire) {
             false => Arrival::Back,
@@ -353,9 +338,9 @@ impl<D: BlockDevice> Backend<D> {
         *self.arrival.get_or_init(found)
     }
 
-    /// Whether requests were answered on a started ring before it came here. Drivers begin with a
-    /// ring of zeros (virtio 1.2, 2.7); where the indices have wrapped to 0, the last entry of the
-    /// used ring still has what was written there.
+    /// Whether a started ring completed requests before this connection. Drivers start with a
+    /// zeroed ring (virtio 1.2, 2.7). If the indices have wrapped to 0, the last entry of the used
+    /// ring is still non-zero.
     fn has_run(&self, queue: &Queue) -> bool {
         let ring = queue.vring.get_ref();
         let ring = ring.get_queue();
@@ -369,16 +354,16 @@ impl<D: BlockDevice> Backend<D> {
                 || written().is_some_and(|entry| entry != 0))
     }
 
-    /// Whether the front end has to be told to look at the device's size; asked after each of its
-    /// messages. QEMU keeps the size that it read when the guest's device was made: it does not
-    /// look again when it reconnects or when the guest reboots, and it ignores what it is told
-    /// while no ring runs. So it is told when the first ring has started.
+    /// Whether to ask the front end to reread the device's size. Checked after each message. QEMU
+    /// caches the size when it creates the device and does not reread it on reconnect or guest
+    /// reboot. It ignores notifications while no ring runs, so we notify it after the first ring
+    /// starts.
     pub(crate) fn must_tell_size(&self) -> bool {
         self.has_begun.swap(false, Ordering::AcqRel)
             && !self.config.is_size_told(&self.device.info())
     }
 
-    /// Queues up to the last one whose ring is started.
+    /// The index of the last started ring plus one, or 0 if none is started.
     pub(crate) fn rings_in_use(&self) -> usize {
         self.queues
             .iter()
@@ -386,7 +371,7 @@ impl<D: BlockDevice> Backend<D> {
             .map_or(0, |last| last + 1)
     }
 
-    /// What is known of the front end's arrival, for a daemon that takes over.
+    /// Exports the arrival state for a hand-over.
     pub(crate) fn known_arrival(&self) -> KnownArrival {
         match (self.arrival.get(), self.is_new.load(Ordering::Acquire)) {
             (Some(_), _) => KnownArrival::Used,
@@ -395,17 +380,17 @@ impl<D: BlockDevice> Backend<D> {
         }
     }
 
-    /// The front end was another daemon's until now.
+    /// Imports the arrival state from the old daemon in a hand-over.
     pub(crate) fn adopt_arrival(&self, known: KnownArrival) {
         self.is_new.store(known == KnownArrival::New, Ordering::Release);
         if known == KnownArrival::Used {
-            // Nothing has run here, so nothing is set yet.
+            // Cannot fail: no ring has run in this process yet.
             let _ = self.arrival.set(Arrival::Back);
         }
     }
 
     /// Runs the loop of a queue until its ring stops.
-    fn run_queue(&self, index: usize, worker: &Worker<D>) {
+    fn run_queue(&self, index: usize, worker: &QueueWorker<D>) {
         let queue = &self.queues[index];
         let Some(_running) = queue.phase.enter() else { return };
         let kick = match started_kick(&queue.vring) {

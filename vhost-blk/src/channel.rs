@@ -1,12 +1,12 @@
-//! The back end's own requests, out on the channel that the front end gave.
+//! The channel for requests from the back end to the front end.
 //!
-//! Called by the connection's threads: the one that reads messages finds the channel, and one waits
-//! for the volume to be resized. Invariant: a front end that does not read its channel delays
-//! nobody for longer than [`SEND_LIMIT`], and then has no channel any more.
+//! The protocol thread receives the channel, and a second thread uses it to report resizes.
+//! Invariant: a front end that does not read its channel blocks a sender for at most
+//! [`SEND_LIMIT`]. Then the channel is closed.
 //!
-//! The `vhost` crate keeps the channel's descriptor to itself and has no call for
-//! CONFIG_CHANGE_MSG. So each message is looked at before the crate takes it (MSG_PEEK), and the
-//! descriptor of SET_BACKEND_REQ_FD is copied.
+//! The `vhost` crate does not expose the channel's descriptor and cannot send CONFIG_CHANGE_MSG. So
+//! we peek at each message (MSG_PEEK) before the crate reads it, and copy the descriptor of
+//! SET_BACKEND_REQ_FD.
 
 use ogee_client::BlockDevice;
 use rustix::io::Errno;
@@ -20,12 +20,11 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Notify, watch};
 use vhost::vhost_user::message::{BackendReq, FrontendReq};
 
-/// Header of a message: request, flags, bytes that follow, 4 bytes each in the order of the
-/// machine.
+/// A message header holds request, flags and body length, each 4 bytes in native byte order.
 const HEADER_BYTES: usize = 12;
-/// Flags of a message that wants no reply: version 1.
+/// Message flags: version 1, no reply requested.
 const FLAGS: u32 = 1;
-/// A message to the front end is given up after this.
+/// Timeout for sending a message to the front end.
 const SEND_LIMIT: Duration = Duration::from_secs(1);
 
 /// The channel for our own requests, once the front end has given one.
@@ -40,10 +39,7 @@ impl Channel {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(stream);
     }
 
-    /// The channel once more, for a daemon that takes over.
-    ///
-    /// # Errors
-    /// No file descriptor.
+    /// Duplicates the channel's descriptor for a hand-over.
     pub(crate) fn duplicate(&self) -> io::Result<Option<UnixStream>> {
         self.0
             .lock()
@@ -53,8 +49,8 @@ impl Channel {
             .transpose()
     }
 
-    /// Tells the front end to read the configuration space again. Without a channel nothing is
-    /// said: the guest sees the change when it reads by itself.
+    /// Asks the front end to reread the configuration space. Without a channel this does nothing,
+    /// and the guest sees the change on its next read.
     pub(crate) fn config_changed(&self) {
         let mut message = [0; HEADER_BYTES];
         message[..4].copy_from_slice(&(BackendReq::CONFIG_CHANGE_MSG as u32).to_ne_bytes());
@@ -67,15 +63,15 @@ impl Channel {
             }
             Err(error) => {
                 tracing::warn!(target: "controlpath", %error, "front end not told to look at the volume's size");
-                // Half a message may be out.
+                // Part of the message may have been sent.
                 *channel = None;
             }
         }
     }
 }
 
-/// Waits for a message and copies the descriptor that comes with SET_BACKEND_REQ_FD; the message
-/// stays where it is.
+/// Waits for a message without consuming it. For SET_BACKEND_REQ_FD, returns a copy of its
+/// descriptor.
 pub(crate) fn peek_channel(stream: &UnixStream) -> io::Result<Option<UnixStream>> {
     let mut header = [0; HEADER_BYTES];
     let flags = RecvFlags::PEEK | RecvFlags::CMSG_CLOEXEC;
@@ -102,8 +98,7 @@ pub(crate) fn peek_channel(stream: &UnixStream) -> io::Result<Option<UnixStream>
         RecvAncillaryMessage::ScmRights(descriptors) => Some(descriptors),
         _ => None,
     });
-    // Whether it is a socket the crate checks; if not, the connection ends before anything is
-    // written to it.
+    // The crate checks that this is a socket. If not, the connection ends before we write to it.
     Ok(descriptors.flatten().next().map(UnixStream::from))
 }
 
@@ -116,10 +111,7 @@ pub(crate) struct ResizeWatch {
 }
 
 impl ResizeWatch {
-    /// A watch from now on.
-    ///
-    /// # Errors
-    /// No runtime.
+    /// Watches for size changes after this call.
     pub(crate) fn new<D: BlockDevice>(device: &D) -> io::Result<Self> {
         let mut size = device.resized();
         size.mark_unchanged();
@@ -130,7 +122,7 @@ impl ResizeWatch {
         })
     }
 
-    /// Calls `changed` after each change, until [`ResizeWatch::end`] or the device's end.
+    /// Calls `changed` after each change, until [`ResizeWatch::end`] or until the device closes.
     pub(crate) fn run(&self, changed: impl Fn()) {
         let mut size = self.size.lock().unwrap_or_else(PoisonError::into_inner).clone();
         self.runtime.block_on(async {
@@ -147,7 +139,7 @@ impl ResizeWatch {
         });
     }
 
-    /// Ends the watch, now or when it starts.
+    /// Stops the watch, even if it has not started yet.
     pub(crate) fn end(&self) {
         self.end.notify_one();
     }

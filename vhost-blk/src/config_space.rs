@@ -1,10 +1,10 @@
 //! Feature bits and configuration space of the device (virtio 1.2, 5.2.3 and 5.2.4).
 //!
-//! Called by the back end for the front end's GET_FEATURES, GET_CONFIG and SET_CONFIG. Invariants:
-//! the bytes are built from the device's size at the moment of the call; offset and length of a
-//! request are checked; the only writable field is the write cache. Deliberately absent: SIZE_MAX
-//! (Linux complains about values below 4,096 and needs none), geometry, secure erase, zones,
-//! lifetime. `VHOST_F_LOG_ALL` is offered for live migration; it is no feature of the guest's.
+//! Serves GET_FEATURES, GET_CONFIG and SET_CONFIG. Invariants: each read reports the device's
+//! current size; offsets and lengths are checked; only the write cache field is writable. Not
+//! supported: SIZE_MAX (Linux does not need it and complains about values below 4,096), geometry,
+//! secure erase, zones, lifetime. `VHOST_F_LOG_ALL` is offered for live migration and is not a
+//! guest feature.
 //!
 //! | bytes | field | value |
 //! | --- | --- | --- |
@@ -36,25 +36,23 @@ use virtio_bindings::virtio_blk::{
 use virtio_bindings::virtio_config::VIRTIO_F_VERSION_1;
 use virtio_bindings::virtio_ring::{VIRTIO_RING_F_EVENT_IDX, VIRTIO_RING_F_INDIRECT_DESC};
 
-/// Bytes a front end may ask for: 256, the largest space of the vhost-user specification. The rest
-/// after our fields is 0.
+/// The largest configuration space that vhost-user allows. Bytes after our fields are 0.
 const SPACE_BYTES: usize = 256;
 /// Bytes of the capacity, the first field.
 const CAPACITY_BYTES: usize = 8;
 /// Position of the write cache byte.
 const WRITEBACK_AT: u32 = 32;
-/// Sectors of 512 bytes of a page: space is given back in whole pages.
+/// 512-byte sectors per page. Discards free only whole pages.
 const PAGE_SECTORS: u32 = PAGE_BYTES / SECTOR_BYTES;
 const _: () = assert!(PAGE_SECTORS.is_power_of_two());
 
-/// Logical blocks per physical block, which is a page, and as a power of two.
+/// Returns the number of logical blocks per physical block (one page), and its base-2 logarithm.
 fn physical_block(info: &DeviceInfo) -> (u16, u8) {
     let blocks = PAGE_BYTES / info.sector_bytes.clamp(SECTOR_BYTES, PAGE_BYTES);
     let exp = blocks.trailing_zeros();
     (u16::try_from(blocks).expect("at most 8"), u8::try_from(exp).expect("at most 3"))
 }
 
-/// The feature bits the device offers.
 pub(crate) fn offered_features(info: &DeviceInfo) -> u64 {
     let always = [
         VIRTIO_F_VERSION_1,
@@ -92,10 +90,10 @@ pub(crate) struct ConfigWriteError {
 pub(crate) struct ConfigSpace {
     num_queues: u16,
     seg_max: u32,
-    /// Only remembered: a completed write is durable in either mode (the promise of `BlockDevice`),
-    /// so that flushes may be left out in write-through mode.
+    /// Has no effect on IO. `BlockDevice` guarantees that a completed write is durable, so the
+    /// guest may omit flushes in write-through mode.
     writeback: AtomicBool,
-    /// The device's size that this front end was told last; 0: none.
+    /// The device size that this front end last read, or 0 if it never did.
     told_bytes: AtomicU64,
 }
 
@@ -110,8 +108,8 @@ impl ConfigSpace {
         }
     }
 
-    /// `len` bytes from `offset` on; empty if that is outside of the space, which the front end
-    /// takes as a refusal.
+    /// Reads `len` bytes at `offset`. An out-of-range read returns no bytes, which the front end
+    /// treats as an error.
     pub(crate) fn read(&self, info: &DeviceInfo, offset: u32, len: u32) -> Vec<u8> {
         let range = usize::try_from(offset)
             .ok()
@@ -127,14 +125,12 @@ impl ConfigSpace {
         answer
     }
 
-    /// Whether the front end has read the size that the device has now. One that comes back does
-    /// not read it again.
+    /// Whether the front end has read the current size. It does not reread it when it reconnects.
     pub(crate) fn is_size_told(&self, info: &DeviceInfo) -> bool {
         self.told_bytes.load(Ordering::Relaxed) == info.size_bytes
     }
 
-    /// Sets the write cache byte; whatever is not 0 turns the cache on, so that a guest's odd value
-    /// has a meaning.
+    /// Sets the write cache byte. Any non-zero value turns the cache on.
     pub(crate) fn write(&self, offset: u32, data: &[u8]) -> Result<(), ConfigWriteError> {
         match (offset, data) {
             (WRITEBACK_AT, [mode]) => {
@@ -150,7 +146,7 @@ impl ConfigSpace {
         self.writeback.load(Ordering::Relaxed)
     }
 
-    /// Sets the mode that another daemon had for this front end.
+    /// Imports the write cache mode from the old daemon in a hand-over.
     pub(crate) fn adopt_writeback(&self, on: bool) {
         self.writeback.store(on, Ordering::Relaxed);
     }
@@ -228,8 +224,7 @@ mod tests {
         );
     }
 
-    /// What a guest is told of discards and write-zeroes is what the parser takes, and nothing on a
-    /// read-only device.
+    /// A read-only device advertises no limits.
     #[test]
     fn limits_of_discards_and_write_zeroes_are_those_of_the_parser() {
         let space = ConfigSpace::new(1, 128);

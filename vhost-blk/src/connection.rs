@@ -1,46 +1,41 @@
-//! One connection of a front end: its socket, what answers on it, and the thread that reads it.
+//! One front-end connection: its socket, its message handler and the protocol thread's loop.
 //!
-//! Made by the server for each front end, and by a daemon that takes one over
-//! (`handover/taker.rs`). Invariants: a message that is refused ends the connection and nothing
-//! else; the protocol thread stops between two messages when it is asked to (`parking.rs`).
+//! The server creates one per front end, and so does a hand-over (`handover/taker.rs`). Invariants:
+//! a rejected message ends only this connection; the protocol thread can be parked between two
+//! messages (`parking.rs`).
 
 use crate::backend::Backend;
 use crate::channel::{Channel, peek_channel};
 use crate::handler::Handler;
-use crate::parking::{Next, Parking};
+use crate::parking::{Parking, ProtocolStep};
 use ogee_client::BlockDevice;
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex};
 use vhost::vhost_user::{BackendReqHandler, Error};
 
-/// What reads and answers messages; it keeps what was negotiated to itself.
+/// Reads messages and sends replies. It keeps the negotiated features in private fields.
 pub(crate) type Requests<D> = BackendReqHandler<Mutex<Handler<D>>>;
 
-/// See the module's documentation.
 pub(crate) struct Connection<D> {
-    /// For waiting, and for closing from another thread.
+    /// Used to poll the socket, and to close it from another thread.
     pub(crate) stream: UnixStream,
     pub(crate) backend: Arc<Backend<D>>,
-    /// The protocol thread's, unless it is parked.
+    /// Only the protocol thread uses this, unless it is parked.
     pub(crate) handler: Arc<Mutex<Handler<D>>>,
     pub(crate) channel: Channel,
     pub(crate) parking: Parking,
 }
 
-/// How a conversation ended.
-pub(crate) enum Ended {
-    /// The connection, for this reason.
+/// Why the protocol thread stopped.
+pub(crate) enum ConnectionEnd {
     Closed(Error),
-    /// Another process goes on with the connection.
+    /// Another process took over the connection.
     Left,
 }
 
 impl<D: BlockDevice> Connection<D> {
-    /// A connection on which nothing has been said.
-    ///
-    /// # Errors
-    /// No file descriptors.
+    /// Wraps a newly accepted socket.
     pub(crate) fn new(
         stream: UnixStream,
         backend: Arc<Backend<D>>,
@@ -51,24 +46,24 @@ impl<D: BlockDevice> Connection<D> {
         Ok((Self { stream, backend, handler, channel, parking }, requests))
     }
 
-    /// Answers the front end's messages until the connection ends or is left.
-    pub(crate) fn converse(&self, mut requests: Requests<D>) -> Ended {
+    /// Handles the front end's messages until the connection closes or is handed over.
+    pub(crate) fn converse(&self, mut requests: Requests<D>) -> ConnectionEnd {
         loop {
             match self.parking.next(&self.stream) {
-                Ok(Next::Message) => {}
-                Ok(Next::Leave) => return Ended::Left,
-                Err(error) => return Ended::Closed(Error::ReqHandlerError(error)),
+                Ok(ProtocolStep::Message) => {}
+                Ok(ProtocolStep::Leave) => return ConnectionEnd::Left,
+                Err(error) => return ConnectionEnd::Closed(Error::ReqHandlerError(error)),
             }
             match peek_channel(&self.stream) {
                 Ok(Some(found)) => self.channel.set(found),
                 Ok(None) => {}
-                // The crate will find the same and say it better.
+                // `handle_request` will hit the same error and report it.
                 Err(error) => {
                     tracing::debug!(target: "controlpath", %error, "message not peeked at")
                 }
             }
             if let Err(error) = requests.handle_request() {
-                return Ended::Closed(error);
+                return ConnectionEnd::Closed(error);
             }
             if self.backend.must_tell_size() {
                 self.channel.config_changed();

@@ -1,25 +1,24 @@
-//! The dirty log of a live migration: memory of the front end with one bit for each page of guest
-//! memory, in which a back end notes what it has written there, so that the front end sends that
-//! page once more (vhost-user specification, "Migration").
+//! The dirty log for live migration (vhost-user specification, "Migration"). The front end shares a
+//! bitmap with one bit per page of guest memory. The back end marks the pages it writes, and the
+//! front end sends those pages again.
 //!
 //! | bytes | field |
 //! | --- | --- |
 //! | n / 8 | bit n % 8, lowest first: the page at guest-physical address n * 4,096 was written |
 //!
-//! Mapped by the protocol handler, marked by the loop of each queue. Invariants:
-//! - A page is marked **after** it was written. The front end clears a bit and then reads the page:
-//!   a mark made before the write could be cleared, and the page be read, too early. The mark is a
-//!   read-modify-write even if the bit is set already: a load of the bit could overtake the write.
-//! - Everything that a back end writes is marked: data and status of each answer, and the used ring
-//!   with the words for notifications at both its ends. The ring is marked as a whole, because it
-//!   has at most four pages.
-//! - The memory is only mapped when its file cannot shrink (sealed), so marking never raises
-//!   SIGBUS. Its size is the front end's word: a log that does not cover guest memory is refused,
-//!   and a page beyond its end is left out (only a guest that points outside of its memory, or a
-//!   front end that said a false address of its ring, has such pages).
-//! - Without a log nothing is allocated and no shared memory is touched.
+//! The protocol handler maps the log, and the queue loops mark it. Invariants:
+//! - A page is marked **after** it is written. The front end clears a bit and then reads the page,
+//!   so with an earlier mark it could miss the write. Marking is a read-modify-write even if the
+//!   bit is already set, because a plain load could be reordered before the write.
+//! - Every write is marked: the data and status of each reply, and the used ring including the
+//!   notification fields at both ends. The whole ring is marked, as it spans at most four pages.
+//! - The log's file must be sealed against shrinking, so marking never raises SIGBUS. The front end
+//!   chooses the size, and a log that does not cover guest memory is rejected. Pages beyond its end
+//!   are skipped. They only occur if the guest points outside its memory or the front end gave a
+//!   wrong ring address.
+//! - Without a log, nothing is allocated and no shared memory is touched.
 //!
-//! When a log takes effect: `queue_phase.rs`.
+//! `queue_phase.rs` explains when a new log takes effect.
 
 use ogee_common::limits::VHOST_LOG_BYTES_MAX;
 use rustix::fs::{SealFlags, fcntl_get_seals};
@@ -34,9 +33,8 @@ use vm_memory::{
     VolatileMemory,
 };
 
-/// Bytes of guest memory for each bit (`VHOST_LOG_PAGE`), whatever pages the host has.
+/// Bytes of guest memory per bit (`VHOST_LOG_PAGE`), regardless of the host's page size.
 const LOG_PAGE_BYTES: u64 = 4096;
-/// Pages for each byte of the log.
 const PAGES_PER_BYTE: u64 = 8;
 
 /// Why a dirty log cannot be used.
@@ -45,23 +43,19 @@ pub(crate) enum LogError {
     /// Larger than any guest needs.
     #[error("dirty log of {bytes} bytes: at most {VHOST_LOG_BYTES_MAX}")]
     TooLarge { bytes: u64 },
-    /// It could shrink while mapped.
     #[error("dirty log is not sealed against shrinking")]
     NotSealed,
     /// The mapping would reach beyond the end of the file.
     #[error("dirty log of {bytes} bytes at {offset}: its file has {file_len}")]
     Short { bytes: u64, offset: u64, file_len: u64 },
-    /// Pages of guest memory without a bit.
     #[error("dirty log of {bytes} bytes does not cover guest memory")]
     DoesNotCover { bytes: u64 },
-    /// A system call on the memory's file.
     #[error("{verb} dirty log")]
     Io {
         verb: &'static str,
         #[source]
         source: io::Error,
     },
-    /// The mapping.
     #[error("map dirty log")]
     Map(#[source] MmapRegionError),
 }
@@ -73,21 +67,17 @@ pub(crate) struct DirtyLog {
 }
 
 impl DirtyLog {
-    /// Maps the memory of SET_LOG_BASE.
-    ///
-    /// # Errors
-    /// It could shrink, is shorter than promised or larger than any guest needs, or cannot be
-    /// mapped.
+    /// Validates and maps the memory passed by SET_LOG_BASE.
     pub(crate) fn map(message: &VhostUserLog, file: File) -> Result<Self, LogError> {
         let (bytes, offset) = (message.mmap_size, message.mmap_offset);
         let len = usize::try_from(bytes).ok().filter(|_| bytes <= VHOST_LOG_BYTES_MAX);
         let len = len.ok_or(LogError::TooLarge { bytes })?;
-        // A file that is no memfd has no seals and answers EINVAL.
+        // Files other than memfds have no seals and return EINVAL.
         let seals = fcntl_get_seals(&file).map_err(|_| LogError::NotSealed)?;
         if !seals.contains(SealFlags::SHRINK) {
             return Err(LogError::NotSealed);
         }
-        // Mapping checks nothing of this, and access behind the end raises SIGBUS.
+        // mmap does not check the length, and access past the end of the file raises SIGBUS.
         let file_len =
             file.metadata().map_err(|source| LogError::Io { verb: "measure", source })?.len();
         if offset.checked_add(bytes).is_none_or(|end| end > file_len) {
@@ -98,16 +88,13 @@ impl DirtyLog {
         Ok(Self { mapping })
     }
 
-    /// What it is and its file, for another process.
+    /// Returns the log's size, offset and file, for a hand-over.
     pub(crate) fn source(&self) -> Option<(VhostUserLog, &File)> {
         let at = self.mapping.file_offset()?;
         Some((VhostUserLog::new(self.mapping.size() as u64, at.start()), at.file()))
     }
 
-    /// Checks that every page of guest memory has its bit.
-    ///
-    /// # Errors
-    /// [`LogError::DoesNotCover`].
+    /// Checks that the log has a bit for every page of guest memory.
     pub(crate) fn check_covers(&self, memory: &GuestMemoryMmap) -> Result<(), LogError> {
         let bytes = self.mapping.size() as u64;
         let covered = |region: &vm_memory::GuestRegionMmap| {
@@ -116,7 +103,7 @@ impl DirtyLog {
         if memory.iter().all(covered) { Ok(()) } else { Err(LogError::DoesNotCover { bytes }) }
     }
 
-    /// Marks the pages of `len` bytes from `start` on, which were written.
+    /// Marks `len` bytes at `start` as dirty. Call this after the write.
     pub(crate) fn mark(&self, start: GuestAddress, len: u64) {
         let Some(last) = len.checked_sub(1).and_then(|rest| start.0.checked_add(rest)) else {
             return;
@@ -132,17 +119,16 @@ impl DirtyLog {
     }
 }
 
-/// What one queue marks, and where.
+/// The dirty log as one queue uses it.
 #[derive(Debug, Clone)]
 pub(crate) struct QueueLog {
     pub(crate) log: Arc<DirtyLog>,
-    /// Where the log has the used ring; `None`: the front end does not want it marked.
+    /// The used ring's address in the log, or `None` if the front end does not want it logged.
     pub(crate) used: Option<GuestAddress>,
 }
 
 impl QueueLog {
-    /// The used ring, of so many entries, was written (virtio 1.2, 2.7.8: flags, index, entries,
-    /// available event).
+    /// Marks the whole used ring (virtio 1.2, 2.7.8: flags, index, entries, available event).
     pub(crate) fn mark_used(&self, entries: u16) {
         if let Some(used) = self.used {
             self.log.mark(used, 6 + 8 * u64::from(entries));
@@ -185,7 +171,7 @@ mod tests {
             expected[page / 8] |= 1 << (page % 8);
         }
         assert_eq!(bytes(&file, 16), expected);
-        // Nothing, half outside, outside, around the end of all addresses.
+        // Ranges that are empty, partly outside, fully outside, or at the end of the address space.
         for (start, len) in [
             (40 * 4096, 0),
             (127 * 4096, 9 * 4096),

@@ -1,9 +1,9 @@
-//! One request on its way: the device call between the parser and the used ring.
+//! Runs one parsed request against the device.
 //!
-//! Called by the queue loop, which owns the futures. Invariants: a failed IO becomes a status byte
-//! and nothing else; the answer is only *prepared* here, guest memory is written by
-//! [`Finished::write_reply`], which the queue loop calls after it has checked that the ring may
-//! still be written; an answer of a wrong length is an error, never shown to the guest.
+//! The queue loop owns the futures. Invariants: a failed IO only sets the status byte; a read that
+//! returns the wrong length fails, and the guest never sees its data. Running a request only
+//! *prepares* the reply. [`FinishedRequest::write_reply`] writes it to guest memory, after the
+//! queue loop has checked that it may still write the ring.
 
 use crate::dirty_log::QueueLog;
 use crate::guest_buffer::ReplyArea;
@@ -13,7 +13,7 @@ use ogee_client::{BlockDevice, IoError, ReadData};
 use std::sync::Arc;
 use vm_memory::GuestMemoryMmap;
 
-/// What goes into the data segments of a successful answer.
+/// The data of a successful reply.
 #[derive(Debug)]
 enum ReplyData {
     None,
@@ -21,20 +21,20 @@ enum ReplyData {
     Id([u8; ID_BYTES]),
 }
 
-/// A request whose device call is over.
+/// A completed request whose reply is not written yet.
 #[derive(Debug)]
-pub(crate) struct Finished {
+pub(crate) struct FinishedRequest {
     /// Head of the chain, to be put into the used ring.
     pub(crate) head: u16,
-    /// Payload bytes that are free again.
+    /// Payload bytes to return to the queue's budget.
     pub(crate) payload_bytes: usize,
-    /// `None`: there is no place for an answer.
+    /// `None` if the chain has no usable status byte.
     reply: Option<(ReplyArea, Status, ReplyData)>,
     memory: Arc<GuestMemoryMmap>,
 }
 
-impl Finished {
-    /// A chain that is answered without asking the device.
+impl FinishedRequest {
+    /// A chain that is rejected without a device call.
     pub(crate) fn refused(
         head: u16,
         memory: Arc<GuestMemoryMmap>,
@@ -44,7 +44,7 @@ impl Finished {
         Self { head, payload_bytes: 0, reply: Some((reply, status, ReplyData::None)), memory }
     }
 
-    /// A chain that has no place for an answer.
+    /// A chain without a usable status byte.
     pub(crate) fn unanswerable(head: u16, memory: Arc<GuestMemoryMmap>) -> Self {
         Self { head, payload_bytes: 0, reply: None, memory }
     }
@@ -64,7 +64,7 @@ impl Finished {
         let status = if written.is_ok() { *status } else { Status::IoError };
         let answered = reply.write_status(memory, status.byte());
         if let Some(QueueLog { log, .. }) = log {
-            // Also what failed half-way.
+            // Mark the pages even on failure: the write may have been partial.
             reply.data.first(data_bytes).for_each(|(at, len)| log.mark(at, len));
             log.mark(reply.status, 1);
         }
@@ -82,7 +82,7 @@ pub(crate) async fn execute<D: BlockDevice>(
     head: u16,
     request: Request,
     memory: Arc<GuestMemoryMmap>,
-) -> Finished {
+) -> FinishedRequest {
     let payload_bytes = request.operation.payload_bytes();
     let kind = kind_of(&request.operation);
     let (status, data) = match call(device, request.operation).await {
@@ -96,10 +96,9 @@ pub(crate) async fn execute<D: BlockDevice>(
             (Status::IoError, ReplyData::None)
         }
     };
-    Finished { head, payload_bytes, reply: Some((request.reply, status, data)), memory }
+    FinishedRequest { head, payload_bytes, reply: Some((request.reply, status, data)), memory }
 }
 
-/// Why the device's answer is not passed on.
 #[derive(Debug, thiserror::Error)]
 enum CallError {
     #[error(transparent)]
@@ -108,7 +107,7 @@ enum CallError {
     ReadLen { got: usize, want: u32 },
 }
 
-/// The device call; returns the bytes covered and the data to answer with.
+/// Calls the device. Returns the number of bytes covered and the reply data.
 async fn call<D: BlockDevice>(
     device: &D,
     operation: Operation,
@@ -146,8 +145,8 @@ async fn call<D: BlockDevice>(
     }
 }
 
-/// The serial, cut to 20 bytes or filled with NUL (virtio 1.2, 5.2.6: no terminator is needed at
-/// full length).
+/// Truncates or NUL-pads the serial to 20 bytes (virtio 1.2, 5.2.6: no terminator is needed at full
+/// length).
 fn id_bytes(serial: &str) -> [u8; ID_BYTES] {
     let mut id = [0; ID_BYTES];
     for (to, from) in id.iter_mut().zip(serial.bytes()) {

@@ -1,17 +1,16 @@
 //! Buffers in guest memory: the segments of a descriptor chain, read once and written once.
 //!
-//! Called by the request parser (copy out) and by the queue loop (reply). Invariants: every segment
-//! was checked against guest memory before it is used, so no length of the guest's leads to an
-//! allocation that guest memory does not back (segments may overlap, therefore the parser bounds
-//! the sum as well); the status byte lies outside the data segments.
+//! The parser reads them, and the queue loop writes replies. Invariants: every segment is checked
+//! against guest memory before use, so the guest cannot cause an allocation larger than its memory
+//! (segments may overlap, so the parser also bounds their sum); the status byte lies outside the
+//! data segments.
 //!
-//! **The one copy** (decision record). Write data is copied once from guest memory into an owned
-//! buffer. Guest memory is shared with running vCPUs, so a checksum computed over it in place could
-//! differ from the bytes that are sent a moment later, and a retry could send other bytes than the
-//! first attempt: the copy pins what the guest asked to write. The SDK computes its CRC over this
-//! buffer while it is in the cache and sends it from there. Read data is copied once from the SDK's
-//! verified buffer into guest memory. There is no `unsafe` here: vm-memory does the volatile
-//! copies.
+//! **Why we copy once.** Write data is copied from guest memory into an owned buffer. Running vCPUs
+//! can change guest memory at any time. Without the copy, the checksum might not match the bytes
+//! sent, and a retry might send different bytes than the first attempt. The SDK computes its CRC
+//! while the buffer is still in the CPU cache, and sends from the same buffer. Read data is copied
+//! once, from the SDK's verified buffer into guest memory. There is no `unsafe` here: vm-memory
+//! does the volatile copies.
 
 use ogee_client::{ReadData, ReadPiece};
 use smallvec::SmallVec;
@@ -25,7 +24,7 @@ static ZEROS: [u8; 4096] = [0; 4096];
 pub struct Segment {
     /// Guest-physical address.
     pub address: GuestAddress,
-    /// Bytes; never 0.
+    /// Length in bytes, never 0.
     pub len: u32,
 }
 
@@ -37,7 +36,7 @@ pub struct Segments {
 }
 
 impl Segments {
-    /// Appends a segment; one of no bytes is left out.
+    /// Appends a segment unless it is empty.
     pub fn push(&mut self, segment: Segment) {
         if segment.len > 0 {
             self.len += u64::from(segment.len);
@@ -45,7 +44,7 @@ impl Segments {
         }
     }
 
-    /// Bytes in all.
+    /// Total length in bytes.
     #[must_use]
     pub fn len(&self) -> u64 {
         self.len
@@ -57,7 +56,7 @@ impl Segments {
         self.len == 0
     }
 
-    /// Takes the last byte off, the place of the status.
+    /// Removes the last byte, which holds the status, and returns its address.
     pub fn pop_last_byte(&mut self) -> Option<GuestAddress> {
         let last = self.list.last_mut()?;
         last.len -= 1;
@@ -69,10 +68,8 @@ impl Segments {
         Some(address)
     }
 
-    /// Appends `len` bytes from byte `skip` on to `out`. Fewer if the segments end before.
-    ///
-    /// # Errors
-    /// Guest memory that cannot be read; part of the bytes may have been appended.
+    /// Appends up to `len` bytes to `out`, starting at offset `skip`. On error, some bytes may
+    /// already have been appended.
     pub fn copy_out<M>(
         &self,
         memory: &M,
@@ -96,10 +93,7 @@ impl Segments {
         Ok(())
     }
 
-    /// Fills `out` from byte `skip` on; the caller has checked that there are so many bytes.
-    ///
-    /// # Errors
-    /// Guest memory that cannot be read.
+    /// Fills `out`, starting at offset `skip`. The caller must check that there are enough bytes.
     pub fn read_into<M>(
         &self,
         memory: &M,
@@ -121,7 +115,7 @@ impl Segments {
         Ok(())
     }
 
-    /// Address and bytes of each piece of the first `limit` bytes.
+    /// Yields the address and length of each segment within the first `limit` bytes.
     pub(crate) fn first(&self, limit: u64) -> impl Iterator<Item = (GuestAddress, u64)> {
         let mut left = limit;
         self.list.iter().map_while(move |segment| {
@@ -131,7 +125,7 @@ impl Segments {
         })
     }
 
-    /// Address and bytes of each segment after the first `skip` bytes.
+    /// Yields the address and length of each segment after the first `skip` bytes.
     fn after(&self, skip: u64) -> impl Iterator<Item = (GuestAddress, usize)> {
         let mut skip = skip;
         self.list.iter().filter_map(move |segment| {
@@ -144,7 +138,7 @@ impl Segments {
     }
 }
 
-/// Where the answer of a request goes.
+/// The guest memory that receives a request's reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplyArea {
     /// Device-writable bytes before the status.
@@ -155,9 +149,6 @@ pub struct ReplyArea {
 
 impl ReplyArea {
     /// Writes the status byte.
-    ///
-    /// # Errors
-    /// Guest memory that cannot be written.
     pub fn write_status<M>(&self, memory: &M, status: u8) -> Result<(), GuestMemoryError>
     where
         M: GuestMemory + ?Sized,
@@ -165,10 +156,7 @@ impl ReplyArea {
         memory.write_slice(&[status], self.status)
     }
 
-    /// Writes bytes from the start of the data segments; what does not fit is left out.
-    ///
-    /// # Errors
-    /// Guest memory that cannot be written.
+    /// Writes `bytes` to the start of the data segments, truncated to fit.
     pub fn write_bytes<M>(&self, memory: &M, bytes: &[u8]) -> Result<(), GuestMemoryError>
     where
         M: GuestMemory + ?Sized,
@@ -176,10 +164,7 @@ impl ReplyArea {
         ReplyWriter::new(&self.data).write(memory, bytes)
     }
 
-    /// Writes the pieces of a read one after the other, without a buffer of their size in between.
-    ///
-    /// # Errors
-    /// Guest memory that cannot be written.
+    /// Writes the pieces of a read in order, without an intermediate buffer.
     pub fn write_data<M>(&self, memory: &M, data: &ReadData) -> Result<(), GuestMemoryError>
     where
         M: GuestMemory + ?Sized,

@@ -1,17 +1,15 @@
-//! What a front end says, message by message: the handler that the `vhost` crate calls for each
-//! request it has decoded.
+//! Handles the front end's messages. The `vhost` crate decodes each one and calls this handler.
 //!
-//! Made for each connection, called by its protocol thread alone. It keeps the translation of the
-//! front end's addresses and the shared in-flight memory, sets rings up, and leaves running and
-//! stopping them to the back end. It stands in place of vhost-user-backend's own handler, which
-//! refuses the in-flight messages and cannot be extended (docs/adr/0011-in-flight-requests.md);
-//! rings are still that crate's.
+//! Each connection has one handler, called only by its protocol thread. The handler translates
+//! front-end addresses, owns the in-flight memory and configures rings. The back end runs and stops
+//! them. We use vhost-user-backend's rings but not its handler, which rejects the in-flight
+//! messages and cannot be extended (docs/adr/0011-in-flight-requests.md).
 //!
-//! Invariants: everything from the front end is checked before use (indices, addresses, sizes,
-//! descriptors); an error ends the connection or is told to the front end, and changes nothing
-//! else; a ring that runs is drained before its addresses, size or kick change. A dirty log may
-//! come and go while rings run: when that message is answered they use it, or do so no more.
-//! Deliberately absent: packed rings, post-copy, device state, GPU and shared objects.
+//! Invariants: all front-end input (indices, addresses, sizes, descriptors) is checked before use;
+//! an error ends the connection or is reported to the front end, and changes nothing else; a
+//! running ring is drained before its addresses, size or kick change. The dirty log may change
+//! while rings run, and the change takes effect before the reply is sent. Not supported: packed
+//! rings, post-copy, device state, GPU and shared objects.
 
 mod taken;
 
@@ -42,7 +40,7 @@ use vm_memory::{
     GuestAddress, GuestAddressSpace, GuestMemoryMmap, GuestMemoryRegion, GuestRegionMmap,
 };
 
-/// Where a region of guest memory lies for the front end and for the guest.
+/// Maps a memory region's front-end address to its guest-physical address.
 #[derive(Debug, Clone, Copy)]
 struct Mapping {
     user: u64,
@@ -50,7 +48,7 @@ struct Mapping {
     len: u64,
 }
 
-/// Guest memory that a front end could cut short, in a process that serves others as well
+/// The front end could truncate its guest memory, and this process also serves other guests
 /// ([`crate::VhostBlkConfig::sealed_memory`]).
 #[derive(Debug, thiserror::Error)]
 #[error(
@@ -59,8 +57,7 @@ struct Mapping {
 )]
 struct NotSealed;
 
-/// The descriptors of a queue, once more: the crates that use them do not give them out, and a
-/// daemon that takes over needs them.
+/// Duplicates of a queue's descriptors, for a hand-over. The vring does not expose its own.
 #[derive(Debug, Default)]
 struct QueueFiles {
     kick: Option<File>,
@@ -73,22 +70,21 @@ pub(crate) struct Handler<D> {
     backend: Arc<Backend<D>>,
     owned: bool,
     acked_features: u64,
-    /// What the crate acts on; kept for a daemon that takes over.
+    /// Only the `vhost` crate acts on these. We keep a copy for a hand-over.
     protocol_features: u64,
     mappings: Vec<Mapping>,
     inflight: Option<InflightArea>,
     log: Option<Arc<DirtyLog>>,
-    /// Where the log has the used ring of each queue, as far as its writes are to be logged.
+    /// Each used ring's address in the dirty log, if its writes are logged.
     used_in_log: Vec<Option<GuestAddress>>,
     files: Vec<QueueFiles>,
 }
 
-/// A second descriptor of the same file.
 fn copy(file: Option<&File>) -> Result<Option<File>> {
     file.map(File::try_clone).transpose().map_err(Error::ReqHandlerError)
 }
 
-/// An error of ours as the crate wants it.
+/// Wraps an error in the `vhost` crate's error type.
 fn refused(error: impl Into<Box<dyn StdError + Send + Sync>>) -> Error {
     Error::ReqHandlerError(io::Error::other(error))
 }
@@ -115,20 +111,20 @@ impl<D: BlockDevice> Handler<D> {
         self.backend.queues.get(index).map(|queue| (index, queue)).ok_or(Error::InvalidParam)
     }
 
-    /// The guest-physical address of a front end's address.
+    /// Translates a front-end address to a guest-physical address.
     fn translate(&self, user: u64) -> Result<u64> {
         let within = |m: &&Mapping| user >= m.user && user - m.user < m.len;
         let mapping = self.mappings.iter().find(within).ok_or(Error::InvalidParam)?;
         mapping.guest.checked_add(user - mapping.user).ok_or(Error::InvalidParam)
     }
 
-    /// Stops a ring that runs, so that it can be changed.
+    /// Stops the ring if it is running, so that it can be reconfigured.
     fn settle(&self, index: usize, queue: &Queue) -> Result<()> {
         let ready = queue.vring.get_ref().get_queue().ready();
         if ready { self.backend.stop_ring(index, queue).map_err(refused) } else { Ok(()) }
     }
 
-    /// Tells the loop of a queue what to log; it does so when this returns.
+    /// Passes the current dirty log to a queue's loop and waits until the loop uses it.
     fn apply_log(&self, index: usize, queue: &Queue) {
         let wanted = self.acked_features & VhostUserVirtioFeatures::LOG_ALL.bits() != 0;
         let log = self.log.as_ref().filter(|_| wanted);
@@ -156,13 +152,13 @@ impl<D: BlockDevice> Handler<D> {
         region: &VhostUserMemoryRegion,
         file: File,
     ) -> Result<(Arc<GuestRegionMmap>, Mapping)> {
-        // A file that is no memfd has no seals and answers EINVAL.
+        // Files other than memfds have no seals and return EINVAL.
         if self.backend.needs_seals
             && !fcntl_get_seals(&file).is_ok_and(|seals| seals.contains(SealFlags::SHRINK))
         {
             return Err(refused(NotSealed));
         }
-        // Access behind the end of a file raises SIGBUS; other kinds of file have no length.
+        // Access past the end of a file raises SIGBUS. Only regular files have a length to check.
         let about = file.metadata().map_err(Error::ReqHandlerError)?;
         let end = region.mmap_offset.checked_add(region.memory_size).ok_or(Error::InvalidParam)?;
         if about.is_file() && end > about.len() {
@@ -178,7 +174,7 @@ impl<D: BlockDevice> Handler<D> {
         Ok((Arc::new(mapped.ok_or(Error::InvalidParam)?), mapping))
     }
 
-    /// Guest memory of these regions, which a front end may list in any order.
+    /// Builds guest memory from regions, which a front end may list in any order.
     fn memory_of(mut regions: Vec<Arc<GuestRegionMmap>>) -> Result<GuestMemoryMmap> {
         regions.sort_by_key(|region| region.start_addr());
         GuestMemoryMmap::from_arc_regions(regions).map_err(refused)
@@ -186,8 +182,8 @@ impl<D: BlockDevice> Handler<D> {
 
     fn replace_memory(&mut self, memory: GuestMemoryMmap) -> Result<()> {
         if let Some(Err(error)) = self.log.as_ref().map(|log| log.check_covers(&memory)) {
-            // While rings run the log is made larger first. Rings that stand are about to get
-            // another one.
+            // While rings run, the front end must grow the log first. Stopped rings will get a new
+            // log.
             if self.backend.queues.iter().any(|queue| queue.vring.get_ref().get_queue().ready()) {
                 return Err(refused(error));
             }
@@ -236,8 +232,7 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
             return Err(Error::InvalidParam);
         }
         self.acked_features = features;
-        // SET_LOG_BASE comes before the feature that starts the log, and the log is over when the
-        // feature is taken back.
+        // SET_LOG_BASE comes first. Setting LOG_ALL then starts logging, and clearing it ends it.
         if features & VhostUserVirtioFeatures::LOG_ALL.bits() == 0 {
             self.log = None;
         }
@@ -295,8 +290,7 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
             *used_in_log = logged.then_some(GuestAddress(log));
         }
         let (index, queue) = self.queue(index)?;
-        // A migration starts and ends the log of a ring that runs by this message; nothing else
-        // changes then.
+        // Migration uses this message to turn logging on or off for a running ring.
         if Self::runs_at(queue, (descriptor, available, used)) {
             self.apply_log(index, queue);
             return Ok(());
@@ -304,7 +298,7 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
         self.settle(index, queue)?;
         self.apply_log(index, queue);
         queue.vring.set_queue_info(descriptor, available, used).map_err(refused)?;
-        // SET_VRING_BASE has only the available index; the used index is where the driver sees it.
+        // SET_VRING_BASE carries only the available index. Read the used index from guest memory.
         let idx = queue.vring.queue_used_idx().map_err(refused)?;
         queue.vring.set_queue_next_used(idx);
         Ok(())
@@ -345,8 +339,7 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
         let (index, queue) = self.queue(u32::from(index))?;
         let again = copy(file.as_ref())?;
         queue.vring.set_call(file);
-        // For an answer whose interrupt was lost with a dead back end or sent to the old
-        // descriptor.
+        // An interrupt may have been lost when a back end died, or sent to the old descriptor.
         if let Err(error) = queue.vring.signal_used_queue() {
             tracing::debug!(target: "controlpath", %error, "interrupt not sent");
         }

@@ -1,9 +1,9 @@
-//! The hand-over of a running daemon's work to a new one, without a reconnection of the front end:
-//! an upgrade that the guest does not see.
+//! Hands a running daemon's work to a new daemon. The front end does not reconnect, so the guest
+//! does not notice the upgrade.
 //!
-//! The old daemon listens on a second socket beside its own, `PATH.sock.upgrade` (mode 0600; only
-//! its own user and root are let in). The new one makes everything ready first, which takes as long
-//! as it takes, and then the rings stand still for a moment:
+//! The old daemon listens on a second socket, `PATH.sock.upgrade` (mode 0600), and accepts only its
+//! own user and root. The new daemon does all slow preparation first, so the rings pause only
+//! briefly:
 //!
 //! ```text
 //!  new                                                   old
@@ -25,22 +25,21 @@
 //! ```
 //!
 //! Invariants:
-//! - Two processes never write the guest's memory or the volume: before `Accepted` the new one does
-//!   neither, and after it the old one never again.
-//! - Until `Accepted` has come the old daemon can go on as if nothing had been, and does so if the
-//!   new one dies, refuses or is late: its requests in flight go on at the device all the time,
-//!   only their answers are kept back while it stands still (`queue_phase.rs`).
-//! - After that it has given up, whatever becomes of the new one. Then the front end's reconnection
-//!   is the way out, as after any death of a daemon.
-//! - What is in flight at that moment is in the front end's in-flight memory, and is run again by
-//!   the new daemon under its own, higher attach epoch, as after a kill: an old copy that is still
-//!   on its way is fenced (docs/adr/0011-in-flight-requests.md). Where there is no in-flight memory
-//!   the old daemon answers everything first, or refuses.
-//! - At most one upgrade at a time. A message that is not understood is refused, and the old daemon
-//!   goes on.
+//! - Only one process at a time writes guest memory or the volume. The new daemon writes neither
+//!   before `Accepted`, and the old daemon writes neither after it.
+//! - Until it receives `Accepted`, the old daemon resumes if the new one dies, refuses or times
+//!   out. Its requests keep running on the device during the pause; only their replies are held
+//!   back (`queue_phase.rs`).
+//! - After `Accepted` the old daemon never resumes. If the new one fails, the front end must
+//!   reconnect, as after any crash.
+//! - Requests still in flight are recorded in the in-flight memory. The new daemon resubmits them
+//!   under its higher attach epoch, as after a kill, which fences stale copies
+//!   (docs/adr/0011-in-flight-requests.md). Without in-flight memory, the old daemon completes all
+//!   requests first or refuses the hand-over.
+//! - At most one upgrade runs at a time. The old daemon refuses unknown messages and keeps serving.
 //!
-//! Design and failures: docs/adr/0015-upgrade-without-reconnection.md. Deliberately absent: how the
-//! volume is attached (the caller's), and processes.
+//! Design and failure cases: docs/adr/0015-upgrade-without-reconnection.md. Attaching the volume
+//! and managing processes are left to the caller.
 
 pub(crate) mod doorman;
 mod exchange;
@@ -56,39 +55,37 @@ use std::io;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
-/// What a daemon says and gives to the one that takes over from it, besides sockets and rings.
+/// What a daemon passes to its successor, besides sockets and rings.
 #[derive(Debug)]
 pub struct HandOverTerms {
-    /// What is served, in words that are the same for every daemon that serves it in the same way:
-    /// another one may not take over.
+    /// Describes what is served and how. A successor must present the same string.
     pub subject: String,
-    /// The id of the client that has the volume attached; told before the rings stop. 0: there is
-    /// none.
+    /// The id of the client that has the volume attached, or 0. Sent before the rings pause.
     pub client: u64,
-    /// The volume's number, which stays when it is renamed; told likewise. 0: there is none.
+    /// The volume's id, which survives renames, or 0. Sent with `client`.
     pub volume: u64,
-    /// The file whose lock is the claim on the socket; the lock goes along with the descriptor.
+    /// The lock file that claims the socket. The lock travels with the descriptor.
     pub claim: Option<File>,
 }
 
-/// Why the running daemon goes on.
+/// Why the running daemon refused a hand-over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HandOverRefusal {
-    /// It speaks another version of the protocol.
+    /// The protocol versions differ.
     Version,
     /// Another daemon is taking over.
     Busy,
-    /// It serves something else, or in another way.
+    /// The daemons serve different devices or use different options.
     OtherSubject,
-    /// It has another number of queues or ring entries.
+    /// The number of queues or ring entries differs.
     OtherShape,
-    /// A message of the front end was not answered in time.
+    /// The running daemon did not finish handling a front-end message in time.
     FrontEndBusy,
-    /// Requests in flight did not end, and the front end keeps no memory for them.
+    /// Requests did not complete in time, and the front end keeps no in-flight memory.
     InFlight,
-    /// It failed at something of its own; its log says at what.
+    /// The running daemon had an internal error; see its log.
     Failed,
-    /// It is just attaching the volume for a guest that has arrived.
+    /// The running daemon is attaching the volume for a guest that just arrived.
     Attaching,
     /// A reason that this build does not know.
     Unknown(u16),
@@ -146,58 +143,58 @@ impl std::fmt::Display for HandOverRefusal {
     }
 }
 
-/// Why a daemon did not take over. The running one goes on, unless [`HandOverError::NoGo`].
+/// Why a hand-over failed. The running daemon keeps serving, except after [`HandOverError::NoGo`].
 #[derive(Debug, thiserror::Error)]
 pub enum HandOverError {
-    /// It said so.
+    /// The running daemon refused.
     #[error("the running daemon goes on: {0}")]
     Refused(HandOverRefusal),
-    /// It speaks another version of the protocol.
+    /// The protocol versions differ.
     #[error(
         "the running daemon speaks version {theirs} of the hand-over protocol, this one {}",
         wire::VERSION
     )]
     Version {
-        /// Its version.
+        /// The running daemon's version.
         theirs: u16,
     },
-    /// The socket is another user's.
+    /// The running daemon belongs to another user.
     #[error("the daemon at {path} is that of another user ({uid})")]
     OtherUser {
         /// The socket.
         path: PathBuf,
-        /// Whose it is.
+        /// The running daemon's user.
         uid: u32,
     },
-    /// The socket of the hand-over.
+    /// The hand-over socket failed.
     #[error(transparent)]
     Socket(#[from] SocketError),
-    /// What is to be served.
+    /// The configuration is invalid, or the server could not be set up.
     #[error(transparent)]
     Serve(#[from] crate::server::ServeError),
     /// A message was not sent or received.
     #[error("speak with the running daemon")]
     Wire(#[source] wire::WireError),
-    /// The caller has stopped this one, which had not taken anything.
+    /// The caller stopped this daemon before it took anything over.
     #[error("stopped; the running daemon goes on")]
     Stopped,
-    /// It said something that does not belong there.
+    /// The running daemon sent an unexpected message.
     #[error("the running daemon said something out of place")]
     OutOfPlace,
-    /// What it handed over is malformed.
+    /// The transferred state is malformed.
     #[error(transparent)]
     Estate(#[from] state::EstateError),
-    /// This daemon cannot go on with what the front end has negotiated.
+    /// This daemon cannot adopt the state that the front end negotiated.
     #[error("go on with the hypervisor's connection")]
     FrontEnd(#[source] vhost::vhost_user::Error),
-    /// Its rings stand, and it did not say that it has ended its IO: it may have, so it must not be
-    /// waited for.
+    /// The running daemon paused its rings but did not confirm that it stopped its IO. It may have
+    /// stopped, so the caller must not rely on it to resume.
     #[error("the running daemon did not let go; whether it goes on is unknown")]
     NoGo(#[source] wire::WireError),
-    /// A system call of this process.
+    /// A system call failed.
     #[error("{verb}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         verb: &'static str,
         /// The cause.
         #[source]
@@ -209,14 +206,14 @@ fn io_error(verb: &'static str) -> impl FnOnce(io::Error) -> HandOverError {
     move |source| HandOverError::Io { verb, source }
 }
 
-/// The socket of the hand-over beside a daemon's socket.
+/// Returns the path of the hand-over socket for a daemon's socket.
 pub(crate) fn socket_beside(socket: &Path) -> PathBuf {
     let mut name = socket.as_os_str().to_owned();
     name.push(".upgrade");
     PathBuf::from(name)
 }
 
-/// The user of the other side, if it is neither ours nor root.
+/// Returns the peer's uid if it is neither ours nor root.
 fn stranger(stream: &UnixStream) -> io::Result<Option<u32>> {
     let uid = rustix::net::sockopt::socket_peercred(stream)?.uid;
     Ok(Some(uid)

@@ -1,11 +1,11 @@
-//! What to tell QEMU so that it uses a socket of ours; `libvirt.rs` is the same for libvirt.
+//! Builds the QEMU arguments for using our socket. `libvirt.rs` does the same for libvirt.
 //!
-//! Called by the CLI. Pure functions; nothing is run or read. The guest needs memory that is shared
-//! with the daemon, and reconnects by itself when the daemon restarts.
+//! These are pure functions, used by the CLI. The arguments share guest memory with the daemon and
+//! make QEMU reconnect when the daemon restarts.
 
 use std::path::Path;
 
-/// How a QEMU wants to be told to reconnect.
+/// The reconnect syntax, which depends on the QEMU version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QemuReconnect {
     /// `reconnect-ms=200`: QEMU 9.2 and later, the only way from 11 on.
@@ -14,16 +14,16 @@ pub enum QemuReconnect {
     Seconds,
 }
 
-/// What the arguments depend on.
+/// Options for [`qemu_args`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QemuOptions {
     /// Guest memory in MiB; the same as QEMU's `-m`.
     pub memory_mib: u32,
     /// Queues, usually the number of vCPUs; at most what the daemon offers.
     pub num_queues: u16,
-    /// Ring entries, as the daemon is configured.
+    /// Entries per ring, as configured in the daemon.
     pub queue_size: u16,
-    /// The way to reconnect.
+    /// The reconnect syntax.
     pub reconnect: QemuReconnect,
 }
 

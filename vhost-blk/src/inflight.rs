@@ -1,49 +1,46 @@
-//! The shared memory in which a back end notes which requests it has taken and not yet answered
-//! (vhost-user specification, "Inflight I/O tracking", split virtqueue). The front end keeps it
-//! while the back end is dead.
+//! Shared memory in which the back end records the requests it has taken but not yet answered
+//! (vhost-user specification, "Inflight I/O tracking", split virtqueue). The front end keeps this
+//! memory across back-end restarts.
 //!
-//! Called by the protocol handler (create, map) and by the loop of each queue (everything else).
+//! The protocol handler creates and maps it, and the queue loops update it.
 //!
-//! **The front end says how large the memory is, the driver how large the ring is, and neither
-//! knows of the other.** QEMU asks for memory of `queue-size` entries before any driver runs, and
-//! some versions then offer drivers 1,024 whatever `queue-size` says. So a ring may have more
-//! entries than its record. The record then limits how many requests are in flight at a time
-//! ([`QueueRecord::entries`]), and each entry says which chain it notes.
+//! **The front end sizes this memory and the driver sizes the ring, independently.** QEMU requests
+//! `queue-size` entries before any driver runs, but some versions then offer drivers 1,024 entries
+//! regardless. So a ring may be larger than its record. The record then limits the number of
+//! requests in flight ([`QueueRecord::entries`]), and each entry stores the head of its chain.
 //!
 //! One record per queue:
 //!
 //! | bytes | field | meaning |
 //! | --- | --- | --- |
-//! | 0..8 | features | what is served (`identity.rs`); 0: not known |
-//! | 8..10 | version | 1: entry n notes the chain with head n. 2: any chain. 0 in memory that no back end has set up |
-//! | 10..12 | desc_num | entries that follow |
+//! | 0..8 | features | identity stamp (`identity.rs`); 0: unknown |
+//! | 8..10 | version | 0: uninitialized. 1: entry n records the chain with head n. 2: any chain |
+//! | 10..12 | desc_num | number of entries |
 //! | 12..14 | last_batch_head | the entry whose chain was answered last |
-//! | 14..16 | used_idx | index of the used ring up to which the entries are right |
+//! | 14..16 | used_idx | used ring index up to which the entries are current |
 //! | 16 + 16 n | inflight (u8), 1 byte free, head (u16, version 2), 2 bytes free, next (u16), counter (u64) | entry n |
 //!
 //! Invariants:
-//! - A chain is noted before its request runs, in the order of the available ring. So "used index
-//!   plus entries noted" is how far the dead back end had got in the available ring, and chains
-//!   that it had read but not noted were not run.
-//! - Chains are answered one at a time: `next` and `last_batch_head`, used ring, `inflight = 0`,
-//!   `used_idx`. A back end that dies between the second and the third step leaves `used_idx`
-//!   behind the used ring; [`QueueRecord::recover`] then clears the one entry that is answered
-//!   already.
-//! - Version 1, the specification's, is used whenever the ring fits into the record, so that
-//!   daemons which know nothing else can go on with it. Version 2 is used for longer rings alone. A
-//!   driver cannot change its ring without a reset, after which nothing is in flight: so notes of
-//!   the other version are void, and [`QueueRecord::recover`] drops them.
-//! - Memory of a guest that may not go on with what is served is refused. Older daemons leave the
-//!   stamp alone.
-//! - Each store is a release: who sees a later one sees the earlier ones. A killed process cannot
-//!   undo any of them.
-//! - The memory is only mapped when its file cannot shrink (sealed), so reading it never raises
-//!   SIGBUS. What is in it is not believed: entries are below `desc_num`, heads are of the ring,
-//!   and a list in it is followed for at most `desc_num` steps.
+//! - Chains are recorded in available ring order, before they run. So the used index plus the
+//!   number of recorded entries is the dead back end's position in the available ring. Chains that
+//!   it read but did not record never ran.
+//! - Chains are answered one at a time, in four steps: `next` and `last_batch_head`, used ring,
+//!   `inflight = 0`, `used_idx`. A crash between steps two and three leaves `used_idx` behind the
+//!   used ring. [`QueueRecord::recover`] then clears the one entry that was already answered.
+//! - Version 1 is the specification's. It is used whenever the ring fits into the record, so that
+//!   daemons without version 2 can resume. Resizing a ring requires a reset, which leaves nothing
+//!   in flight. So entries of the other version are stale, and [`QueueRecord::recover`] drops them.
+//! - Memory whose stamp does not match the served volume is refused. Older daemons leave the stamp
+//!   unchanged.
+//! - Every store has release ordering, so a reader that sees one also sees all earlier ones.
+//!   Killing the process loses none of them.
+//! - The file must be sealed against shrinking, so access never raises SIGBUS. Its contents are
+//!   untrusted: entries must be below `desc_num`, heads must lie within the ring, and a list is
+//!   followed for at most `desc_num` steps.
 
 mod slots;
 
-use crate::identity::{Identity, Mismatch};
+use crate::identity::{Identity, IdentityMismatch};
 use ogee_common::limits::{VHOST_QUEUE_SIZE_MAX, VHOST_QUEUES_MAX};
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, memfd_create};
 use slots::Slots;
@@ -56,15 +53,13 @@ use vhost::vhost_user::message::VhostUserInflight;
 use vm_memory::mmap::MmapRegionError;
 use vm_memory::{AtomicAccess, Bytes, FileOffset, MmapRegion, VolatileMemory};
 
-/// Bytes of a record's header.
 const HEADER_BYTES: usize = 16;
-/// Bytes of one entry.
 const ENTRY_BYTES: usize = 16;
-/// Records start at multiples of this: each has cache lines of its own.
+/// Keeps records from sharing a cache line.
 const RECORD_ALIGN: usize = 64;
-/// Entry n notes the chain with head n.
+/// Version 1: entry n records the chain with head n.
 const BY_HEAD: u16 = 1;
-/// An entry notes any chain, and says which.
+/// Version 2: an entry records any chain and stores its head.
 const BY_SLOT: u16 = 2;
 const IDENTITY_AT: usize = 0;
 const VERSION_AT: usize = 8;
@@ -78,36 +73,32 @@ const COUNTER_AT: usize = 8;
 /// Why shared in-flight memory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum InflightError {
-    /// Numbers that this back end cannot have.
     #[error(
         "in-flight memory for {num_queues} queues of {queue_size} entries: at most {VHOST_QUEUES_MAX} of {VHOST_QUEUE_SIZE_MAX}"
     )]
     Shape { num_queues: u16, queue_size: u16 },
-    /// Less room than its records need.
     #[error("in-flight memory of {mmap_size} bytes: its records need {needed}")]
     Size { mmap_size: u64, needed: usize },
-    /// Not made by this back end: it could shrink while mapped.
+    /// This back end did not create the memory, and it could shrink while mapped.
     #[error("in-flight memory is not sealed against shrinking")]
     NotSealed,
     /// The mapping would reach beyond the end of the file.
     #[error("in-flight memory of {mmap_size} bytes at {mmap_offset}: its file has {file_len}")]
     Short { mmap_offset: u64, mmap_size: u64, file_len: u64 },
-    /// Another layout.
+    /// A record has an unknown version or a different number of entries.
     #[error(
         "in-flight memory has a queue of version {version} and {desc_num} entries beside one of {entries}"
     )]
     Layout { version: u16, desc_num: u16, entries: u16 },
-    /// The guest comes back to something else than it left.
+    /// The volume changed since the guest was last served.
     #[error(transparent)]
-    Mismatch(#[from] Mismatch),
-    /// A system call on the memory's file.
+    Mismatch(#[from] IdentityMismatch),
     #[error("{verb} in-flight memory")]
     Io {
         verb: &'static str,
         #[source]
         source: io::Error,
     },
-    /// The mapping.
     #[error("map in-flight memory")]
     Map(#[source] MmapRegionError),
 }
@@ -126,17 +117,13 @@ fn record_bytes(queue_size: u16) -> usize {
 pub(crate) struct InflightArea {
     mapping: Arc<MmapRegion>,
     num_queues: u16,
-    /// Entries of each record.
+    /// Entries per record.
     entries: u16,
 }
 
 impl InflightArea {
-    /// New memory, all idle, for the front end to keep: the answer to GET_INFLIGHT_FD. It has the
-    /// shape that was asked for, since QEMU says that one at SET_INFLIGHT_FD whatever it was
-    /// answered.
-    ///
-    /// # Errors
-    /// Numbers out of range, or no memory or file descriptor.
+    /// Creates empty in-flight memory for GET_INFLIGHT_FD. It has exactly the requested dimensions,
+    /// because QEMU repeats those in SET_INFLIGHT_FD regardless of our reply.
     pub(crate) fn create(
         num_queues: u16,
         queue_size: u16,
@@ -155,13 +142,9 @@ impl InflightArea {
         Ok((message, file))
     }
 
-    /// Memory that the front end kept, perhaps from another process: SET_INFLIGHT_FD. What the
-    /// memory says of its records counts, not the queue size of the message; that one is only
-    /// believed of memory that no back end has set up.
-    ///
-    /// # Errors
-    /// It is not what a back end makes, is of a guest that may not go on with `identity`, or cannot
-    /// be mapped.
+    /// Validates and maps the memory passed by SET_INFLIGHT_FD, which another process may have
+    /// created. The record size comes from the memory itself. The message's queue size applies only
+    /// to uninitialized memory. Fails if the stamp does not match `identity`.
     pub(crate) fn map(
         message: &VhostUserInflight,
         file: File,
@@ -171,7 +154,7 @@ impl InflightArea {
         if !fcntl_get_seals(&file).map_err(failed("check seals of"))?.contains(SealFlags::SHRINK) {
             return Err(InflightError::NotSealed);
         }
-        // Mapping checks nothing of this, and access behind the end raises SIGBUS.
+        // mmap does not check the length, and access past the end of the file raises SIGBUS.
         let file_len =
             file.metadata().map_err(|source| InflightError::Io { verb: "measure", source })?.len();
         if mmap_offset.checked_add(mmap_size).is_none_or(|end| end > file_len) {
@@ -214,7 +197,7 @@ impl InflightArea {
         }
     }
 
-    /// What it is and its file, for another process.
+    /// Returns the memory's layout and file, for a hand-over.
     pub(crate) fn source(&self) -> Option<(VhostUserInflight, &File)> {
         let at = self.mapping.file_offset()?;
         Some((
@@ -228,7 +211,7 @@ impl InflightArea {
         ))
     }
 
-    /// The record of one queue; `None` if the memory was made for fewer.
+    /// Returns a queue's record, or `None` if the memory was created for fewer queues.
     pub(crate) fn record(&self, index: usize) -> Option<QueueRecord> {
         u16::try_from(index)
             .ok()
@@ -243,19 +226,19 @@ pub(crate) struct QueueRecord {
     mapping: Arc<MmapRegion>,
     at: usize,
     entries: u16,
-    /// Number that the next chain gets.
+    /// Sequence number of the next chain.
     counter: u64,
-    /// Which entry notes which chain; `None`: the entry that is its head.
+    /// Maps heads to entries. `None` in version 1, where the head is the entry's index.
     slots: Option<Slots>,
 }
 
 impl QueueRecord {
-    /// Chains that can be noted at a time.
+    /// The maximum number of chains recorded at a time.
     pub(crate) fn entries(&self) -> u16 {
         self.entries
     }
 
-    /// Sets up a record that no back end has, and checks any other.
+    /// Initializes a new record, or validates an existing one.
     fn check(&self, identity: Identity) -> Result<(), InflightError> {
         identity.check(self.load(IDENTITY_AT))?;
         if identity.layer != 0 {
@@ -274,13 +257,12 @@ impl QueueRecord {
         }
     }
 
-    /// What a back end before this one left of a ring of `ring_size` entries whose used ring stands
-    /// at `used_idx`: the heads to be submitted again, in the order in which they were taken.
-    /// Afterwards the record is in step with the ring; a second call gives the same.
+    /// Returns the heads that the previous back end left in flight, in the order it took them. Also
+    /// brings the record in sync with the used ring, which is at `used_idx`. Idempotent.
     pub(crate) fn recover(&mut self, used_idx: u16, ring_size: u16) -> Vec<u16> {
         let version = if ring_size > self.entries { BY_SLOT } else { BY_HEAD };
         if self.load::<u16>(VERSION_AT) != version {
-            // The version last: who dies before that leaves notes that the next one drops, too.
+            // Store the version last, so that after a crash the next daemon repeats the cleanup.
             (0..self.entries).for_each(|entry| self.store(self.entry(entry), 0_u8));
             self.store(VERSION_AT, version);
         }
@@ -303,7 +285,7 @@ impl QueueRecord {
             return entries.collect();
         }
         let mut slots = Slots::new(ring_size);
-        // The lowest is claimed first, so that little memory is touched.
+        // Hand out the lowest entries first, to touch less memory.
         (0..self.entries)
             .rev()
             .filter(|entry| !self.is_noted(*entry))
@@ -322,8 +304,8 @@ impl QueueRecord {
         heads
     }
 
-    /// Notes that a chain was taken; before its request runs. A head that no ring has is left out:
-    /// it cannot be answered.
+    /// Records a chain before its request runs. An out-of-range head is skipped, because it cannot
+    /// be answered.
     pub(crate) fn taken(&mut self, head: u16) {
         let entry = match &mut self.slots {
             Some(slots) => slots.claim(head),
@@ -336,7 +318,7 @@ impl QueueRecord {
         self.store(entry, 1_u8);
     }
 
-    /// The chain is about to be put into the used ring.
+    /// Call this before adding the chain to the used ring.
     pub(crate) fn answering(&mut self, head: u16) {
         if let Some(entry) = self.noted_at(head) {
             self.store(self.entry(entry) + NEXT_AT, self.load::<u16>(LAST_BATCH_HEAD_AT));
@@ -344,7 +326,7 @@ impl QueueRecord {
         }
     }
 
-    /// The chain is in the used ring, which now stands at `used_idx`.
+    /// Call this after adding the chain to the used ring, with the ring's new index.
     pub(crate) fn answered(&mut self, head: u16, used_idx: u16) {
         if let Some(entry) = self.noted_at(head) {
             self.store(self.entry(entry), 0_u8);

@@ -1,44 +1,41 @@
-//! What libvirt has to be told of a socket of ours: a `<disk>` element, the memory it needs, or a
-//! whole domain.
+//! Builds libvirt XML for our socket: a `<disk>` element, its memory backing, or a whole domain.
 //!
-//! Called by the CLI. Pure functions; nothing is run or read. Invariants: what is printed is
-//! well-formed whatever the names are (a path that XML cannot hold is refused), passes libvirt's
-//! schema, and has all that the disk depends on: memory that is shared with the daemon, a
-//! connection that is made again when the daemon restarts, and in a whole domain free PCI ports for
-//! disks that are plugged in later. libvirt refuses cache, serial, readonly and most other settings
-//! on a vhostuser disk: they come from the daemon.
+//! These are pure functions, used by the CLI. Invariants: the output is well-formed for any name
+//! (paths that XML cannot represent are rejected) and passes libvirt's schema. It shares guest
+//! memory with the daemon and reconnects when the daemon restarts. A whole domain also has free PCI
+//! ports for hot-plugged disks. libvirt rejects cache, serial, readonly and most other settings on
+//! a vhostuser disk, because the daemon controls them.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
-/// What a domain needs besides the disk: memory that the daemon can map.
+/// The element that lets the daemon map the domain's memory. The disk requires it.
 pub const LIBVIRT_MEMORY_BACKING: &str =
     "<memoryBacking>\n  <source type='memfd'/>\n  <access mode='shared'/>\n</memoryBacking>\n";
-/// PCI Express ports of a whole domain. A disk takes one, the memory balloon another; the rest is
-/// for plugging in.
+/// PCI Express ports per domain: one for the disk, one for the balloon, the rest for hot-plugging.
 const ROOT_PORTS: u32 = 8;
-/// Letters of a target behind `vd`: libvirt counts on to `vdzzz`.
+/// Letters after `vd` in a target name. libvirt goes up to `vdzzz`.
 const TARGET_LETTERS_MAX: usize = 3;
 
-/// Why something cannot be said to libvirt.
+/// A value cannot be used in libvirt XML.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LibvirtError {
-    /// The path is not UTF-8, or has a character that XML has no way to write.
+    /// The path is not UTF-8, or has a character that XML cannot represent.
     #[error("socket path {path:?}: XML cannot hold it; choose another")]
     SocketPath {
         /// The path.
         path: PathBuf,
     },
-    /// A target that libvirt does not take for a virtio disk.
+    /// libvirt does not accept this target for a virtio disk.
     #[error("{target:?}: a disk of a guest is vda, vdb and so on")]
     Target {
-        /// As given.
+        /// The rejected target.
         target: String,
     },
     /// A name that libvirt refuses.
     #[error("{name:?}: a domain's name is not empty and has no slash and no control characters")]
     DomainName {
-        /// As given.
+        /// The rejected name.
         name: String,
     },
 }
@@ -53,11 +50,8 @@ pub struct LibvirtDisk {
 }
 
 impl LibvirtDisk {
-    /// A disk on `socket` with at most as many `queues` as the daemon offers; `vda`, not for
-    /// booting.
-    ///
-    /// # Errors
-    /// [`LibvirtError::SocketPath`].
+    /// Creates disk `vda` on `socket`, without a boot order. `queues` must not exceed the number
+    /// that the daemon offers.
     pub fn new(socket: &Path, queues: u16) -> Result<Self, LibvirtError> {
         let text = socket.to_str().filter(|text| text.chars().all(is_xml));
         let socket =
@@ -65,11 +59,8 @@ impl LibvirtDisk {
         Ok(Self { socket, queues, target: "vda".to_owned(), boot_order: None })
     }
 
-    /// With another target, `vda` to `vdzzz`: unique in the domain. What the guest calls the disk
-    /// is its own affair.
-    ///
-    /// # Errors
-    /// [`LibvirtError::Target`].
+    /// Sets the target, `vda` to `vdzzz`, which must be unique in the domain. The guest may name
+    /// the disk differently.
     pub fn with_target(self, target: &str) -> Result<Self, LibvirtError> {
         let letters = target.strip_prefix("vd").unwrap_or_default();
         if !(1..=TARGET_LETTERS_MAX).contains(&letters.len())
@@ -80,14 +71,14 @@ impl LibvirtDisk {
         Ok(Self { target: target.to_owned(), ..self })
     }
 
-    /// With a place in the order of booting, from 1. libvirt refuses it in a domain that has
-    /// `<boot dev=.../>` in its `<os>`.
+    /// Sets the position in the boot order, starting at 1. libvirt rejects this in a domain that
+    /// has `<boot dev=.../>` in its `<os>`.
     #[must_use]
     pub fn with_boot_order(self, order: u16) -> Self {
         Self { boot_order: Some(order), ..self }
     }
 
-    /// The element, as `virsh attach-device` takes it.
+    /// Returns the XML for `virsh attach-device`.
     #[must_use]
     pub fn xml(&self) -> String {
         let Self { socket, queues, target, boot_order } = self;
@@ -105,12 +96,12 @@ impl LibvirtDisk {
     }
 }
 
-/// Who runs the guest's code.
+/// How the guest's code is executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VirtType {
-    /// The processor.
+    /// Hardware virtualization.
     Kvm,
-    /// QEMU's translator: slow, works everywhere.
+    /// Emulation: slow, but works everywhere.
     Qemu,
 }
 
@@ -120,19 +111,16 @@ pub struct LibvirtDomain {
     name: String,
     /// Memory in KiB.
     pub memory_kib: u64,
-    /// CPUs.
+    /// Number of vCPUs.
     pub vcpus: u16,
-    /// Who runs its code.
+    /// KVM or emulation.
     pub virt_type: VirtType,
-    /// Its disk.
+    /// The domain's only disk.
     pub disk: LibvirtDisk,
 }
 
 impl LibvirtDomain {
-    /// A domain of that name with 1 GiB of memory and two CPUs, under KVM.
-    ///
-    /// # Errors
-    /// [`LibvirtError::DomainName`].
+    /// Creates a KVM domain with 1 GiB of memory and two vCPUs.
     pub fn new(name: &str, disk: LibvirtDisk) -> Result<Self, LibvirtError> {
         let bad = |c: char| c == '/' || c.is_control() || !is_xml(c);
         if name.trim().is_empty() || name.contains(bad) {
@@ -147,7 +135,7 @@ impl LibvirtDomain {
         })
     }
 
-    /// The element, as `virsh define` takes it.
+    /// Returns the XML for `virsh define`.
     #[must_use]
     pub fn xml(&self) -> String {
         let Self { name, memory_kib, vcpus, virt_type, disk } = self;
@@ -188,13 +176,13 @@ impl LibvirtDomain {
     }
 }
 
-/// Whether XML 1.0 can hold the character at all (its production `Char`).
+/// Whether XML 1.0 can represent the character (production `Char`).
 fn is_xml(c: char) -> bool {
     matches!(c, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{1_0000}'..)
 }
 
-/// `text` as content or between quotes of either kind. Line ends and tabs would be read as blanks
-/// between quotes.
+/// Escapes `text` for element content or attribute values. In attributes, a parser would turn raw
+/// newlines and tabs into spaces.
 fn escaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {

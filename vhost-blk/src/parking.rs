@@ -1,7 +1,7 @@
-//! A place between two messages of the front end, where the protocol thread can be held.
+//! Parks the protocol thread between two front-end messages, for a hand-over.
 //!
-//! Used by a hand-over: while the thread is parked no message of the front end is begun, none is
-//! half read, and the handler belongs to whoever parked it.
+//! While the thread is parked, no message is partly read or being handled, and the thread that
+//! parked it owns the handler.
 //!
 //! ```text
 //!             ask                  seen by the thread              release
@@ -10,8 +10,8 @@
 //!      └───────────────┘                                 └───────► Left
 //! ```
 //!
-//! Invariants: only one thread parks; a thread that has ended is never parked; what the front end
-//! sends meanwhile waits in the socket.
+//! Invariants: only one thread calls `park`; a thread that has exited never counts as parked; new
+//! messages wait in the socket.
 
 use std::io;
 use std::os::unix::net::UnixStream;
@@ -23,7 +23,7 @@ use vmm_sys_util::event::{
 use vmm_sys_util::poll::PollContext;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum ParkingState {
     Driving,
     Asked,
     Parked,
@@ -32,17 +32,16 @@ enum State {
 
 /// What the thread does next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Next {
-    /// There is a message, or the end of the connection.
+pub(crate) enum ProtocolStep {
+    /// A message arrived, or the connection closed.
     Message,
-    /// The connection is another process's now.
+    /// Another process took over the connection.
     Leave,
 }
 
-/// See the module's documentation.
 #[derive(Debug)]
 pub(crate) struct Parking {
-    state: Mutex<State>,
+    state: Mutex<ParkingState>,
     changed: Condvar,
     wish: (EventConsumer, EventNotifier),
 }
@@ -51,20 +50,13 @@ const STREAM: u32 = 0;
 const WISH: u32 = 1;
 
 impl Parking {
-    /// A thread that drives.
-    ///
-    /// # Errors
-    /// No file descriptor.
     pub(crate) fn new() -> io::Result<Self> {
         let wish = new_event_consumer_and_notifier(EventFlag::NONBLOCK | EventFlag::CLOEXEC)?;
-        Ok(Self { state: Mutex::new(State::Driving), changed: Condvar::new(), wish })
+        Ok(Self { state: Mutex::new(ParkingState::Driving), changed: Condvar::new(), wish })
     }
 
-    /// The thread's part: waits for the next message on `stream`, and parks when it is asked to.
-    ///
-    /// # Errors
-    /// The wait fails.
-    pub(crate) fn next(&self, stream: &UnixStream) -> io::Result<Next> {
+    /// Called by the protocol thread: waits for the next message on `stream`, and parks on request.
+    pub(crate) fn next(&self, stream: &UnixStream) -> io::Result<ProtocolStep> {
         let poll = PollContext::new().map_err(io::Error::from)?;
         poll.add(stream, STREAM).map_err(io::Error::from)?;
         poll.add(&self.wish.0, WISH).map_err(io::Error::from)?;
@@ -78,61 +70,61 @@ impl Parking {
                 Err(error) if error.errno() == rustix::io::Errno::INTR.raw_os_error() => continue,
                 Err(error) => return Err(error.into()),
             }
-            if asked && self.park_here() == State::Left {
-                return Ok(Next::Leave);
+            if asked && self.park_here() == ParkingState::Left {
+                return Ok(ProtocolStep::Leave);
             }
             if message {
-                return Ok(Next::Message);
+                return Ok(ProtocolStep::Message);
             }
         }
     }
 
-    /// Parks if that is still wanted, and says how it ended.
-    fn park_here(&self) -> State {
-        // An event that is gone already has done its work.
+    /// Parks if the request is still pending. Returns the state after waking.
+    fn park_here(&self) -> ParkingState {
+        // The event may already have been consumed.
         let _ = self.wish.0.consume();
         let mut state = self.lock();
-        if *state == State::Asked {
-            *state = State::Parked;
+        if *state == ParkingState::Asked {
+            *state = ParkingState::Parked;
             self.changed.notify_all();
         }
-        let parked = |state: &mut State| *state == State::Parked;
+        let parked = |state: &mut ParkingState| *state == ParkingState::Parked;
         *self.changed.wait_while(state, parked).unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Parks the thread; false if it did not come between two messages within `limit`.
+    /// Parks the protocol thread. Returns false if it does not park within `limit`.
     pub(crate) fn park(&self, limit: Duration) -> bool {
-        *self.lock() = State::Asked;
+        *self.lock() = ParkingState::Asked;
         if self.wish.1.notify().is_err() {
-            *self.lock() = State::Driving;
+            *self.lock() = ParkingState::Driving;
             return false;
         }
-        let asked = |state: &mut State| *state == State::Asked;
+        let asked = |state: &mut ParkingState| *state == ParkingState::Asked;
         let waited = self.changed.wait_timeout_while(self.lock(), limit, asked);
         let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        if *state == State::Parked {
+        if *state == ParkingState::Parked {
             return true;
         }
-        *state = State::Driving;
+        *state = ParkingState::Driving;
         false
     }
 
-    /// A parked thread drives on.
+    /// Resumes the parked thread.
     pub(crate) fn release(&self) {
-        self.end_parking(State::Driving);
+        self.end_parking(ParkingState::Driving);
     }
 
-    /// A parked thread leaves the connection without closing it.
+    /// Makes the parked thread exit without closing the connection.
     pub(crate) fn leave(&self) {
-        self.end_parking(State::Left);
+        self.end_parking(ParkingState::Left);
     }
 
-    fn end_parking(&self, state: State) {
+    fn end_parking(&self, state: ParkingState) {
         *self.lock() = state;
         self.changed.notify_all();
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, ParkingState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -157,7 +149,7 @@ mod tests {
             assert!(!thread.is_finished());
             parking.release();
             // The message was not read, so the second wait ends too, unless it is parked first.
-            assert_eq!(thread.join().unwrap(), (Next::Message, Next::Message));
+            assert_eq!(thread.join().unwrap(), (ProtocolStep::Message, ProtocolStep::Message));
         });
     }
 
@@ -169,7 +161,7 @@ mod tests {
             let thread = scope.spawn(|| parking.next(&ours).unwrap());
             assert!(parking.park(LIMIT));
             parking.leave();
-            assert_eq!(thread.join().unwrap(), Next::Leave);
+            assert_eq!(thread.join().unwrap(), ProtocolStep::Leave);
         });
         assert!(!parking.park(Duration::from_millis(1)), "it is gone");
     }

@@ -1,35 +1,29 @@
-//! The loop of one virtqueue: takes chains, runs them against the device, answers them. One thread
-//! per queue.
+//! The loop of one virtqueue: takes chains, runs them against the device and answers them.
 //!
-//! Called by the queue's thread when its ring starts; returns when the ring stops. While the ring
-//! runs the thread polls the kick, the requests in flight and the device's sockets in one tokio
-//! runtime, so a request stays on the thread that received it and the device's connections are
-//! looked after even when the guest is idle.
+//! The queue's thread runs the loop from the start of the ring until it stops. One tokio runtime
+//! polls the kick, the requests in flight and the device's sockets. So a request stays on the
+//! thread that received it, and connections are serviced even while the guest is idle. One
+//! iteration of the loop is a *turn*.
 //!
 //! Invariants:
-//! - The kick eventfd is never read, only its edges are watched. The ring is looked at before the
-//!   first wait, so a kick that a dead back end swallowed is not missed; and the driver is
-//!   interrupted once at the start, for an answer whose interrupt a dead back end did not send.
-//! - What a turn writes into guest memory is marked in the dirty log of that turn, if there is one
-//!   (`queue_phase.rs`).
-//! - A chain is noted in the in-flight record, if there is one, before it is parsed, and the note
-//!   goes when it is answered.
-//! - What a dead back end left is begun, in its order, before anything new is taken; a request that
-//!   overlaps one of those begun before waits for it.
-//! - The lock of the ring is held for taking and for answering a batch, never across an await or a
-//!   copy of payload.
-//! - A chain that was taken is answered exactly once, unless the phase says that guest memory
-//!   belongs to somebody else.
-//! - From a turn that begins in phase `Holding` to the next one guest memory is not written, and no
-//!   request is begun.
-//! - In flight are at most as many chains as the ring has entries, as the in-flight record can note
-//!   (it may have fewer), and [`VHOST_QUEUE_REQUESTS_MAX`]; and [`VHOST_QUEUE_BYTES_MAX`] bytes of
-//!   payload plus one request. The rest waits in the ring.
+//! - The kick eventfd is edge-triggered and never read. A dead back end may have consumed a kick or
+//!   lost an interrupt, so the loop checks the ring before its first wait and interrupts the driver
+//!   once at the start.
+//! - A turn marks its writes to guest memory in that turn's dirty log, if any (`queue_phase.rs`).
+//! - A chain enters the in-flight record, if any, before it is parsed, and leaves it when answered.
+//! - Resubmitted requests start in their original order, before new ones are taken. One that
+//!   overlaps an earlier one waits for it.
+//! - The ring's lock is held to take or answer a batch, never across an await or a payload copy.
+//! - Each chain taken is answered exactly once, unless the phase forbids writing guest memory.
+//! - A turn that begins in phase `Holding` writes no guest memory and starts no request.
+//! - Chains in flight are limited by the ring size, the in-flight record's size (which may be
+//!   smaller) and [`VHOST_QUEUE_REQUESTS_MAX`]. Their payload is limited to
+//!   [`VHOST_QUEUE_BYTES_MAX`] plus one request. The rest waits in the ring.
 
-use crate::execute::{Finished, execute};
+use crate::execute::{FinishedRequest, execute};
 use crate::inflight::QueueRecord;
-use crate::queue_phase::{Phase, QueuePhase, TurnLog};
-use crate::request::{Parsed, Refusal, Request, parse};
+use crate::queue_phase::{LoopPhase, QueuePhase, TurnLog};
+use crate::request::{Parsed, Request, RequestRefusal, parse};
 use crate::resubmit::Overlaps;
 use crate::stats::{RequestKind, VhostBlkStats};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -50,20 +44,19 @@ use virtio_queue::{DescriptorChain, QueueOwnedT, QueueT};
 use vm_memory::{GuestAddressSpace, GuestMemoryAtomic, GuestMemoryMmap};
 use vmm_sys_util::event::EventConsumer;
 
-/// The ring of this crate.
 pub(crate) type Vring = VringMutex<GuestMemoryAtomic<GuestMemoryMmap>>;
 pub(crate) type Chain = DescriptorChain<Arc<GuestMemoryMmap>>;
 /// A chain from the ring and the memory it lies in.
-pub(crate) type Taken = (Chain, Arc<GuestMemoryMmap>);
+pub(crate) type TakenChain = (Chain, Arc<GuestMemoryMmap>);
 
-/// Why the ring gives no further chains.
+/// Why a ring is broken.
 #[derive(Debug, thiserror::Error)]
 enum RingError {
     /// The driver's index runs ahead by more than the ring has entries, or the ring is not in guest
     /// memory.
     #[error("read available ring")]
     Queue(#[source] virtio_queue::Error),
-    /// An entry that is announced cannot be read.
+    /// A published entry cannot be read.
     #[error("read available ring: entry {next_avail} is not readable")]
     Entry { next_avail: u16 },
 }
@@ -71,23 +64,22 @@ enum RingError {
 /// Whether the ring may have further chains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RingState {
-    /// All there is was taken, and the driver will kick for more.
+    /// The ring is empty. The driver will kick when it adds more.
     Open,
-    /// No room; take again after a completion.
+    /// The in-flight limit is reached. Retry after a completion.
     Full,
     /// Not started, not enabled or broken.
     Shut,
 }
 
-/// What becomes of a chain that was taken.
-enum Begun {
-    /// To be run, with the head of its chain.
+/// The next step for a parsed chain.
+enum ChainAction {
+    /// Run the request. The number is the head of its chain.
     Run(u16, Request),
-    /// Answered without the device.
-    Answer(Finished),
+    /// Answer without calling the device.
+    Answer(FinishedRequest),
 }
 
-/// What the loop works with.
 pub(crate) struct QueueLoop<'a, D> {
     pub(crate) index: usize,
     pub(crate) device: &'a D,
@@ -95,9 +87,9 @@ pub(crate) struct QueueLoop<'a, D> {
     pub(crate) phase: &'a QueuePhase,
     pub(crate) vring: &'a Vring,
     pub(crate) memory: &'a GuestMemoryAtomic<GuestMemoryMmap>,
-    /// Set once a broken ring was reported, so that each kick does not write a line.
+    /// Set once a broken ring was logged, to avoid one log line per kick.
     pub(crate) reported: &'a AtomicBool,
-    /// Where requests in flight are noted; `None`: the front end keeps no memory for it.
+    /// `None` if the front end keeps no in-flight memory.
     pub(crate) record: RefCell<Option<&'a mut QueueRecord>>,
     /// The dirty log of this turn.
     pub(crate) turn: RefCell<TurnLog>,
@@ -122,15 +114,14 @@ fn watch(kick: EventConsumer) -> std::io::Result<AsyncFd<EventConsumer>> {
 }
 
 impl<D: BlockDevice> QueueLoop<'_, D> {
-    /// Runs until the ring stops and nothing is in flight; `again` are the chains to be run before
-    /// new ones.
+    /// Runs until the ring stops and nothing is in flight. Resubmits `again` before new chains.
     ///
     /// # Errors
-    /// The kick cannot be watched; nothing was taken then.
+    /// The kick cannot be watched. No chain has been taken in that case.
     pub(crate) async fn run(
         &self,
         kick: EventConsumer,
-        mut again: VecDeque<Taken>,
+        mut again: VecDeque<TakenChain>,
     ) -> std::io::Result<()> {
         let kick = watch(kick)?;
         self.interrupt();
@@ -145,8 +136,8 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
             let phase = self.phase.begin_turn(&mut self.turn.borrow_mut());
             let looked = again.is_empty();
             match phase {
-                Phase::Abandoning => return Ok(()),
-                Phase::Holding => {
+                LoopPhase::Abandoning => return Ok(()),
+                LoopPhase::Holding => {
                     poll_fn(|cx| {
                         Self::poll_held(cx, changed.as_mut(), &mut in_flight, &mut finished)
                     })
@@ -156,15 +147,15 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
                     }
                     continue;
                 }
-                Phase::Discarding => {
+                LoopPhase::Discarding => {
                     again.clear();
                     waiting.clear();
                 }
-                Phase::Running if ring != RingState::Shut && looked => {
-                    // What was finished in a hold is not answered yet.
+                LoopPhase::Running if ring != RingState::Shut && looked => {
+                    // Requests that finished during `Holding` are unanswered, so they still count.
                     ring = self.take(&mut waiting, in_flight.len() + finished.len());
                 }
-                Phase::Idle | Phase::Running | Phase::Draining => {}
+                LoopPhase::Idle | LoopPhase::Running | LoopPhase::Draining => {}
             }
             if in_flight.is_empty() {
                 overlaps.clear();
@@ -177,15 +168,15 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
                 };
                 let Some((chain, memory)) = next else { break };
                 match self.begin(chain, &memory) {
-                    Begun::Run(head, request) => {
+                    ChainAction::Run(head, request) => {
                         payload_bytes += request.operation.payload_bytes();
                         in_flight.push(execute(self.device, self.stats, head, request, memory));
                     }
-                    Begun::Answer(refused) => finished.push(refused),
+                    ChainAction::Answer(refused) => finished.push(refused),
                 }
             }
-            let stopped = phase != Phase::Running || ring == RingState::Shut;
-            // With the last of the old ones begun, the ring is looked at before the wait.
+            let stopped = phase != LoopPhase::Running || ring == RingState::Shut;
+            // If the last resubmitted request just started, check the ring before waiting.
             if finished.is_empty() && (looked || !again.is_empty()) {
                 if stopped && in_flight.is_empty() && waiting.is_empty() && again.is_empty() {
                     return Ok(());
@@ -199,28 +190,28 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
                 }
             }
             payload_bytes -=
-                finished.iter().map(|done: &Finished| done.payload_bytes).sum::<usize>();
+                finished.iter().map(|done: &FinishedRequest| done.payload_bytes).sum::<usize>();
             self.answer(&mut finished);
         }
     }
 
-    /// One wait: everything that is finished, or a kick, or a change of phase.
+    /// Waits for a completion, a kick or a phase change, and collects all completions.
     fn poll_turn<F>(
         cx: &mut Context<'_>,
         kick: &AsyncFd<EventConsumer>,
         changed: Pin<&mut Notified<'_>>,
         in_flight: &mut FuturesUnordered<F>,
-        finished: &mut Vec<Finished>,
+        finished: &mut Vec<FinishedRequest>,
     ) -> Poll<()>
     where
-        F: Future<Output = Finished>,
+        F: Future<Output = FinishedRequest>,
     {
         let mut woken = changed.poll(cx).is_ready();
         while let Poll::Ready(Some(done)) = in_flight.poll_next_unpin(cx) {
             finished.push(done);
         }
         woken |= !finished.is_empty();
-        // The edge is cleared before the ring is looked at; a kick after that makes a new edge.
+        // Clear the edge before reading the ring, so that a later kick is not lost.
         if let Poll::Ready(Ok(mut guard)) = kick.poll_read_ready(cx) {
             guard.clear_ready();
             woken = true;
@@ -228,15 +219,15 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
         if woken { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Waits for a change of phase, while the device goes on with what is in flight.
+    /// Waits for a phase change while driving the requests in flight.
     fn poll_held<F>(
         cx: &mut Context<'_>,
         changed: Pin<&mut Notified<'_>>,
         in_flight: &mut FuturesUnordered<F>,
-        finished: &mut Vec<Finished>,
+        finished: &mut Vec<FinishedRequest>,
     ) -> Poll<()>
     where
-        F: Future<Output = Finished>,
+        F: Future<Output = FinishedRequest>,
     {
         while let Poll::Ready(Some(done)) = in_flight.poll_next_unpin(cx) {
             finished.push(done);
@@ -245,9 +236,9 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
     }
 
     /// Takes chains from the ring as long as there is room.
-    fn take(&self, waiting: &mut VecDeque<Taken>, in_flight: usize) -> RingState {
+    fn take(&self, waiting: &mut VecDeque<TakenChain>, in_flight: usize) -> RingState {
         let taken = self.try_take(waiting, in_flight);
-        // The ring is asked for interrupts and kicks in its used ring.
+        // Enabling and disabling notifications writes to the used ring.
         self.mark_used();
         match taken {
             Ok(state) => state,
@@ -263,7 +254,7 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
 
     fn try_take(
         &self,
-        waiting: &mut VecDeque<Taken>,
+        waiting: &mut VecDeque<TakenChain>,
         in_flight: usize,
     ) -> Result<RingState, RingError> {
         let mut ring = self.vring.get_mut();
@@ -291,8 +282,8 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
             if !ring.enable_notification().map_err(RingError::Queue)? {
                 return Ok(RingState::Open);
             }
-            // The driver may have published its entry after the ring was read, so only an entry
-            // that was promised before is missed.
+            // The driver may have published an entry after we read the ring. It is only an error if
+            // the previous pass already saw the entry and this pass could not read it.
             if promised && waiting.len() == before {
                 return Err(RingError::Entry { next_avail: ring.get_queue().next_avail() });
             }
@@ -301,36 +292,36 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
     }
 
     /// Parses a chain.
-    fn begin(&self, chain: Chain, memory: &Arc<GuestMemoryMmap>) -> Begun {
+    fn begin(&self, chain: Chain, memory: &Arc<GuestMemoryMmap>) -> ChainAction {
         let head = chain.head_index();
         let refuse = |reply, status| {
-            Begun::Answer(Finished::refused(head, Arc::clone(memory), reply, status))
+            ChainAction::Answer(FinishedRequest::refused(head, Arc::clone(memory), reply, status))
         };
         match parse(chain) {
-            Parsed::Request(request) => Begun::Run(head, request),
+            Parsed::Request(request) => ChainAction::Run(head, request),
             Parsed::Refused { reply, refusal } => {
                 self.count_refusal(&refusal);
                 refuse(reply, refusal.status())
             }
             Parsed::Unanswerable(refusal) => {
                 self.count_refusal(&refusal);
-                Begun::Answer(Finished::unanswerable(head, Arc::clone(memory)))
+                ChainAction::Answer(FinishedRequest::unanswerable(head, Arc::clone(memory)))
             }
         }
     }
 
-    fn count_refusal(&self, refusal: &Refusal) {
+    fn count_refusal(&self, refusal: &RequestRefusal) {
         self.stats.count_error(RequestKind::Malformed);
         tracing::debug!(target: "datapath", queue = self.index, %refusal, "chain refused");
     }
 
     /// Answers a batch: replies first, then the used ring under its lock, then at most one
     /// interrupt.
-    fn answer(&self, finished: &mut Vec<Finished>) {
+    fn answer(&self, finished: &mut Vec<FinishedRequest>) {
         let phase = self.phase.get();
-        // Whoever has set `Holding` waits until this turn is over.
+        // Answering in `Holding` is safe: `hold` waits until this turn is over.
         if finished.is_empty()
-            || !matches!(phase, Phase::Running | Phase::Draining | Phase::Holding)
+            || !matches!(phase, LoopPhase::Running | LoopPhase::Draining | LoopPhase::Holding)
         {
             finished.clear();
             return;
@@ -355,7 +346,7 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
         if let Some(log) = log {
             log.mark_used(ring.get_queue().size());
         }
-        // An interrupt too many is harmless, one too few hangs the guest.
+        // A spurious interrupt is harmless, but a missing one hangs the guest.
         if ring.needs_notification().unwrap_or(true)
             && let Err(error) = ring.signal_used_queue()
         {

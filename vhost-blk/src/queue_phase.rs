@@ -1,5 +1,4 @@
-//! The life of one virtqueue's loop, shared between its thread and the thread of the vhost-user
-//! protocol.
+//! The state machine of one virtqueue's loop, shared by the queue thread and the protocol thread.
 //!
 //! ```text
 //!            enter                    drain (GET_VRING_BASE, stop, pause)
@@ -24,25 +23,26 @@
 //! | Discarding | no | waits for those started | no |
 //! | Abandoning | no | no, they are dropped | no |
 //!
-//! Invariants: after [`QueuePhase::wait_idle`] returned true the loop touches guest memory no more
-//! until the next `enter`; after [`QueuePhase::hold`] returned true it does so no more until
-//! [`QueuePhase::thaw`], and between [`QueuePhase::pause`] and `thaw` no `enter` is granted (a
-//! hand-over to another process, `handover.rs`); once closed (by a stop or because the front end
-//! left) `enter` is refused for good. Transitions that make no sense in a phase leave it as it is.
+//! Invariants:
+//! - Once [`QueuePhase::wait_idle`] returns true, the loop does not touch guest memory until the
+//!   next `enter`. The same holds from a successful [`QueuePhase::hold`] to [`QueuePhase::thaw`].
+//! - `enter` fails between [`QueuePhase::pause`] and `thaw` (see `handover.rs`). It fails
+//!   permanently once a stop or a disconnect has closed the queue.
+//! - Events that do not apply to a phase are ignored.
 //!
-//! **Dirty log.** It is handed over here, because the loop asks for its phase in each turn anyway:
-//! a turn writes guest memory with one log from its start to its end, and [`QueuePhase::set_log`]
-//! returns when no turn with another one is under way. So what is written after the front end has
-//! its answer is in the new log, and nothing is written into one that the front end has let go.
+//! **Dirty log.** The loop picks up its log here, because it reads the phase on every turn anyway.
+//! A turn uses one log throughout, and [`QueuePhase::set_log`] waits until no turn uses the old
+//! one. So once the front end has its reply, all writes are marked in the new log and none in the
+//! old.
 
 use crate::dirty_log::QueueLog;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// See the table of the module.
+/// See the table in the module documentation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Phase {
+pub(crate) enum LoopPhase {
     Idle,
     Running,
     Draining,
@@ -51,46 +51,48 @@ pub(crate) enum Phase {
     Abandoning,
 }
 
-/// What moves a queue from phase to phase.
+/// Triggers a phase transition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Event {
+pub(crate) enum PhaseEvent {
     /// The thread starts the loop.
     Enter,
     /// The ring stops; requests taken are completed.
     Drain,
-    /// What is in flight goes on, but its answers are kept back.
+    /// Requests in flight keep running, but their replies are held back.
     Hold,
-    /// The ring goes on as if nothing had been.
+    /// The ring resumes.
     Thaw,
-    /// The front end is gone; requests started are waited for, but not answered.
+    /// The front end is gone. The loop waits for started requests but does not answer them.
     Discard,
-    /// Time is over; requests are dropped, their outcome is unknown.
+    /// Requests in flight are dropped, and their outcome is unknown.
     GiveUp,
     /// The thread left the loop.
     Leave,
 }
 
-impl Phase {
-    /// The one transition function.
-    fn after(self, event: Event) -> Self {
+impl LoopPhase {
+    fn after(self, event: PhaseEvent) -> Self {
         match (self, event) {
-            (_, Event::Leave) => Self::Idle,
-            (Self::Idle, Event::Enter) => Self::Running,
-            (Self::Running | Self::Holding, Event::Drain) => Self::Draining,
-            (Self::Draining, Event::Hold) => Self::Holding,
-            (Self::Draining | Self::Holding, Event::Thaw) => Self::Running,
-            (Self::Running | Self::Draining | Self::Holding, Event::Discard) => Self::Discarding,
-            (Self::Running | Self::Draining | Self::Holding | Self::Discarding, Event::GiveUp) => {
-                Self::Abandoning
+            (_, PhaseEvent::Leave) => Self::Idle,
+            (Self::Idle, PhaseEvent::Enter) => Self::Running,
+            (Self::Running | Self::Holding, PhaseEvent::Drain) => Self::Draining,
+            (Self::Draining, PhaseEvent::Hold) => Self::Holding,
+            (Self::Draining | Self::Holding, PhaseEvent::Thaw) => Self::Running,
+            (Self::Running | Self::Draining | Self::Holding, PhaseEvent::Discard) => {
+                Self::Discarding
             }
+            (
+                Self::Running | Self::Draining | Self::Holding | Self::Discarding,
+                PhaseEvent::GiveUp,
+            ) => Self::Abandoning,
             (phase, _) => phase,
         }
     }
 }
 
 #[derive(Debug)]
-struct State {
-    phase: Phase,
+struct QueuePhaseState {
+    phase: LoopPhase,
     closed: bool,
     gave_up: bool,
     /// Between `pause` and `thaw`.
@@ -98,9 +100,9 @@ struct State {
     /// Whether the loop has begun a turn in phase `Holding`.
     holds: bool,
     log: Option<QueueLog>,
-    /// Counts the changes of `log`; 0: there never was one.
+    /// Incremented whenever `log` changes. 0 if there never was a log.
     log_number: u64,
-    /// The number that the loop's turn has seen; for a loop that has just entered 0.
+    /// The `log_number` that the current turn uses. `enter` resets it to 0.
     log_seen: u64,
 }
 
@@ -114,19 +116,19 @@ pub(crate) struct TurnLog {
 /// The phase of one queue and the means to wait for its changes.
 #[derive(Debug)]
 pub(crate) struct QueuePhase {
-    state: Mutex<State>,
+    state: Mutex<QueuePhaseState>,
     idle: Condvar,
     changed: Notify,
 }
 
-/// Ends the loop when dropped, also if the loop panicked, so that nobody waits for it forever.
+/// Returns the queue to `Idle` on drop, so that waiters do not hang if the loop panics.
 #[derive(Debug)]
-pub(crate) struct Running<'a>(&'a QueuePhase);
+pub(crate) struct LoopGuard<'a>(&'a QueuePhase);
 
-impl Drop for Running<'_> {
+impl Drop for LoopGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.0.lock();
-        state.phase = state.phase.after(Event::Leave);
+        state.phase = state.phase.after(PhaseEvent::Leave);
         drop(state);
         self.0.idle.notify_all();
     }
@@ -134,8 +136,8 @@ impl Drop for Running<'_> {
 
 impl QueuePhase {
     pub(crate) fn new() -> Self {
-        let state = State {
-            phase: Phase::Idle,
+        let state = QueuePhaseState {
+            phase: LoopPhase::Idle,
             closed: false,
             gave_up: false,
             paused: false,
@@ -147,25 +149,23 @@ impl QueuePhase {
         Self { state: Mutex::new(state), idle: Condvar::new(), changed: Notify::new() }
     }
 
-    /// The phase as of now.
-    pub(crate) fn get(&self) -> Phase {
+    pub(crate) fn get(&self) -> LoopPhase {
         self.lock().phase
     }
 
-    /// Starts the loop unless the queue is closed or runs already.
-    pub(crate) fn enter(&self) -> Option<Running<'_>> {
+    /// Enters `Running`, unless the queue is closed, paused or already running.
+    pub(crate) fn enter(&self) -> Option<LoopGuard<'_>> {
         let mut state = self.lock();
-        if state.closed || state.paused || state.phase != Phase::Idle {
+        if state.closed || state.paused || state.phase != LoopPhase::Idle {
             return None;
         }
-        state.phase = state.phase.after(Event::Enter);
+        state.phase = state.phase.after(PhaseEvent::Enter);
         state.log_seen = 0;
-        Some(Running(self))
+        Some(LoopGuard(self))
     }
 
-    /// Begins a turn of the loop: gives the phase, and puts the log to be used until the next turn
-    /// into `turn`.
-    pub(crate) fn begin_turn(&self, turn: &mut TurnLog) -> Phase {
+    /// Begins a turn of the loop. Returns the phase and stores the current dirty log in `turn`.
+    pub(crate) fn begin_turn(&self, turn: &mut TurnLog) -> LoopPhase {
         let mut state = self.lock();
         if turn.number != state.log_number {
             turn.log.clone_from(&state.log);
@@ -173,14 +173,14 @@ impl QueuePhase {
             state.log_seen = turn.number;
             self.idle.notify_all();
         }
-        if state.phase == Phase::Holding && !state.holds {
+        if state.phase == LoopPhase::Holding && !state.holds {
             state.holds = true;
             self.idle.notify_all();
         }
         state.phase
     }
 
-    /// Changes the log, and waits until the loop, if it runs, uses it and the one before no more.
+    /// Changes the dirty log. If the loop is running, waits until it has switched.
     pub(crate) fn set_log(&self, log: Option<QueueLog>) {
         let mut state = self.lock();
         if log.is_none() && state.log.is_none() {
@@ -189,88 +189,86 @@ impl QueuePhase {
         state.log = log;
         state.log_number += 1;
         self.changed.notify_one();
-        let other =
-            |state: &mut State| state.phase != Phase::Idle && state.log_seen != state.log_number;
+        let other = |state: &mut QueuePhaseState| {
+            state.phase != LoopPhase::Idle && state.log_seen != state.log_number
+        };
         drop(self.idle.wait_while(state, other).unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// The ring stops for a hand-over that may not come about; requests taken are completed.
+    /// Drains the ring for a hand-over. `thaw` undoes this.
     pub(crate) fn pause(&self) {
         self.lock().paused = true;
-        self.apply(Event::Drain, false);
+        self.apply(PhaseEvent::Drain, false);
     }
 
-    /// Of a paused ring: answers are kept back from now on. True when that is so, or the loop is
-    /// not running; false after `timeout`.
+    /// Holds back the replies of a paused ring. Returns true once the loop is holding or idle, and
+    /// false on timeout.
     pub(crate) fn hold(&self, timeout: Duration) -> bool {
-        self.apply(Event::Hold, false);
-        let turning = |state: &mut State| state.phase != Phase::Idle && !state.holds;
+        self.apply(PhaseEvent::Hold, false);
+        let turning = |state: &mut QueuePhaseState| state.phase != LoopPhase::Idle && !state.holds;
         let waited = self.idle.wait_timeout_while(self.lock(), timeout, turning);
         let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
         !turning(&mut state)
     }
 
-    /// The hand-over did not come about: the ring goes on. Its thread must be called, since the
-    /// loop may have ended.
+    /// Resumes after a failed hand-over. The caller must wake the queue thread, because the loop
+    /// may have exited.
     pub(crate) fn thaw(&self) {
         let mut state = self.lock();
         (state.paused, state.holds) = (false, false);
         drop(state);
-        self.apply(Event::Thaw, false);
+        self.apply(PhaseEvent::Thaw, false);
     }
 
-    /// The ring stops for now.
+    /// Drains the ring. It may start again later.
     pub(crate) fn drain(&self) {
-        self.apply(Event::Drain, false);
+        self.apply(PhaseEvent::Drain, false);
     }
 
-    /// The ring stops for good; requests taken are completed.
+    /// Drains the ring and closes it permanently.
     pub(crate) fn close_and_drain(&self) {
-        self.apply(Event::Drain, true);
+        self.apply(PhaseEvent::Drain, true);
     }
 
-    /// The front end is gone.
     pub(crate) fn close_and_discard(&self) {
-        self.apply(Event::Discard, true);
+        self.apply(PhaseEvent::Discard, true);
     }
 
-    /// Requests in flight are dropped.
     pub(crate) fn close_and_give_up(&self) {
-        self.apply(Event::GiveUp, true);
+        self.apply(PhaseEvent::GiveUp, true);
     }
 
-    /// Waits until the loop is not running; false after `timeout`.
+    /// Waits until the loop is idle. Returns false on timeout.
     pub(crate) fn wait_idle(&self, timeout: Duration) -> bool {
         let state = self.lock();
         let waited =
-            self.idle.wait_timeout_while(state, timeout, |state| state.phase != Phase::Idle);
+            self.idle.wait_timeout_while(state, timeout, |state| state.phase != LoopPhase::Idle);
         let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        state.phase == Phase::Idle
+        state.phase == LoopPhase::Idle
     }
 
-    /// Waits until the loop is not running; false if it gave requests up instead of completing
-    /// them.
+    /// Waits until the loop is idle. Returns false if it abandoned or discarded its requests.
     pub(crate) fn wait_drained(&self) -> bool {
-        let waited = self.idle.wait_while(self.lock(), |state| state.phase != Phase::Idle);
+        let waited = self.idle.wait_while(self.lock(), |state| state.phase != LoopPhase::Idle);
         !waited.unwrap_or_else(PoisonError::into_inner).gave_up
     }
 
-    /// Completes when the phase was changed from outside; for the loop alone.
+    /// Completes when another thread changes the phase or the log. Only the loop may wait on this.
     pub(crate) fn changed(&self) -> tokio::sync::futures::Notified<'_> {
         self.changed.notified()
     }
 
-    fn apply(&self, event: Event, close: bool) {
+    fn apply(&self, event: PhaseEvent, close: bool) {
         let mut state = self.lock();
         let next = state.phase.after(event);
-        state.gave_up |= next == Phase::Abandoning || next == Phase::Discarding;
+        state.gave_up |= next == LoopPhase::Abandoning || next == LoopPhase::Discarding;
         state.phase = next;
         state.closed |= close;
         drop(state);
         self.changed.notify_one();
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, QueuePhaseState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -281,8 +279,8 @@ mod tests {
 
     #[test]
     fn every_transition_is_as_drawn() {
-        use Event::{Discard, Drain, Enter, GiveUp, Hold, Thaw};
-        use Phase::{Abandoning, Discarding, Draining, Holding, Idle, Running};
+        use LoopPhase::{Abandoning, Discarding, Draining, Holding, Idle, Running};
+        use PhaseEvent::{Discard, Drain, Enter, GiveUp, Hold, Thaw};
         let table = [
             (Idle, [Running, Idle, Idle, Idle, Idle, Idle]),
             (Running, [Running, Draining, Running, Running, Discarding, Abandoning]),
@@ -296,7 +294,7 @@ mod tests {
             {
                 assert_eq!(from.after(event), expected, "{from:?} after {event:?}");
             }
-            assert_eq!(from.after(Event::Leave), Idle);
+            assert_eq!(from.after(PhaseEvent::Leave), Idle);
         }
     }
 
@@ -306,7 +304,7 @@ mod tests {
         let running = queue.enter().expect("idle queue starts");
         assert!(queue.enter().is_none(), "no second loop");
         queue.drain();
-        assert_eq!(queue.get(), Phase::Draining);
+        assert_eq!(queue.get(), LoopPhase::Draining);
         assert!(!queue.wait_idle(Duration::ZERO));
         drop(running);
         assert!(queue.wait_drained());
@@ -323,10 +321,10 @@ mod tests {
         queue.pause();
         assert!(!queue.hold(Duration::ZERO), "its turn is not over");
         let mut turn = TurnLog::default();
-        assert_eq!(queue.begin_turn(&mut turn), Phase::Holding);
+        assert_eq!(queue.begin_turn(&mut turn), LoopPhase::Holding);
         assert!(queue.hold(Duration::ZERO), "it has seen that");
         queue.thaw();
-        assert_eq!(queue.begin_turn(&mut turn), Phase::Running);
+        assert_eq!(queue.begin_turn(&mut turn), LoopPhase::Running);
         queue.pause();
         assert!(!queue.hold(Duration::ZERO), "what was seen at the last time says nothing");
         drop(running);

@@ -1,15 +1,14 @@
-//! The thread of one virtqueue: sleeps until its ring starts, runs the queue's loop, and sleeps
-//! again until it is ended.
+//! Wakes a virtqueue's thread, which sleeps whenever its loop is not running.
 //!
-//! Used by the back end, one for each queue it offers. Invariants: a call that comes while the loop
-//! runs is kept, so the ring is looked at once more after it; an end is seen only between two runs,
-//! so whoever ends a thread must have closed its queue first.
+//! Invariants: a wake-up that arrives while the loop runs stays pending, so the thread checks the
+//! ring again afterwards. The thread sees an exit request only between runs, so the caller must
+//! close the queue first.
 
 use std::sync::mpsc::SyncSender;
 use std::sync::{Condvar, Mutex, PoisonError};
 
 #[derive(Debug, Default)]
-struct Wanted {
+struct PendingCommands {
     run: bool,
     end: bool,
     warm_up: Option<SyncSender<()>>,
@@ -17,70 +16,71 @@ struct Wanted {
 
 /// What the thread has to do next.
 #[derive(Debug)]
-pub(crate) enum Call {
-    /// Look at the ring.
+pub(crate) enum QueueCommand {
+    /// Run the loop if the ring is started.
     Run,
-    /// Make the device's handle ready, then say so.
+    /// Open the device's connections, then signal the sender.
     WarmUp(SyncSender<()>),
 }
 
-/// What is asked of the thread.
+/// Delivers commands to the queue thread.
 #[derive(Debug, Default)]
-pub(crate) struct Summons {
-    wanted: Mutex<Wanted>,
+pub(crate) struct QueueMailbox {
+    wanted: Mutex<PendingCommands>,
     changed: Condvar,
 }
 
-impl Summons {
-    /// The ring may have started.
+impl QueueMailbox {
+    /// Wakes the thread because its ring may have started.
     pub(crate) fn call(&self) {
         self.wanted.lock().unwrap_or_else(PoisonError::into_inner).run = true;
         self.changed.notify_one();
     }
 
-    /// The ring is going to start.
+    /// Asks the thread to open its connections before the ring starts.
     pub(crate) fn warm_up(&self, ready: SyncSender<()>) {
         self.wanted.lock().unwrap_or_else(PoisonError::into_inner).warm_up = Some(ready);
         self.changed.notify_one();
     }
 
-    /// The thread is to end.
+    /// Asks the thread to exit.
     pub(crate) fn end(&self) {
         self.wanted.lock().unwrap_or_else(PoisonError::into_inner).end = true;
         self.changed.notify_one();
     }
 
-    /// Waits for a call; `None`: the end.
-    pub(crate) fn wait(&self) -> Option<Call> {
+    /// Waits for a command. Returns `None` if the thread must exit.
+    pub(crate) fn wait(&self) -> Option<QueueCommand> {
         let wanted = self.wanted.lock().unwrap_or_else(PoisonError::into_inner);
-        let nothing = |wanted: &mut Wanted| !wanted.run && !wanted.end && wanted.warm_up.is_none();
+        let nothing =
+            |wanted: &mut PendingCommands| !wanted.run && !wanted.end && wanted.warm_up.is_none();
         let waited = self.changed.wait_while(wanted, nothing);
         let mut wanted = waited.unwrap_or_else(PoisonError::into_inner);
         if wanted.end {
             return None;
         }
         if let Some(ready) = wanted.warm_up.take() {
-            return Some(Call::WarmUp(ready));
+            return Some(QueueCommand::WarmUp(ready));
         }
         wanted.run = false;
-        Some(Call::Run)
+        Some(QueueCommand::Run)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Call, Summons};
+    use super::{QueueCommand, QueueMailbox};
 
     #[test]
     fn calls_are_kept_but_not_counted_and_the_end_stays() {
-        let summons = Summons::default();
+        let summons = QueueMailbox::default();
         summons.call();
         summons.call();
-        assert!(matches!(summons.wait(), Some(Call::Run)));
+        assert!(matches!(summons.wait(), Some(QueueCommand::Run)));
         summons.call();
         summons.warm_up(std::sync::mpsc::sync_channel(1).0);
-        assert!(matches!(summons.wait(), Some(Call::WarmUp(_))));
-        assert!(matches!(summons.wait(), Some(Call::Run)));
+        assert!(matches!(summons.wait(), Some(QueueCommand::WarmUp(_))));
+        assert!(matches!(summons.wait(), Some(QueueCommand::Run)));
         summons.end();
         summons.call();
         assert!(summons.wait().is_none());

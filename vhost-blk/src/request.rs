@@ -1,11 +1,11 @@
-//! The request parser: a descriptor chain in, a checked [`Request`] or a reasoned refusal out.
+//! Parses a descriptor chain into a validated [`Request`], or says why it is invalid.
 //!
-//! Called by the queue loop for every chain and by the fuzz target. It is total: no chain makes it
-//! panic, loop or allocate by an unchecked length. Data is bounded by [`IO_BYTES_MAX`], descriptors
-//! by [`VHOST_CHAIN_DESCRIPTORS_MAX`], and every segment is checked against guest memory first.
+//! The queue loop and the fuzz target call the parser. No chain makes it panic, hang or allocate an
+//! unchecked length. Data is bounded by [`IO_BYTES_MAX`], descriptors by
+//! [`VHOST_CHAIN_DESCRIPTORS_MAX`], and every segment is checked against guest memory first.
 //!
 //! A request (virtio 1.2, 5.2.6) is a stream of device-readable bytes followed by device-writable
-//! ones, cut into descriptors anywhere (2.7.4.2, no assumption on framing):
+//! ones. Descriptor boundaries may fall anywhere (2.7.4.2):
 //!
 //! | bytes | direction | meaning |
 //! | --- | --- | --- |
@@ -15,13 +15,11 @@
 //! | data | readable (write, discard, write-zeroes) or writable (read, get-id) | |
 //! | last | writable | status |
 //!
-//! Drivers are older than the specification, and QEMU's own device has always let two things pass,
-//! so this one does too: the type may have the flag `VIRTIO_BLK_T_BARRIER` (the firmware of POWER
-//! machines, SLOF, sets it on every request), and a flush or get-id the flag `VIRTIO_BLK_T_OUT`.
-//! Neither means anything.
+//! Some drivers predate the specification. Like QEMU's own device, we ignore two flags in the type:
+//! `VIRTIO_BLK_T_BARRIER` (SLOF, the POWER firmware, sets it on every request), and
+//! `VIRTIO_BLK_T_OUT` on a flush or get-id.
 //!
-//! The bounds of the volume are not checked here but by the device, which alone knows its size at
-//! that moment.
+//! The device checks the volume's bounds, because only it knows the current size.
 
 use crate::guest_buffer::{ReplyArea, Segment, Segments};
 use bytes::Bytes;
@@ -44,7 +42,7 @@ use vm_memory::{GuestMemory, GuestMemoryError, Permissions};
 const HEADER_BYTES: usize = 16;
 /// Bytes of one range of a discard or write-zeroes request.
 const RANGE_BYTES: usize = 16;
-/// Flushes and get-ids as drivers of the time before virtio 1.0 may write them.
+/// Flush and get-id types that drivers before virtio 1.0 may send.
 const FLUSH_OUT: u32 = VIRTIO_BLK_T_FLUSH | VIRTIO_BLK_T_OUT;
 const GET_ID_OUT: u32 = VIRTIO_BLK_T_GET_ID | VIRTIO_BLK_T_OUT;
 /// Bytes of a device id.
@@ -53,7 +51,7 @@ pub const ID_BYTES: usize = VIRTIO_BLK_ID_BYTES as usize;
 /// The status byte of an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Status {
-    /// Done.
+    /// Success.
     Ok,
     /// Failed; for a write the outcome is unknown to the guest.
     IoError,
@@ -79,32 +77,32 @@ impl Status {
 pub struct ByteRange {
     /// First byte; a multiple of 512.
     pub offset: u64,
-    /// Bytes; a multiple of 512, at most 1 GiB.
+    /// Length in bytes; a multiple of 512, at most 1 GiB.
     pub len: u64,
 }
 
-/// What a guest asks for, checked.
+/// The operation of a validated request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Operation {
     /// Read `len` bytes, a positive multiple of 512 up to [`IO_BYTES_MAX`].
     Read {
         /// First byte; a multiple of 512.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u32,
     },
     /// Write `data`, whose length obeys the same rules.
     Write {
         /// First byte; a multiple of 512.
         offset: u64,
-        /// The bytes as they were when the request was taken.
+        /// A copy of the data, made when the request was parsed.
         data: Bytes,
     },
     /// Make completed writes durable.
     Flush,
-    /// Tell the serial.
+    /// Return the serial number.
     GetId,
-    /// Give space back.
+    /// Free the ranges.
     Discard(SmallVec<[ByteRange; 1]>),
     /// Make ranges read as zeros.
     WriteZeroes(SmallVec<[ByteRange; 1]>),
@@ -131,10 +129,10 @@ pub struct Request {
     pub reply: ReplyArea,
 }
 
-/// Why a chain is not a request.
+/// Why a chain is not a valid request.
 #[derive(Debug, thiserror::Error)]
-pub enum Refusal {
-    /// The chain ends in the middle: a descriptor that cannot be read, an index out of range, a
+pub enum RequestRefusal {
+    /// The chain has no proper end. Causes: an unreadable descriptor, an index out of range, a
     /// loop, or more than [`VHOST_CHAIN_DESCRIPTORS_MAX`] descriptors.
     #[error("parse request: chain of {descriptors} descriptors does not end")]
     Truncated {
@@ -144,12 +142,12 @@ pub enum Refusal {
     /// A device-readable descriptor follows a device-writable one (virtio 1.2, 2.7.4.2).
     #[error("parse request: readable descriptor after a writable one")]
     Order,
-    /// A segment is not guest memory.
+    /// A segment lies outside guest memory.
     #[error("parse request: {len} bytes at {address:#x} are not guest memory")]
     Outside {
         /// Guest-physical address.
         address: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u32,
     },
     /// No byte for the status.
@@ -161,7 +159,7 @@ pub enum Refusal {
         /// Readable bytes.
         len: u64,
     },
-    /// Data of a length the request type does not allow.
+    /// The data length is invalid for the request type.
     #[error("parse request type {kind}: {readable} readable and {writable} writable bytes of data")]
     DataLen {
         /// Type field of the header.
@@ -171,12 +169,12 @@ pub enum Refusal {
         /// Writable bytes before the status.
         writable: u64,
     },
-    /// A sector beyond what 64 bits can address in bytes, or a range longer than offered.
+    /// The byte offset overflows 64 bits, or a range exceeds the advertised maximum.
     #[error("parse request: {count} sectors at sector {sector}")]
     Sectors {
         /// First sector.
         sector: u64,
-        /// Sectors.
+        /// Number of sectors.
         count: u64,
     },
     /// A request type the device does not know.
@@ -196,8 +194,8 @@ pub enum Refusal {
     Memory(#[source] GuestMemoryError),
 }
 
-impl Refusal {
-    /// What the guest is told.
+impl RequestRefusal {
+    /// The status to report to the guest.
     #[must_use]
     pub fn status(&self) -> Status {
         match self {
@@ -207,20 +205,20 @@ impl Refusal {
     }
 }
 
-/// What became of a chain.
+/// The result of parsing a chain.
 #[derive(Debug)]
 pub enum Parsed {
     /// A request to run.
     Request(Request),
-    /// Not a request, but there is a place to say so.
+    /// The request is invalid, but it has a status byte for the error.
     Refused {
         /// Where the answer goes.
         reply: ReplyArea,
-        /// Why.
-        refusal: Refusal,
+        /// Why the request is invalid.
+        refusal: RequestRefusal,
     },
-    /// Not a request and no place for an answer; the chain is only given back.
-    Unanswerable(Refusal),
+    /// The chain has no usable status byte. It is returned to the guest without a reply.
+    Unanswerable(RequestRefusal),
 }
 
 /// Parses one chain.
@@ -235,7 +233,7 @@ where
         Err(refusal) => return Parsed::Unanswerable(refusal),
     };
     let Some(status) = writable.pop_last_byte() else {
-        return Parsed::Unanswerable(Refusal::NoStatus);
+        return Parsed::Unanswerable(RequestRefusal::NoStatus);
     };
     let reply = ReplyArea { data: writable, status };
     match operation(chain.memory(), &readable, reply.data.len()) {
@@ -245,7 +243,7 @@ where
 }
 
 /// Splits a chain into its readable and its writable segments, all of them checked.
-fn collect<M>(chain: &mut DescriptorChain<M>) -> Result<(Segments, Segments), Refusal>
+fn collect<M>(chain: &mut DescriptorChain<M>) -> Result<(Segments, Segments), RequestRefusal>
 where
     M: Deref,
     M::Target: GuestMemory,
@@ -254,18 +252,18 @@ where
     let mut writable = Segments::default();
     let mut seen_writable = false;
     let mut descriptors = 0;
-    // The iterator just ends at a descriptor it cannot follow, so the end is only believed if it is
-    // marked as one.
+    // The iterator stops silently at a descriptor it cannot follow, so check that the last
+    // descriptor really ends the chain.
     let mut complete = false;
     while let Some(descriptor) = chain.next() {
         descriptors += 1;
         if descriptors > VHOST_CHAIN_DESCRIPTORS_MAX {
-            return Err(Refusal::Truncated { descriptors });
+            return Err(RequestRefusal::Truncated { descriptors });
         }
         let segment = Segment { address: descriptor.addr(), len: descriptor.len() };
         let access =
             if descriptor.is_write_only() { Permissions::Write } else { Permissions::Read };
-        let outside = Refusal::Outside { address: segment.address.0, len: segment.len };
+        let outside = RequestRefusal::Outside { address: segment.address.0, len: segment.len };
         let Ok(len) = usize::try_from(segment.len) else { return Err(outside) };
         if len > 0 && !chain.memory().check_range(segment.address, len, access) {
             return Err(outside);
@@ -274,30 +272,35 @@ where
             seen_writable = true;
             writable.push(segment);
         } else if seen_writable {
-            return Err(Refusal::Order);
+            return Err(RequestRefusal::Order);
         } else {
             readable.push(segment);
         }
         complete = !descriptor.has_next();
     }
-    if complete { Ok((readable, writable)) } else { Err(Refusal::Truncated { descriptors }) }
+    if complete { Ok((readable, writable)) } else { Err(RequestRefusal::Truncated { descriptors }) }
 }
 
-/// Reads the header and what belongs to its type.
-fn operation<M>(memory: &M, readable: &Segments, writable_len: u64) -> Result<Operation, Refusal>
+/// Parses the header and the type-specific payload.
+fn operation<M>(
+    memory: &M,
+    readable: &Segments,
+    writable_len: u64,
+) -> Result<Operation, RequestRefusal>
 where
     M: GuestMemory + ?Sized,
 {
     let header_len = HEADER_BYTES as u64;
     if readable.len() < header_len {
-        return Err(Refusal::ShortHeader { len: readable.len() });
+        return Err(RequestRefusal::ShortHeader { len: readable.len() });
     }
     let mut header = [0; HEADER_BYTES];
-    readable.read_into(memory, 0, &mut header).map_err(Refusal::Memory)?;
+    readable.read_into(memory, 0, &mut header).map_err(RequestRefusal::Memory)?;
     let kind = le_u32(&header, 0);
     let sector = le_u64(&header, 8);
     let readable_len = readable.len() - header_len;
-    let bad_len = || Refusal::DataLen { kind, readable: readable_len, writable: writable_len };
+    let bad_len =
+        || RequestRefusal::DataLen { kind, readable: readable_len, writable: writable_len };
 
     let asked = kind & !VIRTIO_BLK_T_BARRIER;
     match asked {
@@ -332,53 +335,54 @@ where
                 Operation::WriteZeroes(ranges)
             })
         }
-        _ => Err(Refusal::UnknownType { kind }),
+        _ => Err(RequestRefusal::UnknownType { kind }),
     }
 }
 
 /// Copies `len` checked bytes after the header; the one copy of write data (see
 /// [`crate::guest_buffer`]).
-fn payload<M>(memory: &M, readable: &Segments, len: usize) -> Result<Vec<u8>, Refusal>
+fn payload<M>(memory: &M, readable: &Segments, len: usize) -> Result<Vec<u8>, RequestRefusal>
 where
     M: GuestMemory + ?Sized,
 {
     let mut out = Vec::new();
-    readable.copy_out(memory, HEADER_BYTES as u64, len, &mut out).map_err(Refusal::Memory)?;
+    readable
+        .copy_out(memory, HEADER_BYTES as u64, len, &mut out)
+        .map_err(RequestRefusal::Memory)?;
     Ok(out)
 }
 
 /// One range of a discard or write-zeroes request: sector (8 bytes), sectors (4), flags (4).
-fn range(raw: &[u8], allowed_flags: u32) -> Result<ByteRange, Refusal> {
+fn range(raw: &[u8], allowed_flags: u32) -> Result<ByteRange, RequestRefusal> {
     let (sector, count, flags) = (le_u64(raw, 0), le_u32(raw, 8), le_u32(raw, 12));
     if flags & !allowed_flags != 0 {
-        return Err(Refusal::UnknownFlags { flags });
+        return Err(RequestRefusal::UnknownFlags { flags });
     }
     if count > VHOST_ZERO_SECTORS_MAX {
-        return Err(Refusal::Sectors { sector, count: u64::from(count) });
+        return Err(RequestRefusal::Sectors { sector, count: u64::from(count) });
     }
     let len = u64::from(count) * u64::from(SECTOR_BYTES);
     Ok(ByteRange { offset: byte_offset(sector, len)?, len })
 }
 
-/// Data bytes of a read or write if they are a positive multiple of a sector within the limit.
+/// Checks that a read or write length is a positive multiple of a sector and within the limit.
 fn io_len(len: u64) -> Option<u32> {
     let len = u32::try_from(len).ok()?;
     (len > 0 && len.is_multiple_of(SECTOR_BYTES) && len <= IO_BYTES_MAX).then_some(len)
 }
 
-/// Byte of the volume if `offset + len` fits into 64 bits.
-fn byte_offset(sector: u64, len: u64) -> Result<u64, Refusal> {
+/// Converts a sector to a byte offset. Fails if `offset + len` overflows 64 bits.
+fn byte_offset(sector: u64, len: u64) -> Result<u64, RequestRefusal> {
     let size = u64::from(SECTOR_BYTES);
     let offset = sector.checked_mul(size).filter(|offset| offset.checked_add(len).is_some());
-    offset.ok_or(Refusal::Sectors { sector, count: len / size })
+    offset.ok_or(RequestRefusal::Sectors { sector, count: len / size })
 }
 
-/// Four bytes at `at`; the callers pass positions inside fixed-size records.
+/// Callers only pass offsets inside fixed-size records, here and in `le_u64`.
 fn le_u32(raw: &[u8], at: usize) -> u32 {
     raw.get(at..at + 4).and_then(|b| b.try_into().ok()).map_or(0, u32::from_le_bytes)
 }
 
-/// Eight bytes at `at`, likewise.
 fn le_u64(raw: &[u8], at: usize) -> u64 {
     raw.get(at..at + 8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_le_bytes)
 }

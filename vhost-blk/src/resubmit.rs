@@ -1,14 +1,13 @@
-//! What a dead back end left in flight, as chains to be run again.
+//! Recovers the chains that a dead back end left in flight, so that a starting ring can rerun them.
 //!
-//! Called when a ring starts. Invariants: nothing of the guest is written; a chain is built from
-//! the descriptor table by its head, since its entry of the available ring may have been used again
-//! by the driver; two requests that overlap, one of them a change, never run at the same time, so
-//! the later one prevails as it would have without the death. The order against the dead back end's
-//! own copies, which may still be on their way, is the business of the device: its attach raises
-//! the fence, and they are refused (docs/adr/0011-in-flight-requests.md).
+//! Invariants: recovery writes no guest memory. Each chain is rebuilt from its head in the
+//! descriptor table, because the driver may have reused its available ring entry. Overlapping
+//! requests never run concurrently unless both are reads, so the later one wins, as it would have
+//! without the crash. The dead back end's own copies may still be in flight. The device handles
+//! those: its attach raises the fence, which rejects them (docs/adr/0011-in-flight-requests.md).
 
 use crate::inflight::QueueRecord;
-use crate::queue_loop::{Chain, Taken};
+use crate::queue_loop::{Chain, TakenChain};
 use crate::request::{Operation, Parsed, parse};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,36 +21,33 @@ use vm_memory::{
 
 /// Bytes of the page that holds the private available ring.
 const PAGE_BYTES: u64 = 4096;
-/// Entries of an available ring start here.
+/// Offset of the first entry in an available ring.
 const ENTRIES_AT: u64 = 4;
 
-/// Why requests in flight cannot be submitted again; their ring is not served then, so nothing is
-/// lost or repeated.
+/// Why requests cannot be resubmitted. Their ring is then not served, so nothing is lost or
+/// repeated.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ResubmitError {
     /// The rings are not in guest memory.
     #[error("recover requests in flight: read rings")]
     Ring(#[source] virtio_queue::Error),
-    /// No memory, or no free address behind the guest's.
+    /// Out of memory.
     #[error("recover requests in flight: map private ring")]
     Map(#[source] MmapRegionError),
-    /// The same.
+    /// There is no free address above guest memory.
     #[error("recover requests in flight: place private ring")]
     Place(#[source] Option<GuestRegionCollectionError>),
-    /// A private ring that cannot be written.
     #[error("recover requests in flight: write private ring")]
     Write(#[source] GuestMemoryError),
 }
 
-/// Puts `queue` where the dead back end stopped and gives the chains that it left, in its order.
-///
-/// # Errors
-/// See [`ResubmitError`]; the queue's position is then undefined.
+/// Moves `queue` to where the dead back end stopped and returns its unanswered chains in order.
+/// After an error, the queue's position is undefined.
 pub(crate) fn recover(
     queue: &mut Queue,
     record: &mut QueueRecord,
     memory: &Arc<GuestMemoryMmap>,
-) -> Result<VecDeque<Taken>, ResubmitError> {
+) -> Result<VecDeque<TakenChain>, ResubmitError> {
     let used = queue.used_idx(memory.as_ref(), Ordering::Acquire).map_err(ResubmitError::Ring)?.0;
     let heads = record.recover(used, queue.size());
     let taken = u16::try_from(heads.len()).unwrap_or(u16::MAX);
@@ -63,14 +59,14 @@ pub(crate) fn recover(
     chains(queue, &heads, memory)
 }
 
-/// The chains with these heads. virtio-queue makes chains only out of an available ring; so one is
-/// put behind a copy of the guest's memory table. A guest that points a descriptor there finds
-/// these heads and nothing else.
+/// Builds the chains for `heads`. virtio-queue only builds chains from an available ring, so this
+/// appends a private ring to a copy of the guest's memory table. A guest that points a descriptor
+/// there can see only these heads.
 fn chains(
     queue: &Queue,
     heads: &[u16],
     memory: &Arc<GuestMemoryMmap>,
-) -> Result<VecDeque<Taken>, ResubmitError> {
+) -> Result<VecDeque<TakenChain>, ResubmitError> {
     let bytes = (ENTRIES_AT + 2 * u64::from(queue.size()) + 2).next_multiple_of(PAGE_BYTES);
     let after = memory.last_addr().0.checked_add(PAGE_BYTES).map(|end| end & !(PAGE_BYTES - 1));
     let base = GuestAddress(after.ok_or(ResubmitError::Place(None))?);
@@ -97,29 +93,29 @@ fn chains(
 
 /// A byte range that a request touches.
 #[derive(Debug, Clone, Copy)]
-struct Touched {
+struct TouchedRange {
     start: u64,
     end: u64,
     changes: bool,
 }
 
-/// The ranges of requests that were submitted again and may still run.
+/// The ranges of resubmitted requests that may still be running.
 #[derive(Debug, Default)]
 pub(crate) struct Overlaps {
-    running: Vec<Touched>,
+    running: Vec<TouchedRange>,
 }
 
 impl Overlaps {
-    /// None of them runs any more.
+    /// Call this when no request is in flight.
     pub(crate) fn clear(&mut self) {
         self.running.clear();
     }
 
-    /// Whether the request must wait for one that was begun before; if not, it counts as begun.
+    /// Whether the request must wait for an earlier one. If not, records it as running.
     pub(crate) fn must_wait(&mut self, chain: &Chain) -> bool {
         let touched = touched(chain);
-        let collides = |new: &Touched| {
-            let with = |old: &Touched| {
+        let collides = |new: &TouchedRange| {
+            let with = |old: &TouchedRange| {
                 (old.changes || new.changes) && old.start < new.end && new.start < old.end
             };
             self.running.iter().any(with)
@@ -132,12 +128,14 @@ impl Overlaps {
     }
 }
 
-/// What a chain's request touches. It is parsed once more than needed; this happens only after a
-/// death.
-fn touched(chain: &Chain) -> Vec<Touched> {
+/// Returns the ranges that a request touches. The extra parse only happens on resubmission.
+fn touched(chain: &Chain) -> Vec<TouchedRange> {
     let Parsed::Request(request) = parse(chain.clone()) else { return Vec::new() };
-    let range =
-        |start: u64, len: u64, changes| Touched { start, end: start.saturating_add(len), changes };
+    let range = |start: u64, len: u64, changes| TouchedRange {
+        start,
+        end: start.saturating_add(len),
+        changes,
+    };
     match request.operation {
         Operation::Read { offset, len } => vec![range(offset, u64::from(len), false)],
         Operation::Write { offset, data } => vec![range(offset, data.len() as u64, true)],

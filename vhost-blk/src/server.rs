@@ -1,23 +1,22 @@
-//! The server: one socket, front ends one after another, until stopped.
+//! The server: listens on one socket and serves one front end at a time until it is stopped.
 //!
-//! Called by the host's daemon. While a front end is connected the next one waits in the socket's
-//! backlog; a front end that disconnects (guest powered off, QEMU restarted or reconnecting) is
-//! followed by the next. Invariants: the next front end is served only when nothing of the previous
-//! one is in flight at the device, so a late write cannot overtake a new one; a stop closes the
-//! connection only after requests in flight are answered or `drain_timeout` is over. What stays
-//! unanswered is noted in the front end's in-flight memory and run again for the connection that
-//! brings it back. A server may end by handing everything over to another process (`handover.rs`):
-//! then it closes no connection and removes no socket.
+//! The next front end waits in the socket's backlog until the current one disconnects (the guest
+//! powers off, or QEMU restarts or reconnects). Invariants: the next front end is served only after
+//! the device has finished all earlier requests, so a stale write cannot overwrite a new one; a
+//! stop closes the connection only after requests in flight are answered or `drain_timeout`
+//! expires. Unanswered requests stay in the in-flight memory and are resubmitted when the front end
+//! reconnects. After a hand-over (`handover.rs`) the server exits without closing the connection or
+//! removing sockets.
 
 use crate::backend::Backend;
 use crate::channel::ResizeWatch;
-use crate::connection::{Connection, Ended, Requests};
+use crate::connection::{Connection, ConnectionEnd, Requests};
 use crate::handover::HandOverTerms;
 use crate::handover::doorman::Doorman;
 use crate::handover::giver::give;
 use crate::identity::Identity;
 use crate::stats::VhostBlkStats;
-use crate::stop::{StopHandle, Waited, wait_for_one};
+use crate::stop::{StopHandle, WaitOutcome, wait_for_one};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use ogee_client::BlockDevice;
 use ogee_common::limits::{VHOST_CHAIN_DESCRIPTORS_MAX, VHOST_QUEUES_MAX, VHOST_STOP_DRAIN};
@@ -33,12 +32,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use vmm_sys_util::event::{EventConsumer, EventFlag, new_event_consumer_and_notifier};
 
-/// Queues offered unless configured: as many as small VMs have vCPUs, so that `num-queues` may be
-/// left out.
+/// Default number of queues. It covers the vCPUs of a small VM, so `num-queues` can be omitted.
 pub const NUM_QUEUES_DEFAULT: u16 = 8;
-/// Ring entries announced unless configured: QEMU's default for vhost-user-blk.
+/// Default ring size, the same as QEMU's for vhost-user-blk.
 pub const QUEUE_SIZE_DEFAULT: u16 = 128;
-/// While a front end's last requests are waited for, a stop is looked for this often.
+/// How often to check for a stop while waiting for a disconnected front end's requests.
 const GONE_POLL: Duration = Duration::from_millis(50);
 
 /// What to serve and where.
@@ -48,20 +46,19 @@ pub struct VhostBlkConfig {
     pub socket: PathBuf,
     /// Queues offered, 1 to 64; each costs a thread while a front end is connected.
     pub num_queues: u16,
-    /// Ring entries the front end is started with, 4 to 1,024, a power of two. Segments per request
-    /// follow from it, and nothing else: a ring of any other size is served as well.
+    /// The front end's ring size, a power of two from 4 to 1,024. It only determines the maximum
+    /// segments per request; rings of other sizes work too.
     pub queue_size: u16,
-    /// Permission bits of the socket; `None`: as the umask has it.
+    /// Permission bits of the socket. With `None`, the umask applies.
     pub socket_mode: Option<u32>,
-    /// Id of the socket's group, one that this process is in unless it is root; `None`: its own.
+    /// The socket's group id, by default the process's. Only root may pick a group it is not in.
     pub socket_group: Option<u32>,
-    /// At a stop, requests in flight are waited for this long.
+    /// How long a stop waits for requests in flight.
     pub drain_timeout: Duration,
-    /// Takes guest memory only if it is sealed against shrinking. Access to memory that a front end
-    /// has cut off ends the process by SIGBUS: one that serves other guests as well must not leave
-    /// that to each of them.
+    /// Accept guest memory only if it is sealed against shrinking. Accessing truncated memory
+    /// raises SIGBUS, so otherwise one front end could kill a process that serves other guests.
     pub sealed_memory: bool,
-    /// What is served: a guest that comes back here after it was served something else is refused.
+    /// Identifies the served data. A reconnecting guest that was served other data is refused.
     pub identity: Identity,
 }
 
@@ -93,13 +90,13 @@ impl VhostBlkConfig {
     }
 }
 
-/// Why serving did not start or ended.
+/// Why the server failed to start or to keep running.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     /// A number of queues outside 1 to 64.
     #[error("{num_queues} queues: 1 to {VHOST_QUEUES_MAX} can be served")]
     NumQueues {
-        /// As configured.
+        /// The configured value.
         num_queues: u16,
     },
     /// A queue size that is not a power of two from 4 to 1,024.
@@ -107,16 +104,16 @@ pub enum ServeError {
         "queue size {queue_size}: must be a power of two from 4 to {VHOST_CHAIN_DESCRIPTORS_MAX}"
     )]
     QueueSize {
-        /// As configured.
+        /// The configured value.
         queue_size: u16,
     },
-    /// The socket.
+    /// The socket could not be set up.
     #[error(transparent)]
     Socket(#[from] SocketError),
     /// A system call of the daemon itself failed.
     #[error("{verb}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         verb: &'static str,
         /// The cause.
         #[source]
@@ -136,34 +133,34 @@ fn socket_error(verb: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Se
 /// How serving ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServeEnd {
-    /// By the stop; the socket is removed.
+    /// The server was stopped and removed its socket.
     Stopped,
-    /// Another process goes on, with the sockets, the front end and the device: the device must not
-    /// be given back.
+    /// Another process took over the sockets, the front end and the device. The caller must not
+    /// detach the device.
     HandedOver,
 }
 
-/// What the server's thread is woken for.
+/// Why the server thread woke up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Woken {
+enum WakeReason {
     Stop,
     Other,
     Successor,
 }
 
-/// A front end's connection that was another process's.
+/// A front-end connection taken over from another process.
 pub(crate) struct TakenConnection<D: BlockDevice> {
     pub(crate) connection: Connection<D>,
     pub(crate) requests: Requests<D>,
-    /// The rings that ran.
+    /// The rings that were running.
     pub(crate) started: Vec<usize>,
 }
 
-/// A socket for a server whose device is not there yet. Whatever can be refused about it has been
-/// refused, and no front end can connect.
+/// A socket reserved before its device is open. All checks have passed, but no front end can
+/// connect yet.
 ///
-/// A daemon makes it before it takes a volume from another client: that client must not lose the
-/// volume to a server that cannot serve.
+/// A daemon reserves the socket before it takes a volume from another client, so that client never
+/// loses the volume to a server that cannot start.
 #[derive(Debug)]
 pub struct VhostBlkSocket {
     config: VhostBlkConfig,
@@ -171,13 +168,10 @@ pub struct VhostBlkSocket {
 }
 
 impl VhostBlkSocket {
-    /// Makes the socket, with its group and mode.
-    ///
-    /// # Errors
-    /// A configuration out of range, or the socket ([`SocketError`]).
+    /// Validates `config` and creates the socket with its group and mode.
     pub fn reserve(config: VhostBlkConfig) -> Result<Self, ServeError> {
         config.validate()?;
-        // The group first: a wider mode must not hold for another one, not even for a moment.
+        // Set the group first, so that a wider mode never applies to the wrong group.
         let socket = ReservedSocket::make(&config.socket)?;
         if config.socket_group.is_some() {
             let given = lchown(&config.socket, None, config.socket_group);
@@ -201,11 +195,11 @@ pub struct VhostBlkServer<D: BlockDevice> {
     socket: Option<BoundSocket>,
     doorman: Option<Doorman>,
     taken: Option<TakenConnection<D>>,
-    /// The back end of the front end that is served.
+    /// The back end of the connected front end.
     current: Mutex<Option<Arc<Backend<D>>>>,
 }
 
-/// Ends the doorman's thread also if the server's panics.
+/// Stops the hand-over listener's thread, even if the server thread panics.
 struct EndOnDrop<'a>(Option<&'a Doorman>);
 
 impl Drop for EndOnDrop<'_> {
@@ -217,21 +211,18 @@ impl Drop for EndOnDrop<'_> {
 }
 
 impl<D: BlockDevice> VhostBlkServer<D> {
-    /// Listens on the socket; front ends may connect from now on and are answered once
-    /// [`VhostBlkServer::run`] runs.
-    ///
-    /// # Errors
-    /// A configuration out of range, or the socket ([`SocketError`]).
+    /// Validates `config` and listens on the socket. Front ends can connect now, but get no reply
+    /// until [`VhostBlkServer::run`].
     pub fn bind(device: D, config: VhostBlkConfig, stop: StopHandle) -> Result<Self, ServeError> {
         let identity = config.identity;
         Self::on(VhostBlkSocket::reserve(config)?, device, identity, stop)
     }
 
-    /// As [`VhostBlkServer::bind`], on a socket that was reserved before the device was there;
-    /// `identity` is the device's ([`VhostBlkConfig::identity`]).
+    /// Like [`VhostBlkServer::bind`], but on a reserved socket. `identity` replaces
+    /// [`VhostBlkConfig::identity`].
     ///
     /// # Errors
-    /// Somebody took the socket's path meanwhile.
+    /// Another process took the socket's path after it was reserved.
     pub fn on(
         socket: VhostBlkSocket,
         device: D,
@@ -246,10 +237,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         Ok(server)
     }
 
-    /// A server on a socket that listens already.
-    ///
-    /// # Errors
-    /// A configuration out of range.
+    /// Creates a server on a socket that is already listening.
     pub(crate) fn with_listener(
         device: D,
         config: VhostBlkConfig,
@@ -271,20 +259,17 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         })
     }
 
-    /// Lets a daemon of the same user, or root's, take over; see `handover.rs`. It comes to a
-    /// socket beside the server's, `PATH.upgrade`.
+    /// Listens on `PATH.upgrade`, so that a daemon of the same user or of root can take over; see
+    /// `handover.rs`.
     ///
     /// # Errors
-    /// That socket, whose path is 8 bytes longer than the server's.
+    /// That socket cannot be bound. Its path is 8 bytes longer than the server's.
     pub fn allow_upgrade(&mut self, terms: HandOverTerms) -> Result<(), ServeError> {
         self.doorman = Some(Doorman::bind(&self.config, terms)?);
         Ok(())
     }
 
-    /// Goes on for a process that has let go.
-    ///
-    /// # Errors
-    /// No file descriptors, or the sockets' paths are gone.
+    /// Adopts the old daemon's sockets and connection. Fails if the socket files are gone.
     pub(crate) fn adopt(
         &mut self,
         stats: Arc<VhostBlkStats>,
@@ -298,7 +283,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         Ok(())
     }
 
-    /// Does not serve: the paths of the sockets stay, they are another daemon's.
+    /// Drops the server but keeps the socket files, which belong to another daemon.
     pub(crate) fn leave(self) {
         self.socket.into_iter().for_each(BoundSocket::leave);
         self.doorman.into_iter().for_each(Doorman::leave);
@@ -310,12 +295,11 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         Arc::clone(&self.stats)
     }
 
-    /// Serves front ends one after another until stopped, then removes the socket, or until another
-    /// daemon has taken over. Blocks its thread; must not be called from within a tokio runtime's
-    /// worker.
+    /// Serves one front end at a time until a hand-over or a stop. A stop removes the socket.
+    /// Blocks, so do not call it from a tokio worker thread.
     ///
     /// # Errors
-    /// System calls that fail for the server itself; what a front end does wrong only ends its
+    /// One of the server's own system calls failed. A misbehaving front end only loses its
     /// connection.
     pub fn run(mut self) -> Result<ServeEnd, ServeError> {
         self.listener.set_nonblocking(true).map_err(io_error("prepare listening socket"))?;
@@ -344,7 +328,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         if let Some(TakenConnection { connection, requests, started }) = taken {
             let handler = Arc::clone(&connection.handler);
             handler.lock().unwrap_or_else(PoisonError::into_inner).start_rings(&started);
-            // It may have changed between the two, and an older daemon may never have told it.
+            // The size may have changed during the hand-over, or an older daemon never reported it.
             if connection.backend.must_tell_size() {
                 connection.channel.config_changed();
             }
@@ -354,14 +338,14 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         }
         loop {
             match self.wait_or(&self.listener)? {
-                Woken::Stop => return Ok(ServeEnd::Stopped),
-                Woken::Successor if self.give(None) => return Ok(ServeEnd::HandedOver),
-                Woken::Successor => continue,
-                Woken::Other => {}
+                WakeReason::Stop => return Ok(ServeEnd::Stopped),
+                WakeReason::Successor if self.give(None) => return Ok(ServeEnd::HandedOver),
+                WakeReason::Successor => continue,
+                WakeReason::Other => {}
             }
             let end = match self.listener.accept() {
                 Ok((stream, _)) => self.serve_front_end(stream)?,
-                // Gone before it was accepted.
+                // The peer disconnected before the accept.
                 Err(error)
                     if matches!(
                         error.kind(),
@@ -379,17 +363,17 @@ impl<D: BlockDevice> VhostBlkServer<D> {
     }
 
     /// Waits until the stop is asked for, `other` is readable, or a daemon is ready to take over.
-    fn wait_or(&self, other: &dyn AsRawFd) -> Result<Woken, ServeError> {
+    fn wait_or(&self, other: &dyn AsRawFd) -> Result<WakeReason, ServeError> {
         let mut wanted: Vec<&dyn AsRawFd> = vec![self.stop.event(), other];
         wanted.extend(self.doorman.as_ref().map(Doorman::ready_event));
         Ok(match wait_for_one(&wanted, None)? {
-            Waited::For(1) => Woken::Other,
-            Waited::For(2) => Woken::Successor,
-            Waited::For(_) | Waited::TimedOut => Woken::Stop,
+            WaitOutcome::For(1) => WakeReason::Other,
+            WaitOutcome::For(2) => WakeReason::Successor,
+            WaitOutcome::For(_) | WaitOutcome::TimedOut => WakeReason::Stop,
         })
     }
 
-    /// Hands over to whoever is ready; whether that came about.
+    /// Hands over to the successor that is ready, if any. Returns true on success.
     fn give(&self, connection: Option<&Connection<D>>) -> bool {
         let Some(doorman) = &self.doorman else { return false };
         let successor = doorman.successor();
@@ -436,7 +420,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         served
     }
 
-    /// Waits for the end of the connection; ends it if the server is to stop.
+    /// Runs the connection until it ends. Closes it if the server is stopped.
     fn watch(
         &self,
         connection: &Connection<D>,
@@ -464,11 +448,11 @@ impl<D: BlockDevice> VhostBlkServer<D> {
             (ended, waited)
         });
         match ended {
-            Ok(Ok(Ended::Closed(reason))) => {
+            Ok(Ok(ConnectionEnd::Closed(reason))) => {
                 tracing::info!(target: "controlpath", %reason, "front end left")
             }
-            // Said by who handed it over.
-            Ok(Ok(Ended::Left)) => {}
+            // `give` has already logged this.
+            Ok(Ok(ConnectionEnd::Left)) => {}
             Ok(Err(error)) => {
                 tracing::warn!(target: "controlpath", %error, "end of connection not signalled")
             }
@@ -477,8 +461,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         waited
     }
 
-    /// Waits until the front end has left, the server is to stop (then the connection is ended), or
-    /// everything was handed over.
+    /// Waits for a disconnect, a hand-over or a stop. A stop drains and closes the connection.
     fn wait_for_end(
         &self,
         connection: &Connection<D>,
@@ -487,12 +470,12 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         loop {
             let woken = self.wait_or(gone);
             match woken {
-                Ok(Woken::Other) => return Ok(ServeEnd::Stopped),
-                Ok(Woken::Successor) if self.give(Some(connection)) => {
+                Ok(WakeReason::Other) => return Ok(ServeEnd::Stopped),
+                Ok(WakeReason::Successor) if self.give(Some(connection)) => {
                     return Ok(ServeEnd::HandedOver);
                 }
-                Ok(Woken::Successor) => continue,
-                Ok(Woken::Stop) | Err(_) => {}
+                Ok(WakeReason::Successor) => continue,
+                Ok(WakeReason::Stop) | Err(_) => {}
             }
             self.drain(&connection.backend);
             if let Err(error) = connection.stream.shutdown(Shutdown::Both) {
@@ -502,7 +485,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         }
     }
 
-    /// Answers what is in flight, for at most the drain timeout, then gives it up.
+    /// Completes requests in flight, and drops those that remain after the drain timeout.
     fn drain(&self, backend: &Backend<D>) {
         backend.close_and_drain();
         if !backend.wait_idle(self.config.drain_timeout) {
@@ -512,7 +495,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         }
     }
 
-    /// Waits until the device has finished what a gone front end started; a stop limits the wait.
+    /// Waits for a disconnected front end's requests to finish. Times out only after a stop.
     fn leave_front_end(&self, backend: &Backend<D>) {
         backend.close_and_discard();
         if !self.stop.is_stopped() {
@@ -523,15 +506,15 @@ impl<D: BlockDevice> VhostBlkServer<D> {
                 if !backend.wait_idle(self.config.drain_timeout) {
                     backend.close_and_give_up();
                 }
-                // The loops poll; they end as soon as they are told to drop everything.
+                // The loops never block, so they exit promptly.
                 while !backend.wait_idle(GONE_POLL) {}
             }
         }
     }
 }
 
-/// Ends the queues if the server panics: in a process with other servers nobody else would, and
-/// they would go on with a ring that the front end brings to the next one.
+/// Stops the queues if the server panics. In a process with other servers they would otherwise keep
+/// serving a ring that the front end passes to the next server.
 struct EndOnPanic<'a, D: BlockDevice>(&'a Arc<Backend<D>>);
 
 impl<D: BlockDevice> Drop for EndOnPanic<'_, D> {
@@ -544,10 +527,7 @@ impl<D: BlockDevice> Drop for EndOnPanic<'_, D> {
     }
 }
 
-/// Binds and runs in one call; see [`VhostBlkServer`].
-///
-/// # Errors
-/// As [`VhostBlkServer::bind`] and [`VhostBlkServer::run`].
+/// Calls [`VhostBlkServer::bind`] and then [`VhostBlkServer::run`].
 pub fn serve<D: BlockDevice>(
     device: D,
     config: VhostBlkConfig,

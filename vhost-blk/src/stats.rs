@@ -1,13 +1,12 @@
 //! Counters of a vhost-user-blk device, readable while it serves.
 //!
-//! Written by the queue loops, read by anyone. Relaxed atomics: each number is exact, but numbers
-//! read together may be of slightly different moments. They live as long as the server, across
-//! front ends.
+//! The queue loops update them with relaxed atomics. Each counter is exact, but several read
+//! together may be slightly out of sync. They persist across front ends for the server's lifetime.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::watch;
 
-/// Kinds of request that are counted apart.
+/// The request types that are counted separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RequestKind {
     /// Reads.
@@ -22,7 +21,7 @@ pub enum RequestKind {
     Discard,
     /// Write-zeroes.
     WriteZeroes,
-    /// Chains that are not a request; each counts as an error.
+    /// Invalid chains. Each counts as an error.
     Malformed,
 }
 
@@ -53,7 +52,6 @@ impl RequestKind {
     }
 }
 
-/// Counters of one kind.
 #[derive(Debug, Default)]
 struct KindCounters {
     requests: AtomicU64,
@@ -83,7 +81,7 @@ pub struct VhostBlkStats {
 }
 
 impl VhostBlkStats {
-    /// The process that connected last; 0 if it is in a namespace that cannot be seen from here.
+    /// The pid of the most recent front end, or 0 if its pid namespace is not visible.
     #[must_use]
     pub fn front_end_pid(&self) -> watch::Receiver<Option<u32>> {
         self.pid.subscribe()
@@ -93,7 +91,7 @@ impl VhostBlkStats {
         self.pid.send_replace(Some(pid));
     }
 
-    /// The counts of a kind as of now.
+    /// Returns the current counts for `kind`.
     #[must_use]
     pub fn get(&self, kind: RequestKind) -> KindCounts {
         let counters = &self.kinds[kind as usize];
@@ -110,13 +108,13 @@ impl VhostBlkStats {
         self.connections.load(Ordering::Relaxed)
     }
 
-    /// Whether a front end is connected, or was and what it started is not finished at the device.
+    /// Whether a front end is connected, or has disconnected with requests still in flight.
     #[must_use]
     pub fn is_connected(&self) -> bool {
         self.connected.load(Ordering::Relaxed)
     }
 
-    /// Requests that a dead back end left in flight and that were submitted again.
+    /// The number of requests resubmitted after a crash or a hand-over.
     #[must_use]
     pub fn resubmitted(&self) -> u64 {
         self.resubmitted.load(Ordering::Relaxed)

@@ -1,7 +1,7 @@
-//! The wish that a server ends, and waiting for it among other things.
+//! The server's stop signal, and a helper that waits on several descriptors.
 //!
-//! Used by the server's thread and by those that take visitors for it. Invariant: a stop that was
-//! asked for is never forgotten; its event stays readable.
+//! The server thread and the hand-over listener use them. Invariant: a stop request is never lost,
+//! because its event stays readable.
 
 use crate::server::{ServeError, io_error};
 use std::os::fd::AsRawFd;
@@ -13,7 +13,7 @@ use vmm_sys_util::event::{
 };
 use vmm_sys_util::poll::PollContext;
 
-/// Ends a server from another thread. Clones stop the same server.
+/// Stops a server from another thread. Clones stop the same server.
 #[derive(Debug, Clone)]
 pub struct StopHandle(Arc<Stop>);
 
@@ -24,17 +24,14 @@ struct Stop {
 }
 
 impl StopHandle {
-    /// A handle to give to [`crate::VhostBlkServer::bind`] or [`crate::serve`].
-    ///
-    /// # Errors
-    /// [`ServeError::Io`]: no file descriptor.
+    /// Creates a handle for [`crate::VhostBlkServer::bind`] or [`crate::serve`].
     pub fn new() -> Result<Self, ServeError> {
         let event = new_event_consumer_and_notifier(EventFlag::NONBLOCK | EventFlag::CLOEXEC);
         let event = event.map_err(io_error("make stop event"))?;
         Ok(Self(Arc::new(Stop { requested: AtomicBool::new(false), event })))
     }
 
-    /// Asks the server to end; returns at once. Any number of times, before or while it serves.
+    /// Asks the server to stop, without waiting. Idempotent, and valid before the server runs.
     pub fn stop(&self) {
         if !self.0.requested.swap(true, Ordering::AcqRel)
             && let Err(error) = self.0.event.1.notify()
@@ -43,35 +40,30 @@ impl StopHandle {
         }
     }
 
-    /// Readable from the stop on.
+    /// Stays readable once a stop is requested.
     pub(crate) fn event(&self) -> &dyn AsRawFd {
         &self.0.event.0
     }
 
-    /// Whether a stop was asked for.
+    /// Whether a stop was requested.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
         self.0.requested.load(Ordering::Acquire)
     }
 }
 
-/// What a wait came to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Waited {
-    /// This one is readable, the first of those that are.
+pub(crate) enum WaitOutcome {
+    /// The index of the first readable descriptor.
     For(usize),
-    /// Nothing in time.
     TimedOut,
 }
 
 /// Waits until one of `wanted` is readable.
-///
-/// # Errors
-/// The wait itself fails.
 pub(crate) fn wait_for_one(
     wanted: &[&dyn AsRawFd],
     limit: Option<Duration>,
-) -> Result<Waited, ServeError> {
+) -> Result<WaitOutcome, ServeError> {
     let failed = |source: vmm_sys_util::errno::Error| ServeError::Io {
         verb: "wait for events",
         source: source.into(),
@@ -85,9 +77,11 @@ pub(crate) fn wait_for_one(
         match waited {
             Ok(events) => match events.iter().map(|event| event.token()).min() {
                 Some(token) => {
-                    return Ok(usize::try_from(token).map_or(Waited::TimedOut, Waited::For));
+                    return Ok(
+                        usize::try_from(token).map_or(WaitOutcome::TimedOut, WaitOutcome::For)
+                    );
                 }
-                None if limit.is_some() => return Ok(Waited::TimedOut),
+                None if limit.is_some() => return Ok(WaitOutcome::TimedOut),
                 None => {}
             },
             Err(error) if error.errno() == EINTR => {}

@@ -1,14 +1,15 @@
-//! Programs of this machine in a guest: a disk with them, the libraries they are linked to, and
-//! modules of the guest's kernel.
+//! Runs host programs in a guest, for tests that the host's kernel cannot support. The programs go
+//! on a disk, together with their shared libraries and modules for the guest's kernel.
 //!
 //! ```text
-//! /bin/ogee, ...   without debug information      /lib/*.so.*     what they are linked to, the loader as well
-//! /modules/*.ko    of the guest's kernel          the rest        free, for what they write
+//! /bin/ogee, ...   the programs, stripped
+//! /lib/*.so.*      their shared libraries and the loader
+//! /modules/*.ko    modules for the guest's kernel
+//! the rest         free space for their output
 //! ```
 //!
-//! Used with [`QemuDisk::Appliance`](crate::qemu::QemuDisk::Appliance): for what this machine's
-//! kernel cannot do. The guest mounts it with [`Appliance::mount`]. Invariant: the disk belongs to
-//! one test.
+//! Used with [`QemuDisk::Appliance`](crate::qemu::QemuDisk::Appliance). The guest mounts it with
+//! [`Appliance::mount`]. Invariant: the disk belongs to one test.
 
 use crate::places;
 use crate::vm::Vm;
@@ -17,10 +18,10 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Where the guest has it.
+/// The mount point in the guest.
 pub const MOUNT: &str = "/ogee";
 
-/// A disk that was made.
+/// A disk with host programs.
 #[derive(Debug)]
 pub struct Appliance {
     /// A sparse raw file.
@@ -28,10 +29,7 @@ pub struct Appliance {
 }
 
 impl Appliance {
-    /// Makes the disk, `size_mib` large, in `folder`.
-    ///
-    /// # Errors
-    /// A program or module is missing, or a tool fails.
+    /// Builds a disk of `size_mib` in `folder`.
     pub fn make(
         folder: &Path,
         programs: &[&Path],
@@ -69,10 +67,7 @@ impl Appliance {
         Ok(Self { disk })
     }
 
-    /// Mounts the disk in a guest and lets its shell find the programs.
-    ///
-    /// # Errors
-    /// The guest has no second disk.
+    /// Mounts the disk in a guest and adds the programs to its shell's `PATH`.
     pub fn mount(vm: &mut Vm) -> Result<()> {
         vm.run_ok(&format!("mkdir {MOUNT} && mount -t ext4 /dev/vdb {MOUNT} && ln -s {MOUNT}/lib /lib64 && mkdir -p /run /etc"))?;
         vm.run_ok(&format!(

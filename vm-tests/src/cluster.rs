@@ -1,9 +1,8 @@
-//! A real Ogee cluster for one test, driven only through the `ogee` command as a user would:
-//! `ogee dev up` starts its daemons, detached, in a scratch folder; every other command gets the
-//! addresses through `OGEE_MDS`.
+//! A real Ogee cluster for one test, driven only through the `ogee` command. `ogee dev up` starts
+//! detached daemons in a scratch folder; other commands get the addresses through `OGEE_MDS`.
 //!
-//! The binary is `OGEE_BIN`, else `ogee` in the build folder of the running test. Without it every
-//! test fails and says so; none is skipped. Life: `start` -> commands, `kill`, `pause`, `resume`,
+//! The binary is `OGEE_BIN`, or else `ogee` in the test's build folder. If it is missing, tests
+//! fail instead of being skipped. Lifecycle: `start` -> commands, `kill`, `pause`, `resume`,
 //! `revive` -> `shut_down`. However the test ends, the [`Reaper`] kills the daemons and removes the
 //! folder. The daemons' logs are copied to the log folder first.
 
@@ -19,17 +18,17 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// For the death of a process after SIGKILL: the kernel may have to finish its IO.
+/// Timeout for a signalled process to exit. The kernel may have to finish its IO.
 const DEATH_LIMIT: Duration = Duration::from_secs(20);
 
-/// What an `ogee` command left.
+/// The result of an `ogee` command.
 #[derive(Debug, Clone)]
-pub struct Done {
+pub struct OgeeOutput {
     /// Its exit code; -1 when a signal ended it.
     pub code: i32,
-    /// What it printed.
+    /// Its standard output.
     pub stdout: String,
-    /// What it complained of.
+    /// Its standard error.
     pub stderr: String,
 }
 
@@ -58,10 +57,7 @@ pub struct Cluster {
     reaper: Option<Reaper>,
 }
 
-/// The `ogee` binary under test.
-///
-/// # Errors
-/// When it does not exist: it has to be built before the tests run.
+/// The `ogee` binary under test. It must be built before the tests run.
 pub fn binary() -> Result<PathBuf> {
     let path = match std::env::var_os("OGEE_BIN") {
         Some(path) => PathBuf::from(path),
@@ -78,11 +74,11 @@ pub fn binary() -> Result<PathBuf> {
         .with_context(|| format!("no ogee binary at {}: build it first (cargo build --release -p ogee-cli) or set OGEE_BIN", path.display()))
 }
 
-/// Running processes keep the file that they were started from.
+/// Replaces a binary by rename, so that running processes keep the old file.
 fn replace_program(from: &Path, to: &Path) -> Result<()> {
     let new = to.with_extension("new");
-    // A rename between two names of one file leaves both, and a copy would then write into the
-    // original.
+    // Renaming a hard link onto another link to the same file leaves both names. A copy to the
+    // leftover name would overwrite the original.
     if new.exists() {
         std::fs::remove_file(&new).with_context(|| format!("remove {}", new.display()))?;
     }
@@ -95,26 +91,16 @@ fn replace_program(from: &Path, to: &Path) -> Result<()> {
 impl Cluster {
     /// Starts a cluster and waits until it serves. `name` must be unique among the tests: it names
     /// the log folder.
-    ///
-    /// # Errors
-    /// When there is no binary or `ogee dev up` fails.
     pub fn start(name: &str, chunkservers: u32, mds: u32) -> Result<Self> {
         Self::start_with(name, chunkservers, mds, &[])
     }
 
-    /// As [`Cluster::start`], with more arguments for the `ogee dev up` that makes it.
-    ///
-    /// # Errors
-    /// As [`Cluster::start`].
+    /// Like [`Cluster::start`], with extra arguments for the first `ogee dev up`.
     pub fn start_with(name: &str, chunkservers: u32, mds: u32, options: &[&str]) -> Result<Self> {
         Self::start_in(places::scratch_folder()?, binary()?, name, [chunkservers, mds], options)
     }
 
-    /// Starts a cluster of another build, whose program lies in the cluster's folder and can be
-    /// replaced: [`Cluster::install`].
-    ///
-    /// # Errors
-    /// As [`Cluster::start`].
+    /// Starts a cluster from a private copy of `program`, which [`Cluster::install`] can replace.
     pub fn start_of(program: &Path, name: &str, chunkservers: u32, mds: u32) -> Result<Self> {
         let folder = places::scratch_folder()?;
         let binary = folder.join("ogee");
@@ -122,11 +108,8 @@ impl Cluster {
         Self::start_in(folder, binary, name, [chunkservers, mds], &[])
     }
 
-    /// Puts another build in the place of the program, as a package does. Commands and daemons that
-    /// start from now on are of it.
-    ///
-    /// # Errors
-    /// When the cluster was not started with [`Cluster::start_of`], or the disk is full.
+    /// Replaces the binary, as a package upgrade does. New commands and daemons use the new build.
+    /// The cluster must have been started with [`Cluster::start_of`].
     pub fn install(&self, program: &Path) -> Result<()> {
         ensure!(self.binary.starts_with(&self.folder), "this cluster does not own its program");
         replace_program(program, &self.binary)
@@ -174,26 +157,16 @@ impl Cluster {
     }
 
     /// Starts the daemons that are dead (`ogee dev up` again) and waits until the cluster serves.
-    ///
-    /// # Errors
-    /// When it does not serve again.
     pub fn revive(&mut self) -> Result<()> {
         self.revive_with(&[])
     }
 
-    /// The same; a chunkserver whose folder was emptied starts as a new one.
-    ///
-    /// # Errors
-    /// As [`Cluster::revive`].
+    /// Like [`Cluster::revive`], but a chunkserver with an empty folder starts as a new one.
     pub fn revive_on_new_disks(&mut self) -> Result<()> {
         self.up(&["--new-disks"], &[])
     }
 
-    /// The same as [`Cluster::revive`], with these variables in the environment of the daemons that
-    /// it starts.
-    ///
-    /// # Errors
-    /// As [`Cluster::revive`].
+    /// Like [`Cluster::revive`], with extra environment variables for the daemons it starts.
     pub fn revive_with(&mut self, environment: &[(&str, &str)]) -> Result<()> {
         self.up(&[], environment)
     }
@@ -219,7 +192,7 @@ impl Cluster {
                 String::from_utf8_lossy(&output.stderr)
             ))
         };
-        // What was started before a failure must be known too, for the reaper.
+        // The reaper must also learn of daemons that started before a failure.
         let state = match &up {
             Ok(state) => Ok(state.clone()),
             Err(_) => self.json(&["dev", "status", "--dir", &data, "--json"]),
@@ -236,27 +209,21 @@ impl Cluster {
         up.map(drop)
     }
 
-    /// Runs `ogee` with these arguments.
-    ///
-    /// # Errors
-    /// When it cannot be started. Its failure is no error here; see [`Cluster::ok`].
-    pub fn ogee(&self, arguments: &[&str]) -> Result<Done> {
+    /// Runs `ogee`. A non-zero exit code is not an error here; see [`Cluster::ok`].
+    pub fn ogee(&self, arguments: &[&str]) -> Result<OgeeOutput> {
         let output = self
             .command()
             .args(arguments)
             .output()
             .with_context(|| format!("run ogee {arguments:?}"))?;
-        Ok(Done {
+        Ok(OgeeOutput {
             code: output.status.code().unwrap_or(-1),
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
             stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
         })
     }
 
-    /// Runs `ogee` and gives what it printed.
-    ///
-    /// # Errors
-    /// When it fails.
+    /// Runs `ogee`, requires success, and returns its stdout.
     pub fn ok(&self, arguments: &[&str]) -> Result<String> {
         let done = self.ogee(arguments)?;
         ensure!(
@@ -270,20 +237,14 @@ impl Cluster {
         Ok(done.stdout)
     }
 
-    /// Runs `ogee` with arguments that contain `--json`, and gives the answer.
-    ///
-    /// # Errors
-    /// When it fails or answers something else.
+    /// Runs `ogee` and parses its output. The arguments must include `--json`.
     pub fn json(&self, arguments: &[&str]) -> Result<Value> {
         let answer = self.ok(arguments)?;
         serde_json::from_str(&answer)
             .with_context(|| format!("ogee {} answered {answer:?}", arguments.join(" ")))
     }
 
-    /// Runs `ogee` with arguments that must be refused, and gives its one line of explanation.
-    ///
-    /// # Errors
-    /// When it succeeds, is ended by a signal or says more or less than one line.
+    /// Runs `ogee`, requires it to fail with exactly one line on stderr, and returns that line.
     pub fn refused(&self, arguments: &[&str]) -> Result<String> {
         let done = self.ogee(arguments)?;
         let lines: Vec<&str> = done.stderr.lines().collect();
@@ -295,11 +256,7 @@ impl Cluster {
         Ok(lines.concat())
     }
 
-    /// SHA-256 of the contents of a volume or snapshot, in hexadecimal digits, as `ogee checksum`
-    /// reads them.
-    ///
-    /// # Errors
-    /// When it cannot be read.
+    /// The hex SHA-256 of a volume or snapshot, from `ogee checksum`.
     pub fn checksum(&self, volume: &str) -> Result<String> {
         let answer = self.json(&["checksum", volume, "--json"])?;
         Ok(answer["sha256"]
@@ -309,26 +266,17 @@ impl Cluster {
     }
 
     /// Serves `volume` on a new socket.
-    ///
-    /// # Errors
-    /// When `ogee vhost-blk` does not become ready.
     pub fn serve(&mut self, volume: &str) -> Result<VhostBackend> {
         let socket = self.folder.join(format!("{}.sock", self.sockets + 1));
         self.serve_on(volume, &socket)
     }
 
     /// Serves `volume` on a socket that a dead daemon may have left.
-    ///
-    /// # Errors
-    /// When `ogee vhost-blk` does not become ready.
     pub fn serve_on(&mut self, volume: &str, socket: &Path) -> Result<VhostBackend> {
         self.serve_with(volume, socket, &[])
     }
 
     /// As [`Cluster::serve_on`], with more arguments for `ogee vhost-blk`.
-    ///
-    /// # Errors
-    /// When `ogee vhost-blk` does not become ready.
     pub fn serve_with(
         &mut self,
         volume: &str,
@@ -347,19 +295,13 @@ impl Cluster {
     }
 
     /// Kills a daemon with SIGKILL and waits until it is gone.
-    ///
-    /// # Errors
-    /// When there is none of that name.
     pub fn kill(&self, daemon: &str) -> Result<()> {
         let pid = self.daemon(daemon)?.pid;
         send(pid, Signal::KILL)?;
         wait_for(&format!("death of {daemon}"), DEATH_LIMIT, || Ok((!is_alive(pid)).then_some(())))
     }
 
-    /// Asks a daemon to end (SIGTERM), as a service manager does, and waits.
-    ///
-    /// # Errors
-    /// When there is none of that name, or it does not end.
+    /// Sends SIGTERM to a daemon, as a service manager does, and waits for it to exit.
     pub fn stop(&self, daemon: &str) -> Result<()> {
         let pid = self.daemon(daemon)?.pid;
         send(pid, Signal::TERM)?;
@@ -367,9 +309,6 @@ impl Cluster {
     }
 
     /// Kills every daemon with SIGKILL, all before waiting for any.
-    ///
-    /// # Errors
-    /// When one was dead already.
     pub fn kill_all(&self) -> Result<()> {
         for daemon in &self.daemons {
             send(daemon.pid, Signal::KILL).with_context(|| format!("kill {}", daemon.name))?;
@@ -382,26 +321,17 @@ impl Cluster {
         Ok(())
     }
 
-    /// Stops a daemon in its tracks (SIGSTOP): it keeps its connections and answers nothing.
-    ///
-    /// # Errors
-    /// When there is none of that name.
+    /// Pauses a daemon (SIGSTOP). It keeps its connections but does not respond.
     pub fn pause(&self, daemon: &str) -> Result<()> {
         send(self.daemon(daemon)?.pid, Signal::STOP)
     }
 
-    /// Lets a paused daemon go on (SIGCONT).
-    ///
-    /// # Errors
-    /// When there is none of that name.
+    /// Resumes a paused daemon (SIGCONT).
     pub fn resume(&self, daemon: &str) -> Result<()> {
         send(self.daemon(daemon)?.pid, Signal::CONT)
     }
 
     /// The daemon of that name.
-    ///
-    /// # Errors
-    /// When there is none.
     pub fn daemon(&self, name: &str) -> Result<&Daemon> {
         self.daemons
             .iter()
@@ -422,9 +352,6 @@ impl Cluster {
     }
 
     /// Ends the cluster with `ogee dev down` and checks that no daemon survives.
-    ///
-    /// # Errors
-    /// When it fails or one does survive.
     pub fn shut_down(mut self) -> Result<()> {
         self.ok(&["dev", "down", "--dir", &self.data()])?;
         if let Some(left) = self.daemons.iter().find(|daemon| is_alive(daemon.pid)) {

@@ -1,10 +1,8 @@
-//! What a process says, as text that can be waited for. A thread collects the stream; the owner
-//! waits for a piece of text behind what it has already taken. Everything is also written to a log
-//! file at once, so that it is there after a crash.
+//! The output of a process, as text that a test can wait for. A thread collects the stream and
+//! immediately writes it to a log file, so that it survives a crash.
 //!
-//! Invariants: text is never lost between two waits; the end of the stream ends every wait; memory
-//! is bounded by [`CONSOLE_BYTES_MAX`] (a stream that exceeds it counts as ended, and the error
-//! says so).
+//! Invariants: no text is lost between two waits. The end of the stream ends every wait. A stream
+//! that exceeds [`CONSOLE_BYTES_MAX`] counts as ended, which bounds memory.
 
 use crate::deadline::Deadline;
 use anyhow::{Context, Result, bail};
@@ -14,7 +12,7 @@ use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Bytes kept of one stream: far more than a test guest says.
+/// Maximum bytes kept per stream. A test guest prints far less.
 pub const CONSOLE_BYTES_MAX: usize = 16 << 20;
 /// Bytes shown of a stream in an error.
 const TAIL_BYTES: usize = 3000;
@@ -23,42 +21,39 @@ const TAIL_BYTES: usize = 3000;
 #[derive(Debug)]
 pub struct Console {
     name: String,
-    shared: Arc<Shared>,
+    shared: Arc<ConsoleBuffer>,
     taken: usize,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
-    heard: Mutex<Heard>,
+struct ConsoleBuffer {
+    heard: Mutex<ConsoleOutput>,
     more: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Heard {
+struct ConsoleOutput {
     bytes: Vec<u8>,
     ended: bool,
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Heard> {
+impl ConsoleBuffer {
+    fn lock(&self) -> MutexGuard<'_, ConsoleOutput> {
         self.heard.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Console {
-    /// Collects `stream` until it ends, also into the file `log`. `name` is for errors.
-    ///
-    /// # Errors
-    /// When the log cannot be made.
+    /// Collects `stream` until it ends and copies it to the file `log`. `name` appears in errors.
     pub fn collect(name: &str, mut stream: impl Read + Send + 'static, log: &Path) -> Result<Self> {
         let mut log = File::create(log).with_context(|| format!("create {}", log.display()))?;
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(ConsoleBuffer::default());
         let ours = Arc::clone(&shared);
         std::thread::spawn(move || {
             let mut buffer = [0; 16 << 10];
-            // The thread ends with the stream: when the process that writes it is gone.
+            // The thread exits when the writing process does.
             while let Ok(length @ 1..) = stream.read(&mut buffer) {
-                // A full disk must not stop the test from hearing its guest.
+                // A full disk must not stop the test from reading the output.
                 drop(log.write_all(&buffer[..length]));
                 let mut heard = ours.lock();
                 heard.bytes.extend_from_slice(&buffer[..length]);
@@ -73,11 +68,10 @@ impl Console {
         Ok(Self { name: name.to_owned(), shared, taken: 0 })
     }
 
-    /// Waits for `text` behind what was taken so far, takes everything up to its end, and gives
-    /// what came before it.
+    /// Waits for `text` in the unconsumed output, consumes it, and returns the output before it.
     ///
     /// # Errors
-    /// When the stream ends or `limit` passes first; the error shows the last that was heard.
+    /// The stream ends or `limit` passes first. The error includes the tail of the output.
     pub fn expect(&mut self, text: &str, limit: Duration) -> Result<String> {
         let deadline = Deadline::after(limit);
         let mut searched = self.taken;
@@ -89,7 +83,7 @@ impl Console {
                 self.taken = searched + at + text.len();
                 return Ok(before);
             }
-            // The text may begin in the last bytes heard so far.
+            // A match may start in the last bytes received so far.
             searched = self.taken.max((heard.bytes.len() + 1).saturating_sub(text.len()));
             if heard.ended || deadline.passed() {
                 let why = if heard.ended {
@@ -113,19 +107,19 @@ impl Console {
         }
     }
 
-    /// Whether `text` was ever heard, taken or not.
+    /// Whether `text` appears anywhere in the output, consumed or not.
     #[must_use]
     pub fn has_heard(&self, text: &str) -> bool {
         find(&self.shared.lock().bytes, text.as_bytes()).is_some()
     }
 
-    /// Everything heard so far.
+    /// All output so far.
     #[must_use]
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.shared.lock().bytes).into_owned()
     }
 
-    /// The last that was heard, at most a few thousand bytes, for an error.
+    /// The last few thousand bytes of output, for error messages.
     #[must_use]
     pub fn tail(&self) -> String {
         let heard = self.shared.lock();

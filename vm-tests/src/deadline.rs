@@ -1,11 +1,11 @@
-//! Waiting with an end: every wait of the harness goes through here. A wait looks at a level (is it
-//! so now?), never at an edge, so that nothing is missed between two looks.
+//! Deadlines for every wait of the harness. Waits are level-triggered, so nothing is missed between
+//! two polls.
 
 use anyhow::{Result, bail};
 use ogee_common::clock::{self, Instant};
 use std::time::Duration;
 
-/// Pause between two looks at something that cannot wake us.
+/// Poll interval.
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
 /// The moment at which a wait gives up.
@@ -32,10 +32,8 @@ impl Deadline {
     }
 }
 
-/// Looks until `look` gives a value, at most for `limit`.
-///
-/// # Errors
-/// What `look` fails with, at once; or, after `limit`, that `what` did not happen.
+/// Polls `look` until it returns a value or an error. After `limit`, fails with an error that names
+/// `what`.
 pub fn wait_for<T>(
     what: &str,
     limit: Duration,

@@ -1,7 +1,6 @@
-//! Flipping single bytes on the disks of a cluster's chunkservers, and seeing what they make of it.
+//! Corrupts single bytes on chunkserver disks and observes the reaction, for the corruption tests.
 //!
-//! Used by the tests of damage. Invariant: a flip changes one bit of one byte in place, so the same
-//! call takes it back.
+//! Invariant: a flip XORs one byte in place, so repeating the call undoes it.
 
 use crate::cluster::Cluster;
 use crate::deadline::wait_for;
@@ -18,10 +17,7 @@ pub fn data(cluster: &Cluster, number: u64) -> PathBuf {
     cluster.folder().join(format!("cluster/cs-{number}/data"))
 }
 
-/// All files under a folder, in order.
-///
-/// # Errors
-/// When it cannot be listed.
+/// Collects all files under a folder, sorted.
 pub fn files(folder: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
     for entry in std::fs::read_dir(folder).with_context(|| format!("list {}", folder.display()))? {
         let path = entry?.path();
@@ -32,9 +28,6 @@ pub fn files(folder: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
 }
 
 /// Flips bits of the byte at `at`.
-///
-/// # Errors
-/// No such file, or it is shorter.
 pub fn flip(path: &Path, at: u64, bit: u8) -> Result<()> {
     let file = OpenOptions::new().read(true).write(true).open(path)?;
     let mut byte = [0];
@@ -43,11 +36,8 @@ pub fn flip(path: &Path, at: u64, bit: u8) -> Result<()> {
     Ok(())
 }
 
-/// The id of a chunkserver that is up, by its number in `ogee dev up`. Those that were there before
-/// it on other disks are down.
-///
-/// # Errors
-/// When it is not up.
+/// The current id of a chunkserver, by its number in `ogee dev up`. It must be up, which
+/// distinguishes it from predecessors at the same address.
 pub fn id_of(cluster: &Cluster, number: u64) -> Result<u64> {
     let dir = cluster.folder().join("cluster").display().to_string();
     let state = cluster.json(&["dev", "status", "--dir", &dir, "--json"])?;
@@ -62,10 +52,7 @@ pub fn id_of(cluster: &Cluster, number: u64) -> Result<u64> {
         .context("an id")
 }
 
-/// Scrubs one chunkserver and gives pages read, bad, mended.
-///
-/// # Errors
-/// When the scrub does not come to its end.
+/// Scrubs one chunkserver and returns the numbers of read, bad and repaired pages.
 pub fn scrub(cluster: &Cluster, id: u64) -> Result<[u64; 3]> {
     let views = cluster.json(&["scrub", "start", &id.to_string(), "--watch", "--json"])?;
     let view = &views[0];
@@ -77,18 +64,12 @@ pub fn scrub(cluster: &Cluster, id: u64) -> Result<[u64; 3]> {
     Ok([number("pages")?, number("bad_pages")?, number("mended_pages")?])
 }
 
-/// What a chunkserver has said so far.
-///
-/// # Errors
-/// When it has no log.
+/// The contents of a chunkserver's log.
 pub fn log_of(cluster: &Cluster, number: u64) -> Result<String> {
     Ok(std::fs::read_to_string(&cluster.daemon(&format!("cs-{number}"))?.log)?)
 }
 
-/// Waits until every copyset has all its replicas.
-///
-/// # Errors
-/// When that takes two minutes.
+/// Waits up to two minutes until every copyset has all its replicas.
 pub fn wait_whole(cluster: &Cluster) -> Result<()> {
     wait_for("the rebuild", Duration::from_secs(120), || {
         let status = cluster.json(&["status", "--json"])?;

@@ -1,7 +1,6 @@
-//! A proxy that can be shut: a client that is cut off from one server and reaches all others.
+//! A TCP proxy that can be paused, to cut a client off from one server only.
 //!
-//! Invariant: what a shut gate holds back is delivered, in order, when it opens again; no
-//! connection breaks.
+//! Invariant: no connection breaks, and held data is delivered in order when the gate reopens.
 
 use anyhow::Result;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -10,10 +9,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// A way to the MDS that can be stopped: connections stay, nothing passes.
+/// A proxy, typically in front of the MDS. While shut, it keeps connections but forwards nothing.
 #[derive(Debug)]
 pub struct Gate {
-    /// Where clients connect to.
+    /// The address for clients.
     pub addr: String,
     shut: watch::Sender<bool>,
     task: JoinHandle<()>,
@@ -32,10 +31,7 @@ async fn pass(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut shut: watch::
 }
 
 impl Gate {
-    /// A gate before a server.
-    ///
-    /// # Errors
-    /// No port on the loopback address.
+    /// Starts an open gate in front of `target`.
     pub async fn before(target: String) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let (addr, shut) = (listener.local_addr()?.to_string(), watch::Sender::new(false));
@@ -52,7 +48,7 @@ impl Gate {
         Ok(Self { addr, shut, task })
     }
 
-    /// Stops what passes, or lets it pass.
+    /// Pauses or resumes forwarding.
     pub fn shut(&self, shut: bool) {
         self.shut.send_replace(shut);
     }

@@ -1,19 +1,16 @@
-//! Verified load in a guest: it writes blocks of unique contents, flushes, reads back and compares,
-//! all past its own cache, and measures its longest round. The test strikes in between and asks
-//! whether the guest goes on.
+//! Verified load in a guest. Each round writes unique data, flushes, reads it back and compares,
+//! bypassing the guest's cache. The test injects faults and checks that the guest makes progress.
 //!
-//! Invariant: a load that met an error or a difference never goes on; every question about it then
-//! fails with what it met.
+//! Invariant: the load stops at the first error or mismatch, and every later query fails with it.
 
 use crate::deadline::wait_for;
 use crate::vm::Vm;
 use anyhow::{Context, Result, ensure};
 use std::time::Duration;
 
-/// How long the guest may pause at all. What a test allows is checked by itself, with
-/// [`Hammer::longest_round`].
+/// Timeout for any stall. Tests check their own tighter limits with [`Hammer::longest_round`].
 const GO_ON_LIMIT: Duration = Duration::from_secs(180);
-/// Rounds until a pause is certainly over and counted.
+/// After this many rounds, a stall is certainly over and recorded.
 const ROUNDS: u64 = 4;
 
 /// The load in one guest.
@@ -21,10 +18,7 @@ const ROUNDS: u64 = 4;
 pub struct Hammer(());
 
 impl Hammer {
-    /// Starts the load in `vm`, whose blocks contain `key`, and waits for its first rounds.
-    ///
-    /// # Errors
-    /// When it does not start.
+    /// Starts the load in `vm` and waits for its first rounds. The written blocks contain `key`.
     pub fn start(vm: &mut Vm, key: &str) -> Result<Self> {
         vm.put_file("/tmp/hammer.sh", include_str!("../scripts/guest-hammer.sh"))?;
         vm.put_file("/tmp/check.sh", include_str!("../scripts/guest-check.sh"))?;
@@ -34,18 +28,12 @@ impl Hammer {
         Ok(hammer)
     }
 
-    /// Waits until the load has completed some more rounds.
-    ///
-    /// # Errors
-    /// When it met an error or a difference, or stands still for three minutes.
+    /// Waits up to three minutes for the load to complete a few more rounds.
     pub fn goes_on(&self, vm: &mut Vm) -> Result<()> {
         self.goes_on_within(vm, GO_ON_LIMIT)
     }
 
-    /// As [`Hammer::goes_on`], for a pause that may be longer.
-    ///
-    /// # Errors
-    /// When it met an error or a difference, or stands still for `limit`.
+    /// Like [`Hammer::goes_on`], with a custom timeout.
     pub fn goes_on_within(&self, vm: &mut Vm, limit: Duration) -> Result<()> {
         let from = self.rounds(vm)?;
         wait_for("the guest's verified writes go on", limit, || {
@@ -54,27 +42,18 @@ impl Hammer {
     }
 
     /// Rounds completed.
-    ///
-    /// # Errors
-    /// When the load met an error or a difference.
     pub fn rounds(&self, vm: &mut Vm) -> Result<u64> {
         Self::number(vm, "/tmp/round")
     }
 
     /// The longest round so far: one write with flush and the read back, including the guest's own
     /// work.
-    ///
-    /// # Errors
-    /// When the load met an error or a difference.
     pub fn longest_round(&self, vm: &mut Vm) -> Result<Duration> {
         Ok(Duration::from_millis(Self::number(vm, "/tmp/worst")? * 10))
     }
 
-    /// Ends the load, reads everything once more and checks that the guest's kernel saw no error;
-    /// gives the longest round.
-    ///
-    /// # Errors
-    /// When anything differs or went wrong.
+    /// Stops the load, verifies all data, and checks that the guest's kernel logged no disk error.
+    /// Returns the longest round.
     pub fn finish(self, vm: &mut Vm) -> Result<Duration> {
         self.stop(vm)?;
         self.verify(vm)?;
@@ -83,20 +62,14 @@ impl Hammer {
         self.longest_round(vm)
     }
 
-    /// Lets the load end after its present round.
-    ///
-    /// # Errors
-    /// When it does not end.
+    /// Stops the load after its current round.
     pub fn stop(&self, vm: &mut Vm) -> Result<()> {
         vm.run_ok("touch /tmp/stop")?;
-        // A round may have to wait for a daemon that was killed in it.
+        // The round may be waiting for a daemon that was killed.
         vm.wait_until("test -f /tmp/over", 3 * GO_ON_LIMIT)
     }
 
-    /// Reads everything the stopped load has written, past the guest's cache.
-    ///
-    /// # Errors
-    /// When anything differs.
+    /// Verifies everything that the stopped load wrote, bypassing the guest's cache.
     pub fn verify(&self, vm: &mut Vm) -> Result<()> {
         let differences = vm.run_ok("sh /tmp/check.sh")?;
         ensure!(

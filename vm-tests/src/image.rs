@@ -1,5 +1,5 @@
-//! The golden image that guests boot from, made once by `scripts/mkimage.sh` and kept in the cache.
-//! Nobody writes to it: a test imports it into a cluster or copies it.
+//! The golden image that guests boot from. `scripts/mkimage.sh` builds it once into the cache.
+//! Tests never write to it; they import it into a cluster or copy it.
 
 use crate::places;
 use anyhow::{Context, Result, bail, ensure};
@@ -13,7 +13,7 @@ pub const READY_MARKER: &str = "OGEE-GUEST-READY uptime=";
 pub const DATA_MARKER: &str = "OGEE-GUEST-DATA-OK";
 /// What the guest prints, before it powers off, when it was started with [`PROBE_ARGUMENT`].
 pub const PROBE_MARKER: &str = "OGEE-PROBE-OK";
-/// Kernel argument that lets the guest's init only print [`PROBE_MARKER`].
+/// Kernel argument that makes the guest's init only print [`PROBE_MARKER`].
 pub const PROBE_ARGUMENT: &str = "ogee.probe";
 /// Mebibytes at the start of the disk that hold the MBR and the boot partition. Zeroing them makes
 /// the disk unbootable.
@@ -26,18 +26,15 @@ pub struct Image {
     pub raw: PathBuf,
     /// The same disk as qcow2.
     pub qcow2: PathBuf,
-    /// The kernel on it, alone.
+    /// Its kernel, as a separate file.
     pub kernel: PathBuf,
-    /// The initial RAM disk on it, alone.
+    /// Its initial RAM disk, as a separate file.
     pub initrd: PathBuf,
 }
 
 impl Image {
-    /// The golden image, made when it is missing or its recipe has changed (a few seconds, and a
-    /// download of 27 MB the first time).
-    ///
-    /// # Errors
-    /// When the script fails; its own message is in the error.
+    /// Returns the golden image. Builds it if it is missing or its recipe has changed, which takes
+    /// a few seconds plus a 27 MB download the first time.
     pub fn golden() -> Result<Self> {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/mkimage.sh");
         let folder = places::cache().join("image");
@@ -62,9 +59,6 @@ impl Image {
     }
 
     /// Copies the raw disk, sparse, to `to`.
-    ///
-    /// # Errors
-    /// When the copy fails.
     pub fn copy_raw(&self, to: &Path) -> Result<()> {
         let status = Command::new("cp")
             .arg("--sparse=always")
@@ -77,18 +71,12 @@ impl Image {
     }
 
     /// SHA-256 of the raw disk, in hexadecimal digits.
-    ///
-    /// # Errors
-    /// When it cannot be read.
     pub fn sha256(&self) -> Result<String> {
         sha256(&self.raw)
     }
 }
 
 /// SHA-256 of a file, in hexadecimal digits.
-///
-/// # Errors
-/// When it cannot be read.
 pub fn sha256(path: &Path) -> Result<String> {
     let output = Command::new("sha256sum").arg("--").arg(path).output().context("run sha256sum")?;
     let line = String::from_utf8_lossy(&output.stdout);

@@ -1,33 +1,33 @@
 //! Boots real guests under QEMU, and runs real Ogee daemons, for the tests in `tests/`.
 //!
-//! | module | what it gives |
+//! | module | purpose |
 //! | --- | --- |
-//! | [`appliance`] | programs of this machine on a disk for a guest |
-//! | [`image`] | the golden image: kernel, busybox, boot loader and a data partition, made from Debian packages |
-//! | [`qemu`] | which QEMU, which accelerator, and the arguments for a disk |
+//! | [`appliance`] | host programs on a disk for a guest |
+//! | [`image`] | the golden image (kernel, busybox, boot loader, data), from Debian packages |
+//! | [`qemu`] | selects the QEMU binary, the accelerator and the arguments |
 //! | [`vm`] | a running guest: wait for text, run commands, reboot, power off |
-//! | [`flips`] | single bytes flipped on a chunkserver's disk |
-//! | [`fuzz`] | hostile bytes for every decoder |
-//! | [`gate`] | a proxy before one server that can be shut |
+//! | [`flips`] | corrupts single bytes on a chunkserver's disk |
+//! | [`fuzz`] | fuzz targets for every decoder |
+//! | [`gate`] | a pausable proxy in front of one server |
 //! | [`hammer`] | verified load in a guest |
-//! | [`history`] | record of every request, and a checker of the promises |
+//! | [`history`] | records every request and checks consistency |
 //! | [`load`] | verified load through the SDK |
 //! | [`cluster`] | a running Ogee cluster from the real binary: commands, kill, stop, restart |
-//! | [`libvirt`] | a libvirtd of the test's own, and a guest that it runs |
-//! | [`migrate`] | a guest moved from one QEMU to another |
+//! | [`libvirt`] | a private libvirtd and its guests |
+//! | [`migrate`] | live migration from one QEMU to another |
 //! | [`operator`] | all volume commands in random order, compared with a model |
 //! | [`nbd`] | a running `ogee nbd serve`, and NBD clients |
 //! | [`nbd_device`] | an NBD export for a verified load |
 //! | [`shell`] | the guest's shell over its serial line |
-//! | [`stall`] | how long IO stands still when a chunkserver dies or hangs |
+//! | [`stall`] | measures how long IO stalls when a chunkserver dies or hangs |
 //! | [`torture`] | real processes under faults, with the history checked |
 //! | [`vhost`] | a process that serves a disk on a vhost-user socket |
 //!
-//! Invariants of the whole crate: nothing started here outlives the test process, however that ends
-//! (children are tied to it by the kernel, detached daemons by [`reaper`]); every wait has a
-//! deadline and says in its error what it waited for and what it saw; nothing uses a fixed port or
-//! a path that two runs share, except the image cache, which has a lock. This is test support: it
-//! uses blocking IO and threads, and errors are `anyhow`.
+//! This is test support, so it uses blocking IO, threads and `anyhow`. Crate-wide invariants:
+//! - No process outlives the test process, however that ends. The kernel kills children, and
+//!   [`reaper`] kills detached daemons.
+//! - Every wait has a deadline. Its error says what it waited for and what it saw.
+//! - Runs share no fixed port or path, except the image cache, which has a lock.
 
 pub mod appliance;
 pub mod cluster;

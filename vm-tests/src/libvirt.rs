@@ -1,14 +1,12 @@
-//! A libvirtd of the test's own, and guests that it runs; driven by `virsh`, as an administrator
-//! would.
+//! A private libvirtd and its guests, driven through `virsh`.
 //!
-//! It runs in session mode with configuration, sockets and state in a scratch folder, so nothing of
-//! the machine's own libvirt is used or touched, and no systemd and no D-Bus are needed. A test
-//! that is root gives it (and so its QEMU) to the user `nobody`, who may use a daemon's socket only
-//! by its mode and group: what a packaged libvirt has to get right is needed here too.
+//! It runs in session mode with its configuration, sockets and state in a scratch folder. It does
+//! not touch the host's libvirt and needs neither systemd nor D-Bus. If the test runs as root,
+//! libvirtd and QEMU run as `nobody`. So a daemon's socket needs the right mode and group, as with
+//! a packaged libvirt.
 //!
-//! Invariants: as of the crate. libvirtd dies with the thread that started it; a QEMU, which
-//! libvirtd detaches, is found by the file with its process id that libvirt keeps in the folder,
-//! and killed by the [`Reaper`].
+//! libvirtd dies with the thread that started it. It detaches its QEMUs, so the [`Reaper`] finds
+//! and kills them through libvirt's pid files in the folder.
 
 use crate::console::Console;
 use crate::deadline::wait_for;
@@ -27,22 +25,19 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// libvirtd asks QEMU what it can do when it is first connected to: some seconds, many on a busy
-/// machine.
+/// libvirtd probes QEMU's capabilities on the first connection, which is slow on a busy machine.
 const START_LIMIT: Duration = Duration::from_secs(120);
 /// For one `virsh` command.
 const VIRSH_LIMIT: Duration = Duration::from_secs(120);
 /// From SIGTERM to the end of libvirtd.
 const STOP_LIMIT: Duration = Duration::from_secs(60);
-/// `nobody` and its group, the same everywhere.
+/// The standard id of the user `nobody` and its group.
 const NOBODY: u32 = 65_534;
 /// The console of the domain that `ogee libvirt-xml` prints; the test wants it on a socket.
 const SERIAL: &str = "<serial type='pty'/>";
 
-/// Why there is no libvirt to test with; `None` when there is one.
-///
-/// # Errors
-/// When it is missing on a system on which it can be installed.
+/// Returns the reason why libvirt is unavailable, or `None` if it is installed. Fails if it is
+/// missing on a system where it could be installed.
 pub fn missing() -> Result<Option<String>> {
     let lacking: Vec<_> =
         ["libvirtd", "virsh"].into_iter().filter(|name| find(name).is_none()).collect();
@@ -56,7 +51,7 @@ pub fn missing() -> Result<Option<String>> {
     )))
 }
 
-/// Where a program is, in `PATH` and the folders of administrators' programs.
+/// Finds a program in `PATH` or the system's `bin` and `sbin` folders.
 fn find(program: &str) -> Option<PathBuf> {
     std::env::split_paths(&search_path())
         .map(|folder| folder.join(program))
@@ -67,8 +62,8 @@ fn search_path() -> String {
     format!("{}:/usr/bin:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default())
 }
 
-/// A port that nobody uses, below those of outgoing connections. If one of these has the port, QEMU
-/// listens on it for IPv6 alone.
+/// A free port below the ephemeral range. If an outgoing connection held the port, QEMU would
+/// listen on IPv6 only.
 fn quiet_port() -> Result<u16> {
     let first = u16::try_from(20_000 + std::process::id() % 10_000)?;
     (first..32_768)
@@ -76,7 +71,7 @@ fn quiet_port() -> Result<u16> {
         .context("no free port")
 }
 
-/// One for each name, of the form that libvirt takes.
+/// Derives a UUID from the first 16 bytes of `name`.
 fn uuid(name: &str) -> String {
     let digits: String = name
         .bytes()
@@ -97,26 +92,20 @@ pub struct Libvirt {
 }
 
 impl Libvirt {
-    /// Starts it and waits until it answers. `name` must be unique among the tests: it names the
-    /// logs.
-    ///
-    /// # Errors
-    /// When it does not answer in time; see [`missing`].
+    /// Starts libvirtd and waits until it responds; see also [`missing`]. `name` names the logs, so
+    /// it must be unique among the tests.
     pub fn start(name: &str) -> Result<Self> {
         Self::start_with(name, None)
     }
 
-    /// The same with a hook for QEMU; `hook` gives its script when it is told the folder. Needs
-    /// root.
-    ///
-    /// # Errors
-    /// As [`Libvirt::start`].
+    /// Like [`Libvirt::start`], with a QEMU hook. `hook` takes the folder and returns the script. A
+    /// hook needs root.
     pub fn start_with(name: &str, hook: Option<&dyn Fn(&Path) -> String>) -> Result<Self> {
         let qemu =
             find("qemu-system-x86_64").context("no qemu-system-x86_64: run .ci/install-deps.sh")?;
         let scratch =
             Reaper::of_daemons(&places::scratch_folder()?, &std::fs::canonicalize(qemu)?)?;
-        // Its user has to get through to the sockets in it.
+        // libvirtd's user must be able to reach the sockets in this folder.
         std::fs::set_permissions(scratch.path(), PermissionsExt::from_mode(0o755))?;
         let home = scratch.path().join("home");
         std::fs::create_dir_all(home.join("libvirt"))?;
@@ -124,7 +113,7 @@ impl Libvirt {
             home.join("libvirt/qemu.conf"),
             "security_driver = \"none\"\nstdio_handler = \"file\"\nnamespaces = []\ncgroup_controllers = []\n",
         )?;
-        // Each is a host of its own, so that machines can migrate from one to another.
+        // Give each libvirtd its own host UUID, so that guests can migrate between them.
         let uuid = uuid(name);
         let outputs = format!(
             "host_uuid = \"{uuid}\"\nlog_outputs = \"3:file:{}\"\n",
@@ -162,13 +151,13 @@ impl Libvirt {
         Ok(libvirt)
     }
 
-    /// A program as libvirtd's user, tied to the calling thread, who finds everything of his in
-    /// `home`.
+    /// A command that runs as libvirtd's user, keeps its files in `home`, and dies with the calling
+    /// thread.
     fn command(program: &str, home: &Path) -> Command {
         let mut command = if getuid().is_root() {
             let mut command = Command::new("setpriv");
             let id = NOBODY.to_string();
-            // In one call: a change of the user undoes the tie.
+            // Do both in one call, because changing the user clears the parent-death signal.
             command.args([
                 "--reuid",
                 &id,
@@ -197,8 +186,7 @@ impl Libvirt {
         command
     }
 
-    /// The same command where `/etc/libvirt` is another folder: libvirt looks for hooks nowhere
-    /// else.
+    /// Wraps `command` with `folder` mounted over `/etc/libvirt`, the only place for hooks.
     fn with_system_folder(command: &Command, folder: &Path) -> Command {
         let mut apart = Command::new("unshare");
         apart
@@ -221,13 +209,13 @@ impl Libvirt {
         apart
     }
 
-    /// A folder whose sockets its user can reach, by [`Libvirt::socket_access`].
+    /// A folder for sockets that libvirtd's user can reach; see [`Libvirt::socket_access`].
     #[must_use]
     pub fn folder(&self) -> &Path {
         self.scratch.path()
     }
 
-    /// Arguments for `ogee vhost-blk` that let its user in, and no others.
+    /// Arguments for `ogee vhost-blk` that open the socket to libvirtd's group only.
     #[must_use]
     pub fn socket_access(&self) -> [String; 4] {
         let group = if getuid().is_root() { NOBODY } else { getgid().as_raw() };
@@ -239,17 +227,14 @@ impl Libvirt {
         ]
     }
 
-    /// Runs `virsh` and gives what it printed.
-    ///
-    /// # Errors
-    /// When it fails or takes too long.
+    /// Runs `virsh` and returns its stdout.
     pub fn virsh(&self, arguments: &[&str]) -> Result<String> {
         let mut command = Self::command("virsh", &self.home());
         command.args(["--quiet", "--connect", &self.uri()]).args(arguments);
         run(command, &format!("virsh {}", arguments.join(" ")), VIRSH_LIMIT)
     }
 
-    /// Runs a program that calls virsh, as this libvirt's user; gives what it printed.
+    /// Runs a program that calls `virsh`, as libvirtd's user, and returns its stdout.
     pub fn run_client(&self, program: &Path, arguments: &[&str]) -> Result<String> {
         let program = program.to_string_lossy();
         let mut command = Self::command(&program, &self.home());
@@ -257,21 +242,15 @@ impl Libvirt {
         run(command, &format!("{program} {}", arguments.join(" ")), VIRSH_LIMIT)
     }
 
-    /// Writes an element into a file for `virsh`, and gives its path.
-    ///
-    /// # Errors
-    /// When it cannot be written.
+    /// Writes XML to a file for `virsh` and returns the path.
     pub fn file(&self, name: &str, xml: &str) -> Result<String> {
         let path = self.folder().join(name);
         std::fs::write(&path, xml).with_context(|| format!("write {}", path.display()))?;
         path.into_os_string().into_string().ok().context("the folder's name is no UTF-8")
     }
 
-    /// Defines the domain `name` from what `ogee libvirt-xml --domain` printed, which libvirt's
-    /// schema must allow. Its console is changed to a socket, nothing else.
-    ///
-    /// # Errors
-    /// When libvirt refuses it.
+    /// Defines the domain `name` from the output of `ogee libvirt-xml --domain` and validates it
+    /// against libvirt's schema. Only the console is changed, to a socket.
     pub fn define(&self, name: &str, xml: &str) -> Result<()> {
         let socket = self.serial(name);
         ensure!(xml.matches(SERIAL).count() == 1, "no {SERIAL} in the domain: {xml}");
@@ -283,11 +262,8 @@ impl Libvirt {
         self.virsh(&["define", "--validate", &file]).map(drop)
     }
 
-    /// Migrates a running domain to another libvirtd, whose disks and console lie in that one's
-    /// folder, and gives its shell there.
-    ///
-    /// # Errors
-    /// When libvirt or QEMU refuses.
+    /// Migrates a running domain to `to` and returns its shell there. The disk and console paths
+    /// move to the destination's folder.
     pub fn migrate(&self, name: &str, to: &Self) -> Result<Shell> {
         let (from, there) =
             (self.folder().display().to_string(), to.folder().display().to_string());
@@ -309,10 +285,7 @@ impl Libvirt {
         to.shell(name)
     }
 
-    /// The shell of a guest that runs already.
-    ///
-    /// # Errors
-    /// When its console cannot be connected to.
+    /// Connects to the shell of a running guest.
     pub fn shell(&self, name: &str) -> Result<Shell> {
         let socket = self.serial(name);
         let line = UnixStream::connect(&socket)
@@ -322,8 +295,8 @@ impl Libvirt {
         Ok(Shell::new(name, line, console))
     }
 
-    /// Where `virsh` finds it. With the socket named it starts no libvirtd of its own when ours is
-    /// not up yet.
+    /// The connection URI. It names the socket, so that `virsh` does not start its own libvirtd
+    /// before ours is up.
     fn uri(&self) -> String {
         format!(
             "qemu+unix:///session?socket={}",
@@ -332,9 +305,6 @@ impl Libvirt {
     }
 
     /// Starts a defined domain and waits for the guest's shell.
-    ///
-    /// # Errors
-    /// When something of it fails.
     pub fn start_domain(&self, name: &str) -> Result<Shell> {
         self.virsh(&["start", name])?;
         let mut shell = self.shell(name)?;
@@ -344,11 +314,8 @@ impl Libvirt {
 
     /// Waits for the guest's shell after a start, a reset or a reboot.
     ///
-    /// A guest that hangs in its early kernel, as happens under TCG (see [`crate::vm::Vm::boot`]),
-    /// is reset once, and said so.
-    ///
-    /// # Errors
-    /// When it does not come the second time either.
+    /// If the guest hangs in early boot, as happens under TCG (see [`crate::vm::Vm::boot`]), prints
+    /// a warning and resets it once.
     pub fn wait_ready(&self, name: &str, shell: &mut Shell) -> Result<()> {
         if let Err(error) = shell.wait_ready(BOOT_LIMIT) {
             eprintln!("domain {name} did not boot under TCG; once more. {error:#}");
@@ -359,9 +326,6 @@ impl Libvirt {
     }
 
     /// Process id of a running domain's QEMU.
-    ///
-    /// # Errors
-    /// When libvirt has noted none.
     pub fn qemu_pid(&self, name: &str) -> Result<u32> {
         let path = self.home().join(format!("libvirt/qemu/run/{name}.pid"));
         let text =
@@ -370,9 +334,6 @@ impl Libvirt {
     }
 
     /// Destroys a domain and waits until its QEMU is gone.
-    ///
-    /// # Errors
-    /// When something of it fails.
     pub fn destroy(&self, name: &str) -> Result<()> {
         let pid = self.qemu_pid(name)?;
         self.virsh(&["destroy", name])?;
@@ -384,10 +345,7 @@ impl Libvirt {
         Ok(())
     }
 
-    /// Ends libvirtd.
-    ///
-    /// # Errors
-    /// When it does not end when asked.
+    /// Stops libvirtd. Fails if a domain is still running.
     pub fn stop(mut self) -> Result<()> {
         let left = self.virsh(&["list", "--name"])?;
         if !left.trim().is_empty() {
@@ -408,7 +366,7 @@ impl Libvirt {
         self.scratch.path().join("home")
     }
 
-    /// Copies the logs, which are about to be removed, and says where they are.
+    /// Copies the logs out of the scratch folder and returns their new location.
     fn save_logs(&self) -> Result<PathBuf> {
         let logs = places::logs()?.join(&self.name);
         std::fs::create_dir_all(&logs)?;

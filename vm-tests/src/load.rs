@@ -1,11 +1,10 @@
-//! A verified load on one volume, through the SDK: every sector knows what it may hold.
+//! A verified load on one volume through the SDK, for the crash and stall tests.
 //!
-//! Used by the crash and stall tests. The volume is cut into one region per worker, so that no two
-//! writes under way overlap; each worker writes, zeroes, discards and reads at random and checks
-//! every read at once. Contents are unique: a sector holds its own number and the number of the
-//! write that filled it. Invariants of the record: before a write starts its content is noted as
-//! *possible*; when it is acknowledged it becomes the only one. So a write that was cut off by a
-//! crash may be there or not, an acknowledged one must be.
+//! Each worker has its own region, so writes in flight never overlap. It writes, zeroes, discards
+//! and reads at random, and checks every read at once. A sector's content identifies the sector and
+//! the write. Invariant: a write is recorded as *possible* before it starts, and as the only valid
+//! content once it is acknowledged. So a write interrupted by a crash may be missing, but an
+//! acknowledged one must not.
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
@@ -19,13 +18,13 @@ use std::time::Duration;
 
 /// Bytes of a sector.
 const SECTOR: usize = 512;
-/// Sectors of the longest operation: 64 KiB crosses pages, and chunks at their bounds.
+/// Maximum sectors per operation: 64 KiB, enough to cross page and chunk boundaries.
 const OPERATION_SECTORS: usize = 128;
 /// Pages of the largest write of [`Load::with_large_writes`].
 const LARGE_PAGES: usize = 160;
-/// A load that gets on must do so within this time.
+/// Timeout for the load to make progress.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// What a sector holds when it reads as zeros.
+/// The write number that stands for zeros.
 const ZERO: u64 = 0;
 
 #[derive(Debug, Clone, Default)]
@@ -57,7 +56,7 @@ pub struct Load {
     large: bool,
 }
 
-/// The workers at work.
+/// Handle to the running workers.
 #[derive(Debug)]
 pub struct Running {
     stop: Arc<AtomicBool>,
@@ -65,7 +64,7 @@ pub struct Running {
     longest: Arc<Mutex<Duration>>,
 }
 
-/// What a sector holds after write number `write`.
+/// Fills `out` with the content of `sector` after write number `write`.
 fn fill(sector: usize, write: u64, out: &mut [u8]) {
     if write == ZERO {
         out.fill(0);
@@ -96,7 +95,7 @@ fn identify(sector: usize, bytes: &[u8], state: &Sector) -> Result<u64> {
 }
 
 impl Load {
-    /// A record of a volume of zeros.
+    /// Creates a load for a volume that is all zeros.
     #[must_use]
     pub fn new(size_bytes: u64, workers: usize, seed: u64) -> Self {
         let sectors =
@@ -117,8 +116,8 @@ impl Load {
         }
     }
 
-    /// The same with whole pages of up to [`LARGE_PAGES`] written at once now and then: with
-    /// `large_write_kib` chunkservers write those once, on a way of their own.
+    /// Adds occasional page-aligned writes of up to [`LARGE_PAGES`] pages. They exercise the
+    /// chunkservers' write-once path (`large_write_kib`).
     #[must_use]
     pub fn with_large_writes(self) -> Self {
         Self { large: true, ..self }
@@ -129,7 +128,7 @@ impl Load {
         let stop = Arc::new(AtomicBool::new(false));
         let longest = Arc::new(Mutex::new(Duration::ZERO));
         let workers = self.regions.iter().enumerate().map(|(w, region)| {
-            let worker = Worker {
+            let worker = LoadWorker {
                 region: region.clone(),
                 device: device.for_thread(),
                 rng: StdRng::seed_from_u64(self.seed ^ (round << 8) ^ w as u64),
@@ -143,10 +142,7 @@ impl Load {
         Running { workers: workers.collect(), stop, longest }
     }
 
-    /// Waits until `count` more operations have completed.
-    ///
-    /// # Errors
-    /// An operation failed, or the load stands still for a minute.
+    /// Waits up to a minute for `count` more operations. Fails if any operation has failed.
     pub async fn goes_on(&self, running: &Running, count: u64) -> Result<()> {
         let target = self.operations.load(Ordering::Relaxed) + count;
         let patience = clock::now() + PATIENCE;
@@ -158,11 +154,8 @@ impl Load {
         Ok(())
     }
 
-    /// Reads everything and compares; what is found becomes what must be there from now on. To be
-    /// called when no write of an earlier attach can land any more.
-    ///
-    /// # Errors
-    /// The first sector that holds what it may not.
+    /// Verifies every sector and makes the data found the expected content. Call this only when no
+    /// write from an earlier attach can still land.
     pub async fn verify<D: BlockDevice>(&self, device: &D) -> Result<()> {
         const STEP: usize = 2048;
         for region in &self.regions {
@@ -184,10 +177,7 @@ impl Load {
 }
 
 impl Running {
-    /// Stops the workers after their current operation.
-    ///
-    /// # Errors
-    /// An operation that failed or read something wrong.
+    /// Stops the workers after their current operation. Returns any IO error or mismatch.
     pub async fn finish(self) -> Result<()> {
         self.stop.store(true, Ordering::Relaxed);
         for worker in self.workers {
@@ -196,10 +186,7 @@ impl Running {
         Ok(())
     }
 
-    /// Cuts the workers off in the middle of their operations, as the death of their process would.
-    ///
-    /// # Errors
-    /// An operation that had failed or read something wrong before.
+    /// Aborts the workers mid-operation, like a crash. Returns any earlier IO error or mismatch.
     pub async fn cut_off(self) -> Result<()> {
         for worker in &self.workers {
             worker.abort();
@@ -220,14 +207,14 @@ impl Running {
         std::mem::take(&mut self.longest.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Whether a worker has ended, which it does only by an error.
+    /// Whether a worker has exited, which only happens on an error.
     #[must_use]
     pub fn has_failed(&self) -> bool {
         self.workers.iter().any(tokio::task::JoinHandle::is_finished)
     }
 }
 
-struct Worker<D> {
+struct LoadWorker<D> {
     region: Arc<Region>,
     device: D,
     rng: StdRng,
@@ -237,7 +224,7 @@ struct Worker<D> {
     large: bool,
 }
 
-impl<D: BlockDevice> Worker<D> {
+impl<D: BlockDevice> LoadWorker<D> {
     async fn run(mut self, stop: Arc<AtomicBool>) -> Result<()> {
         while !stop.load(Ordering::Relaxed) {
             let count = self.region.lock().len();
@@ -320,7 +307,7 @@ impl<D: BlockDevice> Worker<D> {
         for (i, bytes) in data.chunks_exact(SECTOR).enumerate() {
             let state = &mut sectors[from + i];
             let found = identify(self.region.first + from + i, bytes, state)?;
-            // What was read once may not change back (linearizable registers).
+            // A value that was read must not revert (linearizability).
             if state.possible.len() > 1 || found != state.acknowledged {
                 *state = Sector { acknowledged: found, possible: vec![] };
             }

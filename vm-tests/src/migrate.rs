@@ -1,8 +1,8 @@
-//! A guest moved from one QEMU to another while it runs.
+//! Live migration of a guest from one QEMU to another.
 //!
-//! Both QEMUs are [`Vm`]s; the guest's serial line goes on at the destination. A migration that
-//! ends well leaves the source's QEMU paused, with its connection to its daemon; the test decides
-//! when to end it.
+//! Both QEMUs are [`Vm`]s, and the guest's serial line continues at the destination. After a
+//! successful migration, the source stays paused and connected to its daemon until the test ends
+//! it.
 
 use crate::deadline::wait_for;
 use crate::qmp::Qmp;
@@ -12,27 +12,22 @@ use serde_json::{Value, json};
 use std::path::Path;
 use std::time::Duration;
 
-/// From the start to the end of a migration: seconds on a quiet machine, for all that a small guest
-/// has to be sent.
+/// Timeout of a migration. A small guest takes only seconds on an idle machine.
 const MIGRATION_LIMIT: Duration = Duration::from_secs(240);
-/// As fast as the socket takes it.
+/// A bandwidth that is effectively unlimited.
 pub const UNLIMITED: u64 = 1 << 40;
-/// The guest may be stopped for so long, so that a migration comes to its end on a machine that is
-/// slower than the guest writes memory.
+/// Allowed downtime. It is high so that a migration converges even if the guest dirties memory
+/// faster than the machine can copy it.
 const DOWNTIME_LIMIT_MS: u64 = 10_000;
 
-/// A migration that is under way.
+/// A migration in progress.
 #[derive(Debug)]
 pub struct Migration {
     source: Qmp,
 }
 
 impl Migration {
-    /// Starts to move the guest of `source` to `destination`, over the socket `path`, at so many
-    /// bytes per second.
-    ///
-    /// # Errors
-    /// When a QEMU refuses or is gone.
+    /// Starts migrating the guest from `source` to `destination` over the socket `path`.
     pub fn begin(
         source: &mut Vm,
         destination: &mut Vm,
@@ -49,18 +44,12 @@ impl Migration {
         Ok(Self { source })
     }
 
-    /// What QEMU says of it.
-    ///
-    /// # Errors
-    /// When QEMU is gone.
+    /// The result of QEMU's `query-migrate`.
     pub fn info(&mut self) -> Result<Value> {
         self.source.execute("query-migrate", &json!({}))
     }
 
-    /// Waits until memory of the guest was sent.
-    ///
-    /// # Errors
-    /// When it ends before.
+    /// Waits until some guest memory has been sent. Fails if the migration ends first.
     pub fn wait_under_way(&mut self) -> Result<()> {
         wait_for("a migration under way", MIGRATION_LIMIT, || {
             let info = self.info()?;
@@ -76,19 +65,13 @@ impl Migration {
         })
     }
 
-    /// Asks QEMU to give it up.
-    ///
-    /// # Errors
-    /// When QEMU is gone.
+    /// Asks QEMU to cancel the migration.
     pub fn cancel(&mut self) -> Result<()> {
         self.source.execute("migrate_cancel", &json!({})).map(drop)
     }
 
-    /// Waits for its end, which must be `completed`, `failed` or `cancelled`, and gives what QEMU
-    /// says of it.
-    ///
-    /// # Errors
-    /// When it ends otherwise, or not in time.
+    /// Waits for the migration to end and returns QEMU's report. Fails unless the status is
+    /// `wanted`: `completed`, `failed` or `cancelled`.
     pub fn wait_end(&mut self, wanted: &str) -> Result<Value> {
         wait_for(&format!("a migration {wanted}"), MIGRATION_LIMIT, || {
             let info = self.info()?;
@@ -103,11 +86,8 @@ impl Migration {
     }
 }
 
-/// Moves the guest of `source` to `destination` and waits until it runs there; gives for how long
-/// it was stopped, as QEMU has it.
-///
-/// # Errors
-/// When the migration fails.
+/// Migrates the guest from `source` to `destination` and waits until it runs there. Returns the
+/// downtime that QEMU reports.
 pub fn move_guest(source: &mut Vm, destination: &mut Vm, path: &Path) -> Result<Duration> {
     let mut migration = Migration::begin(source, destination, path, UNLIMITED)?;
     let info = migration.wait_end("completed")?;
@@ -118,9 +98,6 @@ pub fn move_guest(source: &mut Vm, destination: &mut Vm, path: &Path) -> Result<
 }
 
 /// Waits until the guest of this QEMU runs.
-///
-/// # Errors
-/// When it does not.
 pub fn wait_running(vm: &mut Vm) -> Result<()> {
     let mut qmp = vm.qmp()?;
     wait_for("a running guest", MIGRATION_LIMIT, || Ok((qmp.status()? == "running").then_some(())))

@@ -1,7 +1,6 @@
 //! `ogee nbd serve` for one test, and the clients that talk to it.
 //!
-//! Invariants: as of the crate; a client that hangs is killed at its limit, and a client that fails
-//! fails the test with all that it said.
+//! A client that hangs is killed at its timeout. If a client fails, the error includes its output.
 
 use crate::cluster::Cluster;
 use crate::console::Console;
@@ -14,7 +13,7 @@ use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// From "ready" to the whole line.
+/// Timeout for the rest of the line after the word "ready".
 const LINE_LIMIT: Duration = Duration::from_secs(5);
 /// For one run of a client.
 const CLIENT_LIMIT: Duration = Duration::from_secs(120);
@@ -28,9 +27,6 @@ pub struct NbdServer {
 
 impl NbdServer {
     /// Serves volumes of `cluster` on a UNIX socket and a free TCP port.
-    ///
-    /// # Errors
-    /// When `ogee nbd serve` does not become ready.
     pub fn start(cluster: &Cluster, name: &str, arguments: &[&str]) -> Result<Self> {
         let socket = cluster.folder().join(format!("{name}.nbd"));
         let process = VhostBackend::start(
@@ -50,17 +46,11 @@ impl NbdServer {
     }
 
     /// The URI of an export on the UNIX socket.
-    ///
-    /// # Errors
-    /// When there is no such export.
     pub fn unix(&self, export: &str) -> Result<String> {
         self.uri(export, 0)
     }
 
     /// The URI of an export on TCP.
-    ///
-    /// # Errors
-    /// When there is no such export.
     pub fn tcp(&self, export: &str) -> Result<String> {
         self.uri(export, 1)
     }
@@ -72,10 +62,7 @@ impl NbdServer {
         Ok(uri.with_context(|| format!("no URI {index} of {export} in {}", self.ready))?.to_owned())
     }
 
-    /// The page of `/metrics` as it is now; the server was started with `--metrics`.
-    ///
-    /// # Errors
-    /// When there is none.
+    /// Fetches `/metrics`. The server must have been started with `--metrics`.
     pub fn metrics(&self) -> Result<String> {
         use std::io::{Read as _, Write as _};
         let addr =
@@ -89,7 +76,7 @@ impl NbdServer {
         Ok(page)
     }
 
-    /// What it printed.
+    /// The server's output.
     #[must_use]
     pub fn output(&self) -> &Console {
         self.process.output()
@@ -106,10 +93,7 @@ impl NbdServer {
         self.process.kill();
     }
 
-    /// Asks it to end (SIGTERM) and waits.
-    ///
-    /// # Errors
-    /// When it does not end in time or not with exit code 0.
+    /// Sends SIGTERM and waits for the server to exit with code 0.
     pub fn stop(self) -> Result<()> {
         self.process.stop()
     }
@@ -123,19 +107,12 @@ fn first_line(output: &Console) -> Result<Value> {
     serde_json::from_str(&line).with_context(|| format!("the server said {line:?}"))
 }
 
-/// Runs a client to its end and gives what it printed.
-///
-/// # Errors
-/// When it cannot be started (is its package installed? `.ci/install-deps.sh`), takes too long, or
-/// fails.
+/// Runs a client to completion and returns its stdout. `.ci/install-deps.sh` installs the clients.
 pub fn client<S: AsRef<OsStr> + std::fmt::Debug>(program: &str, arguments: &[S]) -> Result<String> {
     client_within(CLIENT_LIMIT, program, arguments)
 }
 
-/// As [`client`], with a limit of its own.
-///
-/// # Errors
-/// The same.
+/// Like [`client`], with a custom timeout.
 pub fn client_within<S: AsRef<OsStr> + std::fmt::Debug>(
     limit: Duration,
     program: &str,

@@ -1,9 +1,9 @@
 //! [`NbdDevice`]: an NBD export as a [`BlockDevice`], so that a [`crate::load::Load`] runs through
 //! `ogee nbd serve` of any build.
 //!
-//! Protocol: <https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md>, with the oldest
-//! handshake and simple replies. Each handle has a connection of its own with one request at a
-//! time. Invariant: an error of the server is an error here; nothing is repeated.
+//! Protocol: <https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md>, with
+//! `NBD_OPT_EXPORT_NAME` and simple replies. Each handle has its own connection with one request at
+//! a time. Invariant: server errors go to the caller; nothing is retried.
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -49,7 +49,7 @@ async fn open(socket: &Path, export: &str) -> Result<(UnixStream, u64)> {
     let mut greeting = [0; 18];
     stream.read_exact(&mut greeting).await?;
     ensure!(greeting[8..16] == *OPTION, "this is no NBD server");
-    // Fixed newstyle, and no zeros behind the answer to the option.
+    // Fixed newstyle, without zero padding after the option's reply.
     stream.write_u32(3).await?;
     stream.write_all(OPTION).await?;
     stream.write_u32(1).await?;
@@ -63,9 +63,6 @@ async fn open(socket: &Path, export: &str) -> Result<(UnixStream, u64)> {
 
 impl NbdDevice {
     /// Connects to an export.
-    ///
-    /// # Errors
-    /// When there is no such server or export.
     pub async fn connect(socket: &Path, export: &str) -> Result<Self> {
         let (stream, size) = open(socket, export).await?;
         let connection = Arc::new(Mutex::new(Some(stream)));

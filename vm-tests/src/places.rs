@@ -18,10 +18,7 @@ pub fn cache() -> PathBuf {
     }
 }
 
-/// The folder for the logs of the last run, in the cache; made when missing.
-///
-/// # Errors
-/// When it cannot be made.
+/// The cache folder for the logs of the last run. Creates it if needed.
 pub fn logs() -> Result<PathBuf> {
     let logs = cache().join("logs");
     std::fs::create_dir_all(&logs).with_context(|| format!("create {}", logs.display()))?;
@@ -29,19 +26,13 @@ pub fn logs() -> Result<PathBuf> {
 }
 
 /// A new scratch folder, removed when the guard is dropped or the test process dies.
-///
-/// # Errors
-/// When it cannot be made.
 pub fn scratch() -> Result<Reaper> {
     Reaper::of_folder(&scratch_folder()?)
 }
 
-/// A new folder on a real disk (`OGEE_TEST_DIR`, else `/var/tmp`): chunkservers use direct IO,
-/// which a `tmpfs` may refuse. Its path is short, because UNIX socket paths are limited to 107
-/// bytes. Nobody removes it but a [`Reaper`].
-///
-/// # Errors
-/// When it cannot be made.
+/// Creates a folder on a real disk (`OGEE_TEST_DIR`, else `/var/tmp`), because a `tmpfs` may refuse
+/// the chunkservers' direct IO. The path is short, because UNIX socket paths are limited to 107
+/// bytes. The caller must pass it to a [`Reaper`] for removal.
 pub fn scratch_folder() -> Result<PathBuf> {
     let parent =
         std::env::var_os("OGEE_TEST_DIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);

@@ -21,22 +21,15 @@ pub fn tied(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// Waits until `child` has ended.
-///
-/// # Errors
-/// When it has not within `limit`.
+/// Waits up to `limit` for `child` to exit.
 pub fn wait_exit(child: &mut Child, what: &str, limit: Duration) -> Result<ExitStatus> {
     wait_for(&format!("end of {what}"), limit, || {
         child.try_wait().with_context(|| format!("wait for {what}"))
     })
 }
 
-/// Runs `command` (see [`tied`]) to its end and gives what it printed on standard output. `what` is
-/// for errors.
-///
-/// # Errors
-/// When it cannot be started, takes longer than `limit` (then it is killed) or fails; with all that
-/// it said.
+/// Runs `command` (see [`tied`]) to completion and returns its stdout. Kills it after `limit`. An
+/// error includes `what` and all of the output.
 pub fn run(mut command: Command, what: &str, limit: Duration) -> Result<String> {
     let (stdout, stderr) = (tempfile::NamedTempFile::new()?, tempfile::NamedTempFile::new()?);
     let mut child = command
@@ -54,18 +47,14 @@ pub fn run(mut command: Command, what: &str, limit: Duration) -> Result<String> 
     Ok(said)
 }
 
-/// Kills `child` with SIGKILL and takes its exit status, so that no zombie stays. An ended child is
-/// fine.
+/// Kills `child` with SIGKILL and reaps it. The child may already have exited.
 pub fn kill_now(child: &mut Child) {
-    // Both fail only for a child that is gone, which is what is wanted.
+    // Both calls fail only if the child is already gone.
     drop(child.kill());
     drop(child.wait());
 }
 
 /// Sends `signal` to process `pid`.
-///
-/// # Errors
-/// When there is no such process or it is not ours.
 pub fn send(pid: u32, signal: Signal) -> Result<()> {
     let raw = i32::try_from(pid)
         .ok()
@@ -74,12 +63,11 @@ pub fn send(pid: u32, signal: Signal) -> Result<()> {
     kill_process(raw, signal).with_context(|| format!("send {signal:?} to process {pid}"))
 }
 
-/// Whether process `pid` exists and is more than a zombie.
+/// Whether process `pid` exists and is not a zombie.
 #[must_use]
 pub fn is_alive(pid: u32) -> bool {
     let Ok(stat) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else { return false };
-    // "pid (name) state ...": the name may contain anything, so look behind the last bracket
-    // (proc(5)).
+    // "pid (name) state ..." (proc(5)). The name may contain anything, so split at the last ")".
     stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
 }
 
@@ -91,7 +79,7 @@ mod tests {
     fn a_tied_child_dies_with_the_thread_that_started_it() {
         let pid = std::thread::spawn(|| {
             let mut child = tied("sleep").arg("600").spawn().unwrap();
-            // The tie is made before `sleep` is executed; wait until that is so.
+            // The parent-death signal is set before `sleep` is executed, so wait for that.
             let pid = child.id();
             wait_for("sleep runs", Duration::from_secs(10), || {
                 Ok(std::fs::read_to_string(format!("/proc/{pid}/comm"))?

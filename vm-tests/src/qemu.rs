@@ -1,9 +1,9 @@
-//! Which QEMU, which accelerator, and the command line of a guest.
+//! Selects the QEMU binary and the accelerator, and builds a guest's command line.
 //!
-//! `OGEE_QEMU` names another binary (7.2 and 10.0 are tested); `OGEE_KVM=1` or `0` overrides the
-//! choice of the accelerator. Whether KVM works is found out by booting the guest's kernel with it:
-//! there are machines whose `/dev/kvm` opens and creates virtual machines but cannot run an
-//! ordinary kernel. The answer is kept in the cache for this QEMU, kernel and host boot.
+//! `OGEE_QEMU` overrides the binary (7.2 and 10.0 are tested), and `OGEE_KVM=1` or `0` the
+//! accelerator. We probe KVM by booting the guest's kernel, because on some machines `/dev/kvm` can
+//! create virtual machines but not run an ordinary kernel. The result is cached per QEMU version
+//! and host boot.
 
 use crate::console::Console;
 use crate::image::{Image, PROBE_ARGUMENT, PROBE_MARKER};
@@ -20,15 +20,13 @@ use std::time::Duration;
 pub const MEMORY_MIB: u32 = 256;
 /// Guest CPUs, and queues of its disk.
 pub const CPUS: u32 = 2;
-/// How long the probe of KVM may take: a guest under real KVM needs a second; one that hangs must
-/// not hold up the tests.
+/// Timeout of the KVM probe. With working KVM it takes a second; a hang must not delay the tests.
 const KVM_PROBE_LIMIT: Duration = Duration::from_secs(20);
 
-/// What a guest's disk is.
+/// The backend of a guest's disk.
 #[derive(Debug, Clone)]
 pub enum QemuDisk {
-    /// Served by a daemon on this vhost-user socket. QEMU waits for the daemon, also when it goes
-    /// away later.
+    /// Served by a daemon on this vhost-user socket. QEMU waits for the daemon and reconnects.
     VhostUser {
         /// The daemon's socket.
         socket: PathBuf,
@@ -39,7 +37,7 @@ pub enum QemuDisk {
     Appliance {
         /// The disk it boots from.
         system: PathBuf,
-        /// The other one.
+        /// The disk with the programs.
         data: PathBuf,
         /// Guest memory.
         memory_mib: u32,
@@ -64,7 +62,7 @@ pub enum Accelerator {
     Tcg,
 }
 
-/// A QEMU binary and what is known of it.
+/// A QEMU binary and its probed properties.
 #[derive(Debug, Clone)]
 pub struct Qemu {
     /// The binary: a path, or a name to be looked up.
@@ -76,10 +74,7 @@ pub struct Qemu {
 }
 
 impl Qemu {
-    /// The QEMU to use; asked once per process.
-    ///
-    /// # Errors
-    /// When there is none or it does not say its version.
+    /// The QEMU to use. It is probed once per process.
     pub fn find() -> Result<&'static Self> {
         static FOUND: OnceLock<Result<Qemu>> = OnceLock::new();
         FOUND.get_or_init(Self::probe).as_ref().map_err(|error| anyhow::anyhow!("{error:#}"))
@@ -122,7 +117,7 @@ impl Qemu {
             return Ok(if answer == "kvm" { Accelerator::Kvm } else { Accelerator::Tcg });
         }
         let works = self.kvm_boots()?;
-        // Only a saved question: without the memo the next process probes again.
+        // This is only a cache. If the write fails, the next process probes again.
         drop(std::fs::write(&memo, format!("{asked}\n{}", if works { "kvm" } else { "tcg" })));
         Ok(if works { Accelerator::Kvm } else { Accelerator::Tcg })
     }
@@ -163,8 +158,7 @@ impl Qemu {
         Ok(works)
     }
 
-    /// The arguments for a guest with `disk` that talks on standard input and output and is
-    /// controlled through the socket `qmp`.
+    /// The arguments for a guest with `disk`, its serial line on stdio, and its monitor at `qmp`.
     #[must_use]
     pub fn arguments(&self, disk: &QemuDisk, qmp: &std::path::Path) -> Vec<OsString> {
         let mut arguments: Vec<OsString> = Vec::new();
@@ -176,8 +170,8 @@ impl Qemu {
         }
         let memory_mib = disk.memory_mib();
         add(&["-smp", &CPUS.to_string(), "-m", &memory_mib.to_string()]);
-        // graphics=off lets SeaBIOS and the boot loader speak on the serial line. The daemon maps
-        // the guest's memory: a shared memfd.
+        // graphics=off sends the output of SeaBIOS and the boot loader to the serial line. Guest
+        // memory is a shared memfd, because the daemon maps it.
         add(&["-M", "q35,graphics=off,memory-backend=mem"]);
         add(&["-object", &format!("memory-backend-memfd,id=mem,size={memory_mib}M,share=on")]);
         add(&["-qmp", &format!("unix:{},server=on,wait=off", escaped(qmp))]);
@@ -201,8 +195,7 @@ impl Qemu {
         arguments
     }
 
-    /// The option that makes QEMU connect again to a daemon that went away: milliseconds since 9.2,
-    /// seconds before.
+    /// The option that makes QEMU reconnect to the daemon: milliseconds since 9.2, seconds before.
     fn reconnect(&self) -> &'static str {
         if self.version >= (9, 2) { "reconnect-ms=200" } else { "reconnect=1" }
     }
@@ -215,7 +208,7 @@ fn raw_disk(add: &mut impl FnMut(&[&str]), name: &str, path: &std::path::Path, b
     add(&["-device", &format!("virtio-blk-pci,drive={name},bootindex={boot_index}")]);
 }
 
-/// A path inside a QEMU option, where a comma is written twice.
+/// Escapes a path for a QEMU option by doubling its commas.
 fn escaped(path: &std::path::Path) -> String {
     path.to_string_lossy().replace(',', ",,")
 }

@@ -19,10 +19,7 @@ pub struct Qmp {
 }
 
 impl Qmp {
-    /// Connects and leaves the negotiation mode.
-    ///
-    /// # Errors
-    /// When QEMU does not listen on `socket` or answers nonsense.
+    /// Connects and completes the capabilities negotiation.
     pub fn connect(socket: &Path) -> Result<Self> {
         let stream =
             wait_for("QEMU's QMP socket", ANSWER_LIMIT, || Ok(UnixStream::connect(socket).ok()))?;
@@ -36,10 +33,7 @@ impl Qmp {
         Ok(qmp)
     }
 
-    /// Runs `command` and gives what it returns.
-    ///
-    /// # Errors
-    /// When QEMU refuses it or is gone.
+    /// Runs `command` and returns its result.
     pub fn execute(&mut self, command: &str, arguments: &Value) -> Result<Value> {
         let request = format!("{}\n", json!({ "execute": command, "arguments": arguments }));
         self.reader
@@ -58,9 +52,6 @@ impl Qmp {
     }
 
     /// The guest's run state, for example `running` or `paused`.
-    ///
-    /// # Errors
-    /// When QEMU is gone.
     pub fn status(&mut self) -> Result<String> {
         let answer = self.execute("query-status", &json!({}))?;
         Ok(answer["status"].as_str().context("query-status without status")?.to_owned())

@@ -1,10 +1,9 @@
-//! Cleans up what is detached from the test process: scratch folders, and daemons that
-//! `ogee dev up` leaves running.
+//! Cleans up scratch folders, and the detached daemons that `ogee dev up` leaves running.
 //!
-//! The reaper is a small shell process that waits for the end of its standard input, whose other
-//! end only the test process holds. So it acts when the test drops it, fails, is interrupted or is
-//! killed with SIGKILL. It kills the processes that are registered at that time, if they still run
-//! the registered program (a process id may be someone else's by then), and removes the folder.
+//! The reaper is a small shell process that waits for EOF on a pipe from the test process. So it
+//! acts when the test drops it, fails, is interrupted or gets SIGKILL. It kills the registered
+//! processes that still run the registered program (a process id may have been reused), and removes
+//! the folder.
 
 use crate::process::wait_exit;
 use anyhow::{Context, Result};
@@ -13,12 +12,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// File in the folder that names the registered processes, one a line.
+/// File in the folder that lists the registered process ids, one per line.
 const PIDS: &str = ".reaper-pids";
 
-/// `$1` = folder, `$2` = program, empty when there is none. Acts once its input has ended.
-/// Processes that others started and noted in a file `*.pid` in the folder, as libvirt does
-/// (without a line end), count as registered.
+/// `$1` is the folder, `$2` the program or empty. Processes in any `*.pid` file in the folder also
+/// count as registered. libvirt writes such files, without a newline.
 const SCRIPT: &str = r#"
 trap '' HUP INT TERM
 while read -r line; do :; done
@@ -40,18 +38,12 @@ pub struct Reaper {
 
 impl Reaper {
     /// Takes over `folder`.
-    ///
-    /// # Errors
-    /// When the shell cannot be started.
     pub fn of_folder(folder: &Path) -> Result<Self> {
         Self::start(folder, Path::new(""))
     }
 
     /// Takes over `folder` and the processes of `program` (an absolute path) that will be
     /// registered.
-    ///
-    /// # Errors
-    /// When the shell cannot be started.
     pub fn of_daemons(folder: &Path, program: &Path) -> Result<Self> {
         Self::start(folder, program)
     }
@@ -76,10 +68,7 @@ impl Reaper {
         Ok(Self { folder: folder.to_owned(), shell })
     }
 
-    /// Adds processes to those that must not survive.
-    ///
-    /// # Errors
-    /// When the list cannot be written.
+    /// Registers processes to kill.
     pub fn register(&self, pids: impl IntoIterator<Item = u32>) -> Result<()> {
         use std::io::Write;
         let path = self.folder.join(PIDS);

@@ -1,9 +1,8 @@
-//! The guest's shell, over a serial line: whatever carries it, QEMU's own input and output or a
-//! socket that libvirt made.
+//! The guest's shell over a serial line, either on QEMU's stdio or on a libvirt socket.
 //!
-//! Each command is framed by a pair of tags that the echo of the typed line does not contain, so
-//! that output, exit code and end of a command are certain whatever the terminal does. Every wait
-//! has a limit; nothing here starts or ends a guest.
+//! Each command is framed by two tags that do not appear in the echo of the typed line. They
+//! delimit its output and exit code whatever the terminal does. Every wait has a timeout. This
+//! module does not start or stop guests.
 
 use crate::console::Console;
 use crate::deadline::wait_for;
@@ -13,17 +12,17 @@ use std::fmt;
 use std::io::Write;
 use std::time::Duration;
 
-/// For a command that does not say otherwise.
+/// Default timeout of a command.
 pub const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 /// Longest command line: the guest's line editor takes 1023 bytes, and the tags need some.
 const COMMAND_BYTES_MAX: usize = 900;
 
-/// What a command in the guest left.
+/// The result of a command in the guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Finished {
+pub struct ShellOutput {
     /// Its exit code.
     pub code: i32,
-    /// What it printed, both streams, lines ended by `\n`.
+    /// Its stdout and stderr combined, with `\n` line endings.
     pub output: String,
 }
 
@@ -50,14 +49,11 @@ impl Shell {
         Self { name: name.to_owned(), keyboard: Box::new(keyboard), console, commands: 0 }
     }
 
-    /// Waits for the shell, after a start or a reboot, and gives the guest's own uptime then.
-    ///
-    /// # Errors
-    /// When it does not come within `limit`.
+    /// Waits for the shell after a start or reboot, and returns the guest's uptime.
     pub fn wait_ready(&mut self, limit: Duration) -> Result<Duration> {
         self.expect(READY_MARKER, limit)?;
         let uptime = self.expect("\r\n", limit)?;
-        // The prompt: from now on a typed line is not lost.
+        // Wait for the prompt; earlier input could be lost.
         self.expect("/ # ", limit)?;
         let seconds: f64 = uptime
             .parse()
@@ -65,22 +61,16 @@ impl Shell {
         Ok(Duration::from_secs_f64(seconds))
     }
 
-    /// Waits until the console says `text`, takes it, and gives what came before it.
-    ///
-    /// # Errors
-    /// When the stream ends or `limit` passes first; the error has the end of the console.
+    /// Waits for `text` on the console; see [`Console::expect`].
     pub fn expect(&mut self, text: &str, limit: Duration) -> Result<String> {
         self.console.expect(text, limit)
     }
 
-    /// Runs a command that may take `limit`.
-    ///
-    /// # Errors
-    /// When it does not end in time. A non-zero exit code is no error here; see [`Shell::run_ok`].
-    pub fn run_within(&mut self, command: &str, limit: Duration) -> Result<Finished> {
+    /// Runs a command with a timeout. A non-zero exit code is not an error; see [`Shell::run_ok`].
+    pub fn run_within(&mut self, command: &str, limit: Duration) -> Result<ShellOutput> {
         self.commands += 1;
         let tag = format!("{:04}", self.commands);
-        // The typed line has a quote inside each tag, so its echo is no tag.
+        // Each typed tag has a quote inside, so its echo does not match.
         let line = format!("echo B'EGIN-{tag}'; eval {}; echo E'ND-{tag}' $?\n", quoted(command));
         ensure!(
             line.len() <= COMMAND_BYTES_MAX && !command.contains('\n'),
@@ -94,13 +84,11 @@ impl Shell {
             .with_context(|| format!("run {command:?}"))?;
         let code = self.expect("\r\n", limit)?;
         let code = code.parse().with_context(|| format!("exit code of {command:?} is {code:?}"))?;
-        Ok(Finished { code, output: output.replace('\r', "") })
+        Ok(ShellOutput { code, output: output.replace('\r', "") })
     }
 
-    /// Runs a command and gives its output without the last line end.
-    ///
-    /// # Errors
-    /// When it fails or does not end within [`COMMAND_LIMIT`].
+    /// Runs a command that must succeed within [`COMMAND_LIMIT`]. Returns its output without
+    /// trailing whitespace.
     pub fn run_ok(&mut self, command: &str) -> Result<String> {
         let done = self.run_within(command, COMMAND_LIMIT)?;
         ensure!(
@@ -113,20 +101,13 @@ impl Shell {
         Ok(done.output.trim_end().to_owned())
     }
 
-    /// Starts a command that goes on by itself; what it prints is lost.
-    ///
-    /// # Errors
-    /// When the guest does not answer.
+    /// Starts a command in the background and discards its output.
     pub fn spawn(&mut self, command: &str) -> Result<()> {
-        // In a shell of its own, so that the interactive one does not announce its end in the
-        // middle of other output.
+        // Use a subshell, so that no job notification appears in the middle of other output.
         self.run_ok(&format!("( ( {command} ) </dev/null >/dev/null 2>&1 & )")).map(drop)
     }
 
     /// Waits until a command succeeds.
-    ///
-    /// # Errors
-    /// When it does not within `limit`, or the guest does not answer.
     pub fn wait_until(&mut self, command: &str, limit: Duration) -> Result<()> {
         wait_for(&format!("{command:?} in guest {}", self.name.clone()), limit, || {
             Ok((self.run_within(command, COMMAND_LIMIT)?.code == 0).then_some(()))
@@ -134,9 +115,6 @@ impl Shell {
     }
 
     /// Writes a text file; for scripts too long for one line.
-    ///
-    /// # Errors
-    /// When the guest cannot write it.
     pub fn put_file(&mut self, path: &str, text: &str) -> Result<()> {
         self.run_ok(&format!(": >{path}"))?;
         for line in text.lines() {
@@ -146,9 +124,6 @@ impl Shell {
     }
 
     /// Types keys into the serial line.
-    ///
-    /// # Errors
-    /// When there is nobody at the other end any more.
     pub fn type_keys(&mut self, keys: &str) -> Result<()> {
         self.keyboard
             .write_all(keys.as_bytes())
@@ -156,10 +131,7 @@ impl Shell {
             .with_context(|| format!("type into {}", self.name))
     }
 
-    /// Kernel messages that tell of trouble with a disk or a file system; empty when all is well.
-    ///
-    /// # Errors
-    /// When the guest does not answer.
+    /// Kernel messages about disk or file system errors; empty if there are none.
     pub fn disk_errors(&mut self) -> Result<String> {
         let find = "dmesg | grep -iE 'I/O error|blk_update_request|EXT4-fs (error|warning)|hung|blocked for more' | head -n 20";
         let found = self.run_within(find, COMMAND_LIMIT)?;

@@ -1,32 +1,30 @@
-//! How long IO stands still when a chunkserver dies or hangs: one strike under a verified load, and
-//! the longest operation meanwhile.
+//! Measures how long IO stalls when a chunkserver dies or hangs under a verified load.
 //!
-//! Used by the stall test and by the benchmark. Invariant: when a strike is over the chunkserver
-//! serves again and the load goes on.
+//! Used by the stall test and the benchmark. Invariant: after each fault, the chunkserver serves
+//! again and the load makes progress.
 
 use crate::cluster::Cluster;
 use crate::load::{Load, Running};
 use anyhow::Result;
 use std::time::Duration;
 
-/// A chunkserver stays dead for so long.
+/// How long a killed chunkserver stays down.
 const DEAD_FOR: Duration = Duration::from_secs(5);
 
-/// What happens to a chunkserver.
+/// The fault to inject into a chunkserver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Strike {
     /// It is killed with SIGKILL, and started again later.
     Killed,
-    /// It keeps its connections and answers nothing for so long (SIGSTOP, SIGCONT).
+    /// It keeps its connections but does not respond for this long (SIGSTOP, SIGCONT).
     Stopped(Duration),
 }
 
-/// Strikes `victim` under the load; gives the longest operation from then until the load went on
-/// without it, or, of one that hung, until it had gone on with it as well.
+/// Injects the fault into `victim` and returns the longest operation until the load makes progress
+/// without it. For a stopped chunkserver, the measurement also covers its return.
 ///
 /// # Errors
-/// An operation failed or read something wrong, the load does not go on, or the chunkserver does
-/// not come back.
+/// An operation fails or reads wrong data, the load hangs, or the chunkserver does not come back.
 pub async fn longest(
     cluster: &mut Cluster,
     victim: &str,

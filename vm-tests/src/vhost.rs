@@ -13,12 +13,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// From the start to the socket.
+/// Timeout for the socket to become ready.
 const START_LIMIT: Duration = Duration::from_secs(30);
-/// From SIGTERM to the end.
+/// Timeout for the process to exit.
 const STOP_LIMIT: Duration = Duration::from_secs(30);
 
-/// How a back end says that its socket can be used.
+/// How a back end signals that its socket is ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Readiness {
     /// It prints a line with the word `ready`.
@@ -37,11 +37,8 @@ pub struct VhostBackend {
 }
 
 impl VhostBackend {
-    /// Starts `program` with what `configure` adds, and waits until it serves `socket`. `name`
+    /// Starts `program`, configured by `configure`, and waits until it serves `socket`. `name`
     /// names its log.
-    ///
-    /// # Errors
-    /// When it ends or is not ready in time; what it said is in the error.
     pub fn start(
         name: &str,
         program: &Path,
@@ -51,7 +48,7 @@ impl VhostBackend {
     ) -> Result<Self> {
         let mut command = tied(program);
         configure(&mut command);
-        // Both streams in one pipe, so that an error message is seen in its place.
+        // Use one pipe for both streams to keep their order.
         let (reader, writer) = std::io::pipe().context("make a pipe")?;
         let child = command
             .stdin(Stdio::null())
@@ -79,9 +76,6 @@ impl VhostBackend {
     }
 
     /// `qemu-storage-daemon` serving the raw file `file`.
-    ///
-    /// # Errors
-    /// When it does not start.
     pub fn storage_daemon(name: &str, file: &Path, socket: &Path) -> Result<Self> {
         let export = format!(
             "type=vhost-user-blk,id=export,node-name=disk,addr.type=unix,addr.path={},writable=on,num-queues={}",
@@ -104,7 +98,7 @@ impl VhostBackend {
         QemuDisk::VhostUser { socket: self.socket.clone() }
     }
 
-    /// What it said so far.
+    /// Its output so far.
     #[must_use]
     pub fn output(&self) -> &Console {
         &self.output
@@ -116,10 +110,7 @@ impl VhostBackend {
         self.child.id()
     }
 
-    /// Asks it to end (SIGTERM) and waits.
-    ///
-    /// # Errors
-    /// When it does not end in time or not with exit code 0.
+    /// Sends SIGTERM and waits for it to exit with code 0.
     pub fn stop(mut self) -> Result<()> {
         send(self.child.id(), Signal::TERM)?;
         let status = wait_exit(&mut self.child, &self.name, STOP_LIMIT)?;
@@ -127,10 +118,7 @@ impl VhostBackend {
         Ok(())
     }
 
-    /// Waits until it has ended by itself, with exit code 0: another one has taken over from it.
-    ///
-    /// # Errors
-    /// When it does not end in time or not with exit code 0.
+    /// Waits for it to exit with code 0 after a hand-over to a new daemon.
     pub fn handed_over(mut self) -> Result<()> {
         let status = wait_exit(&mut self.child, &self.name, STOP_LIMIT)?;
         ensure!(status.success(), "{} ended with {status}: {}", self.name, self.output.tail());

@@ -1,10 +1,8 @@
-//! A guest: its QEMU, its serial line, its monitor.
+//! A guest with its QEMU, serial line and monitor. Commands go to its shell (`shell.rs`).
 //!
-//! Commands go over the serial line to the shell that the guest's init gives (`shell.rs`).
-//!
-//! Life: `start` or `start_incoming` -> (`wait_ready` -> `run`* -> `reboot`)* -> `power_off` |
-//! `quit`. Dropping a guest at any point kills its QEMU; when it had not been ended in an orderly
-//! way, the end of its console is printed, because then a test is failing.
+//! Lifecycle: `start` or `start_incoming` -> (`wait_ready` -> `run`* -> `reboot`)* -> `power_off` |
+//! `quit`. Dropping a guest kills its QEMU. If the guest was not shut down, a test is failing, so
+//! the drop also prints the tail of the console.
 
 use crate::console::Console;
 use crate::places;
@@ -20,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-pub use crate::shell::{COMMAND_LIMIT, Finished};
+pub use crate::shell::{COMMAND_LIMIT, ShellOutput};
 
 /// From power-on to the shell. 3 to 4 s under TCG on a quiet machine; many times that on a loaded
 /// one.
@@ -38,15 +36,11 @@ pub struct Vm {
 }
 
 impl Vm {
-    /// Starts a guest with `disk` and waits for its shell. `name` must be unique among the tests:
-    /// it names the console's log.
+    /// Starts a guest with `disk` and waits up to [`BOOT_LIMIT`] for its shell. `name` names the
+    /// console log, so it must be unique among the tests.
     ///
-    /// Under translation (TCG) about one boot in fifty hangs in the guest's early kernel on a busy
-    /// machine, also from a plain file without any daemon of ours. Such a boot is tried once more,
-    /// and said so; under KVM never.
-    ///
-    /// # Errors
-    /// When QEMU does not start or the guest's shell does not come up within [`BOOT_LIMIT`].
+    /// Under TCG on a busy machine, about one boot in fifty hangs early in the guest's kernel, even
+    /// from a plain file without our daemon. So under TCG only, we print a warning and retry once.
     pub fn boot(name: &str, disk: &QemuDisk) -> Result<Self> {
         let mut vm = Self::start(name, disk)?;
         match (vm.wait_ready_within(BOOT_LIMIT / 2), &Qemu::find()?.accelerator) {
@@ -63,18 +57,12 @@ impl Vm {
     }
 
     /// Starts a guest with `disk` and returns at once.
-    ///
-    /// # Errors
-    /// When QEMU cannot be started.
     pub fn start(name: &str, disk: &QemuDisk) -> Result<Self> {
         Self::start_with(name, disk, &[])
     }
 
     /// Starts a QEMU that waits for a guest to be migrated to it (`migrate.rs`), and returns at
     /// once.
-    ///
-    /// # Errors
-    /// When QEMU cannot be started.
     pub fn start_incoming(name: &str, disk: &QemuDisk) -> Result<Self> {
         Self::start_with(name, disk, &["-incoming", "defer"])
     }
@@ -105,11 +93,8 @@ impl Vm {
         })
     }
 
-    /// Waits for the guest's shell, after a start or a reboot, and gives the guest's own uptime
-    /// then.
-    ///
-    /// # Errors
-    /// When it does not come within [`BOOT_LIMIT`].
+    /// Waits up to [`BOOT_LIMIT`] for the shell after a start or reboot. Returns the guest's
+    /// uptime.
     pub fn wait_ready(&mut self) -> Result<Duration> {
         self.wait_ready_within(BOOT_LIMIT)
     }
@@ -118,86 +103,56 @@ impl Vm {
         self.said(|shell| shell.wait_ready(limit))
     }
 
-    /// Waits until the console says `text`, takes it, and gives what came before it.
-    ///
-    /// # Errors
-    /// When QEMU ends or `limit` passes first; the error has the end of the console and what QEMU
-    /// said.
+    /// Waits for `text` on the console; see [`Console::expect`]. An error includes QEMU's stderr.
     pub fn expect(&mut self, text: &str, limit: Duration) -> Result<String> {
         self.said(|shell| shell.expect(text, limit))
     }
 
-    /// Runs a shell command in the guest.
-    ///
-    /// # Errors
-    /// When it does not end within [`COMMAND_LIMIT`]. A non-zero exit code is no error here; see
-    /// [`Vm::run_ok`].
-    pub fn run(&mut self, command: &str) -> Result<Finished> {
+    /// Runs a shell command in the guest, within [`COMMAND_LIMIT`]. A non-zero exit code is not an
+    /// error; see [`Vm::run_ok`].
+    pub fn run(&mut self, command: &str) -> Result<ShellOutput> {
         self.run_within(command, COMMAND_LIMIT)
     }
 
-    /// Runs a shell command in the guest that may take `limit`.
-    ///
-    /// # Errors
-    /// When it does not end in time.
-    pub fn run_within(&mut self, command: &str, limit: Duration) -> Result<Finished> {
+    /// Like [`Vm::run`], with a custom timeout.
+    pub fn run_within(&mut self, command: &str, limit: Duration) -> Result<ShellOutput> {
         self.said(|shell| shell.run_within(command, limit))
     }
 
-    /// Runs a shell command in the guest and gives its output without the last line end.
-    ///
-    /// # Errors
-    /// When it fails or does not end within [`COMMAND_LIMIT`].
+    /// Runs a shell command in the guest that must succeed within [`COMMAND_LIMIT`]. Returns its
+    /// output without trailing whitespace.
     pub fn run_ok(&mut self, command: &str) -> Result<String> {
         self.said(|shell| shell.run_ok(command))
     }
 
-    /// Starts a shell command in the guest that goes on by itself; what it prints is lost.
-    ///
-    /// # Errors
-    /// When the guest does not answer.
+    /// Starts a shell command in the background of the guest and discards its output.
     pub fn spawn(&mut self, command: &str) -> Result<()> {
         self.said(|shell| shell.spawn(command))
     }
 
     /// Waits until a shell command in the guest succeeds.
-    ///
-    /// # Errors
-    /// When it does not within `limit`, or the guest does not answer.
     pub fn wait_until(&mut self, command: &str, limit: Duration) -> Result<()> {
         self.said(|shell| shell.wait_until(command, limit))
     }
 
     /// Writes a text file in the guest; for scripts too long for one line.
-    ///
-    /// # Errors
-    /// When the guest cannot write it.
     pub fn put_file(&mut self, path: &str, text: &str) -> Result<()> {
         self.said(|shell| shell.put_file(path, text))
     }
 
     /// Types keys into the serial line.
-    ///
-    /// # Errors
-    /// When QEMU is gone.
     pub fn type_keys(&mut self, keys: &str) -> Result<()> {
         self.said(|shell| shell.type_keys(keys))
     }
 
     /// Reboots the guest at once, as by a reset button: nothing is synced, and the BIOS boots from
     /// the disk again.
-    ///
-    /// # Errors
-    /// When the guest does not start again.
     pub fn reboot(&mut self) -> Result<Duration> {
         self.type_keys("reboot -f\n")?;
         self.wait_ready()
     }
 
     /// Syncs, unmounts and powers the guest off, and waits until QEMU has ended.
-    ///
-    /// # Errors
-    /// When something of it fails.
     pub fn power_off(mut self) -> Result<()> {
         self.run_ok("sync; cd /; umount /mnt")?;
         self.type_keys("poweroff -f\n")?;
@@ -207,10 +162,7 @@ impl Vm {
         Ok(())
     }
 
-    /// Ends QEMU through its monitor, without a word to the guest: for the guest a power cut.
-    ///
-    /// # Errors
-    /// When QEMU does not end.
+    /// Quits QEMU through its monitor. To the guest, this is a power cut.
     pub fn quit(mut self) -> Result<()> {
         self.qmp()?.execute("quit", &json!({}))?;
         wait_exit(&mut self.child, &format!("QEMU of {}", self.name), COMMAND_LIMIT)?;
@@ -225,9 +177,6 @@ impl Vm {
     }
 
     /// A new connection to QEMU's monitor.
-    ///
-    /// # Errors
-    /// When QEMU is gone.
     pub fn qmp(&mut self) -> Result<Qmp> {
         if let Some(status) = self.child.try_wait().context("look at QEMU")? {
             bail!("QEMU of {} has ended with {status}", self.name);
@@ -235,11 +184,7 @@ impl Vm {
         Qmp::connect(&Self::qmp_path(&self.scratch))
     }
 
-    /// Kernel messages that tell of trouble with the disk or the file system; empty when all is
-    /// well.
-    ///
-    /// # Errors
-    /// When the guest does not answer.
+    /// Kernel messages about disk or file system errors; empty if there are none.
     pub fn disk_errors(&mut self) -> Result<String> {
         self.said(Shell::disk_errors)
     }
@@ -262,7 +207,7 @@ impl Vm {
         &self.log
     }
 
-    /// Adds what QEMU itself said to an error.
+    /// Runs `act` and adds QEMU's stderr to any error.
     fn said<T>(&mut self, act: impl FnOnce(&mut Shell) -> Result<T>) -> Result<T> {
         let errors = Self::error_path(&self.scratch);
         act(&mut self.shell).with_context(|| {

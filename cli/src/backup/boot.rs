@@ -1,9 +1,8 @@
-//! Boots a volume in QEMU and waits for a text on its serial console: whether a restored disk is
-//! one that a machine starts from.
+//! Checks that a restored disk boots: starts QEMU and waits for a text on the serial console.
 //!
-//! The disk is served over NBD on a socket of this process: that needs no shared memory.
-//! Invariants: QEMU ends before this returns, and with this process if that is killed; the guest
-//! has no network. Deliberately absent: keys for the guest.
+//! This process serves the disk over NBD, which needs no shared memory. Invariants: QEMU exits
+//! before the check returns, or when this process is killed; the guest has no network. Sending
+//! keystrokes to the guest is deliberately not supported.
 
 use crate::error::{CliError, ErrorKind};
 use crate::output::elapsed_ms;
@@ -21,42 +20,42 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 use tokio::sync::oneshot;
 
-/// What is kept of the console, for an error.
+/// How much console output is kept for the error message.
 const TAIL_BYTES: usize = 4096;
 /// Name of the export.
 const EXPORT: &str = "drill";
 
-/// Options of a boot.
+/// Options for the boot check.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Boot")]
 pub(super) struct BootArgs {
     /// Boot the volume in QEMU, without a network, and wait for a text on its serial console
     #[arg(long)]
     pub boot: bool,
-    /// The text
+    /// The text to wait for
     #[arg(long, value_name = "TEXT", default_value = "login:", requires = "boot", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     expect: String,
-    /// It must come within this time, in seconds
+    /// How long to wait for the text, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 300, requires = "boot")]
     boot_timeout: u64,
-    /// Memory of the guest, MiB
+    /// Guest memory in MiB
     #[arg(long, value_name = "MIB", default_value_t = 1024, requires = "boot")]
     memory: u32,
     /// The QEMU to use: a path, or a name on PATH
     #[arg(long, value_name = "PROGRAM", default_value = "qemu-system-x86_64", requires = "boot")]
     qemu: PathBuf,
-    /// Firmware, for disks that do not boot by BIOS: /usr/share/ovmf/OVMF.fd
+    /// Firmware for disks that do not boot with BIOS, e.g. /usr/share/ovmf/OVMF.fd
     #[arg(long, value_name = "FILE", requires = "boot")]
     firmware: Option<PathBuf>,
-    /// How QEMU runs the guest's code: kvm or tcg; by default kvm if the host has it
+    /// QEMU accelerator: kvm or tcg; defaults to kvm if available
     #[arg(long, value_name = "NAME", requires = "boot")]
     accel: Option<String>,
 }
 
-/// A folder for the socket and what QEMU says, removed with its owner.
-struct Scratch(PathBuf);
+/// A temporary folder for the socket and QEMU's stderr. Removed on drop.
+struct ScratchFolder(PathBuf);
 
-impl Scratch {
+impl ScratchFolder {
     fn make() -> Result<Self, CliError> {
         let path = std::env::temp_dir().join(format!("ogee-drill-{:016x}", rng::nonzero_u64()));
         std::fs::DirBuilder::new()
@@ -67,18 +66,15 @@ impl Scratch {
     }
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchFolder {
     fn drop(&mut self) {
-        // What is left in the folder for temporary files is removed by the system.
+        // On failure, the system's cleanup of temporary files removes it.
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
 impl BootArgs {
-    /// Makes sure that there is a QEMU, before anything is done.
-    ///
-    /// # Errors
-    /// There is none, or it does not run.
+    /// Checks that QEMU is installed and runs. Called before the drill changes anything.
     pub(super) async fn check(&self) -> Result<(), CliError> {
         let name = self.qemu.display();
         match Command::new(&self.qemu).arg("--version").stdin(Stdio::null()).output().await {
@@ -97,17 +93,14 @@ impl BootArgs {
         }
     }
 
-    /// The text that is waited for.
+    /// The text to wait for.
     pub(super) fn expected(&self) -> &str {
         &self.expect
     }
 
-    /// Boots; the milliseconds until the text came.
-    ///
-    /// # Errors
-    /// It does not come in time, QEMU ends before, or the disk cannot be served.
+    /// Boots the volume and returns the milliseconds until the expected text appeared.
     pub(super) async fn run(&self, volume: &Volume) -> Result<f64, CliError> {
-        let scratch = Scratch::make()?;
+        let scratch = ScratchFolder::make()?;
         let socket = scratch.0.join("disk");
         let failed = |e| CliError::caused(ErrorKind::Failure, "serve the disk to QEMU", e);
         let export = Export {
@@ -120,7 +113,7 @@ impl BootArgs {
         let server = NbdServer::bind(vec![export], config).map_err(failed)?;
         let (stop, stopped) = oneshot::channel::<()>();
         let serving = server.run(async {
-            // An error: nobody waits for the server any more.
+            // Dropping the sender stops the server.
             let _ = stopped.await;
         });
         let mut serving = Box::pin(serving);
@@ -144,14 +137,13 @@ impl BootArgs {
         let failed =
             |e| CliError::caused(ErrorKind::Failure, "start QEMU through setpriv (util-linux)", e);
         let start = clock::now();
-        // The kernel kills it when the thread that starts it ends: also after kill -9 nothing is
-        // left.
+        // The kernel kills QEMU when the spawning thread exits, even after kill -9.
         let mut command = Command::new("setpriv");
         command
             .args(["--pdeathsig", "KILL", "--"])
             .arg(&self.qemu)
             .args(self.arguments(socket, sector_bytes));
-        // Ctrl-C is for this process, which ends QEMU.
+        // A separate process group keeps Ctrl-C away from QEMU; this process stops it.
         command
             .process_group(0)
             .kill_on_drop(true)
@@ -163,11 +155,11 @@ impl BootArgs {
             .stdout
             .take()
             .ok_or_else(|| CliError::new(ErrorKind::Failure, "QEMU has no console"))?;
-        let mut heard = Heard::new(&self.expect);
+        let mut heard = ConsoleMatcher::new(&self.expect);
         let limit = Duration::from_secs(self.boot_timeout);
         let ended = tokio::time::timeout(limit, listen(screen, &mut heard)).await;
         let took = elapsed_ms(start);
-        // It fails only for a process that has ended.
+        // This fails only if QEMU has already exited.
         let _ = child.kill().await;
         let expected = &self.expect;
         let why = match ended {
@@ -190,7 +182,7 @@ impl BootArgs {
     fn arguments(&self, socket: &Path, sector_bytes: u32) -> Vec<OsString> {
         let mut words: Vec<OsString> = vec![];
         let mut add = |list: &[&str]| words.extend(list.iter().map(OsString::from));
-        // graphics=off lets the firmware and the boot loader speak on the serial line.
+        // graphics=off sends firmware and boot loader output to the serial line.
         add(&[
             "-nodefaults",
             "-display",
@@ -208,7 +200,7 @@ impl BootArgs {
             None => add(&["-accel", "kvm", "-accel", "tcg"]),
         }
         add(&["-smp", "2", "-m", &self.memory.to_string()]);
-        // A comma within an option is written twice.
+        // QEMU escapes a comma in an option by doubling it.
         let path = socket.to_string_lossy().replace(',', ",,");
         add(&[
             "-blockdev",
@@ -223,8 +215,11 @@ impl BootArgs {
     }
 }
 
-/// Listens until the text was heard; `false` if the console ended before.
-async fn listen(mut screen: impl AsyncRead + Unpin, heard: &mut Heard) -> std::io::Result<bool> {
+/// Reads until the expected text appears. Returns `false` if the console closes first.
+async fn listen(
+    mut screen: impl AsyncRead + Unpin,
+    heard: &mut ConsoleMatcher,
+) -> std::io::Result<bool> {
     let mut buffer = [0; TAIL_BYTES];
     loop {
         match screen.read(&mut buffer).await? {
@@ -235,18 +230,18 @@ async fn listen(mut screen: impl AsyncRead + Unpin, heard: &mut Heard) -> std::i
     }
 }
 
-/// The end of a console, searched for a text. Bounded.
-struct Heard {
+/// Searches console output for a text, keeping only a bounded tail.
+struct ConsoleMatcher {
     wanted: Vec<u8>,
     tail: Vec<u8>,
 }
 
-impl Heard {
+impl ConsoleMatcher {
     fn new(wanted: &str) -> Self {
         Self { wanted: wanted.into(), tail: vec![] }
     }
 
-    /// Adds what came; whether the text is in it, begun earlier or not.
+    /// Appends output and returns whether the text appeared, possibly split across reads.
     fn hears(&mut self, more: &[u8]) -> bool {
         self.tail.extend_from_slice(more);
         let found = self.tail.windows(self.wanted.len()).any(|window| window == self.wanted);
@@ -260,7 +255,7 @@ impl Heard {
     }
 }
 
-/// The last line that says anything, without what moves a cursor.
+/// The last non-empty line, without control characters.
 fn last_line(text: &str) -> String {
     let plain =
         |line: &str| line.chars().filter(|c| !c.is_control()).collect::<String>().trim().to_owned();
@@ -273,12 +268,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_text_is_heard_also_when_it_comes_in_pieces() {
-        let mut heard = Heard::new("login:");
+        let mut heard = ConsoleMatcher::new("login:");
         assert!(!heard.hears(&[b'x'; 10_000]) && !heard.hears(b"\nvm lo"));
         assert!(heard.tail.len() <= TAIL_BYTES);
         assert!(heard.hears(b"gin: "));
         assert_eq!(last_line(&heard.text()), "vm login:");
-        let mut heard = Heard::new("login:");
+        let mut heard = ConsoleMatcher::new("login:");
         assert!(
             !listen(&b"Booting from Hard Disk...\r\n\x07\r\n"[..], &mut heard).await.expect("read")
         );

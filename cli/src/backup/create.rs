@@ -1,8 +1,8 @@
 //! `ogee backup create`.
 //!
-//! A volume without a snapshot gets one for the time of the copy: what is copied must not change.
-//! Several such volumes get theirs as one cut. After `kill -9` those snapshots stay (their name
-//! starts with `backup-`) until somebody deletes them.
+//! The source must not change during the copy, so a volume named without a snapshot gets a
+//! temporary one. Several such volumes are snapshotted as one cut. After `kill -9` these snapshots
+//! (named `backup-*`) remain until the user deletes them.
 
 use super::place::{RepoArgs, transfer_failed};
 use crate::connect::Context;
@@ -25,25 +25,24 @@ use serde::Serialize;
 /// Arguments of `backup create`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct CreateArgs {
-    /// A snapshot, or a volume as it is now; several volumes as they are at one moment
+    /// A snapshot, or a volume's current state; several volumes are captured at the same instant
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse, required = true)]
     sources: Vec<VolumeRef>,
-    /// Bytes a second sent to the repository, at most: 50MiB
+    /// Maximum bytes per second sent to the repository, e.g. 50MiB
     #[arg(long, value_parser = parse_bytes, value_name = "BYTES")]
     throttle: Option<u64>,
-    /// Read everything that holds data, also what did not change since the last backup
+    /// Read all data, even if unchanged since the last backup
     #[arg(long)]
     full: bool,
-    /// Leave it to snapclone as a task: --repo is the repository's name in its configuration
+    /// Run in the background as a snapclone task; --repo names a repository in its configuration
     #[arg(long)]
     detach: bool,
     #[command(flatten)]
     repo: RepoArgs,
 }
 
-/// What `backup create` reports.
 #[derive(Debug, Serialize)]
-struct Created {
+struct CreatedBackup {
     backup: String,
     volume: String,
     snapshot: String,
@@ -59,10 +58,7 @@ struct Created {
     seconds: f64,
 }
 
-/// Carries out `backup create`.
-///
-/// # Errors
-/// A volume cannot be read or the repository not written; then there is no backup of it.
+/// Runs `backup create`. A failed copy leaves no backup of that volume.
 pub(crate) async fn run(context: &Context, args: CreateArgs) -> Result<(), CliError> {
     let doing = format!("back up {}", joined(&args.sources));
     create(context, args).await.map_err(|e| e.within(doing))
@@ -95,14 +91,14 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), CliError> {
     }
     let reports = done?;
     match &reports[..] {
-        [report] => context.out.result(report, Created::text),
-        several => context
-            .out
-            .result(&several, |list| list.iter().map(Created::text).collect::<Vec<_>>().join("\n")),
+        [report] => context.out.result(report, CreatedBackup::text),
+        several => context.out.result(&several, |list| {
+            list.iter().map(CreatedBackup::text).collect::<Vec<_>>().join("\n")
+        }),
     }
 }
 
-impl Created {
+impl CreatedBackup {
     fn new(
         ExportReport { index, new_blocks, read_bytes, kept_bytes }: ExportReport,
         seconds: f64,
@@ -135,7 +131,7 @@ impl Created {
     }
 }
 
-/// Leaves the backup to snapclone; what does not exist is refused here.
+/// Checks that the sources exist, then submits the backup as a snapclone task.
 async fn leave(context: &Context, cluster: &Cluster, args: CreateArgs) -> Result<(), CliError> {
     let repository = args.repo.name()?;
     for source in &args.sources {
@@ -173,8 +169,8 @@ async fn leave(context: &Context, cluster: &Cluster, args: CreateArgs) -> Result
     task::leave(context, &work, repository).await
 }
 
-/// The snapshots to copy, and those of them that were taken for this: as one cut, if they are
-/// several.
+/// Snapshots, as one cut, all sources that name no snapshot. Returns all snapshots to copy, and the
+/// temporary ones among them.
 async fn snapshots_of(
     cluster: &Cluster,
     sources: &[VolumeRef],
@@ -205,21 +201,20 @@ async fn snapshots_of(
     Ok((all.collect(), taken))
 }
 
-/// Copies one after the other.
 async fn copy_all(
     context: &Context,
     cluster: &Cluster,
     repo: &Repository,
     names: &[VolumeRef],
     how: (&CreateArgs, &Throttle),
-) -> Result<Vec<Created>, CliError> {
+) -> Result<Vec<CreatedBackup>, CliError> {
     let mut reports = vec![];
     for name in names {
         let start = clock::now();
         let report = copy(context, cluster, repo, name, how)
             .await
             .map_err(|e| if names.len() > 1 { e.within(name.to_string()) } else { e })?;
-        reports.push(Created::new(report, elapsed_ms(start) / 1000.0));
+        reports.push(CreatedBackup::new(report, elapsed_ms(start) / 1000.0));
     }
     Ok(reports)
 }

@@ -1,17 +1,16 @@
-//! `ogee backup drill`: restores a backup lazily into a volume of its own, checks it as a guest
-//! would read it, boots it if wished, and removes it again.
+//! `ogee backup drill`: lazily restores a backup into a temporary volume, verifies it by reading it
+//! like a guest, optionally boots it, and removes it.
 //!
-//! Invariants: the volume is removed whatever happens, but for `kill -9`, and then its name says
-//! what it was (`drill-...`); what is read goes through the cluster, and every block of it is held
-//! against the backup's Merkle root. The report says what was done and when; of a drill that failed
-//! it is in the file only.
+//! Invariants: only `kill -9` skips the removal, and the name (`drill-...`) identifies a leftover
+//! volume. All reads go through the cluster, and every block read is checked against the backup's
+//! Merkle root. The report of a failed drill goes only to the `--report` file.
 
 use super::boot::BootArgs;
 use super::place::{RepoArgs, repo_failed, transfer_failed};
 use crate::connect::Context;
 use crate::dev;
 use crate::error::{CliError, ErrorKind};
-use crate::half_made::{Wish, create_on};
+use crate::half_made::{VolumeSpec, create_on};
 use crate::names;
 use crate::open::{close_volume, open_volume};
 use crate::output::{Progress, date, elapsed_ms};
@@ -29,25 +28,25 @@ use ogee_snapclone::{Index, Repositories, Repository, compare, parent_of};
 use serde::Serialize;
 use std::path::PathBuf;
 
-/// By what name the cluster knows a repository that was named by its place: nobody else reads the
-/// volume.
+/// The name registered in the cluster for a repository given by URL. Any name works, because no
+/// other client reads the volume.
 const UNNAMED: &str = "drill";
 
 /// Arguments of `backup drill`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DrillArgs {
-    /// The first digits of its identity, or VOLUME or VOLUME@SNAPSHOT for the newest of that name
+    /// A prefix of the backup id, or VOLUME or VOLUME@SNAPSHOT for its newest backup
     backup: String,
     /// Check every Nth block only
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..), value_name = "N")]
     sample: u64,
-    /// Write the report there as JSON, also when the drill fails
+    /// Write the report to this file as JSON, even if the drill fails
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
-    /// The pool of chunkservers that holds the volume meanwhile
+    /// The pool of chunkservers for the temporary volume
     #[arg(long, value_parser = names::plain, default_value = "default")]
     pool: String,
-    /// Bytes of a logical sector, 512 or 4096: as the volume had it that was backed up
+    /// Logical sector size, 512 or 4096; use that of the original volume
     #[arg(long, value_name = "BYTES", value_parser = sector_size, default_value_t = SECTOR_BYTES)]
     sector_size: u32,
     #[command(flatten)]
@@ -57,12 +56,10 @@ pub(crate) struct DrillArgs {
     repo: RepoArgs,
 }
 
-/// What a drill came to.
 #[derive(Debug, Serialize)]
-struct Report {
+struct DrillReport {
     /// `passed` or `failed`.
     result: &'static str,
-    /// Why it failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
     began_unix_ms: u64,
@@ -75,17 +72,17 @@ struct Report {
     root: String,
     size_bytes: u64,
     data_bytes: u64,
-    /// Until the volume was there.
+    /// Time until the volume was usable.
     restore_ms: f64,
-    /// Data that was read through the cluster and is what was backed up.
+    /// Bytes read through the cluster that match the backup.
     checked_bytes: u64,
     check_seconds: f64,
-    /// Until the guest said what was expected; absent: it was not booted.
+    /// Time until the guest printed the expected text; `None` if it was not booted.
     #[serde(skip_serializing_if = "Option::is_none")]
     boot_seconds: Option<f64>,
 }
 
-impl Report {
+impl DrillReport {
     fn begin(index: &Index, repository: &str) -> Self {
         Self {
             result: "failed",
@@ -131,11 +128,6 @@ impl Report {
     }
 }
 
-/// Carries out `backup drill`.
-///
-/// # Errors
-/// The backup cannot be restored, is not what was backed up, or does not boot; or the volume cannot
-/// be removed.
 pub(crate) async fn run(context: &Context, args: DrillArgs) -> Result<(), CliError> {
     let doing = format!("drill of {}", args.backup);
     drill(context, args).await.map_err(|e| e.within(doing))
@@ -149,14 +141,14 @@ async fn drill(context: &Context, args: DrillArgs) -> Result<(), CliError> {
     let (name, repositories, repo) = repository(context, &args.repo).await?;
     let index = repo.find(&args.backup).await.map_err(repo_failed)?;
     let cluster = context.copying_cluster_with(repositories)?;
-    let (start, mut report) = (clock::now(), Report::begin(&index, args.repo.shown()));
+    let (start, mut report) = (clock::now(), DrillReport::begin(&index, args.repo.shown()));
     let path = VolumePath::parse(&format!("drill-{:016x}", rng::nonzero_u64()))
         .map_err(|e| CliError::caused(ErrorKind::Failure, "name the volume", e))?;
     let tried = tokio::select! {
         tried = Box::pin(try_out(context, &cluster, (&path, &name), (&repo, &index), (&args, &mut report))) => tried,
         () = signals.wait() => Err(CliError::new(ErrorKind::Failure, "interrupted")),
     };
-    // Also when it was interrupted while the volume was being made.
+    // Always remove: an interrupted create may have succeeded.
     let removed = tokio::select! {
         removed = remove(&cluster, &path) => removed,
         () = signals.wait() => Err(CliError::new(ErrorKind::Failure, format!("second signal: the volume may be left; delete it: ogee volume rm {path} --force"))),
@@ -174,7 +166,7 @@ async fn drill(context: &Context, args: DrillArgs) -> Result<(), CliError> {
         let json = serde_json::to_string_pretty(&report)
             .map_err(|e| CliError::caused(ErrorKind::Failure, "write the report as JSON", e))?;
         let written = dev::replace(file, &format!("{json}\n"));
-        // Why the drill failed is worth more.
+        // The drill's own error takes precedence.
         if done.is_ok() {
             written?;
         }
@@ -183,7 +175,8 @@ async fn drill(context: &Context, args: DrillArgs) -> Result<(), CliError> {
     context.out.result(&report, |r| r.text(args.boot.expected()))
 }
 
-/// The repository, by what name the cluster is to know it, and all that the volume's reader needs.
+/// Returns the name to register in the cluster, the client's repository list, and the open
+/// repository.
 async fn repository(
     context: &Context,
     args: &RepoArgs,
@@ -222,10 +215,10 @@ async fn try_out(
     cluster: &Cluster,
     (path, repository): (&VolumePath, &str),
     (repo, index): (&Repository, &Index),
-    (args, report): (&DrillArgs, &mut Report),
+    (args, report): (&DrillArgs, &mut DrillReport),
 ) -> Result<(), CliError> {
     let start = clock::now();
-    let wish = Wish {
+    let wish = VolumeSpec {
         path,
         suffix: "",
         size_bytes: index.size_bytes.next_multiple_of(u64::from(PAGE_BYTES)).max(VOLUME_BYTES_MIN),
@@ -235,8 +228,8 @@ async fn try_out(
         limits: None,
     };
     create_on(cluster, &wish, parent_of(index, repository).map_err(repo_failed)?).await?;
-    // The removal of a backup asks what stands on it; one that asked before the volume was there
-    // has left a record or a mark.
+    // A concurrent `backup rm` may have checked for dependent volumes before ours existed. If so,
+    // it left a record or a mark in the repository.
     repo.refuse_removed(index.backup_id()).await.map_err(repo_failed)?;
     let name = VolumeRef { path: path.clone(), snapshot: None };
     let volume = open_volume(cluster, &name, OpenMode::ReadWrite { steal: false }).await?;
@@ -253,7 +246,7 @@ async fn check(
     context: &Context,
     volume: &Volume,
     (repo, index): (&Repository, &Index),
-    (sample, report): (u64, &mut Report),
+    (sample, report): (u64, &mut DrillReport),
 ) -> Result<(), CliError> {
     let start = clock::now();
     let progress = Progress::new("check", index.size_bytes, context.out.is_json());
@@ -272,7 +265,7 @@ async fn check(
     }
 }
 
-/// Deletes the volume, if it is there, whoever of us has it attached still.
+/// Deletes the volume if it exists, even if it is still attached.
 async fn remove(cluster: &Cluster, path: &VolumePath) -> Result<(), CliError> {
     let gone = cluster
         .mds()

@@ -1,7 +1,7 @@
-//! `ogee backup init`: makes a repository.
+//! `ogee backup init`: creates a repository.
 //!
-//! Invariant: no other command, service or API does. If one did, a backup to a disk that is not
-//! mounted would go to a new repository below the mount point, and end well.
+//! Invariant: no other command, service or API creates one. Otherwise a backup to an unmounted disk
+//! would create a repository under the mount point and report success.
 
 use super::place::{RepoArgs, repo_failed};
 use crate::connect::Context;
@@ -13,17 +13,14 @@ use ogee_snapclone::service::{InitTask, Work};
 /// Arguments of `backup init`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct InitArgs {
-    /// Leave it to snapclone as a task: --repo is the repository's name in its configuration
+    /// Run in the background as a snapclone task; --repo names a repository in its configuration
     #[arg(long)]
     detach: bool,
     #[command(flatten)]
     repo: RepoArgs,
 }
 
-/// Carries out `backup init`.
-///
-/// # Errors
-/// There is a repository already, or the storage is not fit for one.
+/// Runs `backup init`. Fails if a repository already exists or the storage is unsuitable.
 pub(crate) async fn run(context: &Context, args: &InitArgs) -> Result<(), CliError> {
     if args.detach {
         return task::leave(context, &Work::Init(InitTask {}), args.repo.name()?).await;

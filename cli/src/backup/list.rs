@@ -15,7 +15,7 @@ use ogee_snapclone::{BackupId, Index, collect, standing_on};
 use serde::Serialize;
 use std::time::Duration;
 
-/// A run that said nothing for an hour is dead; it says every half minute that it lives.
+/// A run sends a heartbeat every 30 s. After an hour without one it counts as dead.
 const ABANDON_AFTER_SECONDS: u64 = 3600;
 
 /// Arguments of `backup ls`.
@@ -28,7 +28,7 @@ pub(crate) struct LsArgs {
 /// Arguments that name one backup.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct OneArgs {
-    /// The first digits of its identity, or VOLUME or VOLUME@SNAPSHOT for the newest of that name
+    /// A prefix of the backup id, or VOLUME or VOLUME@SNAPSHOT for its newest backup
     backup: String,
     #[command(flatten)]
     repo: RepoArgs,
@@ -39,11 +39,11 @@ pub(crate) struct OneArgs {
 pub(crate) struct RmArgs {
     #[command(flatten)]
     one: OneArgs,
-    /// Leave it to snapclone as a task: --repo is the repository's name in its configuration
+    /// Run in the background as a snapclone task; --repo names a repository in its configuration
     #[arg(long)]
     detach: bool,
-    /// Do not ask the cluster whether a volume stands on the backup: such a volume loses what is
-    /// not filled yet
+    /// Skip the check for lazily restored volumes that depend on the backup; they lose all data
+    /// that is not hydrated yet
     #[arg(long, conflicts_with = "detach")]
     force: bool,
 }
@@ -53,7 +53,7 @@ pub(crate) struct RmArgs {
 pub(crate) struct VerifyArgs {
     #[command(flatten)]
     one: OneArgs,
-    /// Leave it to snapclone as a task: --repo is the repository's name in its configuration
+    /// Run in the background as a snapclone task; --repo names a repository in its configuration
     #[arg(long)]
     detach: bool,
     /// Check every Nth block only
@@ -64,18 +64,18 @@ pub(crate) struct VerifyArgs {
 /// Arguments of `backup gc`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct GcArgs {
-    /// Give up backups that did not say for so long that they run; one that does run after all then
-    /// fails, and harms nothing
+    /// Abandon unfinished backups without a heartbeat for this long; one that is still running then
+    /// fails safely
     #[arg(long, default_value_t = ABANDON_AFTER_SECONDS, value_name = "SECONDS")]
     abandon_after: u64,
-    /// Leave it to snapclone as a task: --repo is the repository's name in its configuration
+    /// Run in the background as a snapclone task; --repo names a repository in its configuration
     #[arg(long)]
     detach: bool,
     #[command(flatten)]
     repo: RepoArgs,
 }
 
-/// A backup as programs see it.
+/// JSON output for a backup.
 #[derive(Debug, Serialize)]
 struct BackupView {
     backup: String,
@@ -115,7 +115,7 @@ impl From<Index> for BackupView {
     }
 }
 
-/// Carries out `backup ls`. A damaged index is a warning: the others are listed.
+/// Runs `backup ls`. Warns about damaged indexes and lists the rest.
 pub(crate) async fn ls(context: &Context, args: &LsArgs) -> Result<(), CliError> {
     let repo = args.repo.open().await?;
     let mut backups = Vec::new();
@@ -146,7 +146,6 @@ pub(crate) async fn ls(context: &Context, args: &LsArgs) -> Result<(), CliError>
     })
 }
 
-/// Carries out `backup show`.
 pub(crate) async fn show(context: &Context, args: &OneArgs) -> Result<(), CliError> {
     let repo = args.repo.open().await?;
     let view = BackupView::from(repo.find(&args.backup).await.map_err(repo_failed)?);
@@ -161,7 +160,6 @@ pub(crate) async fn show(context: &Context, args: &OneArgs) -> Result<(), CliErr
     })
 }
 
-/// Carries out `backup verify`.
 pub(crate) async fn verify(context: &Context, args: &VerifyArgs) -> Result<(), CliError> {
     if args.detach {
         let work =
@@ -197,9 +195,9 @@ pub(crate) async fn verify(context: &Context, args: &VerifyArgs) -> Result<(), C
         .result(&result, |_| format!("backup {} {whole}: {} read", index.id, ByteLen(report.bytes)))
 }
 
-/// Carries out `backup rm`. A damaged backup is removed by its whole identity. The cluster that is
-/// named is asked whether a volume stands on the backup; without one the backup is removed with a
-/// warning, as from a host of a repository only.
+/// Runs `backup rm`. A damaged backup must be named by its full id. Asks the cluster whether a
+/// volume depends on the backup. If no cluster is configured, as on a host that only holds the
+/// repository, removes the backup with a warning.
 pub(crate) async fn rm(context: &Context, args: &RmArgs) -> Result<(), CliError> {
     let RmArgs { one: args, detach, force } = args;
     if *detach {
@@ -212,7 +210,7 @@ pub(crate) async fn rm(context: &Context, args: &RmArgs) -> Result<(), CliError>
         Ok(id) if is_whole_id => BackupId(id),
         _ => repo.find(&args.backup).await.map_err(repo_failed)?.backup_id(),
     };
-    // Before anything is begun: a connection that cannot be set up.
+    // Set up the connection first, so that bad settings fail before the removal starts.
     let cluster = if *force || !context.names_cluster() { None } else { Some(context.mds()?) };
     let removal = repo.begin_removal(id).await.map_err(repo_failed)?;
     let refused = match &cluster {
@@ -241,7 +239,7 @@ pub(crate) async fn rm(context: &Context, args: &RmArgs) -> Result<(), CliError>
     context.out.result(&serde_json::json!({"removed": id.to_string()}), |_| format!("removed {id}"))
 }
 
-/// Why a cluster does not want a backup to be removed.
+/// Returns an error if a volume depends on the backup, or if the MDS cannot be asked.
 async fn refusal(mds: &MdsClient, id: BackupId) -> Option<CliError> {
     match standing_on(mds, id).await {
         Ok(None) => None,
@@ -259,7 +257,6 @@ async fn refusal(mds: &MdsClient, id: BackupId) -> Option<CliError> {
     }
 }
 
-/// Carries out `backup gc`.
 pub(crate) async fn gc(context: &Context, args: &GcArgs) -> Result<(), CliError> {
     if args.detach {
         let work = Work::Gc(GcTask { abandon_after_seconds: args.abandon_after });

@@ -1,8 +1,8 @@
-//! `ogee backup` and `ogee restore`: volumes to a repository and back.
+//! `ogee backup` and `ogee restore`: copy volumes to and from a repository.
 //!
 //! | file | what |
 //! | --- | --- |
-//! | `place.rs` | `--repo` and what belongs to it; how failures of a repository are told |
+//! | `place.rs` | `--repo` and related options; conversion of repository errors |
 //! | `init.rs` | `backup init` |
 //! | `create.rs` | `backup create` |
 //! | `list.rs` | `backup ls`, `show`, `verify`, `rm`, `gc` |
@@ -30,13 +30,13 @@ use clap::Subcommand;
 /// The commands of `ogee backup`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Make a repository, which backups need; once
+    /// Create a repository; needed once before the first backup
     #[command(after_help = "Examples:\n  ogee backup init --repo file:///srv/backup\n  \
         ogee backup init --repo s3://backup/a --endpoint http://10.0.0.9:9000 --key-file k\n  \
         ogee backup init --repo main --detach       # one of snapclone's configuration\n\n\
         No other command makes one: a backup to a disk that is not mounted fails.")]
     Init(init::InitArgs),
-    /// Back a snapshot up, or a volume as it is now; only what the repository does not have is sent
+    /// Back up a snapshot or a volume's current state; sends only data the repository lacks
     #[command(
         after_help = "Examples:\n  ogee backup create vm1@nightly --repo file:///srv/backup\n  \
         ogee backup create db/data db/log --repo file:///srv/backup\n  \
@@ -54,8 +54,8 @@ pub(crate) enum BackupCommand {
     /// Read a backup as a restore would and check every byte of it
     #[command(after_help = "Example:\n  ogee backup verify vm1@nightly --repo file:///srv/backup")]
     Verify(list::VerifyArgs),
-    /// Restore a backup into a volume of its own, check it as a guest would read it, boot it if
-    /// wished, and remove it again
+    /// Restore a backup into a temporary volume, verify it by reading it like a guest, optionally
+    /// boot it, and remove the volume
     #[command(
         after_help = "Examples:\n  ogee backup drill vm1 --repo file:///srv/backup --report /var/log/drills/vm1.json\n  \
         ogee backup drill vm1 --repo main --repo-config /etc/ogee/snapclone.toml --boot --expect 'login:'\n\n\
@@ -63,24 +63,20 @@ pub(crate) enum BackupCommand {
         backed up. It is removed whatever happens; only kill -9 leaves it, as drill-...: ogee volume rm --force."
     )]
     Drill(Box<drill::DrillArgs>),
-    /// Remove a backup; its space comes back with the next gc
+    /// Remove a backup; the next gc frees its space
     #[command(after_help = "Example:\n  ogee backup rm 5f3a09c2 --repo file:///srv/backup")]
     Rm(list::RmArgs),
-    /// Delete what no backup refers to; may run at any time, beside backups too
+    /// Delete data that no backup refers to; safe at any time, even during backups
     #[command(after_help = "Example:\n  ogee backup gc --repo file:///srv/backup")]
     Gc(list::GcArgs),
-    /// In which order a boot reads a backup, for those who fill volumes that stand on it
+    /// Manage boot profiles: the order in which a boot reads a backup, used to hydrate volumes
     #[command(subcommand)]
     Profile(profile::ProfileCommand),
-    /// Backups that snapclone makes every so often, and how many of them stay
+    /// Manage snapclone's periodic backups and their retention
     #[command(subcommand)]
     Schedule(schedule::ScheduleCommand),
 }
 
-/// Carries out a command of `ogee backup`.
-///
-/// # Errors
-/// What the repository or the cluster says.
 pub(crate) async fn run(context: &Context, command: BackupCommand) -> Result<(), CliError> {
     match command {
         BackupCommand::Init(args) => init::run(context, &args).await,

@@ -1,4 +1,4 @@
-//! Which repository a command means, and how its failures are told.
+//! Options that select a repository, and conversion of repository errors.
 
 use crate::error::{CliError, ErrorKind};
 use crate::sdk_error::io_failed;
@@ -25,7 +25,7 @@ pub(crate) struct RepoArgs {
     /// Put the bucket's name into the host name, not into the path
     #[arg(long, help_heading = "Repository")]
     virtual_hosts: bool,
-    /// Certificates (PEM) that the S3 server is checked by, instead of the system's
+    /// CA certificates (PEM) to verify the S3 server with, instead of the system's
     #[arg(long, env = "OGEE_S3_CA", value_name = "FILE", help_heading = "Repository")]
     ca: Option<PathBuf>,
     /// Credentials file [default: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or
@@ -38,10 +38,6 @@ pub(crate) struct RepoArgs {
 }
 
 impl RepoArgs {
-    /// Opens the repository.
-    ///
-    /// # Errors
-    /// The place or its options make no sense, or it cannot be opened.
     pub(crate) async fn open(&self) -> Result<Repository, CliError> {
         self.place().open().await.map_err(|e| {
             let is_missing = e.kind == RepoErrorKind::NoRepository;
@@ -54,7 +50,7 @@ impl RepoArgs {
         })
     }
 
-    /// The options as they can be typed again.
+    /// The options, formatted for pasting into a shell.
     fn words(&self) -> String {
         let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
         let options = [
@@ -73,12 +69,12 @@ impl RepoArgs {
         format!("{}{hosts}", given.collect::<String>())
     }
 
-    /// Whether it is said where the repository is, not how somebody's configuration calls it.
+    /// Whether `--repo` is a URL rather than a name from a configuration file.
     pub(crate) fn is_place(&self) -> bool {
         self.repo.contains("://")
     }
 
-    /// The repository as it was named.
+    /// The `--repo` value as given.
     pub(crate) fn shown(&self) -> &str {
         &self.repo
     }
@@ -96,10 +92,8 @@ impl RepoArgs {
         }
     }
 
-    /// The name of a repository in the configuration of those who do tasks.
-    ///
-    /// # Errors
-    /// It is a place, or options of a place are given.
+    /// The repository's name in snapclone's configuration. Fails if the user gave a URL or
+    /// connection options.
     pub(crate) fn name(&self) -> Result<String, CliError> {
         let plain = Place { url: self.repo.clone(), ..Place::default() };
         if self.place() != plain || check_name(&self.repo).is_err() {
@@ -110,7 +104,7 @@ impl RepoArgs {
     }
 }
 
-/// A word for a shell.
+/// Quotes a word for the shell if needed.
 fn quoted(word: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/:._-=@%+,".contains(c);
     if !word.is_empty() && word.chars().all(is_plain) {
@@ -120,7 +114,6 @@ fn quoted(word: &str) -> String {
     }
 }
 
-/// A failed operation on a repository.
 pub(crate) fn repo_failed(error: RepoError) -> CliError {
     let kind = match error.kind {
         RepoErrorKind::NotFound | RepoErrorKind::NoRepository | RepoErrorKind::NoStorage => {
@@ -138,29 +131,28 @@ pub(crate) fn repo_failed(error: RepoError) -> CliError {
     };
     let what = error.to_string();
     match error.source {
-        // The client of S3 tells half of it in the sources of its sources; the top prints them all.
-        Some(source) => CliError::caused(kind, what, Cause(source)),
+        // The S3 client puts details in nested sources; the top level prints the whole chain.
+        Some(source) => CliError::caused(kind, what, BoxedCause(source)),
         None => CliError::new(kind, what),
     }
 }
 
-/// A boxed cause, as an error of its own.
+/// Wraps a boxed error so that it implements `Error`.
 #[derive(Debug)]
-struct Cause(Box<dyn std::error::Error + Send + Sync>);
+struct BoxedCause(Box<dyn std::error::Error + Send + Sync>);
 
-impl std::fmt::Display for Cause {
+impl std::fmt::Display for BoxedCause {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.0.fmt(f)
     }
 }
 
-impl std::error::Error for Cause {
+impl std::error::Error for BoxedCause {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         self.0.source()
     }
 }
 
-/// A failed copy.
 pub(crate) fn transfer_failed(error: TransferError) -> CliError {
     match error {
         TransferError::Repo(e) => repo_failed(e),

@@ -1,5 +1,5 @@
-//! `ogee backup profile`: the order in which a boot from a backup reads its pages, kept beside it
-//! for those who fill volumes.
+//! `ogee backup profile`. A boot profile lists a backup's pages in the order in which a boot reads
+//! them. It is stored with the backup and guides hydration.
 
 use super::place::{RepoArgs, repo_failed};
 use crate::connect::Context;
@@ -12,13 +12,13 @@ use std::path::PathBuf;
 /// The commands of `ogee backup profile`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ProfileCommand {
-    /// Keep what was recorded with a backup; one that it has is replaced
+    /// Store a recorded profile with a backup, replacing any existing one
     #[command(
         after_help = "Example:\n  ogee vhost-blk vm1 --socket /run/vm1.sock --record-profile vm1.profile\n  \
         ogee backup profile record golden --from vm1.profile --repo file:///srv/backup"
     )]
     Record(RecordArgs),
-    /// Show how much a backup's profile names
+    /// Show how much data a backup's profile covers
     #[command(after_help = "Example:\n  ogee backup profile show golden --repo file:///srv/backup")]
     Show(ShowArgs),
 }
@@ -26,9 +26,9 @@ pub(crate) enum ProfileCommand {
 /// Arguments of `backup profile record`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RecordArgs {
-    /// The first digits of its identity, or VOLUME or VOLUME@SNAPSHOT for the newest of that name
+    /// A prefix of the backup id, or VOLUME or VOLUME@SNAPSHOT for its newest backup
     backup: String,
-    /// What `ogee vhost-blk --record-profile` wrote
+    /// A file written by `ogee vhost-blk --record-profile`
     #[arg(long, value_name = "FILE")]
     from: PathBuf,
     #[command(flatten)]
@@ -38,16 +38,12 @@ pub(crate) struct RecordArgs {
 /// Arguments of `backup profile show`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ShowArgs {
-    /// The first digits of its identity, or VOLUME or VOLUME@SNAPSHOT for the newest of that name
+    /// A prefix of the backup id, or VOLUME or VOLUME@SNAPSHOT for its newest backup
     backup: String,
     #[command(flatten)]
     repo: RepoArgs,
 }
 
-/// Carries out a command of `ogee backup profile`.
-///
-/// # Errors
-/// The file is no profile, there is no such backup, or the repository fails.
 pub(crate) async fn run(context: &Context, command: ProfileCommand) -> Result<(), CliError> {
     match command {
         ProfileCommand::Record(args) => {

@@ -1,15 +1,14 @@
-//! `ogee restore`: a backup becomes a new volume, in the cluster it came from or another.
+//! `ogee restore`: creates a volume from a backup, in the original cluster or another.
 //!
-//! The volume is filled as `VOLUME.restoring` and gets its name when everything was proved and
-//! flushed; with `--lazy` when it stands on a backup that is not being removed. With `--replace` it
-//! takes the place of a volume, which stays under another name: a rollback to a backup that can be
-//! taken back.
+//! The volume is named `VOLUME.restoring` until all data is verified and flushed. With `--lazy` it
+//! is renamed once it references the backup and no removal of that backup is in progress.
+//! `--replace` keeps the old volume under another name, so the rollback can be undone.
 
 use super::place::{RepoArgs, repo_failed, transfer_failed};
 use crate::connect::{COMMAND_IO_TIMEOUT, Context};
 use crate::error::{CliError, ErrorKind};
 use crate::half_made::{
-    Replaced, Wish, create, create_on, refuse_taken, rename, take_back, take_place,
+    ReplacedVolume, VolumeSpec, create, create_on, refuse_taken, rename, take_back, take_place,
 };
 use crate::names;
 use crate::open::{close_volume, look_up, open_volume};
@@ -29,73 +28,72 @@ use ogee_snapclone::service::{RestoreTask, Work};
 use ogee_snapclone::{Index, Repository, RestoreReport, Throttle, parent_of, restore};
 use serde::Serialize;
 
-/// What the volume's name ends in until it is complete.
+/// Suffix of the volume's name until the restore is complete.
 const SUFFIX: &str = ".restoring";
 
 /// Arguments of `ogee restore`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RestoreArgs {
-    /// The first digits of its identity, or VOLUME or VOLUME@SNAPSHOT for the newest of that name
+    /// A prefix of the backup id, or VOLUME or VOLUME@SNAPSHOT for its newest backup
     backup: String,
-    /// The new volume; missing folders are made
+    /// The new volume; missing folders are created
     #[arg(value_parser = VolumePath::parse)]
     volume: VolumePath,
-    /// Who may delete the volume
+    /// The owner, who may delete the volume
     #[arg(long, value_parser = names::plain)]
     owner: Option<String>,
     /// The pool of chunkservers that holds it
     #[arg(long, value_parser = names::plain, default_value = "default")]
     pool: String,
-    /// Bytes of a logical sector, 512 or 4096, for good
+    /// Logical sector size, 512 or 4096; cannot be changed later
     #[arg(long, value_name = "BYTES", value_parser = sector_size, default_value_t = SECTOR_BYTES)]
     sector_size: u32,
-    /// Bytes a second read from the repository, at most: 50MiB
+    /// Maximum bytes per second read from the repository, e.g. 50MiB
     #[arg(long, value_parser = parse_bytes, value_name = "BYTES")]
     throttle: Option<u64>,
-    /// Make the volume at once, standing on the backup: what is read is fetched, and a task fills
-    /// the rest. --repo is the repository's name in --repo-config, and in that of all who open the
-    /// volume until it is complete
+    /// Make the volume usable immediately: reads fetch from the backup on demand, and a task copies
+    /// the rest. --repo is the repository's name in --repo-config; until the volume is complete,
+    /// every client that opens it needs that name in its configuration
     #[arg(long, conflicts_with = "detach")]
     lazy: bool,
-    /// With --lazy: leave no task; see ogee volume hydrate
+    /// With --lazy: do not submit the task; see ogee volume hydrate
     #[arg(long, requires = "lazy")]
     no_hydrate: bool,
-    /// Leave it to snapclone as a task: --repo is the repository's name in its configuration
+    /// Run in the background as a snapclone task; --repo names a repository in its configuration
     #[arg(long)]
     detach: bool,
-    /// Roll a volume back: the new one takes its place, with its owner, sectors, limits and trash
-    /// time. It must not be in use, and stays, with its snapshots, as VOLUME.replaced-TIME
+    /// Roll a volume back: the new one inherits its name, owner, sector size, limits and trash
+    /// time. The old one must not be in use; it is kept with its snapshots as VOLUME.replaced-TIME
     #[arg(long, conflicts_with_all = ["detach", "sector_size"])]
     replace: bool,
     #[command(flatten)]
     repo: RepoArgs,
 }
 
-/// What `ogee restore` reports.
 #[derive(Debug, Serialize)]
-struct Restored {
+struct RestoreView {
     volume: String,
     backup: String,
     size_bytes: u64,
     read_bytes: u64,
     seconds: f64,
-    /// Of the volume whose place it took.
+    /// Set with `--replace`.
     #[serde(flatten)]
-    replaced: Option<Replaced>,
+    replaced: Option<ReplacedVolume>,
 }
 
-/// What the volume has from the arguments, or from the one whose place it takes.
-struct Traits {
+/// Settings of the new volume, from the arguments or from the volume it replaces.
+struct VolumeSettings {
     owner: Option<String>,
     sector_bytes: u32,
     limits: Option<m::VolumeLimits>,
 }
 
-/// Looks at the name before gigabytes are copied; the end decides.
-async fn look_first(cluster: &Cluster, args: &RestoreArgs) -> Result<Traits, CliError> {
+/// Checks the target name before copying gigabytes. The final rename is the authoritative check.
+async fn look_first(cluster: &Cluster, args: &RestoreArgs) -> Result<VolumeSettings, CliError> {
     if !args.replace {
         refuse_taken(cluster, &args.volume).await?;
-        return Ok(Traits {
+        return Ok(VolumeSettings {
             owner: args.owner.clone(),
             sector_bytes: args.sector_size,
             limits: None,
@@ -110,15 +108,19 @@ async fn look_first(cluster: &Cluster, args: &RestoreArgs) -> Result<Traits, Cli
         );
     }
     let owner = args.owner.clone().or(Some(old.owner).filter(|owner| !owner.is_empty()));
-    Ok(Traits { owner, sector_bytes: old.sector_bytes.max(SECTOR_BYTES), limits: old.limits })
+    Ok(VolumeSettings {
+        owner,
+        sector_bytes: old.sector_bytes.max(SECTOR_BYTES),
+        limits: old.limits,
+    })
 }
 
-/// Gives the volume its name; what became of the one that had it.
+/// Gives the volume its final name. Returns the replaced volume, if any.
 async fn name_it(
     cluster: &Cluster,
     temporary: &VolumePath,
     args: &RestoreArgs,
-) -> Result<Option<Replaced>, CliError> {
+) -> Result<Option<ReplacedVolume>, CliError> {
     if args.replace {
         let old =
             look_up(cluster, &VolumeRef { path: args.volume.clone(), snapshot: None }).await?;
@@ -130,15 +132,11 @@ async fn name_it(
     rename(cluster, temporary, &args.volume).await.map(|()| None)
 }
 
-fn and_replaced(replaced: Option<&Replaced>) -> String {
+fn and_replaced(replaced: Option<&ReplacedVolume>) -> String {
     replaced.map(ToString::to_string).unwrap_or_default()
 }
 
-/// Carries out `ogee restore`.
-///
-/// # Errors
-/// The backup is damaged, the name is taken, or the cluster fails; nothing is left but, at worst, a
-/// volume whose name ends in `.restoring`, and the message says so.
+/// Runs `ogee restore`. A failure leaves at most a `.restoring` volume, which the error mentions.
 pub(crate) async fn run(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
     let doing = format!("restore {} as {}", args.backup, args.volume);
     act(context, args).await.map_err(|e| e.within(doing))
@@ -158,7 +156,7 @@ async fn act(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
     let traits = look_first(&cluster, &args).await?;
     let start = clock::now();
     let size_bytes = index.size_bytes.next_multiple_of(u64::from(PAGE_BYTES)).max(VOLUME_BYTES_MIN);
-    let wish = Wish {
+    let wish = VolumeSpec {
         path: &args.volume,
         suffix: SUFFIX,
         size_bytes,
@@ -183,7 +181,7 @@ async fn act(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
         Ok(named) => named,
         Err(e) => return Err(take_back(&cluster, &temporary, e).await),
     };
-    let report = Restored {
+    let report = RestoreView {
         volume: args.volume.to_string(),
         backup: index.id,
         size_bytes,
@@ -204,20 +202,19 @@ async fn act(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
     })
 }
 
-/// What `ogee restore --lazy` reports.
 #[derive(Debug, Serialize)]
-struct Standing {
+struct LazyRestoreView {
     volume: String,
     backup: String,
     size_bytes: u64,
-    /// The task that fills it; 0: none.
+    /// Id of the hydrate task; 0 if there is none.
     task: u64,
-    /// Of the volume whose place it took.
+    /// Set with `--replace`.
     #[serde(flatten)]
-    replaced: Option<Replaced>,
+    replaced: Option<ReplacedVolume>,
 }
 
-/// Makes the volume on the backup, and leaves its filling to snapclone.
+/// Creates a volume on top of the backup and submits a task to hydrate it.
 async fn lazily(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
     let name = args.repo.name()?;
     let usage = |text: String| CliError::new(ErrorKind::Usage, text);
@@ -237,7 +234,7 @@ async fn lazily(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
     let cluster = context.cluster(Some(COMMAND_IO_TIMEOUT))?;
     let traits = look_first(&cluster, &args).await?;
     let size_bytes = index.size_bytes.next_multiple_of(u64::from(PAGE_BYTES)).max(VOLUME_BYTES_MIN);
-    let wish = Wish {
+    let wish = VolumeSpec {
         path: &args.volume,
         suffix: SUFFIX,
         size_bytes,
@@ -248,8 +245,8 @@ async fn lazily(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
     };
     let parent = parent_of(&index, &name).map_err(repo_failed)?;
     let (temporary, volume) = create_on(&cluster, &wish, parent).await?;
-    // The removal of a backup asks what stands on it; one that asked before the volume was there
-    // has left a record or a mark.
+    // A concurrent `backup rm` may have checked for dependent volumes before ours existed. If so,
+    // it left a record or a mark in the repository.
     let kept = repo.refuse_removed(index.backup_id()).await.map_err(repo_failed);
     let named = match kept {
         Ok(()) => name_it(&cluster, &temporary, &args).await,
@@ -272,7 +269,7 @@ async fn lazily(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
         }
         None => 0,
     };
-    let report = Standing { volume: path, backup: index.id, size_bytes, task, replaced };
+    let report = LazyRestoreView { volume: path, backup: index.id, size_bytes, task, replaced };
     context.out.result(&report, |r| {
         let rest = if r.task == 0 {
             "nobody fills it".to_owned()
@@ -289,7 +286,7 @@ async fn lazily(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
     })
 }
 
-/// Leaves the restore to snapclone.
+/// Submits the restore as a snapclone task.
 async fn leave(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
     let repository = args.repo.name()?;
     refuse_taken(&context.cluster(Some(COMMAND_IO_TIMEOUT))?, &args.volume).await?;

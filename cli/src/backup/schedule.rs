@@ -1,4 +1,4 @@
-//! `ogee backup schedule`: backups that are made every so often.
+//! `ogee backup schedule`: periodic backups.
 
 use crate::connect::{Context, Mds};
 use crate::error::{CliError, ErrorKind};
@@ -18,7 +18,7 @@ use std::time::Duration;
 /// The commands of `ogee backup schedule`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ScheduleCommand {
-    /// Have a volume backed up every so often, or several as they are at one moment, or change that
+    /// Create or change the schedule of a volume, or of a group captured at the same instant
     #[command(
         after_help = "Examples:\n  ogee backup schedule set vm1 --repo main --every 6h --keep-last 4 --keep-daily 7 --keep-weekly 4\n  \
         ogee backup schedule set db/data db/log --group db --repo main --every 1h --keep-hourly 24\n\n\
@@ -31,7 +31,7 @@ pub(crate) enum ScheduleCommand {
     /// List the schedules
     #[command(after_help = "Example:\n  ogee backup schedule ls")]
     Ls,
-    /// End a schedule; backups and tasks stay
+    /// Remove a schedule; its backups and tasks are kept
     #[command(after_help = "Example:\n  ogee backup schedule rm vm1")]
     Rm(RmArgs),
 }
@@ -40,28 +40,28 @@ pub(crate) enum ScheduleCommand {
 #[derive(Debug, Clone, Args)]
 #[command(group = ArgGroup::new("keep").args(["keep_last", "keep_hourly", "keep_daily", "keep_weekly"]).multiple(true).required(true))]
 pub(crate) struct SetArgs {
-    /// The volume; several are a group
+    /// The volume, or the volumes of a group
     #[arg(value_name = "VOLUME", value_parser = VolumePath::parse, required = true)]
     volumes: Vec<VolumePath>,
-    /// The group's name, by which its schedule and its backups are known
+    /// The group's name, which identifies its schedule and backups
     #[arg(long, value_name = "NAME", value_parser = group_name)]
     group: Option<String>,
     /// Time between two backups: 30m, 6h, 1d
     #[arg(long, value_parser = parse_interval, value_name = "TIME")]
     every: Duration,
-    /// The newest backups that stay
+    /// Keep the N newest backups
     #[arg(long, default_value_t = 0, value_name = "N", hide_default_value = true)]
     keep_last: u32,
-    /// Hours of which the newest backup stays
+    /// Keep the newest backup of each of N hours
     #[arg(long, default_value_t = 0, value_name = "N", hide_default_value = true)]
     keep_hourly: u32,
-    /// Days of which the newest backup stays
+    /// Keep the newest backup of each of N days
     #[arg(long, default_value_t = 0, value_name = "N", hide_default_value = true)]
     keep_daily: u32,
-    /// Weeks of which the newest backup stays
+    /// Keep the newest backup of each of N weeks
     #[arg(long, default_value_t = 0, value_name = "N", hide_default_value = true)]
     keep_weekly: u32,
-    /// Bytes a second sent to the repository, at most: 50MiB
+    /// Maximum bytes per second sent to the repository, e.g. 50MiB
     #[arg(long, value_parser = parse_bytes, value_name = "BYTES")]
     throttle: Option<u64>,
     /// The repository's name in snapclone's configuration
@@ -77,12 +77,11 @@ pub(crate) struct RmArgs {
     name: VolumePath,
 }
 
-/// A schedule as programs see it.
+/// JSON output for a schedule.
 #[derive(Debug, Serialize)]
 struct ScheduleView {
-    /// Of a group its name.
+    /// The volume's path or the group's name.
     volume: String,
-    /// What is backed up.
     volumes: Vec<String>,
     repository: String,
     every_seconds: u64,
@@ -94,16 +93,16 @@ struct ScheduleView {
     next_due_unix_ms: u64,
     /// 0: none yet.
     last_task: u64,
-    /// Of that task; empty if it is forgotten.
+    /// State of the last task; empty if its record is gone.
     last_state: String,
     last_result: Value,
-    /// That task failed, or nobody took it before the next one was due.
+    /// The last task failed, or no worker claimed it before the next one was due.
     failing: bool,
     created_unix_ms: u64,
 }
 
 impl ScheduleView {
-    /// Why it makes no backups, if it makes none.
+    /// Explains a failing schedule.
     fn trouble(&self) -> Option<String> {
         let why = match self.last_result.as_str() {
             Some(why) if !why.is_empty() => why,
@@ -145,8 +144,7 @@ impl From<m::Schedule> for ScheduleView {
     }
 }
 
-/// The name of a group, for clap: a plain one that leaves room for what is added to it in the names
-/// of snapshots.
+/// Parses a group name. The length limit leaves room to derive snapshot names from it.
 fn group_name(text: &str) -> Result<String, String> {
     const BYTES_MAX: usize = 200;
     let name = names::plain(text).map_err(|e| e.to_string())?;
@@ -172,17 +170,13 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
     number.checked_mul(seconds).map(Duration::from_secs).ok_or_else(wanted)
 }
 
-/// As [`parse_interval`] reads it.
+/// The inverse of [`parse_interval`].
 fn interval(seconds: u64) -> String {
     let units = [(86_400, "d"), (3600, "h"), (60, "m")];
     let fits = units.into_iter().find(|(unit, _)| seconds > 0 && seconds.is_multiple_of(*unit));
     fits.map_or_else(|| format!("{seconds}s"), |(unit, name)| format!("{}{name}", seconds / unit))
 }
 
-/// Carries out a command of `ogee backup schedule`.
-///
-/// # Errors
-/// There is no such volume or schedule, or the MDS does not answer.
 pub(crate) async fn run(context: &Context, command: ScheduleCommand) -> Result<(), CliError> {
     let mds = context.mds()?;
     match command {

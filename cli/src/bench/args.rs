@@ -1,4 +1,4 @@
-//! Arguments of `ogee bench`, in the words of fio where fio has one.
+//! Arguments of `ogee bench`. They use fio's names where fio has an equivalent.
 
 use super::plan::{Mix, Order, Verb};
 use super::procs::Process;
@@ -10,12 +10,12 @@ use ogee_common::size::{ByteLen, parse_bytes};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// IOs in flight of all jobs together; each costs a buffer.
+/// Limit on IOs in flight across all jobs. Each needs a buffer.
 const IN_FLIGHT_MAX: usize = 65_536;
-/// Bytes of all buffers together.
+/// Limit on the total size of all buffers.
 const BUFFER_BYTES_MAX: u64 = 4 << 30;
 
-/// Examples of the help.
+/// Examples for `--help`.
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   ogee volume create b1 --size 16G && ogee bench b1 --rw randwrite --iodepth 32 --size 4G --prefill
@@ -31,7 +31,7 @@ a dev cluster (--dir or ./ogee-dev); for any other cluster name its processes on
 their metrics: --pids cs-1=4711@127.0.0.1:9100,mds-1=4712. Flushes are told by the chunkservers' metrics.
 The report is printed even if IOs failed or data was wrong; the exit code is 1 then.";
 
-/// What is done.
+/// The IO pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Load {
     /// Sequential reads.
@@ -82,7 +82,6 @@ impl Load {
         }
     }
 
-    /// Whether nothing is changed.
     #[must_use]
     pub(crate) const fn only_reads(self) -> bool {
         matches!(self, Self::Read | Self::Randread)
@@ -92,18 +91,18 @@ impl Load {
 /// Arguments of `ogee bench`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct BenchArgs {
-    /// The volumes; for loads that only read also snapshots
+    /// Volumes to test; read-only workloads also accept snapshots
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse, required_unless_present_any = ["vhost_socket", "nbd_socket"])]
     pub(crate) volumes: Vec<VolumeRef>,
-    /// Load a vhost-user-blk device at this socket instead, of this or another program; needs no
+    /// Test the vhost-user-blk device at this socket instead; works with any back end and needs no
     /// cluster
     #[arg(long, value_name = "PATH", conflicts_with_all = ["volumes", "nbd_socket"])]
     pub(crate) vhost_socket: Option<PathBuf>,
-    /// Load an NBD export at this UNIX socket instead, of this or another program, over one
-    /// connection for each job; needs no cluster
+    /// Test the NBD export at this UNIX socket instead, with one connection per job; works with any
+    /// server and needs no cluster
     #[arg(long, value_name = "PATH", conflicts_with = "volumes")]
     pub(crate) nbd_socket: Option<PathBuf>,
-    /// Name of that export; by default the server's own choice
+    /// Name of that export; defaults to the server's default export
     #[arg(
         long,
         value_name = "NAME",
@@ -112,53 +111,52 @@ pub(crate) struct BenchArgs {
         hide_default_value = true
     )]
     pub(crate) nbd_export: String,
-    /// Queues of the device; each job has one
+    /// Number of device queues; each job needs one
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     num_queues: Option<u16>,
-    /// What is done
+    /// IO pattern
     #[arg(long, value_enum, default_value = "randread")]
     pub(crate) rw: Load,
-    /// Reads among 100 IOs of rw and randrw
+    /// Percentage of reads in rw and randrw
     #[arg(long, value_name = "PERCENT", default_value_t = 50, value_parser = clap::value_parser!(u32).range(0..=100))]
     pub(crate) rwmixread: u32,
-    /// Bytes of an IO
+    /// Size of each IO
     #[arg(long, value_name = "BYTES", default_value = "4k", value_parser = parse_bytes)]
     pub(crate) bs: u64,
-    /// IOs in flight of each job
+    /// IOs in flight per job
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) iodepth: u32,
-    /// Jobs of each volume, each with connections of its own; sequential jobs share the working set
-    /// among them
+    /// Jobs per volume, each with its own connections; sequential jobs split the working set
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) numjobs: u32,
     /// Threads that the jobs are spread over
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub(crate) threads: u16,
-    /// Seconds that are measured
+    /// Seconds to measure
     #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     runtime: u32,
-    /// Seconds of load before that, not measured
+    /// Seconds of warm-up before the measurement
     #[arg(long, value_name = "SECONDS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
     ramp: u32,
-    /// Bytes of each volume that are used; by default all from --offset on
+    /// Bytes to use of each volume; defaults to everything from --offset on
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     pub(crate) size: Option<u64>,
-    /// First byte that is used
+    /// First byte to use
     #[arg(long, value_name = "BYTES", default_value = "0", value_parser = parse_bytes)]
     pub(crate) offset: u64,
-    /// Flush after so many writes of a job; 0: never (every write is durable by itself)
+    /// Each job flushes after this many writes; 0: never (every write is already durable)
     #[arg(long, value_name = "WRITES", default_value_t = 0)]
     fsync: u32,
     /// Order of random IO; the same seed gives the same order
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
-    /// Write what can be recognised, and check it whenever it is read, and all of it at the end
+    /// Write a known pattern, verify it on every read, and read everything back at the end
     #[arg(long)]
     pub(crate) verify: bool,
-    /// Write the whole working set once before
+    /// Write the whole working set once before the run
     #[arg(long)]
     pub(crate) prefill: bool,
-    /// An IO that takes longer has failed, seconds
+    /// Fail an IO after this many seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..))]
     io_timeout: u32,
     /// Processes whose CPU, memory and written bytes are reported, with the address of their
@@ -168,7 +166,6 @@ pub(crate) struct BenchArgs {
 }
 
 impl BenchArgs {
-    /// What the load consists of.
     #[must_use]
     pub(crate) fn mix(&self) -> Mix {
         let read_percent = match self.rw {
@@ -190,34 +187,28 @@ impl BenchArgs {
         Duration::from_secs(self.runtime.into())
     }
 
-    /// How long it runs before that.
+    /// Warm-up time before the measurement.
     #[must_use]
     pub(crate) fn ramp(&self) -> Duration {
         Duration::from_secs(self.ramp.into())
     }
 
-    /// When an IO has failed.
     #[must_use]
     pub(crate) fn io_timeout(&self) -> Duration {
         Duration::from_secs(self.io_timeout.into())
     }
 
-    /// Queues of a vhost-user-blk device.
     #[must_use]
     pub(crate) fn num_queues(&self) -> u16 {
         self.num_queues.unwrap_or(1)
     }
 
-    /// Whether volumes are opened for reading only.
     #[must_use]
     pub(crate) const fn is_read_only(&self) -> bool {
         self.rw.only_reads() && !self.prefill
     }
 
-    /// Checks what clap cannot.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Usage`] with the first thing wrong.
+    /// Checks the constraints that clap cannot express.
     pub(crate) fn validate(&self) -> Result<(), CliError> {
         let sector = u64::from(SECTOR_BYTES);
         let is_bad_size =

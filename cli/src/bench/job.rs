@@ -1,13 +1,15 @@
-//! The load loop: one job is a target, a plan and as many slots as it has IOs in flight.
+//! The load loop. A job has a target, a plan, and one slot per IO in flight.
 //!
-//! A slot is one future that does one IO after the other; all slots of a thread run side by side on
-//! its runtime. Invariants: nothing is allocated per IO here; the clock is read twice per IO,
-//! around the target's call and nothing else; once the window is over no IO begins, and those in
-//! flight are waited for; with verification no two IOs of a volume are on the same block at once.
+//! A slot is a future that issues IOs one at a time. All slots of a thread run concurrently on its
+//! runtime. Invariants:
+//! - The loop does not allocate per IO.
+//! - It reads the clock twice per IO, directly around the call to the target.
+//! - When the window ends, it starts no new IO and waits for those in flight.
+//! - With verification, no two IOs of a volume access the same block at once.
 
-use super::ledger::Entry;
-use super::live::Live;
-use super::plan::{Blocks, Op, Plan, SplitMix64, Verb};
+use super::ledger::LedgerEntry;
+use super::live::LiveCounters;
+use super::plan::{BenchOp, Blocks, IoPlan, SplitMix64, Verb};
 use super::tally::{Tally, Window};
 use super::target::{IoBuffer, Target, TargetError};
 use super::verifier::Verifier;
@@ -16,20 +18,18 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A slot whose IO failed waits this long, so that a dead device is not asked in a tight loop.
+/// Pause after a failed IO, so that a slot does not spin on a dead device.
 const ERROR_PAUSE: Duration = Duration::from_millis(10);
 
-/// IOs of a slot after which the others of its thread get a turn, if it was never waited for any.
+/// A slot yields to the other slots of its thread after this many IOs.
 const TURNS: u64 = 64;
 
-/// Where the working set lies.
+/// The location of the working set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Region {
-    /// Its first byte.
+    /// Start, in bytes.
     pub(crate) offset: u64,
-    /// Bytes of a block.
     pub(crate) block_bytes: usize,
-    /// Blocks.
     pub(crate) blocks: u64,
 }
 
@@ -38,11 +38,10 @@ impl Region {
         self.offset + block * self.block_bytes as u64
     }
 
-    fn len_of(&self, op: &Op) -> usize {
+    fn len_of(&self, op: &BenchOp) -> usize {
         usize::try_from(op.count).expect("an IO is bounded by IO_BYTES_MAX") * self.block_bytes
     }
 
-    /// All of it.
     #[must_use]
     pub(crate) const fn all(&self) -> Blocks {
         Blocks { first: 0, count: self.blocks }
@@ -52,40 +51,39 @@ impl Region {
 /// A job before its target is open.
 #[derive(Debug)]
 pub(crate) struct JobSpec<S> {
-    /// What is opened.
     pub(crate) source: S,
-    /// What is done.
-    pub(crate) plan: Plan,
-    /// Where.
+    pub(crate) plan: IoPlan,
     pub(crate) region: Region,
     /// IOs in flight.
     pub(crate) depth: usize,
-    /// Most blocks of one IO.
+    /// Maximum blocks per IO.
     pub(crate) stride: u64,
-    /// Contents of unverified writes.
+    /// Seeds the contents of unverified writes.
     pub(crate) seed: u64,
-    /// With verification.
+    /// Set with `--verify`.
     pub(crate) verifier: Option<Arc<Verifier>>,
 }
 
-/// A job at work.
+/// A running job.
 pub(crate) struct Job<T> {
-    /// What is loaded.
     pub(crate) target: T,
-    /// What it came to.
     pub(crate) tally: RefCell<Tally>,
-    plan: RefCell<Plan>,
+    plan: RefCell<IoPlan>,
     region: Region,
     verifier: Option<Arc<Verifier>>,
-    live: Arc<Live>,
+    live: Arc<LiveCounters>,
     window: Window,
     over: Cell<bool>,
 }
 
 impl<T: Target> Job<T> {
-    /// Puts together what was opened.
     #[must_use]
-    pub(crate) fn new<S>(spec: JobSpec<S>, target: T, live: Arc<Live>, window: Window) -> Self {
+    pub(crate) fn new<S>(
+        spec: JobSpec<S>,
+        target: T,
+        live: Arc<LiveCounters>,
+        window: Window,
+    ) -> Self {
         Self {
             target,
             tally: RefCell::new(Tally::new()),
@@ -98,15 +96,15 @@ impl<T: Target> Job<T> {
         }
     }
 
-    /// Does one IO after the other until the window or the plan ends.
+    /// Issues IOs one at a time until the window or the plan ends.
     pub(crate) async fn slot(&self, mut buffer: T::Buffer) {
-        let mut entries: Vec<Entry> = Vec::new();
+        let mut entries: Vec<LedgerEntry> = Vec::new();
         for turn in 1u64.. {
             if self.over.get() || self.live.is_stopped() {
                 return;
             }
             if turn.is_multiple_of(TURNS) {
-                // A target that is always ready must not keep the other slots from their turn.
+                // A target that is always ready must not starve the other slots.
                 tokio::task::yield_now().await;
             }
             let Some(op) = self.plan.borrow_mut().next() else { return };
@@ -124,7 +122,7 @@ impl<T: Target> Job<T> {
     }
 
     /// One IO, timed.
-    async fn io(&self, op: Op, buffer: &mut T::Buffer) -> Result<(), TargetError> {
+    async fn io(&self, op: BenchOp, buffer: &mut T::Buffer) -> Result<(), TargetError> {
         let (offset, len) = (self.region.offset_of(op.block), self.region.len_of(&op));
         let start = now();
         let done = match op.verb {
@@ -144,13 +142,13 @@ impl<T: Target> Job<T> {
         done
     }
 
-    /// One IO on blocks that nobody else uses meanwhile; what is read is checked.
+    /// Runs one IO with exclusive access to its blocks, and verifies any data read.
     async fn verified(
         &self,
         verifier: &Verifier,
-        op: Op,
+        op: BenchOp,
         buffer: &mut T::Buffer,
-        entries: &mut Vec<Entry>,
+        entries: &mut Vec<LedgerEntry>,
     ) -> Result<(), TargetError> {
         if op.verb == Verb::Flush {
             return self.io(op, buffer).await;
@@ -183,8 +181,13 @@ impl<T: Target> Job<T> {
         done
     }
 
-    /// Takes the operation's blocks, or, if another IO is on them, the next ones that are free.
-    async fn claim(&self, verifier: &Verifier, op: Op, entries: &mut Vec<Entry>) -> Option<Op> {
+    /// Locks the operation's blocks, or the next free ones if another IO holds them.
+    async fn claim(
+        &self,
+        verifier: &Verifier,
+        op: BenchOp,
+        entries: &mut Vec<LedgerEntry>,
+    ) -> Option<BenchOp> {
         let last = self.region.blocks.saturating_sub(op.count);
         let mut block = op.block;
         loop {
@@ -196,7 +199,7 @@ impl<T: Target> Job<T> {
                 }
             }
             if entries.len() as u64 == op.count {
-                return Some(Op { block, ..op });
+                return Some(BenchOp { block, ..op });
             }
             for (at, entry) in (block..).zip(entries.iter()) {
                 verifier.ledger.give_back(index(at), *entry);
@@ -217,8 +220,7 @@ fn index(block: u64) -> usize {
     usize::try_from(block).expect("a ledger has an entry for every block")
 }
 
-/// Fills a buffer with what is written when nothing is verified: noise, so that nothing below can
-/// compress it.
+/// Fills a buffer with random data for unverified writes, so that lower layers cannot compress it.
 pub(crate) fn noise(buffer: &mut impl IoBuffer, seed: u64) {
     let mut random = SplitMix64(seed);
     let (words, _) = buffer.fill().as_chunks_mut::<8>();

@@ -1,9 +1,9 @@
-//! What a verifying load knows of each block: which generations of it may be there.
+//! Tracks which generations each block may contain, for `--verify`.
 //!
-//! One ledger per volume, shared by all its jobs. Invariants: while somebody has a block nobody
-//! else gets it, so two IOs never meet on one block and every read has a defined answer; after a
-//! write that failed both its generation and the acknowledged one may be there, until a later write
-//! succeeds. Costs 8 bytes per block.
+//! All jobs of a volume share one ledger, which costs 8 bytes per block. Invariants:
+//! - Only one IO holds a block at a time, so every read has a defined result.
+//! - After a failed write, the block may contain that generation or the acknowledged one, until a
+//!   later write succeeds.
 
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,16 +12,16 @@ const BUSY: u64 = 1 << 63;
 const FIELD_BITS: u32 = 31;
 const FIELD: u64 = (1 << FIELD_BITS) - 1;
 
-/// A block's generations; 0 is what was there before the run.
+/// A block's generations. Generation 0 is the content from before the run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Entry {
-    /// The newest that was acknowledged.
+pub(crate) struct LedgerEntry {
+    /// The latest acknowledged generation.
     acknowledged: u64,
-    /// The newest that was tried.
+    /// The latest attempted generation.
     tried: u64,
 }
 
-impl Entry {
+impl LedgerEntry {
     /// The generation of the next write.
     ///
     /// # Panics
@@ -44,7 +44,7 @@ impl Entry {
         Self { tried: generation, ..self }
     }
 
-    /// What may be there; `None` while nothing is known of it.
+    /// The generations that a read may return; `None` until a write is acknowledged.
     #[must_use]
     pub(crate) fn readable(self) -> Option<RangeInclusive<u64>> {
         (self.acknowledged > 0).then_some(self.acknowledged..=self.tried)
@@ -58,22 +58,23 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    /// Nothing is known of so many blocks.
     #[must_use]
     pub(crate) fn new(blocks: usize) -> Self {
         Self { blocks: std::iter::repeat_with(AtomicU64::default).take(blocks).collect() }
     }
 
-    /// Takes a block, unless somebody has it.
-    pub(crate) fn take(&self, block: usize) -> Option<Entry> {
-        // Acquire: what the last holder did is seen.
+    /// Locks a block. Returns `None` if it is already locked.
+    pub(crate) fn take(&self, block: usize) -> Option<LedgerEntry> {
+        // Acquire makes the previous holder's updates visible.
         let before = self.blocks[block].fetch_or(BUSY, Ordering::Acquire);
-        (before & BUSY == 0)
-            .then_some(Entry { acknowledged: before & FIELD, tried: before >> FIELD_BITS & FIELD })
+        (before & BUSY == 0).then_some(LedgerEntry {
+            acknowledged: before & FIELD,
+            tried: before >> FIELD_BITS & FIELD,
+        })
     }
 
-    /// Gives a block back.
-    pub(crate) fn give_back(&self, block: usize, entry: Entry) {
+    /// Stores the entry and unlocks the block.
+    pub(crate) fn give_back(&self, block: usize, entry: LedgerEntry) {
         let word = entry.acknowledged | entry.tried << FIELD_BITS;
         self.blocks[block].store(word, Ordering::Release);
     }
@@ -88,7 +89,7 @@ mod tests {
         let ledger = Ledger::new(2);
         let entry = ledger.take(1).expect("free");
         assert_eq!(ledger.take(1), None);
-        assert_eq!(ledger.take(0), Some(Entry::default()));
+        assert_eq!(ledger.take(0), Some(LedgerEntry::default()));
         ledger.give_back(1, entry.written(entry.next()));
         assert_eq!(ledger.take(1).expect("free").readable(), Some(1..=1));
     }
@@ -96,7 +97,7 @@ mod tests {
     #[test]
     fn a_failed_write_leaves_both_possible_and_the_next_success_ends_it() {
         let ledger = Ledger::new(1);
-        let step = |f: fn(Entry) -> Entry| {
+        let step = |f: fn(LedgerEntry) -> LedgerEntry| {
             let entry = ledger.take(0).expect("free");
             ledger.give_back(0, f(entry));
             let after = ledger.take(0).expect("free");
@@ -108,7 +109,7 @@ mod tests {
         assert_eq!(step(|e| e.uncertain(e.next())), Some(2..=3));
         assert_eq!(step(|e| e.uncertain(e.next())), Some(2..=4));
         assert_eq!(step(|e| e.written(e.next())), Some(5..=5));
-        let full = Entry { acknowledged: FIELD, tried: FIELD };
+        let full = LedgerEntry { acknowledged: FIELD, tried: FIELD };
         let ledger = Ledger::new(1);
         ledger.give_back(0, full);
         assert_eq!(ledger.take(0), Some(full), "the fields do not touch each other");

@@ -1,7 +1,6 @@
-//! What is seen while the load runs: counters, a line on a terminal, and the wish to stop.
+//! Live state of a run: counters, the progress line, and the stop flag.
 //!
-//! Invariant: the load only adds to counters, with relaxed atomics; whoever looks at them never
-//! holds it up.
+//! Invariant: the load only increments relaxed atomics, so readers never block it.
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use ogee_common::clock::{Instant, now};
@@ -10,50 +9,49 @@ use std::io::IsTerminal;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// How often the line changes.
+/// Refresh interval of the progress line.
 pub(crate) const TICK: Duration = Duration::from_millis(500);
 
 /// Counters that all threads of a load share.
 #[derive(Debug, Default)]
-pub(crate) struct Live {
+pub(crate) struct LiveCounters {
     ios: AtomicU64,
     bytes: AtomicU64,
     errors: AtomicU64,
     stop: AtomicBool,
 }
 
-impl Live {
-    /// An IO of so many bytes ended well.
+impl LiveCounters {
+    /// Counts a successful IO.
     pub(crate) fn done(&self, bytes: u64) {
         self.ios.fetch_add(1, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// An IO failed.
+    /// Counts a failed IO.
     pub(crate) fn error(&self) {
         self.errors.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// No IO begins from now on.
+    /// Tells all jobs to start no more IO.
     pub(crate) fn stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the load was told to stop.
     #[must_use]
     pub(crate) fn is_stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
 }
 
-/// The line on standard error; nothing if that is no terminal or programs read the output.
+/// The progress line on stderr. It is hidden with `--json` or if stderr is not a terminal.
 #[derive(Debug)]
-pub(crate) struct Line {
+pub(crate) struct ProgressLine {
     bar: ProgressBar,
     seen: (u64, u64, Instant),
 }
 
-impl Line {
+impl ProgressLine {
     /// A line that starts with `what`.
     #[must_use]
     pub(crate) fn new(what: &'static str, quiet: bool) -> Self {
@@ -70,7 +68,7 @@ impl Line {
 
     /// Shows the rates since the last call.
     #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, clippy::cast_sign_loss)] // shown rounded
-    pub(crate) fn show(&mut self, live: &Live) {
+    pub(crate) fn show(&mut self, live: &LiveCounters) {
         let get = |a: &AtomicU64| a.load(Ordering::Relaxed);
         let (ios, bytes, at) = (get(&live.ios), get(&live.bytes), now());
         let seconds = at.duration_since(self.seen.2).as_secs_f64().max(0.001);
@@ -86,7 +84,7 @@ impl Line {
     }
 }
 
-impl Drop for Line {
+impl Drop for ProgressLine {
     fn drop(&mut self) {
         self.bar.finish_and_clear();
     }

@@ -1,22 +1,21 @@
-//! `ogee bench`: puts load on volumes and says what came of it.
+//! `ogee bench`: puts load on volumes and reports the results.
 //!
 //! | file | what |
 //! | --- | --- |
 //! | `args.rs` | the arguments |
-//! | `target.rs`, `sdk_target.rs` | what is loaded; a volume through the SDK |
+//! | `target.rs`, `sdk_target.rs` | the device interface; a volume through the SDK |
 //! | `vhost_target.rs` | a vhost-user-blk device, without a virtual machine |
 //! | `nbd_target.rs` | an NBD export |
-//! | `plan.rs` | which IO comes next |
+//! | `plan.rs` | chooses the next IO |
 //! | `job.rs`, `phase.rs` | the load loop; its threads |
-//! | `pattern.rs`, `ledger.rs`, `verifier.rs` | `--verify`: what is written, what may be there, what was found |
+//! | `pattern.rs`, `ledger.rs`, `verifier.rs` | `--verify`: data, valid generations, results |
 //! | `tally.rs` | counts and latencies |
-//! | `procs.rs`, `scrape.rs` | CPU, memory and disk bytes of processes; flushes and bytes from `/metrics` |
-//! | `live.rs` | the line on the terminal |
+//! | `procs.rs`, `scrape.rs` | resource usage from `/proc`; flushes and bytes from `/metrics` |
+//! | `live.rs` | the progress line |
 //! | `report.rs` | table and JSON |
 //!
-//! Invariants: what is measured lies between two samples that are taken while the load runs; the
-//! report is printed even if IO failed, and the exit code says so; volumes are given back at the
-//! end.
+//! Invariants: measurements cover the interval between two samples taken under load. The report is
+//! printed even if IO failed; the exit code shows the failure. Volumes are detached at the end.
 
 mod args;
 mod job;
@@ -49,8 +48,8 @@ use ogee_common::name::VolumeRef;
 use ogee_common::rng;
 use ogee_common::size::ByteLen;
 use ogee_proto::mds as m;
-use phase::{Outcome, Phase, Timing};
-use plan::{Blocks, Order, Plan, Verb};
+use phase::{Phase, PhaseOutcome, Timing};
+use plan::{Blocks, IoPlan, Order, Verb};
 use procs::Process;
 use report::{ByProcess, Report};
 use scrape::{Amplification, Flushes, Observation};
@@ -61,16 +60,12 @@ use target::Source;
 use verifier::Verifier;
 use vhost_target::{VhostOptions, VhostSource};
 
-/// IOs in flight of each volume while it is filled or read back.
+/// IOs in flight per volume during prefill and read-back.
 const SWEEP_DEPTH: usize = 16;
-/// Bytes of an IO while a volume is filled or read back, unless a block is larger.
+/// IO size during prefill and read-back, unless a block is larger.
 const SWEEP_BYTES: u64 = 1 << 20;
 
-/// Carries out `ogee bench`.
-///
-/// # Errors
-/// Wrong arguments, a volume that cannot be opened; after the report also IO that failed and data
-/// that was wrong.
+/// Runs `ogee bench`. Failed IO and wrong data cause an error only after the report is printed.
 pub(crate) async fn run(context: &Context, args: BenchArgs) -> Result<(), CliError> {
     args.validate()?;
     let mut signals = StopSignals::listen()?;
@@ -126,7 +121,6 @@ async fn measure(
     show(context, report)
 }
 
-/// The same on a device that somebody serves at a socket.
 async fn measure_vhost(
     context: &Context,
     args: &BenchArgs,
@@ -149,7 +143,6 @@ async fn measure_vhost(
     show(context, report)
 }
 
-/// The same on an NBD export at a socket.
 async fn measure_nbd(
     context: &Context,
     args: &BenchArgs,
@@ -165,7 +158,7 @@ async fn measure_nbd(
     show(context, report)
 }
 
-/// Prints the report; IO that failed and data that was wrong make the exit code.
+/// Prints the report. Returns an error if any IO failed or any data was wrong.
 fn show(context: &Context, report: Report) -> Result<(), CliError> {
     context.out.result(&report, Report::text)?;
     match report.errors {
@@ -177,7 +170,7 @@ fn show(context: &Context, report: Report) -> Result<(), CliError> {
     }
 }
 
-/// Whose CPU is counted: this process, those named, and those of a dev cluster.
+/// The processes to monitor: this one, those in `--pids`, and the daemons of a dev cluster.
 fn processes(context: &Context, args: &BenchArgs) -> Result<Vec<Process>, CliError> {
     let mut all =
         vec![Process { name: "bench".to_owned(), pid: std::process::id(), metrics: None }];
@@ -192,7 +185,7 @@ fn processes(context: &Context, args: &BenchArgs) -> Result<Vec<Process>, CliErr
     Ok(all)
 }
 
-/// Replicas of the volume's pool.
+/// The replica count of the volume's pool.
 async fn replicas(cluster: &Cluster, volume: &VolumeRef) -> Result<u32, CliError> {
     let failed = |e| call_failed(&format!("find the pool of {volume}"), &e);
     let request = m::StatVolumeRequest { path: volume.path.to_string() };
@@ -212,10 +205,7 @@ pub(crate) struct Bench<'a, S> {
 }
 
 impl<'a, S: Source> Bench<'a, S> {
-    /// For these devices.
-    ///
-    /// # Errors
-    /// The working set does not fit a device ([`ErrorKind::Usage`]).
+    /// Fails with [`ErrorKind::Usage`] if the working set does not fit a device.
     pub(crate) fn new(args: &'a BenchArgs, sources: Vec<S>, quiet: bool) -> Result<Self, CliError> {
         let regions: Vec<Region> =
             sources.iter().map(|s| region(args, s)).collect::<Result<_, _>>()?;
@@ -228,10 +218,10 @@ impl<'a, S: Source> Bench<'a, S> {
         Ok(Self { args, sources, regions, verifiers, quiet })
     }
 
-    /// Fills, loads, reads back, and reports.
+    /// Runs the prefill, the load and the read-back, and returns the report.
     ///
     /// # Errors
-    /// A device cannot be opened, or somebody interrupted.
+    /// A device cannot be opened, or a signal interrupts the run.
     #[allow(clippy::cast_precision_loss)] // figures for people
     pub(crate) async fn run(
         &self,
@@ -300,7 +290,7 @@ impl<'a, S: Source> Bench<'a, S> {
                 let seed = args.seed ^ (i as u64).rotate_left(32) ^ job.rotate_left(48);
                 jobs.push(JobSpec {
                     source: source.clone(),
-                    plan: Plan::load(mix, blocks, seed),
+                    plan: IoPlan::load(mix, blocks, seed),
                     region,
                     depth: args.iodepth as usize,
                     stride: 1,
@@ -319,7 +309,7 @@ impl<'a, S: Source> Bench<'a, S> {
             let stride = (SWEEP_BYTES / region.block_bytes as u64).max(1);
             JobSpec {
                 source: source.clone(),
-                plan: Plan::sweep(verb, region.all(), stride),
+                plan: IoPlan::sweep(verb, region.all(), stride),
                 region,
                 depth: SWEEP_DEPTH,
                 stride,
@@ -331,7 +321,12 @@ impl<'a, S: Source> Bench<'a, S> {
     }
 
     #[allow(clippy::cast_precision_loss)] // figures for people
-    fn report(&self, load: &Outcome<Observation>, processes: &[Process], replicas: u32) -> Report {
+    fn report(
+        &self,
+        load: &PhaseOutcome<Observation>,
+        processes: &[Process],
+        replicas: u32,
+    ) -> Report {
         let all = load.tally.all().row(load.seconds);
         let mut report = Report::new(self.args, all, load.seconds);
         let row = |verb| load.tally.row(verb, load.seconds);
@@ -354,7 +349,7 @@ impl<'a, S: Source> Bench<'a, S> {
     }
 }
 
-/// Where a device is used.
+/// The working set on a device.
 fn region(args: &BenchArgs, source: &impl Source) -> Result<Region, CliError> {
     let size = source.size_bytes();
     let room = size.saturating_sub(args.offset);
@@ -372,7 +367,7 @@ fn region(args: &BenchArgs, source: &impl Source) -> Result<Region, CliError> {
     Ok(Region { offset: args.offset, block_bytes, blocks })
 }
 
-/// The part of the blocks that one of several sequential jobs has.
+/// The blocks assigned to one of several sequential jobs.
 fn share(blocks: u64, job: u64, jobs: u64) -> Blocks {
     let (from, to) = (blocks * job / jobs, blocks * (job + 1) / jobs);
     Blocks { first: from, count: to - from }

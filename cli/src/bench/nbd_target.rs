@@ -1,10 +1,10 @@
-//! An NBD export at a UNIX socket as the target of a load.
+//! An NBD export at a UNIX socket as a benchmark target.
 //!
-//! Any server will do: `ogee nbd serve`, or another program to compare it with; both see the same
-//! client. Each job has a connection of its own, with simple replies. Invariants: all requests of
-//! one turn of the job's loop go out together, as far as the socket takes them, and all answers
-//! that are there are taken at once; a server that is gone or breaks the protocol fails every IO
-//! for good, so no load waits for ever. Absent: TCP, TLS, structured replies.
+//! It works with any server, so `ogee nbd serve` can be compared with others using the same client.
+//! Each job has its own connection. TCP, TLS and structured replies are not supported. Invariants:
+//! - Each turn of the job's loop sends all queued requests that the socket accepts in one batch,
+//!   and reads all available replies.
+//! - If the server disconnects or violates the protocol, all IO fails permanently, so no job hangs.
 
 mod link;
 
@@ -22,14 +22,13 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tokio::net::UnixStream;
 
-/// A server that is silent for this long while it is connected to is none.
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
-/// IOs from this size on are received where they belong; of the one whose head came behind another,
-/// the first [`INPUT_BYTES_LARGE`] are copied.
+/// Reads of at least this size are received directly into their buffer. Up to [`INPUT_BYTES_LARGE`]
+/// bytes that arrive together with the reply header are still copied.
 const LARGE_BYTES: usize = 32 << 10;
-/// What is received at once for large IOs besides the data.
+/// Size of the input buffer for large IOs.
 const INPUT_BYTES_LARGE: usize = 4 << 10;
-/// The same for small ones: many answers with their data.
+/// Size of the input buffer for small IOs. It holds many replies with their data.
 const INPUT_BYTES_SMALL: usize = 128 << 10;
 
 /// An export that can be connected to.
@@ -42,10 +41,7 @@ pub(crate) struct NbdSource {
 }
 
 impl NbdSource {
-    /// Connects once, to learn the size; `io_bytes` is what most IOs have.
-    ///
-    /// # Errors
-    /// Nobody serves the socket, or not this export, or not NBD.
+    /// Connects once to get the export's size. `io_bytes` is the typical IO size.
     pub(crate) fn connect(socket: &Path, export: &str, io_bytes: usize) -> Result<Self, CliError> {
         let (_, Negotiated { size_bytes, .. }) = connect(socket, export)?;
         Ok(Self { socket: socket.to_owned(), export: export.to_owned(), size_bytes, io_bytes })
@@ -88,21 +84,21 @@ impl Source for NbdSource {
 }
 
 #[derive(Debug)]
-struct State {
+struct NbdTargetState {
     link: Link,
     driver: Option<Waker>,
-    /// Set once the connection is of no use any more.
+    /// Set once the connection has failed.
     broken: Option<String>,
 }
 
-impl State {
+impl NbdTargetState {
     fn fail_all(&mut self, why: &dyn Error) {
         self.broken.get_or_insert_with(|| why.to_string());
         self.link.wake_all();
     }
 }
 
-/// Why the connection is of no use any more.
+/// Why the connection failed.
 #[derive(Debug, thiserror::Error)]
 enum Fault {
     #[error("the server closed the connection")]
@@ -117,12 +113,12 @@ fn fault(verb: &'static str) -> impl FnOnce(io::Error) -> Fault {
     move |source| Fault::Io { verb, source }
 }
 
-/// The connection is of no use any more.
+/// The connection has failed permanently.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Broken(String);
 
-/// An answer with an error (proto.md, "Error values").
+/// An error reply (proto.md, "Error values").
 #[derive(Debug, thiserror::Error)]
 #[error("the server answered with error {errno}")]
 struct Refused {
@@ -133,18 +129,18 @@ struct Refused {
 #[derive(Debug)]
 pub(crate) struct NbdTarget {
     stream: UnixStream,
-    state: RefCell<State>,
+    state: RefCell<NbdTargetState>,
 }
 
 impl NbdTarget {
     fn new(stream: std::os::unix::net::UnixStream, input_bytes: usize) -> io::Result<Self> {
         stream.set_nonblocking(true)?;
         let stream = UnixStream::from_std(stream)?;
-        let state = State { link: Link::new(input_bytes), driver: None, broken: None };
+        let state = NbdTargetState { link: Link::new(input_bytes), driver: None, broken: None };
         Ok(Self { stream, state: RefCell::new(state) })
     }
 
-    /// Sends a request and waits for its answer. `data` is lent to the connection meanwhile.
+    /// Sends a request and waits for its reply. The connection owns `data` in the meantime.
     async fn request(
         &self,
         request: Request,
@@ -179,7 +175,7 @@ impl NbdTarget {
         }
     }
 
-    /// One turn: sends and receives until both would wait. Never ready.
+    /// Sends and receives until both would block. Always returns `Pending`.
     fn poll_turn(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut state = self.state.borrow_mut();
         state.driver = Some(cx.waker().clone());
@@ -241,13 +237,13 @@ impl NbdTarget {
 impl Drop for NbdTarget {
     fn drop(&mut self) {
         if self.state.get_mut().link.is_idle() {
-            // A farewell; a server that does not hear it sees the end of the connection.
+            // Best effort: if this is lost, the server still sees the connection close.
             let _ = self.stream.try_write(&Request::DISCONNECT.head(0));
         }
     }
 }
 
-/// Memory of one IO; the connection has it while the IO is in flight.
+/// The buffer of one IO. The connection owns it while the IO is in flight.
 #[derive(Debug)]
 pub(crate) struct NbdBuffer(Vec<u8>);
 

@@ -1,7 +1,7 @@
-//! What is written, so that what is read back tells where it comes from.
+//! The data pattern of `--verify`. Each sector identifies the write that produced it.
 //!
-//! Each sector of 512 bytes is a head and filling, both a pure function of (run, volume, byte of
-//! the volume, generation):
+//! A 512-byte sector has a header and filler. Both are a pure function of (run, volume, offset,
+//! generation):
 //!
 //! | bytes | what |
 //! | --- | --- |
@@ -12,69 +12,54 @@
 //! | 32..40 | generation: 1 for the first write to the block, and so on |
 //! | 40..512 | SplitMix64 of the above |
 //!
-//! All numbers are little-endian. Invariant: [`check`] accepts exactly what [`fill`] made, for one
-//! generation out of those that may be there.
+//! All numbers are little-endian. Invariant: [`check`] accepts exactly the output of [`fill`] for
+//! one of the allowed generations.
 
 use super::plan::SplitMix64;
 use std::ops::RangeInclusive;
 
-/// Bytes of a sector: the smallest piece that a device may write or lose alone.
+/// Sector size: the smallest unit that a device may write or lose independently.
 pub(crate) const SECTOR: usize = 512;
 const MAGIC: u64 = u64::from_le_bytes(*b"OGBENCH1");
 const HEAD_WORDS: usize = 5;
 
 /// Where data belongs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Place {
-    /// Number of the run.
+pub(crate) struct SectorAddress {
+    /// Random id of the run.
     pub(crate) run: u64,
-    /// Number of the volume in the run.
+    /// Index of the volume in the run.
     pub(crate) volume: u64,
-    /// Byte of the volume.
+    /// Byte offset in the volume.
     pub(crate) offset: u64,
 }
 
-impl Place {
+impl SectorAddress {
     fn head(self, generation: u64) -> [u64; HEAD_WORDS] {
         [MAGIC, self.run, self.volume, self.offset, generation]
     }
 }
 
-/// Data that is not what it should be; `at` is the byte of the volume.
+/// A verification failure. `at` is the byte offset in the volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Mismatch {
     /// A sector of an earlier or later write.
     #[error("byte {at} is of generation {found}, but {oldest} was acknowledged")]
     Stale {
-        /// Where.
         at: u64,
-        /// What is there.
         found: u64,
-        /// The oldest that may be there.
+        /// The oldest allowed generation.
         oldest: u64,
     },
     /// A sector that was written elsewhere.
     #[error("byte {at} holds what was written to volume {volume} at byte {offset}")]
-    Misplaced {
-        /// Where.
-        at: u64,
-        /// Its volume in the run.
-        volume: u64,
-        /// Its byte.
-        offset: u64,
-    },
+    Misplaced { at: u64, volume: u64, offset: u64 },
     /// A sector that this run did not write.
     #[error("byte {at} holds something that was not written in this run")]
-    Foreign {
-        /// Where.
-        at: u64,
-    },
-    /// A byte of a sector is wrong, though its head is right.
+    Foreign { at: u64 },
+    /// The sector's header is correct, but a later byte is wrong.
     #[error("byte {at} is damaged")]
-    Damaged {
-        /// Where.
-        at: u64,
-    },
+    Damaged { at: u64 },
 }
 
 fn filling(head: &[u64; HEAD_WORDS]) -> SplitMix64 {
@@ -82,8 +67,8 @@ fn filling(head: &[u64; HEAD_WORDS]) -> SplitMix64 {
     SplitMix64(seed)
 }
 
-/// Fills `data`, which lies at `place`; its length is a multiple of 512.
-pub(crate) fn fill(data: &mut [u8], place: Place, generation: u64) {
+/// Fills `data` with the pattern for `place`. Its length must be a multiple of 512.
+pub(crate) fn fill(data: &mut [u8], place: SectorAddress, generation: u64) {
     let mut at = place;
     for sector in data.chunks_exact_mut(SECTOR) {
         let head = at.head(generation);
@@ -96,13 +81,10 @@ pub(crate) fn fill(data: &mut [u8], place: Place, generation: u64) {
     }
 }
 
-/// Checks `data`, which was read at `place` and must be of one of the generations.
-///
-/// # Errors
-/// The first thing that is wrong.
+/// Checks that `data`, read at `place`, is from one of `generations`. Returns the first mismatch.
 pub(crate) fn check(
     data: &[u8],
-    place: Place,
+    place: SectorAddress,
     generations: &RangeInclusive<u64>,
 ) -> Result<(), Mismatch> {
     let mut at = place;
@@ -115,7 +97,7 @@ pub(crate) fn check(
 
 fn check_sector(
     sector: &[u8],
-    place: Place,
+    place: SectorAddress,
     generations: &RangeInclusive<u64>,
 ) -> Result<(), Mismatch> {
     let (words, _) = sector.as_chunks::<8>();
@@ -147,9 +129,9 @@ fn check_sector(
 mod tests {
     use super::*;
 
-    const PLACE: Place = Place { run: 77, volume: 3, offset: 1 << 30 };
+    const PLACE: SectorAddress = SectorAddress { run: 77, volume: 3, offset: 1 << 30 };
 
-    fn block(place: Place, generation: u64) -> Vec<u8> {
+    fn block(place: SectorAddress, generation: u64) -> Vec<u8> {
         let mut data = vec![0xee; 4096];
         fill(&mut data, place, generation);
         data
@@ -159,14 +141,14 @@ mod tests {
     fn what_was_filled_is_accepted_at_its_place_only() {
         assert_eq!(check(&block(PLACE, 5), PLACE, &(5..=5)), Ok(()));
         assert_eq!(check(&block(PLACE, 5), PLACE, &(4..=6)), Ok(()));
-        let elsewhere = Place { offset: PLACE.offset + 4096, ..PLACE };
+        let elsewhere = SectorAddress { offset: PLACE.offset + 4096, ..PLACE };
         let found = Mismatch::Misplaced { at: PLACE.offset, volume: 3, offset: elsewhere.offset };
         assert_eq!(check(&block(elsewhere, 5), PLACE, &(5..=5)), Err(found));
-        let other = Place { volume: 4, ..PLACE };
+        let other = SectorAddress { volume: 4, ..PLACE };
         let found = Mismatch::Misplaced { at: PLACE.offset, volume: 4, offset: PLACE.offset };
         assert_eq!(check(&block(other, 5), PLACE, &(5..=5)), Err(found));
         let foreign = Err(Mismatch::Foreign { at: PLACE.offset });
-        assert_eq!(check(&block(Place { run: 78, ..PLACE }, 5), PLACE, &(5..=5)), foreign);
+        assert_eq!(check(&block(SectorAddress { run: 78, ..PLACE }, 5), PLACE, &(5..=5)), foreign);
         assert_eq!(check(&[0; 4096], PLACE, &(5..=5)), foreign);
     }
 

@@ -1,11 +1,11 @@
-//! Runs jobs on threads of their own and watches them.
+//! Runs jobs on dedicated threads and monitors them.
 //!
-//! A phase is the filling, the load, or the reading back. Invariants: every thread has a
-//! current-thread runtime, as the SDK wants it; all targets are open and all buffers made before
-//! the first IO begins; when a phase has ended no IO is in flight.
+//! A phase is the prefill, the load, or the read-back. Invariants: every thread has a
+//! current-thread runtime, as the SDK expects. All targets are open and all buffers allocated
+//! before the first IO starts. No IO is in flight when a phase ends.
 
 use super::job::{Job, JobSpec, noise};
-use super::live::{Line, Live, TICK};
+use super::live::{LiveCounters, ProgressLine, TICK};
 use super::tally::{Tally, Window};
 use super::target::{IoBuffer, Source, Target};
 use crate::error::{CliError, ErrorKind};
@@ -18,72 +18,68 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// A phase that ends with its plan has no other end.
+/// Runtime of a phase that ends only when its plan does.
 const NO_LIMIT: Duration = Duration::from_secs(365 * 86_400);
 
 /// How long a phase takes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timing {
-    /// IOs before this time do not count.
+    /// Warm-up time, which is not measured.
     pub(crate) ramp: Duration,
-    /// How long IOs count.
+    /// Measured time.
     pub(crate) runtime: Duration,
 }
 
 impl Timing {
-    /// As long as the plans last.
+    /// Runs until the plans are exhausted.
     pub(crate) const SWEEP: Self = Self { ramp: Duration::ZERO, runtime: NO_LIMIT };
 }
 
-/// What a phase came to.
 #[derive(Debug)]
-pub(crate) struct Outcome<O> {
+pub(crate) struct PhaseOutcome<O> {
     /// Counts and latencies.
     pub(crate) tally: Tally,
-    /// How long IOs counted, seconds.
+    /// Measured time.
     pub(crate) seconds: f64,
-    /// What was observed at the begin and at the end of the window; absent if the load ended
-    /// before.
+    /// Observations at the start and end of the window; `None` if the load ended before it began.
     pub(crate) observed: Option<(O, O)>,
 }
 
 /// How a phase is run.
 pub(crate) struct Phase<'a> {
-    /// For the line on the terminal.
+    /// Label of the progress line.
     pub(crate) what: &'static str,
-    /// Whether there is none.
+    /// Hides the progress line.
     pub(crate) quiet: bool,
     /// Threads that share the jobs.
     pub(crate) threads: usize,
-    /// How long.
     pub(crate) timing: Timing,
-    /// The wish to stop.
     pub(crate) signals: &'a mut StopSignals,
 }
 
 impl Phase<'_> {
-    /// Runs the jobs. `observe` is called when the window begins and when it ends.
+    /// Runs the jobs. Calls `observe` at the start and at the end of the window.
     ///
     /// # Errors
-    /// A target or a thread could not be opened, or somebody interrupted. Failed IO is not an error
-    /// here, it is counted.
+    /// A target cannot be opened, a thread cannot start, or a signal interrupts the run. Failed IO
+    /// is only counted.
     pub(crate) async fn run<S, O, F>(
         self,
         jobs: Vec<JobSpec<S>>,
         observe: impl Fn() -> F,
-    ) -> Result<Outcome<O>, CliError>
+    ) -> Result<PhaseOutcome<O>, CliError>
     where
         S: Source,
         F: Future<Output = O>,
     {
-        let live = Arc::new(Live::default());
+        let live = Arc::new(LiveCounters::default());
         let (start, started) = watch::channel(None);
-        let mut crew = Crew::start(jobs, self.threads, &live, &started)?;
+        let mut crew = PhaseThreads::start(jobs, self.threads, &live, &started)?;
         crew.ready().await?;
         let from = now() + self.timing.ramp;
         let window = Window { from, to: from + self.timing.runtime };
         start.send_replace(Some(window));
-        let mut line = Line::new(self.what, self.quiet);
+        let mut line = ProgressLine::new(self.what, self.quiet);
         let ended = crew.end();
         tokio::pin!(ended);
         let (mut first, mut last) = (None, None);
@@ -116,24 +112,24 @@ impl Phase<'_> {
         if first.is_some() && last.is_none() {
             last = Some(observe().await);
         }
-        Ok(Outcome { tally, seconds, observed: first.zip(last) })
+        Ok(PhaseOutcome { tally, seconds, observed: first.zip(last) })
     }
 }
 
 type Done = Result<Tally, CliError>;
 
 /// The threads of a phase.
-struct Crew {
+struct PhaseThreads {
     ready: mpsc::Receiver<()>,
     done: Vec<oneshot::Receiver<Done>>,
     threads: usize,
 }
 
-impl Crew {
+impl PhaseThreads {
     fn start<S: Source>(
         jobs: Vec<JobSpec<S>>,
         threads: usize,
-        live: &Arc<Live>,
+        live: &Arc<LiveCounters>,
         started: &watch::Receiver<Option<Window>>,
     ) -> Result<Self, CliError> {
         let threads = threads.clamp(1, jobs.len().max(1));
@@ -146,10 +142,13 @@ impl Crew {
         let mut done = Vec::with_capacity(threads);
         for share in shares {
             let (finished, end) = oneshot::channel();
-            let worker =
-                Worker { live: live.clone(), started: started.clone(), ready: say_ready.clone() };
+            let worker = PhaseWorker {
+                live: live.clone(),
+                started: started.clone(),
+                ready: say_ready.clone(),
+            };
             let run = move || {
-                // The receiver is gone only after a second signal; then nobody wants to know.
+                // The receiver is gone only if the phase was aborted.
                 let _ = finished.send(worker.run(share));
             };
             let spawned = std::thread::Builder::new().name("bench".to_owned()).spawn(run);
@@ -159,12 +158,11 @@ impl Crew {
         Ok(Self { ready, done, threads })
     }
 
-    /// Waits until every target is open; gives the error of a thread that could not.
+    /// Waits until every target is open, or returns the error of a thread that failed.
     async fn ready(&mut self) -> Result<(), CliError> {
         for _ in 0..self.threads {
             if self.ready.recv().await.is_none() {
-                // Every thread has ended or is ready, and one is missing: its error is in its
-                // result.
+                // A thread ended without becoming ready. Its result holds the error.
                 break;
             }
         }
@@ -186,14 +184,13 @@ impl Crew {
     }
 }
 
-/// One thread.
-struct Worker {
-    live: Arc<Live>,
+struct PhaseWorker {
+    live: Arc<LiveCounters>,
     started: watch::Receiver<Option<Window>>,
     ready: mpsc::Sender<()>,
 }
 
-impl Worker {
+impl PhaseWorker {
     fn run<S: Source>(self, specs: Vec<JobSpec<S>>) -> Done {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime =
@@ -209,8 +206,7 @@ impl Worker {
             let buffers = buffers(&spec, &target)?;
             opened.push((spec, target, buffers));
         }
-        // Nobody listens any more after an error of another thread; the next line ends this one
-        // too.
+        // The receiver is gone if another thread failed. Then the wait below ends this thread too.
         let _ = ready.send(()).await;
         drop(ready);
         let window = started.wait_for(Option::is_some).await.map(|w| *w);
@@ -237,7 +233,7 @@ impl Worker {
     }
 }
 
-/// The memory of all IOs in flight of a job.
+/// Allocates a job's buffers, one per IO in flight.
 fn buffers<S: Source>(
     spec: &JobSpec<S>,
     target: &S::Target,
@@ -253,8 +249,6 @@ fn buffers<S: Source>(
             )
         })?;
         noise(&mut buffer, spec.seed ^ slot as u64);
-        // A buffer is used from its start, and this checks that the target gave as much as was
-        // asked for.
         assert!(buffer.fill().len() >= len, "a target gave a short buffer");
         Ok(buffer)
     };

@@ -1,10 +1,8 @@
-//! What processes use, as the kernel counts it: CPU, memory, bytes written to disks. Linux,
-//! `/proc`; see proc(5).
+//! Reads the CPU time, memory and disk writes of processes from `/proc`; see proc(5).
 //!
-//! Invariants: a process that is gone at the end has no figures rather than wrong ones; CPU that is
-//! neither ours nor idle is foreign. `write_bytes` counts pages when they become dirty and direct
-//! writes when they are submitted, so what is still in the page cache at the end is counted
-//! already.
+//! Invariants: a process that exits during the run reports no figures. CPU time that is neither
+//! ours nor idle counts as foreign. `write_bytes` counts pages when they become dirty and direct
+//! writes when they are submitted, so it includes data that is still in the page cache.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -14,28 +12,24 @@ use std::net::SocketAddr;
 const TICKS_PER_SECOND: u64 = 100;
 const US_PER_TICK: u64 = 1_000_000 / TICKS_PER_SECOND;
 
-/// A process under observation.
+/// A monitored process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Process {
-    /// `mds-1`, `cs-2`, `bench`; those of chunkservers begin with `cs`.
+    /// For example `mds-1`, `cs-2` or `bench`. Chunkserver names begin with `cs`.
     pub(crate) name: String,
-    /// Its id.
     pub(crate) pid: u32,
-    /// Where it shows its metrics.
+    /// Address of its metrics endpoint.
     pub(crate) metrics: Option<SocketAddr>,
 }
 
 impl Process {
-    /// Whether what it writes counts as written by the cluster.
+    /// Only writes of chunkservers count as written by the cluster.
     #[must_use]
     pub(crate) fn is_chunkserver(&self) -> bool {
         self.name.starts_with("cs")
     }
 
     /// Parses `NAME=PID` or `NAME=PID@ADDR`, for clap.
-    ///
-    /// # Errors
-    /// A sentence that says what is understood.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let parsed = || {
             let (name, rest) = text.split_once('=')?;
@@ -52,19 +46,19 @@ impl Process {
     }
 }
 
-/// What a process used so far.
+/// Cumulative resource usage of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Usage {
     /// User and system time, microseconds; grows in steps of 10 ms.
     pub(crate) cpu_us: u64,
-    /// Memory that is resident, bytes.
+    /// Resident memory.
     pub(crate) rss_bytes: u64,
-    /// Bytes that it caused to be written to disks; 0 if the kernel does not let us know.
+    /// Bytes written to disk; 0 if the kernel denies access to the counter.
     pub(crate) written_bytes: u64,
 }
 
 impl Usage {
-    /// Of a process; `None` if it is gone.
+    /// Returns `None` if the process is gone.
     #[must_use]
     pub(crate) fn of(pid: u32) -> Option<Self> {
         let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).ok();
@@ -84,23 +78,23 @@ fn cpu_ticks(stat: &str) -> Option<u64> {
     Some(user + system)
 }
 
-/// The number behind a word at the begin of a line.
+/// The number after `word` on the first line that starts with it.
 fn field(text: &str, word: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(word))?;
     line.split_whitespace().next()?.parse().ok()
 }
 
-/// What the whole machine used so far.
+/// Cumulative CPU time of the whole machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Machine {
-    /// All but idle time of all CPUs, microseconds.
+pub(crate) struct MachineCpu {
+    /// Non-idle time, summed over all CPUs.
     pub(crate) busy_us: u64,
-    /// All time of all CPUs, microseconds.
+    /// Total time, summed over all CPUs.
     pub(crate) total_us: u64,
 }
 
-impl Machine {
-    /// Now; `None` without `/proc`.
+impl MachineCpu {
+    /// Returns `None` without `/proc`.
     #[must_use]
     pub(crate) fn now() -> Option<Self> {
         Self::parse(&fs::read_to_string("/proc/stat").ok()?)
@@ -118,39 +112,36 @@ impl Machine {
     }
 }
 
-/// What all processes and the machine used so far.
+/// Cumulative usage of all monitored processes and the machine.
 #[derive(Debug, Clone)]
 pub(crate) struct Sample {
     /// In the order of the processes.
     pub(crate) usage: Vec<Option<Usage>>,
-    /// The machine.
-    pub(crate) machine: Option<Machine>,
+    pub(crate) machine: Option<MachineCpu>,
 }
 
 impl Sample {
-    /// Takes a sample.
     #[must_use]
     pub(crate) fn take(processes: &[Process]) -> Self {
         Self {
             usage: processes.iter().map(|p| Usage::of(p.pid)).collect(),
-            machine: Machine::now(),
+            machine: MachineCpu::now(),
         }
     }
 }
 
-/// What was used between two samples.
+/// Resource usage between two samples.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Used {
-    /// CPU by process, microseconds; `None` for one that was not there all the time.
+pub(crate) struct UsageDelta {
+    /// CPU time per process; `None` if the process is missing from either sample.
     pub(crate) cpu_us: Vec<Option<u64>>,
-    /// Bytes written to disks by process.
+    /// Bytes written to disk per process.
     pub(crate) written_bytes: Vec<Option<u64>>,
-    /// Share of the machine's CPU that was used by processes not observed, 0 to 1.
+    /// Share of the machine's CPU used by unmonitored processes, 0 to 1.
     pub(crate) foreign_cpu: Option<f64>,
 }
 
-impl Used {
-    /// The difference. Pure.
+impl UsageDelta {
     #[must_use]
     #[allow(clippy::cast_precision_loss)] // a share
     pub(crate) fn between(first: &Sample, last: &Sample) -> Self {
@@ -191,9 +182,9 @@ mod tests {
 
     #[test]
     fn the_machine_is_busy_unless_idle_or_waiting_for_disks() {
-        let m = Machine::parse("cpu  100 5 50 800 40 3 2 0 77 0\ncpu0 1 2 3\n").expect("parsed");
-        assert_eq!(m, Machine { busy_us: 160 * US_PER_TICK, total_us: 1000 * US_PER_TICK });
-        assert_eq!(Machine::parse("intr 5\n"), None);
+        let m = MachineCpu::parse("cpu  100 5 50 800 40 3 2 0 77 0\ncpu0 1 2 3\n").expect("parsed");
+        assert_eq!(m, MachineCpu { busy_us: 160 * US_PER_TICK, total_us: 1000 * US_PER_TICK });
+        assert_eq!(MachineCpu::parse("intr 5\n"), None);
     }
 
     #[test]
@@ -201,11 +192,11 @@ mod tests {
         let usage = |cpu_us, written_bytes| Some(Usage { cpu_us, rss_bytes: 1, written_bytes });
         let sample = |usage, busy_us, total_us| Sample {
             usage,
-            machine: Some(Machine { busy_us, total_us }),
+            machine: Some(MachineCpu { busy_us, total_us }),
         };
         let first = sample(vec![usage(100, 10), usage(5, 0)], 1000, 10_000);
         let last = sample(vec![usage(400, 4106), None], 1800, 11_000);
-        let used = Used::between(&first, &last);
+        let used = UsageDelta::between(&first, &last);
         assert_eq!(used.cpu_us, vec![Some(300), None]);
         assert_eq!(used.written_bytes, vec![Some(4096), None]);
         assert!((used.foreign_cpu.expect("known") - 0.5).abs() < 1e-9, "{used:?}");

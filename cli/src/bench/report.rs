@@ -3,9 +3,9 @@
 //! Invariant: a figure that was not measured is `null` and shown as `-`, never 0.
 
 use super::args::BenchArgs;
-use super::procs::{Process, Sample, Used};
+use super::procs::{Process, Sample, UsageDelta};
 use super::scrape::{Amplification, Flushes};
-use super::tally::Row;
+use super::tally::LatencyRow;
 use ogee_common::size::ByteLen;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -14,81 +14,73 @@ use std::fmt::Write as _;
 /// The JSON document of `ogee bench`. Latencies in microseconds.
 #[derive(Debug, Serialize)]
 pub(crate) struct Report {
-    /// Whose figures these are.
+    /// The system under test.
     pub(crate) system: &'static str,
     /// As given with `--rw`.
     pub(crate) load: &'static str,
-    /// Bytes of an IO.
+    /// IO size.
     pub(crate) block_bytes: u64,
-    /// IOs in flight of each job.
+    /// IOs in flight per job.
     pub(crate) depth: u32,
-    /// Jobs of each volume.
+    /// Jobs per volume.
     pub(crate) jobs: u32,
-    /// Volumes.
     pub(crate) volumes: usize,
     /// Reads, writes and discards together.
     #[serde(flatten)]
-    pub(crate) all: Row,
-    /// Bytes read and written each second.
+    pub(crate) all: LatencyRow,
+    /// Bytes read and written per second.
     pub(crate) bytes_per_second: f64,
-    /// Reads alone.
-    pub(crate) read: Option<Row>,
-    /// Writes alone.
-    pub(crate) write: Option<Row>,
-    /// Discards alone.
-    pub(crate) discard: Option<Row>,
-    /// Flushes, which are no IOs of the load.
-    pub(crate) flush: Option<Row>,
-    /// CPU of each process and in total, microseconds for each IO.
+    pub(crate) read: Option<LatencyRow>,
+    pub(crate) write: Option<LatencyRow>,
+    pub(crate) discard: Option<LatencyRow>,
+    /// Flushes are not included in `all`.
+    pub(crate) flush: Option<LatencyRow>,
+    /// CPU time per IO, by process and in total.
     pub(crate) cpu_us_per_io: BTreeMap<String, f64>,
-    /// Share of the machine's CPU that processes took which are not ours, 0 to 1.
+    /// Share of the machine's CPU used by unmonitored processes, 0 to 1.
     pub(crate) foreign_cpu: Option<f64>,
-    /// Flushes of chunkservers for 1,000 writes, each replica.
+    /// Chunkserver flushes per 1,000 writes and replica.
     pub(crate) flushes_per_1000: Option<f64>,
-    /// The same by what was flushed.
+    /// Breakdown of `flushes_per_1000`.
     pub(crate) flushes_per_1000_of: Option<Flushes>,
-    /// Bytes that chunkservers write to log, data files and metadata store for each byte written,
-    /// each replica. What is overwritten before it reaches the disk counts each time. (`/proc` is
-    /// no help: it counts whole folios of the page cache, up to 2 MiB, when a page of them becomes
-    /// dirty.)
+    /// Bytes that chunkservers write to the log, data files and metadata store, per byte written
+    /// and replica. Data that is overwritten before it reaches the disk counts each time. `/proc`
+    /// cannot measure this: it counts a whole page cache folio, up to 2 MiB, for one dirty page.
     pub(crate) write_amplification: Option<f64>,
-    /// The same by what was written.
+    /// Breakdown of `write_amplification`.
     pub(crate) write_amplification_of: Option<Amplification>,
-    /// Bytes each process wrote, as `/proc` has it: whole folios of the page cache when they become
-    /// dirty.
+    /// Bytes written per process according to `/proc`, which counts whole dirty folios.
     pub(crate) written_bytes: BTreeMap<String, u64>,
     /// Memory of each process at the end.
     pub(crate) rss_bytes: BTreeMap<String, u64>,
     /// Failed IOs and wrong blocks.
     pub(crate) errors: u64,
-    /// The first of them.
     pub(crate) first_error: Option<String>,
     /// Blocks that were read and compared; `null` without `--verify`.
     pub(crate) verified_blocks: Option<u64>,
-    /// What was measured.
+    /// Measured time.
     pub(crate) seconds: f64,
 }
 
 /// Figures by process.
 #[derive(Debug, Default)]
 pub(crate) struct ByProcess {
-    /// CPU of each process and in total, microseconds for each IO.
+    /// CPU time per IO, by process and in total.
     pub(crate) cpu_us_per_io: BTreeMap<String, f64>,
-    /// See [`Used::foreign_cpu`].
+    /// See [`UsageDelta::foreign_cpu`].
     pub(crate) foreign_cpu: Option<f64>,
-    /// Bytes each process wrote, as `/proc` has it: whole folios of the page cache when they become
-    /// dirty.
+    /// Bytes written per process according to `/proc`, which counts whole dirty folios.
     pub(crate) written_bytes: BTreeMap<String, u64>,
     /// Memory of each process.
     pub(crate) rss_bytes: BTreeMap<String, u64>,
 }
 
 impl ByProcess {
-    /// From the samples at both ends of a window with so many IOs. Pure.
+    /// Computes the figures from the samples at both ends of a window with `ios` IOs.
     #[must_use]
     #[allow(clippy::cast_precision_loss)] // figures for people
     pub(crate) fn between(processes: &[Process], first: &Sample, last: &Sample, ios: u64) -> Self {
-        let used = Used::between(first, last);
+        let used = UsageDelta::between(first, last);
         let mut by = Self { foreign_cpu: used.foreign_cpu, ..Self::default() };
         let mut total = 0;
         for (process, cpu_us) in processes.iter().zip(&used.cpu_us) {
@@ -112,10 +104,10 @@ impl ByProcess {
 }
 
 impl Report {
-    /// A report of this load without figures of processes.
+    /// Creates a report without per-process figures.
     #[must_use]
     #[allow(clippy::cast_precision_loss)] // figures for people
-    pub(crate) fn new(args: &BenchArgs, all: Row, seconds: f64) -> Self {
+    pub(crate) fn new(args: &BenchArgs, all: LatencyRow, seconds: f64) -> Self {
         Self {
             system: "ogee",
             load: args.rw.as_str(),
@@ -144,7 +136,6 @@ impl Report {
         }
     }
 
-    /// Takes over the figures by process.
     pub(crate) fn set_processes(&mut self, by: ByProcess) {
         self.cpu_us_per_io = by.cpu_us_per_io;
         self.foreign_cpu = by.foreign_cpu;
@@ -152,7 +143,7 @@ impl Report {
         self.rss_bytes = by.rss_bytes;
     }
 
-    /// As a table for people.
+    /// Formats the report as a table.
     #[must_use]
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // shown rounded
     pub(crate) fn text(&self) -> String {
@@ -231,7 +222,7 @@ impl Report {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bench::procs::{Machine, Usage};
+    use crate::bench::procs::{MachineCpu, Usage};
 
     #[test]
     fn figures_by_process_are_per_io_and_the_dead_are_left_out() {
@@ -241,7 +232,7 @@ mod tests {
             .map(|(pid, name)| Process { name: name.to_owned(), pid, metrics: None })
             .collect();
         let usage = |cpu_us, written_bytes| Some(Usage { cpu_us, rss_bytes: 7, written_bytes });
-        let machine = Some(Machine { busy_us: 0, total_us: 0 });
+        let machine = Some(MachineCpu { busy_us: 0, total_us: 0 });
         let first = Sample { usage: vec![usage(0, 0), usage(100, 1000), usage(50, 0)], machine };
         let last =
             Sample { usage: vec![usage(500, 0), usage(400, 3000), usage(250, 500)], machine };

@@ -1,7 +1,6 @@
-//! Reads the daemons' `/metrics`: flushes, and bytes by what they were written for.
+//! Reads flush and byte counters from the daemons' `/metrics`.
 //!
-//! Invariant: a daemon that does not answer, or that restarted in between, has no figures rather
-//! than wrong ones.
+//! Invariant: a daemon that does not answer, or that restarted between samples, reports no figures.
 
 use super::procs::{Process, Sample};
 use serde::Serialize;
@@ -10,12 +9,12 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// A daemon answers within this time or is left out.
+/// A daemon that does not answer within this time is left out.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
-/// Bytes of a page; what the daemons show is far below.
+/// Size limit of a metrics page. Real pages are far smaller.
 const PAGE_BYTES_MAX: u64 = 1 << 20;
 
-/// What a chunkserver has done so far.
+/// Cumulative counters of a chunkserver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Counters {
     /// Durable writes of the log.
@@ -30,12 +29,12 @@ pub(crate) struct Counters {
     pub(crate) log_filled_bytes: u64,
     /// Bytes written to data files.
     pub(crate) data_bytes: u64,
-    /// Bytes of batches of the metadata store.
+    /// Bytes written to the metadata store in batches.
     pub(crate) meta_bytes: u64,
 }
 
 impl Counters {
-    /// From the text of a page; `None` if it is not a chunkserver's.
+    /// Parses a metrics page. Returns `None` if it is not from a chunkserver.
     fn parse(page: &str) -> Option<Self> {
         Some(Self {
             log_flushes: value(page, "ogee_wal_flushes_total")?,
@@ -67,7 +66,7 @@ fn value(page: &str, name: &str) -> Option<u64> {
     lines.filter(|(found, _)| *found == name).find_map(|(_, value)| value.trim().parse().ok())
 }
 
-/// Asks one daemon.
+/// Scrapes one daemon.
 async fn ask(addr: SocketAddr) -> Option<Counters> {
     let page = async {
         let mut stream = TcpStream::connect(addr).await?;
@@ -81,17 +80,16 @@ async fn ask(addr: SocketAddr) -> Option<Counters> {
     Counters::parse(&page)
 }
 
-/// What is known of all processes at one moment of the run.
+/// The counters of all processes at one moment of the run.
 #[derive(Debug, Clone)]
 pub(crate) struct Observation {
-    /// By the kernel.
+    /// Reported by the kernel.
     pub(crate) sample: Sample,
-    /// By the chunkservers themselves, in the order of the processes.
+    /// Reported by the chunkservers, in the order of the processes.
     pub(crate) counters: Vec<Option<Counters>>,
 }
 
 impl Observation {
-    /// Looks at all of them.
     pub(crate) async fn take(processes: &[Process]) -> Self {
         let sample = Sample::take(processes);
         let ask_one = async |p: &Process| match p.metrics.filter(|_| p.is_chunkserver()) {
@@ -102,8 +100,7 @@ impl Observation {
         Self { sample, counters }
     }
 
-    /// What all chunkservers together did between two observations; `None` unless every one of them
-    /// told. Pure.
+    /// Sums the counter increases of all chunkservers. Returns `None` unless all of them reported.
     #[must_use]
     pub(crate) fn between(processes: &[Process], first: &Self, last: &Self) -> Option<Counters> {
         let pairs = processes.iter().zip(first.counters.iter().zip(&last.counters));
@@ -116,7 +113,7 @@ impl Observation {
     }
 }
 
-/// Flushes for 1,000 writes, each replica.
+/// Flushes per 1,000 writes and replica.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub(crate) struct Flushes {
     /// Of the write-ahead log.
@@ -128,8 +125,7 @@ pub(crate) struct Flushes {
 }
 
 impl Flushes {
-    /// From what the chunkservers did for so many writes, times the replicas; `None` without
-    /// writes.
+    /// `replica_writes` is the number of writes times the replica count. Returns `None` if it is 0.
     #[must_use]
     #[allow(clippy::cast_precision_loss)] // figures for people
     pub(crate) fn of(did: &Counters, replica_writes: u64) -> Option<Self> {
@@ -142,14 +138,13 @@ impl Flushes {
         (replica_writes > 0).then_some(each)
     }
 
-    /// All together.
     #[must_use]
     pub(crate) fn sum(&self) -> f64 {
         self.log + self.data + self.meta
     }
 }
 
-/// Bytes handed to files for each byte written, each replica.
+/// Bytes written to files, per byte written and replica.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub(crate) struct Amplification {
     /// Batches of the write-ahead log.
@@ -163,7 +158,7 @@ pub(crate) struct Amplification {
 }
 
 impl Amplification {
-    /// From what the chunkservers did for so many bytes, times the replicas; `None` without bytes.
+    /// `replica_bytes` is the bytes written times the replica count. Returns `None` if it is 0.
     #[must_use]
     #[allow(clippy::cast_precision_loss)] // figures for people
     pub(crate) fn of(did: &Counters, replica_bytes: u64) -> Option<Self> {
@@ -177,7 +172,6 @@ impl Amplification {
         (replica_bytes > 0).then_some(each)
     }
 
-    /// All of them.
     #[must_use]
     pub(crate) fn sum(&self) -> f64 {
         self.log + self.log_fill + self.data + self.meta

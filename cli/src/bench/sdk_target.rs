@@ -1,21 +1,19 @@
-//! A volume through the SDK as the target of a load.
+//! A volume, accessed through the SDK, as a benchmark target.
 //!
-//! Invariant: on the steady path nothing is allocated here: a write hands the SDK a reference to
-//! the buffer's bytes, a read keeps the bytes as they came, and they are joined only if somebody
-//! looks at them. Filling a buffer anew takes the bytes back, which is free once the SDK has let go
-//! of them.
+//! Invariant: this module does not allocate in the steady state. A write passes the SDK a reference
+//! to the buffer. A read keeps the pieces as received and joins them only on demand. Refilling a
+//! buffer reclaims its bytes, which needs no copy once the SDK has dropped its reference.
 
 use super::target::{IoBuffer, Source, Target, TargetError};
 use crate::error::CliError;
 use bytes::{Bytes, BytesMut};
 use ogee_client::{BlockDevice, IoError, IoErrorKind, ReadData, ReadPiece};
 
-/// Opens one device for job after job.
+/// Opens the same device for each job.
 #[derive(Debug, Clone)]
 pub(crate) struct SdkSource<D> {
-    /// Its name.
     pub(crate) name: String,
-    /// The device; every job gets a handle of its own.
+    /// Each job gets its own handle to this device.
     pub(crate) device: D,
 }
 
@@ -39,16 +37,16 @@ impl<D: BlockDevice> Source for SdkSource<D> {
 #[derive(Debug)]
 pub(crate) struct SdkTarget<D>(D);
 
-/// Bytes that go out or came in.
+/// The buffer of one IO.
 #[derive(Debug, Default)]
 pub(crate) struct SdkBuffer {
-    /// While it is being filled; empty otherwise.
+    /// The write data while it is being filled; empty otherwise.
     open: BytesMut,
-    /// What is written.
+    /// The write data, frozen for sharing with the SDK.
     sealed: Bytes,
-    /// What was read.
+    /// The result of the last read.
     read: ReadData,
-    /// What was read, joined, if it came in pieces.
+    /// A contiguous copy of `read`, if it arrived in pieces.
     joined: Vec<u8>,
 }
 

@@ -1,8 +1,8 @@
-//! What a load's IOs came to: counts and latencies.
+//! IO counts and latencies.
 //!
-//! Invariants: a latency is counted to the nanosecond in sum and maximum and to 0.1 % in its
-//! percentiles; an IO counts for the rate if it ended inside the window, and for the latencies if
-//! it ended inside or behind it: one that hangs over the end of the window is not forgotten.
+//! Invariants: the sum and maximum of latencies are exact to the nanosecond, and percentiles to 0.1
+//! %. The rate counts IOs that complete inside the window. The latencies also count IOs that
+//! complete after it, so a stall at the end of the run is not missed.
 
 use super::plan::Verb;
 use hdrhistogram::Histogram;
@@ -12,15 +12,15 @@ use std::time::Duration;
 
 /// Significant digits of a percentile.
 const DIGITS: u8 = 3;
-/// Longest latency that is told apart from longer ones: an hour.
+/// Upper bound of the histogram: one hour.
 const LONGEST_NS: u64 = 3_600_000_000_000;
 
-/// The time in which IOs count.
+/// The measurement interval.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Window {
-    /// Its begin, behind the ramp.
+    /// The start, after the ramp.
     pub(crate) from: Instant,
-    /// Its end; no IO begins later.
+    /// The end. No IO starts later.
     pub(crate) to: Instant,
 }
 
@@ -35,7 +35,7 @@ pub(crate) struct Latencies {
 }
 
 impl Latencies {
-    /// Nothing yet. Costs about 300 KiB.
+    /// Allocates about 300 KiB.
     #[must_use]
     pub(crate) fn new() -> Self {
         let histogram = Histogram::new_with_bounds(1, LONGEST_NS, DIGITS)
@@ -43,7 +43,7 @@ impl Latencies {
         Self { histogram, sum_ns: 0, max_ns: 0, in_window: 0 }
     }
 
-    /// Counts an IO. One that ended before the window does not count at all.
+    /// Records an IO, unless it completed before the window.
     pub(crate) fn record(&mut self, start: Instant, end: Instant, window: &Window) {
         if end < window.from {
             return;
@@ -55,7 +55,7 @@ impl Latencies {
         self.in_window += u64::from(end <= window.to);
     }
 
-    /// Adds what another thread counted.
+    /// Adds the counts of another thread.
     pub(crate) fn merge(&mut self, other: &Self) {
         self.histogram.add(&other.histogram).expect("all histograms have the same bounds");
         self.sum_ns += other.sum_ns;
@@ -63,14 +63,14 @@ impl Latencies {
         self.in_window += other.in_window;
     }
 
-    /// The figures over so many seconds.
+    /// Computes the figures for a window of `seconds`.
     #[must_use]
     #[allow(clippy::cast_precision_loss)] // figures for people
-    pub(crate) fn row(&self, seconds: f64) -> Row {
+    pub(crate) fn row(&self, seconds: f64) -> LatencyRow {
         let us = |ns: u64| ns as f64 / 1000.0;
         let quantile = |q| us(self.histogram.value_at_quantile(q).min(self.max_ns));
         let n = self.histogram.len();
-        Row {
+        LatencyRow {
             ios: self.in_window,
             iops: if seconds > 0.0 { self.in_window as f64 / seconds } else { 0.0 },
             mean_us: if n > 0 { self.sum_ns as f64 / n as f64 / 1000.0 } else { 0.0 },
@@ -84,35 +84,33 @@ impl Latencies {
 
 /// Figures of one kind of IO.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-pub(crate) struct Row {
+pub(crate) struct LatencyRow {
     /// IOs that ended inside the window.
     pub(crate) ios: u64,
-    /// The same per second.
     pub(crate) iops: f64,
     /// Mean latency, microseconds.
     pub(crate) mean_us: f64,
     /// Median latency, microseconds.
     pub(crate) p50_us: f64,
-    /// 99 % took at most this, microseconds.
+    /// 99th percentile latency, microseconds.
     pub(crate) p99_us: f64,
-    /// 99.9 % took at most this, microseconds.
+    /// 99.9th percentile latency, microseconds.
     pub(crate) p999_us: f64,
-    /// The longest, microseconds.
+    /// Maximum latency, microseconds.
     pub(crate) max_us: f64,
 }
 
-/// What the IOs of some jobs came to.
+/// The IO statistics of one or more jobs.
 #[derive(Debug)]
 pub(crate) struct Tally {
     kinds: [Latencies; 4],
-    /// IOs that failed inside or behind the window.
+    /// Failed IOs, including those during the ramp.
     pub(crate) errors: u64,
-    /// The first of them, as a person reads it.
+    /// The message of the first failure.
     pub(crate) first_error: Option<String>,
 }
 
 impl Tally {
-    /// Nothing yet.
     #[must_use]
     pub(crate) fn new() -> Self {
         Self { kinds: std::array::from_fn(|_| Latencies::new()), errors: 0, first_error: None }
@@ -135,7 +133,7 @@ impl Tally {
         });
     }
 
-    /// Adds what another job or thread counted.
+    /// Adds the counts of another job or thread.
     pub(crate) fn merge(&mut self, other: Self) {
         for (mine, theirs) in self.kinds.iter_mut().zip(&other.kinds) {
             mine.merge(theirs);
@@ -144,7 +142,7 @@ impl Tally {
         self.first_error = self.first_error.take().or(other.first_error);
     }
 
-    /// Reads, writes and discards together; flushes are not IOs of the load.
+    /// Reads, writes and discards combined, without flushes.
     #[must_use]
     pub(crate) fn all(&self) -> Latencies {
         let mut all = Latencies::new();
@@ -156,14 +154,14 @@ impl Tally {
 
     /// The figures of one kind; `None` if there were none.
     #[must_use]
-    pub(crate) fn row(&self, verb: Verb, seconds: f64) -> Option<Row> {
+    pub(crate) fn row(&self, verb: Verb, seconds: f64) -> Option<LatencyRow> {
         let row = self.kinds[verb as usize].row(seconds);
         (row.ios > 0).then_some(row)
     }
 }
 
 impl Window {
-    /// Its length in seconds, or less if the load ended before.
+    /// The window's length in seconds, shortened if the load ended early.
     #[must_use]
     pub(crate) fn seconds(&self, ended: Instant) -> f64 {
         ended.min(self.to).saturating_duration_since(self.from).max(Duration::ZERO).as_secs_f64()

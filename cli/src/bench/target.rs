@@ -1,10 +1,9 @@
-//! What is loaded: the seam between the load loop and the ways to reach a device.
+//! The interface between the load loop and the device under test.
 //!
-//! Implemented by `sdk_target.rs` (a volume through the SDK) and by any other way to do block IO,
-//! such as a vhost-user socket. Invariants: a [`Target`] lives on one thread and is driven by that
-//! thread's current-thread runtime; it has as many IOs in flight as there are buffers in use; a
-//! buffer belongs to one IO from the call until the future completes. The futures are not dropped
-//! before they complete, except at the end of the process.
+//! `sdk_target.rs`, `vhost_target.rs` and `nbd_target.rs` implement it. Invariants:
+//! - A [`Target`] stays on one thread and runs on that thread's current-thread runtime.
+//! - Each IO in flight has one buffer, and owns it until its future completes.
+//! - Futures are not dropped before they complete, except when the process exits.
 
 use crate::error::CliError;
 use std::error::Error;
@@ -14,46 +13,38 @@ use std::future::Future;
 #[derive(Debug, thiserror::Error)]
 #[error("{verb} of {len} bytes at {offset}")]
 pub(crate) struct TargetError {
-    /// Whether the device is gone for good, so that further IO makes no sense.
+    /// Whether the device has failed permanently, so that further IO is pointless.
     pub(crate) is_final: bool,
     /// `read`, `write`, `flush` or `discard`.
     pub(crate) verb: &'static str,
-    /// Byte of the device.
+    /// In bytes.
     pub(crate) offset: u64,
-    /// Bytes.
+    /// In bytes.
     pub(crate) len: u64,
-    /// What lay below.
     #[source]
     pub(crate) source: Box<dyn Error + Send + Sync>,
 }
 
-/// Memory of one IO, wherever the target needs it: a socket's buffer, or memory that is shared with
-/// a device. At least sector-aligned where the target does direct IO.
+/// The buffer of one IO. The target decides where it lives, for example in memory shared with a
+/// device. It is at least sector-aligned if the target does direct IO.
 pub(crate) trait IoBuffer {
-    /// The whole buffer, to put in what is to be written. It holds what was put in last, or, after
-    /// a read, anything.
+    /// Returns the whole buffer for the caller to fill with write data. It keeps its previous
+    /// contents, but they are unspecified after a read.
     fn fill(&mut self) -> &mut [u8];
 
-    /// What the last read brought, from its first byte.
+    /// The data returned by the last read.
     fn contents(&mut self) -> &[u8];
 }
 
 /// A device under load. Offsets and lengths are bytes and multiples of 512.
 pub(crate) trait Target: 'static {
-    /// Memory of one IO.
     type Buffer: IoBuffer;
 
-    /// Makes the memory of one IO of at most `len` bytes. Called before the load begins, once for
-    /// each IO in flight.
-    ///
-    /// # Errors
-    /// There is no more such memory.
+    /// Allocates a buffer for IOs of up to `len` bytes. Called once per IO in flight, before the
+    /// load starts.
     fn buffer(&self, len: usize) -> Result<Self::Buffer, TargetError>;
 
     /// Reads `len` bytes at `offset` into the buffer.
-    ///
-    /// # Errors
-    /// [`TargetError`].
     fn read(
         &self,
         offset: u64,
@@ -61,10 +52,7 @@ pub(crate) trait Target: 'static {
         buffer: &mut Self::Buffer,
     ) -> impl Future<Output = Result<(), TargetError>>;
 
-    /// Writes the first `len` bytes of the buffer at `offset`.
-    ///
-    /// # Errors
-    /// [`TargetError`]; the outcome is unknown.
+    /// Writes the first `len` bytes of the buffer at `offset`. On error the outcome is unknown.
     fn write(
         &self,
         offset: u64,
@@ -72,29 +60,21 @@ pub(crate) trait Target: 'static {
         buffer: &mut Self::Buffer,
     ) -> impl Future<Output = Result<(), TargetError>>;
 
-    /// Waits until every write that completed is durable.
-    ///
-    /// # Errors
-    /// [`TargetError`].
+    /// Waits until every completed write is durable.
     fn flush(&self) -> impl Future<Output = Result<(), TargetError>>;
 
-    /// Makes the range read as zeros and gives its space back.
-    ///
-    /// # Errors
-    /// [`TargetError`].
+    /// Makes the range read as zeros and frees its space.
     fn discard(&self, offset: u64, len: u64) -> impl Future<Output = Result<(), TargetError>>;
 
-    /// Work beside the IO, on the same runtime, as long as there is load: for a target whose
-    /// completions somebody must reap. It is dropped when the load ends and must not end before;
-    /// the default waits for ever.
+    /// Background work, such as reaping completions, that runs on the same runtime as the IO. The
+    /// future must not complete; it is dropped when the load ends.
     fn drive(&self) -> impl Future<Output = ()> {
         std::future::pending()
     }
 }
 
-/// One device as it is known before the threads start; opens it on a thread.
+/// Describes a device before the threads start, and opens it on each of them.
 pub(crate) trait Source: Clone + Send + 'static {
-    /// What it opens.
     type Target: Target;
 
     /// Name of the device, for messages.
@@ -104,8 +84,5 @@ pub(crate) trait Source: Clone + Send + 'static {
     fn size_bytes(&self) -> u64;
 
     /// Opens the device for one job, on the job's runtime.
-    ///
-    /// # Errors
-    /// What could not be opened.
     fn open(&self) -> impl Future<Output = Result<Self::Target, CliError>>;
 }

@@ -13,14 +13,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const SIZE: u64 = 1 << 20;
 
 #[derive(Debug, Parser)]
-struct Line {
+struct ProgressLine {
     #[command(flatten)]
     args: BenchArgs,
 }
 
 fn args(words: &[&str]) -> BenchArgs {
     let all = ["bench", "v", "--runtime", "1", "--ramp", "0"].iter().chain(words);
-    Line::try_parse_from(all).expect("good arguments").args
+    ProgressLine::try_parse_from(all).expect("good arguments").args
 }
 
 async fn run<D: BlockDevice>(device: D, words: &[&str]) -> Report {

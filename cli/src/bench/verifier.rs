@@ -1,16 +1,15 @@
-//! Verification of one volume during a run: the ledger of its blocks, and what was found wrong.
+//! Verifies one volume during a run: holds its block ledger and counts mismatches.
 //!
-//! Invariant: a block is checked against every generation that may be there and no other.
+//! Invariant: a block passes only if it contains a generation that the ledger allows.
 
-use super::ledger::{Entry, Ledger};
-use super::pattern::{self, Mismatch, Place};
+use super::ledger::{Ledger, LedgerEntry};
+use super::pattern::{self, Mismatch, SectorAddress};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 /// Shared by all jobs of a volume.
 #[derive(Debug)]
 pub(crate) struct Verifier {
-    /// What may be in each block.
     pub(crate) ledger: Ledger,
     run: u64,
     volume: u64,
@@ -20,7 +19,7 @@ pub(crate) struct Verifier {
 }
 
 impl Verifier {
-    /// For volume number `volume` of run number `run`, of which nothing is known yet.
+    /// Creates a verifier with an empty ledger.
     #[must_use]
     pub(crate) fn new(run: u64, volume: u64, blocks: usize) -> Self {
         let (checked, wrong, first) = Default::default();
@@ -32,8 +31,8 @@ impl Verifier {
         pattern::fill(data, self.place(offset), generation);
     }
 
-    /// Checks a block that was read at `offset`. One of which nothing is known is not checked.
-    pub(crate) fn check(&self, data: &[u8], offset: u64, entry: Entry) {
+    /// Checks a block read at `offset`. Skips blocks without an acknowledged write.
+    pub(crate) fn check(&self, data: &[u8], offset: u64, entry: LedgerEntry) {
         let Some(generations) = entry.readable() else { return };
         self.checked.fetch_add(1, Ordering::Relaxed);
         if let Err(mismatch) = pattern::check(data, self.place(offset), &generations) {
@@ -42,11 +41,11 @@ impl Verifier {
         }
     }
 
-    fn place(&self, offset: u64) -> Place {
-        Place { run: self.run, volume: self.volume, offset }
+    fn place(&self, offset: u64) -> SectorAddress {
+        SectorAddress { run: self.run, volume: self.volume, offset }
     }
 
-    /// Blocks that were checked, those of them that were wrong, and the first of these.
+    /// Returns the number of checked blocks, the number of wrong ones, and the first mismatch.
     #[must_use]
     pub(crate) fn found(&self) -> (u64, u64, Option<Mismatch>) {
         let first = *self.first.lock().unwrap_or_else(PoisonError::into_inner);

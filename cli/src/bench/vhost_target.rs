@@ -1,14 +1,13 @@
-//! A vhost-user-blk device as the target of a load: a front end and driver without a virtual
-//! machine.
+//! A vhost-user-blk device as a benchmark target: a front end and driver without a virtual machine.
 //!
-//! Any back end will do: `ogee vhost-blk`, or another program to compare it with; both see the same
-//! driver. One connection, and one queue per job. Invariants: a buffer is a slot of its queue, so
-//! the depth of a job is bounded by its buffers; all requests of one turn of the job's loop are
-//! made available before the device is kicked, and all answers that are there are reaped at once; a
-//! device that is gone or breaks the protocol fails every IO for good, so no load waits for ever.
+//! It works with any back end, so `ogee vhost-blk` can be compared with others using the same
+//! driver. There is one connection, and one queue per job. Invariants:
+//! - A buffer is a slot of its queue, so a job's buffers limit its depth.
+//! - Each turn of the job's loop submits all requests before it kicks the device, and reaps all
+//!   available completions.
+//! - If the device disconnects or violates the protocol, all IO fails permanently, so no job hangs.
 //!
-//! Data is copied between a buffer and guest memory only if somebody filled the buffer or looks at
-//! it.
+//! Data is copied to or from guest memory only when the caller fills or inspects a buffer.
 
 mod ring;
 
@@ -33,7 +32,7 @@ use vhost::vhost_user::{Frontend, VhostUserFrontend};
 use vmm_sys_util::eventfd::EventFd;
 
 const SECTOR: u64 = 512;
-/// A slot for each IO and one for a request without data.
+/// Each IO in flight needs two slots: one for its buffer and one for a flush or discard.
 const DEPTH_MAX: u16 = ENTRIES_MAX / 2;
 /// `struct virtio_blk_discard_write_zeroes` (virtio 1.2, 5.2.6).
 const RANGE_BYTES: usize = 16;
@@ -44,20 +43,19 @@ const PROTOCOL_FEATURES: u64 = 1 << 30;
 /// Flush (bit 9), several queues (12), discard (13).
 const WANTED: u64 = 1 << 9 | 1 << 12 | 1 << 13;
 const NEEDED: u64 = INDIRECT_DESC | EVENT_IDX | VERSION_1 | PROTOCOL_FEATURES;
-/// `struct virtio_blk_config` up to write-zeroes (virtio 1.2, 5.2.4); some back ends refuse to give
-/// more.
+/// Size of `struct virtio_blk_config` up to write-zeroes (virtio 1.2, 5.2.4). Some back ends reject
+/// larger reads.
 const CONFIG_BYTES: u32 = 60;
 
-/// What to connect to and how much to have in flight.
+/// Connection and queue settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct VhostOptions {
     /// The back end's socket.
     pub(crate) socket: PathBuf,
-    /// Queues; as many jobs can run.
+    /// Also the maximum number of jobs.
     pub(crate) num_queues: u16,
     /// Requests in flight per queue, 1 to 512.
     pub(crate) depth: u16,
-    /// Bytes of the largest IO.
     pub(crate) io_bytes_max: usize,
 }
 
@@ -85,24 +83,21 @@ fn protocol(verb: &'static str) -> impl FnOnce(vhost::Error) -> VhostError {
 }
 
 #[derive(Debug)]
-struct Shared {
+struct VhostConnection {
     socket: PathBuf,
     size_bytes: u64,
-    /// Open as long as the device is used; watched by every job for its end.
+    /// Stays open while the device is in use. Every job watches it for a hangup.
     connection: UnixStream,
-    /// Queues that no job has.
+    /// Queues that no job is using.
     free: Mutex<Vec<Ring>>,
 }
 
 /// A connected device.
 #[derive(Debug, Clone)]
-pub(crate) struct VhostSource(Arc<Shared>);
+pub(crate) struct VhostSource(Arc<VhostConnection>);
 
 impl VhostSource {
-    /// Connects and starts the queues.
-    ///
-    /// # Errors
-    /// Nobody serves the socket, or the back end cannot do what is needed.
+    /// Connects and starts the queues. Fails if the back end lacks a required feature.
     pub(crate) fn connect(options: &VhostOptions) -> Result<Self, CliError> {
         let doing = || format!("drive {}", options.socket.display());
         let failed = |e: VhostError| CliError::caused(ErrorKind::Failure, doing(), e);
@@ -117,7 +112,7 @@ impl VhostSource {
         negotiate(&mut front, options.num_queues).map_err(failed)?;
         let size_bytes = capacity(&mut front).map_err(failed)? * SECTOR;
         let rings = start_queues(&mut front, options).map_err(failed)?;
-        let shared = Shared {
+        let shared = VhostConnection {
             socket: options.socket.clone(),
             size_bytes,
             connection,
@@ -152,7 +147,7 @@ fn negotiate(front: &mut Frontend, num_queues: u16) -> Result<(), VhostError> {
     Ok(())
 }
 
-/// Sectors of the device.
+/// The device's size in sectors.
 fn capacity(front: &mut Frontend) -> Result<u64, VhostError> {
     let empty = [0; CONFIG_BYTES as usize];
     let config = front.get_config(0, CONFIG_BYTES, VhostUserConfigFlags::empty(), &empty);
@@ -163,14 +158,14 @@ fn capacity(front: &mut Frontend) -> Result<u64, VhostError> {
 
 fn start_queues(front: &mut Frontend, options: &VhostOptions) -> Result<Vec<Ring>, VhostError> {
     let data_bytes = u64::try_from(options.io_bytes_max.next_multiple_of(4096)).unwrap_or(u64::MAX);
-    // As many again for flushes and discards, which have no buffer of their own.
+    // Double the slots for flushes and discards, which have no buffer of their own.
     let shape = QueueShape { slots: options.depth * 2, data_bytes };
     let bytes = shape.bytes().checked_mul(u64::from(options.num_queues));
     let bytes = bytes.ok_or(VhostError::Memory(std::io::ErrorKind::OutOfMemory.into()))?;
     let memory = Arc::new(SharedMemory::new(bytes).map_err(VhostError::Memory)?);
     front.set_mem_table(&[memory.region()]).map_err(protocol("set memory table"))?;
     let mut rings = Vec::new();
-    // The last is taken first.
+    // Reversed, because jobs pop rings from the end.
     for index in (0..options.num_queues).rev() {
         let ring = Ring::new(Arc::clone(&memory), shape, index).map_err(VhostError::Memory)?;
         let (config, queue) = (ring.config(), usize::from(index));
@@ -219,9 +214,9 @@ fn watch<T: AsRawFd>(what: T) -> std::io::Result<AsyncFd<T>> {
     AsyncFd::with_interest(what, Interest::READABLE)
 }
 
-/// A request as its future sees it.
+/// The completion state of a request.
 #[derive(Debug, Default)]
-struct Pending {
+struct PendingRequest {
     status: Option<u8>,
     waker: Option<Waker>,
 }
@@ -230,12 +225,12 @@ struct Pending {
 struct Queue {
     /// `None` only while the target is dropped.
     ring: Option<Ring>,
-    pending: Vec<Pending>,
+    pending: Vec<PendingRequest>,
     next_slot: u16,
-    /// Slots behind those of the buffers, for requests that have none.
+    /// Free slots for requests without a buffer. They follow the buffer slots.
     control: Vec<u16>,
     driver: Option<Waker>,
-    /// Set once the device is of no use any more.
+    /// Set once the device has failed.
     broken: Option<String>,
 }
 
@@ -249,7 +244,7 @@ impl Queue {
         self.pending.iter_mut().filter_map(|p| p.waker.take()).for_each(Waker::wake);
     }
 
-    /// Kicks, and takes every answer that is there; answers that come later make an interrupt.
+    /// Kicks the device and reaps all completions. Later completions raise an interrupt.
     fn turn(&mut self) -> Result<(), RingError> {
         self.ring().kick_if_wanted()?;
         loop {
@@ -267,12 +262,11 @@ impl Queue {
     }
 }
 
-/// The end of the back end, seen on its socket.
 #[derive(Debug, thiserror::Error)]
 #[error("the back end closed the connection")]
 struct Gone;
 
-/// The device is of no use any more.
+/// The device has failed permanently.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Broken(String);
@@ -287,19 +281,20 @@ struct BadStatus {
 /// One queue of the device.
 #[derive(Debug)]
 pub(crate) struct VhostTarget {
-    shared: Arc<Shared>,
+    shared: Arc<VhostConnection>,
     queue: RefCell<Queue>,
     call: AsyncFd<EventFd>,
     hangup: AsyncFd<UnixStream>,
 }
 
 impl VhostTarget {
-    fn new(shared: Arc<Shared>, ring: Ring) -> std::io::Result<Self> {
+    fn new(shared: Arc<VhostConnection>, ring: Ring) -> std::io::Result<Self> {
         let call = watch(ring.call.try_clone()?)?;
-        // A descriptor of its own: jobs of one thread share an epoll, which takes each only once.
+        // Duplicate the descriptor: jobs on a thread share an epoll, which accepts each only once.
         let hangup = watch(shared.connection.try_clone()?)?;
-        let pending =
-            std::iter::repeat_with(Pending::default).take(usize::from(ring.slots())).collect();
+        let pending = std::iter::repeat_with(PendingRequest::default)
+            .take(usize::from(ring.slots()))
+            .collect();
         let control = (ring.slots() / 2..ring.slots()).collect();
         let queue =
             Queue { ring: Some(ring), pending, next_slot: 0, control, driver: None, broken: None };
@@ -318,7 +313,7 @@ impl VhostTarget {
             if let Some(broken) = &queue.broken {
                 return Err(Box::new(Broken(broken.clone())));
             }
-            queue.pending[usize::from(slot)] = Pending::default();
+            queue.pending[usize::from(slot)] = PendingRequest::default();
             queue.ring().submit(slot, request, sector)?;
             if let Some(driver) = queue.driver.take() {
                 driver.wake();
@@ -344,7 +339,7 @@ impl VhostTarget {
         }
     }
 
-    /// One turn of the driver; never ready.
+    /// Runs one turn of the driver. Always returns `Pending`.
     fn poll_turn(&self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             let mut queue = self.queue.borrow_mut();
@@ -356,14 +351,13 @@ impl VhostTarget {
                 queue.fail_all(&error);
                 return Poll::Pending;
             }
-            // The front end asks nothing while a load runs, so anything on its socket is its end.
+            // The front end sends no messages during a run, so a readable socket means a hangup.
             if self.hangup.poll_read_ready(cx).is_ready() {
                 queue.fail_all(&Gone);
                 return Poll::Pending;
             }
             match self.call.poll_read_ready(cx) {
-                // Only edges are of interest: the counter is never read, and the rings are looked
-                // at after it.
+                // Edge-triggered: we never read the counter, and check the ring after each edge.
                 Poll::Ready(Ok(mut guard)) => guard.clear_ready(),
                 Poll::Ready(Err(error)) => queue.fail_all(&error),
                 Poll::Pending => return Poll::Pending,
@@ -403,7 +397,7 @@ impl VhostTarget {
 
 impl Drop for VhostTarget {
     fn drop(&mut self) {
-        // Given back for the next load; a queue with requests in flight is not.
+        // Return the queue for the next phase, unless it still has requests in flight.
         let ring = self.queue.get_mut().ring.take();
         if let Some(ring) = ring.filter(Ring::is_idle) {
             self.shared.free.lock().unwrap_or_else(PoisonError::into_inner).push(ring);
@@ -411,15 +405,14 @@ impl Drop for VhostTarget {
     }
 }
 
-/// A slot of the queue; its data lies in guest memory, and a copy of it here once somebody asked
-/// for it.
+/// A queue slot. Its data lives in guest memory; `copy` is synchronized on demand.
 #[derive(Debug)]
 pub(crate) struct VhostBuffer {
     slot: u16,
     memory: Arc<SharedMemory>,
     at: u64,
     copy: Vec<u8>,
-    /// Whether the copy has to go to guest memory before a write.
+    /// Whether `copy` must be copied to guest memory before the next write.
     filled: bool,
 }
 

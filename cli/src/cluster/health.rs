@@ -4,20 +4,20 @@ use crate::output::counted;
 use ogee_proto::mds as m;
 use serde::Serialize;
 
-/// How the guests are.
+/// Cluster health from the guests' point of view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Health {
-    /// All are served, and one failure more changes nothing.
+    /// All guests are served, even after one more failure.
     Served,
-    /// All are served, but one failure more may stop some, or something needs a person.
+    /// All guests are served, but one more failure may stall some, or an operator must act.
     AtRisk,
-    /// IO of some guests waits.
+    /// The IO of some guests is stalled.
     StandingStill,
 }
 
 impl Health {
-    /// Ends the process with the exit code for scripts, if all is not well.
+    /// Exits with the code for `--exit-code` unless the cluster is healthy.
     pub(super) fn exit_unless_served(self) {
         match self {
             Self::Served => {}
@@ -27,10 +27,10 @@ impl Health {
     }
 }
 
-/// What is wrong, the worst first.
+/// Returns the overall health and the problems, worst first.
 pub(super) fn judge(s: &m::ClusterStatusReply) -> (Health, Vec<String>) {
     if s.outdated_by > 0 {
-        // What such metadata says of copysets is from the past, too.
+        // Outdated metadata also has stale copyset information, so report nothing else.
         let reason = format!(
             "the metadata is older than the cluster (chunkserver {} has seen newer): nothing is made, attached or deleted until it is \
              recovered: ogee mds recover",
@@ -117,7 +117,6 @@ fn verb(n: u32, noun: &str) -> String {
     format!("{} {is}", counted(n as usize, noun))
 }
 
-/// The first line.
 pub(super) fn headline(health: Health, reasons: &[String]) -> String {
     let word = match health {
         Health::Served => "OK: all guests are served",

@@ -9,7 +9,7 @@ use ogee_proto::mds as m;
 use serde::Serialize;
 use std::time::Duration;
 
-/// The MDS decides once a second.
+/// Poll interval. The MDS plans moves once per second.
 const LOOK: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Serialize)]
@@ -73,10 +73,6 @@ async fn list(mds: &Mds) -> Result<MovesView, CliError> {
     Ok(mds.list_moves().await.map_err(|e| call_failed("list moves", &e))?.into())
 }
 
-/// Carries out the command.
-///
-/// # Errors
-/// The MDS does not answer.
 pub(super) async fn run(context: &Context, watch: bool) -> Result<(), CliError> {
     let mds = context.mds()?;
     let mut view = list(&mds).await?;

@@ -1,4 +1,4 @@
-//! `ogee cluster ok-to-stop`: whether daemons may be stopped for a while without any guest waiting.
+//! `ogee cluster ok-to-stop`: checks whether daemons can be stopped without stalling any guest.
 
 use super::OkToStopArgs;
 use crate::connect::Context;
@@ -24,7 +24,7 @@ impl OkToStopView {
     }
 }
 
-/// Why not, for chunkservers.
+/// Returns the reason, if any, not to stop the chunkservers.
 fn objection(reply: &m::CheckStopReply) -> Option<String> {
     let copysets = |n: u32| format!("{n} of {}", counted(reply.copysets as usize, "copyset"));
     match (reply.stopped_then, reply.stopped_now) {
@@ -41,10 +41,7 @@ fn objection(reply: &m::CheckStopReply) -> Option<String> {
     }
 }
 
-/// Why not, for nodes of the MDS.
-///
-/// # Errors
-/// A node is unknown.
+/// Returns the reason, if any, not to stop the MDS nodes. Fails if a node is unknown.
 fn mds_objection(status: &m::ClusterStatusReply, ids: &[u32]) -> Result<Option<String>, CliError> {
     let mut voters = 0;
     for id in ids {
@@ -59,10 +56,7 @@ fn mds_objection(status: &m::ClusterStatusReply, ids: &[u32]) -> Result<Option<S
     Ok((voters > status.mds_may_fail).then(|| left.to_owned()))
 }
 
-/// Carries out the command.
-///
-/// # Errors
-/// `Conflict`: better not. The MDS does not answer, or somebody is unknown.
+/// Fails with `Conflict` if stopping is unsafe.
 pub(super) async fn run(context: &Context, args: OkToStopArgs) -> Result<(), CliError> {
     let mds = context.mds()?;
     let view = OkToStopView { ok: true, chunkservers: args.chunkservers, mds: args.mds_node };

@@ -21,10 +21,6 @@ pub(super) fn parse(text: &str) -> Result<(u32, u64), String> {
     parts.ok_or_else(|| "name a chunkserver and a replica, as in 5:17".to_owned())
 }
 
-/// Carries out the command.
-///
-/// # Errors
-/// There is no such orphan, or the MDS does not answer.
 pub(super) async fn run(context: &Context, args: &OrphansArgs) -> Result<(), CliError> {
     let mds = context.mds()?;
     let list = mds.list_orphans().await.map_err(|e| call_failed("list orphans", &e))?.orphans;

@@ -1,4 +1,4 @@
-//! `ogee cluster rebalance`: how replicas are spread over the disks, and what is still to move.
+//! `ogee cluster rebalance`: the distribution of replicas over disks, and the pending moves.
 
 use super::RebalanceArgs;
 use crate::connect::Context;
@@ -12,9 +12,9 @@ use serde::Serialize;
 #[derive(Debug, Serialize)]
 struct DiskShareView {
     chunkserver: u32,
-    /// When the moves that go on have ended.
+    /// Replica count after the running moves finish.
     replicas: u64,
-    /// When all moves have ended that balance needs.
+    /// Replica count once the cluster is balanced.
     replicas_then: u64,
     capacity_bytes: u64,
     free_bytes: u64,
@@ -24,11 +24,11 @@ struct DiskShareView {
 struct RebalanceView {
     paused: bool,
     disks: Vec<DiskShareView>,
-    /// Still to begin.
+    /// Moves not started yet.
     moves: u32,
-    /// What they copy, about.
+    /// Estimated bytes that those moves will copy.
     bytes: u64,
-    /// Moves of all kinds that go on.
+    /// Running moves of any kind.
     running: u32,
 }
 
@@ -81,10 +81,6 @@ impl RebalanceView {
     }
 }
 
-/// Carries out the command.
-///
-/// # Errors
-/// The MDS does not answer.
 pub(super) async fn run(context: &Context, args: RebalanceArgs) -> Result<(), CliError> {
     let mds = context.mds()?;
     if args.pause || args.resume {

@@ -1,4 +1,4 @@
-//! `ogee cluster upgrade`: which version each daemon runs, and the end of an upgrade.
+//! `ogee cluster upgrade`: shows each daemon's version and finalizes an upgrade.
 
 use super::UpgradeArgs;
 use crate::connect::Context;
@@ -14,7 +14,7 @@ struct DaemonView {
     kind: &'static str,
     id: u32,
     addr: String,
-    /// Empty: older than the first one that says it, or silent since the MDS leader changed.
+    /// Empty if the daemon is too old to report it, or silent since the MDS leader changed.
     version: String,
     level: u32,
     up: bool,
@@ -81,10 +81,8 @@ impl UpgradeView {
     }
 }
 
-/// Carries out the command.
-///
-/// # Errors
-/// `Conflict`: a daemon is older or silent. The MDS does not answer, or its leader is older itself.
+/// Finalizing fails with `Conflict` if a daemon is older or silent. The command also fails if the
+/// MDS leader itself is too old.
 pub(super) async fn run(context: &Context, args: UpgradeArgs) -> Result<(), CliError> {
     let mds = context.mds()?;
     let request =

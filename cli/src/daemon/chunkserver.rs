@@ -13,36 +13,33 @@ use ogee_chunkserver::{ChunkserverConfig, LARGE_WRITE_KIB, StartOptions};
 pub(crate) struct ChunkserverArgs {
     #[command(flatten)]
     daemon: DaemonArgs,
-    /// The data folder is empty because its disk is new, not because it is not mounted: start a new
-    /// chunkserver where another one served. To be said once
+    /// Confirm that the data folder is empty because the disk is new, not unmounted, and start a
+    /// new chunkserver in place of the old one. Needed only once
     #[arg(long)]
     new_disk: bool,
-    /// Use a disk that was restored from an older copy, where no majority of the other replicas
-    /// works. What was written after the copy was made is lost. To be said once
+    /// Accept a disk restored from an older copy when the other replicas have no working majority.
+    /// Writes made after the copy are lost. Needed only once
     #[arg(long)]
     accept_older_copy: bool,
 }
 
-/// Memory for page metadata of a dev chunkserver: enough for 64 GiB of data, and several run on one
-/// machine.
+/// Page metadata cache of a dev chunkserver, enough for 64 GiB of data. It is small because several
+/// run on one machine.
 const METADATA_CACHE_MIB: u32 = 64;
 
-/// Of each chunkserver of a dev cluster, as of others by default.
+/// Same as the configuration default.
 const REBUILD_MIB_PER_SECOND: u32 = 128;
 
-/// As in the configuration's default: a week.
+/// Same as the configuration default: a week.
 const SCRUB_INTERVAL_HOURS: u32 = 168;
-/// As in the configuration's default: a day.
+/// Same as the configuration default: a day.
 const COMPARE_INTERVAL_HOURS: u32 = 24;
-/// As in the configuration's default.
+/// Same as the configuration default.
 const SCRUB_MIB_PER_SECOND: u32 = 32;
-/// As in the configuration's default.
+/// Same as the configuration default.
 const FLATTEN_MIB_PER_SECOND: u32 = 32;
 
-/// The configuration of chunkserver `number` of a dev cluster: every one is a zone of its own.
-///
-/// # Errors
-/// When it cannot be written as TOML.
+/// Renders the configuration of a dev chunkserver. Each one gets its own zone.
 pub(crate) fn dev_config(daemon: &DevDaemon<'_>) -> Result<String, toml::ser::Error> {
     let DevDaemon { number, data, listen, metrics, mds, tls } = *daemon;
     let config = ChunkserverConfig {
@@ -67,18 +64,15 @@ pub(crate) fn dev_config(daemon: &DevDaemon<'_>) -> Result<String, toml::ser::Er
     toml::to_string(&config)
 }
 
-/// How a person starts the same: as the user that a unit of systemd runs it as, who owns the data.
+/// The command to start this chunkserver by hand. It switches to the systemd unit's user, if any,
+/// who owns the data.
 fn own_command(file: &str, unit_user: Option<String>) -> String {
     let command = format!("ogee chunkserver --config {file}");
     unit_user.map_or_else(|| command.clone(), |user| format!("runuser -u {user} -- {command}"))
 }
 
-/// Runs a chunkserver until SIGINT or SIGTERM, on one current-thread runtime (a request stays on
-/// its thread).
-///
-/// # Errors
-/// The configuration is wrong ([`ErrorKind::Usage`]), or the chunkserver does not start or had to
-/// stop.
+/// Runs a chunkserver until SIGINT or SIGTERM. The runtime is single-threaded, so a request never
+/// changes threads.
 pub(crate) fn run(args: &ChunkserverArgs) -> Result<(), CliError> {
     detach_if_asked();
     allow_many_files();

@@ -7,23 +7,19 @@ use crate::signals::StopSignals;
 use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_LIMIT;
 use ogee_mds::{MdsConfig, PeerConfig};
 
-/// A dev cluster gives up a chunkserver that is silent for this long, as others do by default.
+/// A chunkserver is marked out after this much silence. Same as the configuration default.
 const REBUILD_AFTER_SECONDS: u32 = 600;
 
-/// What is deleted can be brought back for a day, by default.
+/// By default, deleted items can be restored for a day.
 const TRASH_HOURS: u32 = 24;
 
-/// A dev cluster is for trying out also what an operator should not do.
+/// A dev cluster also allows experiments that would be unwise in production.
 const COPYSETS_MAX: u32 = COPYSETS_PER_CHUNKSERVER_LIMIT;
 
 /// The line that lets an empty data directory become a member, as `dev_config` writes it.
 const BOOTSTRAP: &str = "bootstrap = true";
 
-/// The configuration of MDS `number` (from 1) of a dev cluster whose nodes listen on `all`, for its
-/// first start.
-///
-/// # Errors
-/// When it cannot be written as TOML.
+/// Renders the configuration for the first start of a dev MDS node.
 pub(crate) fn dev_config(daemon: &DevDaemon<'_>) -> Result<String, toml::ser::Error> {
     let DevDaemon { number, data, listen, metrics, mds, tls } = *daemon;
     let peers = (1u32..).zip(mds).map(|(id, addr)| PeerConfig { id, addr: *addr }).collect();
@@ -43,8 +39,8 @@ pub(crate) fn dev_config(daemon: &DevDaemon<'_>) -> Result<String, toml::ser::Er
     toml::to_string(&config)
 }
 
-/// The same configuration for every later start: a node that lost its data must not come back as if
-/// it were new. `None` when it is that already.
+/// Turns `bootstrap` off for later starts: a node that lost its data must not rejoin as if it were
+/// new. Returns `None` if it is already off.
 #[must_use]
 pub(crate) fn settled_config(text: &str) -> Option<String> {
     let settled = |line: &str| {
@@ -55,10 +51,7 @@ pub(crate) fn settled_config(text: &str) -> Option<String> {
     (new.trim_end() != text.trim_end()).then_some(new)
 }
 
-/// Runs an MDS until SIGINT or SIGTERM, on one current-thread runtime.
-///
-/// # Errors
-/// The configuration is wrong ([`ErrorKind::Usage`]), or the MDS does not start or had to stop.
+/// Runs an MDS until SIGINT or SIGTERM, on a single-threaded runtime.
 pub(crate) fn run(args: &DaemonArgs) -> Result<(), CliError> {
     detach_if_asked();
     let doing = || format!("mds {}", args.config.display());

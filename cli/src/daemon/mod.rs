@@ -1,8 +1,7 @@
-//! `ogee mds`, `ogee chunkserver` and `ogee snapclone`: the daemons, in the foreground, until
-//! SIGINT or SIGTERM.
+//! `ogee mds`, `ogee chunkserver` and `ogee snapclone`: run a daemon in the foreground until SIGINT
+//! or SIGTERM.
 //!
-//! Each is one file that holds all that the command knows of it: its configuration, the one for a
-//! dev cluster, and the call that runs it.
+//! Each daemon has one file, with its startup code and any dev cluster configuration.
 
 pub(crate) mod chunkserver;
 pub(crate) mod mds;
@@ -14,7 +13,7 @@ use ogee_proto::net::TlsConfig;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// Arguments of all.
+/// Arguments common to all daemons.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DaemonArgs {
     /// The configuration, a TOML file
@@ -25,34 +24,34 @@ pub(crate) struct DaemonArgs {
 /// A daemon of a dev cluster.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DevDaemon<'a> {
-    /// Its number among those of its kind, from 1.
+    /// Index among daemons of the same kind, from 1.
     pub number: u32,
     /// Its data directory.
     pub data: &'a Path,
-    /// Where it listens.
+    /// Listen address.
     pub listen: SocketAddr,
-    /// Where it shows its metrics.
+    /// Address of the metrics endpoint.
     pub metrics: Option<SocketAddr>,
-    /// Where all nodes of the MDS listen.
+    /// Addresses of all MDS nodes.
     pub mds: &'a [SocketAddr],
     /// Its certificates, if the cluster has any.
     pub tls: Option<&'a TlsConfig>,
 }
 
-/// Leaves the terminal's session when `ogee dev up` asked for it, so that Ctrl-C and a hang-up
-/// there do not end the daemon.
+/// Starts a new session if `ogee dev up` requested it, so that Ctrl-C or a terminal hangup does not
+/// stop the daemon.
 pub(crate) fn detach_if_asked() {
     if std::env::var_os(DETACH_VARIABLE).is_some() {
-        // Fails only for a process that leads a group already; that one is detached enough.
+        // Fails only for a process group leader, which is detached enough.
         let _ = rustix::process::setsid();
     }
 }
 
-/// Lets the daemon open as many files as the system allows it: a chunkserver keeps thousands of
-/// chunk files open. The default of a login session is 1,024.
+/// Raises the open file limit to the hard limit. A chunkserver keeps thousands of chunk files open,
+/// but a login session defaults to 1,024.
 pub(crate) fn allow_many_files() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
-    // Without the right to raise it the daemon goes on and says so when a file cannot be opened.
+    // On failure the daemon continues, and reports an error if it runs out of descriptors.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
 }

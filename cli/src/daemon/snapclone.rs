@@ -1,4 +1,4 @@
-//! `ogee snapclone`: does the tasks that the MDS keeps.
+//! `ogee snapclone`: runs the tasks queued in the MDS.
 
 use super::{DaemonArgs, allow_many_files};
 use crate::error::{CliError, ErrorKind};
@@ -6,13 +6,10 @@ use crate::logging;
 use crate::signals::StopSignals;
 use ogee_snapclone::service::{self, SnapcloneConfig};
 
-/// Work of all tasks runs on the thread that calls this; renewals of leases run on others.
+/// Tasks run on the calling thread; lease renewals run on these workers.
 const WORKER_THREADS: usize = 2;
 
-/// Runs an instance until SIGINT or SIGTERM; what is under way is given back then.
-///
-/// # Errors
-/// The configuration is wrong ([`ErrorKind::Usage`]), or the instance does not start.
+/// Runs an instance until SIGINT or SIGTERM, then releases its unfinished tasks.
 pub(crate) fn run(args: &DaemonArgs) -> Result<(), CliError> {
     allow_many_files();
     let doing = || format!("snapclone {}", args.config.display());
@@ -31,7 +28,7 @@ pub(crate) fn run(args: &DaemonArgs) -> Result<(), CliError> {
         let done = Box::pin(service::run(config, shutdown)).await;
         done.map_err(|e| CliError::caused(ErrorKind::Failure, doing(), e))
     });
-    // Blocks that are being written by a task that was given back are nobody's: not waited for.
+    // Do not wait for the block writes of released tasks; nothing depends on them.
     runtime.shutdown_background();
     done
 }

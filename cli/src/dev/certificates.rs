@@ -1,50 +1,40 @@
-//! Certificates of a dev cluster that was made with `--tls`: `DIR/tls/{authority,daemon,client}`.
+//! Certificates of a dev cluster created with `--tls`: `DIR/tls/{authority,daemon,client}`.
 //!
-//! All daemons share one certificate, for loopback addresses, and TLS is on although everything is
-//! on loopback.
+//! All daemons share one certificate for the loopback addresses. TLS is enabled even on loopback.
 
-use super::record::Record;
+use super::record::DevClusterRecord;
 use crate::error::{CliError, ErrorKind};
 use crate::tls::{self, Holder};
 use ogee_proto::net::{KEY_FILE, Network, TlsConfig};
 use std::path::{Path, PathBuf};
 
-/// Days that the certificates of a dev cluster are valid.
+/// Validity period of the certificates.
 const DAYS: u32 = 3650;
 
 fn place(root: &Path, who: &str) -> PathBuf {
     root.join("tls").join(who)
 }
 
-/// What the daemons are told; `None` for a cluster without TLS.
+/// The daemons' TLS configuration; `None` for a cluster without TLS.
 #[must_use]
-pub(crate) fn daemon_tls(root: &Path, record: &Record) -> Option<TlsConfig> {
+pub(crate) fn daemon_tls(root: &Path, record: &DevClusterRecord) -> Option<TlsConfig> {
     record.tls.then(|| TlsConfig { dir: place(root, "daemon"), loopback: true })
 }
 
-/// What clients of the dev cluster in the folder use; `None` if it has no TLS.
-///
-/// # Errors
-/// The record is damaged.
+/// The clients' TLS configuration; `None` for a cluster without TLS.
 pub(crate) fn client_tls(dir: &Path) -> Result<Option<TlsConfig>, CliError> {
-    let uses_tls = Record::load(dir)?.is_some_and(|record| record.tls);
+    let uses_tls = DevClusterRecord::load(dir)?.is_some_and(|record| record.tls);
     Ok(uses_tls.then(|| TlsConfig { dir: place(dir, "client"), loopback: true }))
 }
 
-/// How the dev cluster in the folder is connected to.
-///
-/// # Errors
-/// Its certificates are of no use.
+/// The network settings for connecting to the dev cluster in `dir`.
 pub(crate) fn dev_network(dir: &Path) -> Result<Network, CliError> {
     let config = client_tls(dir)?;
     Network::new(config.as_ref()).map_err(|e| CliError::caused(ErrorKind::Failure, "set TLS up", e))
 }
 
-/// Makes what is missing. The key is written last, so a folder with a key is whole.
-///
-/// # Errors
-/// What the file system says.
-pub(crate) fn prepare(root: &Path, record: &Record) -> Result<(), CliError> {
+/// Creates the certificates if needed. The client key is written last, so it marks a complete set.
+pub(crate) fn prepare(root: &Path, record: &DevClusterRecord) -> Result<(), CliError> {
     if !record.tls || place(root, "client").join(KEY_FILE).exists() {
         return Ok(());
     }

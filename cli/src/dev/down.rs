@@ -1,8 +1,8 @@
 //! `ogee dev down` and `ogee dev destroy`.
 
 use super::layout::{self, DaemonPlace};
-use super::process::{self, Running};
-use super::record::Record;
+use super::process::{self, ProcessHandle};
+use super::record::DevClusterRecord;
 use crate::connect::Context;
 use crate::error::{CliError, ErrorKind};
 use crate::output::counted;
@@ -24,10 +24,10 @@ pub(crate) struct DestroyArgs {
     yes: bool,
 }
 
-/// How a daemon was found and left.
+/// The result of stopping a daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-enum Outcome {
+enum StopOutcome {
     NotRunning,
     Stopped,
     Killed,
@@ -37,7 +37,7 @@ enum Outcome {
 struct DaemonView {
     name: String,
     pid: Option<u32>,
-    outcome: Outcome,
+    outcome: StopOutcome,
 }
 
 #[derive(Debug, Serialize)]
@@ -46,21 +46,18 @@ struct DownView {
     daemons: Vec<DaemonView>,
 }
 
-/// Carries out `dev down`.
-///
-/// # Errors
-/// The folder holds no dev cluster, or a daemon does not end.
+/// Runs `dev down`.
 pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
     let (root, record) = layout::existing_root(&context.dev_dir())?;
     let _lock = layout::lock(&root)?;
     let daemons = stop_all(&root, &record).await?;
     let view = DownView { dir: root.display().to_string(), daemons };
     context.out.result(&view, |v| {
-        let stopped = v.daemons.iter().filter(|d| d.outcome != Outcome::NotRunning).count();
+        let stopped = v.daemons.iter().filter(|d| d.outcome != StopOutcome::NotRunning).count();
         let killed: Vec<&str> = v
             .daemons
             .iter()
-            .filter(|d| d.outcome == Outcome::Killed)
+            .filter(|d| d.outcome == StopOutcome::Killed)
             .map(|d| d.name.as_str())
             .collect();
         let note = if killed.is_empty() {
@@ -72,10 +69,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
     })
 }
 
-/// Carries out `dev destroy`. Deletes only what `dev up` made.
-///
-/// # Errors
-/// As [`run`], or something cannot be deleted.
+/// Runs `dev destroy`. Deletes only files that `dev up` created.
 pub(crate) async fn destroy(context: &Context, _confirmed: &DestroyArgs) -> Result<(), CliError> {
     let (root, record) = layout::existing_root(&context.dev_dir())?;
     let _lock = layout::lock(&root)?;
@@ -88,13 +82,12 @@ pub(crate) async fn destroy(context: &Context, _confirmed: &DestroyArgs) -> Resu
             _ => {}
         }
     }
-    // The record goes after the data: a crash in between leaves a folder that can be destroyed
-    // again.
+    // Delete the record last, so that `destroy` can be retried after a crash.
     for name in ["dev.toml", ".lock"] {
         let path = root.join(name);
         std::fs::remove_file(&path).map_err(|e| CliError::file("delete", &path, e))?;
     }
-    // Somebody may keep things of his own in it.
+    // This fails if the user keeps other files in the folder.
     let _ = std::fs::remove_dir(&root);
     let dir = root.display().to_string();
     context.out.result(&serde_json::json!({"destroyed": dir}), |_| {
@@ -102,9 +95,9 @@ pub(crate) async fn destroy(context: &Context, _confirmed: &DestroyArgs) -> Resu
     })
 }
 
-/// Asks all daemons at once to end, and kills those that do not.
-async fn stop_all(root: &Path, record: &Record) -> Result<Vec<DaemonView>, CliError> {
-    let found: Vec<(DaemonPlace, Option<Running>)> = layout::daemons(root, record)
+/// Sends SIGTERM to all daemons at once, and kills those that do not exit in time.
+async fn stop_all(root: &Path, record: &DevClusterRecord) -> Result<Vec<DaemonView>, CliError> {
+    let found: Vec<(DaemonPlace, Option<ProcessHandle>)> = layout::daemons(root, record)
         .into_iter()
         .map(|place| (place.clone(), process::find(&place)))
         .collect();
@@ -115,7 +108,7 @@ async fn stop_all(root: &Path, record: &Record) -> Result<Vec<DaemonView>, CliEr
     let mut views = Vec::new();
     for (place, running) in found {
         let outcome = match &running {
-            None => Outcome::NotRunning,
+            None => StopOutcome::NotRunning,
             Some(running) => stop_one(&place, running, deadline).await?,
         };
         views.push(DaemonView { name: place.name, pid: running.map(|r| r.pid), outcome });
@@ -125,16 +118,16 @@ async fn stop_all(root: &Path, record: &Record) -> Result<Vec<DaemonView>, CliEr
 
 async fn stop_one(
     place: &DaemonPlace,
-    running: &Running,
+    running: &ProcessHandle,
     deadline: ogee_common::clock::Instant,
-) -> Result<Outcome, CliError> {
+) -> Result<StopOutcome, CliError> {
     let left = deadline.saturating_duration_since(ogee_common::clock::now());
     if running.wait_end(left).await? {
-        return Ok(Outcome::Stopped);
+        return Ok(StopOutcome::Stopped);
     }
     running.kill()?;
     if running.wait_end(KILL_LIMIT).await? {
-        return Ok(Outcome::Killed);
+        return Ok(StopOutcome::Killed);
     }
     let text =
         format!("{} (process {}) does not end, not even by SIGKILL", place.name, running.pid);

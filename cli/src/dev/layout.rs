@@ -1,4 +1,4 @@
-//! Where things of a dev cluster are.
+//! The folder layout of a dev cluster.
 //!
 //! ```text
 //! DIR/dev.toml            addresses        DIR/mds-1/mds.toml          configuration
@@ -7,7 +7,7 @@
 //!                                          DIR/cs-1/chunkserver.toml, data/, pid, log
 //! ```
 
-use super::record::{self, Record};
+use super::record::{self, DevClusterRecord};
 use crate::daemon::{self, DevDaemon};
 use crate::error::{CliError, ErrorKind};
 use ogee_common::file_lock;
@@ -19,7 +19,6 @@ use std::path::{Path, PathBuf};
 /// The file in an MDS's data directory that makes it a member (`docs/internals/formats/mds.md`).
 const MDS_IDENTITY: &str = "identity";
 
-/// What a daemon does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
     /// `ogee mds`.
@@ -44,20 +43,19 @@ impl Role {
 pub(crate) struct DaemonPlace {
     /// `mds-1`, `cs-2`.
     pub name: String,
-    /// What it does.
+    /// MDS or chunkserver.
     pub role: Role,
-    /// Its number, from 1.
+    /// Its number within its role, starting at 1.
     pub number: u32,
     /// Where it listens.
     pub addr: SocketAddr,
-    /// Where it shows its metrics; clusters made before there were any have none.
+    /// Address of its metrics endpoint; `None` in clusters that predate metrics.
     pub metrics: Option<SocketAddr>,
     /// Its folder.
     pub dir: PathBuf,
 }
 
 impl DaemonPlace {
-    /// Its configuration.
     #[must_use]
     pub(crate) fn config(&self) -> PathBuf {
         self.dir.join(format!("{}.toml", self.role.command()))
@@ -69,23 +67,19 @@ impl DaemonPlace {
         self.dir.join("log")
     }
 
-    /// Its process id, as last started.
+    /// The file with the process id of its last start.
     #[must_use]
     pub(crate) fn pid_file(&self) -> PathBuf {
         self.dir.join("pid")
     }
 
-    /// What it keeps.
     #[must_use]
     pub(crate) fn data(&self) -> PathBuf {
         self.dir.join("data")
     }
 
-    /// Makes the folder and the configuration, if they are not there. An edited configuration is
-    /// left alone.
-    ///
-    /// # Errors
-    /// What the file system says.
+    /// Creates the folder and the configuration file if they are missing. Never overwrites the
+    /// file.
     pub(crate) fn prepare(
         &self,
         mds: &[SocketAddr],
@@ -109,11 +103,8 @@ impl DaemonPlace {
         record::replace(&config, &text)
     }
 
-    /// Called once the cluster has served: from now on an MDS that lost its data must not start as
-    /// a new one. One that has not become a member yet (three nodes, of which two serve) still may.
-    ///
-    /// # Errors
-    /// What the file system says.
+    /// Called once the cluster has served. From then on, an MDS node that lost its data must not
+    /// start as a new one. A node that has not joined yet (two of three can serve) still may.
     pub(crate) fn settle(&self) -> Result<(), CliError> {
         if self.role != Role::Mds || !self.data().join(MDS_IDENTITY).exists() {
             return Ok(());
@@ -128,7 +119,7 @@ impl DaemonPlace {
 
 /// The daemons of a cluster, the MDS first.
 #[must_use]
-pub(crate) fn daemons(root: &Path, record: &Record) -> Vec<DaemonPlace> {
+pub(crate) fn daemons(root: &Path, record: &DevClusterRecord) -> Vec<DaemonPlace> {
     let place = |role: Role,
                  short: &str,
                  list: &[SocketAddr],
@@ -154,25 +145,19 @@ pub(crate) fn daemons(root: &Path, record: &Record) -> Vec<DaemonPlace> {
     all
 }
 
-/// The folder of an existing cluster, without symlinks, so that its daemons are found again by
-/// their command line.
-///
-/// # Errors
-/// It does not exist or is no dev cluster ([`ErrorKind::NotFound`]).
-pub(crate) fn existing_root(dir: &Path) -> Result<(PathBuf, Record), CliError> {
+/// Returns the folder and record of an existing cluster, or [`ErrorKind::NotFound`]. The path is
+/// canonical, because daemons are identified by their command line.
+pub(crate) fn existing_root(dir: &Path) -> Result<(PathBuf, DevClusterRecord), CliError> {
     let record = record::load_existing(dir)?;
     let root = dir.canonicalize().map_err(|e| CliError::file("open", dir, e))?;
     Ok((root, record))
 }
 
-/// Holds off other commands on the same folder until dropped.
+/// Excludes other commands from the same folder until dropped.
 #[derive(Debug)]
 pub(crate) struct DirLock(#[allow(dead_code)] File); // held, never read
 
-/// Takes the folder's lock.
-///
-/// # Errors
-/// Another command has it ([`ErrorKind::Conflict`]).
+/// Locks the folder. Fails with [`ErrorKind::Conflict`] if another command holds the lock.
 pub(crate) fn lock(root: &Path) -> Result<DirLock, CliError> {
     let path = root.join(".lock");
     let file = File::create(&path).map_err(|e| CliError::file("create", &path, e))?;

@@ -1,20 +1,18 @@
-//! `ogee dev`: a whole cluster on this machine from one binary and one command, for trying things
-//! out and for tests.
+//! `ogee dev`: runs a whole cluster on this machine with one command, for experiments and tests.
 //!
 //! | file | what |
 //! | --- | --- |
 //! | `record.rs` | `dev.toml`: the addresses, chosen once and kept |
-//! | `certificates.rs` | the cluster's own authority, with `--tls` |
+//! | `certificates.rs` | the cluster's own certificate authority, with `--tls` |
 //! | `layout.rs` | folders, configuration files, pid files and logs of the daemons |
-//! | `ports.rs` | free ports that no outgoing connection can take |
-//! | `process.rs` | start a detached daemon, find it again, stop it; never signal a stranger |
-//! | `ready.rs` | when the cluster serves |
+//! | `ports.rs` | free ports outside the ephemeral range |
+//! | `process.rs` | starts, finds and stops detached daemons |
+//! | `ready.rs` | waits until the cluster serves |
 //! | `up.rs`, `down.rs`, `status.rs` | the commands |
 //!
-//! Invariants: a folder belongs to one cluster, its data is never touched here except by `destroy`;
-//! every step may be repeated after a crash; two commands never work on one folder at once (a
-//! lock). The daemons are the ones that run in production, started as `ogee mds --config FILE` and
-//! `ogee chunkserver --config FILE`.
+//! Invariants: a folder belongs to one cluster, and only `destroy` touches its data. Every step can
+//! be retried after a crash. A lock keeps two commands from changing one folder at once. The
+//! daemons are the production ones: `ogee mds --config FILE` and `ogee chunkserver --config FILE`.
 
 mod certificates;
 mod down;
@@ -27,7 +25,7 @@ mod status;
 mod up;
 
 pub(crate) use certificates::client_tls;
-pub(crate) use process::{DETACH_VARIABLE, NEW_DISK_VARIABLE, Running, program};
+pub(crate) use process::{DETACH_VARIABLE, NEW_DISK_VARIABLE, ProcessHandle, program};
 pub(crate) use record::{is_dev_dir, mds_addrs, replace};
 
 use crate::connect::Context;
@@ -39,8 +37,7 @@ use std::path::Path;
 /// The commands.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum DevCommand {
-    /// Start the cluster of the folder --dir, or what of it is not running, and wait until it
-    /// serves
+    /// Start the cluster in --dir, or its stopped daemons, and wait until it serves
     #[command(
         after_help = "Examples:\n  ogee dev up\n  ogee dev up --dir /var/tmp/try --chunkservers 5 --mds 3\n\n\
         The first run makes the folder and chooses ports; later runs keep data and ports and start only what is dead.\n\
@@ -50,7 +47,7 @@ pub(crate) enum DevCommand {
     /// Show the daemons and whether the cluster serves
     #[command(after_help = "Example:\n  ogee dev status --dir /var/tmp/try --json")]
     Status,
-    /// Stop the cluster; its data stays
+    /// Stop the cluster and keep its data
     #[command(after_help = "Example:\n  ogee dev down --dir /var/tmp/try")]
     Down,
     /// Stop the cluster and delete its data
@@ -65,14 +62,11 @@ pub(crate) struct DaemonProcess {
     pub name: String,
     /// Its process id.
     pub pid: u32,
-    /// Where it shows its metrics.
+    /// Address of its metrics endpoint.
     pub metrics: Option<SocketAddr>,
 }
 
-/// The daemons of the dev cluster in the folder that are running.
-///
-/// # Errors
-/// The folder holds no dev cluster, or its record is damaged.
+/// Lists the running daemons of the dev cluster in `dir`.
 pub(crate) fn processes(dir: &Path) -> Result<Vec<DaemonProcess>, CliError> {
     let (root, record) = layout::existing_root(dir)?;
     let running = |place: layout::DaemonPlace| {
@@ -85,10 +79,6 @@ pub(crate) fn processes(dir: &Path) -> Result<Vec<DaemonProcess>, CliError> {
     Ok(layout::daemons(&root, &record).into_iter().filter_map(running).collect())
 }
 
-/// Carries out a command.
-///
-/// # Errors
-/// See the commands.
 pub(crate) async fn run(context: &Context, command: DevCommand) -> Result<(), CliError> {
     match command {
         DevCommand::Up(args) => up::run(context, args).await,

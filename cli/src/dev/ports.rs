@@ -1,8 +1,7 @@
-//! Free ports on 127.0.0.1 for daemons that keep them for ever.
+//! Chooses free ports on 127.0.0.1 that the daemons keep permanently.
 //!
-//! They are taken from below the range of outgoing connections. A port inside it could be taken by
-//! any connection while the daemon is down, even by a client that tries to reach that very daemon
-//! (TCP connects a port to itself then).
+//! The ports lie below the ephemeral range. Any outgoing connection could take an ephemeral port
+//! while the daemon is down, even a connection to that very daemon (a TCP self-connect).
 
 use crate::error::{CliError, ErrorKind};
 use ogee_common::clock::now;
@@ -12,21 +11,18 @@ use std::time::Duration;
 
 /// The lowest port that is tried.
 const LOWEST: u16 = 10_000;
-/// The first outgoing port where the kernel does not say (its default).
+/// Linux's default start of the ephemeral range, used if the setting cannot be read.
 const OUTGOING_DEFAULT: u16 = 32_768;
-/// Tries for one port; with half of all ports taken, all fail once in 10^30.
+/// Attempts per port. With half of all ports taken, all attempts fail once in 10^30.
 const TRIES: usize = 100;
 
-/// A pause between two looks at a taken port.
+/// Poll interval while a port is in use.
 const POLL: Duration = Duration::from_millis(20);
 
 /// Chooses `count` different free ports.
-///
-/// # Errors
-/// No free port was found.
 pub(crate) fn choose(count: usize) -> Result<Vec<SocketAddr>, CliError> {
     let end = first_outgoing().max(LOWEST + 1000);
-    // All stay bound until all are found, so that none is found twice.
+    // Keep the ports bound until the end, so that none is chosen twice.
     let mut bound: Vec<TcpListener> = Vec::with_capacity(count);
     let mut addrs = Vec::with_capacity(count);
     for _ in 0..count {
@@ -48,11 +44,8 @@ pub(crate) fn choose(count: usize) -> Result<Vec<SocketAddr>, CliError> {
     Ok(addrs)
 }
 
-/// Waits until a daemon's port is free, and says clearly when somebody else keeps it. A daemon that
-/// was just killed keeps its port a moment longer than its process is seen.
-///
-/// # Errors
-/// [`ErrorKind::Conflict`] when it is still taken after `limit`.
+/// Waits until a daemon's port is free. A killed daemon holds its port briefly after its process
+/// disappears. Fails with [`ErrorKind::Conflict`] if the port is still in use after `limit`.
 pub(crate) async fn wait_free(
     daemon: &str,
     addr: SocketAddr,

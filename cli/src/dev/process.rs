@@ -1,9 +1,8 @@
-//! Processes of a dev cluster: start one detached, find it again, stop it.
+//! Starts, finds and stops the detached processes of a dev cluster.
 //!
-//! Invariant: a signal only ever goes to a process whose command line is exactly that of the
-//! daemon, and through a pidfd that was opened before the check, so a process id that was used
-//! again by a stranger is never hit. A daemon is found by its pid file or, should that have been
-//! lost in a crash, by looking through `/proc`.
+//! Invariant: we only signal a process whose command line matches the daemon's exactly, through a
+//! pidfd opened before that check. So a reused process id is never hit. A daemon is found by its
+//! pid file or, if a crash lost the file, by scanning `/proc`.
 
 use super::layout::DaemonPlace;
 use super::record;
@@ -20,17 +19,17 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// Tells a daemon that it was started to go on alone: it makes a session of its own.
+/// Tells a daemon to detach by creating its own session.
 pub(crate) const DETACH_VARIABLE: &str = "OGEE_DETACH";
-/// Tells a chunkserver that its empty folder is a new disk, as `--new-disk` does: a daemon is found
-/// again by its arguments.
+/// The equivalent of a chunkserver's `--new-disk`. It is an environment variable because daemons
+/// are identified by their exact arguments.
 pub(crate) const NEW_DISK_VARIABLE: &str = "OGEE_NEW_DISK";
-/// Bytes of a log's end in which its last line is looked for.
+/// How much of a log's tail is searched for its last line.
 const LOG_TAIL_BYTES: u64 = 4096;
 
-/// A running daemon.
+/// A handle to a running process.
 #[derive(Debug)]
-pub(crate) struct Running {
+pub(crate) struct ProcessHandle {
     /// Its process id.
     pub pid: u32,
     fd: OwnedFd,
@@ -38,21 +37,18 @@ pub(crate) struct Running {
 
 /// The process that runs this daemon, if any.
 #[must_use]
-pub(crate) fn find(daemon: &DaemonPlace) -> Option<Running> {
+pub(crate) fn find(daemon: &DaemonPlace) -> Option<ProcessHandle> {
     recorded_pid(daemon).and_then(|pid| open_checked(daemon, pid)).or_else(|| search(daemon))
 }
 
-/// The process id it was last started with, whether it runs or not.
+/// The process id of the daemon's last start. It may be stale.
 #[must_use]
 pub(crate) fn recorded_pid(daemon: &DaemonPlace) -> Option<u32> {
     std::fs::read_to_string(daemon.pid_file()).ok()?.trim().parse().ok()
 }
 
-/// Starts the daemon: this very program, in the background, with its output in its log. With
-/// `on_new_disk` a chunkserver takes an empty folder for a new disk.
-///
-/// # Errors
-/// The log cannot be opened or the process not started.
+/// Starts the daemon from this executable in the background, with output to its log. With
+/// `on_new_disk`, a chunkserver treats an empty folder as a new disk.
 pub(crate) fn start(daemon: &DaemonPlace, on_new_disk: bool) -> Result<Child, CliError> {
     let log = daemon.log();
     let out = OpenOptions::new()
@@ -81,7 +77,7 @@ pub(crate) fn start(daemon: &DaemonPlace, on_new_disk: bool) -> Result<Child, Cl
     Ok(child)
 }
 
-/// This very program, also when its file was replaced or removed meanwhile.
+/// A path to this executable that works even if its file was replaced or removed.
 #[must_use]
 pub(crate) fn program() -> PathBuf {
     std::env::current_exe()
@@ -111,19 +107,18 @@ pub(crate) fn last_log_line(daemon: &DaemonPlace) -> String {
         .to_owned()
 }
 
-impl Running {
-    /// The process of this id, if it is alive and `is_wanted` knows its arguments (the program's
-    /// name is not among them).
+impl ProcessHandle {
+    /// Opens the process if it is alive and `is_wanted` accepts its arguments (without `argv[0]`).
     pub(crate) fn open(pid: u32, is_wanted: impl Fn(&[&[u8]]) -> bool) -> Option<Self> {
         let raw = i32::try_from(pid).ok().and_then(Pid::from_raw)?;
-        // Opened before the look: what is looked at afterwards is this process or gone.
+        // Open the pidfd first, so that it refers to the checked process or to a dead one.
         let fd = pidfd_open(raw, PidfdFlags::empty()).ok()?;
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
         let arguments: Vec<&[u8]> = line.strip_suffix(b"\0")?.split(|b| *b == 0).skip(1).collect();
         (is_wanted(&arguments) && is_alive(pid)).then_some(Self { pid, fd })
     }
 
-    /// Looks for such a process among all.
+    /// Scans `/proc` for a process that `is_wanted` accepts.
     pub(crate) fn search(is_wanted: impl Fn(&[&[u8]]) -> bool) -> Option<Self> {
         let entries = std::fs::read_dir("/proc").ok()?;
         let pids = entries.filter_map(|e| e.ok()?.file_name().to_str()?.parse::<u32>().ok());
@@ -135,10 +130,7 @@ impl Running {
         self.fd.as_fd()
     }
 
-    /// Asks the process to end, waits, and ends it when it has not within `limit`. Blocks.
-    ///
-    /// # Errors
-    /// It belongs to somebody else or cannot be watched.
+    /// Sends SIGTERM, then SIGKILL if the process has not exited within `limit`. Blocks.
     pub(crate) fn end(&self, limit: Duration) -> Result<(), CliError> {
         self.terminate()?;
         let limit = Timespec::try_from(limit).unwrap_or(Timespec { tv_sec: i64::MAX, tv_nsec: 0 });
@@ -148,7 +140,7 @@ impl Running {
             return Ok(());
         }
         self.kill()?;
-        // The kernel ends it, whatever it does; it may have to finish its IO first.
+        // SIGKILL cannot be ignored, but the kernel may have to finish IO first.
         poll(&mut [PollFd::new(&self.fd, PollFlags::IN)], Some(&limit)).map_err(failed)?;
         Ok(())
     }
@@ -157,22 +149,16 @@ impl Running {
     #[must_use]
     pub(crate) fn has_ended(&self) -> bool {
         let now = Timespec { tv_sec: 0, tv_nsec: 0 };
-        // A failed call says nothing about the process, and the next look tells.
+        // A failed poll says nothing about the process. The caller will check again.
         poll(&mut [PollFd::new(&self.fd, PollFlags::IN)], Some(&now)).is_ok_and(|ready| ready > 0)
     }
 
-    /// Asks the process to end.
-    ///
-    /// # Errors
-    /// It belongs to somebody else. That it has ended already is no error.
+    /// Sends SIGTERM. It is not an error if the process has already exited.
     pub(crate) fn terminate(&self) -> Result<(), CliError> {
         self.signal(Signal::TERM)
     }
 
-    /// Ends the process without asking.
-    ///
-    /// # Errors
-    /// As [`Running::terminate`].
+    /// Sends SIGKILL. It is not an error if the process has already exited.
     pub(crate) fn kill(&self) -> Result<(), CliError> {
         self.signal(Signal::KILL)
     }
@@ -186,10 +172,7 @@ impl Running {
         }
     }
 
-    /// Waits until the process has ended; false when it has not within `limit`.
-    ///
-    /// # Errors
-    /// The process cannot be watched.
+    /// Waits for the process to exit. Returns false on timeout.
     pub(crate) async fn wait_end(&self, limit: Duration) -> Result<bool, CliError> {
         let failed = |e: std::io::Error| {
             CliError::caused(ErrorKind::Failure, format!("watch process {}", self.pid), e)
@@ -206,14 +189,14 @@ impl Running {
     }
 }
 
-/// A handle of the process, if it is the daemon and alive.
-fn open_checked(daemon: &DaemonPlace, pid: u32) -> Option<Running> {
-    Running::open(pid, |arguments| is_daemon(daemon, arguments))
+/// Opens the process if it is the daemon and alive.
+fn open_checked(daemon: &DaemonPlace, pid: u32) -> Option<ProcessHandle> {
+    ProcessHandle::open(pid, |arguments| is_daemon(daemon, arguments))
 }
 
 /// Looks for the daemon among all processes.
-fn search(daemon: &DaemonPlace) -> Option<Running> {
-    Running::search(|arguments| is_daemon(daemon, arguments))
+fn search(daemon: &DaemonPlace) -> Option<ProcessHandle> {
+    ProcessHandle::search(|arguments| is_daemon(daemon, arguments))
 }
 
 /// Whether the command line is `ogee mds --config FILE` (or `chunkserver`) with this daemon's file.
@@ -222,11 +205,10 @@ fn is_daemon(daemon: &DaemonPlace, arguments: &[&[u8]]) -> bool {
     arguments == [daemon.role.command().as_bytes(), b"--config", config.as_os_str().as_bytes()]
 }
 
-/// Whether the process is more than a zombie.
+/// Whether the process exists and is not a zombie.
 fn is_alive(pid: u32) -> bool {
     let Ok(stat) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else { return false };
-    // "pid (name) state ...": the name may contain anything, so look behind the last bracket
-    // (proc(5)).
+    // "pid (name) state ..." (proc(5)). The name may contain anything, so split at the last ")".
     stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
 }
 
@@ -247,8 +229,7 @@ mod tests {
         }
     }
 
-    /// A shell that ignores its arguments and waits for input, with the command line of a daemon or
-    /// a foreign one.
+    /// Starts a shell that ignores `arguments` and waits for input.
     fn process(arguments: &[&OsStr]) -> Child {
         let shell = Command::new("sh")
             .arg0("ogee")
@@ -269,7 +250,7 @@ mod tests {
         assert_eq!(recorded_pid(&daemon), Some(stranger.id()));
         drop(stranger.stdin.take());
         assert!(stranger.wait().is_ok());
-        // A process id that nobody has, and nonsense.
+        // An unused process id, and invalid ones.
         for text in ["4194304999", "0", "-1", "x", ""] {
             std::fs::write(daemon.pid_file(), text).expect("written");
             assert!(find(&daemon).is_none(), "{text}");
@@ -280,8 +261,10 @@ mod tests {
     async fn a_process_is_stopped_and_its_end_is_seen() {
         let mut child = process(&[]);
         let raw = i32::try_from(child.id()).ok().and_then(Pid::from_raw).expect("a process id");
-        let running =
-            Running { pid: child.id(), fd: pidfd_open(raw, PidfdFlags::empty()).expect("a pidfd") };
+        let running = ProcessHandle {
+            pid: child.id(),
+            fd: pidfd_open(raw, PidfdFlags::empty()).expect("a pidfd"),
+        };
         assert!(
             !running.wait_end(Duration::from_millis(20)).await.expect("watched"),
             "still alive"

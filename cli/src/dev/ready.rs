@@ -1,12 +1,12 @@
-//! Waiting until a dev cluster serves: a leader at the MDS, every chunkserver reporting, a pool,
-//! and a leader in every copyset.
+//! Waits until a dev cluster serves: the MDS has a leader, every chunkserver reports, a pool
+//! exists, and every copyset has a leader.
 //!
-//! Every condition is a level that is read again and again until a deadline. A daemon that ends
-//! meanwhile ends the waiting with the last line of its log.
+//! The conditions are polled until a deadline. If a newly started daemon exits, the wait fails with
+//! the last line of its log.
 
 use super::layout::{DaemonPlace, Role};
 use super::ports;
-use super::process::{self, Running, last_log_line};
+use super::process::{self, ProcessHandle, last_log_line};
 use crate::error::{CliError, ErrorKind};
 use crate::output::Output;
 use crate::sdk_error::call_failed;
@@ -18,26 +18,24 @@ use ogee_proto::mds as m;
 use std::process::Child;
 use std::time::Duration;
 
-/// The pool that is made.
+/// Name of the pool to create.
 const POOL: &str = "default";
-/// A port that is still taken after this time belongs to somebody else.
+/// A port that is still in use after this time belongs to another process.
 const PORT_LIMIT: Duration = Duration::from_secs(5);
-/// A pause between two looks.
 const POLL: Duration = Duration::from_millis(50);
 
-/// What is waited for.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Wanted {
-    /// Copysets of the pool, if it has to be made; 0: the MDS chooses.
+pub(crate) struct ReadyOptions {
+    /// Copysets of the pool if it must be created; 0 lets the MDS choose.
     pub copysets: u32,
-    /// How long.
+    /// Timeout of the wait.
     pub limit: Duration,
 }
 
 /// A daemon of the cluster.
 #[derive(Debug)]
 pub(crate) struct Member {
-    /// Where it is.
+    /// Its name, address and folder.
     pub place: DaemonPlace,
     /// Whether a chunkserver with an empty folder starts as a new one.
     pub on_new_disk: bool,
@@ -45,20 +43,17 @@ pub(crate) struct Member {
     pub process: Process,
 }
 
-/// How a daemon came to run.
+/// How a daemon was started.
 #[derive(Debug)]
 pub(crate) enum Process {
-    /// It ran before. It may have been killed a moment ago and be about to end.
-    Found(Running),
-    /// This command started it, and when.
+    /// It was already running. It may just have been killed and be about to exit.
+    Found(ProcessHandle),
+    /// This command started it at the given time.
     Started(Child, Instant),
 }
 
 impl Member {
     /// Finds the daemon, or starts it.
-    ///
-    /// # Errors
-    /// Its port belongs to somebody else, or it cannot be started.
     pub(crate) async fn ensure(place: DaemonPlace, on_new_disk: bool) -> Result<Self, CliError> {
         if let Some(running) = process::find(&place) {
             return Ok(Self { place, on_new_disk, process: Process::Found(running) });
@@ -69,7 +64,6 @@ impl Member {
         Ok(Self { place, on_new_disk, process: Process::Started(child, at) })
     }
 
-    /// Its process id.
     #[must_use]
     pub(crate) fn pid(&self) -> u32 {
         match &self.process {
@@ -91,13 +85,13 @@ impl Member {
 /// Waits until the cluster serves.
 ///
 /// # Errors
-/// A daemon ended, or the deadline passed ([`ErrorKind::Unavailable`]); the message says what was
-/// waited for.
+/// A daemon exited, or the deadline passed ([`ErrorKind::Unavailable`]). The message names the
+/// unmet condition.
 pub(crate) async fn wait(
     mds: &MdsClient,
     members: &mut [Member],
     out: Output,
-    Wanted { copysets, limit }: Wanted,
+    ReadyOptions { copysets, limit }: ReadyOptions,
 ) -> Result<(), CliError> {
     let deadline = now() + limit;
     let mut missing = "an answer of the MDS".to_owned();
@@ -125,20 +119,20 @@ pub(crate) async fn wait(
     }
 }
 
-/// One look, given up when a daemon ends: a call to a dead MDS would take long to fail.
+/// Checks once, but aborts if a daemon exits: a call to a dead MDS would take long to fail.
 async fn look_while_alive(
     mds: &MdsClient,
     members: &mut [Member],
     out: Output,
     copysets: u32,
 ) -> Result<Option<String>, CliError> {
-    // A look may take less than a poll, time and again: so once in any case.
+    // Check the daemons at least once, because `look` may always finish before the first poll.
     if let Some(again) = revive(members).await? {
         return Ok(Some(again));
     }
-    // Only what the look needs is copied, because the members' processes are watched at the same
-    // time.
-    let chunkservers: Vec<Expected> = members.iter().filter_map(Expected::of).collect();
+    // Copy what `look` needs, because `revive` borrows the members at the same time.
+    let chunkservers: Vec<ExpectedChunkserver> =
+        members.iter().filter_map(ExpectedChunkserver::of).collect();
     let look = look(mds, &chunkservers, out, copysets);
     tokio::pin!(look);
     loop {
@@ -153,10 +147,8 @@ async fn look_while_alive(
     }
 }
 
-/// Starts a daemon that ran when it was looked for and has ended since; its name, if there was one.
-///
-/// # Errors
-/// A daemon that this command started has ended.
+/// Restarts a daemon that was found running and has since exited, and returns what to wait for.
+/// Fails if a daemon that this command started has exited.
 async fn revive(members: &mut [Member]) -> Result<Option<String>, CliError> {
     for member in members {
         match &mut member.process {
@@ -181,13 +173,13 @@ async fn revive(members: &mut [Member]) -> Result<Option<String>, CliError> {
 
 /// A chunkserver that must report.
 #[derive(Debug, Clone)]
-struct Expected {
+struct ExpectedChunkserver {
     name: String,
     addr: String,
     started: Option<Instant>,
 }
 
-impl Expected {
+impl ExpectedChunkserver {
     fn of(member: &Member) -> Option<Self> {
         let (place, started) = (&member.place, member.started());
         (place.role == Role::Chunkserver).then(|| Self {
@@ -197,7 +189,7 @@ impl Expected {
         })
     }
 
-    /// Whether the MDS heard of this process, not only of the one before it.
+    /// Whether the MDS has heard from this process, not only from its predecessor.
     fn is_up(&self, known: &[m::Chunkserver]) -> bool {
         let heard = |c: &m::Chunkserver| {
             let silent = Duration::from_millis(c.silent_ms);
@@ -207,10 +199,10 @@ impl Expected {
     }
 }
 
-/// What is still missing; `None` when the cluster serves.
+/// Returns the first unmet condition, or `None` if the cluster serves.
 async fn look(
     mds: &MdsClient,
-    chunkservers: &[Expected],
+    chunkservers: &[ExpectedChunkserver],
     out: Output,
     copysets: u32,
 ) -> Result<Option<String>, CliError> {
@@ -245,7 +237,7 @@ async fn look(
     Ok((led < all || all == 0).then(|| format!("leaders of copysets ({led} of {all})")))
 }
 
-/// Makes the pool when there is none.
+/// Creates the pool if it does not exist.
 async fn ensure_pool(
     mds: &MdsClient,
     chunkservers: usize,

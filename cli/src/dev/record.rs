@@ -1,5 +1,5 @@
-//! `DIR/dev.toml`: which daemons a dev cluster has and where they listen. Chosen once, kept for
-//! ever: a cluster's members know each other by address.
+//! `DIR/dev.toml`: the daemons of a dev cluster and their addresses. The addresses never change,
+//! because members identify each other by address.
 //!
 //! ```toml
 //! mds = ["127.0.0.1:21001"]
@@ -8,8 +8,7 @@
 //! chunkserver_metrics = ["127.0.0.1:21006", "127.0.0.1:21007", "127.0.0.1:21008"]
 //! ```
 //!
-//! It is replaced by rename, so it is whole or absent; everything else in the folder can be made
-//! again from it.
+//! The file is replaced atomically by rename. The rest of the folder layout derives from it.
 
 use crate::error::{CliError, ErrorKind};
 use serde::{Deserialize, Serialize};
@@ -18,7 +17,6 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// The file's name.
 const FILE: &str = "dev.toml";
 const HEADER: &str =
     "# Made by `ogee dev up`: where the daemons of this cluster listen. Kept between runs.\n";
@@ -26,15 +24,15 @@ const HEADER: &str =
 /// The daemons' addresses, in the order of their numbers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Record {
-    /// Of `mds-1`, `mds-2`, ...
+pub(crate) struct DevClusterRecord {
+    /// Addresses of `mds-1`, `mds-2`, ...
     pub mds: Vec<SocketAddr>,
-    /// Of `cs-1`, `cs-2`, ...
+    /// Addresses of `cs-1`, `cs-2`, ...
     pub chunkservers: Vec<SocketAddr>,
-    /// Where `mds-1`, `mds-2`, ... show their metrics; empty in records that are older.
+    /// Metrics addresses of the MDS nodes; empty in older records.
     #[serde(default)]
     pub mds_metrics: Vec<SocketAddr>,
-    /// Where `cs-1`, `cs-2`, ... show their metrics; empty in records that are older.
+    /// Metrics addresses of the chunkservers; empty in older records.
     #[serde(default)]
     pub chunkserver_metrics: Vec<SocketAddr>,
     /// Whether connections use TLS, with certificates in `DIR/tls`.
@@ -42,11 +40,8 @@ pub(crate) struct Record {
     pub tls: bool,
 }
 
-impl Record {
-    /// Reads the record of the folder; `None` when there is none.
-    ///
-    /// # Errors
-    /// It cannot be read or is damaged.
+impl DevClusterRecord {
+    /// Reads the record in `dir`. Returns `None` if there is none, and an error if it is damaged.
     pub(crate) fn load(dir: &Path) -> Result<Option<Self>, CliError> {
         let path = file_of(dir);
         let text = match std::fs::read_to_string(&path) {
@@ -67,10 +62,7 @@ impl Record {
         Ok(Some(record))
     }
 
-    /// Writes the record of the folder, durably.
-    ///
-    /// # Errors
-    /// What the file system says.
+    /// Writes the record in `dir` atomically.
     pub(crate) fn save(&self, dir: &Path) -> Result<(), CliError> {
         let path = file_of(dir);
         let body = toml::to_string(self);
@@ -85,10 +77,7 @@ fn file_of(dir: &Path) -> PathBuf {
     dir.join(FILE)
 }
 
-/// Writes a file whole or not at all.
-///
-/// # Errors
-/// What the file system says.
+/// Replaces a file atomically.
 pub(crate) fn replace(path: &Path, text: &str) -> Result<(), CliError> {
     let temporary = path.with_extension("new");
     let written = File::create(&temporary).and_then(|mut file| {
@@ -105,25 +94,19 @@ pub(crate) fn is_dev_dir(dir: &Path) -> bool {
     file_of(dir).is_file()
 }
 
-/// The MDS addresses of the dev cluster in the folder.
-///
-/// # Errors
-/// There is none ([`ErrorKind::NotFound`]), or its record is damaged.
+/// The MDS addresses of the dev cluster in `dir`, or [`ErrorKind::NotFound`].
 pub(crate) fn mds_addrs(dir: &Path) -> Result<Vec<String>, CliError> {
     Ok(load_existing(dir)?.mds.iter().map(ToString::to_string).collect())
 }
 
-/// The record of a folder that must hold a cluster.
-///
-/// # Errors
-/// There is none ([`ErrorKind::NotFound`]), or it is damaged.
-pub(crate) fn load_existing(dir: &Path) -> Result<Record, CliError> {
+/// Reads the record in `dir`. Fails with [`ErrorKind::NotFound`] if there is none.
+pub(crate) fn load_existing(dir: &Path) -> Result<DevClusterRecord, CliError> {
     let none = || {
         let text =
             format!("{} holds no dev cluster; make one: ogee dev up --dir {0}", dir.display());
         CliError::new(ErrorKind::NotFound, text)
     };
-    Record::load(dir)?.ok_or_else(none)
+    DevClusterRecord::load(dir)?.ok_or_else(none)
 }
 
 #[cfg(test)]
@@ -133,11 +116,11 @@ mod tests {
     #[test]
     fn a_record_is_read_as_it_was_written() {
         let dir = tempfile::tempdir().expect("a folder");
-        assert_eq!(Record::load(dir.path()).expect("none"), None);
+        assert_eq!(DevClusterRecord::load(dir.path()).expect("none"), None);
         assert_eq!(mds_addrs(dir.path()).expect_err("none").kind(), ErrorKind::NotFound);
         let addr = |port| SocketAddr::from(([127, 0, 0, 1], port));
         let metrics = (vec![addr(4)], vec![addr(5), addr(6)]);
-        let record = Record {
+        let record = DevClusterRecord {
             mds: vec![addr(1)],
             chunkservers: vec![addr(2), addr(3)],
             mds_metrics: metrics.0,
@@ -145,7 +128,7 @@ mod tests {
             tls: true,
         };
         record.save(dir.path()).expect("saved");
-        assert_eq!(Record::load(dir.path()).expect("loaded"), Some(record));
+        assert_eq!(DevClusterRecord::load(dir.path()).expect("loaded"), Some(record));
         assert_eq!(mds_addrs(dir.path()).expect("known"), vec!["127.0.0.1:1"]);
         assert_eq!(
             std::fs::read_dir(dir.path()).expect("list").count(),
@@ -162,7 +145,7 @@ mod tests {
             "mds = [\"127.0.0.1:1\"]\nchunkservers = [\"127.0.0.1:2\"]",
         )
         .expect("written");
-        let record = Record::load(dir.path()).expect("read").expect("a record");
+        let record = DevClusterRecord::load(dir.path()).expect("read").expect("a record");
         assert_eq!((record.chunkservers.len(), record.chunkserver_metrics.len()), (1, 0));
     }
 
@@ -176,7 +159,7 @@ mod tests {
             "color = 1",
         ] {
             std::fs::write(file_of(dir.path()), text).expect("written");
-            assert!(Record::load(dir.path()).is_err(), "{text}");
+            assert!(DevClusterRecord::load(dir.path()).is_err(), "{text}");
         }
     }
 }

@@ -12,13 +12,13 @@ use serde::Serialize;
 use std::path::Path;
 use std::time::Duration;
 
-/// The cluster gets this long to answer; the daemons are shown in any case.
+/// Timeout of the cluster status query. The daemons are listed even if it expires.
 const ANSWER_LIMIT: Duration = Duration::from_secs(8);
 
 #[derive(Debug, Serialize)]
 struct DaemonView {
     name: String,
-    /// As last started; whose it is now only `alive` says.
+    /// From the last start. It is stale unless `alive` is set.
     pid: Option<u32>,
     addr: String,
     log: String,
@@ -34,10 +34,7 @@ struct DevStatusView {
     cluster: Option<StatusView>,
 }
 
-/// Carries out the command. Dead daemons are a result, not an error.
-///
-/// # Errors
-/// The folder holds no dev cluster.
+/// Runs `dev status`. Dead daemons are reported, but are not an error.
 pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
     let (root, record) = layout::existing_root(&context.dev_dir())?;
     let daemons: Vec<DaemonView> = layout::daemons(&root, &record).iter().map(view).collect();

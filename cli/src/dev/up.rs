@@ -3,8 +3,8 @@
 use super::certificates::{self, dev_network};
 use super::layout;
 use super::ports;
-use super::ready::{self, Member, Wanted};
-use super::record::Record;
+use super::ready::{self, Member, ReadyOptions};
+use super::record::DevClusterRecord;
 use crate::connect::Context;
 use crate::error::{CliError, ErrorKind};
 use crate::output::{Table, elapsed_ms};
@@ -16,17 +16,16 @@ use serde::Serialize;
 use std::path::Path;
 use std::time::Duration;
 
-/// Chunkservers of a new cluster unless said otherwise.
 const CHUNKSERVERS_DEFAULT: usize = 3;
 
 /// Arguments of `dev up`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct UpArgs {
-    /// Chunkservers; a new cluster has 3
+    /// Number of chunkservers; a new cluster has 3 by default
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     chunkservers: Option<u16>,
-    /// MDS nodes, 1, 3 or 5; a new cluster has 1
-    // The same id and type as the global --mds, which it stands for here.
+    /// Number of MDS nodes: 1, 3 or 5; a new cluster has 1 by default
+    // This overrides the global --mds, so it needs the same id and type.
     #[arg(long, value_name = "N", value_parser = mds_count)]
     mds: Option<String>,
     /// Copysets of a new cluster; by default the MDS chooses
@@ -35,7 +34,7 @@ pub(crate) struct UpArgs {
     /// Encrypt all connections, with certificates made for this cluster; for a new cluster only
     #[arg(long)]
     tls: bool,
-    /// Start a new chunkserver where one served whose data folder is empty now
+    /// Start a new chunkserver in place of one whose data folder is now empty
     #[arg(long)]
     new_disks: bool,
     /// Wait this long for the cluster to serve, in seconds
@@ -52,7 +51,7 @@ fn mds_count(text: &str) -> Result<String, &'static str> {
 }
 
 impl UpArgs {
-    /// The number of MDS nodes that was asked for.
+    /// The requested number of MDS nodes.
     fn mds_nodes(&self) -> Result<Option<usize>, CliError> {
         let Some(text) = &self.mds else { return Ok(None) };
         let bad = |e| CliError::caused(ErrorKind::Usage, format!("--mds {text}"), e);
@@ -60,7 +59,7 @@ impl UpArgs {
     }
 }
 
-/// One daemon as programs see it.
+/// One daemon in the JSON output.
 #[derive(Debug, Serialize)]
 struct DaemonView {
     name: String,
@@ -97,11 +96,7 @@ impl UpView {
     }
 }
 
-/// Carries out the command.
-///
-/// # Errors
-/// The folder cannot be used, a port is taken, a daemon ends, or the cluster does not serve in
-/// time.
+/// Runs `dev up`.
 pub(crate) async fn run(context: &Context, args: UpArgs) -> Result<(), CliError> {
     let dir = context.dev_dir();
     let doing = format!("start the cluster in {}", dir.display());
@@ -127,8 +122,10 @@ async fn up(context: &Context, dir: &Path, args: UpArgs) -> Result<(), CliError>
     let config =
         ClusterConfig { mds: mds.clone(), network, description, ..ClusterConfig::default() };
     let cluster = Cluster::connect_lazy(config).map_err(|e| call_failed("connect", &e))?;
-    let wanted =
-        Wanted { copysets: args.copysets.unwrap_or(0), limit: Duration::from_secs(args.timeout) };
+    let wanted = ReadyOptions {
+        copysets: args.copysets.unwrap_or(0),
+        limit: Duration::from_secs(args.timeout),
+    };
     ready::wait(cluster.mds(), &mut members, context.out, wanted).await?;
     for member in &members {
         member.place.settle()?;
@@ -146,17 +143,17 @@ async fn up(context: &Context, dir: &Path, args: UpArgs) -> Result<(), CliError>
     context.out.result(&up, UpView::text)
 }
 
-/// The record of the folder, made or extended as asked, and saved.
-fn record_for(root: &Path, args: &UpArgs) -> Result<Record, CliError> {
+/// Loads the record, creates or extends it as requested, and saves it.
+fn record_for(root: &Path, args: &UpArgs) -> Result<DevClusterRecord, CliError> {
     let (wanted, mds_wanted) = (args.chunkservers.map(usize::from), args.mds_nodes()?);
-    let Some(mut record) = Record::load(root)? else {
+    let Some(mut record) = DevClusterRecord::load(root)? else {
         let (mds, chunkservers) = (mds_wanted.unwrap_or(1), wanted.unwrap_or(CHUNKSERVERS_DEFAULT));
         refuse_foreign(root)?;
         let mut mds_addrs = ports::choose(2 * (mds + chunkservers))?;
         let mut chunkserver_addrs = mds_addrs.split_off(mds);
         let mut mds_metrics = chunkserver_addrs.split_off(chunkservers);
         let chunkserver_metrics = mds_metrics.split_off(mds);
-        let record = Record {
+        let record = DevClusterRecord {
             mds: mds_addrs,
             chunkservers: chunkserver_addrs,
             mds_metrics,
@@ -189,7 +186,7 @@ fn record_for(root: &Path, args: &UpArgs) -> Result<Record, CliError> {
         }
         Some(wanted) if wanted > have => {
             let mut addrs = ports::choose(2 * (wanted - have))?;
-            // Chunkservers of a record without metrics would get those of others.
+            // Metrics addresses match by position, so do not append to an incomplete list.
             let metrics = addrs.split_off(wanted - have);
             if record.chunkserver_metrics.len() == have {
                 record.chunkserver_metrics.extend(metrics);
@@ -202,7 +199,7 @@ fn record_for(root: &Path, args: &UpArgs) -> Result<Record, CliError> {
     }
 }
 
-/// A folder that holds a daemon's data but no record is not taken for a new cluster.
+/// Refuses to create a cluster in a folder that has daemon data but no record.
 fn refuse_foreign(root: &Path) -> Result<(), CliError> {
     match ["mds-1", "cs-1"].iter().find(|name| root.join(name).exists()) {
         None => Ok(()),
@@ -254,7 +251,7 @@ mod tests {
                 ErrorKind::Conflict
             );
         }
-        assert_eq!(Record::load(&root).expect("read"), Some(more));
+        assert_eq!(DevClusterRecord::load(&root).expect("read"), Some(more));
     }
 
     #[test]

@@ -1,8 +1,8 @@
-//! Has `qemu-img` write an image in a format of its own (VMDK, VHDX, compressed qcow2).
+//! Uses `qemu-img` to write VMDK, VHDX and compressed qcow2 images.
 //!
-//! It reads the disk from an NBD server of this process, on a socket that only this user can reach.
-//! So nothing is copied twice, and holes stay holes. Invariants: the format of both sides is named,
-//! never guessed; qemu-img ends before this returns.
+//! qemu-img reads the disk from an NBD server in this process, over a socket private to this user.
+//! This avoids a temporary copy and preserves holes. Invariants: both formats are always explicit,
+//! never probed; qemu-img exits before the conversion returns.
 
 use crate::error::{CliError, ErrorKind};
 use ogee_client::Volume;
@@ -14,19 +14,18 @@ use std::process::Stdio;
 use tokio::process::Command;
 use tokio::sync::oneshot;
 
-/// Name of the export.
 const EXPORT: &str = "disk";
 
-/// What qemu-img is to write.
+/// Output settings for qemu-img.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Conversion {
-    /// Its name for the format.
+    /// qemu-img's name for the format.
     pub format: &'static str,
     /// The format's options.
     pub options: &'static [&'static str],
 }
 
-/// A folder for the socket, removed with its owner.
+/// A temporary folder for the socket. Removed on drop.
 struct SocketFolder(PathBuf);
 
 impl SocketFolder {
@@ -40,15 +39,12 @@ impl SocketFolder {
 
 impl Drop for SocketFolder {
     fn drop(&mut self) {
-        // What is left in the folder for temporary files is removed by the system.
+        // On failure, the system's cleanup of temporary files removes it.
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
-/// Makes sure that there is a qemu-img, before anything is done.
-///
-/// # Errors
-/// [`ErrorKind::NotFound`], with the package that has it.
+/// Checks up front that qemu-img is installed. The error names the package to install.
 pub(super) async fn check() -> Result<(), CliError> {
     match Command::new("qemu-img").arg("--version").stdin(Stdio::null()).output().await {
         Ok(output) if output.status.success() => Ok(()),
@@ -65,10 +61,8 @@ pub(super) async fn check() -> Result<(), CliError> {
     }
 }
 
-/// Writes the image to `path`, a new file, and returns the bytes of data that were read.
-///
-/// # Errors
-/// What qemu-img says. A part of the image may be left.
+/// Writes the image to the new file `path` and returns the number of data bytes read. A failure may
+/// leave a partial image.
 pub(super) async fn convert(
     volume: &Volume,
     path: &Path,
@@ -87,7 +81,7 @@ pub(super) async fn convert(
     let server = NbdServer::bind(vec![export], config).map_err(failed)?;
     let (stop, stopped) = oneshot::channel::<()>();
     let mut serving = Box::pin(server.run(async {
-        // An error: nobody waits for the server any more.
+        // Dropping the sender stops the server.
         let _ = stopped.await;
     }));
     let converted = tokio::select! {
@@ -104,7 +98,7 @@ pub(super) async fn convert(
 }
 
 async fn run(socket: &Path, path: &Path, conversion: Conversion) -> Result<(), CliError> {
-    // As JSON, no character of a path has a meaning.
+    // JSON keeps qemu-img from interpreting special characters in the path.
     let server = serde_json::json!({"type": "unix", "path": socket.display().to_string()});
     let disk = serde_json::json!({"driver": "nbd", "server": server, "export": EXPORT});
     let source = serde_json::json!({"driver": "raw", "file": disk});
@@ -112,7 +106,7 @@ async fn run(socket: &Path, path: &Path, conversion: Conversion) -> Result<(), C
     command.args(["convert", "-O", conversion.format]).args(conversion.options);
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     command.arg(format!("json:{source}")).arg(path);
-    // Ctrl-C is for this process, which ends qemu-img.
+    // A separate process group keeps Ctrl-C away from qemu-img; this process stops it.
     command.process_group(0).kill_on_drop(true).stdin(Stdio::null());
     let done = command.output().await;
     let done = done.map_err(|e| CliError::caused(ErrorKind::Failure, "run qemu-img", e))?;

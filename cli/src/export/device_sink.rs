@@ -1,9 +1,9 @@
-//! Writes a disk over a block device, in place.
+//! Overwrites a block device with a disk's content.
 //!
-//! Invariants: nothing is written before the device is ours alone (`O_EXCL`: no file system on it
-//! is mounted, and no other program that asks the same way has it). No old byte within the disk's
-//! size shows through, so zeros are written or discarded. The first block, with the partition table
-//! or the super block, is written last: a device that was written in part is not taken for a disk.
+//! Invariants: nothing is written until the device is opened with `O_EXCL`, which fails if it is
+//! mounted or another program holds it exclusively. Zero ranges are written or discarded, so no old
+//! data remains within the disk's size. The first block (partition table or superblock) is written
+//! last, so a partial copy does not look like a valid disk.
 
 use crate::copy_out::Sink;
 use crate::error::{CliError, ErrorKind};
@@ -16,12 +16,12 @@ use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// Zeros to write where the device makes none by itself.
+/// Fallback for devices that cannot zero a range themselves.
 static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
-/// Fewer zeros are written like data: a command to the device costs more than they do.
+/// Shorter zero ranges are written as data, which is cheaper than a zeroing command.
 const ZEROS_MIN: u64 = 64 << 10;
 
-/// Opens a block device for ourselves alone. Writes nothing.
+/// Opens a block device exclusively, without writing to it.
 ///
 /// # Errors
 /// [`ErrorKind::Conflict`] if it is in use, [`ErrorKind::NoSpace`] if it is too small.
@@ -49,27 +49,23 @@ pub(crate) fn open_device(path: &Path, size_bytes: u64) -> Result<File, CliError
     Ok(file)
 }
 
-/// See the module's documentation.
 #[derive(Debug)]
 pub(crate) struct DeviceSink {
     file: File,
     path: PathBuf,
-    /// The first block, until everything else is on the device.
+    /// The first block, held back until everything else is durable.
     head: Option<ReadData>,
     data_bytes: u64,
 }
 
 impl DeviceSink {
-    /// `file` is that of [`open_device`]; `path` is for messages.
+    /// `file` comes from [`open_device`]; `path` is for error messages.
     #[must_use]
     pub(crate) fn new(file: File, path: &Path) -> Self {
         Self { file, path: path.to_owned(), head: None, data_bytes: 0 }
     }
 
-    /// Waits until everything is on the device, and returns the bytes of data.
-    ///
-    /// # Errors
-    /// The device failed.
+    /// Writes the first block, syncs, and returns the number of data bytes written.
     pub(crate) fn finish(mut self) -> Result<u64, CliError> {
         if let Some(head) = self.head.take() {
             self.sync()?;
@@ -102,7 +98,7 @@ impl DeviceSink {
         Ok(())
     }
 
-    /// Has the device make zeros, by a discard if it can, and else writes them.
+    /// Asks the device to zero the range, preferably by discard. Falls back to writing zeros.
     fn write_zeros(&self, offset: u64, len: u64) -> Result<(), CliError> {
         let ways = [FallocateFlags::PUNCH_HOLE, FallocateFlags::ZERO_RANGE];
         let make = |way| fallocate(&self.file, way | FallocateFlags::KEEP_SIZE, offset, len);
@@ -144,7 +140,7 @@ mod tests {
 
     const SIZE: usize = (4 << 20) + 4096;
 
-    /// A file takes the same calls as a device; `cli/tests/ogee/export.rs` has a real one.
+    /// A file stands in for the device; `cli/tests/ogee/export.rs` uses a real one.
     #[tokio::test]
     async fn old_content_never_shows_and_the_first_block_comes_last() {
         let device = MemoryDevice::new(SIZE);

@@ -1,4 +1,4 @@
-//! Writes what differs between two snapshots, in the format of `rbd export-diff` (`rbd_diff.rs`).
+//! Writes the diff between two snapshots in `rbd export-diff` format (`rbd_diff.rs`).
 
 use crate::copy_out::Sink;
 use crate::error::CliError;
@@ -7,7 +7,6 @@ use ogee_client::{ReadData, ReadPiece};
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
 
-/// See the module's documentation.
 #[derive(Debug)]
 pub(crate) struct DiffSink {
     out: BufWriter<File>,
@@ -18,19 +17,13 @@ pub(crate) struct DiffSink {
 
 impl DiffSink {
     /// Writes the header.
-    ///
-    /// # Errors
-    /// The file failed.
     pub(crate) fn new(file: File, name: String, header: &DiffHeader) -> Result<Self, CliError> {
         let mut sink = Self { out: BufWriter::new(file), name, data_bytes: 0 };
         write_header(&mut sink.out, header).map_err(|e| sink.failed(e))?;
         Ok(sink)
     }
 
-    /// Completes the difference and returns the bytes of data in it.
-    ///
-    /// # Errors
-    /// The file failed.
+    /// Writes the end record and returns the number of data bytes in the diff.
     pub(crate) fn finish(mut self) -> Result<u64, CliError> {
         write_end(&mut self.out).and_then(|()| self.out.flush()).map_err(|e| self.failed(e))?;
         Ok(self.data_bytes)

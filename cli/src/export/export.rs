@@ -25,7 +25,6 @@ use serde::Serialize;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-/// How it is used.
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   ogee export golden@v1 golden.raw
@@ -38,7 +37,6 @@ With - the disk goes to standard output, and what there is to say to standard er
 that an export in a pipe failed only with `set -o pipefail`. A block device must not be in use; what
 it holds is lost.";
 
-/// How the disk is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ExportFormat {
     /// The bytes of the disk, with holes
@@ -49,14 +47,14 @@ pub(crate) enum ExportFormat {
     Vmdk,
     /// Hyper-V; needs qemu-img
     Vhdx,
-    /// A difference, as `rbd export-diff` writes it: without --since from an empty disk
+    /// A diff in `rbd export-diff` format; without --since, against an empty disk
     RbdDiff,
 }
 
 /// Arguments of `ogee export`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ExportArgs {
-    /// What to export. A snapshot is exact; a volume that is being written is not
+    /// What to export. A snapshot is consistent; a volume that is being written is not
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
     source: VolumeRef,
     /// A new file, which appears when it is complete; a block device; or - for standard output
@@ -86,7 +84,7 @@ impl ExportArgs {
         if self.force { Replace::Yes } else { Replace::No }
     }
 
-    /// What qemu-img is to do, if it is needed.
+    /// The qemu-img settings, if the format needs qemu-img.
     fn conversion(&self) -> Option<Conversion> {
         let (format, options): (_, &[&str]) = match (self.format(), self.compress) {
             (ExportFormat::Qcow2, true) => ("qcow2", &["-c"]),
@@ -98,7 +96,7 @@ impl ExportArgs {
         Some(Conversion { format, options })
     }
 
-    /// What can be told without looking.
+    /// Rejects invalid combinations of arguments.
     fn check(&self) -> Result<(), CliError> {
         let is_diff = self.format() == ExportFormat::RbdDiff;
         let has_compression = matches!(self.format(), ExportFormat::Qcow2 | ExportFormat::Vmdk);
@@ -120,11 +118,9 @@ impl ExportArgs {
     }
 }
 
-/// What `ogee export` reports.
 #[derive(Debug, Serialize)]
-struct Exported {
+struct ExportView {
     source: String,
-    /// Where it went.
     file: String,
     size_bytes: u64,
     /// Bytes of data in the image; zeros are left out.
@@ -133,16 +129,13 @@ struct Exported {
     bytes_per_second: u64,
 }
 
-/// Carries out `ogee export`.
-///
-/// # Errors
-/// The volume cannot be read or the target not written. Then nothing is left under a file's name.
+/// Runs `ogee export`. A failed export never leaves a partial file under the target's name.
 pub(crate) async fn run(context: &Context, args: ExportArgs) -> Result<(), CliError> {
     let doing = format!("export {} to {}", args.source, shown(&args.target));
     export(context, args).await.map_err(|e| e.within(doing))
 }
 
-/// The target for people.
+/// The target's name in messages.
 fn shown(target: &Path) -> String {
     let is_stdout = target == Path::new("-");
     if is_stdout { "standard output".to_owned() } else { target.display().to_string() }
@@ -172,7 +165,7 @@ async fn export(context: &Context, args: ExportArgs) -> Result<(), CliError> {
     }
     let data_bytes = written?;
     let seconds = elapsed_ms(start) / 1000.0;
-    let report = Exported {
+    let report = ExportView {
         source: args.source.to_string(),
         file: args.target.display().to_string(),
         size_bytes,
@@ -180,7 +173,7 @@ async fn export(context: &Context, args: ExportArgs) -> Result<(), CliError> {
         seconds,
         bytes_per_second: bytes_per_second(size_bytes, seconds),
     };
-    let text = |r: &Exported| {
+    let text = |r: &ExportView| {
         let (size, rate) = (ByteLen(r.size_bytes), ByteLen(r.bytes_per_second));
         let (data, target) = (ByteLen(r.data_bytes), shown(&args.target));
         let source = &r.source;
@@ -195,16 +188,16 @@ async fn export(context: &Context, args: ExportArgs) -> Result<(), CliError> {
     }
 }
 
-/// Said of a block device after a failure.
+/// Advice after a failed export to a block device.
 const IN_PART: &str = "the device was overwritten in part; repeat the export";
-/// Said of anything else.
+/// Advice for all other targets.
 const NOT_MADE: &str = "the export is not complete; repeat it";
 
 fn interrupted() -> CliError {
     CliError::new(ErrorKind::Failure, "interrupted")
 }
 
-/// Finds out what the target is. That may take until a FIFO has a reader.
+/// Resolves the target and checks that it suits the format. Waits until a FIFO has a reader.
 async fn find_target(args: &ExportArgs, signals: &mut StopSignals) -> Result<Target, CliError> {
     let (path, replace) = (args.target.clone(), args.replace());
     let target = tokio::select! {
@@ -290,7 +283,7 @@ async fn write_difference(
     blocking(move || sink.finish()).await
 }
 
-/// The moment that a difference starts from, and its header.
+/// Returns the diff's starting moment and its header.
 async fn difference(
     cluster: &Cluster,
     volume: &Volume,

@@ -11,26 +11,21 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// An image file in the making.
 #[derive(Debug)]
 pub(crate) struct ImageSink {
     path: PathBuf,
     data_bytes: u64,
-    layout: Layout,
+    layout: ImageWriter,
 }
 
 #[derive(Debug)]
-enum Layout {
+enum ImageWriter {
     Raw(File),
     Qcow2(Box<Writer>),
 }
 
 impl ImageSink {
-    /// Starts an image of `size_bytes` in an empty file: the bytes of the disk, with holes. `path`
-    /// is for messages.
-    ///
-    /// # Errors
-    /// The file cannot have that length.
+    /// Starts a sparse raw image of `size_bytes` in an empty file. `path` is for error messages.
     pub(crate) fn raw(file: File, path: &Path, size_bytes: u64) -> Result<Self, CliError> {
         file.set_len(size_bytes).map_err(|e| {
             let failed = CliError::file("set the length of", path, e);
@@ -38,24 +33,21 @@ impl ImageSink {
                 "if the file system has no files of that size, --format qcow2 needs none",
             )
         })?;
-        Ok(Self { path: path.to_owned(), data_bytes: 0, layout: Layout::Raw(file) })
+        Ok(Self { path: path.to_owned(), data_bytes: 0, layout: ImageWriter::Raw(file) })
     }
 
-    /// As [`ImageSink::raw`], as qcow2, version 3.
+    /// Like [`ImageSink::raw`], but writes qcow2 version 3.
     #[must_use]
     pub(crate) fn qcow2(file: File, path: &Path, size_bytes: u64) -> Self {
-        let layout = Layout::Qcow2(Box::new(Writer::new(file, size_bytes)));
+        let layout = ImageWriter::Qcow2(Box::new(Writer::new(file, size_bytes)));
         Self { path: path.to_owned(), data_bytes: 0, layout }
     }
 
-    /// Completes the image and returns the bytes of data in it.
-    ///
-    /// # Errors
-    /// The tables of a qcow2 image cannot be written.
+    /// Completes the image and returns the number of data bytes in it.
     pub(crate) fn finish(self) -> Result<u64, CliError> {
         match self.layout {
-            Layout::Raw(_) => Ok(self.data_bytes),
-            Layout::Qcow2(writer) => {
+            ImageWriter::Raw(_) => Ok(self.data_bytes),
+            ImageWriter::Qcow2(writer) => {
                 writer.finish().map_err(|e| write_failed(&self.path, e))?;
                 Ok(self.data_bytes)
             }
@@ -67,7 +59,7 @@ impl Sink for ImageSink {
     fn put(&mut self, offset: u64, data: &ReadData) -> Result<(), CliError> {
         let Some(bytes) = contiguous(data) else { return Ok(()) };
         match &mut self.layout {
-            Layout::Raw(file) => {
+            ImageWriter::Raw(file) => {
                 for run in nonzero_runs(&bytes, PAGE_BYTES as usize) {
                     self.data_bytes += run.len() as u64;
                     let at = offset + run.start as u64;
@@ -75,7 +67,7 @@ impl Sink for ImageSink {
                         .map_err(|e| CliError::file("write", &self.path, e))?;
                 }
             }
-            Layout::Qcow2(writer) => {
+            ImageWriter::Qcow2(writer) => {
                 self.data_bytes += bytes.len() as u64;
                 writer.put(offset, &bytes).map_err(|e| write_failed(&self.path, e))?;
             }
@@ -83,7 +75,7 @@ impl Sink for ImageSink {
         Ok(())
     }
 
-    /// The file is empty at first, so what is not written reads as zeros.
+    /// The file starts empty, so unwritten ranges read as zeros.
     fn zeros(&mut self, _offset: u64, _len: u64) -> Result<(), CliError> {
         Ok(())
     }

@@ -1,12 +1,11 @@
-//! `ogee export`: a volume or a snapshot becomes an image file, fills a block device, or goes
-//! through a pipe.
+//! `ogee export`: writes a volume or snapshot to an image file, a block device or a pipe.
 //!
 //! | file | what |
 //! | --- | --- |
 //! | `export.rs` | the command |
 //! | `target.rs` | what the target is: a file, a block device, a pipe |
 //! | `stream_sink.rs`, `device_sink.rs` | writing to a pipe and to a block device |
-//! | `image_sink.rs` | raw or qcow2: what is not zeros is written |
+//! | `image_sink.rs` | sparse raw and qcow2 files |
 //! | `diff_sink.rs` | what changed between two snapshots (format: `rbd_diff.rs`) |
 //! | `convert.rs` | formats that `qemu-img` writes |
 //! | `partial_file.rs` | the file appears under its name only when it is complete and on disk |
@@ -14,7 +13,7 @@
 mod convert;
 mod device_sink;
 mod diff_sink;
-#[allow(clippy::module_inception)] // the command of the group, as in the other groups
+#[allow(clippy::module_inception)] // named after its command, as in the other groups
 mod export;
 mod image_sink;
 mod partial_file;

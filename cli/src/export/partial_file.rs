@@ -1,32 +1,30 @@
 //! A file that appears under its name only when it is complete and durable.
 //!
-//! It is written as `NAME.partial` beside its place. Invariants: a crash or an error leaves nothing
-//! under the name (at most a `.partial`, which the next try replaces); two processes never write
-//! the same `.partial` (it is locked).
+//! It is written as `NAME.partial` in the same folder. Invariants: a crash or error leaves at most
+//! the `.partial` file, which the next attempt replaces; a lock keeps two processes from writing
+//! the same `.partial`.
 
 use crate::error::{CliError, ErrorKind};
 use ogee_common::file_lock;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::path::{Path, PathBuf};
 
-/// The file in the making. Dropped without [`PartialFile::commit`], it is removed.
+/// Dropping this without [`PartialFile::commit`] removes the file.
 #[derive(Debug)]
 pub(crate) struct PartialFile {
     file: File,
     partial: PathBuf,
     target: PathBuf,
-    /// A folder for another program, which writes the file there.
+    /// A scratch folder in which an external program writes the file.
     workshop: Option<PathBuf>,
     committed: bool,
 }
 
 impl PartialFile {
-    /// Starts `target`; an existing one is only replaced when `replace` says so, and not before the
-    /// commit.
+    /// Starts writing `target`. If `replace` allows it, the commit replaces an existing file.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`] when it exists or is being written by another process, or what the
-    /// system says.
+    /// [`ErrorKind::Conflict`] if the target exists or another process is writing it.
     pub(crate) fn create(target: &Path, replace: Replace) -> Result<Self, CliError> {
         let exists = target.symlink_metadata().is_ok();
         if exists && replace == Replace::No {
@@ -53,29 +51,23 @@ impl PartialFile {
         }
         let this =
             Self { file, partial, target: target.to_owned(), workshop: None, committed: false };
-        // What an earlier try left must not show through the holes.
+        // Data from an earlier attempt must not show through the holes.
         this.file.set_len(0).map_err(|e| CliError::file("empty", &this.partial, e))?;
         Ok(this)
     }
 
-    /// Another handle of the file, to write to.
-    ///
-    /// # Errors
-    /// No file descriptor.
+    /// Duplicates the file handle for a writer.
     pub(crate) fn handle(&self) -> Result<File, CliError> {
         self.file.try_clone().map_err(|e| CliError::file("open", &self.partial, e))
     }
 
-    /// A place for another program to write the file: it has its final name there, because some
-    /// formats have the name inside. [`PartialFile::take_over`] follows.
-    ///
-    /// # Errors
-    /// The folder cannot be made.
+    /// Returns a path for an external program to write to. It has the final file name, because some
+    /// formats embed that name. Call [`PartialFile::take_over`] afterwards.
     pub(crate) fn workshop(&mut self) -> Result<PathBuf, CliError> {
         let mut name = self.partial.as_os_str().to_owned();
         name.push(".d");
         let folder = PathBuf::from(name);
-        // What a killed process left. The lock says that nobody works there.
+        // Remove leftovers of a killed process. We hold the lock, so they are not in use.
         let _ = std::fs::remove_dir_all(&folder);
         std::fs::create_dir(&folder).map_err(|e| CliError::file("create", &folder, e))?;
         let place = folder.join(self.target.file_name().unwrap_or_default());
@@ -83,13 +75,10 @@ impl PartialFile {
         Ok(place)
     }
 
-    /// Goes on with the file that another program wrote.
-    ///
-    /// # Errors
-    /// It is not there.
+    /// Adopts the file that an external program wrote.
     pub(crate) fn take_over(&mut self, made: &Path) -> Result<(), CliError> {
         let file = File::open(made).map_err(|e| CliError::file("open", made, e))?;
-        // Before it has the name at which others look for the lock.
+        // Lock before the rename, so that other processes never find `.partial` unlocked.
         file.lock().map_err(|e| CliError::file("lock", made, e))?;
         std::fs::rename(made, &self.partial)
             .map_err(|e| CliError::file("rename to", &self.partial, e))?;
@@ -97,10 +86,7 @@ impl PartialFile {
         Ok(())
     }
 
-    /// Makes the content durable and gives it its name. Blocks.
-    ///
-    /// # Errors
-    /// The disk failed or is full; then nothing is left under the name.
+    /// Syncs the file, renames it to the target, and syncs the folder. Blocks.
     pub(crate) fn commit(mut self) -> Result<(), CliError> {
         self.file.sync_all().map_err(|e| CliError::file("sync", &self.partial, e))?;
         std::fs::rename(&self.partial, &self.target)
@@ -118,11 +104,11 @@ impl PartialFile {
 impl Drop for PartialFile {
     fn drop(&mut self) {
         if let Some(folder) = &self.workshop {
-            // Best effort, like the file: the next try removes it.
+            // Best effort: the next attempt removes a leftover folder.
             let _ = std::fs::remove_dir_all(folder);
         }
         if !self.committed {
-            // Best effort: what stays is named .partial and is replaced by the next try.
+            // Best effort: the next attempt replaces a leftover `.partial`.
             let _ = std::fs::remove_file(&self.partial);
         }
     }
@@ -131,9 +117,9 @@ impl Drop for PartialFile {
 /// Whether an existing file may be replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Replace {
-    /// It is left alone and the command fails.
+    /// Keep the file and fail.
     No,
-    /// It is replaced when the new one is complete.
+    /// Replace the file once the new one is complete.
     Yes,
 }
 

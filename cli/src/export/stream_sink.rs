@@ -1,7 +1,7 @@
-//! Writes a disk to an open file from where it stands: a pipe, a redirection, a tape.
+//! Writes a disk to an open file at its current position: a pipe, a redirection or a tape.
 //!
-//! Everything is written in order, and nothing is ever truncated, renamed or replaced. In a regular
-//! file that ends where we begin (`ogee export vm1 - > vm1.raw`), zeros become holes.
+//! Writes are sequential, and the file is never truncated, renamed or replaced. If writing starts
+//! at the end of a regular file (`ogee export vm1 - > vm1.raw`), zeros become holes.
 
 use crate::copy_out::Sink;
 use crate::error::{CliError, ErrorKind};
@@ -14,7 +14,6 @@ use std::io::{self, Seek, SeekFrom, Write};
 /// Zeros to write where no holes can be made.
 static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
 
-/// See the module's documentation.
 #[derive(Debug)]
 pub(crate) struct StreamSink {
     file: File,
@@ -26,10 +25,7 @@ pub(crate) struct StreamSink {
 }
 
 impl StreamSink {
-    /// Starts at the file's own position.
-    ///
-    /// # Errors
-    /// The file cannot be asked what it is.
+    /// Starts at the file's current position.
     pub(crate) fn new(mut file: File, name: String) -> Result<Self, CliError> {
         let asked = file.metadata().and_then(|meta| {
             let appends = fcntl_getfl(&file)?.contains(OFlags::APPEND);
@@ -40,10 +36,7 @@ impl StreamSink {
         Ok(Self { file, name, is_file, makes_holes, data_bytes: 0 })
     }
 
-    /// Returns the bytes of data that were written.
-    ///
-    /// # Errors
-    /// A regular file cannot get its length, or does not reach its disk.
+    /// Extends and syncs a regular file. Returns the number of data bytes written.
     pub(crate) fn finish(mut self) -> Result<u64, CliError> {
         self.end().map_err(|e| failed(&self.name, e))?;
         Ok(self.data_bytes)
@@ -92,7 +85,7 @@ impl Sink for StreamSink {
     }
 }
 
-/// What is said of a file or pipe that cannot be written.
+/// Converts a write error on a file or pipe.
 pub(super) fn failed(name: &str, error: io::Error) -> CliError {
     match error.kind() {
         io::ErrorKind::BrokenPipe => {

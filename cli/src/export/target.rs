@@ -1,8 +1,8 @@
-//! Where an export goes: a new file, a block device, or whatever takes bytes in order.
+//! Classifies an export's target as a file, a block device or a stream.
 //!
-//! What a name means is decided by what lies under it, never by `--force`: only a regular file is
-//! ever replaced. A name of an open file (`-`, `/dev/stdout`, `/dev/fd/3`) means that open file,
-//! not the file on disk behind it. Looking changes nothing.
+//! The file type decides, never `--force`: only a regular file is ever replaced. A path to a file
+//! descriptor (`-`, `/dev/stdout`, `/dev/fd/3`) means that descriptor, not the file on disk behind
+//! it. Classifying a target does not modify it.
 
 use super::partial_file::Replace;
 use crate::error::{CliError, ErrorKind};
@@ -12,7 +12,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// Symbolic links that are followed to find out whether a name is that of an open file.
+/// Maximum symlinks followed when checking whether a path refers to a file descriptor.
 const LINKS_MAX: usize = 40;
 
 /// Where an export goes.
@@ -22,15 +22,13 @@ pub(crate) enum Target {
     File(PathBuf),
     /// A block device, written in place.
     Device(PathBuf),
-    /// Anything that takes bytes in order.
+    /// Anything that accepts sequential writes.
     Stream(File),
 }
 
 impl Target {
-    /// Looks at what `path` names. A FIFO is waited for until it has a reader.
-    ///
-    /// # Errors
-    /// Something is there that is not to be written, or that `replace` does not allow to lose.
+    /// Classifies `path`. Blocks until a FIFO has a reader. Fails for a folder, socket or terminal,
+    /// and for a block device unless `replace` allows it.
     pub(crate) fn find(path: &Path, replace: Replace) -> Result<Self, CliError> {
         if let Some(open) = open_file(path) {
             return Self::stream(open.map_err(|e| CliError::file("open", path, e))?);
@@ -38,7 +36,7 @@ impl Target {
         let Ok(meta) = path.metadata() else { return Ok(Self::File(path.to_owned())) };
         let (kind, shown) = (meta.file_type(), path.display());
         if kind.is_file() {
-            // Of a link, the file behind it is replaced and not the link.
+            // Replace a symlink's target, not the link.
             return Ok(Self::File(path.canonicalize().unwrap_or_else(|_| path.to_owned())));
         }
         if kind.is_block_device() && replace == Replace::No {
@@ -71,7 +69,7 @@ impl Target {
         Ok(Self::Stream(file))
     }
 
-    /// Whether what is written there comes out of standard output, so that no text may go there.
+    /// Whether the target is standard output, which must then carry no messages.
     #[must_use]
     pub(crate) fn is_stdout(&self) -> bool {
         let Self::Stream(file) = self else { return false };
@@ -81,7 +79,7 @@ impl Target {
     }
 }
 
-/// The open file that a name stands for; `None` if it is a name like any other.
+/// Opens the file descriptor that `path` refers to; `None` for an ordinary path.
 fn open_file(path: &Path) -> Option<std::io::Result<File>> {
     let stdout = || std::io::stdout().as_fd().try_clone_to_owned().map(File::from);
     if path == Path::new("-") {
@@ -100,7 +98,7 @@ fn open_file(path: &Path) -> Option<std::io::Result<File>> {
     None
 }
 
-/// Another handle of an open file. One of a regular file would not know where the first one stands.
+/// Reopens a descriptor. Refuses regular files, because the new handle would lose the offset.
 fn reopened(path: &Path) -> std::io::Result<File> {
     if path.metadata()?.is_file() {
         let text = "it is a regular file; give that file's own name, or - for standard output";

@@ -1,13 +1,12 @@
-//! Checksums of images, as publishers write them.
+//! Image checksums in the formats that publishers use.
 //!
-//! Pure: who reads the list of checksums and the image does the IO. Only SHA-256 and SHA-512 count;
-//! other lines of a list are passed over.
+//! The caller does all IO. Only SHA-256 and SHA-512 are supported; other lines in a checksum list
+//! are ignored.
 
 use crate::error::{CliError, ErrorKind};
 use sha2::{Digest, Sha256, Sha512};
 use std::fmt;
 
-/// How a checksum is computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Algorithm {
     /// 64 hexadecimal digits.
@@ -49,22 +48,18 @@ impl fmt::Display for Checksum {
 }
 
 impl Checksum {
-    /// A checksum without a word on how it was computed: its length tells.
+    /// Parses bare hex digits, inferring the algorithm from their length.
     fn of_digits(digits: &str) -> Option<Self> {
         let algorithm = Algorithm::ALL.into_iter().find(|a| a.digits() == digits.len())?;
         let is_hex = digits.bytes().all(|b| b.is_ascii_hexdigit());
         is_hex.then(|| Self { algorithm, digits: digits.to_ascii_lowercase() })
     }
 
-    /// How it is computed.
     pub(super) const fn algorithm(&self) -> Algorithm {
         self.algorithm
     }
 
-    /// Compares with what was computed.
-    ///
-    /// # Errors
-    /// They differ.
+    /// Fails if the computed checksum `found` differs.
     pub(super) fn expect(&self, found: &Self) -> Result<(), CliError> {
         if self == found {
             return Ok(());
@@ -82,15 +77,12 @@ impl Checksum {
 pub(crate) enum WantedChecksum {
     /// The checksum itself.
     Known(Checksum),
-    /// The file or the web address of a list such as `SHA256SUMS`.
+    /// The path or URL of a list such as `SHA256SUMS`.
     Listed(String),
 }
 
 impl WantedChecksum {
-    /// Reads `sha256:HEX`, `sha512:HEX`, or the place of a list.
-    ///
-    /// # Errors
-    /// The digits are not as many as they must be.
+    /// Parses `sha256:HEX`, `sha512:HEX`, bare hex digits, or the location of a list.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let named = Algorithm::ALL
             .into_iter()
@@ -110,11 +102,8 @@ impl WantedChecksum {
     }
 }
 
-/// Finds the checksum of the file `name` in a list that `sha256sum` wrote (`HEX  name`), or in one
-/// with lines such as `SHA256 (name) = HEX`. SHA-512 wins.
-///
-/// # Errors
-/// There is none, or two that differ ([`ErrorKind::Usage`]).
+/// Finds the checksum of the file `name` in a list with lines like `HEX  name` (`sha256sum`) or
+/// `SHA256 (name) = HEX`. Prefers SHA-512. Fails if there is no entry or two entries conflict.
 pub(super) fn find_in_list(list: &str, name: &str) -> Result<Checksum, CliError> {
     let mut found: Option<Checksum> = None;
     for (named, checksum) in list.lines().filter_map(line) {
@@ -148,7 +137,7 @@ fn line(line: &str) -> Option<(&str, Checksum)> {
         return is_known.then_some(()).and(Some((name, Checksum::of_digits(digits)?)));
     }
     let (digits, name) = line.split_once(' ')?;
-    // A space or, for binary files, a star stands before the name.
+    // The name follows a space, or an asterisk for binary files.
     let name = name.strip_prefix([' ', '*']).unwrap_or(name);
     Some((name, Checksum::of_digits(digits)?))
 }
@@ -156,9 +145,7 @@ fn line(line: &str) -> Option<(&str, Checksum)> {
 /// A checksum that is being computed.
 #[derive(Debug, Clone)]
 pub(super) enum Hasher {
-    /// SHA-256.
     Sha256(Sha256),
-    /// SHA-512.
     Sha512(Sha512),
 }
 
@@ -170,7 +157,7 @@ impl Hasher {
         }
     }
 
-    /// One of the same kind that has seen nothing.
+    /// A fresh hasher with the same algorithm.
     pub(super) fn restarted(&self) -> Self {
         Self::new(match self {
             Self::Sha256(_) => Algorithm::Sha256,

@@ -1,17 +1,16 @@
 //! `ogee image import`.
 //!
-//! The volume is filled under the name `VOLUME.importing` and gets its own name when all data is
-//! flushed. So a volume never looks complete when it is not, not even after `kill -9`. After an
-//! error or SIGINT the half-made one is deleted.
+//! The volume is named `VOLUME.importing` until all data is flushed, so it never looks complete too
+//! early, even after `kill -9`. After an error or SIGINT the command deletes it.
 
 use super::checksum::WantedChecksum;
 use super::kind::{FileKind, gpt_sector_bytes, recognise};
-use super::open::{Image, ImageFormat, Opened, Wanted};
-use super::qemu::Allowed;
-use super::upload::Copied;
+use super::open::{Image, ImageFormat, ImageRequest, OpenedImage};
+use super::qemu::SafetyOverrides;
+use super::upload::UploadStats;
 use crate::connect::Context;
 use crate::error::{CliError, ErrorKind};
-use crate::half_made::{Wish, create, refuse_taken, rename, take_back};
+use crate::half_made::{VolumeSpec, create, refuse_taken, rename, take_back};
 use crate::names;
 use crate::open::{close_volume, grow_volume, open_volume};
 use crate::output::{Progress, bytes_per_second, elapsed_ms};
@@ -26,7 +25,7 @@ use ogee_common::size::ByteLen;
 use serde::Serialize;
 use std::path::PathBuf;
 
-/// What the volume's name ends in until it is complete.
+/// Suffix of the volume's name until the import is complete.
 const SUFFIX: &str = ".importing";
 
 const IMPORT_EXAMPLES: &str = "\
@@ -43,7 +42,7 @@ tar or OVA. A packed or piped image that is not raw is unpacked into TMPDIR (/va
 /// The commands of `ogee image`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ImageCommand {
-    /// Make a volume from a disk image; holes and zeros take no space
+    /// Create a volume from a disk image; holes and zeros take no space
     #[command(after_help = IMPORT_EXAMPLES)]
     Import(ImportArgs),
 }
@@ -51,33 +50,33 @@ pub(crate) enum ImageCommand {
 /// Arguments of `image import`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ImportArgs {
-    /// The image: a file, a block device, an address (https://...), or - for standard input
+    /// The image: a file, a block device, a URL (https://...), or - for standard input
     file: PathBuf,
-    /// The new volume; missing folders are made
+    /// The new volume; missing folders are created
     #[arg(value_parser = VolumePath::parse)]
     volume: VolumePath,
     /// Size of the volume; default: that of the image
     #[arg(long, value_parser = volume_size)]
     size: Option<u64>,
-    /// Format of the image; auto looks at its bytes and refuses what it does not know
+    /// Format of the image; auto detects it from the content and rejects unknown formats
     #[arg(long, value_enum, default_value_t = ImageFormat::Auto)]
     format: ImageFormat,
-    /// The checksum of the file, as sha256:HEX or sha512:HEX, or the address or file of its
-    /// publisher's list, such as SHA256SUMS. If it is wrong, no volume is made
+    /// The file's checksum as sha256:HEX or sha512:HEX, or the URL or path of the publisher's list,
+    /// such as SHA256SUMS. On a mismatch no volume is created
     #[arg(long, value_name = "SUM|LIST", value_parser = WantedChecksum::parse)]
     checksum: Option<WantedChecksum>,
-    /// Who may delete the volume
+    /// The owner, who may delete the volume
     #[arg(long, value_parser = names::plain)]
     owner: Option<String>,
     /// The pool of chunkservers that holds it
     #[arg(long, value_parser = names::plain, default_value = "default")]
     pool: String,
-    /// Bytes of a logical sector, 512 or 4096, for good; default: as the image's partition table
-    /// (GPT) has it, else 512
+    /// Logical sector size, 512 or 4096; cannot be changed later. Default: taken from the image's
+    /// partition table (GPT), otherwise 512
     #[arg(long, value_name = "BYTES", value_parser = sector_size)]
     sector_size: Option<u32>,
-    /// Also read the other files that the image names (backing file, extents): only for images that
-    /// are your own, since they can name any file of this host
+    /// Also read files that the image refers to (backing file, extents). Use only with your own
+    /// images: an image can refer to any file on this host
     #[arg(long)]
     allow_references: bool,
     /// Read an image that a running VM writes to; the copy may be damaged
@@ -85,9 +84,8 @@ pub(crate) struct ImportArgs {
     force_share: bool,
 }
 
-/// What `image import` reports.
 #[derive(Debug, Serialize)]
-struct Imported {
+struct ImportView {
     volume: String,
     format: &'static str,
     size_bytes: u64,
@@ -95,11 +93,11 @@ struct Imported {
     read_bytes: u64,
     written_bytes: u64,
     seconds: f64,
-    /// Image bytes a second, holes included.
+    /// Image bytes per second, including holes.
     bytes_per_second: u64,
 }
 
-impl Imported {
+impl ImportView {
     fn text(&self) -> String {
         format!(
             "imported {}: {} image of {} in {:.1} s ({}/s), {} written",
@@ -113,11 +111,7 @@ impl Imported {
     }
 }
 
-/// Carries out a command of `ogee image`.
-///
-/// # Errors
-/// The image cannot be read, the name is taken, or the cluster fails; nothing is left but, at
-/// worst, a volume whose name ends in `.importing`, and the message says so.
+/// Runs `ogee image`. A failure leaves at most an `.importing` volume, which the error mentions.
 pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<(), CliError> {
     let ImageCommand::Import(args) = command;
     let doing = format!("import {} as {}", args.file.display(), args.volume);
@@ -131,7 +125,7 @@ async fn import(context: &Context, args: ImportArgs) -> Result<(), CliError> {
     let mut signals = StopSignals::listen()?;
     let cluster = context.copying_cluster()?;
     refuse_taken(&cluster, &args.volume).await?;
-    let wish = Wish {
+    let wish = VolumeSpec {
         path: &args.volume,
         suffix: SUFFIX,
         size_bytes,
@@ -158,7 +152,7 @@ async fn import(context: &Context, args: ImportArgs) -> Result<(), CliError> {
         Err(e) => return Err(take_back(&cluster, &temporary, e).await),
     };
     let seconds = elapsed_ms(start) / 1000.0;
-    let report = Imported {
+    let report = ImportView {
         volume: args.volume.to_string(),
         format,
         size_bytes: size_bytes.max(target_size(copied.image_bytes, args.size)?),
@@ -168,24 +162,25 @@ async fn import(context: &Context, args: ImportArgs) -> Result<(), CliError> {
         seconds,
         bytes_per_second: bytes_per_second(copied.image_bytes, seconds),
     };
-    context.out.result(&report, Imported::text)
+    context.out.result(&report, ImportView::text)
 }
 
-/// Opens the image, and the bar that shows how far it is.
+/// Opens the image and creates its progress bar.
 async fn open_image(context: &Context, args: &ImportArgs) -> Result<(Image, Progress), CliError> {
-    let allowed = Allowed { references: args.allow_references, force_share: args.force_share };
+    let allowed =
+        SafetyOverrides { references: args.allow_references, force_share: args.force_share };
     let (path, checksum) = (args.file.clone(), args.checksum.clone());
     let is_open = path.to_str().is_some_and(|p| p.starts_with("http://")) && checksum.is_none();
     let quiet = context.out.is_json();
-    let wanted = Wanted { path, format: args.format, allowed, checksum };
-    let packed = match Opened::open(wanted).await? {
-        Opened::Ready(image) => {
+    let wanted = ImageRequest { path, format: args.format, allowed, checksum };
+    let packed = match OpenedImage::open(wanted).await? {
+        OpenedImage::Ready(image) => {
             let progress = Progress::new("import", image.size_bytes(), quiet);
             return Ok((image, progress));
         }
-        Opened::Packed(packed) => packed,
+        OpenedImage::Packed(packed) => packed,
     };
-    // Before gigabytes are unpacked.
+    // Check the name before unpacking gigabytes.
     refuse_taken(&context.copying_cluster()?, &args.volume).await?;
     if is_open {
         context.out.warn(
@@ -226,7 +221,7 @@ fn target_size(image_bytes: u64, wanted: Option<u64>) -> Result<u64, CliError> {
     }
 }
 
-/// The sectors that the volume shall have: a guest finds no GPT that was made for others.
+/// Chooses the sector size. A guest cannot find a GPT that was written for another size.
 fn sector_bytes(image: &Image, wanted: Option<u32>) -> Result<u32, CliError> {
     match (wanted, gpt_sector_bytes(&image.head()?)) {
         (Some(wanted), Some(made_for)) if wanted != made_for => {
@@ -241,7 +236,6 @@ fn sector_bytes(image: &Image, wanted: Option<u32>) -> Result<u32, CliError> {
     }
 }
 
-/// What the user should know before the disk is used.
 pub(super) fn warnings(
     image: &Image,
     size_bytes: u64,
@@ -275,7 +269,7 @@ async fn fill(
     image: Image,
     wanted_bytes: Option<u64>,
     progress: &Progress,
-) -> Result<Copied, CliError> {
+) -> Result<UploadStats, CliError> {
     let name = VolumeRef { path: path.clone(), snapshot: None };
     let volume = open_volume(cluster, &name, OpenMode::ReadWrite { steal: false }).await?;
     let grow = async |image_bytes| {

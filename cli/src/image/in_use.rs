@@ -1,9 +1,9 @@
-//! Whether somebody writes to an image while it is read.
+//! Detects writes to an image during its import.
 //!
 //! QEMU locks single bytes of the files that it uses (`block/file-posix.c`): byte 100 + n for
-//! permission n, byte 200 + n if it does not share that permission. We take the locks of a reader,
-//! so that no VM starts on the image during the copy. Other programs lock nothing, so the time of
-//! the last write is compared after the copy.
+//! permission n, byte 200 + n if it does not share that permission. We take a reader's locks, so
+//! that no VM starts on the image during the copy. Other programs take no locks, so we also compare
+//! the modification time after the copy.
 
 use crate::error::{CliError, ErrorKind};
 use nix::fcntl::{FcntlArg, fcntl};
@@ -14,21 +14,19 @@ use std::time::SystemTime;
 
 /// A reader's locks: it reads, and does not share writing and resizing.
 const OWN_LOCKS: [libc::off_t; 3] = [100, 201, 203];
-/// The locks of somebody who writes, resizes, or does not share reading.
+/// The locks of a process that writes, resizes, or does not share reading.
 const FOREIGN_LOCKS: [libc::off_t; 3] = [101, 103, 200];
 
-/// How a file was when its copy began.
+/// A file's size and modification time at the start of the copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Unchanged {
+pub(super) struct FileStamp {
     len: u64,
     modified: Option<SystemTime>,
 }
 
-impl Unchanged {
-    /// Remembers how the file is; `force` leaves out the question who uses it.
-    ///
-    /// # Errors
-    /// A running QEMU writes to it ([`ErrorKind::Conflict`]).
+impl FileStamp {
+    /// Records the file's state. Unless `force` is set, fails with [`ErrorKind::Conflict`] if QEMU
+    /// has it open for writing.
     pub(super) fn since_now(file: &File, path: &Path, force: bool) -> Result<Self, CliError> {
         if !force && is_written(file) {
             let text = format!(
@@ -46,10 +44,7 @@ impl Unchanged {
         Ok(Self { len: meta.len(), modified: meta.modified().ok() })
     }
 
-    /// Compares with how the file is now.
-    ///
-    /// # Errors
-    /// It was written to ([`ErrorKind::Conflict`]), so the copy may be a mixture.
+    /// Fails with [`ErrorKind::Conflict`] if the file has changed, as the copy may be inconsistent.
     pub(super) fn check(&self, file: &File, path: &Path) -> Result<(), CliError> {
         if Self::of(file, path)? == *self {
             return Ok(());
@@ -62,11 +57,11 @@ impl Unchanged {
     }
 }
 
-/// Takes the locks of a reader until the file is closed, and says whether somebody has those of a
-/// writer. A file system without locks has none.
+/// Takes a reader's locks until the file is closed, and returns whether another process holds a
+/// writer's locks. Returns `false` on a file system without locks.
 fn is_written(file: &File) -> bool {
     for byte in OWN_LOCKS {
-        // Refused only by a program that is no QEMU, or by a file system without locks.
+        // Fails only if a program other than QEMU holds a lock, or locks are unsupported.
         let _ = fcntl(file, FcntlArg::F_OFD_SETLK(&one_byte(libc::F_RDLCK, byte)));
     }
     FOREIGN_LOCKS.into_iter().any(|byte| {

@@ -1,10 +1,10 @@
-//! Bytes that come from outside once, from start to end: a pipe, a packed file, the web.
+//! Input that is read once, sequentially: a pipe, a compressed file or a download.
 //!
-//! Invariant: [`Input::finish`] succeeds only if every byte came and has the checksum that was
-//! expected. Nobody may see the volume before.
+//! Invariant: [`Input::finish`] succeeds only if the input was complete and has the expected
+//! checksum. The volume must not be published before that.
 
 use super::checksum::{Checksum, Hasher};
-use super::in_use::Unchanged;
+use super::in_use::FileStamp;
 use super::web::Download;
 use crate::error::{CliError, ErrorKind};
 use crate::output::Progress;
@@ -13,86 +13,83 @@ use std::io::{self, Read};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Where the bytes come from.
-enum Source {
+enum InputSource {
     File {
         file: File,
-        /// A file that others can write to, and how it was.
-        watched: Option<(PathBuf, Unchanged)>,
-        /// Counts only if a checksum is expected.
+        /// Path and initial state of a file that other processes could modify.
+        watched: Option<(PathBuf, FileStamp)>,
+        /// Set only if a checksum is expected.
         hasher: Option<Box<Hasher>>,
     },
     Web(Box<Download>),
 }
 
-/// A stream from outside. Clones share it, so that its end can be checked while others read it.
+/// An input stream. Clones share it, so one can verify it after a decoder has consumed another.
 #[derive(Clone)]
-pub(super) struct Input(Arc<Mutex<Shared>>);
+pub(super) struct Input(Arc<Mutex<InputState>>);
 
-struct Shared {
-    source: Source,
+struct InputState {
+    source: InputSource,
     expected: Option<Checksum>,
     progress: Progress,
 }
 
 impl Input {
-    /// A pipe, or a file from where it stands.
+    /// Reads a pipe, or a file from its current position.
     pub(super) fn file(
         file: File,
-        watched: Option<(PathBuf, Unchanged)>,
+        watched: Option<(PathBuf, FileStamp)>,
         expected: Option<Checksum>,
     ) -> Self {
         let hasher = expected.as_ref().map(|e| Box::new(Hasher::new(e.algorithm())));
-        Self::new(Source::File { file, watched, hasher }, expected)
+        Self::new(InputSource::File { file, watched, hasher }, expected)
     }
 
     /// A file on a web server.
     pub(super) fn web(download: Download, expected: Option<Checksum>) -> Self {
-        Self::new(Source::Web(Box::new(download)), expected)
+        Self::new(InputSource::Web(Box::new(download)), expected)
     }
 
-    fn new(source: Source, expected: Option<Checksum>) -> Self {
+    fn new(source: InputSource, expected: Option<Checksum>) -> Self {
         let progress = Progress::new("read", 0, true);
-        Self(Arc::new(Mutex::new(Shared { source, expected, progress })))
+        Self(Arc::new(Mutex::new(InputState { source, expected, progress })))
     }
 
-    fn shared(&self) -> MutexGuard<'_, Shared> {
+    fn shared(&self) -> MutexGuard<'_, InputState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// All bytes that will come, if that is known.
+    /// The input's total length, if known.
     pub(super) fn total_bytes(&self) -> Option<u64> {
         match &self.shared().source {
-            Source::File { file, watched, .. } => {
+            InputSource::File { file, watched, .. } => {
                 watched.as_ref().and_then(|_| file.metadata().ok()).map(|m| m.len())
             }
-            Source::Web(download) => download.total_bytes(),
+            InputSource::Web(download) => download.total_bytes(),
         }
     }
 
-    /// Shows from now on what comes.
+    /// Reports further reads to `progress`.
     pub(super) fn show(&self, progress: &Progress) {
         self.shared().progress = progress.clone();
     }
 
-    /// Reads what is left and checks the whole. Blocks.
-    ///
-    /// # Errors
-    /// The end does not come, the checksum is wrong, or the file was changed meanwhile.
+    /// Reads any remaining input and verifies it. Blocks. Fails if the input is truncated, the
+    /// checksum is wrong, or the file changed during the read.
     pub(super) fn finish(&self) -> Result<(), CliError> {
         let mut shared = self.shared();
-        let is_checked = shared.expected.is_some() || matches!(shared.source, Source::Web(_));
+        let is_checked = shared.expected.is_some() || matches!(shared.source, InputSource::Web(_));
         if is_checked {
             io::copy(&mut *shared, &mut io::sink()).map_err(not_read)?;
         }
         let found = match &shared.source {
-            Source::File { file, watched, hasher } => {
+            InputSource::File { file, watched, hasher } => {
                 if let Some((path, unchanged)) = watched {
                     unchanged.check(file, path)?;
                 }
                 hasher.as_deref().map(Hasher::checksum)
             }
-            Source::Web(download) => Some(download.checksum()),
+            InputSource::Web(download) => Some(download.checksum()),
         };
         match (&shared.expected, found) {
             (Some(expected), Some(found)) => expected.expect(&found),
@@ -107,24 +104,24 @@ impl Read for Input {
     }
 }
 
-impl Read for Shared {
+impl Read for InputState {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let len = match &mut self.source {
-            Source::File { file, hasher, .. } => {
+            InputSource::File { file, hasher, .. } => {
                 let len = file.read(buffer)?;
                 if let Some(hasher) = hasher {
                     hasher.update(&buffer[..len]);
                 }
                 len
             }
-            Source::Web(download) => download.read(buffer)?,
+            InputSource::Web(download) => download.read(buffer)?,
         };
         self.progress.advance(len as u64);
         Ok(len)
     }
 }
 
-/// An error while a stream was read: of the network, or of a file that is damaged.
+/// Converts a read error, caused by either the network or a damaged file.
 pub(super) fn not_read(source: io::Error) -> CliError {
     match source.downcast::<super::web::WebError>() {
         Ok(error) => error.into(),

@@ -1,19 +1,18 @@
-//! What a file is, by its first and last bytes.
+//! Detects a file's type from its first and last bytes, using a signature table and no IO.
 //!
-//! A table of signatures and no IO. Invariant: a file that no line of the table knows is
-//! [`FileKind::Unknown`] and never a disk, so that no web page and no cut download becomes one.
+//! Invariant: a file that matches no signature is never classified as a disk, so that a web page or
+//! a truncated download is not imported as one.
 
-/// Bytes of a file's beginning that are looked at: the superblock of btrfs lies at 64 KiB.
+/// Bytes examined at the start of a file. The btrfs superblock is at 64 KiB.
 pub(super) const HEAD_BYTES: usize = 68 << 10;
-/// Bytes of its end: a VHD of a fixed size has its only signature there.
+/// Bytes examined at the end. A fixed-size VHD has its only signature there.
 pub(super) const TAIL_BYTES: usize = 512;
-/// So much of a file without zeros or control characters is text.
+/// A file is text if this many leading bytes contain no zeros or control characters.
 const TEXT_BYTES: usize = 4096;
 
-/// What a file is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FileKind {
-    /// The plain bytes of a disk: a partition table, a boot sector or a file system is there.
+    /// A raw disk with a partition table, a boot sector or a file system.
     Raw,
     /// QEMU copy-on-write.
     Qcow2,
@@ -21,11 +20,11 @@ pub(super) enum FileKind {
     Foreign(Driver),
     /// One compressed file.
     Packed(Packing),
-    /// An archive of files; an OVA is one.
+    /// A tar archive, such as an OVA.
     Tar,
-    /// No disk, and what a person can do about it.
+    /// Not a disk; carries an explanation for the user.
     NoDisk(&'static str),
-    /// No signature is known.
+    /// No signature matches.
     Unknown,
 }
 
@@ -45,7 +44,7 @@ pub(super) enum Driver {
 }
 
 impl Driver {
-    /// The name that QEMU has for it.
+    /// QEMU's name for the format.
     pub(super) const fn qemu_name(self) -> &'static str {
         match self {
             Self::Qcow2 => "qcow2",
@@ -56,7 +55,7 @@ impl Driver {
         }
     }
 
-    /// The name that people have for it.
+    /// The format's common name.
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Vhd => "vhd",
@@ -65,7 +64,7 @@ impl Driver {
     }
 }
 
-/// A way to compress one file.
+/// A compression format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Packing {
     /// RFC 1952.
@@ -83,7 +82,7 @@ const UNZIP: &str = "is a zip archive; name the file in it that you want: unzip 
 const DESCRIPTOR: &str = "is only the description of a VMDK, whose data are in other files; if \
     all of them are your own, give --allow-references";
 
-/// Where a signature lies, its bytes, and what it says. The first that fits counts.
+/// Offset, magic bytes and file type. The first match wins.
 const SIGNATURES: &[(usize, &[u8], FileKind)] = &[
     (0, b"QFI\xfb", FileKind::Qcow2),
     (0, b"KDMV", FileKind::Foreign(Driver::Vmdk)),
@@ -133,8 +132,8 @@ const SIGNATURES: &[(usize, &[u8], FileKind)] = &[
     (1024, b"\xe2\xe1\xf5\xe0", FileKind::Raw),
 ];
 
-/// What the file is whose first [`HEAD_BYTES`] are `head` and whose last [`TAIL_BYTES`] are `tail`;
-/// shorter files give all they have, pipes no tail.
+/// Classifies a file by its first [`HEAD_BYTES`] and last [`TAIL_BYTES`]. Both slices may be
+/// shorter for a small file; `tail` is empty for a pipe.
 pub(super) fn recognise(head: &[u8], tail: &[u8]) -> FileKind {
     if head.is_empty() {
         return FileKind::NoDisk("is empty");
@@ -167,25 +166,23 @@ pub(super) fn recognise(head: &[u8], tail: &[u8]) -> FileKind {
     FileKind::Unknown
 }
 
-/// Bytes of the sectors for which a disk that begins with `head` was partitioned. Only a GPT says
-/// it.
+/// The sector size that the disk was partitioned for. Only a GPT reveals it.
 pub(super) fn gpt_sector_bytes(head: &[u8]) -> Option<u32> {
     let is_at = |at: usize| head.get(at..).is_some_and(|b| b.starts_with(b"EFI PART"));
     match (is_at(512), is_at(4096)) {
         (true, false) => Some(512),
         (false, true) => Some(4096),
-        // Some hybrid images have both and fit everywhere.
+        // Some hybrid images have both tables and work with either size.
         (true, true) | (false, false) => None,
     }
 }
 
-/// Bytes of the whole disk that begins with `head`, as its GPT has them: the second table lies in
-/// the last sector.
+/// The disk's size according to its GPT, whose backup header is in the last sector.
 pub(super) fn gpt_disk_bytes(head: &[u8]) -> Option<u64> {
     let sector = gpt_sector_bytes(head)?;
     let header = head.get(usize::try_from(sector).ok()?..)?;
     let number = |at: usize| header.get(at..at + 8)?.try_into().ok().map(u64::from_le_bytes);
-    // Byte 24: where this table lies; byte 32: where the other one does.
+    // Byte 24: LBA of this header; byte 32: LBA of the other one.
     let last = if number(24)? == 1 { number(32)? } else { return None };
     last.checked_add(1)?.checked_mul(u64::from(sector))
 }

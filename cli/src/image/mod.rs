@@ -1,17 +1,17 @@
-//! `ogee image import`: a disk image becomes a volume.
+//! `ogee image import`: creates a volume from a disk image.
 //!
 //! | file | what |
 //! | --- | --- |
-//! | `kind.rs` | what a file is, by its bytes |
-//! | `open.rs` | from a path or standard input to a disk that can be copied |
-//! | `web.rs`, `checksum.rs` | downloads, and the checksums of their publishers |
-//! | `input.rs` | what comes as a stream, checked at its end |
-//! | `unpack.rs` | compressed files and tars |
-//! | `stream.rs` | a raw disk in a stream, copied while it arrives |
-//! | `in_use.rs` | does somebody write to the image? |
-//! | `source.rs`, `upload.rs` | raw and qcow2, copied by ourselves, many blocks at once |
+//! | `kind.rs` | file type detection |
+//! | `open.rs` | opens a path or standard input as a disk |
+//! | `web.rs`, `checksum.rs` | downloads and published checksums |
+//! | `input.rs` | streamed input, verified at its end |
+//! | `unpack.rs` | compressed files and tar archives |
+//! | `stream.rs` | copies a streamed raw disk as it arrives |
+//! | `in_use.rs` | detects concurrent writes to the image |
+//! | `source.rs`, `upload.rs` | built-in parallel copy of raw and qcow2 |
 //! | `qemu.rs` | all other formats, copied by `qemu-img` over NBD |
-//! | `import.rs` | the command: make the volume, copy, flush, or take it back |
+//! | `import.rs` | the command: create, copy, flush, and clean up on failure |
 
 mod checksum;
 mod import;

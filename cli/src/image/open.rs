@@ -1,19 +1,18 @@
-//! From what the user named to a disk that can be copied: a file, a block device, standard input or
-//! an address on the web.
+//! Opens a file, a block device, standard input or a URL as a disk that can be copied.
 //!
-//! Opening is quick and refuses what is no image. What came packed or as a stream is looked into in
-//! a second step, after the cluster was asked whether the volume can be made. Invariant: an image
-//! gets no other file of this host into the volume unless the user allowed it.
+//! Opening is quick and rejects input that is not an image. Packed or streamed input is examined in
+//! a second step, after the caller has checked that the volume name is free. Invariant: an image
+//! cannot pull other files of this host into the volume unless the user allows it.
 
 use super::checksum::{Algorithm, Checksum, WantedChecksum, find_in_list};
-use super::in_use::Unchanged;
+use super::in_use::FileStamp;
 use super::input::Input;
 use super::kind::{Driver, FileKind, HEAD_BYTES, TAIL_BYTES, gpt_disk_bytes, recognise};
-use super::qemu::{Allowed, QemuImage, refers_to};
+use super::qemu::{QemuImage, SafetyOverrides, refers_to};
 use super::source::{ImageSource, raw_size};
 use super::stream::{StreamedDisk, refuse_cut};
-use super::unpack::{self, Unpacked};
-use super::upload::{Copied, upload};
+use super::unpack::{self, UnpackedImage};
+use super::upload::{UploadStats, upload};
 use super::web::{self, Client, Download};
 use crate::error::{CliError, ErrorKind};
 use crate::output::Progress;
@@ -27,10 +26,9 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// How an image file is laid out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ImageFormat {
-    /// By its bytes; what is compressed or in a tar is unpacked, and what nobody knows is refused.
+    /// Detect from the content; unpacks compressed files and tars, and rejects unknown formats.
     Auto,
     /// The bytes of the disk.
     Raw,
@@ -46,39 +44,35 @@ pub(crate) enum ImageFormat {
     Vdi,
 }
 
-/// What the user named, and how to take it.
+/// The image to open and the user's options for it.
 #[derive(Debug, Clone)]
-pub(super) struct Wanted {
-    /// A path, an address on the web, or `-` for standard input.
+pub(super) struct ImageRequest {
+    /// A path, a URL, or `-` for standard input.
     pub path: PathBuf,
-    /// The format, if it is not to be found out.
+    /// The format, or `Auto` to detect it.
     pub format: ImageFormat,
-    /// What is allowed.
-    pub allowed: Allowed,
-    /// What the file must have.
+    /// Safety checks that the user has waived.
+    pub allowed: SafetyOverrides,
+    /// The expected checksum.
     pub checksum: Option<WantedChecksum>,
 }
 
-/// An image that was looked at.
-pub(super) enum Opened {
-    /// It can be copied.
+pub(super) enum OpenedImage {
+    /// Ready to copy.
     Ready(Image),
-    /// It must be unpacked, or comes as a stream.
-    Packed(Packed),
+    /// Packed or streamed; needs the second step.
+    Packed(PackedImage),
 }
 
 /// A stream with an image in it.
-pub(super) struct Packed {
+pub(super) struct PackedImage {
     input: Input,
-    wanted: Wanted,
+    wanted: ImageRequest,
 }
 
-impl Opened {
-    /// Opens what the user named.
-    ///
-    /// # Errors
-    /// It cannot be read, somebody writes to it, or it is no image ([`ErrorKind::Usage`]).
-    pub(super) async fn open(wanted: Wanted) -> Result<Self, CliError> {
+impl OpenedImage {
+    /// Fails if the input is unreadable, is being written, or is no image ([`ErrorKind::Usage`]).
+    pub(super) async fn open(wanted: ImageRequest) -> Result<Self, CliError> {
         let checksum = expected_checksum(&wanted).await?;
         let path = &wanted.path;
         if path == Path::new("-") {
@@ -87,14 +81,14 @@ impl Opened {
                 || (&input).stream_position().is_ok_and(|at| at != 0)
             {
                 let input = Input::file(input, None, checksum);
-                return Ok(Self::Packed(Packed { input, wanted }));
+                return Ok(Self::Packed(PackedImage { input, wanted }));
             }
             return Self::of_file(input, wanted, checksum).await;
         }
         if let Some(address) = path.to_str().filter(|p| web::is_address(p)).map(str::to_owned) {
             return Self::of_web(address, wanted, checksum).await;
         }
-        // A pipe without a writer must not hold us up; it is refused below.
+        // Do not block on a FIFO without a writer; FIFOs are rejected below.
         let nonblock = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
         let file = File::options().read(true).custom_flags(nonblock).open(path);
         Self::of_file(file.map_err(|e| CliError::file("open", path, e))?, wanted, checksum).await
@@ -102,7 +96,7 @@ impl Opened {
 
     async fn of_web(
         address: String,
-        wanted: Wanted,
+        wanted: ImageRequest,
         checksum: Option<Checksum>,
     ) -> Result<Self, CliError> {
         if wanted.allowed.references {
@@ -119,24 +113,24 @@ impl Opened {
             Ok(Download::open(client, &address, algorithm, needs_length)?)
         });
         let input = Input::web(asked.await?, checksum);
-        Ok(Self::Packed(Packed { input, wanted }))
+        Ok(Self::Packed(PackedImage { input, wanted }))
     }
 
     async fn of_file(
         mut file: File,
-        wanted: Wanted,
+        wanted: ImageRequest,
         checksum: Option<Checksum>,
     ) -> Result<Self, CliError> {
         raw_size(&file, &wanted.path)?;
         let force = wanted.allowed.force_share;
-        let unchanged = Unchanged::since_now(&file, &wanted.path, force)?;
+        let unchanged = FileStamp::since_now(&file, &wanted.path, force)?;
         let (head, tail) = ends(&file, &wanted.path)?;
         let kind = recognise(&head, &tail);
         let watched = (wanted.path.clone(), unchanged);
         if wanted.format == ImageFormat::Auto && matches!(kind, FileKind::Packed(_) | FileKind::Tar)
         {
             let input = Input::file(file, Some(watched), checksum);
-            return Ok(Self::Packed(Packed { input, wanted }));
+            return Ok(Self::Packed(PackedImage { input, wanted }));
         }
         if checksum.is_some() {
             let again = file.try_clone().map_err(|e| CliError::file("open", &wanted.path, e))?;
@@ -147,7 +141,6 @@ impl Opened {
     }
 }
 
-/// Runs work that blocks.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, CliError> + Send + 'static,
 ) -> Result<T, CliError> {
@@ -155,8 +148,8 @@ async fn blocking<T: Send + 'static>(
     done.map_err(|e| CliError::caused(ErrorKind::Failure, "read the image", e))?
 }
 
-/// Finds out which checksum the image must have.
-async fn expected_checksum(wanted: &Wanted) -> Result<Option<Checksum>, CliError> {
+/// Resolves `--checksum`, reading the list if it names one.
+async fn expected_checksum(wanted: &ImageRequest) -> Result<Option<Checksum>, CliError> {
     let place = match &wanted.checksum {
         None => return Ok(None),
         Some(WantedChecksum::Known(checksum)) => return Ok(Some(checksum.clone())),
@@ -181,17 +174,14 @@ async fn expected_checksum(wanted: &Wanted) -> Result<Option<Checksum>, CliError
     found.map(Some).map_err(|e| e.within(doing))
 }
 
-impl Packed {
+impl PackedImage {
     /// Bytes that will be read, if that is known.
     pub(super) fn input_bytes(&self) -> Option<u64> {
         self.input.total_bytes()
     }
 
-    /// Looks into the stream. A raw disk is read later, anything else now, into a temporary file;
-    /// SIGINT ends the process, and the file with it. `progress` counts what is read.
-    ///
-    /// # Errors
-    /// It is damaged, or there is no image in it, or no room for it.
+    /// Examines the stream. A raw disk is streamed later. Anything else is read now into a
+    /// temporary file, which disappears if SIGINT kills the process. `progress` counts input bytes.
     pub(super) async fn unpack(self, progress: &Progress) -> Result<Image, CliError> {
         let Self { input, wanted } = self;
         input.show(progress);
@@ -204,17 +194,17 @@ impl Packed {
                 | ImageFormat::Vmdk
                 | ImageFormat::Vhd
                 | ImageFormat::Vhdx
-                | ImageFormat::Vdi => Unpacked::File(unpack::spool(&mut stream.clone())?),
+                | ImageFormat::Vdi => UnpackedImage::File(unpack::spool(&mut stream.clone())?),
             };
-            if let Unpacked::File(_) = &unpacked {
+            if let UnpackedImage::File(_) = &unpacked {
                 stream.finish()?;
             }
             Ok(unpacked)
         });
         let doing = format!("unpack {}", path.display());
         match unpacked.await.map_err(|e| e.within(doing))? {
-            Unpacked::File(file) => Image::of_file(file, &wanted, None).await,
-            Unpacked::Disk { head, disk, was_packed } => {
+            UnpackedImage::File(file) => Image::of_file(file, &wanted, None).await,
+            UnpackedImage::Disk { head, disk, was_packed } => {
                 let known = if was_packed { None } else { input.total_bytes() };
                 let is_plain = format == ImageFormat::Raw;
                 let disk = StreamedDisk::new(&path, (head, disk), (input, known), is_plain)?;
@@ -227,8 +217,8 @@ impl Packed {
 /// A disk that can be copied.
 pub(super) struct Image {
     path: PathBuf,
-    /// To see whether it was written to meanwhile; `None` for what only we can see.
-    watched: Option<(File, Unchanged)>,
+    /// Detects concurrent writes. `None` for streams, temporary files and `--force-share`.
+    watched: Option<(File, FileStamp)>,
     disk: Disk,
 }
 
@@ -241,8 +231,8 @@ enum Disk {
 impl Image {
     async fn of_file(
         file: File,
-        wanted: &Wanted,
-        unchanged: Option<Unchanged>,
+        wanted: &ImageRequest,
+        unchanged: Option<FileStamp>,
     ) -> Result<Self, CliError> {
         let path = shown(&wanted.path);
         let watched = match unchanged {
@@ -295,12 +285,12 @@ impl Image {
         Ok(Self { path, watched, disk })
     }
 
-    /// Whether it comes as a stream, of which the size is not known before its end.
+    /// Whether the disk is streamed, so that its size is known only at the end.
     pub(super) const fn is_stream(&self) -> bool {
         matches!(self.disk, Disk::Stream(_))
     }
 
-    /// Bytes of the disk; of a stream, at least so many.
+    /// The disk's size; a lower bound for a stream.
     pub(super) fn size_bytes(&self) -> u64 {
         match &self.disk {
             Disk::Own(source) => source.size_bytes(),
@@ -309,7 +299,6 @@ impl Image {
         }
     }
 
-    /// The format, as people write it.
     pub(super) fn format_name(&self) -> &'static str {
         match &self.disk {
             Disk::Own(source) => source.format_name(),
@@ -319,9 +308,6 @@ impl Image {
     }
 
     /// Names of the internal snapshots, which are not imported.
-    ///
-    /// # Errors
-    /// Their table is damaged.
     pub(super) fn snapshot_names(&self) -> Result<Vec<String>, CliError> {
         match &self.disk {
             Disk::Own(source) => source.snapshot_names(),
@@ -331,9 +317,6 @@ impl Image {
     }
 
     /// The disk's first bytes.
-    ///
-    /// # Errors
-    /// The file cannot be read.
     pub(super) fn head(&self) -> Result<Vec<u8>, CliError> {
         match &self.disk {
             Disk::Own(source) => source.read(0, HEAD_BYTES),
@@ -342,18 +325,15 @@ impl Image {
         }
     }
 
-    /// Copies the disk to the start of `device`, which reads as zeros, and flushes. `grow` makes
-    /// the device large enough for so many bytes, which only a stream needs.
-    ///
-    /// # Errors
-    /// The image cannot be read or was changed meanwhile, or the device not written. The device is
-    /// then written in part.
+    /// Copies the disk to the start of `device`, which must read as zeros, and flushes. Only a
+    /// stream calls `grow`, which must extend the device to at least the given size. Fails if the
+    /// image changes during the copy. A failure leaves the device partially written.
     pub(super) async fn upload<D: BlockDevice>(
         self,
         device: &D,
         progress: &Progress,
         grow: impl AsyncFn(u64) -> Result<(), CliError>,
-    ) -> Result<Copied, CliError> {
+    ) -> Result<UploadStats, CliError> {
         let copied = match self.disk {
             Disk::Own(source) => upload(&source, device, progress).await?,
             Disk::Stream(disk) => disk.upload(device, grow).await?,
@@ -370,7 +350,7 @@ fn raw(file: File, path: &Path) -> Result<Disk, CliError> {
     Ok(Disk::Own(Arc::new(ImageSource::raw(file, path)?)))
 }
 
-async fn qcow2(file: File, path: &Path, allowed: Allowed) -> Result<Disk, CliError> {
+async fn qcow2(file: File, path: &Path, allowed: SafetyOverrides) -> Result<Disk, CliError> {
     let again = file.try_clone().map_err(|e| CliError::file("open", path, e))?;
     match Reader::open(file) {
         Ok(reader) => Ok(Disk::Own(Arc::new(ImageSource::qcow2(reader, path)))),
@@ -396,9 +376,9 @@ async fn foreign(
     file: File,
     path: &Path,
     (driver, head, tail): (Driver, &[u8], &[u8]),
-    allowed: Allowed,
+    allowed: SafetyOverrides,
 ) -> Result<Disk, CliError> {
-    // These would make qemu-img open other files before it is asked whether there are any.
+    // Check this here: qemu-img would open the referenced files before it reports them.
     if driver == Driver::Vmdk && !allowed.references && !is_whole_vmdk(head) {
         return Err(refers_to(path, "it is only the description of a VMDK"));
     }
@@ -412,14 +392,15 @@ async fn foreign(
     Ok(Disk::Qemu(Box::new(QemuImage::open(file, path, driver, allowed).await?)))
 }
 
-/// Whether the file has the data of the disk. With a capacity of 0 (byte 12) a sparse file has only
-/// a description.
+/// Whether the file contains the disk's data. A sparse VMDK with capacity 0 (byte 12) is only a
+/// descriptor.
 fn is_whole_vmdk(head: &[u8]) -> bool {
     let has_capacity = head.get(12..20).is_some_and(|capacity| capacity.iter().any(|b| *b != 0));
     head.starts_with(b"COWD") || (head.starts_with(b"KDMV") && has_capacity)
 }
 
-/// Byte 60 of a VHD's footer is the type; QEMU would read zeros where a difference (4) has nothing.
+/// Checks the footer's type (byte 60) for a differencing VHD (4). QEMU would read zeros in place of
+/// the parent's data.
 fn is_vhd_difference(footer: &[u8]) -> bool {
     footer.get(60..64) == Some(&[0, 0, 0, 4])
 }
@@ -455,7 +436,7 @@ fn stdin() -> Result<File, CliError> {
     file.map(File::from).map_err(|e| CliError::file("open", Path::new("standard input"), e))
 }
 
-/// What messages call it.
+/// The input's name in messages.
 fn shown(path: &Path) -> PathBuf {
     if path == Path::new("-") { "standard input".into() } else { path.to_owned() }
 }

@@ -1,11 +1,11 @@
-//! Images that `qemu-img` reads for us: VMDK, VHD, VHDX, VDI, and qcow2 with rare features.
+//! Imports through `qemu-img`: VMDK, VHD, VHDX, VDI, and qcow2 with rare features.
 //!
-//! `qemu-img` writes into the new volume over NBD, on a socket in a private folder. Invariants: the
-//! image may come from a stranger, so its format is always named and never guessed, no backing file
-//! is opened unless the user allowed it, and `qemu-img` has limits on memory and time.
+//! `qemu-img` writes into the new volume over a private NBD socket. Invariants: the image is
+//! untrusted, so its format is always explicit and never probed, no backing file is opened unless
+//! the user allows it, and `qemu-img` has a memory limit and a timeout for inspecting the image.
 
 use super::kind::{Driver, HEAD_BYTES};
-use super::upload::Copied;
+use super::upload::UploadStats;
 use crate::error::{CliError, ErrorKind};
 use crate::output::Progress;
 use crate::sdk_error::io_failed;
@@ -22,27 +22,27 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, Command};
 
-/// Describing an image takes milliseconds; one that takes so long is made to hang.
+/// Inspecting an image takes milliseconds, unless it was crafted to hang `qemu-img`.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
-/// Memory of `qemu-img`: a header may ask for gigabytes.
+/// Memory limit for `qemu-img`, because a header can make it allocate gigabytes.
 const MEMORY_BYTES: u64 = 2 << 30;
 /// The name of the volume on the private socket.
 const EXPORT: &str = "import";
 
-/// An image that `qemu-img` can read, and what it said of it.
+/// An image that `qemu-img` has inspected.
 #[derive(Debug)]
 pub(super) struct QemuImage {
-    /// Kept open: `qemu-img` opens this file again, and not what has its name by then.
+    /// Kept open so that `qemu-img` reopens this very file, even if its path is replaced.
     _file: File,
     path: PathBuf,
     driver: Driver,
-    /// The name that `qemu-img` has for the file.
+    /// The path passed to `qemu-img`.
     seen_as: String,
-    /// What is opened, with every format named.
+    /// The `json:` block node to open, with all drivers explicit.
     node: String,
     force_share: bool,
     references: bool,
-    /// Bytes of the disk.
+    /// Virtual size of the disk.
     pub size_bytes: u64,
     /// Names of the internal snapshots.
     pub snapshots: Vec<String>,
@@ -50,9 +50,9 @@ pub(super) struct QemuImage {
     pub head: Vec<u8>,
 }
 
-/// What the user allowed.
+/// Safety checks that the user has waived.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Allowed {
+pub(super) struct SafetyOverrides {
     /// Open other files that the image names.
     pub references: bool,
     /// Read an image that a VM writes to.
@@ -60,19 +60,17 @@ pub(super) struct Allowed {
 }
 
 impl QemuImage {
-    /// Looks at an image.
-    ///
-    /// # Errors
-    /// `qemu-img` is missing or refuses the image, or the image refers to other files.
+    /// Inspects an image. Fails if `qemu-img` is missing or rejects it, or if it refers to other
+    /// files without permission.
     pub(super) async fn open(
         file: File,
         path: &Path,
         driver: Driver,
-        allowed: Allowed,
+        allowed: SafetyOverrides,
     ) -> Result<Self, CliError> {
         let meta = file.metadata().map_err(|e| CliError::file("stat", path, e))?;
         let seen_as = if allowed.references {
-            // Relative names in the image begin at its folder.
+            // Relative references are resolved against the image's folder.
             std::path::absolute(path)
                 .map_err(|e| CliError::file("find", path, e))?
                 .to_string_lossy()
@@ -87,11 +85,11 @@ impl QemuImage {
             node["backing"] = Value::Null;
         }
         if driver == Driver::Vhd {
-            // Otherwise the size is rounded to cylinders for some writers: the disk loses its end.
+            // Otherwise QEMU rounds the size to cylinders for some creators, truncating the disk.
             node["force_size_calc"] = "current_size".into();
         }
         let (path, node) = (path.to_owned(), format!("json:{node}"));
-        let Allowed { references, force_share } = allowed;
+        let SafetyOverrides { references, force_share } = allowed;
         let (size_bytes, snapshots, head) = (0, vec![], vec![]);
         let mut image = Self {
             _file: file,
@@ -110,7 +108,6 @@ impl QemuImage {
         Ok(image)
     }
 
-    /// The format, as people write it.
     pub(super) const fn format_name(&self) -> &'static str {
         self.driver.name()
     }
@@ -141,7 +138,7 @@ impl QemuImage {
         std::fs::read(&copy).map_err(|e| CliError::file("read", &copy, e))
     }
 
-    /// Runs a command that must be over soon.
+    /// Runs a short `qemu-img` command with a timeout.
     async fn ask(&self, args: &[&str]) -> Result<Output, CliError> {
         let child = self.start(args)?;
         let Ok(ended) = tokio::time::timeout(LOOK_TIMEOUT, child.wait_with_output()).await else {
@@ -156,9 +153,9 @@ impl QemuImage {
     fn start(&self, args: &[&str]) -> Result<Child, CliError> {
         let mut command = Command::new("qemu-img");
         command.args(&args[..1]).args(self.force_share.then_some("-U")).args(&args[1..]);
-        // SIGINT of a terminal is for us: we end it, and then clean up.
+        // Keep the terminal's SIGINT away from qemu-img: we stop it and then clean up.
         command.process_group(0).kill_on_drop(true).env("LC_ALL", "C");
-        // QEMU looks for a relative data file there, and for other files beside the image.
+        // QEMU resolves a relative data file against its working directory, not the image's.
         command.current_dir(
             Path::new(&self.seen_as).parent().filter(|_| self.references).unwrap_or(Path::new("/")),
         );
@@ -178,13 +175,13 @@ impl QemuImage {
         let limit = Rlimit { current: Some(MEMORY_BYTES), maximum: Some(MEMORY_BYTES) };
         if let Some(pid) = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw)
         {
-            // Fails only for a process that has ended.
+            // Fails only if the process has already exited.
             let _ = prlimit(Some(pid), Resource::As, limit);
         }
         Ok(child)
     }
 
-    /// What `qemu-img` said, with the file's own name.
+    /// Converts `qemu-img`'s stderr into an error that shows the user's path.
     fn refused(&self, stderr: &[u8]) -> CliError {
         let text = String::from_utf8_lossy(stderr).replace(&self.node, "the image");
         let text = text.replace(&self.seen_as, &self.path.display().to_string());
@@ -198,15 +195,13 @@ impl QemuImage {
         CliError::new(kind, line)
     }
 
-    /// Copies the disk to the start of `device` and flushes. The device must read as zeros.
-    ///
-    /// # Errors
-    /// The image cannot be read or the device not written. The device is then written in part.
+    /// Copies the disk to the start of `device`, which must read as zeros, and flushes. A failure
+    /// leaves the device partially written.
     pub(super) async fn upload<D: BlockDevice>(
         &self,
         device: &D,
         progress: &Progress,
-    ) -> Result<Copied, CliError> {
+    ) -> Result<UploadStats, CliError> {
         let folder = private_folder()?;
         let socket = folder.path().join("nbd");
         let config =
@@ -218,7 +213,7 @@ impl QemuImage {
         let stats = server.stats();
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
         let serving = server.run(async {
-            // An error: the other side is gone, which is a stop too.
+            // A dropped sender also stops the server.
             let _ = stopped.await;
         });
         let to = format!("nbd+unix:///{EXPORT}?socket={}", socket.display());
@@ -232,11 +227,11 @@ impl QemuImage {
         served_well.map_err(served)?;
         device.flush().await.map_err(io_failed)?;
         let written_bytes = written(&stats);
-        Ok(Copied { image_bytes: self.size_bytes, read_bytes: written_bytes, written_bytes })
+        Ok(UploadStats { image_bytes: self.size_bytes, read_bytes: written_bytes, written_bytes })
     }
 
     async fn convert(&self, to: &str, progress: &Progress) -> Result<(), CliError> {
-        // The volume is new: what is zeros there need not be written.
+        // The volume is new, so zeros need not be written.
         let args = [
             "convert",
             "-p",
@@ -255,7 +250,7 @@ impl QemuImage {
         let mut said = vec![];
         let listen = async {
             if let Some(stderr) = &mut stderr {
-                // What it said is only for the message.
+                // Best effort: stderr is only used in the error message.
                 let _ = stderr.read_to_end(&mut said).await;
             }
         };
@@ -268,7 +263,7 @@ impl QemuImage {
     }
 }
 
-/// The message for an image that wants the content of other files.
+/// The error for an image that refers to other files.
 pub(super) fn refers_to(path: &Path, what: &str) -> CliError {
     let text = format!(
         "{} wants the content of another file of this host: {what}; if somebody else made the \
@@ -278,7 +273,7 @@ pub(super) fn refers_to(path: &Path, what: &str) -> CliError {
     CliError::new(ErrorKind::Usage, text)
 }
 
-/// A file that the image names and that is not itself.
+/// The first external file that the image refers to.
 fn other_file(info: &Value, own: &str) -> Option<String> {
     let data = &info["format-specific"]["data"];
     let extents =
@@ -287,7 +282,7 @@ fn other_file(info: &Value, own: &str) -> Option<String> {
     named.filter_map(Value::as_str).find(|name| *name != own).map(str::to_owned)
 }
 
-/// Shows how far `qemu-img -p` is: it prints `(12.34/100%)` again and again.
+/// Tracks the progress of `qemu-img -p`, which repeatedly prints text like `(12.34/100%)`.
 async fn follow(stdout: Option<impl AsyncRead + Unpin>, size_bytes: u64, progress: &Progress) {
     let Some(mut stdout) = stdout else { return };
     let (mut piece, mut shown) = ([0; 4096], 0);
@@ -311,7 +306,7 @@ fn written(stats: &NbdStats) -> u64 {
     stats.now().of(CommandKind::Write).bytes
 }
 
-/// A folder that only we can enter. Its path is short, as a socket's must be.
+/// Creates a temporary folder in `/tmp`, because socket paths must be short.
 fn private_folder() -> Result<tempfile::TempDir, CliError> {
     let made = tempfile::Builder::new().prefix("ogee-import-").tempdir_in("/tmp");
     made.map_err(|e| CliError::file("make a folder in", Path::new("/tmp"), e))

@@ -1,7 +1,7 @@
-//! The disk in a raw or qcow2 file, read by ourselves.
+//! The built-in reader for raw and qcow2 images.
 //!
-//! All methods block and may be called by several threads at once. Invariants: exactly the bytes of
-//! the image are returned; a file that changes its length meanwhile gives an error, not zeros.
+//! All methods block and are thread-safe. Invariants: reads return exactly the image's bytes; a
+//! file that is truncated meanwhile causes an error, not zeros.
 
 use crate::error::{CliError, ErrorKind};
 use crate::qcow2::Reader;
@@ -17,97 +17,84 @@ use std::path::{Path, PathBuf};
 pub(crate) struct ImageSource {
     path: PathBuf,
     size_bytes: u64,
-    content: Content,
+    content: ImageReader,
 }
 
 #[derive(Debug)]
-enum Content {
+enum ImageReader {
     Raw(File),
     Qcow2(Box<Reader>),
 }
 
 impl ImageSource {
-    /// The plain bytes of a disk.
-    ///
-    /// # Errors
-    /// The file's length cannot be found out.
     pub(super) fn raw(file: File, path: &Path) -> Result<Self, CliError> {
         let size_bytes = raw_size(&file, path)?;
-        Ok(Self { path: path.to_owned(), size_bytes, content: Content::Raw(file) })
+        Ok(Self { path: path.to_owned(), size_bytes, content: ImageReader::Raw(file) })
     }
 
-    /// The disk in a qcow2 image.
     #[must_use]
     pub(super) fn qcow2(reader: Reader, path: &Path) -> Self {
         Self {
             path: path.to_owned(),
             size_bytes: reader.virtual_bytes(),
-            content: Content::Qcow2(Box::new(reader)),
+            content: ImageReader::Qcow2(Box::new(reader)),
         }
     }
 
-    /// Bytes of the disk.
+    /// Virtual size of the disk.
     #[must_use]
     pub(crate) const fn size_bytes(&self) -> u64 {
         self.size_bytes
     }
 
-    /// The format that was found, as people write it.
     #[must_use]
     pub(crate) const fn format_name(&self) -> &'static str {
         match self.content {
-            Content::Raw(_) => "raw",
-            Content::Qcow2(_) => "qcow2",
+            ImageReader::Raw(_) => "raw",
+            ImageReader::Qcow2(_) => "qcow2",
         }
     }
 
-    /// The image's internal snapshots.
-    ///
-    /// # Errors
-    /// Their table is damaged.
+    /// Names of the image's internal snapshots.
     pub(super) fn snapshot_names(&self) -> Result<Vec<String>, CliError> {
         match &self.content {
-            Content::Raw(_) => Ok(vec![]),
-            Content::Qcow2(reader) => reader.snapshot_names().map_err(|e| self.damaged(e)),
+            ImageReader::Raw(_) => Ok(vec![]),
+            ImageReader::Qcow2(reader) => reader.snapshot_names().map_err(|e| self.damaged(e)),
         }
     }
 
     /// The first range at or after `from` that may hold data, at most `max_bytes` long.
-    ///
-    /// # Errors
-    /// The file or a table in it cannot be read.
     pub(crate) fn next_data(
         &self,
         from: u64,
         max_bytes: u64,
     ) -> Result<Option<Range<u64>>, CliError> {
         match &self.content {
-            Content::Raw(file) => {
+            ImageReader::Raw(file) => {
                 let range = sparse::next_data(file, from, self.size_bytes);
                 let range = range.map_err(|e| CliError::file("find data in", &self.path, e))?;
                 Ok(range.map(|r| r.start..r.end.min(r.start.saturating_add(max_bytes))))
             }
-            Content::Qcow2(reader) => {
+            ImageReader::Qcow2(reader) => {
                 reader.next_data(from, max_bytes).map_err(|e| self.damaged(e))
             }
         }
     }
 
-    /// Reads `len` bytes at `offset`; what lies beyond the end of the image is zeros.
-    ///
-    /// # Errors
-    /// The file cannot be read, or became shorter.
+    /// Reads `len` bytes at `offset`, padding with zeros beyond the end of the image.
     pub(crate) fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, CliError> {
         let mut buffer = vec![0; len];
         let inside =
             usize::try_from(self.size_bytes.saturating_sub(offset)).unwrap_or(usize::MAX).min(len);
         let part = &mut buffer[..inside];
         match &self.content {
-            Content::Raw(file) => {
+            ImageReader::Raw(file) => {
                 file.read_exact_at(part, offset)
                     .map_err(|e| CliError::file("read", &self.path, e))?;
             }
-            Content::Qcow2(reader) => reader.read_at(offset, part).map_err(|e| self.damaged(e))?,
+            ImageReader::Qcow2(reader) => {
+                reader.read_at(offset, part).map_err(|e| self.damaged(e))?
+            }
         }
         Ok(buffer)
     }
@@ -121,10 +108,7 @@ impl ImageSource {
     }
 }
 
-/// The length of a regular file or of a block device.
-///
-/// # Errors
-/// It is neither ([`ErrorKind::Usage`]), or cannot be asked.
+/// The length of a regular file or block device. Any other type is an [`ErrorKind::Usage`].
 pub(super) fn raw_size(file: &File, path: &Path) -> Result<u64, CliError> {
     let meta = file.metadata().map_err(|e| CliError::file("stat", path, e))?;
     if meta.is_file() {

@@ -1,12 +1,12 @@
-//! A raw disk that comes as a stream, copied to the device while it arrives.
+//! Copies a streamed raw disk to the device as it arrives.
 //!
-//! Its size is known for sure only at its end, so the device grows when it must. Invariant: the
-//! copy succeeds only if the input came whole, with its checksum, and no shorter than its partition
-//! table says.
+//! The size is certain only at the end, so the device grows on demand. Invariant: the copy succeeds
+//! only if the input is complete, matches its checksum, and is as long as its partition table
+//! requires.
 
 use super::input::{Input, not_read};
 use super::kind::{TAIL_BYTES, gpt_disk_bytes};
-use super::upload::{BLOCK_BYTES, BLOCKS_IN_FLIGHT, CELL_BYTES, Copied};
+use super::upload::{BLOCK_BYTES, BLOCKS_IN_FLIGHT, CELL_BYTES, UploadStats};
 use crate::error::{CliError, ErrorKind};
 use crate::sdk_error::io_failed;
 use crate::sparse::nonzero_runs;
@@ -24,30 +24,26 @@ use tokio::sync::mpsc;
 pub(super) struct StreamedDisk {
     path: PathBuf,
     disk: Box<dyn Read + Send>,
-    /// What the disk is unpacked from.
+    /// The underlying, possibly compressed, input.
     input: Input,
-    /// The disk's first bytes, which `disk` has too.
+    /// A copy of the first bytes of `disk`.
     pub head: Vec<u8>,
-    /// Bytes that the disk has at least.
+    /// Lower bound for the disk's size.
     pub size_bytes: u64,
-    /// Bytes that it must have, by its partition table.
+    /// The size required by the partition table.
     whole_bytes: Option<u64>,
     /// A VHD of a fixed size is a raw disk with a footer.
     may_be_vhd: bool,
 }
 
-/// Data on their way to the device.
-struct Piece {
+struct PendingWrite {
     offset: u64,
     data: Bytes,
 }
 
 impl StreamedDisk {
-    /// `disk` begins with `head`. `is_plain`: the user said that these are the bytes of a disk, so
-    /// they are taken as they are.
-    ///
-    /// # Errors
-    /// The input is shorter than the disk.
+    /// `disk` begins with `head`. `is_plain` means `--format raw`: take the bytes as they are.
+    /// Otherwise this fails if the input is shorter than its partition table requires.
     pub(super) fn new(
         path: &Path,
         (head, disk): (Vec<u8>, Box<dyn Read + Send>),
@@ -58,24 +54,20 @@ impl StreamedDisk {
         if let Some(bytes) = input_bytes {
             refuse_cut(whole_bytes, bytes, path)?;
         }
-        // Without a footer of 512 bytes, if it has one.
+        // Round down to exclude a possible 512-byte VHD footer.
         let known = input_bytes.map_or(0, |b| b / u64::from(PAGE_BYTES) * u64::from(PAGE_BYTES));
         let size_bytes = known.max(whole_bytes.unwrap_or(0)).max(head.len() as u64);
         let path = path.to_owned();
         Ok(Self { path, disk, input, head, size_bytes, whole_bytes, may_be_vhd: !is_plain })
     }
 
-    /// Copies the disk to the start of `device`, which reads as zeros, and flushes. `grow` makes
-    /// the device as large as it is told, or larger.
-    ///
-    /// # Errors
-    /// The input is damaged, cut short or not what was expected, or the device cannot be written.
-    /// The device is then written in part.
+    /// Copies the disk to the start of `device`, which must read as zeros, and flushes. `grow` must
+    /// extend the device to at least the given size. A failure leaves the device partially written.
     pub(super) async fn upload<D: BlockDevice>(
         self,
         device: &D,
         grow: impl AsyncFn(u64) -> Result<(), CliError>,
-    ) -> Result<Copied, CliError> {
+    ) -> Result<UploadStats, CliError> {
         let (sender, receiver) = mpsc::channel(BLOCKS_IN_FLIGHT);
         let arrived = Arc::new(AtomicU64::new(0));
         let reading = {
@@ -87,14 +79,14 @@ impl StreamedDisk {
         };
         let (written, make_room, arrived) = (AtomicU64::new(0), &make_room, &*arrived);
         let pieces = stream::try_unfold(receiver, |mut receiver| async move {
-            let Some(piece): Option<Piece> = receiver.recv().await else { return Ok(None) };
+            let Some(piece): Option<PendingWrite> = receiver.recv().await else { return Ok(None) };
             if piece.offset + piece.data.len() as u64 > device.info().size_bytes {
-                // All that is there already, so that the device need not grow for each piece.
+                // Grow to cover everything received so far, rather than once per piece.
                 make_room(arrived.load(Ordering::Acquire)).await?;
             }
             Ok::<_, CliError>(Some((piece, receiver)))
         });
-        let write = |piece: Piece| {
+        let write = |piece: PendingWrite| {
             written.fetch_add(piece.data.len() as u64, Ordering::Relaxed);
             async move { device.write(piece.offset, piece.data).await.map_err(io_failed) }
         };
@@ -104,18 +96,22 @@ impl StreamedDisk {
             read.map_err(|e| CliError::caused(ErrorKind::Failure, "read the image", e))??;
         make_room(image_bytes).await?;
         device.flush().await.map_err(io_failed)?;
-        Ok(Copied { image_bytes, read_bytes: image_bytes, written_bytes: written.into_inner() })
+        Ok(UploadStats {
+            image_bytes,
+            read_bytes: image_bytes,
+            written_bytes: written.into_inner(),
+        })
     }
 
-    /// Sends what is not zeros and returns the size of the disk. Blocks.
+    /// Sends the nonzero ranges and returns the disk's size. Blocks.
     fn read_all(
         mut self,
-        sender: &mpsc::Sender<Piece>,
+        sender: &mpsc::Sender<PendingWrite>,
         arrived: &AtomicU64,
     ) -> Result<u64, CliError> {
         let (mut at, mut block) = (0, self.block()?);
         loop {
-            // The last block is known as such only when nothing follows.
+            // Read one block ahead to detect the last block.
             let next = if block.len() as u64 == BLOCK_BYTES { self.block()? } else { vec![] };
             if next.is_empty() {
                 block.truncate(block.len() - self.footer_bytes(&block));
@@ -126,8 +122,8 @@ impl StreamedDisk {
             let data = Bytes::from(block);
             for run in nonzero_runs(&data, CELL_BYTES) {
                 let offset = at + run.start as u64;
-                if sender.blocking_send(Piece { offset, data: data.slice(run) }).is_err() {
-                    // The device failed, and its error is the one that counts.
+                if sender.blocking_send(PendingWrite { offset, data: data.slice(run) }).is_err() {
+                    // The writer has failed and reports its own error.
                     return Ok(0);
                 }
             }
@@ -154,7 +150,7 @@ impl StreamedDisk {
     }
 }
 
-/// A download that broke off, or a pipe whose other end died, looks like a shorter disk.
+/// Rejects a truncated disk. An aborted download or a broken pipe just looks like a shorter disk.
 pub(super) fn refuse_cut(
     whole_bytes: Option<u64>,
     size_bytes: u64,

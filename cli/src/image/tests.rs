@@ -2,8 +2,8 @@
 //! packing, files that are no disks, images of strangers, and images that somebody writes to.
 
 use super::checksum::WantedChecksum;
-use super::open::{Image, ImageFormat, Opened, Wanted};
-use super::qemu::Allowed;
+use super::open::{Image, ImageFormat, ImageRequest, OpenedImage};
+use super::qemu::SafetyOverrides;
 use super::web::tests::{Server, whole};
 use crate::error::{CliError, ErrorKind};
 use crate::output::Progress;
@@ -45,16 +45,20 @@ fn folder() -> tempfile::TempDir {
     folder
 }
 
-const NOTHING: Allowed = Allowed { references: false, force_share: false };
+const NOTHING: SafetyOverrides = SafetyOverrides { references: false, force_share: false };
 
-async fn open_with(path: &Path, format: ImageFormat, allowed: Allowed) -> Result<Image, CliError> {
-    open_wanted(Wanted { path: path.to_owned(), format, allowed, checksum: None }).await
+async fn open_with(
+    path: &Path,
+    format: ImageFormat,
+    allowed: SafetyOverrides,
+) -> Result<Image, CliError> {
+    open_wanted(ImageRequest { path: path.to_owned(), format, allowed, checksum: None }).await
 }
 
-async fn open_wanted(wanted: Wanted) -> Result<Image, CliError> {
-    match Opened::open(wanted).await? {
-        Opened::Ready(image) => Ok(image),
-        Opened::Packed(packed) => packed.unpack(&Progress::new("test", 0, true)).await,
+async fn open_wanted(wanted: ImageRequest) -> Result<Image, CliError> {
+    match OpenedImage::open(wanted).await? {
+        OpenedImage::Ready(image) => Ok(image),
+        OpenedImage::Packed(packed) => packed.unpack(&Progress::new("test", 0, true)).await,
     }
 }
 
@@ -75,7 +79,7 @@ async fn content(image: Image) -> Result<Vec<u8>, CliError> {
 }
 
 /// The image is the disk of [`disk`]; a format may round its size up.
-async fn assert_whole(path: &Path, allowed: Allowed) {
+async fn assert_whole(path: &Path, allowed: SafetyOverrides) {
     let image = open_with(path, ImageFormat::Auto, allowed)
         .await
         .unwrap_or_else(|e| panic!("{}: {}", path.display(), e.chain()));
@@ -207,7 +211,7 @@ async fn an_image_gets_no_other_file_of_the_host() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn images_of_several_files_are_read_when_the_user_allows_it() {
-    let allowed = Allowed { references: true, force_share: false };
+    let allowed = SafetyOverrides { references: true, force_share: false };
     for way in [
         "qemu-img create -q -f qcow2 -b disk.raw -F raw image",
         "qemu-img convert -O qcow2 -o data_file=data,data_file_raw=on disk.raw image",
@@ -245,7 +249,7 @@ async fn an_image_that_a_vm_writes_to_is_refused() {
         let error = open(&path).await.map(|_| ()).expect_err("must be refused");
         assert_eq!(error.kind(), ErrorKind::Conflict);
         assert!(error.chain().contains("a running VM writes to"), "{}", error.chain());
-        let forced = Allowed { references: false, force_share: true };
+        let forced = SafetyOverrides { references: false, force_share: true };
         let shared = open_with(&path, ImageFormat::Auto, forced).await.expect("the user said so");
         content(shared).await.expect("copied");
         drop(vm.stdin.take());
@@ -297,7 +301,8 @@ async fn an_image_from_the_web_has_the_checksum_of_its_publisher() {
         let get = async |checksum: &str| {
             let checksum = Some(WantedChecksum::parse(checksum).expect("a checksum"));
             let (path, format) = (server.address(name).into(), ImageFormat::Auto);
-            content(open_wanted(Wanted { path, format, allowed: NOTHING, checksum }).await?).await
+            content(open_wanted(ImageRequest { path, format, allowed: NOTHING, checksum }).await?)
+                .await
         };
         assert!(get(&good).await.expect("good") == disk(), "{name}");
         let said = get(&wrong).await.expect_err("another file").chain();
@@ -312,7 +317,7 @@ async fn a_file_of_this_host_can_have_a_checksum_too() {
     let open = async |name: &str, checksum: String| {
         let checksum = Some(WantedChecksum::parse(&checksum).expect("a checksum"));
         let (path, format) = (folder.path().join(name), ImageFormat::Auto);
-        content(open_wanted(Wanted { path, format, allowed: NOTHING, checksum }).await?).await
+        content(open_wanted(ImageRequest { path, format, allowed: NOTHING, checksum }).await?).await
     };
     let list = folder.path().join("SHA512SUMS").display().to_string();
     assert!(open("disk.raw", list.clone()).await.expect("good") == disk());

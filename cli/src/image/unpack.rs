@@ -1,10 +1,8 @@
-//! Unpacks what an image came in: gzip, xz, zstd or bzip2, a tar (also an OVA), or a pipe.
+//! Extracts an image from gzip, xz, zstd, bzip2, tar (including OVA) or a pipe.
 //!
-//! A raw disk stays a stream. All else becomes a file without a name in `TMPDIR` or `/var/tmp`,
-//! with holes where the image has zeros; the kernel removes it when the command ends, however it
-//! ends.
-//! All input is hostile: layers, memory, size and room on the disk have limits, and names from
-//! archives are only shown.
+//! A raw disk stays a stream. Anything else goes into an unnamed sparse file in `TMPDIR` or
+//! `/var/tmp`, which the kernel removes however the command exits. All input is untrusted: nesting,
+//! memory, size and disk usage are limited, and names from archives are only displayed.
 
 use super::input::not_read;
 use super::kind::{FileKind, HEAD_BYTES, Packing, recognise};
@@ -18,44 +16,40 @@ use std::io::{self, BufReader, Cursor, Read};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-/// How deep archives may lie in each other: `disk.vmdk.gz` in a `tar.xz` is three.
+/// Maximum nesting depth: `disk.vmdk.gz` in a `tar.xz` is three.
 const LAYERS_MAX: u32 = 4;
 /// Memory for unpacking; `xz -9` needs 65 MiB.
 const XZ_MEMORY_BYTES: u64 = 512 << 20;
-/// Bytes that are read at once.
 const PIECE_BYTES: usize = 1 << 20;
-/// Zeros as long as this become a hole.
+/// Granularity of hole detection.
 const CELL_BYTES: usize = 64 << 10;
-/// The copy stops when the disk has less room than this, or than a twentieth of its size.
+/// Free space that unpacking must leave: this much, or 5 % of the file system if that is less.
 const ROOM_KEPT_BYTES: u64 = 1 << 30;
 
-/// Where unpacked images lie until they are imported.
+/// The folder for temporary unpacked images.
 fn folder() -> PathBuf {
     std::env::var_os("TMPDIR")
         .filter(|d| !d.is_empty())
         .map_or_else(|| "/var/tmp".into(), PathBuf::from)
 }
 
-/// What came in a stream.
-pub(super) enum Unpacked {
-    /// A raw disk, and its first bytes, which are in the stream too.
+pub(super) enum UnpackedImage {
+    /// A raw disk that can be streamed.
     Disk {
         /// Its first [`HEAD_BYTES`].
         head: Vec<u8>,
-        /// All of it.
+        /// The whole disk, including `head`.
         disk: Box<dyn Read + Send>,
         /// Whether it was compressed.
         was_packed: bool,
     },
-    /// An image that cannot be read in one go.
+    /// An image that was spooled to a temporary file.
     File(File),
 }
 
-/// Looks into `input`, and reads all of it unless it is a raw disk.
-///
-/// # Errors
-/// It is damaged, or holds no image or several, or there is no room for it.
-pub(super) fn look_into(mut input: Box<dyn Read + Send>) -> Result<Unpacked, CliError> {
+/// Detects the content of `input`, and spools it unless it is a raw disk. Fails if it is damaged,
+/// holds no image or several, or does not fit on disk.
+pub(super) fn look_into(mut input: Box<dyn Read + Send>) -> Result<UnpackedImage, CliError> {
     for layers in (0..=LAYERS_MAX).rev() {
         let head = head_of(&mut input)?;
         let kind = recognise(&head, &[]);
@@ -65,27 +59,28 @@ pub(super) fn look_into(mut input: Box<dyn Read + Send>) -> Result<Unpacked, Cli
                 input = Box::new(Decoder::new(packing, whole)?);
             }
             FileKind::Raw => {
-                return Ok(Unpacked::Disk { head, disk: whole, was_packed: layers < LAYERS_MAX });
+                return Ok(UnpackedImage::Disk {
+                    head,
+                    disk: whole,
+                    was_packed: layers < LAYERS_MAX,
+                });
             }
             FileKind::Packed(_)
             | FileKind::Tar
             | FileKind::NoDisk(_)
             | FileKind::Qcow2
             | FileKind::Foreign(_)
-            | FileKind::Unknown => return layer(&mut whole, layers).map(Unpacked::File),
+            | FileKind::Unknown => return layer(&mut whole, layers).map(UnpackedImage::File),
         }
     }
     Err(too_deep())
 }
 
-/// Takes `input` as the bytes of a disk.
-///
-/// # Errors
-/// It cannot be read.
-pub(super) fn plain(mut input: Box<dyn Read + Send>) -> Result<Unpacked, CliError> {
+/// Treats `input` as a raw disk.
+pub(super) fn plain(mut input: Box<dyn Read + Send>) -> Result<UnpackedImage, CliError> {
     let head = head_of(&mut input)?;
     let disk = Box::new(Cursor::new(head.clone()).chain(input));
-    Ok(Unpacked::Disk { head, disk, was_packed: false })
+    Ok(UnpackedImage::Disk { head, disk, was_packed: false })
 }
 
 fn too_deep() -> CliError {
@@ -102,7 +97,7 @@ fn layer(input: &mut dyn Read, layers: u32) -> Result<File, CliError> {
         FileKind::NoDisk(what) => {
             Err(CliError::new(ErrorKind::Usage, format!("what is in it {what}")))
         }
-        // The whole file tells more, such as a VHD's last bytes.
+        // Detection runs again on the whole file, where a VHD footer is visible.
         FileKind::Raw | FileKind::Qcow2 | FileKind::Foreign(_) | FileKind::Unknown => {
             spool(&mut whole)
         }
@@ -150,7 +145,7 @@ impl<R: Read> Read for Decoder<R> {
     }
 }
 
-/// The only disk in a tar.
+/// Extracts the disk from a tar that contains exactly one.
 fn only_disk(input: &mut dyn Read, layers: u32) -> Result<File, CliError> {
     let mut archive = tar::Archive::new(input);
     let mut found: Option<(String, File)> = None;
@@ -161,7 +156,7 @@ fn only_disk(input: &mut dyn Read, layers: u32) -> Result<File, CliError> {
             continue;
         }
         let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
-        // The library hands out such a file with its list of holes in front.
+        // The tar crate does not expand PAX sparse files; it returns the sparse map as data.
         let extensions = entry.pax_extensions().map_err(not_read)?;
         if extensions.is_some_and(|mut all| {
             all.any(|e| e.is_ok_and(|e| e.key_bytes().starts_with(b"GNU.sparse")))
@@ -186,13 +181,10 @@ fn only_disk(input: &mut dyn Read, layers: u32) -> Result<File, CliError> {
     found.map(|(_, file)| file).ok_or_else(none)
 }
 
-/// What to do with an archive that we do not want to choose from.
+/// Advice for an archive whose disk we cannot extract ourselves.
 const PIPE: &str = "name the one you want: tar -xOf ARCHIVE NAME | ogee image import - VOLUME";
 
-/// Copies to a file without a name; zeros become holes.
-///
-/// # Errors
-/// The input cannot be read, or there is no room for it.
+/// Copies the input to an unnamed temporary file; zeros become holes.
 pub(super) fn spool(input: &mut dyn Read) -> Result<File, CliError> {
     let folder = folder();
     let failed = |verb, e| {
@@ -225,7 +217,7 @@ pub(super) fn spool(input: &mut dyn Read) -> Result<File, CliError> {
     Ok(file)
 }
 
-/// A host whose disk is full loses more than this import.
+/// Fails before the file system fills up, which would harm the whole host.
 fn check_room(file: &File) -> io::Result<()> {
     let disk = rustix::fs::fstatvfs(file)?;
     let kept = ROOM_KEPT_BYTES.min(disk.f_blocks.saturating_mul(disk.f_frsize) / 20);
@@ -235,7 +227,7 @@ fn check_room(file: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads until the buffer is full or nothing follows.
+/// Reads until the buffer is full or the input ends.
 fn fill(input: &mut dyn Read, buffer: &mut [u8]) -> Result<usize, CliError> {
     let mut len = 0;
     while len < buffer.len() {

@@ -1,9 +1,8 @@
-//! Copies an image to a device: only what is not zeros, many blocks at once.
+//! Copies an image's nonzero data to a device, many blocks in parallel.
 //!
-//! The device must read as zeros where nothing is written, as a new volume does. Two filters: holes
-//! of the image are never read, and blocks that were read but are zeros are not written. Blocks are
-//! cut at multiples of [`BLOCK_BYTES`] and every page is planned at most once, so no two writes in
-//! flight touch the same page.
+//! The device must initially read as zeros, as a new volume does. Holes in the image are not read,
+//! and zeros are not written. Blocks are split at multiples of [`BLOCK_BYTES`] and every page is
+//! planned at most once, so no two writes in flight touch the same page.
 
 use super::source::ImageSource;
 use crate::error::{CliError, ErrorKind};
@@ -26,13 +25,13 @@ pub(super) const BLOCKS_IN_FLIGHT: usize = 16;
 /// Zeros shorter than this are written with their neighbours: a request costs more than 64 KiB of
 /// zeros.
 pub(super) const CELL_BYTES: usize = 64 << 10;
-/// Bytes that the image is asked for data at once.
+/// Maximum range per `next_data` query.
 const PLAN_BYTES: u64 = 256 << 20;
 
-/// What was copied.
+/// Statistics of a finished copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Copied {
-    /// Bytes of the disk.
+pub(crate) struct UploadStats {
+    /// Virtual size of the disk.
     pub image_bytes: u64,
     /// Bytes read from the image; holes are not read.
     pub read_bytes: u64,
@@ -40,15 +39,13 @@ pub(crate) struct Copied {
     pub written_bytes: u64,
 }
 
-/// Copies the whole image to the start of `device` and flushes.
-///
-/// # Errors
-/// The image cannot be read or the device not written. The device is then written in part.
+/// Copies the whole image to the start of `device` and flushes. A failure leaves the device
+/// partially written.
 pub(crate) async fn upload<D: BlockDevice>(
     source: &Arc<ImageSource>,
     device: &D,
     progress: &Progress,
-) -> Result<Copied, CliError> {
+) -> Result<UploadStats, CliError> {
     let (read, written) = (AtomicU64::new(0), AtomicU64::new(0));
     let copy = |block: Range<u64>| {
         let (read, written) = (&read, &written);
@@ -65,7 +62,7 @@ pub(crate) async fn upload<D: BlockDevice>(
         .await?;
     device.flush().await.map_err(io_failed)?;
     let (read_bytes, written_bytes) = (read.into_inner(), written.into_inner());
-    Ok(Copied { image_bytes: source.size_bytes(), read_bytes, written_bytes })
+    Ok(UploadStats { image_bytes: source.size_bytes(), read_bytes, written_bytes })
 }
 
 /// Copies one block and returns the bytes written.
@@ -87,8 +84,7 @@ async fn copy_block<D: BlockDevice>(
     Ok(written)
 }
 
-/// Where the plan stands.
-struct Plan {
+struct UploadPlan {
     source: Arc<ImageSource>,
     progress: Progress,
     /// Everything before this byte is planned or a hole.
@@ -96,13 +92,12 @@ struct Plan {
     ready: VecDeque<Range<u64>>,
 }
 
-/// The blocks of the image that may hold data, in order. Holes count as progress when they are
-/// passed.
+/// The blocks of the image that may hold data, in order. Skipped holes count as progress.
 fn blocks(
     source: Arc<ImageSource>,
     progress: Progress,
 ) -> impl Stream<Item = Result<Range<u64>, CliError>> {
-    let plan = Plan { source, progress, position: 0, ready: VecDeque::new() };
+    let plan = UploadPlan { source, progress, position: 0, ready: VecDeque::new() };
     stream::try_unfold(plan, |mut plan| async move {
         if plan.ready.is_empty() {
             let (source, from) = (Arc::clone(&plan.source), plan.position);
@@ -120,8 +115,7 @@ fn blocks(
     })
 }
 
-/// Widens a range to whole pages, but not before `floor`, which is a page bound that is planned
-/// already.
+/// Widens a range to whole pages, but not below `floor`, the page-aligned end of the plan so far.
 fn page_aligned(range: &Range<u64>, floor: u64) -> Range<u64> {
     let page = u64::from(PAGE_BYTES);
     (range.start / page * page).max(floor)..range.end.div_ceil(page) * page

@@ -1,9 +1,8 @@
-//! A file on a web server, read once from its start to its end.
+//! A sequential HTTP download that resumes after a broken connection.
 //!
-//! After a broken connection the download goes on where it was. Invariant: all bytes belong to one
-//! version of the file. The server sends only the rest if it names the same version (a strong
-//! ETag). Otherwise the file is read from its start again, and what we have already must have the
-//! same checksum there.
+//! Invariant: all bytes come from one version of the file. A range response is accepted only if its
+//! strong ETag matches. Otherwise the download restarts, and the part already received must have
+//! the same checksum again.
 
 use super::checksum::{Algorithm, Checksum, Hasher};
 use crate::error::{CliError, ErrorKind};
@@ -16,25 +15,22 @@ use ureq::http::{HeaderMap, Response, StatusCode, header};
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::{Agent, Body, BodyReader, ResponseExt};
 
-/// Attempts without a new byte before the download fails.
+/// The download fails after this many attempts without progress.
 const ATTEMPTS: u32 = 10;
-/// The pause before attempt n is n times this; the first one comes at once. Together: 3 minutes.
+/// Backoff step: attempt n (from 0) waits n times this, 3 minutes in total.
 const PAUSE: Duration = Duration::from_secs(4);
-/// To connect, and between two pieces of an answer.
+/// Timeout for connecting and for each read.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// A list of checksums is never as large.
+/// Size limit for a checksum list.
 const TEXT_BYTES_MAX: u64 = 4 << 20;
 
-/// Why a file cannot be had.
 #[derive(Debug, Error)]
 pub(super) enum WebError {
-    /// The server has an answer, and it is no file.
     #[error("the server answers {0}")]
     Status(StatusCode),
-    /// There is another file under the address now.
     #[error("the file was changed on the server during the download; start again")]
     Changed,
-    /// The end of the file could not be told from a broken connection.
+    /// The end of the file would be indistinguishable from a broken connection.
     #[error(
         "the server does not say how long the file is, so a part of it would look complete; give \
          its checksum: --checksum sha256:HEX"
@@ -43,21 +39,20 @@ pub(super) enum WebError {
     /// Too many attempts.
     #[error("the connection broke after {done_bytes} bytes and does not come back ({last})")]
     Broken {
-        /// What arrived.
         done_bytes: u64,
         /// Why the last attempt failed.
         last: String,
     },
-    /// No certificates of authorities on this host.
+    /// This host has no CA certificates.
     #[error("this host has no certificates to check the server with; install ca-certificates")]
     NoRoots,
-    /// It leads to a place that anybody on the way can change.
+    /// A redirect from HTTPS to HTTP, which would allow tampering.
     #[error(
         "the server leads from https to {0}, where anybody on the way can change the file; give \
          its checksum: --checksum sha256:HEX"
     )]
     Downgrade(String),
-    /// No answer, or not in HTTP.
+    /// A connection or protocol error.
     #[error(transparent)]
     Request(ureq::Error),
 }
@@ -86,12 +81,12 @@ impl From<WebError> for CliError {
     }
 }
 
-/// Whether a name on the command line is an address.
+/// Whether a command line argument is a URL.
 pub(super) fn is_address(text: &str) -> bool {
     ["http://", "https://"].iter().any(|scheme| text.starts_with(scheme))
 }
 
-/// The name of the file at an address.
+/// The last path component of a URL.
 pub(super) fn file_name(address: &str) -> &str {
     let path = address.split(['?', '#']).next().unwrap_or(address);
     path.rsplit('/').next().unwrap_or(path)
@@ -106,10 +101,9 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// A client that trusts the authorities that this host trusts. With `stays_secure` it follows
-    /// no server from https to http.
+    /// A client that trusts the host's CAs. With `stays_secure` it refuses redirects to HTTP.
     pub(super) fn of_host(stays_secure: bool) -> Self {
-        // Certificates that cannot be read are missing, and the server is refused then.
+        // Unreadable certificates are skipped; servers that need them fail verification.
         let roots = rustls_native_certs::load_native_certs().certs;
         Self::new(&roots, stays_secure, PAUSE)
     }
@@ -125,7 +119,7 @@ impl Client {
             .https_only(stays_secure)
             .tls_config(tls)
             .timeout_connect(Some(SILENCE_MAX))
-            // A server may close a connection at the moment in which it is used again.
+            // No pooling: a server may close an idle connection just as we reuse it.
             .max_idle_connections(0)
             .timeout_per_read(Some(SILENCE_MAX))
             .user_agent(concat!("ogee/", env!("CARGO_PKG_VERSION")))
@@ -133,12 +127,12 @@ impl Client {
         Self { agent: config.new_agent(), pause, has_roots: !roots.is_empty() }
     }
 
-    /// Asks for a file, or for what follows byte `from` of its version `version`.
+    /// Requests the whole file, or with `rest`, the part from an offset if the ETag matches.
     fn get(&self, address: &str, rest: Option<(u64, &str)>) -> Result<Response<Body>, WebError> {
         if !self.has_roots && address.starts_with("https:") {
             return Err(WebError::NoRoots);
         }
-        // A checksum is one of the file, not of a compressed copy for the way.
+        // The checksum covers the file itself, so disable transport compression.
         let mut request = self.agent.get(address).header(header::ACCEPT_ENCODING, "identity");
         if let Some((from, version)) = rest {
             request = request
@@ -148,10 +142,7 @@ impl Client {
         Ok(request.call()?)
     }
 
-    /// Reads a small text. Blocks.
-    ///
-    /// # Errors
-    /// There is none, or it is too long.
+    /// Downloads a small text file. Blocks.
     pub(super) fn text(&self, address: &str) -> Result<String, WebError> {
         let answer = self.get(address, None)?;
         if answer.status() != StatusCode::OK {
@@ -168,7 +159,7 @@ impl Client {
 pub(super) struct Download {
     client: Client,
     address: String,
-    /// Where the server led us. Asked first after a break: another mirror names versions otherwise.
+    /// The URL after redirects. Retries use it first, because other mirrors have other ETags.
     found_at: String,
     /// The strong ETag.
     version: Option<String>,
@@ -181,10 +172,7 @@ pub(super) struct Download {
 }
 
 impl Download {
-    /// Asks for the file. Blocks. `needs_length`: nobody will notice a missing end otherwise.
-    ///
-    /// # Errors
-    /// The server has no such file, or does not answer.
+    /// Requests the file. Blocks. Set `needs_length` if no checksum will detect truncation.
     pub(super) fn open(
         client: Client,
         address: &str,
@@ -196,7 +184,7 @@ impl Download {
             return Err(WebError::Status(answer.status()));
         }
         let total_bytes = answer.body().content_length();
-        // Chunks have an end of their own.
+        // Chunked encoding has its own end marker.
         let has_end =
             total_bytes.is_some() || answer.headers().contains_key(header::TRANSFER_ENCODING);
         if needs_length && !has_end {
@@ -215,7 +203,7 @@ impl Download {
         })
     }
 
-    /// Bytes of the file, if the server said so.
+    /// The file's length, if the server sent it.
     pub(super) const fn total_bytes(&self) -> Option<u64> {
         self.total_bytes
     }
@@ -225,7 +213,7 @@ impl Download {
         self.hasher.checksum()
     }
 
-    /// Tries until the rest of the file comes.
+    /// Resumes the download, retrying with backoff.
     fn go_on(&mut self, mut last: String) -> Result<BodyReader<'static>, WebError> {
         loop {
             if self.attempts == ATTEMPTS {
@@ -237,7 +225,7 @@ impl Download {
                 Ok(body) => return Ok(body),
                 Err(WebError::Changed) => return Err(WebError::Changed),
                 Err(e) => {
-                    // The address that a server led to may be valid for minutes only.
+                    // A redirect URL may expire within minutes.
                     let is_over = matches!(&e, WebError::Status(s) if s.is_client_error());
                     if self.found_at != self.address && (is_over || self.attempts == ATTEMPTS / 2) {
                         self.found_at.clone_from(&self.address);
@@ -250,7 +238,7 @@ impl Download {
         }
     }
 
-    /// Asks for what is missing, once. After an error the next question may be another one.
+    /// Makes one attempt to resume. A failure may switch the next attempt to a full download.
     fn rest(&mut self) -> Result<BodyReader<'static>, WebError> {
         let rest = self.version.as_deref().map(|version| (self.done_bytes, version));
         let answer = self.client.get(&self.found_at, rest.filter(|_| self.done_bytes > 0))?;
@@ -262,7 +250,7 @@ impl Download {
             status => {
                 let parts = [StatusCode::PARTIAL_CONTENT, StatusCode::RANGE_NOT_SATISFIABLE];
                 if parts.contains(&status) {
-                    // It has parts of something else, so the whole file is asked for.
+                    // The range does not match our version; request the whole file next time.
                     self.version = None;
                 }
                 Err(WebError::Status(status))
@@ -270,7 +258,7 @@ impl Download {
         }
     }
 
-    /// Whether an answer has the rest of the same version.
+    /// Whether the response continues the same version at the current offset.
     fn continues(&self, headers: &HeaderMap) -> bool {
         let range = headers.get(header::CONTENT_RANGE).and_then(|v| v.to_str().ok());
         let Some((range, total)) = range.and_then(|r| r.strip_prefix("bytes ")?.split_once('/'))
@@ -285,7 +273,7 @@ impl Download {
             && version(headers) == self.version
     }
 
-    /// Reads over what we have, in a file that comes from its start again.
+    /// Skips the part already received in a restarted download, and verifies that it is unchanged.
     fn skip_known(&mut self, answer: Response<Body>) -> Result<BodyReader<'static>, WebError> {
         let (total_bytes, version) = (answer.body().content_length(), version(answer.headers()));
         if total_bytes != self.total_bytes {
@@ -339,7 +327,7 @@ impl Read for Download {
     }
 }
 
-/// The strong ETag: two files that have the same one have the same bytes.
+/// The strong ETag, which identifies the file's exact content.
 fn version(headers: &HeaderMap) -> Option<String> {
     let tag = headers.get(header::ETAG)?.to_str().ok()?;
     tag.starts_with('"').then(|| tag.to_owned())

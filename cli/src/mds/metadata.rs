@@ -16,14 +16,14 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Chunkservers ask for orders twice a second; one that is up has reported well before this.
+/// Chunkservers poll twice per second, so a live one reports well within this time.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Why a recovery without any copy is refused.
 const NO_COPY: &str = "nothing was changed: no chunkserver has a copy of the metadata, so no volume would be put back. Name a copy that \
     `ogee mds backup` wrote: ogee mds recover --from FILE";
-/// How often the recovery is looked at.
+/// Poll interval.
 const LOOK: Duration = Duration::from_millis(300);
-/// Bytes of a copy that are sent at once.
+/// Bytes per request when uploading a copy.
 const PIECE_BYTES: usize = 1 << 20;
 
 /// Arguments of `mds backup`.
@@ -36,22 +36,22 @@ pub(crate) struct BackupArgs {
 /// Arguments of `mds recover`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RecoverArgs {
-    /// Only say what would be put back
+    /// Only show what would be recovered
     #[arg(long)]
     dry_run: bool,
     /// A copy that `ogee mds backup` wrote; it is used if no chunkserver has a newer one
     #[arg(long, value_name = "FILE")]
     from: Option<PathBuf>,
-    /// Go on without these chunkservers, which are lost; what only they know is not put back
+    /// Continue without these lost chunkservers; anything that only they know is not recovered
     #[arg(long, value_delimiter = ',', value_name = "ID")]
     without: Vec<u32>,
-    /// Go on although there is no copy of the metadata: no volume is put back
+    /// Continue even if no copy of the metadata exists; no volume is recovered
     #[arg(long)]
     without_copy: bool,
 }
 
 impl RecoverArgs {
-    /// The same command, but without these chunkservers.
+    /// The same command line, with `--without` set to these chunkservers.
     fn command_without(&self, silent: &[u32]) -> String {
         let ids: Vec<String> = silent.iter().map(u32::to_string).collect();
         let dry_run = if self.dry_run { " --dry-run" } else { "" };
@@ -71,10 +71,6 @@ struct BackupView {
     taken_unix_ms: u64,
 }
 
-/// Writes a copy of the metadata.
-///
-/// # Errors
-/// The MDS does not answer; the file is something else.
 pub(super) async fn backup(context: &Context, args: &BackupArgs) -> Result<(), CliError> {
     let file = &args.file;
     let failed = |e| call_failed("copy the metadata", &e);
@@ -108,7 +104,7 @@ pub(super) async fn backup(context: &Context, args: &BackupArgs) -> Result<(), C
     })
 }
 
-/// Only an older copy of the same cluster may be written over.
+/// Only an older copy of the same cluster may be overwritten.
 fn may_replace(file: &Path, copy: &MetadataCopy) -> Result<(), CliError> {
     let old = match std::fs::read(file) {
         Ok(old) => old,
@@ -134,7 +130,7 @@ fn may_replace(file: &Path, copy: &MetadataCopy) -> Result<(), CliError> {
 #[derive(Debug, Serialize)]
 struct RecoveryView {
     dry_run: bool,
-    /// When the copy was taken that everything is put together from; 0: there was none.
+    /// Timestamp of the copy that the recovery is based on; 0 if there was none.
     copy_unix_ms: u64,
     volumes: u32,
     snapshots: u32,
@@ -175,10 +171,7 @@ struct CurrentView {
     outdated: bool,
 }
 
-/// Puts the metadata together again.
-///
-/// # Errors
-/// A chunkserver does not report; what the MDS refused.
+/// Rebuilds the metadata from its newest copy and the chunkservers' reports.
 pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), CliError> {
     let mds = context.mds()?;
     let failed = |e| call_failed("recover the metadata", &e);
@@ -198,9 +191,9 @@ pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), 
         mds.finish_recovery(m::FinishRecoveryRequest { recovery: state.recovery, dry_run })
     };
     if state.copy_unix_ms == 0 && !args.dry_run && !args.without_copy {
-        // Once this is done, a copy that turns up later is of no use.
+        // Do a dry run first: after a real recovery, a copy found later cannot be used.
         let planned = finish(true).await.map_err(failed)?;
-        // Also if no data were reported: chunkservers that just started may not show them yet.
+        // Refuse even if no data was reported: freshly started chunkservers may not list it yet.
         if planned.volumes == 0 {
             return Err(CliError::new(ErrorKind::Conflict, NO_COPY));
         }
@@ -240,7 +233,7 @@ async fn offer(mds: &Mds, recovery: u64, file: &Path) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Waits until every chunkserver has reported that is not given up.
+/// Waits for a report from every chunkserver not listed in `--without`.
 async fn gather(
     context: &Context,
     mds: &Mds,
@@ -286,7 +279,7 @@ fn no_report(
     }
     let names: Vec<String> =
         silent.iter().map(|c| format!("{} ({})", c.chunkserver, c.addr)).collect();
-    // Of those that were typed only the ones that are really silent.
+    // Drop ids from the user's `--without` that are not actually silent.
     let ids: Vec<u32> =
         state.members.iter().filter(|c| !c.reported).map(|c| c.chunkserver).collect();
     let text = format!(

@@ -1,5 +1,4 @@
-//! `ogee mds`: with `--config` a node of the MDS itself, else commands about its nodes and their
-//! metadata.
+//! `ogee mds`: runs an MDS node with `--config`; otherwise manages the nodes and their metadata.
 
 mod metadata;
 
@@ -38,19 +37,19 @@ pub(crate) struct MdsArgs {
 /// Commands about the nodes of the MDS.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum MdsCommand {
-    /// The nodes of the MDS: where they listen, who votes, who is down
+    /// List the MDS nodes with their address, role and state
     #[command(after_help = "Example:\n  ogee mds ls --json\n\n\
         The leader and the voters decide; a standby has all metadata and takes the vote of one that is removed or lost.")]
     Ls,
-    /// Take a node out for good; its number is never used again
+    /// Remove a node permanently; its id is never reused
     #[command(after_help = "Example:\n  ogee mds rm 3\n\n\
         It is refused while the others would have no majority. The process of the node ends by itself.")]
     Rm(NodeArg),
-    /// Write a copy of the metadata to a file, while everything runs
+    /// Write a copy of the metadata to a file while the cluster runs
     #[command(after_help = "Example:\n  ogee mds backup /srv/backup/ogee-metadata\n\n\
         Every chunkserver keeps a copy as well, at most seconds old; `ogee mds recover` finds them by itself.")]
     Backup(BackupArgs),
-    /// Put the metadata together again from its newest copy and from what the chunkservers know
+    /// Rebuild the metadata from its newest copy and the chunkservers' state
     #[command(
         after_help = "Examples:\n  ogee mds recover --dry-run    # what would be put back, and what not\n  ogee mds recover\n\n\
         For metadata that is lost, or older than the cluster: `ogee status` says so. Guests go on meanwhile.\n\
@@ -62,15 +61,12 @@ pub(crate) enum MdsCommand {
 /// A node of the MDS.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct NodeArg {
-    /// Its number, as in: ogee mds ls
+    /// Node id; see: ogee mds ls
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     node: u32,
 }
 
 /// Runs a node in the foreground.
-///
-/// # Errors
-/// As the daemon; neither a command nor a configuration was given.
 pub(crate) fn run_daemon(args: &MdsArgs) -> Result<(), CliError> {
     let missing = || {
         CliError::new(
@@ -81,23 +77,23 @@ pub(crate) fn run_daemon(args: &MdsArgs) -> Result<(), CliError> {
     daemon::mds::run(args.daemon.as_ref().ok_or_else(missing)?)
 }
 
-/// A node as programs see it.
+/// JSON output for an MDS node.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct MdsNodeView {
     id: u32,
     addr: String,
     leader: bool,
-    /// `leader`, `voter`, `standby`, `joining`, `removed`; empty: an older MDS does not say.
+    /// `leader`, `voter`, `standby`, `joining`, `older-copy` or `removed`; empty from an older MDS.
     pub(crate) role: String,
     up: bool,
     silent_ms: u64,
-    /// Log entries that it lacks.
+    /// Replication lag in log entries.
     behind: u64,
 }
 
 impl From<m::MdsPeer> for MdsNodeView {
     fn from(p: m::MdsPeer) -> Self {
-        // An older MDS knows nothing of who is up.
+        // An older MDS does not report liveness.
         let up = p.up || p.role.is_empty();
         Self {
             id: p.id,
@@ -112,7 +108,7 @@ impl From<m::MdsPeer> for MdsNodeView {
 }
 
 impl MdsNodeView {
-    /// `up`, or since when not.
+    /// The STATE column of `mds ls`.
     fn state(&self) -> String {
         match (self.role.as_str(), self.up) {
             ("removed", _) => "-".to_owned(),
@@ -125,7 +121,7 @@ impl MdsNodeView {
         }
     }
 
-    /// As `ogee status` names it.
+    /// The short form for `ogee status`.
     pub(crate) fn brief(&self) -> String {
         let notes = match (self.role.as_str(), self.leader, self.up) {
             (_, true, _) => " (leader)".to_owned(),
@@ -147,7 +143,7 @@ fn span(ms: u64) -> String {
     }
 }
 
-/// How many more voters may fail, for people.
+/// Describes how many more voters may fail.
 pub(crate) fn margin(may_fail: u32) -> String {
     match may_fail {
         0 => "no more may fail".to_owned(),
@@ -160,10 +156,6 @@ struct RemovedView {
     removed: u32,
 }
 
-/// Carries out a command about the nodes.
-///
-/// # Errors
-/// What the MDS refused.
 pub(crate) async fn run(context: &Context, command: MdsCommand) -> Result<(), CliError> {
     match command {
         MdsCommand::Ls => list(context).await,

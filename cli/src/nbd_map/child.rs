@@ -1,14 +1,14 @@
-//! Processes of a mapping: the server (`ogee nbd serve`) and the keeper
-//! (`ogee nbd map --foreground`). Each is this very program, started with its output in the
-//! mapping's log; its first line on standard output is a JSON document that says it is ready.
+//! The processes of a mapping: the server (`ogee nbd serve`) and the keeper (`ogee nbd map
+//! --foreground`). Both run this executable and write to the mapping's log. Each signals readiness
+//! with one line of JSON on stdout.
 //!
-//! Invariants: a process that ends before it is ready is waited for, and what it said becomes the
-//! error; a process is found and signalled as in `dev/process.rs`, never a stranger. A child lives
-//! on when its parent ends.
+//! Invariants: a child that exits before it is ready is reaped, and its message becomes the error.
+//! Processes are identified as in `dev/process.rs`, so an unrelated one is never signalled. A child
+//! outlives its parent.
 
-use super::place::Place;
+use super::place::MappingFiles;
 use crate::connect::GlobalArgs;
-use crate::dev::{self, DETACH_VARIABLE, Running};
+use crate::dev::{self, DETACH_VARIABLE, ProcessHandle};
 use crate::error::{CliError, ErrorKind};
 use rustix::event::{PollFd, PollFlags, poll};
 use std::ffi::OsString;
@@ -20,34 +20,34 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-/// Longest line that says ready.
+/// Maximum length of the readiness line.
 const READY_BYTES_MAX: usize = 64 << 10;
-/// What of a log's end is looked at for an error.
+/// How much of the log's tail is searched for an error.
 const LOG_TAIL_BYTES: u64 = 16 << 10;
-/// SIGTERM to the server: it answers what is in flight (10 s) and gives the volume back (20 s).
+/// Grace period after SIGTERM. The server drains requests (10 s) and detaches the volume (20 s).
 pub(crate) const END_LIMIT: Duration = Duration::from_secs(40);
 
-/// A process that said it is ready.
+/// A child process that has signalled readiness.
 #[derive(Debug)]
-pub(crate) struct Ready {
+pub(crate) struct ReadyChild {
     /// The process.
     pub child: Child,
-    /// Kept open: a process that prints to nobody is ended by it.
+    /// Kept open, because writing to a closed pipe would end the child.
     _stdout: ChildStdout,
     /// Its first line.
     pub line: serde_json::Value,
 }
 
-/// Whether a process of this program lives on alone or with the terminal.
+/// Which session a child runs in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Session {
+pub(crate) enum ChildSession {
     /// Leaves the terminal's session.
     Own,
-    /// Only Ctrl-C does not reach it.
+    /// Stays in the parent's session, but in its own process group, so Ctrl-C does not reach it.
     Parents,
 }
 
-/// The options by which another process of this program finds the same cluster.
+/// The options that point a child process at the same cluster.
 #[must_use]
 pub(crate) fn cluster_arguments(global: &GlobalArgs) -> Vec<OsString> {
     let mut words: Vec<OsString> = vec![];
@@ -65,17 +65,17 @@ pub(crate) fn cluster_arguments(global: &GlobalArgs) -> Vec<OsString> {
     words
 }
 
-/// Starts a process and waits until it is ready. `Ok(None)`: something came over `stop`, or its
-/// other end was closed; then the process is asked to end. Blocks.
+/// Starts a process and blocks until it is ready. If `stop` becomes readable or is closed, stops
+/// the process and returns `Ok(None)`.
 ///
 /// # Errors
-/// The process ended first: its kind and what it said.
+/// If the process exits first, returns its error kind and message.
 pub(crate) fn start(
-    place: &Place,
+    place: &MappingFiles,
     arguments: &[OsString],
-    session: Session,
+    session: ChildSession,
     stop: Option<&UnixStream>,
-) -> Result<Option<Ready>, CliError> {
+) -> Result<Option<ReadyChild>, CliError> {
     let log = place.open_log()?;
     let logged = log.metadata().map_or(0, |log| log.len());
     let mut command = Command::new(dev::program());
@@ -87,9 +87,9 @@ pub(crate) fn start(
         .stdout(Stdio::piped())
         .stderr(log);
     match session {
-        // It makes the session itself, which the leader of a group could not.
-        Session::Own => command.env(DETACH_VARIABLE, "1"),
-        Session::Parents => command.env_remove(DETACH_VARIABLE).process_group(0),
+        // The child calls setsid itself, which would fail for a process group leader.
+        ChildSession::Own => command.env(DETACH_VARIABLE, "1"),
+        ChildSession::Parents => command.env_remove(DETACH_VARIABLE).process_group(0),
     };
     let failed = |e| CliError::caused(ErrorKind::Failure, "start a process of ogee", e);
     let mut child = command.spawn().map_err(failed)?;
@@ -102,10 +102,10 @@ pub(crate) fn start(
             let line = serde_json::from_str(&line).map_err(|e| {
                 CliError::caused(ErrorKind::Failure, "read what the new process says", e)
             })?;
-            Ok(Some(Ready { child, _stdout: stdout, line }))
+            Ok(Some(ReadyChild { child, _stdout: stdout, line }))
         }
         Ok(None) if stop.is_some_and(is_over) => {
-            if let Some(running) = Running::open(child.id(), |_| true) {
+            if let Some(running) = ProcessHandle::open(child.id(), |_| true) {
                 running.end(END_LIMIT)?;
             }
             child.wait().map_err(failed)?;
@@ -128,7 +128,7 @@ fn is_over(stop: &UnixStream) -> bool {
     poll(&mut [PollFd::new(stop, PollFlags::IN)], Some(&now)).is_ok_and(|ready| ready > 0)
 }
 
-/// The first line; `None` if the output ends first or `stop` says so.
+/// Reads the first line. Returns `None` on end of file or if `stop` fires first.
 fn first_line(
     stdout: &mut ChildStdout,
     stop: Option<&UnixStream>,
@@ -154,8 +154,8 @@ fn first_line(
     Err(std::io::Error::other("a first line without end"))
 }
 
-/// The error that a process wrote into the log since it had `from` bytes.
-fn last_error(place: &Place, from: u64) -> Option<String> {
+/// The last error that a process logged after byte `from`.
+fn last_error(place: &MappingFiles, from: u64) -> Option<String> {
     let mut file = File::open(place.log()).ok()?;
     let len = file.metadata().ok()?.len();
     file.seek(SeekFrom::Start(from.max(len.saturating_sub(LOG_TAIL_BYTES)))).ok()?;
@@ -175,9 +175,9 @@ fn error_in(text: &str) -> Option<String> {
 
 /// The server of a mapping, whoever started it.
 #[must_use]
-pub(crate) fn find_server(place: &Place) -> Option<Running> {
+pub(crate) fn find_server(place: &MappingFiles) -> Option<ProcessHandle> {
     let socket = place.socket();
-    Running::search(|arguments| is_server(arguments, socket.as_os_str().as_bytes()))
+    ProcessHandle::search(|arguments| is_server(arguments, socket.as_os_str().as_bytes()))
 }
 
 fn is_server(arguments: &[&[u8]], socket: &[u8]) -> bool {
@@ -187,12 +187,12 @@ fn is_server(arguments: &[&[u8]], socket: &[u8]) -> bool {
 
 /// The keeper of a volume's mapping, if this is still its process.
 #[must_use]
-pub(crate) fn find_keeper(pid: u32, volume: &str) -> Option<Running> {
-    Running::open(pid, |arguments| is_keeper(arguments, volume))
+pub(crate) fn find_keeper(pid: u32, volume: &str) -> Option<ProcessHandle> {
+    ProcessHandle::open(pid, |arguments| is_keeper(arguments, volume))
 }
 
 fn is_keeper(arguments: &[&[u8]], volume: &str) -> bool {
-    // A person may write options first, and the volume with a leading slash.
+    // A user may put options first and write the volume with a leading slash.
     let is_volume = |word: &&[u8]| word.strip_prefix(b"/").unwrap_or(word) == volume.as_bytes();
     arguments.contains(&&b"map"[..])
         && arguments.contains(&&b"nbd"[..])

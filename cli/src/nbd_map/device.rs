@@ -1,15 +1,15 @@
-//! What `/sys` and `/proc` say of an NBD device: attached or not, by whom it is served, who uses
-//! it.
+//! Reads the state of an NBD device from `/sys` and `/proc`: whether it is attached, its backend,
+//! and its users.
 //!
-//! Sources: sysfs-block, `drivers/block/nbd.c` (`pid`, `backend`), proc(5). Invariant: only
-//! reading. A use that begins after the look is not seen; who detaches a device also opens it
-//! exclusively, which a mount or a swap area does not share.
+//! Sources: sysfs-block, `drivers/block/nbd.c` (`pid`, `backend`), proc(5). This module only reads.
+//! It misses a use that starts after the check, so `unmap` also opens the device exclusively, which
+//! excludes mounts and swap.
 
 use crate::error::CliError;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-/// The two trees.
+/// The roots of `/sys` and `/proc`.
 #[derive(Debug, Clone)]
 pub(crate) struct System {
     sys: PathBuf,
@@ -27,19 +27,18 @@ impl System {
         self.sys.join("block").join(format!("nbd{index}"))
     }
 
-    /// Whether the device is attached to something.
     #[must_use]
     pub(crate) fn is_attached(&self, index: u32) -> bool {
         self.block(index).join("pid").exists()
     }
 
-    /// Who serves it, as said when it was attached; Linux 5.14 and newer know.
+    /// The backend identifier given at attach time. Needs Linux 5.14 or newer.
     fn backend(&self, index: u32) -> Option<String> {
         let text = std::fs::read_to_string(self.block(index).join("backend")).ok()?;
         Some(text.trim_end().to_owned())
     }
 
-    /// Whether the device is attached to this backend, as far as the kernel tells.
+    /// Whether the device is attached to this backend. On older kernels any backend matches.
     #[must_use]
     pub(crate) fn is_attached_to(&self, index: u32, backend: &str) -> bool {
         self.is_attached(index) && self.backend(index).is_none_or(|found| found == backend)
@@ -56,7 +55,7 @@ impl System {
         })
     }
 
-    /// The block size that an attached device has.
+    /// The logical block size of an attached device.
     #[must_use]
     pub(crate) fn block_bytes(&self, index: u32) -> Option<u64> {
         std::fs::read_to_string(self.block(index).join("queue/logical_block_size"))
@@ -83,11 +82,8 @@ impl System {
         parts
     }
 
-    /// Who uses the device or one of its partitions, for people: a mount, another device on it,
-    /// swap, or a process that has it open.
-    ///
-    /// # Errors
-    /// `/proc` cannot be read.
+    /// Describes a user of the device or its partitions: a mount, a stacked device, swap, or a
+    /// process that has it open.
     pub(crate) fn user(&self, index: u32) -> Result<Option<String>, CliError> {
         let parts = self.parts(index);
         let numbers: BTreeSet<&str> = parts.iter().map(|(_, number)| number.as_str()).collect();
@@ -128,7 +124,7 @@ impl System {
             if !name.bytes().all(|b| b.is_ascii_digit()) {
                 continue;
             }
-            // Processes end while we look, and then have no files.
+            // Ignore errors: a process may exit during the scan.
             let files =
                 std::fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
             let mut targets = files.filter_map(|file| std::fs::read_link(file.path()).ok());

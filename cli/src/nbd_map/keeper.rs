@@ -1,5 +1,5 @@
-//! The keeper of one mapping: starts the server, hands connections to the kernel, and replaces what
-//! dies.
+//! The keeper of one mapping. It starts the server, hands connections to the kernel, and replaces
+//! either when it dies.
 //!
 //! ```text
 //!            server ready, CONNECT                      all sockets live
@@ -9,21 +9,21 @@
 //! watching, mended ── the kernel has no such device any more: the server is ended ──> detached
 //! ```
 //!
-//! Requests in flight when a server dies: the kernel sends each again, on a new connection, when it
-//! is as old as `--timeout` says. The new server attached before it serves, with a higher attach
-//! epoch, so a late copy of the dead one's write is refused by the copysets; a copy that a live
-//! server has not finished goes first (`WriteOrder`), and what it has not begun is dropped with its
-//! connection (`nbd/src/transmission.rs`). So each write is in effect once, or twice with nothing
-//! newer between.
+//! If the server dies, the kernel resends each request in flight on a new connection after
+//! `--timeout`. The new server attaches with a higher attach epoch before it serves, so the
+//! copysets reject late writes of the dead one. If only the connection died, the server orders a
+//! write that it has started before the retry (`WriteOrder`), and drops the others with the
+//! connection (`nbd/src/transmission.rs`). So each write is applied once, or twice with no newer
+//! write in between.
 //!
-//! Invariants: one keeper for a mapping (a lock); a socket counts as live only if the kernel took
-//! it and it has not hung up; the keeper holds its own descriptors of them only to see that, and
-//! never reads. It runs on a thread of its own, which blocks.
+//! Invariants: a lock ensures one keeper per mapping. A socket is live only if the kernel accepted
+//! it and it has not hung up. The keeper holds its own descriptors only to detect that, and never
+//! reads from them. It runs on a dedicated blocking thread.
 
-use super::child::{self, END_LIMIT, Ready, Session};
+use super::child::{self, ChildSession, END_LIMIT, ReadyChild};
 use super::device::System;
 use super::options::{MapOptions, device_path};
-use super::place::{Place, Record};
+use super::place::{MappingFiles, MappingRecord};
 use crate::error::{CliError, ErrorKind};
 use crate::logging;
 use ogee_common::name::VolumeRef;
@@ -36,40 +36,39 @@ use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-/// A handshake with a server of this host.
+/// Timeout of the handshake with the local server.
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(20);
-/// Before what the kernel or the server would not take is tried again.
+/// Retry delay after the kernel or the server refused a connection.
 const MEND_PAUSE: Duration = Duration::from_millis(100);
-/// Between two starts of a server that does not get ready.
+/// Backoff between attempts to start the server.
 const START_PAUSE_MIN: Duration = Duration::from_millis(200);
 const START_PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Connections that the server lets in: those that the kernel gave up live on until their requests
-/// have ended.
+/// The server's connection limit. It is high because connections that the kernel abandoned stay
+/// open until their requests complete.
 const SERVER_CONNECTIONS: u16 = 1024;
 const EINVAL: i32 = 22;
 
-/// What is to be kept.
+/// The configuration of a mapping.
 #[derive(Debug, Clone)]
-pub(crate) struct Plan {
+pub(crate) struct MappingPlan {
     /// The volume or snapshot.
     pub volume: VolumeRef,
-    /// How.
+    /// The options of `ogee nbd map`.
     pub options: MapOptions,
     /// Its files.
-    pub place: Place,
-    /// Where the cluster is.
+    pub place: MappingFiles,
+    /// Arguments that select the cluster.
     pub cluster: Vec<OsString>,
 }
 
-impl Plan {
-    /// By what the kernel knows the mapping.
+impl MappingPlan {
     #[must_use]
     pub(crate) fn backend(&self) -> String {
         backend(&self.volume.to_string())
     }
 }
 
-/// By what the kernel knows the mapping of a volume.
+/// The backend identifier by which the kernel knows a volume's mapping.
 #[must_use]
 pub(crate) fn backend(volume: &str) -> String {
     format!("ogee:{volume}")
@@ -77,52 +76,52 @@ pub(crate) fn backend(volume: &str) -> String {
 
 /// Why the keeper ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum End {
-    /// It was asked to; the mapping stays.
+enum KeeperExit {
+    /// It was asked to stop. The mapping stays.
     Left,
     /// The device is not ours any more.
     Detached,
 }
 
-/// What a wait saw.
+/// Why a wait returned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Seen {
+enum WakeReason {
     Stop,
     Other,
 }
 
 #[derive(Debug)]
 struct Keeper<'a> {
-    plan: &'a Plan,
+    plan: &'a MappingPlan,
     kernel: KernelNbd,
     system: System,
-    /// Readable or closed when the keeper is to go.
+    /// Becomes readable or is closed when the keeper must stop.
     stop: &'a UnixStream,
-    server: Option<Ready>,
+    server: Option<ReadyChild>,
     /// Sockets that the kernel took and that have not hung up.
     live: Vec<UnixStream>,
-    saved: Option<Record>,
-    /// The volume's number, once a server said it: the next one serves the same volume, whatever
-    /// has its name by then.
+    saved: Option<MappingRecord>,
+    /// The volume id, once a server has reported it. A restarted server then serves the same
+    /// volume, even if the name now refers to another one.
     number: Option<u64>,
     _lock: File,
 }
 
-/// Maps and keeps, until `stop` or the end of the mapping. `ready` is called once, with the
-/// mapping. Blocks.
+/// Maps the volume and maintains the mapping until `stop` fires or the device is detached. Calls
+/// `ready` once with the mapping. Blocks.
 ///
 /// # Errors
-/// The volume cannot be served or the device not attached; afterwards nothing but what the files
-/// refuse.
+/// The volume cannot be served or the device cannot be attached. After `ready`, server and
+/// connection failures are retried instead.
 pub(crate) fn keep(
-    plan: &Plan,
+    plan: &MappingPlan,
     stop: &UnixStream,
-    ready: impl FnOnce(&Record) -> Result<(), CliError>,
+    ready: impl FnOnce(&MappingRecord) -> Result<(), CliError>,
 ) -> Result<(), CliError> {
     let lock = plan.place.lock()?;
     let kernel = KernelNbd::open().map_err(kernel_failed)?;
-    // Left by a keeper that was killed: its sockets are not ours to watch. Its successor goes on
-    // with what was in flight.
+    // Stop a server left by a previous keeper, because we cannot watch its sockets. The kernel
+    // resends its requests in flight to the new server.
     if let Some(before) = child::find_server(&plan.place) {
         before.end(END_LIMIT)?;
     }
@@ -158,8 +157,10 @@ pub(crate) fn keep(
     logging::start_for_daemon();
     tracing::info!(target: "controlpath", volume = %plan.volume, device = %device_path(index).display(), adopted = found.is_some(), "mapped");
     match keeper.watch(index, size_bytes)? {
-        End::Left => tracing::info!(target: "controlpath", "the keeper goes, the mapping stays"),
-        End::Detached => {
+        KeeperExit::Left => {
+            tracing::info!(target: "controlpath", "the keeper goes, the mapping stays")
+        }
+        KeeperExit::Detached => {
             tracing::info!(target: "controlpath", device = %device_path(index).display(), "detached by the kernel or by somebody else");
             keeper.end_server()?;
             plan.place.forget();
@@ -169,10 +170,10 @@ pub(crate) fn keep(
 }
 
 impl Keeper<'_> {
-    /// Starts the server and attaches a device; its number and size. `None`: stopped.
+    /// Starts the server and attaches a device. Returns its index and size, or `None` if stopped.
     fn attach(&mut self) -> Result<Option<(u32, u64)>, CliError> {
         if self.plan.options.steal {
-            // Nobody loses a volume to a device that the kernel then refuses.
+            // Check first, so that we do not steal the volume and then fail to get a device.
             if let Some(index) =
                 self.plan.options.device.filter(|index| self.system.is_attached(*index))
             {
@@ -184,7 +185,7 @@ impl Keeper<'_> {
         self.server = Some(server);
         let attached = self.attach_to_server();
         if attached.is_err() {
-            // The error counts, whatever becomes of the server.
+            // Report the attach error even if stopping the server fails.
             let _ = self.end_server();
         }
         attached.map(Some)
@@ -215,7 +216,7 @@ impl Keeper<'_> {
         connected.map_err(|e| CliError::caused(ErrorKind::Failure, "connect the kernel", e))
     }
 
-    /// `has`: the block size of a device that is attached. It stays, whatever is mapped so: a file
+    /// `has` is the block size of an attached device. It overrides the options, because a file
     /// system may be mounted.
     fn attach_options<'b>(
         &self,
@@ -235,14 +236,14 @@ impl Keeper<'_> {
         }
     }
 
-    /// Watches and mends until the end.
-    fn watch(&mut self, index: u32, mut size_bytes: u64) -> Result<End, CliError> {
+    /// Restarts the server and replaces dead connections until stopped or detached.
+    fn watch(&mut self, index: u32, mut size_bytes: u64) -> Result<KeeperExit, CliError> {
         let mut pause = START_PAUSE_MIN;
         loop {
             let wait = if self.server.is_none() {
-                // Never stolen again: somebody else may have it by right.
+                // Never steal on a restart: another client may own the volume by now.
                 match self.start_server(false) {
-                    Ok(None) => return Ok(End::Left),
+                    Ok(None) => return Ok(KeeperExit::Left),
                     Ok(Some(server)) => {
                         tracing::info!(target: "controlpath", pid = server.child.id(), "the server runs again");
                         self.server = Some(server);
@@ -257,7 +258,7 @@ impl Keeper<'_> {
                 }
             } else if self.missing() > 0 {
                 match self.mend(index) {
-                    Ok(Mended::Detached) => return Ok(End::Detached),
+                    Ok(Mended::Detached) => return Ok(KeeperExit::Detached),
                     Ok(Mended::Tried(size)) => size_bytes = size.unwrap_or(size_bytes),
                     Err(error) => tracing::warn!(target: "controlpath", "{}", error.chain()),
                 }
@@ -268,11 +269,11 @@ impl Keeper<'_> {
             if let Err(error) = self.save(index, size_bytes) {
                 tracing::warn!(target: "controlpath", "{}", error.chain());
             }
-            if self.wait(wait)? == Seen::Stop {
-                return Ok(End::Left);
+            if self.wait(wait)? == WakeReason::Stop {
+                return Ok(KeeperExit::Left);
             }
             if !self.system.is_attached(index) {
-                return Ok(End::Detached);
+                return Ok(KeeperExit::Detached);
             }
         }
     }
@@ -281,7 +282,7 @@ impl Keeper<'_> {
         usize::from(self.plan.options.connections) - self.live.len()
     }
 
-    /// Gives the kernel new sockets for dead ones, as many as it takes now.
+    /// Replaces as many dead sockets as the kernel currently accepts.
     fn mend(&mut self, index: u32) -> Result<Mended, CliError> {
         let (backend, mut size) = (self.plan.backend(), None);
         let has = self.system.block_bytes(index);
@@ -312,14 +313,14 @@ impl Keeper<'_> {
         Ok(Mended::Tried(size))
     }
 
-    /// Waits for a stop, the server's end, a dead socket, or the time; takes note of what died.
-    fn wait(&mut self, limit: Option<Duration>) -> Result<Seen, CliError> {
+    /// Waits for a stop request, server exit, hangup or timeout, and forgets whatever died.
+    fn wait(&mut self, limit: Option<Duration>) -> Result<WakeReason, CliError> {
         let pid = self.server.as_ref().map(|server| server.child.id());
-        let server = pid.and_then(|pid| crate::dev::Running::open(pid, |_| true));
-        // A server that is gone already has no handle: then there is nothing to wait for.
+        let server = pid.and_then(|pid| crate::dev::ProcessHandle::open(pid, |_| true));
+        // A server that has already exited has no pidfd, so do not wait.
         let limit = if pid.is_some() && server.is_none() { Some(Duration::ZERO) } else { limit };
         let mut waits = vec![PollFd::new(self.stop, PollFlags::IN)];
-        // Nothing is asked for but the end: answers to the kernel do not wake us.
+        // Poll only for hangups, so that replies to the kernel do not wake us.
         waits.extend(self.live.iter().map(|socket| PollFd::new(socket, PollFlags::RDHUP)));
         waits.extend(
             server.iter().map(|server| PollFd::from_borrowed_fd(server.pidfd(), PollFlags::IN)),
@@ -332,7 +333,7 @@ impl Keeper<'_> {
         let told: Vec<bool> = waits.iter().map(|wait| !wait.revents().is_empty()).collect();
         drop(waits);
         if told[0] {
-            return Ok(Seen::Stop);
+            return Ok(WakeReason::Stop);
         }
         let mut dead = told[1..].iter().copied();
         self.live.retain(|_| !dead.next().unwrap_or(false));
@@ -342,11 +343,11 @@ impl Keeper<'_> {
             tracing::warn!(target: "controlpath", pid, %status, "the server ended; IO waits for the next one");
             self.server = None;
         }
-        Ok(Seen::Other)
+        Ok(WakeReason::Other)
     }
 
-    fn start_server(&mut self, steal: bool) -> Result<Option<Ready>, CliError> {
-        let Plan { volume, options, place, cluster } = self.plan;
+    fn start_server(&mut self, steal: bool) -> Result<Option<ReadyChild>, CliError> {
+        let MappingPlan { volume, options, place, cluster } = self.plan;
         let socket = place.socket();
         let connections = SERVER_CONNECTIONS.to_string();
         let mut arguments: Vec<OsString> =
@@ -358,7 +359,7 @@ impl Keeper<'_> {
         arguments.extend(steal.then(|| OsString::from("--steal")));
         arguments.extend(self.number.map(|number| OsString::from(format!("--number={number}"))));
         arguments.extend(cluster.iter().cloned());
-        let ready = child::start(place, &arguments, Session::Parents, Some(self.stop))?;
+        let ready = child::start(place, &arguments, ChildSession::Parents, Some(self.stop))?;
         self.number = ready
             .as_ref()
             .and_then(|ready| ready.line["exports"][0]["volume_id"].as_u64())
@@ -371,7 +372,7 @@ impl Keeper<'_> {
             running.end(END_LIMIT)?;
         }
         if let Some(mut server) = self.server.take() {
-            // It has ended.
+            // Reap the exited server.
             let _ = server.child.wait();
         }
         Ok(())
@@ -379,7 +380,7 @@ impl Keeper<'_> {
 
     /// Writes the record, if it changed.
     fn save(&mut self, index: u32, size_bytes: u64) -> Result<(), CliError> {
-        let record = Record {
+        let record = MappingRecord {
             volume: self.plan.volume.to_string(),
             volume_id: self.number,
             index,
@@ -398,16 +399,16 @@ impl Keeper<'_> {
     }
 }
 
-/// What came of giving new sockets.
+/// The result of replacing dead sockets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Mended {
-    /// The size that the server said, if it was asked.
+    /// The export size, if the kernel was given a new socket.
     Tried(Option<u64>),
     /// There is no such device any more.
     Detached,
 }
 
-/// The kernel's error, with what can be done.
+/// Converts a kernel error and adds advice.
 pub(crate) fn kernel_failed(error: KernelError) -> CliError {
     let (kind, advice) = match &error {
         KernelError::NoModule => (

@@ -1,11 +1,11 @@
-//! `ogee nbd ls`: the mappings of this host, as they are now.
+//! `ogee nbd ls`: lists the mappings of this host and their current state.
 
 use super::DirArgs;
 use super::child;
 use super::device::System;
 use super::keeper::backend;
 use super::options::device_path;
-use super::place::{Record, records};
+use super::place::{MappingRecord, records};
 use crate::connect::Context;
 use crate::error::CliError;
 use crate::output::Table;
@@ -13,7 +13,7 @@ use ogee_common::size::ByteLen;
 use serde::Serialize;
 use std::path::PathBuf;
 
-/// How a mapping is.
+/// The state of a mapping.
 ///
 /// ```text
 /// Mapped <── a connection dies, is replaced ──> Reconnecting
@@ -21,19 +21,19 @@ use std::path::PathBuf;
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum State {
-    /// All connections are there.
+enum MappingState {
+    /// All connections are up.
     Mapped,
-    /// Some are not; IO goes over the others, or waits.
+    /// Some connections are down. IO uses the others, or waits.
     Reconnecting,
-    /// Nobody would replace a connection: map it once more.
+    /// The keeper is gone, so dead connections are not replaced. Run `map` again.
     Unattended,
-    /// The device is not attached to it any more.
+    /// The device is no longer attached to the volume.
     Gone,
 }
 
-impl State {
-    fn of(record: &Record, is_attached: bool, is_kept: bool) -> Self {
+impl MappingState {
+    fn of(record: &MappingRecord, is_attached: bool, is_kept: bool) -> Self {
         match (is_attached, is_kept) {
             (false, _) => Self::Gone,
             (true, false) => Self::Unattended,
@@ -53,47 +53,44 @@ impl State {
 }
 
 #[derive(Debug, Serialize)]
-struct Line {
+struct MappingRow {
     device: PathBuf,
     volume: String,
     size_bytes: u64,
     read_only: bool,
-    state: State,
+    state: MappingState,
     connections: u16,
     live_connections: u16,
     server_pid: Option<u32>,
     keeper_pid: Option<u32>,
 }
 
-/// Carries out `ogee nbd ls`.
-///
-/// # Errors
-/// The folder of mappings cannot be read.
+/// Runs `ogee nbd ls`.
 pub(crate) fn run(context: &Context, args: &DirArgs) -> Result<(), CliError> {
     let system = System::default();
-    let lines: Vec<Line> =
+    let lines: Vec<MappingRow> =
         records(&args.socket_dir)?.into_iter().map(|record| line(&system, record)).collect();
     context.out.result(&lines, |lines| table(lines))
 }
 
-fn line(system: &System, record: Record) -> Line {
+fn line(system: &System, record: MappingRecord) -> MappingRow {
     let is_attached = system.is_attached_to(record.index, &backend(&record.volume));
     let keeper = child::find_keeper(record.keeper_pid, &record.volume);
-    let state = State::of(&record, is_attached, keeper.is_some());
-    Line {
+    let state = MappingState::of(&record, is_attached, keeper.is_some());
+    MappingRow {
         device: device_path(record.index),
         size_bytes: record.size_bytes,
         read_only: record.read_only,
         state,
         connections: record.connections,
-        live_connections: if state == State::Gone { 0 } else { record.live },
+        live_connections: if state == MappingState::Gone { 0 } else { record.live },
         server_pid: record.server_pid,
         keeper_pid: keeper.map(|keeper| keeper.pid),
         volume: record.volume,
     }
 }
 
-fn table(lines: &[Line]) -> String {
+fn table(lines: &[MappingRow]) -> String {
     let mut table = Table::new(&[
         "DEVICE",
         "VOLUME",
@@ -126,7 +123,7 @@ mod tests {
 
     #[test]
     fn every_state_has_its_cause() {
-        let record = |live| Record {
+        let record = |live| MappingRecord {
             volume: "vm1".to_owned(),
             volume_id: None,
             index: 0,
@@ -137,14 +134,24 @@ mod tests {
             keeper_pid: 1,
             server_pid: Some(2),
         };
-        assert_eq!(State::of(&record(4), true, true), State::Mapped);
-        assert_eq!(State::of(&record(3), true, true), State::Reconnecting);
-        assert_eq!(State::of(&record(4), true, false), State::Unattended);
-        assert_eq!(State::of(&record(4), false, true), State::Gone);
-        let words =
-            [State::Mapped, State::Reconnecting, State::Unattended, State::Gone].map(State::word);
-        let json = [State::Mapped, State::Reconnecting, State::Unattended, State::Gone]
-            .map(|s| serde_json::json!(s));
+        assert_eq!(MappingState::of(&record(4), true, true), MappingState::Mapped);
+        assert_eq!(MappingState::of(&record(3), true, true), MappingState::Reconnecting);
+        assert_eq!(MappingState::of(&record(4), true, false), MappingState::Unattended);
+        assert_eq!(MappingState::of(&record(4), false, true), MappingState::Gone);
+        let words = [
+            MappingState::Mapped,
+            MappingState::Reconnecting,
+            MappingState::Unattended,
+            MappingState::Gone,
+        ]
+        .map(MappingState::word);
+        let json = [
+            MappingState::Mapped,
+            MappingState::Reconnecting,
+            MappingState::Unattended,
+            MappingState::Gone,
+        ]
+        .map(|s| serde_json::json!(s));
         assert_eq!(
             json.map(|word| word.as_str().unwrap_or_default().to_owned()),
             words.map(str::to_owned)

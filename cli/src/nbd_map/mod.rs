@@ -1,5 +1,4 @@
-//! `ogee nbd map`, `unmap`, `ls`: volumes as `/dev/nbdN` of this host, through the kernel's NBD
-//! client.
+//! `ogee nbd map`, `unmap` and `ls`: expose volumes as `/dev/nbdN` through the kernel's NBD client.
 //!
 //! | file | what |
 //! | --- | --- |
@@ -10,10 +9,9 @@
 //! | `device.rs` | what `/sys` and `/proc` say of a device |
 //! | `unmap.rs`, `list.rs` | the other two commands |
 //!
-//! Three processes have a part: the *server* (`ogee nbd serve`) may die and is started again, the
-//! *keeper* may die and leaves device and server as they are, until `map` is said once more, and
-//! the kernel, which holds the IO meanwhile. Invariant: a device that anything uses is not detached
-//! unless `--force` says so.
+//! If the *server* (`ogee nbd serve`) dies, the *keeper* restarts it while the kernel holds the IO.
+//! If the keeper dies, the device and the server keep working, and another `map` starts a new
+//! keeper. Invariant: a device in use is detached only with `--force`.
 
 mod child;
 mod device;
@@ -31,21 +29,21 @@ use crate::connect::Context;
 use crate::daemon::detach_if_asked;
 use crate::error::{CliError, ErrorKind};
 use crate::signals::StopSignals;
-use child::Session;
+use child::ChildSession;
 use clap::Args;
 use device::System;
-use keeper::{Plan, kernel_failed};
+use keeper::{MappingPlan, kernel_failed};
 use ogee_common::name::VolumeRef;
 use ogee_common::size::ByteLen;
 use ogee_nbd::kernel::KernelNbd;
 use ogee_proto::mds::StatVolumeRequest;
 use options::{DIR_DEFAULT, MapOptions, device_path};
-use place::{Place, Record};
+use place::{MappingFiles, MappingRecord};
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use table::{Entry, TABLE_DEFAULT};
+use table::{NbdtabEntry, TABLE_DEFAULT};
 
 pub(crate) const MAP_EXAMPLES: &str = "\
 Examples:
@@ -68,25 +66,25 @@ Examples:
 /// Arguments of `ogee nbd map`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct MapArgs {
-    /// What to map
+    /// The volume or snapshot to map
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse, required_unless_present = "all")]
     volume: Option<VolumeRef>,
-    /// Map what the table lists
+    /// Map every entry of the table
     #[arg(long, conflicts_with_all = ["volume", "foreground"])]
     all: bool,
-    /// The table
+    /// The table for --all
     #[arg(long, value_name = "FILE", default_value = TABLE_DEFAULT, requires = "all")]
     table: PathBuf,
     #[command(flatten)]
     options: MapOptions,
-    /// Stay, and keep the mapping until SIGTERM; the device stays attached then
+    /// Stay in the foreground and maintain the mapping until SIGTERM; the device stays attached
     #[arg(long)]
     foreground: bool,
     #[command(flatten)]
     dir: DirArgs,
 }
 
-/// Where mappings are noted.
+/// Where mappings are recorded.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DirArgs {
     /// Folder of sockets, records and logs of mappings
@@ -94,20 +92,20 @@ pub(crate) struct DirArgs {
     socket_dir: PathBuf,
 }
 
-/// A mapping, as it is told.
+/// The output of `ogee nbd map`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Mapped {
     device: PathBuf,
     volume: String,
     size_bytes: u64,
     read_only: bool,
-    /// Whether it was there before.
+    /// Whether the mapping already existed.
     was_mapped: bool,
 }
 
 impl Mapped {
-    fn of(record: &Record, was_mapped: bool) -> Self {
-        let Record { volume, index, size_bytes, read_only, .. } = record;
+    fn of(record: &MappingRecord, was_mapped: bool) -> Self {
+        let MappingRecord { volume, index, size_bytes, read_only, .. } = record;
         Self {
             device: device_path(*index),
             volume: volume.clone(),
@@ -118,11 +116,7 @@ impl Mapped {
     }
 }
 
-/// Carries out `ogee nbd map`.
-///
-/// # Errors
-/// The volume cannot be served or the device not attached; with `--all` the first that failed,
-/// after all were tried.
+/// Runs `ogee nbd map`. With `--all`, tries every entry and then returns the first error.
 pub(crate) async fn map(context: &Context, args: MapArgs) -> Result<(), CliError> {
     if args.all {
         return map_all(context, &args).await;
@@ -131,11 +125,11 @@ pub(crate) async fn map(context: &Context, args: MapArgs) -> Result<(), CliError
         return Err(CliError::new(ErrorKind::Usage, "name a volume, or give --all"));
     };
     let within = format!("map {volume}");
-    let plan = plan(context, &args.dir, Entry { volume, options: args.options });
+    let plan = plan(context, &args.dir, NbdtabEntry { volume, options: args.options });
     let out = context.out;
     if args.foreground {
         let kept = keep(context, plan).await;
-        // The command that started it in the background says that itself.
+        // In the background, the parent command adds this context.
         let is_background = std::env::var_os(crate::dev::DETACH_VARIABLE).is_some();
         return kept.map_err(|e| if is_background { e } else { e.within(within) });
     }
@@ -143,12 +137,16 @@ pub(crate) async fn map(context: &Context, args: MapArgs) -> Result<(), CliError
     out.result(&mapped, |mapped| mapped.device.display().to_string())
 }
 
-fn plan(context: &Context, dir: &DirArgs, Entry { volume, options }: Entry) -> Plan {
-    let place = Place::of(&dir.socket_dir, &volume.to_string());
-    Plan { volume, options, place, cluster: child::cluster_arguments(&context.global) }
+fn plan(
+    context: &Context,
+    dir: &DirArgs,
+    NbdtabEntry { volume, options }: NbdtabEntry,
+) -> MappingPlan {
+    let place = MappingFiles::of(&dir.socket_dir, &volume.to_string());
+    MappingPlan { volume, options, place, cluster: child::cluster_arguments(&context.global) }
 }
 
-/// The mappings of the table, one after the other; what is mapped already stays.
+/// Maps the table's entries in order. Existing mappings stay as they are.
 async fn map_all(context: &Context, args: &MapArgs) -> Result<(), CliError> {
     if args.options
         != MapOptions::parse(std::iter::empty())
@@ -164,7 +162,7 @@ async fn map_all(context: &Context, args: &MapArgs) -> Result<(), CliError> {
             Err(error) => {
                 let error = error.within(within);
                 if failed.is_some() {
-                    // The first one is the result; each is told.
+                    // Only the first error is returned, so print the others.
                     context.out.warn(&error.chain());
                 } else {
                     failed = Some(error);
@@ -184,7 +182,7 @@ async fn map_all(context: &Context, args: &MapArgs) -> Result<(), CliError> {
 }
 
 /// Maps in the background, unless it is mapped.
-async fn map_one(context: &Context, plan: Plan) -> Result<Mapped, CliError> {
+async fn map_one(context: &Context, plan: MappingPlan) -> Result<Mapped, CliError> {
     let (path, place) = (plan.volume.path.to_string(), plan.place.clone());
     let work = tokio::task::spawn_blocking(move || start_keeper(&plan));
     let mapped =
@@ -198,7 +196,7 @@ async fn map_one(context: &Context, plan: Plan) -> Result<Mapped, CliError> {
     Ok(mapped)
 }
 
-/// Whoever is told a device will write to it: it must be the volume that has the name now.
+/// Checks that the name still refers to the mapped volume, since the user will write to the device.
 fn check_same(device: &Path, mapped: u64, named: u64) -> Result<(), CliError> {
     if mapped == named {
         return Ok(());
@@ -212,7 +210,7 @@ fn check_same(device: &Path, mapped: u64, named: u64) -> Result<(), CliError> {
     Err(CliError::new(ErrorKind::Conflict, text).with_advice(&advice))
 }
 
-fn start_keeper(plan: &Plan) -> Result<Mapped, CliError> {
+fn start_keeper(plan: &MappingPlan) -> Result<Mapped, CliError> {
     let volume = plan.volume.to_string();
     if let Some(record) = plan.place.record()
         && System::default().is_attached_to(record.index, &plan.backend())
@@ -227,7 +225,7 @@ fn start_keeper(plan: &Plan) -> Result<Mapped, CliError> {
             _ => Ok(Mapped::of(&record, true)),
         };
     }
-    // Said here and not in a log: the most frequent mistakes.
+    // Report the most common mistakes directly instead of in a log.
     KernelNbd::open().map_err(kernel_failed)?;
     plan.place.make_dir()?;
     let mut arguments: Vec<OsString> =
@@ -235,14 +233,14 @@ fn start_keeper(plan: &Plan) -> Result<Mapped, CliError> {
     arguments.extend(plan.options.arguments().into_iter().map(OsString::from));
     arguments.extend([OsString::from("--socket-dir"), plan.place.dir().into()]);
     arguments.extend(plan.cluster.iter().cloned());
-    let ready = child::start(&plan.place, &arguments, Session::Own, None)?;
+    let ready = child::start(&plan.place, &arguments, ChildSession::Own, None)?;
     let ready = ready.ok_or_else(|| CliError::new(ErrorKind::Failure, "the keeper was stopped"))?;
     serde_json::from_value(ready.line)
         .map_err(|e| CliError::caused(ErrorKind::Failure, "read what the keeper says", e))
 }
 
-/// Keeps a mapping in this process.
-async fn keep(context: &Context, plan: Plan) -> Result<(), CliError> {
+/// Runs the keeper in this process.
+async fn keep(context: &Context, plan: MappingPlan) -> Result<(), CliError> {
     detach_if_asked();
     let mut signals = StopSignals::listen()?;
     plan.place.make_dir()?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// Where sockets, records and logs of mappings are.
 pub(crate) const DIR_DEFAULT: &str = "/run/ogee/nbd";
-/// IO waits "for ever" for its server: the kernel wants a number.
+/// Stands for "wait forever", because the kernel needs a finite timeout.
 const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 86_400);
 
 /// Options of one mapping.
@@ -15,7 +15,7 @@ pub(crate) struct MapOptions {
     /// The device; by default the first free one
     #[arg(long, value_name = "/dev/nbdN", value_parser = device_index)]
     pub device: Option<u32>,
-    /// Connections of the kernel to the server
+    /// Number of connections from the kernel to the server
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub connections: u16,
     /// Refuse writes; snapshots are read-only anyway
@@ -27,34 +27,31 @@ pub(crate) struct MapOptions {
     /// Block size of the device, 512 or 4096; by default the volume's logical sector
     #[arg(long, value_name = "BYTES", value_parser = block_size)]
     pub block_size: Option<u64>,
-    /// The kernel sends a request again when it has no answer for so long; so long IO in flight
-    /// waits when the server dies
-    // Far above what a slow cluster takes: what is sent again for nothing makes it slower still, up
-    // to a standstill.
+    /// The kernel resends a request that is unanswered for this long; IO in flight stalls this long
+    /// when the server dies
+    // Keep this far above the latency of a slow cluster. Needless resends slow it further, up to a
+    // standstill.
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub timeout: u64,
-    /// Fail IO when there is no server for so long; by default it waits for ever
+    /// Fail IO after this long without a server; by default IO waits forever
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=31_536_000))]
     pub dead_timeout: Option<u64>,
 }
 
 #[derive(Debug, Parser)]
-struct Alone {
+struct MapOptionsParser {
     #[command(flatten)]
     options: MapOptions,
 }
 
 impl MapOptions {
-    /// Reads options alone, as on the command line.
-    ///
-    /// # Errors
-    /// What clap says, in several lines.
+    /// Parses only these options, in command line syntax.
     pub(crate) fn parse(words: impl Iterator<Item = String>) -> Result<Self, clap::Error> {
-        Alone::try_parse_from(std::iter::once("options".to_owned()).chain(words))
+        MapOptionsParser::try_parse_from(std::iter::once("options".to_owned()).chain(words))
             .map(|alone| alone.options)
     }
 
-    /// The arguments that give these options again.
+    /// The arguments that reproduce these options.
     #[must_use]
     pub(crate) fn arguments(&self) -> Vec<String> {
         let mut words = vec![
@@ -69,29 +66,26 @@ impl MapOptions {
         words
     }
 
-    /// When the kernel sends a request again.
+    /// The timeout after which the kernel resends a request.
     #[must_use]
     pub(crate) const fn resend_after(&self) -> Duration {
         Duration::from_secs(self.timeout)
     }
 
-    /// When the kernel gives the device up.
+    /// The time without a server after which the kernel fails IO.
     #[must_use]
     pub(crate) fn dead_limit(&self) -> Duration {
         self.dead_timeout.map_or(FOR_EVER, Duration::from_secs)
     }
 }
 
-/// The number of `/dev/nbdN` or `nbdN`.
-///
-/// # Errors
-/// It is something else, said for people.
+/// Parses `N` from `/dev/nbdN` or `nbdN`.
 pub(crate) fn device_index(text: &str) -> Result<u32, String> {
     let number = text.strip_prefix("/dev/").unwrap_or(text).strip_prefix("nbd");
     let index = number
         .filter(|n| !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit()))
         .and_then(|n| n.parse().ok());
-    // The kernel's limit: 2^20 minors, 16 of them a device at least.
+    // The kernel has 2^20 minor numbers, and a device uses at least 16.
     index
         .filter(|index| *index < 1 << 16)
         .ok_or_else(|| "write an NBD device, for example /dev/nbd0".to_owned())

@@ -1,14 +1,16 @@
-//! Files of a mapping, in `/run/ogee/nbd` unless told otherwise.
+//! The files of a mapping, by default in `/run/ogee/nbd`.
 //!
 //! ```text
-//! DIR/NAME.sock         the server's socket      DIR/NAME.sock.client   by which client the server attached (claim.rs)
-//! DIR/NAME.lock         locked by the keeper     DIR/NAME.json          the mapping, for `ls` and `unmap`
-//! DIR/NAME.log          keeper and server        NAME: the volume's, and 16 digits of its SHA-256
+//! DIR/NAME.sock          the server's socket
+//! DIR/NAME.sock.client   the client that the server attached as (claim.rs)
+//! DIR/NAME.lock          locked by the keeper
+//! DIR/NAME.json          the record, for `ls` and `unmap`
+//! DIR/NAME.log           log of keeper and server
 //! ```
 //!
-//! Invariants: a record is whole or absent; it is a hint about processes and devices, never a
-//! proof: whoever acts on it looks at the process or the device itself. The folder is for root
-//! alone: who opens a socket in it can write the volume.
+//! NAME is the volume's name and 16 hex digits of its SHA-256. Invariants: a record is replaced
+//! atomically. It may be stale, so callers check the process or device before they act on it. Only
+//! root may access the folder, because its sockets give write access to the volumes.
 
 use crate::dev;
 use crate::error::{CliError, ErrorKind};
@@ -19,44 +21,44 @@ use std::fs::{DirBuilder, File, TryLockError};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-/// Of a volume's name in a file's name; a socket's path has 107 bytes in all.
+/// How much of a volume's name goes into a file name. A socket path is limited to 107 bytes.
 const READABLE_BYTES_MAX: usize = 32;
-/// A log that is longer begins anew when the volume is mapped.
+/// A longer log is truncated when a keeper or server starts.
 const LOG_BYTES_MAX: u64 = 4 << 20;
 
-/// Where the files of one mapping are.
+/// The file paths of one mapping.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct MappingFiles {
     dir: PathBuf,
     name: String,
 }
 
-/// What the keeper of a mapping wrote down.
+/// The state of a mapping, as saved by its keeper.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Record {
-    /// As named when it was mapped.
+pub(crate) struct MappingRecord {
+    /// The volume's name when it was mapped.
     pub volume: String,
-    /// Its number, which it has for good; none in records of older keepers.
+    /// The volume's permanent id; `None` in records of older keepers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_id: Option<u64>,
-    /// The number of its device.
+    /// The `N` of `/dev/nbdN`.
     pub index: u32,
-    /// Of the device.
+    /// The device size.
     pub size_bytes: u64,
     /// Whether writes are refused.
     pub read_only: bool,
-    /// Connections that there should be.
+    /// Configured number of connections.
     pub connections: u16,
-    /// Connections that there are.
+    /// Number of live connections.
     pub live: u16,
-    /// The process that keeps them.
+    /// Process id of the keeper.
     pub keeper_pid: u32,
-    /// The process that serves; none while it is away.
+    /// Process id of the server; `None` while it is down.
     pub server_pid: Option<u32>,
 }
 
-impl Place {
+impl MappingFiles {
     /// The files of a volume's mapping.
     #[must_use]
     pub(crate) fn of(dir: &Path, volume: &str) -> Self {
@@ -67,7 +69,7 @@ impl Place {
             .map(|c| if c == '/' { '-' } else { c })
             .take(READABLE_BYTES_MAX)
             .collect();
-        // Another directory is the caller's; a server is started in this one.
+        // Use an absolute path, which does not depend on the caller's working directory.
         let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
         Self { dir, name: format!("{readable}.{hex}") }
     }
@@ -78,13 +80,12 @@ impl Place {
         self.file("sock")
     }
 
-    /// What keeper and server say.
+    /// The shared log of keeper and server.
     #[must_use]
     pub(crate) fn log(&self) -> PathBuf {
         self.file("log")
     }
 
-    /// The folder.
     #[must_use]
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
@@ -94,19 +95,12 @@ impl Place {
         self.dir.join(format!("{}.{extension}", self.name))
     }
 
-    /// Makes the folder.
-    ///
-    /// # Errors
-    /// The file system refuses.
     pub(crate) fn make_dir(&self) -> Result<(), CliError> {
         let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
         made.map_err(|e| CliError::file("create", &self.dir, e))
     }
 
-    /// The log, to append to.
-    ///
-    /// # Errors
-    /// It cannot be opened.
+    /// Opens the log for appending.
     pub(crate) fn open_log(&self) -> Result<File, CliError> {
         let path = self.log();
         let file = File::options()
@@ -120,10 +114,8 @@ impl Place {
         Ok(file)
     }
 
-    /// Makes this process the one keeper, for as long as the file is held.
-    ///
-    /// # Errors
-    /// There is another one ([`ErrorKind::Conflict`]), or the file system refuses.
+    /// Makes this process the only keeper while the returned file is open. Fails with
+    /// [`ErrorKind::Conflict`] if there is another one.
     pub(crate) fn lock(&self) -> Result<File, CliError> {
         let path = self.file("lock");
         let file = File::options()
@@ -142,15 +134,12 @@ impl Place {
 
     /// The record, if there is a readable one.
     #[must_use]
-    pub(crate) fn record(&self) -> Option<Record> {
+    pub(crate) fn record(&self) -> Option<MappingRecord> {
         read(&self.file("json"))
     }
 
-    /// Writes the record.
-    ///
-    /// # Errors
-    /// The file system refuses.
-    pub(crate) fn save(&self, record: &Record) -> Result<(), CliError> {
+    /// Writes the record atomically.
+    pub(crate) fn save(&self, record: &MappingRecord) -> Result<(), CliError> {
         let text = serde_json::to_string(record);
         let text = text.map_err(|e| {
             CliError::caused(ErrorKind::Failure, "write the record of a mapping", e)
@@ -160,27 +149,24 @@ impl Place {
 
     /// Removes the record: nothing is mapped any more.
     pub(crate) fn forget(&self) {
-        // What is left says "gone" in listings, and the next mapping replaces it.
+        // A leftover record is listed as "gone", and the next mapping replaces it.
         let _ = std::fs::remove_file(self.file("json"));
     }
 }
 
-fn read(path: &Path) -> Option<Record> {
+fn read(path: &Path) -> Option<MappingRecord> {
     serde_json::from_str(&std::fs::read_to_string(path).ok()?).ok()
 }
 
-/// Every mapping of the folder, by device.
-///
-/// # Errors
-/// The folder cannot be read. That it is not there is no error.
-pub(crate) fn records(dir: &Path) -> Result<Vec<Record>, CliError> {
+/// Reads all records in `dir`, sorted by device. A missing folder is not an error.
+pub(crate) fn records(dir: &Path) -> Result<Vec<MappingRecord>, CliError> {
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(vec![]),
         Err(e) => return Err(CliError::file("read", dir, e)),
     };
     let files = entries.filter_map(|entry| Some(entry.ok()?.path()));
-    let mut records: Vec<Record> = files
+    let mut records: Vec<MappingRecord> = files
         .filter(|path| path.extension().is_some_and(|e| e == "json"))
         .filter_map(|path| read(&path))
         .collect();
@@ -192,8 +178,8 @@ pub(crate) fn records(dir: &Path) -> Result<Vec<Record>, CliError> {
 mod tests {
     use super::*;
 
-    fn record(volume: &str, index: u32) -> Record {
-        Record {
+    fn record(volume: &str, index: u32) -> MappingRecord {
+        MappingRecord {
             volume: volume.to_owned(),
             volume_id: None,
             index,
@@ -209,10 +195,12 @@ mod tests {
     #[test]
     fn names_are_apart_and_short() {
         let dir = Path::new(DIR);
-        let names: std::collections::BTreeSet<PathBuf> =
-            ["a/b", "a-b", "a/b@c"].iter().map(|volume| Place::of(dir, volume).socket()).collect();
+        let names: std::collections::BTreeSet<PathBuf> = ["a/b", "a-b", "a/b@c"]
+            .iter()
+            .map(|volume| MappingFiles::of(dir, volume).socket())
+            .collect();
         assert_eq!(names.len(), 3);
-        let long = Place::of(dir, &"x/".repeat(400)).socket();
+        let long = MappingFiles::of(dir, &"x/".repeat(400)).socket();
         assert!(long.as_os_str().len() <= 80, "{long:?}");
         assert!(long.starts_with(dir));
     }
@@ -225,18 +213,18 @@ mod tests {
         assert_eq!(records(&dir.path().join("none")).expect("none"), []);
         let (first, second) = (record("b", 0), record("a", 1));
         for written in [&second, &first] {
-            Place::of(dir.path(), &written.volume).save(written).expect("saved");
+            MappingFiles::of(dir.path(), &written.volume).save(written).expect("saved");
         }
         std::fs::write(dir.path().join("x.json"), "{").expect("written");
         assert_eq!(records(dir.path()).expect("listed"), [first, second]);
-        Place::of(dir.path(), "a").forget();
-        assert_eq!(Place::of(dir.path(), "a").record(), None);
+        MappingFiles::of(dir.path(), "a").forget();
+        assert_eq!(MappingFiles::of(dir.path(), "a").record(), None);
     }
 
     #[test]
     fn there_is_one_keeper() {
         let dir = tempfile::tempdir().expect("a folder");
-        let place = Place::of(dir.path(), "vm1");
+        let place = MappingFiles::of(dir.path(), "vm1");
         let held = place.lock().expect("nobody else");
         assert_eq!(place.lock().expect_err("held").kind(), ErrorKind::Conflict);
         drop(held);

@@ -1,4 +1,4 @@
-//! `/etc/ogee/nbdtab`: what is mapped at boot.
+//! `/etc/ogee/nbdtab`: the volumes to map at boot.
 //!
 //! ```text
 //! # volume[@snapshot]   device or -   options of `ogee nbd map` without their dashes, or nothing
@@ -6,43 +6,38 @@
 //! golden@v1             -             read-only
 //! ```
 //!
-//! Invariants: all mistakes are reported at once, with their lines; nothing is mapped from a table
-//! with a mistake. Absent: which cluster; that is `OGEE_MDS` or `--mds`.
+//! Invariants: all errors are reported at once, with line numbers. Nothing is mapped from a table
+//! with an error. The table does not select the cluster; `OGEE_MDS` or `--mds` does.
 
 use super::options::MapOptions;
 use crate::error::{CliError, ErrorKind};
 use ogee_common::name::VolumeRef;
 use std::path::Path;
 
-/// Where it is.
 pub(crate) const TABLE_DEFAULT: &str = "/etc/ogee/nbdtab";
-/// Lines that map something.
 const ENTRIES_MAX: usize = 1024;
 
 /// One line.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Entry {
-    /// What.
+pub(crate) struct NbdtabEntry {
+    /// The volume or snapshot to map.
     pub volume: VolumeRef,
-    /// How.
+    /// The options, including the device.
     pub options: MapOptions,
 }
 
-/// Reads the table.
-///
-/// # Errors
-/// It cannot be read ([`ErrorKind::NotFound`] if there is none), or has mistakes
-/// ([`ErrorKind::Usage`]).
-pub(crate) fn read(path: &Path) -> Result<Vec<Entry>, CliError> {
+/// Reads the table. Fails with [`ErrorKind::NotFound`] if it is missing, and with
+/// [`ErrorKind::Usage`] if it is invalid.
+pub(crate) fn read(path: &Path) -> Result<Vec<NbdtabEntry>, CliError> {
     let text = std::fs::read_to_string(path).map_err(|e| CliError::file("read", path, e))?;
     parse(&text).map_err(|mistakes| {
         CliError::new(ErrorKind::Usage, format!("{}: {}", path.display(), mistakes.join("; ")))
     })
 }
 
-/// The entries, or every mistake with its line.
-fn parse(text: &str) -> Result<Vec<Entry>, Vec<String>> {
-    let (mut entries, mut mistakes) = (Vec::<Entry>::new(), vec![]);
+/// Returns the entries, or all errors with their line numbers.
+fn parse(text: &str) -> Result<Vec<NbdtabEntry>, Vec<String>> {
+    let (mut entries, mut mistakes) = (Vec::<NbdtabEntry>::new(), vec![]);
     for (number, line) in (1..).zip(text.lines()) {
         let words: Vec<&str> =
             line.split('#').next().unwrap_or_default().split_whitespace().collect();
@@ -70,7 +65,7 @@ fn parse(text: &str) -> Result<Vec<Entry>, Vec<String>> {
     if mistakes.is_empty() { Ok(entries) } else { Err(mistakes) }
 }
 
-fn entry(words: &[&str]) -> Result<Entry, String> {
+fn entry(words: &[&str]) -> Result<NbdtabEntry, String> {
     let (volume, device, options) = match *words {
         [volume, device] => (volume, device, ""),
         [volume, device, options] => (volume, device, options),
@@ -87,7 +82,7 @@ fn entry(words: &[&str]) -> Result<Entry, String> {
         let first = said.lines().next().unwrap_or_default();
         first.strip_prefix("error: ").unwrap_or(first).to_owned()
     })?;
-    Ok(Entry { volume, options })
+    Ok(NbdtabEntry { volume, options })
 }
 
 #[cfg(test)]

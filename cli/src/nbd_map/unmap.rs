@@ -1,16 +1,17 @@
-//! `ogee nbd unmap`: flush, detach, end the server.
+//! `ogee nbd unmap`. Every step is idempotent, so an interrupted command can be run again.
 //!
-//! Order: the device is opened exclusively, which fails while it is mounted and keeps it from being
-//! mounted; what the kernel has is flushed to the server; the keeper goes, so that it does not mend
-//! what is taken apart; the kernel lets the device go; the server answers what it has and gives the
-//! volume back. Every step may be repeated: a command that was killed is simply given again.
+//! 1. Open the device exclusively. This fails if it is mounted, and prevents new mounts.
+//! 2. Flush the kernel's cache to the server.
+//! 3. Stop the keeper, so that it does not repair the mapping.
+//! 4. Disconnect the device.
+//! 5. Stop the server, which drains its requests and detaches the volume.
 
 use super::DirArgs;
 use super::child::{self, END_LIMIT};
 use super::device::System;
 use super::keeper::{backend, kernel_failed};
 use super::options::{device_index, device_path};
-use super::place::{Place, Record, records};
+use super::place::{MappingFiles, MappingRecord, records};
 use crate::connect::Context;
 use crate::error::{CliError, ErrorKind};
 use clap::Args;
@@ -22,20 +23,21 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Looks at a device that a process has open: udev reads every new device for a moment.
+/// How often to check a device that a process has open. udev briefly opens every new device.
 const LOOKS: u32 = 10;
 const LOOK_PAUSE: Duration = Duration::from_millis(200);
 
 /// Arguments of `ogee nbd unmap`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct UnmapArgs {
-    /// What to unmap
+    /// The device or volume to unmap
     #[arg(value_name = "DEVICE|VOLUME", required_unless_present = "all")]
     target: Option<String>,
     /// Unmap everything that is mapped here
     #[arg(long, conflicts_with = "target")]
     all: bool,
-    /// Also if it is used or its server does not answer: what is not written is lost, and IO fails
+    /// Unmap even if the device is in use or its server does not answer; unwritten data is lost,
+    /// and IO fails
     #[arg(short, long)]
     force: bool,
     #[command(flatten)]
@@ -48,11 +50,11 @@ struct Unmapped {
     volume: String,
 }
 
-/// Carries out `ogee nbd unmap`.
+/// Runs `ogee nbd unmap`.
 ///
 /// # Errors
-/// Nothing of that name is mapped ([`ErrorKind::NotFound`]), it is in use
-/// ([`ErrorKind::Conflict`]), or it cannot be flushed.
+/// The target is not mapped ([`ErrorKind::NotFound`]), is in use ([`ErrorKind::Conflict`]), or
+/// cannot be flushed.
 pub(crate) async fn run(context: &Context, args: &UnmapArgs) -> Result<(), CliError> {
     let mapped = records(&args.dir.socket_dir)?;
     let Some(target) = &args.target else {
@@ -77,11 +79,11 @@ pub(crate) async fn run(context: &Context, args: &UnmapArgs) -> Result<(), CliEr
     context.out.result(&unmapped, |one| format!("{} is unmapped", one.unmapped.display()))
 }
 
-/// All of them, the last device first; the first error counts after all were tried.
+/// Unmaps all devices in reverse order. Tries every one and then returns the first error.
 async fn unmap_all(
     context: &Context,
     args: &UnmapArgs,
-    mapped: Vec<Record>,
+    mapped: Vec<MappingRecord>,
 ) -> Result<(), CliError> {
     let (mut unmapped, mut failed) = (vec![], None);
     for record in mapped.into_iter().rev() {
@@ -102,10 +104,10 @@ async fn unmap_all(
     }
 }
 
-async fn unmap(args: &UnmapArgs, record: Record) -> Result<Unmapped, CliError> {
+async fn unmap(args: &UnmapArgs, record: MappingRecord) -> Result<Unmapped, CliError> {
     let device = device_path(record.index);
     let within = format!("unmap {} ({})", device.display(), record.volume);
-    let (place, force) = (Place::of(&args.dir.socket_dir, &record.volume), args.force);
+    let (place, force) = (MappingFiles::of(&args.dir.socket_dir, &record.volume), args.force);
     let work = tokio::task::spawn_blocking(move || {
         take_down(&place, &record, force)?;
         Ok(Unmapped { unmapped: device, volume: record.volume })
@@ -114,9 +116,9 @@ async fn unmap(args: &UnmapArgs, record: Record) -> Result<Unmapped, CliError> {
     done.map_err(|e: CliError| e.within(within))
 }
 
-fn take_down(place: &Place, record: &Record, force: bool) -> Result<(), CliError> {
+fn take_down(place: &MappingFiles, record: &MappingRecord, force: bool) -> Result<(), CliError> {
     let system = System::default();
-    // Somebody else may have the device by now.
+    // Another mapping may own the device by now.
     let is_ours = system.is_attached_to(record.index, &backend(&record.volume));
     let held = if is_ours && !force { Some(flushed(place, &system, record)?) } else { None };
     if let Some(keeper) = child::find_keeper(record.keeper_pid, &record.volume) {
@@ -136,8 +138,12 @@ fn take_down(place: &Place, record: &Record, force: bool) -> Result<(), CliError
     Ok(())
 }
 
-/// The device, exclusively open and flushed.
-fn flushed(place: &Place, system: &System, record: &Record) -> Result<File, CliError> {
+/// Opens the device exclusively and flushes it.
+fn flushed(
+    place: &MappingFiles,
+    system: &System,
+    record: &MappingRecord,
+) -> Result<File, CliError> {
     let advice = "stop that first, or --force";
     let mut looks = 0;
     while let Some(user) = system.user(record.index)? {

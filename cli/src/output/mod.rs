@@ -1,9 +1,9 @@
-//! Standard output: tables and sentences for people, JSON for programs, never both.
+//! Command output: either human-readable text or JSON, never both.
 //!
-//! Invariants: with `--json` every command prints exactly one JSON document on one line (listings
-//! print an array); without it nothing machine-readable is promised. A reader that went away
-//! (`ogee volume ls | head -1`) is not an error: the command has done its work, so it ends quietly.
-//! Progress goes to standard error and only to a terminal.
+//! Invariants: with `--json` every command prints exactly one JSON document on one line (an array
+//! for listings); text output has no stable format. A broken pipe (`ogee volume ls | head -1`) is
+//! not an error, because the command has done its work. Progress goes to standard error, and only
+//! if that is a terminal.
 
 mod progress;
 mod table;
@@ -24,22 +24,17 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    /// JSON or text.
     #[must_use]
     pub(crate) const fn new(json: bool) -> Self {
         Self { json }
     }
 
-    /// Whether programs read it.
     #[must_use]
     pub(crate) const fn is_json(self) -> bool {
         self.json
     }
 
-    /// Prints one result: the value as JSON, or what `text` makes of it.
-    ///
-    /// # Errors
-    /// When standard output cannot be written, except when its reader went away.
+    /// Prints a result as JSON, or formatted by `text`. Ignores a broken pipe.
     pub(crate) fn result<T: Serialize>(
         self,
         value: &T,
@@ -49,34 +44,27 @@ impl Output {
         print_line(&line)
     }
 
-    /// As [`Output::result`], of a command that writes data to standard output: the result goes to
-    /// standard error.
-    ///
-    /// # Errors
-    /// The value cannot be made JSON.
+    /// Like [`Output::result`], but prints to standard error because standard output carries data.
     pub(crate) fn result_beside_data<T: Serialize>(
         self,
         value: &T,
         text: impl FnOnce(&T) -> String,
     ) -> Result<(), CliError> {
         let line = if self.json { to_json(value)? } else { text(value) };
-        // Nobody reads standard error: the data and the exit code remain.
+        // A closed standard error affects neither the data nor the exit code.
         let _ = writeln!(std::io::stderr(), "{line}");
         Ok(())
     }
 
-    /// Prints a line for people only; with `--json` nothing.
-    ///
-    /// # Errors
-    /// As [`Output::result`].
+    /// Prints a line, except with `--json`.
     pub(crate) fn say(self, line: &str) -> Result<(), CliError> {
         if self.json { Ok(()) } else { print_line(line) }
     }
 
-    /// Prints a warning for people on standard error; with `--json` nothing.
+    /// Prints a warning on standard error, except with `--json`.
     pub(crate) fn warn(self, line: &str) {
         if !self.json {
-            // Nobody reads standard error: then nobody wants the warning either.
+            // Drop the warning if standard error is closed.
             let _ = writeln!(std::io::stderr(), "ogee: warning: {line}");
         }
     }

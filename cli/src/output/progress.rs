@@ -3,19 +3,18 @@
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 use std::io::IsTerminal;
 
-/// A bar that counts bytes; invisible when standard error is no terminal or programs read the
-/// output. Clones share it.
+/// A progress bar, hidden if standard error is not a terminal or output is JSON. Clones share it.
 #[derive(Debug, Clone)]
 pub(crate) struct Progress(ProgressBar);
 
 impl Progress {
-    /// A bar that counts things, named by a word such as `rebuild`.
+    /// A bar that counts items, with a label such as `rebuild`.
     #[must_use]
     pub(crate) fn items(name: &'static str, total: u64, quiet: bool) -> Self {
         Self::with_template(name, total, quiet, "{msg} [{bar:32}] {pos}/{len} ETA {eta}")
     }
 
-    /// A bar for `total_bytes`, named by a word such as `import`.
+    /// A bar that counts bytes, with a label such as `import`.
     #[must_use]
     pub(crate) fn new(name: &'static str, total_bytes: u64, quiet: bool) -> Self {
         Self::with_template(
@@ -26,7 +25,7 @@ impl Progress {
         )
     }
 
-    /// A count of bytes whose number nobody knows.
+    /// A byte counter with an unknown total.
     #[must_use]
     pub(crate) fn open_ended(name: &'static str, quiet: bool) -> Self {
         Self::with_template(name, 0, quiet, "{msg} {bytes} {binary_bytes_per_sec}")
@@ -37,7 +36,7 @@ impl Progress {
         let target =
             if visible { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
         let bar = ProgressBar::with_draw_target(Some(total), target);
-        // An error that drops the bar is printed on an empty line.
+        // Clear the bar on drop, so that an error starts on an empty line.
         let bar = bar.with_finish(ProgressFinish::AndClear);
         if let Ok(style) = ProgressStyle::with_template(template) {
             bar.set_style(style.progress_chars("=> "));
@@ -46,7 +45,6 @@ impl Progress {
         Self(bar)
     }
 
-    /// So many more bytes are done.
     pub(crate) fn advance(&self, bytes: u64) {
         self.0.inc(bytes);
     }

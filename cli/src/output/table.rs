@@ -1,10 +1,9 @@
-//! Tables for people: columns padded to their widest cell, numbers to the right, no lines. Written
-//! here because it is less code than a dependency needs in configuration.
+//! Borderless text tables with padded columns and right-aligned numbers. This is less code than
+//! configuring a table crate.
 
 use std::fmt;
 
-/// Rows under a heading. Cells are trimmed of control characters, so that a name cannot move the
-/// cursor.
+/// Rows under a heading. Control characters are stripped, so that a name cannot move the cursor.
 #[derive(Debug, Clone)]
 pub(crate) struct Table {
     head: Vec<&'static str>,
@@ -12,7 +11,6 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// An empty table with these column heads.
     #[must_use]
     pub(crate) fn new(head: &[&'static str]) -> Self {
         Self { head: head.to_vec(), rows: Vec::new() }

@@ -1,4 +1,4 @@
-//! Points in time for people: `2026-03-01 12:00:05Z`. Programs get milliseconds.
+//! Human-readable timestamps, such as `2026-03-01 12:00:05Z`. JSON uses Unix milliseconds.
 
 use ogee_common::clock::{Instant, now};
 use std::fmt::Write as _;
@@ -40,14 +40,14 @@ const fn civil(days: u64) -> (u64, u64, u64) {
     (year_of_era + era * 400 + january, month, day)
 }
 
-/// Milliseconds since `start`, with microseconds behind the point.
+/// Milliseconds since `start`, with microsecond resolution.
 #[must_use]
 pub(crate) fn elapsed_ms(start: Instant) -> f64 {
     let micros = now().duration_since(start).as_micros();
     f64::from(u32::try_from(micros).unwrap_or(u32::MAX)) / 1000.0
 }
 
-/// Bytes a second; 0 when no time has passed.
+/// Returns 0 if no time has passed.
 #[must_use]
 #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, clippy::cast_sign_loss)] // a rate, shown rounded
 pub(crate) fn bytes_per_second(bytes: u64, seconds: f64) -> u64 {

@@ -1,5 +1,4 @@
-//! What can be wrong with a qcow2 image. Each message says what was found, and what a person can do
-//! about it.
+//! Errors of qcow2 images. Each message says what was found and what the user can do about it.
 
 /// Why an image was refused or could not be read.
 #[derive(Debug, thiserror::Error)]
@@ -10,20 +9,19 @@ pub enum Qcow2Error {
     /// A version other than 2 and 3.
     #[error("qcow2 version {0} is not understood (2 and 3 are)")]
     Version(u32),
-    /// The image needs another file below it. Who made the image chose which, so flattening it is
-    /// no safe advice.
+    /// The image has a backing file. Its author chose the path, so we must not advise flattening.
     #[error("the image wants the content of another file of this host, its backing file {name:?}")]
     BackingFile {
         /// The name as written in the image, shortened.
         name: String,
     },
-    /// The data are in another file, which the image names too.
+    /// The image keeps its data in an external file, whose path its author also chose.
     #[error("the image wants the content of another file of this host, its external data file")]
     DataFile,
     /// The image is encrypted.
     #[error("the image is encrypted (method {0}); decrypt it first with qemu-img convert")]
     Encrypted(u32),
-    /// A feature that must be understood and is not.
+    /// The image requires an unsupported feature.
     #[error(
         "the image uses {0}, which is not supported; convert it first: qemu-img convert -O qcow2 IMAGE PLAIN.qcow2"
     )]
@@ -31,9 +29,9 @@ pub enum Qcow2Error {
     /// A field of the header or an entry of a table is outside its range.
     #[error("{field} is {value:#x}, which is out of range: the image is damaged")]
     OutOfRange {
-        /// The field, in the words of the specification.
+        /// The field's name in the specification.
         field: &'static str,
-        /// What it holds.
+        /// Its value.
         value: u64,
     },
     /// Something lies beyond the end of the file.
@@ -41,9 +39,9 @@ pub enum Qcow2Error {
         "{what} at byte {offset} lies beyond the end of the file ({file_bytes} bytes): the image is cut short"
     )]
     Truncated {
-        /// What was to be read.
+        /// The structure being read.
         what: &'static str,
-        /// Where, bytes from the start of the file.
+        /// Byte offset in the file.
         offset: u64,
         /// The length of the file.
         file_bytes: u64,
@@ -51,9 +49,9 @@ pub enum Qcow2Error {
     /// A compressed cluster does not unpack to one cluster.
     #[error("the compressed cluster at byte {offset} does not unpack: the image is damaged")]
     Inflate {
-        /// Where, bytes from the start of the file.
+        /// Byte offset in the file.
         offset: u64,
-        /// What the decompressor said, if anything.
+        /// The decompressor's error, if any.
         #[source]
         source: Option<flate2::DecompressError>,
     },
@@ -62,17 +60,17 @@ pub enum Qcow2Error {
     Io {
         /// `read` or `write`.
         verb: &'static str,
-        /// What.
+        /// The structure being accessed.
         what: &'static str,
-        /// Where, bytes from the start of the file.
+        /// Byte offset in the file.
         offset: u64,
-        /// What the system said.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
 }
 
-/// A feature this reader does not have.
+/// A feature that this reader does not support.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Feature {
     /// Incompatible bit 4.
@@ -81,7 +79,7 @@ pub enum Feature {
     Zstd,
     /// Another compression type.
     Compression(u8),
-    /// Incompatible bits nobody had defined.
+    /// Unknown incompatible feature bits.
     Bits(u64),
 }
 

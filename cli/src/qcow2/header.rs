@@ -15,7 +15,7 @@
 //! | 96 | 4 + 4 | refcount order, header length (version 3) |
 //! | 104 | 1 | compression type (version 3, when the header is longer than 104) |
 //!
-//! All big-endian. Parsing is pure: it takes the first bytes of the file and decides nothing by IO.
+//! All fields are big-endian. The parser takes the first bytes of the file and does no IO.
 
 use super::error::{Feature, Qcow2Error};
 use super::{CLUSTER_BITS_MAX, CLUSTER_BITS_MIN, L1_BYTES_MAX, be32, be64};
@@ -36,36 +36,33 @@ const INCOMPATIBLE_DATA_FILE: u64 = 1 << 2;
 const INCOMPATIBLE_COMPRESSION: u64 = 1 << 3;
 const INCOMPATIBLE_EXTENDED_L2: u64 = 1 << 4;
 
-/// What the reader needs of a header. Everything in it was checked.
+/// The validated header fields that the reader needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
     /// 2 or 3.
     pub version: u32,
     /// `log2` of the cluster size, 9 to 21.
     pub cluster_bits: u32,
-    /// Bytes of the disk; at most [`VOLUME_BYTES_MAX`].
+    /// Virtual disk size; at most [`VOLUME_BYTES_MAX`].
     pub virtual_bytes: u64,
     /// Where the L1 table starts; a multiple of the cluster size, or 0 for an empty disk.
     pub l1_offset: u64,
     /// Entries of the L1 table that cover the disk; at most 4 Mi.
     pub l1_entries: u64,
-    /// Internal snapshots.
+    /// Number of internal snapshots.
     pub snapshots: u32,
     /// Where their table starts.
     pub snapshots_offset: u64,
 }
 
 impl Header {
-    /// Parses the header in the first bytes of a file (give at least 4 KiB when the file has them).
-    ///
-    /// # Errors
-    /// [`Qcow2Error`] with the first thing wrong; a feature that is not supported is named.
+    /// Parses the header from the start of a file. Pass at least 4 KiB if the file is that long.
     pub fn parse(bytes: &[u8]) -> Result<Self, Qcow2Error> {
         if bytes.get(..4) != Some(MAGIC.as_slice()) {
             return Err(Qcow2Error::BadMagic);
         }
         let version = word(bytes, 4)?;
-        // First: whoever reads the image in another way must know that it refers to other files.
+        // Check this first: a user who turns to another tool must know about the other files.
         check_references(bytes, version)?;
         match version {
             2 => {}
@@ -108,7 +105,7 @@ impl Header {
         Ok(header)
     }
 
-    /// Bytes of a cluster.
+    /// Cluster size in bytes.
     #[must_use]
     pub const fn cluster_bytes(&self) -> u64 {
         1 << self.cluster_bits
@@ -143,8 +140,8 @@ fn in_range(field: &'static str, value: u64, min: u64, max: u64) -> Result<(), Q
     if (min..=max).contains(&value) { Ok(()) } else { Err(Qcow2Error::OutOfRange { field, value }) }
 }
 
-/// Refuses what a version 3 image needs and this reader does not have. A dirty image only has stale
-/// refcounts, which are not read here; a corrupt one may point anywhere, so it is refused.
+/// Rejects a version 3 image that requires unsupported features. A dirty image is fine: it only has
+/// stale refcounts, which we do not read. A corrupt one may point anywhere, so we reject it.
 fn check_features(bytes: &[u8]) -> Result<(), Qcow2Error> {
     let header_bytes = u64::from(word(bytes, 100)?);
     in_range("header_length", header_bytes, V3_BYTES as u64, 1 << CLUSTER_BITS_MAX)?;

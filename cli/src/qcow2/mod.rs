@@ -1,11 +1,11 @@
-//! qcow2 images, as QEMU's `docs/interop/qcow2.txt` defines them: a reader for import and a writer
+//! qcow2 images, as defined in QEMU's `docs/interop/qcow2.txt`: a reader for import and a writer
 //! for export.
 //!
-//! Invariants: an image is hostile input. Every offset and length of it is compared with a limit
-//! and with the file's length before it is used or allocated for; a bad image gives an error, never
-//! a panic and never wrong data. The reader returns exactly the bytes that `qemu-img convert`
-//! would, and the writer's files pass `qemu-img check`. Not supported: backing files, encryption,
-//! external data files, subclusters, zstd (each refused by name), and changing an existing image.
+//! Invariants: an image is hostile input. Every offset and length is checked against a limit and
+//! the file's length before any access or allocation. A bad image causes an error, never a panic or
+//! wrong data. The reader returns the same bytes as `qemu-img convert`, and the writer's files pass
+//! `qemu-img check`. Not supported: backing files, encryption, external data files, subclusters,
+//! zstd (each has its own error), and changing an existing image.
 
 mod error;
 mod header;
@@ -21,8 +21,7 @@ pub use header::{Header, MAGIC};
 pub use reader::Reader;
 pub use writer::Writer;
 
-/// Bytes of the largest L1 table that is read: 32 MiB, the limit of QEMU itself
-/// (`QCOW_MAX_L1_SIZE`).
+/// Maximum size of an L1 table: 32 MiB, as in QEMU (`QCOW_MAX_L1_SIZE`).
 const L1_BYTES_MAX: u64 = 32 << 20;
 /// `log2` of the smallest cluster, 512 B.
 const CLUSTER_BITS_MIN: u32 = 9;

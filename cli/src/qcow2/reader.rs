@@ -11,12 +11,11 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Bytes of the file that the header may need: the fixed fields and a backing file's name in the
-/// usual place.
+/// Enough for the fixed header fields and a backing file name at its usual offset.
 const HEADER_READ_BYTES: u64 = 4096;
 /// Bits 1 to 8 of a standard L2 entry: reserved.
 const RESERVED_L2: u64 = 0x1fe;
-/// Internal snapshots that are named; an image with more gets no better warning.
+/// Maximum number of internal snapshots that a warning lists.
 const SNAPSHOTS_NAMED_MAX: u32 = 16;
 /// Bytes of a snapshot's entry without its extra data and names.
 const SNAPSHOT_BYTES: u64 = 40;
@@ -36,17 +35,14 @@ pub struct Reader {
 enum Mapping {
     /// Reads as zeros.
     Zeros,
-    /// Plain, at this byte of the file.
+    /// Uncompressed, at this file offset.
     Plain(u64),
-    /// Compressed, at this byte of the file, at most so many bytes.
+    /// Compressed: the file offset and the maximum length.
     Compressed(u64, u64),
 }
 
 impl Reader {
     /// Reads the header and the L1 table.
-    ///
-    /// # Errors
-    /// [`Qcow2Error`] when the image is damaged, unsupported or unreadable.
     pub fn open(file: File) -> Result<Self, Qcow2Error> {
         let io =
             |source| Qcow2Error::Io { verb: "read", what: "the file's length", offset: 0, source };
@@ -54,8 +50,7 @@ impl Reader {
         let head =
             read_exact(&file, file_bytes, "the header", 0, HEADER_READ_BYTES.min(file_bytes))?;
         let header = Header::parse(&head)?;
-        // l1_entries is at most 4 Mi, and the bytes must be in the file before room is made for
-        // them.
+        // l1_entries is at most 4 Mi, and read_exact checks the file's length before it allocates.
         let bytes =
             read_exact(&file, file_bytes, "the L1 table", header.l1_offset, header.l1_entries * 8)?;
         let l1 = entries(&bytes).collect();
@@ -68,24 +63,20 @@ impl Reader {
         &self.header
     }
 
-    /// Bytes of the disk.
+    /// Virtual disk size.
     #[must_use]
     pub fn virtual_bytes(&self) -> u64 {
         self.header.virtual_bytes
     }
 
-    /// The names of the image's internal snapshots, at most 16. They are other states of the disk,
-    /// and not read here.
-    ///
-    /// # Errors
-    /// [`Qcow2Error`] when their table is damaged or unreadable.
+    /// The names of up to 16 internal snapshots. The reader ignores their contents.
     pub fn snapshot_names(&self) -> Result<Vec<String>, Qcow2Error> {
         let read = |at, len| read_exact(&self.file, self.file_bytes, "the snapshot table", at, len);
         let mut at = self.header.snapshots_offset;
         let mut names = vec![];
         for _ in 0..self.header.snapshots.min(SNAPSHOTS_NAMED_MAX) {
-            // Bytes 12 and 14: lengths of the id and of the name; byte 36: of the extra data before
-            // them.
+            // The lengths of the id and the name are at bytes 12 and 14. The length of the extra
+            // data that precedes them is at byte 36.
             let entry = read(at, SNAPSHOT_BYTES)?;
             let lengths = u64::from(be32(&entry, 12).unwrap_or(0));
             let (id_len, name_len) = (lengths >> 16, lengths & 0xffff);
@@ -98,10 +89,7 @@ impl Reader {
     }
 
     /// The first range at or after byte `from` of the disk that may hold data, at most `max_bytes`
-    /// long; `None` when only zeros follow.
-    ///
-    /// # Errors
-    /// [`Qcow2Error`] when a table is damaged or unreadable.
+    /// long. Returns `None` if only zeros follow.
     pub fn next_data(&self, from: u64, max_bytes: u64) -> Result<Option<Range<u64>>, Qcow2Error> {
         let (cluster_bytes, size) = (self.header.cluster_bytes(), self.virtual_bytes());
         let mut at = from;
@@ -125,10 +113,7 @@ impl Reader {
         Ok(Some(at..end.min(limit)))
     }
 
-    /// Reads `buffer.len()` bytes of the disk at `offset`.
-    ///
-    /// # Errors
-    /// [`Qcow2Error`]: also when the range is not within the disk.
+    /// Reads `buffer.len()` bytes of the disk at `offset`. Fails if the range exceeds the disk.
     pub fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Qcow2Error> {
         let end = offset.checked_add(buffer.len() as u64);
         if end.is_none_or(|end| end > self.virtual_bytes()) {
@@ -164,7 +149,7 @@ impl Reader {
         self.aligned("an L1 entry", entry & !FLAG_COPIED)
     }
 
-    /// A host offset without flags, or an error when it has other bits than an offset may have.
+    /// Checks that a host offset is cluster-aligned and has no reserved bits set.
     fn aligned(&self, field: &'static str, offset: u64) -> Result<u64, Qcow2Error> {
         if offset & !OFFSET_MASK != 0 || !offset.is_multiple_of(self.header.cluster_bytes()) {
             return Err(Qcow2Error::OutOfRange { field, value: offset });
@@ -241,7 +226,7 @@ impl Reader {
     }
 }
 
-/// Reads `len` bytes at `offset`; makes room for them only when the file has them.
+/// Reads `len` bytes at `offset`. Checks the range against the file's length before it allocates.
 fn read_exact(
     file: &File,
     file_bytes: u64,

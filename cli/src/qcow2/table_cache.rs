@@ -1,20 +1,19 @@
-//! A few L2 tables in memory, the least recently used one dropped first. Import reads an image
-//! front to back, so a table is used many times in a row and then never again.
+//! A small LRU cache of L2 tables. Import reads an image front to back, so it uses a table many
+//! times in a row and then never again.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Tables held: 16 tables of at most 2 MiB are at most 32 MiB.
+/// With tables of up to 2 MiB, the cache uses at most 32 MiB.
 const TABLES_MAX: usize = 16;
 
-/// L2 tables by their place in the file.
+/// L2 tables by file offset.
 #[derive(Debug, Default)]
 pub(super) struct TableCache {
     tables: VecDeque<(u64, Arc<[u64]>)>,
 }
 
 impl TableCache {
-    /// The table at byte `offset` of the file, if it is held.
     pub(super) fn get(&mut self, offset: u64) -> Option<Arc<[u64]>> {
         let at = self.tables.iter().position(|(o, _)| *o == offset)?;
         let entry = self.tables.remove(at)?;
@@ -23,7 +22,6 @@ impl TableCache {
         Some(table)
     }
 
-    /// Holds a table.
     pub(super) fn put(&mut self, offset: u64, table: Arc<[u64]>) {
         self.tables.truncate(TABLES_MAX - 1);
         self.tables.push_front((offset, table));

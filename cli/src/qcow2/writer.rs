@@ -1,9 +1,9 @@
 //! Writes a qcow2 image (version 3, 64 KiB clusters, 16-bit refcounts) in one pass, front to back.
 //!
-//! Data clusters and L2 tables are appended in the order in which the data comes; the L1 table, the
-//! refcounts and at last the header follow in [`Writer::finish`], so an image that was not finished
-//! has no magic and is never taken for a good one. Memory: one L2 table and the L1 table (1 MiB for
-//! the largest volume). Clusters of zeros are left out.
+//! Data clusters and L2 tables are appended as the data arrives; all-zero clusters are skipped.
+//! [`Writer::finish`] adds the L1 table, the refcounts and finally the header, so an unfinished
+//! image has no magic and cannot pass as valid. The writer keeps one L2 table and the L1 table (1
+//! MiB for the largest volume) in memory.
 
 use super::FLAG_COPIED;
 use super::error::Qcow2Error;
@@ -14,14 +14,14 @@ use std::os::unix::fs::FileExt;
 
 const CLUSTER_BITS: u32 = 16;
 const CLUSTER: u64 = 1 << CLUSTER_BITS;
-/// The cluster as a length in memory.
+/// The cluster size as `usize`.
 const CLUSTER_LEN: usize = 1 << CLUSTER_BITS;
 /// Entries of an L2 table, and of a cluster of the refcount table.
 const ENTRIES: u64 = CLUSTER / 8;
 /// Refcounts in one refcount block (16 bits each).
 const REFCOUNTS_PER_BLOCK: u64 = CLUSTER / 2;
 
-/// An image in the making.
+/// An image being written.
 #[derive(Debug)]
 pub struct Writer {
     file: File,
@@ -32,7 +32,7 @@ pub struct Writer {
     l2_index: u64,
     /// The next free cluster of the file; 0 is the header's.
     next_cluster: u64,
-    /// Where the next data may start, bytes of the disk.
+    /// The lowest disk offset at which the next data may start.
     position: u64,
 }
 
@@ -53,11 +53,11 @@ impl Writer {
         }
     }
 
-    /// Adds data at byte `offset` of the disk. Data comes in ascending order, starts at a multiple
-    /// of 64 KiB and ends at one or at the end of the disk.
+    /// Adds data at byte `offset` of the disk.
     ///
     /// # Errors
-    /// [`Qcow2Error::OutOfRange`] when the order or the bounds are not kept, [`Qcow2Error::Io`].
+    /// [`Qcow2Error::OutOfRange`] unless the data comes in ascending order, starts at a multiple of
+    /// 64 KiB, and ends at one or at the end of the disk.
     pub fn put(&mut self, offset: u64, data: &[u8]) -> Result<(), Qcow2Error> {
         let end = offset.saturating_add(data.len() as u64);
         let bounded =
@@ -77,10 +77,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the tables and the header and hands the file back. Nothing is synced.
-    ///
-    /// # Errors
-    /// [`Qcow2Error::Io`].
+    /// Writes the tables and the header, and returns the file. Does not sync it.
     pub fn finish(mut self) -> Result<File, Qcow2Error> {
         self.flush_l2()?;
         let l1_bytes: Vec<u8> = self.l1.iter().flat_map(|e| e.to_be_bytes()).collect();
@@ -175,8 +172,8 @@ const fn until_next_l2(offset: u64) -> u64 {
     CLUSTER * ENTRIES - offset % (CLUSTER * ENTRIES)
 }
 
-/// Refcount blocks and clusters of the refcount table for a file of `clusters` clusters and these
-/// themselves.
+/// Returns the number of refcount blocks and refcount table clusters needed to cover `clusters`
+/// clusters plus themselves.
 fn refcount_sizes(clusters: u64) -> (u64, u64) {
     let (mut blocks, mut table) = (0, 0);
     loop {

@@ -1,14 +1,13 @@
-//! `ogee setup`: the configuration of a host of a cluster, in `/etc/ogee`.
+//! `ogee setup`: writes a cluster host's configuration to `/etc/ogee`.
 //!
-//! [`plan`] decides what the files say; this file looks at the host, writes, and starts the units.
-//! Invariants: everything is checked before anything is written; what a person wrote is never
-//! replaced, only the lists of MDS nodes grow; a second run changes nothing; a chunkserver's data
-//! are in a folder below the mount point of its disk, which only this command makes, so a daemon
-//! that is started without its disk finds no folder and cannot make one.
+//! [`plan`] computes the files; this module inspects the host, writes them and starts the units.
+//! Invariants: all checks precede the first write; user edits are preserved, and only the lists of
+//! MDS nodes grow; the command is idempotent. A chunkserver's data folder is below its disk's mount
+//! point and only this command creates it, so the daemon cannot start without its disk.
 
 mod plan;
 
-use self::plan::{Disk, HostFiles, Plan, Request};
+use self::plan::{Disk, HostFiles, SetupPlan, SetupRequest};
 use crate::connect::{Context, host_name};
 use crate::error::{CliError, ErrorKind};
 use clap::Args;
@@ -20,7 +19,6 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Examples of the help.
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   ogee setup 10.0.0.1 --one-host --start             # a cluster on one host, in three folders
@@ -32,7 +30,6 @@ It writes mds.toml, client.conf and a file for each disk in /etc/ogee. They are 
 second run keeps them.
 Then make the pool, once: ogee pool create default";
 
-/// The configuration's folder.
 const CONFIG_DIR: &str = "etc/ogee";
 /// The user that the units run as.
 const USER: &str = "ogee";
@@ -40,31 +37,30 @@ const USER: &str = "ogee";
 /// Arguments of `setup`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SetupArgs {
-    /// The address of this host by which other hosts reach it
+    /// The address at which other hosts reach this one
     #[arg(value_name = "ADDRESS")]
     address: IpAddr,
-    /// Where a disk is mounted that Ogee gets, with a chunkserver of its own; may be repeated. If
-    /// no disk is ever named, data go into folders of /var/lib/ogee
+    /// Mount point of a disk for Ogee, which gets its own chunkserver; may be repeated. If no disk
+    /// is ever given, data is stored in folders under /var/lib/ogee
     #[arg(long = "disk", value_name = "DIR")]
     disks: Vec<PathBuf>,
-    /// Join the cluster of these hosts; without it, a new cluster begins here
+    /// Join the cluster of these hosts; by default a new cluster is created
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
     join: Vec<IpAddr>,
-    /// Keep all three replicas on this host: each disk is a zone of its own
+    /// Keep all three replicas on this host: each disk is a separate zone
     #[arg(long, conflicts_with_all = ["join", "zone"])]
     one_host: bool,
-    /// What fails together with this host, for example its rack; by default the host's name
+    /// This host's fault domain, for example its rack; by default the host name
     #[arg(long, value_name = "NAME", value_parser = crate::names::plain)]
     zone: Option<String>,
     /// Start the daemons now and at each boot
     #[arg(long)]
     start: bool,
-    /// Set up the system in this folder
+    /// Use this folder as the system root
     #[arg(long, value_name = "DIR", default_value = "/", hide = true, conflicts_with = "start")]
     root: PathBuf,
 }
 
-/// What was done.
 #[derive(Debug, Serialize)]
 struct SetupView {
     /// Files that were written or changed.
@@ -98,10 +94,6 @@ fn start_command(units: &str) -> String {
     format!("systemctl enable --now {units}")
 }
 
-/// Carries out the command.
-///
-/// # Errors
-/// A disk is not mounted, a file says something else, or something cannot be written or started.
 pub(crate) fn run(context: &Context, args: &SetupArgs) -> Result<(), CliError> {
     let config_dir = args.root.join(CONFIG_DIR);
     if args.root == Path::new("/") {
@@ -110,7 +102,7 @@ pub(crate) fn run(context: &Context, args: &SetupArgs) -> Result<(), CliError> {
     let disks =
         args.disks.iter().map(|dir| disk(&args.root, dir)).collect::<Result<Vec<_>, _>>()?;
     let files = HostFiles::read(&config_dir)?;
-    let request = Request {
+    let request = SetupRequest {
         address: args.address,
         host: host_name(),
         zone: args.zone.clone(),
@@ -118,7 +110,7 @@ pub(crate) fn run(context: &Context, args: &SetupArgs) -> Result<(), CliError> {
         join: args.join.clone(),
         disks,
     };
-    let Plan { write, folders, units, new_units } = plan::plan(&request, &files)
+    let SetupPlan { write, folders, units, new_units } = plan::plan(&request, &files)
         .map_err(|e| e.within(format!("set up {}", config_dir.display())))?;
     let owner = owner(&args.root)?;
     for folder in folders {
@@ -131,7 +123,7 @@ pub(crate) fn run(context: &Context, args: &SetupArgs) -> Result<(), CliError> {
         written.push(path.display().to_string());
     }
     if args.start {
-        // One after the other: so the cluster numbers the chunkservers in the order of their disks.
+        // Start sequentially, so that chunkserver ids follow the order of the disks.
         units.iter().try_for_each(|unit| start(unit))?;
     }
     context
@@ -139,7 +131,7 @@ pub(crate) fn run(context: &Context, args: &SetupArgs) -> Result<(), CliError> {
         .result(&SetupView { written, units, new_units, started: args.start }, SetupView::text)
 }
 
-/// Daemons could not listen on an address that this host does not have.
+/// Checks that the address is local, so that the daemons can listen on it.
 fn check_address(address: IpAddr) -> Result<(), CliError> {
     let text = format!("{address} is no address of this host; see: ip address");
     let refused = || CliError::new(ErrorKind::Usage, text.clone());
@@ -149,7 +141,7 @@ fn check_address(address: IpAddr) -> Result<(), CliError> {
     TcpListener::bind((address, 0)).map(|_| ()).map_err(|_| refused())
 }
 
-/// A disk that was named, if it is mounted.
+/// Validates a `--disk` argument, which must be a mount point.
 fn disk(root: &Path, dir: &Path) -> Result<Disk, CliError> {
     let refused =
         |why: &str| CliError::new(ErrorKind::Usage, format!("--disk {}: {why}", dir.display()));
@@ -173,7 +165,7 @@ fn is_mount_point(dir: &Path) -> io::Result<bool> {
     Ok(found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
-/// An absolute path of the system in `root`.
+/// Resolves an absolute path under `root`.
 fn within(root: &Path, path: &Path) -> PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
 }
@@ -188,7 +180,7 @@ fn owner(root: &Path) -> Result<(u32, u32), CliError> {
     })
 }
 
-/// Makes a folder of a daemon, and those above it that are missing. One that is there stays.
+/// Creates a daemon's folder and any missing parents. Leaves existing folders unchanged.
 fn make_folder(
     root: &Path,
     folder: &Path,
@@ -207,7 +199,7 @@ fn make_folder(
         .map_err(|e| CliError::file("create", &path, e))
 }
 
-/// Writes a file whole or not at all. The daemons' user can read it, whatever the umask is.
+/// Replaces a file atomically. The daemons' user can read it regardless of the umask.
 fn replace(path: &Path, text: &str) -> Result<(), CliError> {
     if let Some(dir) = path.parent() {
         std::fs::create_dir_all(dir).map_err(|e| CliError::file("create", dir, e))?;
@@ -229,7 +221,7 @@ fn replace(path: &Path, text: &str) -> Result<(), CliError> {
         .map_err(|e| CliError::file("write", path, e))
 }
 
-/// Has systemd start a unit, now and at each boot. It returns when the daemon serves.
+/// Enables and starts a systemd unit. Returns once the daemon is ready.
 fn start(unit: &str) -> Result<(), CliError> {
     let done = Command::new("systemctl").args(["enable", "--now", unit]).output();
     let done = done.map_err(|e| CliError::caused(ErrorKind::Failure, start_command(unit), e))?;

@@ -1,7 +1,7 @@
-//! What the configuration files of a host say after `ogee setup`. Pure: files come and go as texts.
+//! Computes a host's configuration files for `ogee setup`. Planning is pure: text in, text out.
 //!
-//! Of a file that is there, only the list of MDS nodes changes, and only by growing. Each new text
-//! is read back by the daemon's own parser before anything is written.
+//! In an existing file only the list of MDS nodes changes, and it only grows. The daemon's own
+//! parser validates each new text before anything is written.
 
 use crate::error::{CliError, ErrorKind};
 use ogee_chunkserver::ChunkserverConfig;
@@ -11,15 +11,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-/// Where an MDS node listens.
 const MDS_PORT: u16 = 7000;
-/// Where the first chunkserver of a host listens; the others follow.
+/// Port of a host's first chunkserver; the others count up from it.
 const CHUNKSERVER_PORT: u16 = 7100;
-/// Replicas of a pool, unless it is made otherwise.
+/// Default replica count of a pool.
 const REPLICAS: usize = 3;
-/// The MDS's file.
 const MDS_FILE: &str = "mds.toml";
-/// The file of clients: see [`crate::host_conf`].
+/// The client configuration: see [`crate::host_conf`].
 const CLIENT_FILE: &str = "client.conf";
 /// The folder of the chunkservers' files.
 const CHUNKSERVER_DIR: &str = "chunkserver";
@@ -27,18 +25,17 @@ const CHUNKSERVER_DIR: &str = "chunkserver";
 /// A chunkserver to be set up.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Disk {
-    /// The instance of its unit, and the name of its file.
+    /// Name of the systemd unit instance and of the configuration file.
     name: String,
-    /// Where its data are.
     data_dir: PathBuf,
 }
 
 impl Disk {
-    /// A disk that is mounted at `dir`; `None` if the folder's name cannot be that of an instance.
+    /// A disk mounted at `dir`; `None` if the folder's name is not a valid instance name.
     pub(super) fn mounted(dir: &Path) -> Option<Self> {
         let name = dir.to_str().and(dir.file_name())?.to_str()?;
         check_name(name).ok()?;
-        // Below the mount point, because without the disk this folder is missing.
+        // Use a subfolder, so that it is missing when the disk is not mounted.
         Some(Self { name: name.to_owned(), data_dir: dir.join("ogee") })
     }
 
@@ -49,16 +46,15 @@ impl Disk {
     }
 }
 
-/// What was asked for.
 #[derive(Debug, Clone)]
-pub(super) struct Request {
+pub(super) struct SetupRequest {
     /// The address of this host.
     pub(super) address: IpAddr,
-    /// Its name.
+    /// The host name.
     pub(super) host: String,
     /// The zone of new chunkservers, if it was named.
     pub(super) zone: Option<String>,
-    /// Each new chunkserver is a zone of its own.
+    /// Give each new chunkserver its own zone.
     pub(super) one_host: bool,
     /// Other hosts that run an MDS node.
     pub(super) join: Vec<IpAddr>,
@@ -66,18 +62,17 @@ pub(super) struct Request {
     pub(super) disks: Vec<Disk>,
 }
 
-/// The files that are there.
+/// The existing configuration files.
 #[derive(Debug, Clone, Default)]
 pub(super) struct HostFiles {
     mds: Option<String>,
     client: Option<String>,
-    /// By the name of the instance.
+    /// Keyed by instance name.
     chunkservers: BTreeMap<String, String>,
 }
 
-/// What to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Plan {
+pub(super) struct SetupPlan {
     /// Files that are new or change, relative to the configuration's folder.
     pub(super) write: Vec<(String, String)>,
     /// Folders that the daemons need.
@@ -89,10 +84,7 @@ pub(super) struct Plan {
 }
 
 impl HostFiles {
-    /// Reads the files in `dir`.
-    ///
-    /// # Errors
-    /// One that is there cannot be read.
+    /// Reads the files in `dir`, skipping missing ones.
     pub(super) fn read(dir: &Path) -> Result<Self, CliError> {
         let mut chunkservers = BTreeMap::new();
         if let Ok(entries) = std::fs::read_dir(dir.join(CHUNKSERVER_DIR)) {
@@ -119,11 +111,8 @@ fn read_if_there(path: &Path) -> Result<Option<String>, CliError> {
     }
 }
 
-/// Decides what to write.
-///
-/// # Errors
-/// A file says something that does not fit what was asked for, or is wrong.
-pub(super) fn plan(request: &Request, files: &HostFiles) -> Result<Plan, CliError> {
+/// Decides what to write. Fails if an existing file is invalid or conflicts with the request.
+pub(super) fn plan(request: &SetupRequest, files: &HostFiles) -> Result<SetupPlan, CliError> {
     let mut write = vec![];
     let (mds, nodes) = mds_file(request, files.mds.as_deref())?;
     write.extend(mds.map(|text| (MDS_FILE.to_owned(), text)));
@@ -158,7 +147,7 @@ pub(super) fn plan(request: &Request, files: &HostFiles) -> Result<Plan, CliErro
     let chunkservers = known.keys().map(|name| format!("ogee-chunkserver@{name}"));
     let units = std::iter::once("ogee-mds".to_owned()).chain(chunkservers).collect();
     let new_units = files.mds.is_none() || known.len() > files.chunkservers.len();
-    Ok(Plan { write, folders, units, new_units })
+    Ok(SetupPlan { write, folders, units, new_units })
 }
 
 fn chunkserver_path(name: &str) -> String {
@@ -167,7 +156,7 @@ fn chunkserver_path(name: &str) -> String {
 
 /// The MDS's file if it is new or changes, and the addresses of all MDS nodes, this host's first.
 fn mds_file(
-    request: &Request,
+    request: &SetupRequest,
     present: Option<&str>,
 ) -> Result<(Option<String>, Vec<SocketAddr>), CliError> {
     let own = SocketAddr::new(request.address, MDS_PORT);
@@ -240,7 +229,7 @@ fn mds_text(nodes: &[SocketAddr]) -> String {
     format!("[{}]", nodes.join(", "))
 }
 
-/// `list` and those of `more` that it lacks.
+/// Appends `more` to `list`, skipping duplicates.
 fn adding(list: &[SocketAddr], more: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
     let mut all = list.to_vec();
     for addr in more {
@@ -251,7 +240,7 @@ fn adding(list: &[SocketAddr], more: impl Iterator<Item = SocketAddr>) -> Vec<So
     all
 }
 
-/// The text with another value in the line that sets `key`; `None` if there is no such line.
+/// Replaces the value in the line that sets `key`; `None` if there is no such line.
 fn with_line(text: &str, key: &str, value: &str) -> Option<String> {
     let changed = |line: &str| {
         let (name, old) = line.split_once('=').filter(|(name, _)| name.trim() == key)?;
@@ -291,7 +280,7 @@ fn client_file(nodes: &[SocketAddr], present: Option<&str>) -> Result<Option<Str
     let Some(set) = set else {
         return Ok(Some(format!("{}\n{KEY}={}\n", present.trim_end(), list(nodes))));
     };
-    // Host names are a person's choice: left alone.
+    // If the user wrote host names, leave the line alone.
     let named = set.trim().trim_matches('"').split(',').map(|addr| addr.trim().parse());
     let Ok(named) = named.collect::<Result<Vec<SocketAddr>, _>>() else { return Ok(None) };
     if !named.iter().any(|addr| nodes.contains(addr)) {
@@ -305,7 +294,7 @@ fn client_file(nodes: &[SocketAddr], present: Option<&str>) -> Result<Option<Str
     Ok((all != named).then(|| with_line(present, KEY, &list(&all))).flatten())
 }
 
-/// The file of a chunkserver that is there, if its list of MDS nodes grows.
+/// The new text of an existing chunkserver file, if its list of MDS nodes grows.
 fn with_mds(
     file: &str,
     present: &str,
@@ -324,7 +313,7 @@ fn with_mds(
 
 /// The disks that have no file yet.
 fn new_disks(
-    request: &Request,
+    request: &SetupRequest,
     known: &BTreeMap<String, ChunkserverConfig>,
 ) -> Result<Vec<Disk>, CliError> {
     if request.disks.is_empty() {
@@ -352,7 +341,7 @@ fn new_disks(
 }
 
 fn chunkserver_file(
-    request: &Request,
+    request: &SetupRequest,
     disk: &Disk,
     known: &BTreeMap<String, ChunkserverConfig>,
     nodes: &[SocketAddr],
@@ -371,9 +360,9 @@ fn chunkserver_file(
     ))
 }
 
-/// All disks of a host fail together, unless the host is the whole cluster.
+/// All disks of a host share a zone, unless the host is the whole cluster.
 fn zone(
-    request: &Request,
+    request: &SetupRequest,
     disk: &Disk,
     known: &BTreeMap<String, ChunkserverConfig>,
 ) -> Result<String, CliError> {
@@ -395,7 +384,7 @@ fn zone(
     }
 }
 
-/// User and group of a user, out of the lines of passwd(5).
+/// Looks up a user's uid and gid in passwd(5) text.
 pub(super) fn ids_of(users: &str, name: &str) -> Option<(u32, u32)> {
     users.lines().find_map(|line| {
         let fields: Vec<&str> = line.split(':').collect();

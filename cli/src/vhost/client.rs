@@ -1,9 +1,8 @@
-//! `ogee vhost-blk attach`, `detach`, `ls`, `stats`: one request to a daemon's control socket each.
+//! `ogee vhost-blk attach`, `detach`, `ls`, `stats`: each sends one request to the control socket.
 //!
-//! Invariants: paths go to the daemon absolute, because it has a working directory of its own; an
-//! answer takes at most [`VHOST_CONTROL_REPLY_BYTES_MAX`] bytes and [`VHOST_CONTROL_REPLY_LIMIT`]
-//! of time. A command that gives up has not undone anything: the daemon goes on with what it was
-//! asked.
+//! Invariants: paths are sent as absolute paths, because the daemon has its own working directory;
+//! a reply is limited to [`VHOST_CONTROL_REPLY_BYTES_MAX`] bytes and must arrive within
+//! [`VHOST_CONTROL_REPLY_LIMIT`]. A timeout does not cancel the request in the daemon.
 
 use super::{AttachArgs, ControlArgs, DetachArgs};
 use crate::connect::Context;
@@ -23,7 +22,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 
 #[derive(Debug, Serialize)]
-struct Attached<'a> {
+struct AttachView<'a> {
     attached: bool,
     volume: &'a str,
     socket: &'a Path,
@@ -32,7 +31,7 @@ struct Attached<'a> {
 }
 
 #[derive(Debug, Serialize)]
-struct Detached<'a> {
+struct DetachView<'a> {
     detached: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     volume: Option<String>,
@@ -40,10 +39,6 @@ struct Detached<'a> {
     socket: Option<&'a Path>,
 }
 
-/// Carries out `ogee vhost-blk attach`.
-///
-/// # Errors
-/// No daemon answers, or what it refused.
 pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<(), CliError> {
     let socket = match &args.socket {
         Some(path) => absolute(path)?,
@@ -59,7 +54,7 @@ pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<(), Cl
         socket_mode: args.socket_mode,
         socket_group: args.socket_group,
     };
-    let attached = Attached {
+    let attached = AttachView {
         attached: true,
         volume: &spec.volume,
         socket: &spec.socket,
@@ -75,10 +70,6 @@ pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<(), Cl
         .result(&attached, |it| format!("attached: {} on {}", it.volume, it.socket.display()))
 }
 
-/// Carries out `ogee vhost-blk detach`.
-///
-/// # Errors
-/// No daemon answers, or what it refused.
 pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<(), CliError> {
     let (what, of) = match (&args.volume, &args.socket) {
         (Some(volume), _) => (volume.to_string(), Which::Volume(volume.to_string())),
@@ -91,14 +82,10 @@ pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<(), Cl
     let doing = format!("detach {what}");
     expect_done(ask(&args.control.control, request).await).map_err(|e| e.within(doing))?;
     let volume = args.volume.as_ref().map(ToString::to_string);
-    let detached = Detached { detached: true, volume, socket: args.socket.as_deref() };
+    let detached = DetachView { detached: true, volume, socket: args.socket.as_deref() };
     context.out.result(&detached, |_| format!("detached: {what}"))
 }
 
-/// Carries out `ogee vhost-blk ls`.
-///
-/// # Errors
-/// No daemon answers.
 pub(super) async fn list(context: &Context, args: &ControlArgs) -> Result<(), CliError> {
     match ask(&args.control, Request::List).await.map_err(|e| e.within("list volumes"))? {
         Reply::List(volumes) => context.out.result(&volumes, |volumes| list_table(volumes)),
@@ -106,10 +93,6 @@ pub(super) async fn list(context: &Context, args: &ControlArgs) -> Result<(), Cl
     }
 }
 
-/// Carries out `ogee vhost-blk stats`.
-///
-/// # Errors
-/// No daemon answers.
 pub(super) async fn stats(context: &Context, args: &ControlArgs) -> Result<(), CliError> {
     match ask(&args.control, Request::Stats).await.map_err(|e| e.within("ask for figures"))? {
         Reply::Stats(volumes) => context.out.result(&volumes, |volumes| stats_table(volumes)),
@@ -117,7 +100,7 @@ pub(super) async fn stats(context: &Context, args: &ControlArgs) -> Result<(), C
     }
 }
 
-/// Beside the control socket, under the volume's name, in folders as that has them.
+/// `VOLUME.sock` next to the control socket, including the volume's folders.
 pub(super) fn default_socket(control: &Path, volume: &VolumeRef) -> Result<PathBuf, CliError> {
     Ok(absolute(control)?.with_file_name(format!("{volume}.sock")))
 }
@@ -137,7 +120,7 @@ fn not_asked_for() -> CliError {
     CliError::new(ErrorKind::Failure, "the daemon answered something else than it was asked")
 }
 
-/// Asks the daemon one thing.
+/// Sends one request to the daemon and returns its reply.
 pub(super) async fn ask(control: &Path, request: Request) -> Result<Reply, CliError> {
     let line = request_line(request)?;
     let failed = |e: io::Error| {
@@ -154,7 +137,7 @@ pub(super) async fn ask(control: &Path, request: Request) -> Result<Reply, CliEr
     };
     let answer = async {
         let mut stream = UnixStream::connect(control).await?;
-        // A daemon that turns us away may have closed already; what it said is there to be read.
+        // Read even if the write fails: a daemon that rejects us may reply and close early.
         let sent = stream.write_all(line.as_bytes()).await;
         let mut answer = vec![];
         let limit = u64::try_from(VHOST_CONTROL_REPLY_BYTES_MAX).unwrap_or(u64::MAX);
@@ -233,7 +216,7 @@ fn stats_table(volumes: &[Figures]) -> String {
     table.to_string()
 }
 
-/// So many of a hundred IOs took less than this, as far as the buckets tell.
+/// Estimates a latency percentile from the histogram buckets.
 fn percentile(of: &KindFigures, percent: u64) -> String {
     let total: u64 = of.latency_us_log2.iter().sum();
     let wanted = u128::from(total) * u128::from(percent);
@@ -242,7 +225,7 @@ fn percentile(of: &KindFigures, percent: u64) -> String {
         below += u128::from(*count);
         let is_last = bucket + 1 == of.latency_us_log2.len();
         if total > 0 && below * 100 >= wanted {
-            // A daemon of another build may have more buckets than a number has bits.
+            // A daemon of another version may send more than 64 buckets.
             let end = u32::try_from(bucket + 1)
                 .ok()
                 .and_then(|bits| 1_u64.checked_shl(bits))

@@ -1,11 +1,9 @@
-//! `ogee vhost-blk libvirt-hook`: libvirt tells that a virtual machine starts or is gone, and its
-//! volumes come and go with it.
+//! `ogee vhost-blk libvirt-hook`: attaches a VM's volumes at start and detaches them at stop.
 //!
-//! libvirt runs the hook with the machine's name, what happens, and its XML on standard input, and
-//! waits for it; what the hook prints would be taken for other XML. Invariants: a machine without
-//! volumes of ours is never held up, also when the daemon is down; one whose disk cannot be served
-//! does not start, and the reason is in libvirt's message; nothing that a running machine has is
-//! touched.
+//! libvirt runs the hook synchronously with the VM's name and the event, and passes the XML on
+//! standard input. It would treat any standard output as replacement XML. Invariants: a VM without
+//! Ogee volumes is never blocked, even if the daemon is down; a VM whose disk cannot be served does
+//! not start, and libvirt shows the reason; the disks of running VMs are never touched.
 
 use super::client::ask;
 use super::{HookArgs, client};
@@ -17,16 +15,13 @@ use std::io::Read as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
-/// The XML of a machine has a few KiB.
+/// A VM's XML is normally a few KiB.
 const XML_BYTES_MAX: u64 = 16 << 20;
 
-/// Carries out the hook.
-///
-/// # Errors
-/// A volume cannot be attached: the machine must not start.
+/// Fails if a volume cannot be attached, which keeps the VM from starting.
 pub(super) async fn run(args: &HookArgs) -> Result<(), CliError> {
     let (starts, incoming) = match (args.operation.as_str(), args.phase.as_str()) {
-        // At the destination, before it is prepared there.
+        // Runs on the migration destination, before `prepare`.
         ("migrate", "begin") => (true, true),
         ("prepare", "begin") => (true, false),
         ("release", "end") => (false, false),
@@ -44,8 +39,7 @@ pub(super) async fn run(args: &HookArgs) -> Result<(), CliError> {
         if starts {
             attach(&control, disk, &args.guest).await.map_err(|e| e.within(doing))?;
         } else if let Err(error) = detach(&control, disk.socket, &args.guest).await {
-            // The machine is gone whatever we say. The daemon notices by itself what it was not
-            // told.
+            // Only log: the VM is gone anyway, and the daemon detects that by itself.
             eprintln!("ogee: {doing}: {}", error.chain());
         }
     }
@@ -57,13 +51,13 @@ async fn attach(control: &Path, spec: Spec, domain: &str) -> Result<(), CliError
     let request = Request::Attach(Attach { spec, steal: false, guest: Some(domain.to_owned()) });
     match ask(control, request).await {
         Ok(_) => Ok(()),
-        // A daemon of its own serves it: ogee-vhost-blk@.service.
+        // A dedicated daemon (ogee-vhost-blk@.service) serves this socket.
         Err(_) if !serves(control, &socket).await && UnixStream::connect(&socket).is_ok() => Ok(()),
         Err(error) => Err(error),
     }
 }
 
-/// Whether the daemon has something on this socket.
+/// Whether the daemon has a volume on this socket.
 async fn serves(control: &Path, socket: &Path) -> bool {
     matches!(ask(control, Request::List).await, Ok(Reply::List(all)) if all.iter().any(|listed| listed.socket == socket))
 }
@@ -74,11 +68,11 @@ async fn detach(control: &Path, socket: PathBuf, domain: &str) -> Result<(), Cli
     ask(control, Request::Detach(request)).await.map(drop)
 }
 
-/// The disks of a machine whose sockets lie in `folder`: there a socket has the name of its volume.
+/// The VM's disks whose sockets are in `folder`, where each socket is named after its volume.
 fn disks(xml: &str, folder: &Path) -> Result<Vec<Spec>, CliError> {
     let document = roxmltree::Document::parse(xml)
         .map_err(|e| CliError::caused(ErrorKind::Usage, "the machine's XML", e))?;
-    // QEMU wants a queue for each CPU, unless the disk names a number.
+    // QEMU uses one queue per vCPU unless the disk sets a count.
     let cpus = document.root_element().children().find(|node| node.has_tag_name("vcpu"));
     let cpus = cpus.and_then(|node| node.text()?.trim().parse().ok()).unwrap_or(1);
     let disk = |disk: roxmltree::Node<'_, '_>| {

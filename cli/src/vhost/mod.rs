@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `serve.rs`, `single.rs` | start the daemon with a control socket, or with one volume |
 //! | `client.rs` | `attach`, `detach`, `ls`, `stats` |
-//! | `hook.rs`, `plug.rs` | libvirt: a machine starts or ends; it gets another disk |
+//! | `hook.rs`, `plug.rs` | libvirt: VM start and stop; disk hotplug |
 
 mod client;
 mod hook;
@@ -22,7 +22,6 @@ use single::VhostBlkArgs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// Help of `ogee vhost-blk`.
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   ogee vhost-blk vm1 --socket /run/ogee/vm1.sock --queues 4
@@ -66,7 +65,7 @@ Examples:
 
 When it returns requests in flight were answered, the socket is gone and the volume is given back.";
 
-/// Arguments of `ogee vhost-blk`: one volume, or a command of the daemon with many.
+/// Arguments of `ogee vhost-blk`: one volume, or a command for the multi-volume daemon.
 #[derive(Debug, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -83,27 +82,25 @@ pub(crate) struct VhostArgs {
 /// Many volumes in one daemon.
 #[derive(Debug, Subcommand)]
 enum ManyCommand {
-    /// Serve any number of volumes in one daemon, in the foreground; which ones is said through a
-    /// control socket
+    /// Serve any number of volumes in one foreground daemon, managed through a control socket
     #[command(after_help = SERVE_EXAMPLES)]
     Serve(ServeArgs),
     /// Attach a volume to a running daemon and serve it
     #[command(after_help = ATTACH_EXAMPLES)]
     Attach(AttachArgs),
-    /// Add a volume to a running virtual machine of libvirt
+    /// Add a volume to a running libvirt virtual machine
     #[command(after_help = plug::EXAMPLES)]
     Plug(plug::PlugArgs),
-    /// Stop serving a volume and give it back
+    /// Stop serving a volume and detach it
     #[command(after_help = DETACH_EXAMPLES)]
     Detach(DetachArgs),
-    /// What a daemon has attached
+    /// List a daemon's attached volumes
     #[command(after_help = "Example:\n  ogee vhost-blk ls --json")]
     Ls(ControlArgs),
-    /// What the volumes of a daemon did since they were attached: IOs, errors, bytes, latency
+    /// Show each volume's statistics since it was attached: IOs, errors, bytes, latency
     #[command(after_help = "Example:\n  ogee vhost-blk stats --json")]
     Stats(ControlArgs),
-    /// For libvirt, which runs it when a virtual machine starts or is gone: its volumes are
-    /// attached and given back
+    /// Run by libvirt to attach a virtual machine's volumes at start and detach them at stop
     #[command(after_help = HOOK_HELP)]
     LibvirtHook(HookArgs),
 }
@@ -115,11 +112,11 @@ struct HookArgs {
     control: ControlArgs,
     /// The virtual machine's name
     guest: String,
-    /// What happens to it: prepare, start, stopped, release ...
+    /// The event: prepare, start, stopped, release ...
     operation: String,
     /// begin or end
     phase: String,
-    /// More of it
+    /// Extra argument from libvirt; ignored
     extra: Option<String>,
 }
 
@@ -140,21 +137,19 @@ struct ServeArgs {
     /// Let a group use the control socket too, a local name or a number
     #[arg(long, value_name = "GROUP", value_parser = socket_group)]
     control_group: Option<u32>,
-    /// Keep what is attached in this file, and attach it again at the next start; by default
-    /// nothing is kept
+    /// Record attached volumes in this file and reattach them at the next start; off by default
     #[arg(long, value_name = "FILE")]
     state: Option<PathBuf>,
-    /// Permissions of volumes' sockets that are attached without their own, octal; by default as
-    /// the umask has it
+    /// Default permissions of volume sockets, octal; otherwise set by the umask
     #[arg(long, value_name = "MODE", value_parser = socket_mode)]
     socket_mode: Option<u32>,
-    /// Group of volumes' sockets that are attached without their own: the one that QEMU runs in
+    /// Default group of volume sockets; use the one that QEMU runs in
     #[arg(long, value_name = "GROUP", value_parser = socket_group)]
     socket_group: Option<u32>,
-    /// Fail an IO that takes longer, in seconds; by default guests wait for ever
+    /// Fail an IO after this many seconds; by default guests wait forever
     #[arg(long, value_name = "SECONDS")]
     io_timeout: Option<u64>,
-    /// Answer GET /metrics here, for Prometheus: what each volume did; by default nowhere
+    /// Serve per-volume Prometheus metrics (GET /metrics) on this address; off by default
     #[arg(long, value_name = "ADDR")]
     metrics: Option<SocketAddr>,
 }
@@ -177,24 +172,23 @@ struct AttachArgs {
     /// Group of the socket, a local name or a number; by default the daemon's --socket-group
     #[arg(long, value_name = "GROUP", value_parser = socket_group)]
     socket_group: Option<u32>,
-    /// Queues offered, best as many as the guest has CPUs
+    /// Number of queues offered, ideally one per guest CPU
     #[arg(long, default_value_t = ogee_vhost_blk::NUM_QUEUES_DEFAULT)]
     queues: u16,
-    /// Refuse writes; a volume or a snapshot may be attached so on any number of sockets
+    /// Refuse writes; a volume or snapshot can be attached read-only on any number of sockets
     #[arg(long)]
     read_only: bool,
-    /// What the guest sees as the disk's serial, at most 20 characters; by default ogee and the
-    /// volume's number
+    /// The disk serial shown to the guest, at most 20 characters; by default ogee and the volume id
     #[arg(long, value_name = "TEXT", value_parser = serial)]
     serial: Option<String>,
     /// Take the volume from the client that has it attached
     #[arg(long, conflicts_with = "read_only")]
     steal: bool,
-    /// For the destination of a live migration: attach the volume when the guest goes on here,
-    /// taking it from the source
+    /// For the destination of a live migration: take the volume from the source when the guest
+    /// resumes here
     #[arg(long, conflicts_with_all = ["read_only", "steal"])]
     incoming: bool,
-    /// Give the volume back when this virtual machine of libvirt is gone
+    /// Detach the volume when this libvirt virtual machine stops
     #[arg(long, value_name = "NAME")]
     guest: Option<String>,
 }
@@ -207,18 +201,14 @@ struct DetachArgs {
     volume: Option<VolumeRef>,
     #[command(flatten)]
     control: ControlArgs,
-    /// The one that is served on this socket
+    /// Detach the volume served on this socket
     #[arg(long, value_name = "PATH", conflicts_with = "volume")]
     socket: Option<PathBuf>,
-    /// Also under a virtual machine that is connected: it loses its disk
+    /// Detach even if a virtual machine is connected; it loses its disk
     #[arg(long)]
     force: bool,
 }
 
-/// Carries out `ogee vhost-blk`.
-///
-/// # Errors
-/// Those of the command.
 pub(crate) async fn run(context: &Context, args: VhostArgs) -> Result<(), CliError> {
     match (args.many, args.one) {
         (Some(ManyCommand::Serve(args)), _) => {
@@ -232,7 +222,7 @@ pub(crate) async fn run(context: &Context, args: VhostArgs) -> Result<(), CliErr
         (Some(ManyCommand::Stats(args)), _) => client::stats(context, &args).await,
         (Some(ManyCommand::LibvirtHook(args)), _) => hook::run(&args).await,
         (None, Some(args)) => single::run(context, &args).await,
-        // clap asks for the arguments of one volume first.
+        // Not reached: without a subcommand, clap requires the single-volume arguments.
         (None, None) => Err(CliError::new(
             crate::error::ErrorKind::Usage,
             "name a volume and --socket; see --help",

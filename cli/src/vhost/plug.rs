@@ -1,7 +1,7 @@
-//! `ogee vhost-blk plug`: attaches a volume and has libvirt add it to a running machine.
+//! `ogee vhost-blk plug`: attaches a volume and hotplugs it into a running libvirt VM.
 //!
-//! libvirt runs no hook for a disk that is plugged in, so `virsh attach-device` alone is not
-//! enough. Invariant: if libvirt refuses the disk, the volume is given back.
+//! libvirt runs no hook on hotplug, so `virsh attach-device` alone is not enough. Invariant: if
+//! libvirt rejects the disk, the volume is detached again.
 
 use super::ControlArgs;
 use super::client::{ask, default_socket};
@@ -53,7 +53,7 @@ pub(super) async fn run(context: &Context, args: &PlugArgs) -> Result<(), CliErr
 async fn plug(context: &Context, args: &PlugArgs) -> Result<String, CliError> {
     let control = &args.control.control;
     let socket = default_socket(control, &args.volume)?;
-    let machine = Machine::read(&virsh(&["dumpxml", "--domain", &args.guest], "")?, &socket)?;
+    let machine = DomainInfo::read(&virsh(&["dumpxml", "--domain", &args.guest], "")?, &socket)?;
     let target = args.target.clone().or(machine.free_target);
     let target = target
         .ok_or_else(|| CliError::new(ErrorKind::Usage, "vda to vdz are taken; give --target"))?;
@@ -67,7 +67,7 @@ async fn plug(context: &Context, args: &PlugArgs) -> Result<String, CliError> {
         ask(control, Request::Attach(Attach { spec, steal: false, guest: Some(machine.name) }))
             .await?;
     } else {
-        // A wrong name would keep the machine from starting.
+        // Check that the volume exists: a wrong name would keep the VM from starting.
         close_volume(&open_for_reading(context, &args.volume).await?.1).await?;
     }
     let added = virsh(
@@ -75,7 +75,7 @@ async fn plug(context: &Context, args: &PlugArgs) -> Result<String, CliError> {
         &disk.xml(),
     );
     if added.is_err() && machine.runs {
-        // Not by force: QEMU may have got the disk. What nobody uses is given back later anyway.
+        // Do not force: QEMU may have the disk. The daemon later detaches unused volumes anyway.
         let _ = ask(
             control,
             Request::Detach(Detach { of: Which::Socket(socket), force: false, guest: None }),
@@ -85,17 +85,17 @@ async fn plug(context: &Context, args: &PlugArgs) -> Result<String, CliError> {
     added.map(|_| target)
 }
 
-/// What matters here of a machine's XML.
+/// The relevant parts of a domain's XML.
 #[derive(Debug, PartialEq, Eq)]
-struct Machine {
-    /// As the hook is told it; virsh takes numbers and UUIDs too.
+struct DomainInfo {
+    /// The name that the hook receives; `--guest` may also be an id or a UUID.
     name: String,
     runs: bool,
     free_target: Option<String>,
 }
 
-impl Machine {
-    /// Refuses a machine that has `socket` already: QEMU would wait for ever to connect twice.
+impl DomainInfo {
+    /// Fails if the VM already uses `socket`: QEMU would hang on a second connection.
     fn read(xml: &str, socket: &Path) -> Result<Self, CliError> {
         let document = roxmltree::Document::parse(xml)
             .map_err(|e| CliError::caused(ErrorKind::Failure, "the machine's XML", e))?;
@@ -126,7 +126,7 @@ fn virsh(words: &[&str], input: &str) -> Result<String, CliError> {
     let mut command = Command::new("virsh");
     command.args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(failed)?;
-    // A virsh that does not read has failed, and says why.
+    // Ignore write errors: if virsh does not read, it has failed and reports why.
     drop(child.stdin.take().map(|mut stdin| stdin.write_all(input.as_bytes())));
     let done = child.wait_with_output().map_err(failed)?;
     if !done.status.success() {
@@ -147,9 +147,10 @@ mod tests {
     fn a_disk_gets_the_first_free_name_and_is_never_added_twice() {
         let xml = "<domain id='3'><name>m</name><devices><disk><target dev='vdc'/></disk>
             <disk><source path='/a.sock'/><target dev='vda'/></disk></devices></domain>";
-        let read = |xml: &str, socket| Machine::read(xml, Path::new(socket)).map_err(|e| e.kind());
+        let read =
+            |xml: &str, socket| DomainInfo::read(xml, Path::new(socket)).map_err(|e| e.kind());
         let machine =
-            |runs| Ok(Machine { name: "m".into(), runs, free_target: Some("vdb".into()) });
+            |runs| Ok(DomainInfo { name: "m".into(), runs, free_target: Some("vdb".into()) });
         assert_eq!(read(xml, "/b.sock"), machine(true));
         assert_eq!(read(&xml.replace(" id='3'", ""), "/b.sock"), machine(false));
         assert_eq!(read(xml, "/a.sock"), Err(ErrorKind::Conflict));

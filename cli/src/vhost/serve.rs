@@ -16,19 +16,19 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 #[derive(Debug, Serialize)]
-struct Ready<'a> {
+struct ServeReadyView<'a> {
     ready: bool,
     control: &'a Path,
     #[serde(skip_serializing_if = "Option::is_none")]
     state: Option<&'a PathBuf>,
-    /// What the state file had, and how it is.
+    /// The volumes from the state file, with their status.
     volumes: Vec<Listed>,
     /// Where `/metrics` is.
     #[serde(skip_serializing_if = "Option::is_none")]
     metrics: Option<SocketAddr>,
 }
 
-impl Ready<'_> {
+impl ServeReadyView<'_> {
     fn text(&self) -> String {
         let mut text = format!(
             "ready: {} on {}",
@@ -53,27 +53,28 @@ impl Ready<'_> {
 }
 
 pub(super) async fn run(context: &Context, args: &ServeArgs) -> Result<(), CliError> {
-    // A volume in use has some descriptors for each queue.
+    // A volume in use needs several file descriptors per queue.
     allow_many_files();
     let ServeArgs { control, control_group, state, socket_mode, socket_group, metrics, .. } =
         args.clone();
     let config = ServeConfig { control, control_group, state, socket_mode, socket_group, metrics };
-    serve::run(&Launch { context, args }, &config).await
+    serve::run(&ServeLauncher { context, args }, &config).await
 }
 
-struct Launch<'a> {
+struct ServeLauncher<'a> {
     context: &'a Context,
     args: &'a ServeArgs,
 }
 
-impl Launcher for Launch<'_> {
+impl Launcher for ServeLauncher<'_> {
     fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster, CliError> {
         self.context.cluster_as(client, self.args.io_timeout.map(Duration::from_secs))
     }
 
     fn ready(&self, volumes: Vec<Listed>, metrics: Option<SocketAddr>) -> Result<(), CliError> {
         let ServeArgs { control, state, .. } = self.args;
-        let ready = Ready { ready: true, control, state: state.as_ref(), volumes, metrics };
-        self.context.out.result(&ready, Ready::text)
+        let ready =
+            ServeReadyView { ready: true, control, state: state.as_ref(), volumes, metrics };
+        self.context.out.result(&ready, ServeReadyView::text)
     }
 }

@@ -23,7 +23,7 @@ use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Guest memory in the QEMU arguments that are printed, MiB; to be changed together with `-m`.
+/// Guest memory in the printed QEMU arguments. The user must keep it equal to `-m`.
 const EXAMPLE_MEMORY_MIB: u32 = 1024;
 
 /// Arguments of `ogee vhost-blk`.
@@ -32,47 +32,46 @@ pub(crate) struct VhostBlkArgs {
     /// The volume, or with --read-only also a snapshot
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse, required_unless_present = "null")]
     volume: Option<VolumeRef>,
-    /// Serve a device of this size that answers everything at once and keeps nothing, for
-    /// measurements; needs no cluster
+    /// Serve a null device of this size that completes IO immediately and stores nothing, for
+    /// benchmarks; needs no cluster
     #[arg(long, value_name = "SIZE", value_parser = null_size, conflicts_with_all = ["volume", "steal", "read_only", "upgrade"])]
     null: Option<u64>,
     /// The UNIX socket to serve; at most 107 bytes
     #[arg(long, value_name = "PATH")]
     socket: PathBuf,
-    /// Permissions of the socket, octal; by default as the umask has it
+    /// Permissions of the socket, octal; by default set by the umask
     #[arg(long, value_name = "MODE", value_parser = socket_mode)]
     socket_mode: Option<u32>,
     /// Group of the socket, a local name or a number: the one that QEMU runs in
     #[arg(long, value_name = "GROUP", value_parser = socket_group)]
     socket_group: Option<u32>,
-    /// Queues offered, best as many as the guest has CPUs
+    /// Number of queues offered, ideally one per guest CPU
     #[arg(long, default_value_t = ogee_vhost_blk::NUM_QUEUES_DEFAULT)]
     queues: u16,
-    /// Refuse writes; any number of daemons may serve a volume or a snapshot so
+    /// Refuse writes; any number of daemons can serve a volume or snapshot read-only
     #[arg(long)]
     read_only: bool,
-    /// What the guest sees as the disk's serial, at most 20 characters; by default ogee and the
-    /// volume's number
+    /// The disk serial shown to the guest, at most 20 characters; by default ogee and the volume id
     #[arg(long, value_name = "TEXT", value_parser = serial, conflicts_with = "null")]
     serial: Option<String>,
     /// Take the volume from the client that has it attached
     #[arg(long, conflicts_with = "read_only")]
     steal: bool,
-    /// Be the destination of a live migration: attach the volume when the guest starts here, taking
-    /// it from the source
+    /// For the destination of a live migration: take the volume from the source when the guest
+    /// resumes here
     #[arg(long, conflicts_with_all = ["null", "read_only", "steal"])]
     incoming: bool,
-    /// Take over from the daemon that serves the socket, without a reconnection of the guest; if
-    /// there is none, start as ever
+    /// Take over from the daemon on this socket without disconnecting the guest; if there is none,
+    /// start normally
     #[arg(long)]
     upgrade: bool,
-    /// Fail an IO that takes longer, in seconds; by default the guest waits for ever
+    /// Fail an IO after this many seconds; by default the guest waits forever
     #[arg(long, value_name = "SECONDS")]
     io_timeout: Option<u64>,
-    /// Write here, when it ends, which pages were read first: for ogee backup profile record
+    /// On exit, write the order of first page reads to this file, for ogee backup profile record
     #[arg(long, value_name = "FILE", conflicts_with_all = ["null", "incoming", "upgrade"])]
     record_profile: Option<PathBuf>,
-    /// Answer GET /metrics here, for Prometheus: what the volume did; by default nowhere
+    /// Serve the volume's Prometheus metrics (GET /metrics) on this address; off by default
     #[arg(long, value_name = "ADDR", conflicts_with = "null")]
     metrics: Option<SocketAddr>,
 }
@@ -87,7 +86,7 @@ fn null_size(text: &str) -> Result<u64, String> {
 }
 
 #[derive(Debug, Serialize)]
-struct Ready<'a> {
+struct SingleReadyView<'a> {
     ready: bool,
     socket: &'a Path,
     volume: String,
@@ -101,7 +100,7 @@ struct Ready<'a> {
     metrics: Option<SocketAddr>,
 }
 
-impl Ready<'_> {
+impl SingleReadyView<'_> {
     fn text(&self) -> String {
         let args = shell_words(&self.qemu_args);
         let metrics = self
@@ -123,7 +122,6 @@ impl Ready<'_> {
     }
 }
 
-/// Carries out `ogee vhost-blk VOLUME`.
 pub(super) async fn run(context: &Context, args: &VhostBlkArgs) -> Result<(), CliError> {
     let spec = Spec {
         volume: args
@@ -139,7 +137,7 @@ pub(super) async fn run(context: &Context, args: &VhostBlkArgs) -> Result<(), Cl
         socket_group: args.socket_group,
     };
     let doing = format!("serve {} on {}", spec.volume, args.socket.display());
-    let launch = Launch { context, args };
+    let launch = SingleLauncher { context, args };
     if let Some(size_bytes) = args.null {
         return single::run_null(&launch, &spec, size_bytes).await.map_err(|e| e.within(doing));
     }
@@ -157,12 +155,12 @@ pub(super) async fn run(context: &Context, args: &VhostBlkArgs) -> Result<(), Cl
         .map_err(|e| CliError::file("write", path, e))
 }
 
-struct Launch<'a> {
+struct SingleLauncher<'a> {
     context: &'a Context,
     args: &'a VhostBlkArgs,
 }
 
-impl Launcher for Launch<'_> {
+impl Launcher for SingleLauncher<'_> {
     fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster, CliError> {
         self.context.cluster_as(client, self.args.io_timeout.map(Duration::from_secs))
     }
@@ -172,7 +170,7 @@ impl Launcher for Launch<'_> {
         else {
             return Ok(());
         };
-        // A guest finds the socket from its own working directory.
+        // QEMU may have a different working directory.
         let socket = std::path::absolute(&socket).unwrap_or(socket);
         let options = QemuOptions {
             memory_mib: EXAMPLE_MEMORY_MIB,
@@ -180,7 +178,7 @@ impl Launcher for Launch<'_> {
             queue_size: QUEUE_SIZE_DEFAULT,
             reconnect: QemuReconnect::Milliseconds,
         };
-        let ready = Ready {
+        let ready = SingleReadyView {
             ready: true,
             socket: &socket,
             volume,
@@ -190,6 +188,6 @@ impl Launcher for Launch<'_> {
             libvirt_xml: LibvirtDisk::new(&socket, queues).ok().map(|disk| disk.xml()),
             metrics,
         };
-        self.context.out.result(&ready, Ready::text)
+        self.context.out.result(&ready, SingleReadyView::text)
     }
 }

@@ -10,27 +10,27 @@ fn at_rate(rate: u64) -> RateLimit {
     RateLimit { rate, ..RateLimit::NONE }
 }
 
-fn limited(kind: LimitKind, limit: RateLimit) -> Lines<u32> {
-    let mut lines = Lines::new();
+fn limited(kind: LimitKind, limit: RateLimit) -> ThrottleQueues<u32> {
+    let mut lines = ThrottleQueues::new();
     lines.set(Duration::ZERO, VolumeLimits::NONE.with(kind, limit));
     lines
 }
 
 /// An IO that asks now; whether it passes at once.
-fn ask(lines: &mut Lines<u32>, now: Duration, lane: Lane, bytes: u64) -> bool {
+fn ask(lines: &mut ThrottleQueues<u32>, now: Duration, lane: Lane, bytes: u64) -> bool {
     let number = lines.join(lane, bytes);
     lines.advance(now, |_| ());
     lines.waker(lane, number).is_none()
 }
 
 /// Puts an IO in line that says `tag` when it passes.
-fn tagged(lines: &mut Lines<u32>, lane: Lane, bytes: u64, tag: u32) -> u64 {
+fn tagged(lines: &mut ThrottleQueues<u32>, lane: Lane, bytes: u64, tag: u32) -> u64 {
     let number = lines.join(lane, bytes);
     *lines.waker(lane, number).expect("it waits") = tag;
     number
 }
 
-fn passed(lines: &mut Lines<u32>, now: Duration) -> (Vec<u32>, Option<Duration>) {
+fn passed(lines: &mut ThrottleQueues<u32>, now: Duration) -> (Vec<u32>, Option<Duration>) {
     let mut tags = vec![];
     let due = lines.advance(now, |tag| tags.push(tag));
     (tags, due)
@@ -102,7 +102,7 @@ fn a_discard_costs_an_io_and_no_bytes() {
     let limits = VolumeLimits::NONE
         .with(LimitKind::Bytes, at_rate(1 << 20))
         .with(LimitKind::WriteIops, at_rate(20));
-    let mut lines: Lines<u32> = Lines::new();
+    let mut lines: ThrottleQueues<u32> = ThrottleQueues::new();
     lines.set(Duration::ZERO, limits);
     assert!(ask(&mut lines, Duration::ZERO, Lane::Write, 1 << 30), "a debt of bytes");
     assert!(ask(&mut lines, Duration::ZERO, Lane::Write, 0));
@@ -117,7 +117,7 @@ fn reads_do_not_wait_behind_writes_that_only_writes_are_limited_for() {
     let limits = VolumeLimits::NONE
         .with(LimitKind::WriteIops, at_rate(1))
         .with(LimitKind::Iops, at_rate(1000));
-    let mut lines: Lines<u32> = Lines::new();
+    let mut lines: ThrottleQueues<u32> = ThrottleQueues::new();
     lines.set(Duration::ZERO, limits);
     assert!(ask(&mut lines, Duration::ZERO, Lane::Write, 512));
     assert!(!ask(&mut lines, Duration::ZERO, Lane::Write, 512));
@@ -235,7 +235,7 @@ fn limits() -> impl Strategy<Value = VolumeLimits> {
 
 /// When each IO passed, driven as `throttle.rs` does it: at arrivals, and when something is due.
 fn drive(limits: VolumeLimits, ios: &[Io]) -> Vec<Duration> {
-    let mut lines: Lines<Option<usize>> = Lines::new();
+    let mut lines: ThrottleQueues<Option<usize>> = ThrottleQueues::new();
     lines.set(Duration::ZERO, limits);
     let mut times = vec![None; ios.len()];
     let mut arrivals: VecDeque<(usize, Duration)> = VecDeque::new();

@@ -1,4 +1,4 @@
-//! The life of one attached volume, in a task of its own.
+//! The life cycle of one attached volume. Each volume has its own task.
 //!
 //! ```text
 //!               attached, bound                 told to end
@@ -11,19 +11,18 @@
 //!      └── refused, and asked for by a client: its error ──────────────────────┘
 //! ```
 //!
-//! Serving turns to Waiting when the server ends by itself (a system call failed, it panicked).
-//! Invariants: nothing that happens here touches another volume: the task shares with others the
-//! connection to the cluster and the state file, and nothing else; the volume is never stolen but
-//! at the first attempt of a client that asked for it, and attached again only as `known.rs` has
-//! it; whoever waits for the end is told, also if the task panics.
+//! Serving turns to Waiting when the server exits by itself, after a failed system call or a panic.
+//! Invariants: volumes do not affect each other, as their tasks share only the cluster connection
+//! and the state file; a volume is stolen only on the first attempt, and only on request; a
+//! reattach follows the rules in `known.rs`; waiters learn that the task ended, even if it panics.
 
-use super::daemon::{Entrance, Site};
+use super::daemon::{DaemonContext, DaemonMode};
 use super::guests::Guest;
-use super::known::{Known, Since};
-use super::protocol::{Figures, KindFigures, Listed, Phase, Refusal};
-use super::running::{Disk, Running, ServerThread, reserve};
+use super::known::{AttachHistory, LaterWriter};
+use super::protocol::{ControlRefusal, Figures, KindFigures, Listed, Phase};
+use super::running::{Disk, ServedVolume, ServerThread, reserve};
 use super::spec::Spec;
-use super::state::Kept;
+use super::state::SavedAttachment;
 use crate::error::{CliError, ErrorKind};
 use crate::open::{give_back, look_up, look_up_incoming, look_up_known, open_same};
 use crate::shell_words;
@@ -38,44 +37,43 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{oneshot, watch};
 
-/// What an attempt is made for.
-pub(super) enum Begin {
-    /// A client waits for it, the first time; if it fails, that is the end.
+/// Why an attachment starts.
+pub(super) enum StartReason {
+    /// A client requested the attach and is waiting. A failure is final.
     Asked {
-        /// Whether to take the volume from who has it.
+        /// Whether to take the volume from its current client.
         steal: bool,
     },
-    /// The state file has it, or it was served before; if it fails, it is tried again and again.
+    /// The volume is in the state file or was served before. Failures are retried indefinitely.
     Kept,
-    /// Another daemon has handed it over, and its server runs.
-    TakenOver(Box<Running>),
+    /// Another daemon handed the volume over, and its server is already running.
+    TakenOver(Box<ServedVolume>),
 }
 
-/// When it is served again.
+/// When a stopped volume will be served again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Until {
-    /// By the next daemon, for the guest that waits.
+pub(super) enum ResumeWhen {
+    /// When the next daemon starts. The guest waits for it.
     NextDaemon,
-    /// When somebody attaches it.
+    /// Only after a new attach request.
     Asked,
 }
 
-/// How it ended.
+/// How an attachment ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Ended {
-    /// The volume was given back.
+pub(super) enum AttachmentEnd {
+    /// The volume was detached.
     GivenBack,
-    /// It was not attached by this daemon when it was told to end; a predecessor of the daemon may
-    /// still have it.
+    /// This daemon detached nothing. The volume may still be attached under its client id.
     NotAttached,
-    /// Another daemon goes on with it.
+    /// Another daemon took over.
     HandedOver,
-    /// It may still be attached.
-    Failed(Refusal),
+    /// The volume may still be attached.
+    Failed(ControlRefusal),
 }
 
-/// What somebody who looks on sees.
-enum View {
+/// The attachment's state as other tasks see it.
+enum AttachmentView {
     Starting,
     Serving { disk: Disk, stats: Arc<VhostBlkStats>, since_unix_ms: u64 },
     Waiting { reason: String },
@@ -84,25 +82,25 @@ enum View {
 
 /// One attached volume.
 pub(super) struct Attachment {
-    /// How it is served. What it is called there may be old: see [`Attachment::name`].
+    /// The volume name in here may be stale; see [`Attachment::name`].
     spec: Spec,
-    /// What the volume was called when the MDS was asked last.
+    /// The volume's name at the last MDS lookup.
     name: Mutex<VolumeRef>,
-    known: Mutex<Option<Known>>,
-    /// The virtual machine that it is for, and since when.
+    known: Mutex<Option<AttachHistory>>,
+    /// The VM that owns the attachment, and since when.
     guest: Mutex<(Option<Guest>, Instant)>,
-    view: Mutex<View>,
-    end: watch::Sender<Option<Until>>,
-    ended: watch::Sender<Option<Ended>>,
+    view: Mutex<AttachmentView>,
+    end: watch::Sender<Option<ResumeWhen>>,
+    ended: watch::Sender<Option<AttachmentEnd>>,
 }
 
-/// Tells of the end, whatever it is.
-struct TellEnd<'a>(&'a Attachment);
+/// Reports a failure to waiters if the task panics.
+struct EndGuard<'a>(&'a Attachment);
 
-impl Drop for TellEnd<'_> {
+impl Drop for EndGuard<'_> {
     fn drop(&mut self) {
         let panicked = || {
-            Ended::Failed(Refusal::new(
+            AttachmentEnd::Failed(ControlRefusal::new(
                 ErrorKind::Failure,
                 "its keeper panicked; see the daemon's log",
             ))
@@ -116,10 +114,13 @@ impl Drop for TellEnd<'_> {
 }
 
 impl Attachment {
-    /// One that nobody keeps yet. `name` is the parsed name of its spec.
-    pub(super) fn new(Kept { spec, attach, guest }: Kept, name: VolumeRef) -> Self {
+    /// Creates an attachment without starting its task. `name` is the spec's parsed volume name.
+    pub(super) fn new(
+        SavedAttachment { spec, attach, guest }: SavedAttachment,
+        name: VolumeRef,
+    ) -> Self {
         let (known, name, view) =
-            (Mutex::new(attach), Mutex::new(name), Mutex::new(View::Starting));
+            (Mutex::new(attach), Mutex::new(name), Mutex::new(AttachmentView::Starting));
         Self {
             spec,
             name,
@@ -131,74 +132,70 @@ impl Attachment {
         }
     }
 
-    /// What the volume, or its snapshot, was called when the MDS was asked last.
+    /// The name of the volume or snapshot at the last MDS lookup.
     pub(super) fn name(&self) -> VolumeRef {
         self.name.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The MDS says that the volume has this path now.
+    /// Updates the name with the path that the MDS reported.
     pub(super) fn is_called(&self, path: &str) {
         if let Ok(path) = VolumePath::parse(path) {
             self.name.lock().unwrap_or_else(PoisonError::into_inner).path = path;
         }
     }
 
-    /// As what it is attached.
     pub(super) fn spec(&self) -> &Spec {
         &self.spec
     }
 
-    /// What the state file has to have of it.
-    pub(super) fn kept(&self) -> Kept {
-        Kept {
+    /// Returns this attachment's entry for the state file.
+    pub(super) fn kept(&self) -> SavedAttachment {
+        SavedAttachment {
             spec: Spec { volume: self.name().to_string(), ..self.spec.clone() },
             attach: self.known(),
             guest: self.guest(),
         }
     }
 
-    /// What is known of it beyond its name.
-    pub(super) fn known(&self) -> Option<Known> {
+    pub(super) fn known(&self) -> Option<AttachHistory> {
         *self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The virtual machine that it is for.
     pub(super) fn guest(&self) -> Option<Guest> {
         self.guest.lock().unwrap_or_else(PoisonError::into_inner).0.clone()
     }
 
-    /// Since when it is for that one.
+    /// When the current VM became the owner.
     pub(super) fn guest_since(&self) -> Instant {
         self.guest.lock().unwrap_or_else(PoisonError::into_inner).1
     }
 
-    /// From now on it is for this one.
+    /// Makes `guest` the owner.
     pub(super) fn is_for(&self, guest: Guest) {
         *self.guest.lock().unwrap_or_else(PoisonError::into_inner) = (Some(guest), clock::now());
     }
 
-    /// Whether its socket can be connected to and nobody is.
+    /// Whether the socket is served but no front end is connected.
     pub(super) fn is_idle(&self) -> bool {
-        matches!(&*self.view(), View::Serving { stats, .. } if !stats.is_connected())
+        matches!(&*self.view(), AttachmentView::Serving { stats, .. } if !stats.is_connected())
     }
 
-    /// From now on so much is known of it.
-    pub(super) fn learn(&self, known: Known) {
+    /// Updates the attach history in memory only.
+    pub(super) fn learn(&self, known: AttachHistory) {
         *self.known.lock().unwrap_or_else(PoisonError::into_inner) = Some(known);
     }
 
-    /// Whether it writes this volume, as far as is known.
+    /// Whether this is known to be a writable attachment of `volume_id`.
     pub(super) fn writes(&self, volume_id: VolumeId) -> bool {
         !self.spec.read_only && self.known().is_some_and(|known| known.volume_id == volume_id)
     }
 
-    /// Asks it to end; returns at once.
-    pub(super) fn end(&self, until: Until) {
+    /// Asks the task to stop, without waiting.
+    pub(super) fn end(&self, until: ResumeWhen) {
         self.end.send_replace(Some(until));
     }
 
-    /// Waits for its end.
-    pub(super) async fn wait_ended(&self) -> Ended {
+    pub(super) async fn wait_ended(&self) -> AttachmentEnd {
         let mut ended = self.ended.subscribe();
         let found = ended.wait_for(Option::is_some).await.ok().and_then(|found| found.clone());
         found.expect("the sender is ours, and it was waited for")
@@ -206,14 +203,16 @@ impl Attachment {
 
     /// Whether a front end is connected.
     pub(super) fn is_connected(&self) -> bool {
-        matches!(&*self.view(), View::Serving { stats, .. } if stats.is_connected())
+        matches!(&*self.view(), AttachmentView::Serving { stats, .. } if stats.is_connected())
     }
 
-    /// Whether a front end is connected; `None` if none has come yet.
+    /// Whether a front end is connected, or `None` if none has connected yet.
     pub(super) fn guest_is_there(&self) -> Option<bool> {
         match &*self.view() {
-            View::Serving { stats, .. } => (stats.connections() > 0).then(|| stats.is_connected()),
-            // One may wait for the socket.
+            AttachmentView::Serving { stats, .. } => {
+                (stats.connections() > 0).then(|| stats.is_connected())
+            }
+            // A front end may be waiting for the socket.
             _ => Some(true),
         }
     }
@@ -221,7 +220,7 @@ impl Attachment {
     /// The volume, while it is attached and served.
     pub(super) fn volume(&self) -> Option<Volume> {
         match &*self.view() {
-            View::Serving { disk, .. } => disk.volume(),
+            AttachmentView::Serving { disk, .. } => disk.volume(),
             _ => None,
         }
     }
@@ -229,11 +228,11 @@ impl Attachment {
     /// Attaches and serves until told to end. The outcome of the first attempt goes to `first`.
     pub(super) async fn keep(
         self: Arc<Self>,
-        site: Arc<Site>,
-        begin: Begin,
+        site: Arc<DaemonContext>,
+        begin: StartReason,
         first: oneshot::Sender<Result<(), CliError>>,
     ) {
-        let tell = TellEnd(&self);
+        let tell = EndGuard(&self);
         let ended = self.live(&site, begin, first).await;
         self.ended.send_replace(Some(ended));
         drop(tell);
@@ -241,29 +240,33 @@ impl Attachment {
 
     async fn live(
         &self,
-        site: &Site,
-        mut begin: Begin,
+        site: &DaemonContext,
+        mut begin: StartReason,
         first: oneshot::Sender<Result<(), CliError>>,
-    ) -> Ended {
+    ) -> AttachmentEnd {
         let (mut end, mut first) = (self.end.subscribe(), Some(first));
         let mut tell = |outcome| {
-            // If nobody waits for it, it is served all the same.
+            // Serve the volume even if the receiver is gone.
             drop(first.take().map(|first| first.send(outcome)));
         };
         loop {
             let permit = tokio::select! {
                 biased;
-                _ = end.wait_for(Option::is_some) => return Ended::NotAttached,
+                _ = end.wait_for(Option::is_some) => return AttachmentEnd::NotAttached,
                 permit = site.attaches.acquire() => permit,
             };
-            let is_repeated = matches!(begin, Begin::Kept);
-            // Not given up half-way: what the MDS grants has to be given back.
-            let started = self.start(site, std::mem::replace(&mut begin, Begin::Kept)).await;
+            let is_repeated = matches!(begin, StartReason::Kept);
+            // Do not cancel this: an attach that the MDS grants must be detached again.
+            let started = self.start(site, std::mem::replace(&mut begin, StartReason::Kept)).await;
             drop(permit);
             match started {
                 Ok(running) => {
                     let (disk, stats) = (running.disk.clone(), Arc::clone(&running.server.stats));
-                    self.show(View::Serving { disk, stats, since_unix_ms: clock::unix_ms() });
+                    self.show(AttachmentView::Serving {
+                        disk,
+                        stats,
+                        since_unix_ms: clock::unix_ms(),
+                    });
                     tell(Ok(()));
                     match self.serve(site, running, &mut end).await {
                         Ok(ended) => return ended,
@@ -271,29 +274,33 @@ impl Attachment {
                     }
                 }
                 Err(error) => {
-                    let refusal = Refusal::new(error.kind(), error.chain());
+                    let refusal = ControlRefusal::new(error.kind(), error.chain());
                     self.wait_because(&refusal);
                     tell(Err(error));
                     if !is_repeated {
-                        return Ended::Failed(refusal);
+                        return AttachmentEnd::Failed(refusal);
                     }
                 }
             }
             tokio::select! {
                 biased;
-                _ = end.wait_for(Option::is_some) => return Ended::NotAttached,
+                _ = end.wait_for(Option::is_some) => return AttachmentEnd::NotAttached,
                 () = tokio::time::sleep(VHOST_REATTACH_PAUSE) => {}
             }
         }
     }
 
-    /// Attaches the volume and begins to serve it. Everything that may be refused comes before the
-    /// attach, which may take the volume from a client elsewhere.
-    async fn start(&self, site: &Site, begin: Begin) -> Result<Running, CliError> {
+    /// Attaches the volume and starts serving it. All checks come first, because the attach may
+    /// take the volume from another client.
+    async fn start(
+        &self,
+        site: &DaemonContext,
+        begin: StartReason,
+    ) -> Result<ServedVolume, CliError> {
         let asked = match begin {
-            Begin::Asked { steal } => Some(OpenMode::ReadWrite { steal }),
-            Begin::Kept => None,
-            Begin::TakenOver(running) => {
+            StartReason::Asked { steal } => Some(OpenMode::ReadWrite { steal }),
+            StartReason::Kept => None,
+            StartReason::TakenOver(running) => {
                 if let Disk::Attached(volume) = &running.disk {
                     self.is_called(&volume.attach_info().name.path.to_string());
                     self.note_attach(site, volume).await;
@@ -312,7 +319,7 @@ impl Attachment {
             let volume = self.expect(site, known.volume_id).await?;
             let identity = Identity { layer: volume.layer().0, attaches: known.attaches() };
             let server = ServerThread::listen(site, socket, volume.clone(), identity, &name)?;
-            return Ok(Running { disk: Disk::Incoming(volume), server });
+            return Ok(ServedVolume { disk: Disk::Incoming(volume), server });
         }
         let volume = self.spec.with_serial(self.open(site, asked, known, &found).await?);
         if site.alone().is_some_and(|alone| alone.records_reads) {
@@ -321,7 +328,7 @@ impl Attachment {
         let attaches = self.note_attach(site, &volume).await.attaches();
         let identity = Identity { layer: volume.attach_info().layer.0, attaches };
         match ServerThread::listen(site, socket, volume.clone(), identity, &name) {
-            Ok(server) => Ok(Running { disk: Disk::Attached(volume), server }),
+            Ok(server) => Ok(ServedVolume { disk: Disk::Attached(volume), server }),
             Err(error) => {
                 give_back(&volume).await;
                 Err(error)
@@ -329,8 +336,8 @@ impl Attachment {
         }
     }
 
-    /// Looks the volume up: by its number, unless the state file of an older daemon has none.
-    async fn find(&self, site: &Site) -> Result<(Known, mds::Volume), CliError> {
+    /// Looks up the volume by id, or by name if an older daemon's state file has no id.
+    async fn find(&self, site: &DaemonContext) -> Result<(AttachHistory, mds::Volume), CliError> {
         let (known, name) = (self.known(), self.name());
         let found = match known {
             Some(known) => look_up_known(&site.cluster, &name, known.volume_id)
@@ -342,11 +349,15 @@ impl Attachment {
         if known.is_none() {
             site.book.table().identify(self, VolumeId(found.id))?;
         }
-        Ok((known.unwrap_or(Known::unattached(VolumeId(found.id))), found))
+        Ok((known.unwrap_or(AttachHistory::unattached(VolumeId(found.id))), found))
     }
 
-    /// Prepares the volume for a guest that brings it along.
-    async fn expect(&self, site: &Site, volume_id: VolumeId) -> Result<IncomingVolume, CliError> {
+    /// Prepares the volume for an incoming migration.
+    async fn expect(
+        &self,
+        site: &DaemonContext,
+        volume_id: VolumeId,
+    ) -> Result<IncomingVolume, CliError> {
         let name = self.name();
         let volume = look_up_incoming(&site.cluster, &name, self.spec.serial.as_deref()).await?;
         if volume.id() != volume_id {
@@ -358,12 +369,13 @@ impl Attachment {
         Ok(volume)
     }
 
-    /// Opens the volume. If another client had it since we did, only when somebody `asked` for it.
+    /// Opens the volume. If another client has attached it since we did, this requires an explicit
+    /// request (`asked`).
     async fn open(
         &self,
-        site: &Site,
+        site: &DaemonContext,
         asked: Option<OpenMode>,
-        known: Known,
+        known: AttachHistory,
         found: &mds::Volume,
     ) -> Result<Volume, CliError> {
         let name = self.name();
@@ -372,14 +384,14 @@ impl Attachment {
             return open(OpenMode::ReadOnly).await;
         }
         match known.since(found) {
-            Since::Nobody => {
+            LaterWriter::Nobody => {
                 return open(asked.unwrap_or(OpenMode::ReadWrite { steal: false })).await;
             }
-            Since::PerhapsUs => match open(OpenMode::Resume).await {
+            LaterWriter::PerhapsUs => match open(OpenMode::Resume).await {
                 Err(error) if error.kind() == ErrorKind::Conflict => {}
                 opened => return opened,
             },
-            Since::Somebody => {}
+            LaterWriter::Somebody => {}
         }
         let Some(mode) = asked else {
             let text = format!(
@@ -387,34 +399,39 @@ impl Attachment {
             );
             return Err(self.guest_ends_first(site, CliError::new(ErrorKind::Conflict, text)));
         };
-        // Before the attach: if we die right after it, the next daemon takes it for an unbroken
-        // range.
+        // Save this before the attach. Otherwise, after a crash right after the attach, the next
+        // daemon would consider the range unbroken.
         self.remember(site, known.interrupted()).await?;
         open(mode).await
     }
 
-    /// Writes down what is known from now on. An attachment that is not kept yet is written when
-    /// its request is answered.
-    async fn remember(&self, site: &Site, known: Known) -> Result<(), Refusal> {
+    /// Updates and saves the attach history. An attachment that is not kept yet is saved later,
+    /// just before its request is answered.
+    async fn remember(
+        &self,
+        site: &DaemonContext,
+        known: AttachHistory,
+    ) -> Result<(), ControlRefusal> {
         self.learn(known);
         let is_kept = site.book.table().is_kept(self);
         if is_kept { site.book.save().await } else { Ok(()) }
     }
 
-    /// Writes an attach down.
-    async fn note_attach(&self, site: &Site, volume: &Volume) -> Known {
+    /// Records a successful attach.
+    async fn note_attach(&self, site: &DaemonContext, volume: &Volume) -> AttachHistory {
         let info = volume.attach_info();
-        let known = self.known().unwrap_or(Known::unattached(info.volume)).attached(info.epoch);
+        let known =
+            self.known().unwrap_or(AttachHistory::unattached(info.volume)).attached(info.epoch);
         if let Err(error) = self.remember(site, known).await {
-            // It is served all the same: the next daemon is the same client, and resumes it.
+            // Serve it anyway: the next daemon has the same client id and can resume the attach.
             tracing::warn!(target: "controlpath", volume = %self.name(), error = error.message,
                 "the attach is not written down");
         }
         known
     }
 
-    /// A volume that was served here and does not exist any more.
-    fn if_gone(&self, site: &Site, known: Known, error: CliError) -> CliError {
+    /// Improves the error if a volume that was served here has been deleted.
+    fn if_gone(&self, site: &DaemonContext, known: AttachHistory, error: CliError) -> CliError {
         if error.kind() != ErrorKind::NotFound || known.epoch.0 == 0 {
             return error;
         }
@@ -427,10 +444,10 @@ impl Attachment {
         )
     }
 
-    /// Says what to do with a volume that must not be served any more. A guest may wait for the
-    /// socket: whatever is attached there next would be its disk, so it has to end first.
-    fn guest_ends_first(&self, site: &Site, error: CliError) -> CliError {
-        let Entrance::Control { path, .. } = &site.entrance else {
+    /// Adds advice for a volume that must no longer be served. The user must stop the guest first,
+    /// or it would reconnect to whatever volume is attached to the socket next.
+    fn guest_ends_first(&self, site: &DaemonContext, error: CliError) -> CliError {
+        let DaemonMode::Control { path, .. } = &site.entrance else {
             return error
                 .with_advice("end the virtual machine that has this socket, then this daemon");
         };
@@ -442,14 +459,14 @@ impl Attachment {
         error.with_advice(&format!("end the virtual machine that has this socket, then: {command}"))
     }
 
-    /// Serves until told to end, or until the server ends by itself, which is the error.
+    /// Serves until asked to stop. Returns an error if the server exits by itself.
     async fn serve(
         &self,
-        site: &Site,
-        running: Running,
-        end: &mut watch::Receiver<Option<Until>>,
-    ) -> Result<Ended, Refusal> {
-        let Running { disk, mut server } = running;
+        site: &DaemonContext,
+        running: ServedVolume,
+        end: &mut watch::Receiver<Option<ResumeWhen>>,
+    ) -> Result<AttachmentEnd, ControlRefusal> {
+        let ServedVolume { disk, mut server } = running;
         tracing::info!(target: "controlpath", volume = %self.name(),
             socket = %self.spec.socket.display(), "volume is served");
         let stats = Arc::clone(&server.stats);
@@ -459,37 +476,47 @@ impl Attachment {
             _ = end.wait_for(Option::is_some) => {}
             () = server.ended() => {}
         }
-        self.show(View::Leaving);
+        self.show(AttachmentView::Leaving);
         let until = *end.borrow();
         // A signal during a take-over stops the server directly.
         let was_told = until.is_some() || server.is_stopped();
-        let served = server.end().await.map_err(Refusal::from);
+        let served = server.end().await.map_err(ControlRefusal::from);
         if served == Ok(ServeEnd::HandedOver) {
-            return Ok(Ended::HandedOver);
+            return Ok(AttachmentEnd::HandedOver);
         }
-        let closed =
-            disk.close(&self.name(), until != Some(Until::Asked)).await.map_err(Refusal::from);
+        let closed = disk
+            .close(&self.name(), until != Some(ResumeWhen::Asked))
+            .await
+            .map_err(ControlRefusal::from);
         if !was_told {
             if let Err(refusal) = closed {
                 tracing::warn!(target: "controlpath", volume = %self.name(), error = refusal.message,
                     "volume not given back");
             }
             served?;
-            return Err(Refusal::new(ErrorKind::Failure, "its server ended without being told to"));
+            return Err(ControlRefusal::new(
+                ErrorKind::Failure,
+                "its server ended without being told to",
+            ));
         }
         tracing::info!(target: "controlpath", volume = %self.name(), "volume is not served any more");
         let was_ever_attached = self.known().is_some_and(|known| known.epoch.0 != 0);
         Ok(match served.and(closed) {
-            Ok(IncomingEnd::GivenBack) => Ended::GivenBack,
-            Ok(IncomingEnd::NeverAttached) if !was_ever_attached => Ended::GivenBack,
-            // It may still be attached, for a guest that comes back to the next daemon.
-            Ok(_) => Ended::NotAttached,
-            Err(refusal) => Ended::Failed(refusal),
+            Ok(IncomingEnd::GivenBack) => AttachmentEnd::GivenBack,
+            Ok(IncomingEnd::NeverAttached) if !was_ever_attached => AttachmentEnd::GivenBack,
+            // The volume may still be attached, for a guest that reconnects to the next daemon.
+            Ok(_) => AttachmentEnd::NotAttached,
+            Err(refusal) => AttachmentEnd::Failed(refusal),
         })
     }
 
-    /// Writes down who connects, and the attach that a migrated guest brings about.
-    async fn note_guests(&self, site: &Site, disk: &Disk, stats: &VhostBlkStats) -> Infallible {
+    /// Records each front end that connects, and the attach that a migrated guest triggers.
+    async fn note_guests(
+        &self,
+        site: &DaemonContext,
+        disk: &Disk,
+        stats: &VhostBlkStats,
+    ) -> Infallible {
         let arrival = async { self.note_attach(site, &disk.arrived().await).await };
         let front_ends = async {
             if let Some(alone) = site.alone() {
@@ -500,34 +527,35 @@ impl Attachment {
         std::future::pending().await
     }
 
-    /// Shows why it is not served; told in the log once for each reason.
-    fn wait_because(&self, refusal: &Refusal) {
+    /// Enters `Waiting`, and logs the reason if it changed.
+    fn wait_because(&self, refusal: &ControlRefusal) {
         let reason = refusal.message.clone();
-        let is_told = matches!(&*self.view(), View::Waiting { reason: told } if *told == reason);
+        let is_told =
+            matches!(&*self.view(), AttachmentView::Waiting { reason: told } if *told == reason);
         if !is_told {
             tracing::warn!(target: "controlpath", volume = %self.name(), reason, "volume is not served");
         }
-        self.show(View::Waiting { reason });
+        self.show(AttachmentView::Waiting { reason });
     }
 
-    fn show(&self, view: View) {
+    fn show(&self, view: AttachmentView) {
         *self.view() = view;
     }
 
-    fn view(&self) -> MutexGuard<'_, View> {
+    fn view(&self) -> MutexGuard<'_, AttachmentView> {
         self.view.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How it is.
+    /// Returns the status for a `list` reply.
     pub(super) fn listed(&self) -> Listed {
         let mut listed = Listed { volume: self.name().to_string(), ..self.spec.listed() };
         match &*self.view() {
-            View::Starting => {}
-            View::Leaving => listed.state = Phase::Leaving,
-            View::Waiting { reason } => {
+            AttachmentView::Starting => {}
+            AttachmentView::Leaving => listed.state = Phase::Leaving,
+            AttachmentView::Waiting { reason } => {
                 (listed.state, listed.reason) = (Phase::Waiting, Some(reason.clone()))
             }
-            View::Serving { disk, stats, since_unix_ms } => {
+            AttachmentView::Serving { disk, stats, since_unix_ms } => {
                 listed.state = if disk.volume().is_some_and(|volume| volume.is_fenced()) {
                     Phase::Fenced
                 } else {
@@ -540,15 +568,17 @@ impl Attachment {
         listed
     }
 
-    /// What it did since it was attached; nothing while it is not.
+    /// Returns the statistics since the attach, or `None` if the volume is not attached.
     pub(super) fn volume_stats(&self) -> Option<(VolumeStats, Arc<VhostBlkStats>)> {
         match &*self.view() {
-            View::Serving { disk, stats, .. } => Some((disk.volume()?.stats(), Arc::clone(stats))),
+            AttachmentView::Serving { disk, stats, .. } => {
+                Some((disk.volume()?.stats(), Arc::clone(stats)))
+            }
             _ => None,
         }
     }
 
-    /// The same for a reply.
+    /// Returns the statistics for a `stats` reply.
     pub(super) fn figures(&self) -> Option<Figures> {
         let (io, front_ends) = self.volume_stats()?;
         let kind = |kind: &str, of: &OpStats| KindFigures {

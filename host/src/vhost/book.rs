@@ -1,28 +1,27 @@
-//! The table of what is attached, and the state file that follows it.
+//! The table of attachments, and saving it for the next daemon.
 //!
-//! Used by the daemon and by the volumes' keepers. Invariants: writes of the file are one after
-//! another, each with the table as it is then, so that the last one is the truth; whoever is told
-//! that it is saved finds his change in it; no lock is held while anything but the file is waited
-//! for.
+//! The daemon and the attachment tasks share it. Invariants: writes are serialized and each uses
+//! the current table, so the last write is never stale; a successful save includes the caller's
+//! change; no lock is held while waiting for anything except the file.
 
-use super::protocol::Refusal;
-use super::single::Alone;
-use super::state::{Kept, StateFile};
-use super::table::Table;
+use super::protocol::ControlRefusal;
+use super::single::SingleVolumeState;
+use super::state::{SavedAttachment, StateFile};
+use super::table::AttachmentTable;
 use crate::error::{CliError, ErrorKind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Where the table is kept for the next daemon.
-pub(super) enum Store {
+/// Where the table is saved for the next daemon.
+pub(super) enum TableStore {
     /// Any number of volumes.
     State(StateFile),
     /// One volume, beside its socket.
-    Claim(Arc<Alone>),
+    Claim(Arc<SingleVolumeState>),
 }
 
-impl Store {
-    fn save(&self, volumes: Vec<Kept>) -> Result<(), CliError> {
+impl TableStore {
+    fn save(&self, volumes: Vec<SavedAttachment>) -> Result<(), CliError> {
         match self {
             Self::State(file) => file.save(volumes),
             Self::Claim(alone) => {
@@ -32,49 +31,42 @@ impl Store {
     }
 }
 
-/// The file and its turns.
-struct Record {
-    file: Store,
-    /// How often it was to be written.
+/// Serializes and batches writes to the store.
+struct TableWriter {
+    file: TableStore,
+    /// The number of saves requested so far.
     asked: AtomicU64,
-    /// Who has this lock writes; up to which asking it is written.
+    /// The last request that has been written. A writer holds this lock.
     written: Mutex<u64>,
 }
 
-/// See the module.
-pub(super) struct Book {
-    table: Arc<Mutex<Table>>,
-    record: Option<Arc<Record>>,
+pub(super) struct PersistentTable {
+    table: Arc<Mutex<AttachmentTable>>,
+    record: Option<Arc<TableWriter>>,
 }
 
-impl Book {
-    /// One without volumes.
-    pub(super) fn new(state: Option<Store>) -> Self {
+impl PersistentTable {
+    pub(super) fn new(state: Option<TableStore>) -> Self {
         let record = state.map(|file| {
-            Arc::new(Record { file, asked: AtomicU64::new(0), written: Mutex::new(0) })
+            Arc::new(TableWriter { file, asked: AtomicU64::new(0), written: Mutex::new(0) })
         });
         Self { table: Arc::default(), record }
     }
 
-    /// What is attached.
-    pub(super) fn table(&self) -> MutexGuard<'_, Table> {
+    pub(super) fn table(&self) -> MutexGuard<'_, AttachmentTable> {
         lock(&self.table)
     }
 
-    /// What was left of an earlier boot is given back.
-    pub(super) async fn forget(&self, kept: &Kept) {
+    /// Removes a pending detach that has completed, and saves the table.
+    pub(super) async fn forget(&self, kept: &SavedAttachment) {
         self.table().forget(kept);
         if let Err(error) = self.save().await {
             tracing::warn!(target: "controlpath", error = error.message, "state not written");
         }
     }
 
-    /// Writes the table to the state file, if there is one. Those who ask while it is written are
-    /// served by one write together.
-    ///
-    /// # Errors
-    /// As [`StateFile::save`].
-    pub(super) async fn save(&self) -> Result<(), Refusal> {
+    /// Saves the table, if there is a store. Calls that arrive during a write share the next write.
+    pub(super) async fn save(&self) -> Result<(), ControlRefusal> {
         let Some(record) = self.record.clone() else { return Ok(()) };
         let table = Arc::clone(&self.table);
         let number = record.asked.fetch_add(1, Ordering::SeqCst) + 1;
@@ -83,7 +75,7 @@ impl Book {
             if *written >= number {
                 return Ok(());
             }
-            // Whoever has asked by now had changed the table before.
+            // Every request counted so far changed the table first, so this write covers it.
             let asked = record.asked.load(Ordering::SeqCst);
             let volumes = lock(&table).kept();
             record.file.save(volumes)?;
@@ -91,8 +83,8 @@ impl Book {
             Ok(())
         };
         match tokio::task::spawn_blocking(write).await {
-            Ok(written) => written.map_err(Refusal::from),
-            Err(_) => Err(Refusal::new(
+            Ok(written) => written.map_err(ControlRefusal::from),
+            Err(_) => Err(ControlRefusal::new(
                 ErrorKind::Failure,
                 "the state was not written; see the daemon's log",
             )),

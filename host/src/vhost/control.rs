@@ -1,15 +1,15 @@
-//! The control socket of the daemon: connections, lines, answers.
+//! The daemon's control socket: accepts connections and answers one request per line.
 //!
-//! Who may connect is said by the socket's mode and group alone: 0600, or 0660 with
-//! `--control-group`; the daemon makes it under a umask, so that it is never open to more, not for
-//! a moment. Who may, may do with volumes all that the daemon may. Invariants: at most
-//! [`VHOST_CONTROL_CONNECTIONS_MAX`] connections, one that is silent ends after
-//! [`VHOST_CONTROL_IDLE`]; a line takes at most [`VHOST_CONTROL_LINE_BYTES_MAX`] bytes of memory;
-//! whatever a line holds is answered with one line. A line that is too long ends its connection,
-//! because nobody knows where the next one would begin; anything else that makes no sense does not.
+//! The socket's mode and group are the only access control: 0600, or 0660 with `--control-group`.
+//! The daemon creates it under a umask, so the mode is never wider. Any peer has the daemon's full
+//! access to volumes. Invariants: there are at most [`VHOST_CONTROL_CONNECTIONS_MAX`] connections;
+//! an idle one is closed after [`VHOST_CONTROL_IDLE`]; a line uses at most
+//! [`VHOST_CONTROL_LINE_BYTES_MAX`] bytes of memory; every line gets a one-line reply. An overlong
+//! line closes the connection, because the start of the next line is unknown. Other invalid
+//! requests do not.
 
 use super::daemon::Daemon;
-use super::protocol::{Refusal, Reply, parse_request, reply_line};
+use super::protocol::{ControlRefusal, Reply, parse_request, reply_line};
 use crate::error::{CliError, ErrorKind};
 use ogee_common::limits::{
     VHOST_CONTROL_ACCEPT_PAUSE, VHOST_CONTROL_CONNECTIONS_MAX, VHOST_CONTROL_IDLE,
@@ -27,27 +27,23 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 /// A bound control socket, removed when dropped.
-pub(super) struct Control {
+pub(super) struct ControlSocket {
     listener: UnixListener,
     _socket: BoundSocket,
 }
 
-/// What came on a connection.
+/// The result of reading one line.
 #[derive(Debug, PartialEq, Eq)]
-enum Line {
-    /// A line without its end.
+enum ControlLine {
+    /// A complete line, without its newline.
     Whole(Vec<u8>),
-    /// More bytes than a line may have.
     TooLong,
-    /// The peer is done; what it sent of a line before does not count.
+    /// End of stream. A partial line is discarded.
     End,
 }
 
-impl Control {
-    /// Listens at `path`, for the owner, or also for a group.
-    ///
-    /// # Errors
-    /// The socket, its group or its mode.
+impl ControlSocket {
+    /// Listens at `path`, accessible to the owner and optionally to `group`.
     pub(super) fn bind(path: &Path, group: Option<u32>) -> Result<Self, CliError> {
         let (socket, listener) = BoundSocket::bind(path, Some(0o600)).map_err(socket_failed)?;
         if group.is_some() {
@@ -62,7 +58,7 @@ impl Control {
         Ok(Self { listener, _socket: socket })
     }
 
-    /// Answers until it is dropped; the connections end with it.
+    /// Serves requests. Dropping the future closes all connections.
     pub(super) async fn serve(self, daemon: Arc<Daemon>) {
         let mut connections = JoinSet::new();
         loop {
@@ -99,18 +95,18 @@ fn socket_failed(error: SocketError) -> CliError {
     CliError::caused(kind, "control socket", error)
 }
 
-/// Says why, if the peer takes it at once, and closes.
+/// Rejects a connection over the limit. Sends the reason only if that does not block.
 fn turn_away(stream: UnixStream) {
     let text =
         format!("{VHOST_CONTROL_CONNECTIONS_MAX} control connections are open, which is the limit");
-    let line = reply_line(Reply::Error(Refusal::new(ErrorKind::Unavailable, text)));
+    let line = reply_line(Reply::Error(ControlRefusal::new(ErrorKind::Unavailable, text)));
     let said = stream.into_std().and_then(|mut stream| stream.write_all(line.as_bytes()));
     if let Err(error) = said {
         tracing::debug!(target: "controlpath", %error, "a control connection was turned away without a word");
     }
 }
 
-/// Answers line after line.
+/// Serves the requests of one connection.
 async fn converse(stream: UnixStream, daemon: Arc<Daemon>) {
     let (read, mut write) = stream.into_split();
     let mut read = BufReader::new(read);
@@ -125,14 +121,14 @@ async fn converse(stream: UnixStream, daemon: Arc<Daemon>) {
             }
         };
         let (reply, is_last) = match line {
-            Line::End => return,
-            Line::Whole(line) => match parse_request(&line) {
+            ControlLine::End => return,
+            ControlLine::Whole(line) => match parse_request(&line) {
                 Ok(request) => (daemon.answer(request).await, false),
                 Err(refusal) => (Reply::Error(refusal), false),
             },
-            Line::TooLong => {
+            ControlLine::TooLong => {
                 let text = format!("request: longer than {VHOST_CONTROL_LINE_BYTES_MAX} bytes");
-                (Reply::Error(Refusal::new(ErrorKind::Usage, text)), true)
+                (Reply::Error(ControlRefusal::new(ErrorKind::Usage, text)), true)
             }
         };
         let line = reply_line(reply);
@@ -143,16 +139,16 @@ async fn converse(stream: UnixStream, daemon: Arc<Daemon>) {
     }
 }
 
-/// Reads up to the end of a line, and no more than a line may have.
-async fn next_line(read: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Line> {
+/// Reads one line, up to the length limit.
+async fn next_line(read: &mut (impl AsyncBufRead + Unpin)) -> io::Result<ControlLine> {
     let mut line = vec![];
     let limit = VHOST_CONTROL_LINE_BYTES_MAX + 1;
     let mut limited = read.take(u64::try_from(limit).unwrap_or(u64::MAX));
     limited.read_until(b'\n', &mut line).await?;
     Ok(match line.pop() {
-        Some(b'\n') => Line::Whole(line),
-        Some(_) if line.len() + 1 == limit => Line::TooLong,
-        _ => Line::End,
+        Some(b'\n') => ControlLine::Whole(line),
+        Some(_) if line.len() + 1 == limit => ControlLine::TooLong,
+        _ => ControlLine::End,
     })
 }
 
@@ -160,11 +156,11 @@ async fn next_line(read: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Line> {
 mod tests {
     use super::*;
 
-    async fn lines(bytes: &[u8]) -> Vec<Line> {
+    async fn lines(bytes: &[u8]) -> Vec<ControlLine> {
         let (mut read, mut found) = (BufReader::with_capacity(16, bytes), vec![]);
         loop {
             let line = next_line(&mut read).await.expect("memory does not fail");
-            let goes_on = matches!(line, Line::Whole(_));
+            let goes_on = matches!(line, ControlLine::Whole(_));
             found.push(line);
             if !goes_on {
                 return found;
@@ -174,15 +170,18 @@ mod tests {
 
     #[tokio::test]
     async fn lines_are_cut_where_they_end_and_bounded() {
-        let whole = |text: &str| Line::Whole(text.as_bytes().to_vec());
-        assert_eq!(lines(b"").await, [Line::End]);
+        let whole = |text: &str| ControlLine::Whole(text.as_bytes().to_vec());
+        assert_eq!(lines(b"").await, [ControlLine::End]);
         assert_eq!(
             lines(b"a\n\nlonger than the buffer\nrest").await,
-            [whole("a"), whole(""), whole("longer than the buffer"), Line::End]
+            [whole("a"), whole(""), whole("longer than the buffer"), ControlLine::End]
         );
         let longest = "x".repeat(VHOST_CONTROL_LINE_BYTES_MAX);
-        assert_eq!(lines(format!("{longest}\n").as_bytes()).await, [whole(&longest), Line::End]);
-        assert_eq!(lines(format!("{longest}y\nz\n").as_bytes()).await, [Line::TooLong]);
+        assert_eq!(
+            lines(format!("{longest}\n").as_bytes()).await,
+            [whole(&longest), ControlLine::End]
+        );
+        assert_eq!(lines(format!("{longest}y\nz\n").as_bytes()).await, [ControlLine::TooLong]);
     }
 
     #[tokio::test]
@@ -190,17 +189,17 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("control");
         let mode = || std::fs::metadata(&path).expect("the socket").permissions().mode() & 0o777;
-        let control = Control::bind(&path, None).expect("bound");
+        let control = ControlSocket::bind(&path, None).expect("bound");
         assert_eq!(mode(), 0o600);
-        let refused = Control::bind(&path, None).err().expect("in use");
+        let refused = ControlSocket::bind(&path, None).err().expect("in use");
         assert_eq!(refused.kind(), ErrorKind::Conflict);
         drop(control);
         assert!(!path.exists());
         let group = rustix::process::getgid().as_raw();
-        let _control = Control::bind(&path, Some(group)).expect("bound");
+        let _control = ControlSocket::bind(&path, Some(group)).expect("bound");
         assert_eq!(mode(), 0o660);
         let missing =
-            Control::bind(&dir.path().join("none/control"), None).err().expect("no folder");
+            ControlSocket::bind(&dir.path().join("none/control"), None).err().expect("no folder");
         assert_eq!(missing.kind(), ErrorKind::NotFound);
     }
 }

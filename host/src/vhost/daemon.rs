@@ -1,19 +1,20 @@
-//! What the daemon does when it is asked: attach, detach, tell; and its start and end with all
-//! volumes.
+//! The daemon's operations: attach, detach, list, and starting or stopping all volumes.
 //!
-//! Called by the control socket and by `serve.rs` and `single.rs`. Invariants: an attach or detach
-//! is answered after the state file has it, so that what a client was told survives a kill; no lock
-//! is held while anything is waited for.
+//! The control socket, `serve.rs` and `single.rs` call them. Invariants: an attach or detach is
+//! acknowledged only after the state file is saved, so it survives a kill; no lock is held across
+//! an await.
 
-use super::attachment::{Attachment, Begin, Ended, Until};
-use super::book::Book;
+use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
+use super::book::PersistentTable;
 use super::guests::{self, Guest};
-use super::known::Known;
-use super::protocol::{Attach, Detach, Figures, Listed, Phase, Refusal, Reply, Request, Which};
-use super::single::Alone;
+use super::known::AttachHistory;
+use super::protocol::{
+    Attach, ControlRefusal, Detach, Figures, Listed, Phase, Reply, Request, Which,
+};
+use super::single::SingleVolumeState;
 use super::spec::Spec;
-use super::state::Kept;
-use super::table::Table;
+use super::state::SavedAttachment;
+use super::table::AttachmentTable;
 use crate::error::{CliError, ErrorKind};
 use crate::open::{look_up, look_up_known};
 use ogee_client::Cluster;
@@ -27,56 +28,51 @@ use std::sync::{Arc, MutexGuard};
 use tokio::sync::{Semaphore, oneshot};
 
 /// How the daemon is told what to serve.
-pub(super) enum Entrance {
+pub(super) enum DaemonMode {
     /// Through a control socket.
     Control {
-        /// Absolute, for commands that are printed.
+        /// An absolute path, for the commands that error messages suggest.
         path: PathBuf,
-        /// Permission bits of sockets that are attached without their own.
+        /// Default permission bits for volume sockets.
         socket_mode: Option<u32>,
-        /// Group of sockets that are attached without their own.
+        /// Default group for volume sockets.
         socket_group: Option<u32>,
     },
-    /// Once, at its start.
-    Alone(Arc<Alone>),
+    /// On the command line, with a single volume.
+    Alone(Arc<SingleVolumeState>),
 }
 
-/// What all volumes of the daemon have in common.
-pub(super) struct Site {
-    pub(super) entrance: Entrance,
-    /// The one connection to the cluster.
+/// State shared by all of the daemon's volumes.
+pub(super) struct DaemonContext {
+    pub(super) entrance: DaemonMode,
     pub(super) cluster: Cluster,
-    /// One for each attach that may be under way.
+    /// Limits concurrent attaches.
     pub(super) attaches: Semaphore,
-    /// What is attached, and where that is kept.
-    pub(super) book: Book,
+    pub(super) book: PersistentTable,
 }
 
-impl Site {
-    pub(super) fn new(entrance: Entrance, cluster: Cluster, book: Book) -> Self {
+impl DaemonContext {
+    pub(super) fn new(entrance: DaemonMode, cluster: Cluster, book: PersistentTable) -> Self {
         Self { entrance, cluster, book, attaches: Semaphore::new(VHOST_ATTACHES_PARALLEL) }
     }
 
-    pub(super) fn alone(&self) -> Option<&Alone> {
-        if let Entrance::Alone(alone) = &self.entrance { Some(alone) } else { None }
+    pub(super) fn alone(&self) -> Option<&SingleVolumeState> {
+        if let DaemonMode::Alone(alone) = &self.entrance { Some(alone) } else { None }
     }
 }
 
-/// Where the outcome of a first attempt is told.
+/// Receives the result of the first attach attempt.
 pub(super) type FirstAttempt = oneshot::Receiver<Result<(), CliError>>;
 
-/// The daemon.
 pub(super) struct Daemon {
-    site: Arc<Site>,
+    site: Arc<DaemonContext>,
 }
 
 impl Daemon {
-    /// One without volumes.
-    pub(super) fn new(site: Site) -> Self {
+    pub(super) fn new(site: DaemonContext) -> Self {
         Self { site: Arc::new(site) }
     }
 
-    /// Carries out a request.
     pub(super) async fn answer(&self, request: Request) -> Reply {
         let done = match request {
             Request::Attach(attach) => self.attach(attach).await,
@@ -87,11 +83,11 @@ impl Daemon {
         done.map_or_else(Reply::Error, |()| Reply::Done)
     }
 
-    /// Begins to attach what the state file had; to be called before anybody can ask. What fails is
-    /// tried again until it is detached. Gives where each first attempt is told.
-    pub(super) fn resume(&self, volumes: Vec<Kept>) -> Vec<FirstAttempt> {
+    /// Starts attaching the state file's volumes. Call this before serving requests. A failed
+    /// attach is retried until the volume is detached.
+    pub(super) fn resume(&self, volumes: Vec<SavedAttachment>) -> Vec<FirstAttempt> {
         let mut added = vec![];
-        let (gone, volumes): (Vec<Kept>, Vec<Kept>) =
+        let (gone, volumes): (Vec<SavedAttachment>, Vec<SavedAttachment>) =
             volumes.into_iter().partition(|kept| kept.guest.as_ref().is_some_and(Guest::is_gone));
         for kept in gone {
             self.table().leave(kept.clone());
@@ -103,17 +99,17 @@ impl Daemon {
                     self.table().keep(&attachment, true);
                     added.push(attachment);
                 }
-                // Its numbers and conflicts were checked when the file was read.
+                // Limits and conflicts were already checked when the file was read.
                 Err(refusal) => {
                     tracing::error!(target: "controlpath", reason = refusal.message, "volume of the state file left out")
                 }
             }
         }
-        // Not before all are in the table: the first that is attached writes the state file.
-        added.iter().map(|attachment| self.begin(attachment, Begin::Kept)).collect()
+        // Start only once all are in the table, because the first attach rewrites the state file.
+        added.iter().map(|attachment| self.begin(attachment, StartReason::Kept)).collect()
     }
 
-    /// Gives back what machines have that are gone without a word. Never ends.
+    /// Detaches the volumes of VMs that disappeared without notice. Never returns.
     pub(super) async fn miss_guests(&self) {
         let mut idle: HashMap<PathBuf, Instant> = HashMap::new();
         loop {
@@ -127,7 +123,7 @@ impl Daemon {
             for attachment in all {
                 let since =
                     *idle.entry(attachment.spec().socket.clone()).or_insert_with(clock::now);
-                // Also under the lock: its machine may start again at this moment.
+                // Check again under the table lock: the VM may be restarting right now.
                 let is_gone = |one: &Attachment| {
                     one.is_idle() && since.max(one.guest_since()).elapsed() >= guests::PATIENCE
                 };
@@ -142,27 +138,27 @@ impl Daemon {
         }
     }
 
-    /// Whether what is on a socket becomes a starting machine's. What is left of an earlier one,
-    /// and cannot be, is detached.
+    /// Tries to reuse a socket's existing attachment for a starting VM. If the attachment is an
+    /// unsuitable leftover, detaches it and returns false.
     async fn adopt(
         &self,
         attachment: &Arc<Attachment>,
         spec: &Spec,
         guest: &Guest,
         volume_id: VolumeId,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, ControlRefusal> {
         let (listed, owner) = (attachment.listed(), attachment.guest());
         if let Some(other) = owner.as_ref().filter(|owner| owner.domain != guest.domain) {
             let text = format!(
                 "{} is the disk of the virtual machine {}; end that first",
                 listed.volume, other.domain
             );
-            return Err(Refusal::new(ErrorKind::Conflict, text));
+            return Err(ControlRefusal::new(ErrorKind::Conflict, text));
         }
         let is_it = attachment.known().is_some_and(|known| known.volume_id == volume_id)
             && listed.state == Phase::Serving;
-        // What comes by migration is not attached yet; it is prepared a second time when its
-        // machine is.
+        // An incoming volume is not attached yet. It is requested a second time when its VM is
+        // prepared.
         if is_it
             && (attachment.spec().incoming || !spec.incoming)
             && (owner.is_some() || !listed.connected)
@@ -173,7 +169,7 @@ impl Daemon {
                 table.is_kept(attachment)
             };
             if !is_kept {
-                return Err(Refusal::new(
+                return Err(ControlRefusal::new(
                     ErrorKind::Conflict,
                     format!("{} is being attached or detached; try again", listed.volume),
                 ));
@@ -182,7 +178,7 @@ impl Daemon {
             return Ok(true);
         }
         if !self.let_go(attachment, |one| !one.is_connected()) {
-            return Err(Refusal::new(
+            return Err(ControlRefusal::new(
                 ErrorKind::Conflict,
                 format!("a virtual machine that runs uses {}", listed.volume),
             ));
@@ -190,13 +186,13 @@ impl Daemon {
         self.end_one(attachment).await.map(|()| false)
     }
 
-    async fn attach(&self, Attach { spec, steal, guest }: Attach) -> Result<(), Refusal> {
+    async fn attach(&self, Attach { spec, steal, guest }: Attach) -> Result<(), ControlRefusal> {
         let name = spec.check()?;
         let guest = guest.map(Guest::now);
-        // It may be attached here under another name: whoever attached it once more would take it
-        // from that guest.
-        let found = look_up(&self.site.cluster, &name).await.map_err(Refusal::from)?;
-        let known = Known::unattached(VolumeId(found.id));
+        // Check for conflicts by id. The volume may be attached here under an old name, and a
+        // second attach would take it from that guest.
+        let found = look_up(&self.site.cluster, &name).await.map_err(ControlRefusal::from)?;
+        let known = AttachHistory::unattached(VolumeId(found.id));
         let there = self.table().on_socket(&spec.socket);
         if let (Some(guest), Some(there)) = (&guest, there)
             && self.adopt(&there, &spec, guest, known.volume_id).await?
@@ -205,16 +201,16 @@ impl Daemon {
         }
         self.learn_who_had_the_name(&name, known.volume_id).await;
         if steal {
-            // Nobody loses a volume to a daemon that cannot keep it, because its disk is full.
+            // Do not steal a volume if we cannot save the state, for example on a full disk.
             self.save().await?;
         }
-        let attachment = self.add(Kept { spec, attach: Some(known), guest })?;
-        self.start(&attachment, Begin::Asked { steal }).await?;
+        let attachment = self.add(SavedAttachment { spec, attach: Some(known), guest })?;
+        self.start(&attachment, StartReason::Asked { steal }).await?;
         self.table().keep(&attachment, true);
         let Err(error) = self.save().await else { return Ok(()) };
-        // A volume that the next daemon would not serve is not served by this one either.
+        // Undo the attach, because the next daemon would not know about it.
         self.table().keep(&attachment, false);
-        attachment.end(Until::Asked);
+        attachment.end(ResumeWhen::Asked);
         attachment.wait_ended().await;
         self.table().remove(&attachment);
         if let Err(error) = self.save().await {
@@ -227,27 +223,30 @@ impl Daemon {
     pub(super) async fn start_only(
         &self,
         attachment: &Arc<Attachment>,
-        begin: Begin,
+        begin: StartReason,
     ) -> Result<(), CliError> {
         self.table().add(attachment)?;
         self.table().keep(attachment, true);
         self.start(attachment, begin).await
     }
 
-    /// Waits for the first attempt at a volume that was added, and removes it if that fails.
-    async fn start(&self, attachment: &Arc<Attachment>, begin: Begin) -> Result<(), CliError> {
+    /// Starts an added attachment and waits for its first attempt. Removes it on failure.
+    async fn start(
+        &self,
+        attachment: &Arc<Attachment>,
+        begin: StartReason,
+    ) -> Result<(), CliError> {
         let ending = |_| Err(CliError::new(ErrorKind::Unavailable, "the daemon is ending"));
         let started = self.begin(attachment, begin).await.unwrap_or_else(ending);
         if started.is_err() {
-            // Not before what was opened on the way is given back.
+            // Let the task release whatever it opened first.
             attachment.wait_ended().await;
             self.table().remove(attachment);
         }
         started
     }
 
-    /// A volume that is served here had this name, and another one has it now: asks what the first
-    /// is called.
+    /// Refreshes the names of attachments still listed as `name`, which now belongs to `has_it`.
     async fn learn_who_had_the_name(&self, name: &VolumeRef, has_it: VolumeId) {
         for attachment in self.attachments() {
             let before = attachment
@@ -260,8 +259,8 @@ impl Daemon {
         }
     }
 
-    /// The number of the volume that is meant by its name, if there is a volume of that name.
-    async fn number(&self, which: &Which) -> Result<Option<VolumeId>, Refusal> {
+    /// Resolves a volume name to its id. Returns `None` for a socket or an unknown name.
+    async fn number(&self, which: &Which) -> Result<Option<VolumeId>, ControlRefusal> {
         let Which::Volume(text) = which else { return Ok(None) };
         let Ok(name) = VolumeRef::parse(text) else { return Ok(None) };
         match look_up(&self.site.cluster, &name).await {
@@ -275,8 +274,8 @@ impl Daemon {
         }
     }
 
-    /// Adds a volume, which has no keeper yet.
-    fn add(&self, mut kept: Kept) -> Result<Arc<Attachment>, Refusal> {
+    /// Adds a volume to the table without starting its task.
+    fn add(&self, mut kept: SavedAttachment) -> Result<Arc<Attachment>, ControlRefusal> {
         let name = kept.spec.check()?;
         kept.spec.volume = name.to_string();
         let attachment = Arc::new(Attachment::new(kept, name));
@@ -284,21 +283,21 @@ impl Daemon {
         Ok(attachment)
     }
 
-    /// Starts the keeper of a volume that was added; gives where its first attempt is told.
-    fn begin(&self, attachment: &Arc<Attachment>, begin: Begin) -> FirstAttempt {
+    /// Spawns the task of an added attachment.
+    fn begin(&self, attachment: &Arc<Attachment>, begin: StartReason) -> FirstAttempt {
         let (first, told) = oneshot::channel();
-        // Joined by wait_ended, which is told of a panic too.
+        // `wait_ended` replaces the join handle. It also reports a panic.
         drop(tokio::spawn(Arc::clone(attachment).keep(Arc::clone(&self.site), begin, first)));
         told
     }
 
-    async fn detach(&self, Detach { of, force, guest }: Detach) -> Result<(), Refusal> {
+    async fn detach(&self, Detach { of, force, guest }: Detach) -> Result<(), ControlRefusal> {
         if let (Some(guest), Which::Socket(socket)) = (&guest, &of) {
             let there = self
                 .table()
                 .on_socket(socket)
                 .filter(|one| one.guest().is_some_and(|owner| owner.domain == *guest));
-            // Its connection may be about to close.
+            // Skip the connection check: the stopped VM's connection may not be closed yet.
             return match there.filter(|there| self.let_go(there, |_| true)) {
                 Some(there) => self.end_one(&there).await,
                 None => Ok(()),
@@ -310,7 +309,7 @@ impl Daemon {
             let attachment = table.find(&of, number)?;
             if attachment.is_connected() && !force {
                 let text = "a virtual machine is connected; stop it or unplug its disk first (with --force it loses the disk as it runs)";
-                return Err(Refusal::new(ErrorKind::Conflict, text));
+                return Err(ControlRefusal::new(ErrorKind::Conflict, text));
             }
             table.keep(&attachment, false);
             attachment
@@ -318,8 +317,8 @@ impl Daemon {
         self.end_one(&attachment).await
     }
 
-    /// From now on nobody keeps it, if `may` still holds; `false`: somebody else ends it, or it
-    /// does not hold.
+    /// Marks the attachment as no longer kept if `may` holds under the table lock. Returns false if
+    /// it does not hold, or if another task is already ending the attachment.
     fn let_go(&self, attachment: &Arc<Attachment>, may: impl FnOnce(&Attachment) -> bool) -> bool {
         let mut table = self.table();
         let goes = table.is_kept(attachment) && may(attachment);
@@ -329,10 +328,10 @@ impl Daemon {
         goes
     }
 
-    /// Ends what is not kept any more. If the MDS cannot be told now, it is told later, by the next
-    /// daemon if need be.
-    async fn end_one(&self, attachment: &Arc<Attachment>) -> Result<(), Refusal> {
-        let left = Kept { guest: Some(Guest::ended()), ..attachment.kept() };
+    /// Ends an attachment that is no longer kept. If the MDS is unreachable, the detach is retried
+    /// later, by the next daemon if necessary.
+    async fn end_one(&self, attachment: &Arc<Attachment>) -> Result<(), ControlRefusal> {
+        let left = SavedAttachment { guest: Some(Guest::ended()), ..attachment.kept() };
         self.table().leave(left.clone());
         if let Err(error) = self.save().await {
             let mut table = self.table();
@@ -340,26 +339,28 @@ impl Daemon {
             table.keep(attachment, true);
             return Err(error);
         }
-        attachment.end(Until::Asked);
+        attachment.end(ResumeWhen::Asked);
         let ended = attachment.wait_ended().await;
         self.table().remove(attachment);
-        if ended == Ended::GivenBack || left.attach.is_none_or(|known| known.epoch.0 == 0) {
+        if ended == AttachmentEnd::GivenBack || left.attach.is_none_or(|known| known.epoch.0 == 0) {
             self.site.book.forget(&left).await;
         } else {
             drop(tokio::spawn(guests::give_back(Arc::clone(&self.site), left)));
         }
         match ended {
-            Ended::GivenBack | Ended::NotAttached | Ended::HandedOver => Ok(()),
-            Ended::Failed(refusal) => Err(refusal),
+            AttachmentEnd::GivenBack | AttachmentEnd::NotAttached | AttachmentEnd::HandedOver => {
+                Ok(())
+            }
+            AttachmentEnd::Failed(refusal) => Err(refusal),
         }
     }
 
-    /// How every volume is, by socket.
+    /// Returns the status of every volume, sorted by socket.
     pub(super) fn list(&self) -> Vec<Listed> {
         self.attachments().iter().map(|attachment| attachment.listed()).collect()
     }
 
-    /// Every volume, by socket.
+    /// Returns all attachments, sorted by socket.
     pub(super) fn attachments(&self) -> Vec<Arc<Attachment>> {
         self.table().all()
     }
@@ -368,19 +369,16 @@ impl Daemon {
         self.attachments().iter().filter_map(|attachment| attachment.figures()).collect()
     }
 
-    /// Gives every volume back, all at once; the state file keeps them. True if the MDS knows that
-    /// none is attached by us any more.
-    ///
-    /// # Errors
-    /// The first volume that may still be attached; each is logged.
+    /// Detaches all volumes concurrently but keeps them in the state file. Returns true if the MDS
+    /// confirmed every detach. Logs each failure and returns the first.
     pub(super) async fn end(&self) -> Result<bool, CliError> {
         let all = self.table().close();
-        all.iter().for_each(|attachment| attachment.end(Until::NextDaemon));
+        all.iter().for_each(|attachment| attachment.end(ResumeWhen::NextDaemon));
         let (mut is_given_back, mut result) = (!self.table().has_left(), Ok(()));
         for attachment in all {
             let ended = attachment.wait_ended().await;
-            is_given_back &= ended == Ended::GivenBack;
-            if let Ended::Failed(refusal) = ended {
+            is_given_back &= ended == AttachmentEnd::GivenBack;
+            if let AttachmentEnd::Failed(refusal) = ended {
                 let volume = attachment.name();
                 tracing::warn!(target: "controlpath", %volume, error = refusal.message, "volume may still be attached");
                 let text = refusal.message.clone();
@@ -393,11 +391,11 @@ impl Daemon {
     }
 
     /// Writes the table to the state file, if there is one.
-    async fn save(&self) -> Result<(), Refusal> {
+    async fn save(&self) -> Result<(), ControlRefusal> {
         self.site.book.save().await
     }
 
-    fn table(&self) -> MutexGuard<'_, Table> {
+    fn table(&self) -> MutexGuard<'_, AttachmentTable> {
         self.site.book.table()
     }
 }

@@ -1,8 +1,7 @@
-//! `/metrics` of a daemon with many volumes: what each of them did, in the label `volume`.
+//! The daemon's `/metrics`, labeled by `volume`.
 //!
-//! Invariant: nothing of the IO path is touched; counters are read as they are. What is attached on
-//! several sockets under one name is added up. A volume that was attached anew counts from 0, which
-//! Prometheus takes for a restart.
+//! Invariant: this only reads counters and does not affect the IO path. Attachments with the same
+//! name are summed. A reattached volume restarts at 0, which Prometheus treats as a counter reset.
 
 use super::daemon::Daemon;
 use super::protocol::Phase;
@@ -12,7 +11,6 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-/// The figures of a daemon.
 pub(super) struct DaemonFigures(pub(super) Arc<Daemon>);
 
 impl fmt::Debug for DaemonFigures {

@@ -1,14 +1,14 @@
-//! Volumes that are attached for a virtual machine, and go when it goes.
+//! Volumes that belong to a VM and are detached when it stops.
 //!
-//! libvirt's hook (`cli/src/vhost/hook.rs`) names the machine when it starts and when it is gone. A
-//! daemon that is not told, because the host crashed or it was down itself, finds out: no machine
-//! outlives its host's boot, and one that lives is connected to the socket of its disk. Invariants:
-//! what a machine has is never given back under it; what no machine can have any more is given back
-//! to the MDS, so that it can be attached elsewhere, and stays in the state file until then.
+//! The libvirt hook (`cli/src/vhost/hook.rs`) reports when a VM starts and stops. The daemon misses
+//! the stop if it is down or the host crashes. It then relies on two facts: no VM survives a host
+//! reboot, and a running VM is connected to its disk's socket. Invariants: a running VM's volume is
+//! never detached; a dead VM's volume is detached at the MDS so that it can be attached elsewhere,
+//! and stays in the state file until then.
 
-use super::daemon::Site;
-use super::known::{Known, Since};
-use super::state::Kept;
+use super::daemon::DaemonContext;
+use super::known::{AttachHistory, LaterWriter};
+use super::state::SavedAttachment;
 use crate::open::look_up_known;
 use crate::process::this_boot;
 use ogee_common::name::VolumeRef;
@@ -17,24 +17,24 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A machine whose disk is served and that is not connected for so long is gone. QEMU tries every
-/// second; before its first connection it may have to fill a lot of memory.
+/// A VM counts as dead if it stays disconnected from a served socket this long. QEMU retries every
+/// second, but may have to preallocate a lot of memory before it first connects.
 pub(super) const PATIENCE: Duration = Duration::from_secs(300);
-/// Between two looks at who is connected.
+/// Interval between checks for disconnected VMs.
 pub(super) const LOOK: Duration = Duration::from_secs(5);
-/// Between two attempts to give a volume back.
+/// Delay before retrying a detach.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// In place of a boot: whatever it was attached for, it is to be given back and not served again.
+/// A special boot id: the volume must be detached and not served again.
 const ENDED: &str = "ended";
 
 /// The virtual machine that a volume is attached for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Guest {
-    /// Its name, as libvirt has it.
+    /// The libvirt domain name.
     pub domain: String,
-    /// The boot of the host in which it was started.
+    /// The host's boot id when the VM started.
     pub boot: String,
 }
 
@@ -44,21 +44,21 @@ impl Guest {
         Self { domain, boot: this_boot() }
     }
 
-    /// Nobody: the volume was detached, and the MDS may not know it yet.
+    /// Marks a volume that is no longer served but may still be attached at the MDS.
     pub(super) fn ended() -> Self {
         Self { domain: String::new(), boot: ENDED.to_owned() }
     }
 
-    /// Whether it ended, or the host was booted since and it cannot live any more.
+    /// Whether the VM has ended, or the host has rebooted since it started.
     pub(super) fn is_gone(&self) -> bool {
         let now = this_boot();
         self.boot == ENDED || !now.is_empty() && !self.boot.is_empty() && self.boot != now
     }
 }
 
-/// Gives a volume back that no machine has any more and no daemon serves. Ends when the MDS has it,
-/// or somebody else has the volume.
-pub(super) async fn give_back(site: Arc<Site>, kept: Kept) {
+/// Detaches a volume that is no longer served. Retries until the MDS confirms, or until another
+/// client has the volume.
+pub(super) async fn give_back(site: Arc<DaemonContext>, kept: SavedAttachment) {
     let (Some(known), Ok(name)) = (kept.attach, VolumeRef::parse(&kept.spec.volume)) else {
         return site.book.forget(&kept).await;
     };
@@ -70,16 +70,21 @@ pub(super) async fn give_back(site: Arc<Site>, kept: Kept) {
     site.book.forget(&kept).await;
 }
 
-async fn given_back(site: &Site, name: &VolumeRef, known: Known) -> Result<(), String> {
-    let Known { volume_id, epoch, .. } = known;
+async fn given_back(
+    site: &DaemonContext,
+    name: &VolumeRef,
+    known: AttachHistory,
+) -> Result<(), String> {
+    let AttachHistory { volume_id, epoch, .. } = known;
     match look_up_known(&site.cluster, name, volume_id).await {
-        Ok(found) if found.attached && epoch.0 != 0 && known.since(&found) == Since::Nobody => {}
+        Ok(found)
+            if found.attached && epoch.0 != 0 && known.since(&found) == LaterWriter::Nobody => {}
         Err(error) if error.kind() != crate::error::ErrorKind::NotFound => {
             return Err(error.chain());
         }
         _ => return Ok(()),
     }
-    // What was under way when the host died may still reach a chunkserver.
+    // Unclean, because IO in flight when the host died may still reach a chunkserver.
     let request = mds::DetachVolumeRequest { volume: volume_id.0, epoch: epoch.0, unclean: true };
     match site.cluster.mds().detach_volume(request).await {
         Err(error) if !matches!(error.kind, MdsErrorKind::Fenced | MdsErrorKind::NotFound) => {

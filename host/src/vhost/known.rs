@@ -1,25 +1,25 @@
-//! Which volume is served, and which guests may go on with it. Pure.
+//! Tracks which volume is served and which guests may resume on it. This module does no IO.
 //!
-//! While a daemon is away, another client may attach the volume, write it and give it back. A guest
-//! that waits has requests in flight and cached pages that would destroy the new content. So the
-//! daemon keeps the range of its own attaches that no other writer interrupted. The server refuses
-//! a guest that was last served outside of that range ([`ogee_vhost_blk::Identity`]).
+//! While a daemon is down, another client may attach, write and detach the volume. A waiting
+//! guest's requests in flight and cached pages would then corrupt the new content. So the daemon
+//! keeps the range of its own attach epochs that no other writer interrupted. The server refuses a
+//! guest that was last served outside that range ([`ogee_vhost_blk::Identity`]).
 //!
-//! Gap: a client that attaches, writes and detaches between our look and our attach is not noticed.
+//! Known gap: we miss a client that attaches, writes and detaches between our lookup and attach.
 
 use ogee_common::id::{AttachEpoch, VolumeId};
 use ogee_proto::mds;
 use serde::{Deserialize, Serialize};
 
-/// `ogee mds recover` adds this to the epoch of every volume (`server/mds/src/recover.rs`). That is
-/// no attach, and guests go on.
+/// `ogee mds recover` adds this to every volume's epoch (`server/mds/src/recover.rs`). That is not
+/// an attach, so guests may resume.
 const RECOVERY_SKIPS: u64 = 1 << 20;
 
-/// See the module.
+/// A volume's id and our uninterrupted range of attach epochs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Known {
-    /// The volume's number, which it has for good.
+pub(crate) struct AttachHistory {
+    /// The volume's permanent id.
     pub volume_id: VolumeId,
     /// Our last attach for writing; 0 if there was none.
     pub epoch: AttachEpoch,
@@ -30,17 +30,17 @@ pub(crate) struct Known {
 
 /// Who has attached a volume for writing since a daemon here did.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Since {
+pub(super) enum LaterWriter {
     /// Nobody, or no daemon here has attached it yet.
     Nobody,
-    /// Perhaps a daemon here that died before it wrote that down. Then this client still has it.
+    /// Possibly our predecessor, which died before recording it. If so, our client id still has it.
     PerhapsUs,
     /// Another client, or a rollback.
     Somebody,
 }
 
-impl Known {
-    /// With the first and last attach, if there was one.
+impl AttachHistory {
+    /// `attaches` is the first and last epoch of the range, if any.
     pub(super) fn new(volume_id: VolumeId, attaches: Option<(u64, u64)>) -> Self {
         let (first, last) = attaches.unwrap_or_default();
         Self { volume_id, epoch: AttachEpoch(last), first }
@@ -60,8 +60,8 @@ impl Known {
         }
     }
 
-    /// Begins the range with the volume's last attach, unless it has begun: the guest of that
-    /// attach may wait here, or migrate here. A guest that migrates also ends an interruption.
+    /// Starts the range, if there is none, at the volume's latest attach: that attach's guest may
+    /// be waiting here or migrating here. An incoming migration also restarts an interrupted range.
     pub(super) fn begun(self, found: &mds::Volume, incoming: bool) -> Self {
         if self.attaches().is_none() || incoming && self.first == u64::MAX {
             return Self { first: found.attach_epoch, ..Self::unattached(self.volume_id) };
@@ -69,8 +69,8 @@ impl Known {
         self
     }
 
-    /// Compares it with what the MDS says now.
-    pub(super) fn since(self, found: &mds::Volume) -> Since {
+    /// Compares the range with the volume's current state at the MDS.
+    pub(super) fn since(self, found: &mds::Volume) -> LaterWriter {
         let is_last = |(_, last)| {
             found
                 .attach_epoch
@@ -78,18 +78,18 @@ impl Known {
                 .is_some_and(|more| more.is_multiple_of(RECOVERY_SKIPS))
         };
         match (self.attaches().is_none_or(is_last), found.attached) {
-            (true, _) => Since::Nobody,
-            (false, true) => Since::PerhapsUs,
-            (false, false) => Since::Somebody,
+            (true, _) => LaterWriter::Nobody,
+            (false, true) => LaterWriter::PerhapsUs,
+            (false, false) => LaterWriter::Somebody,
         }
     }
 
-    /// Another writer was there: no guest of before may go on.
+    /// Empties the range after another writer, so that no earlier guest may resume.
     pub(super) const fn interrupted(self) -> Self {
         Self { first: u64::MAX, ..self }
     }
 
-    /// We have attached it under `epoch`.
+    /// Extends the range with our new attach.
     pub(super) fn attached(self, epoch: AttachEpoch) -> Self {
         Self { first: self.first.min(epoch.0), epoch, ..self }
     }
@@ -103,20 +103,23 @@ mod tests {
     fn the_range_grows_until_another_writer_comes() {
         let found =
             |attach_epoch, attached| mds::Volume { attach_epoch, attached, ..Default::default() };
-        let new = Known::unattached(VolumeId(7));
-        assert_eq!((new.attaches(), new.since(&found(2, true))), (None, Since::Nobody));
+        let new = AttachHistory::unattached(VolumeId(7));
+        assert_eq!((new.attaches(), new.since(&found(2, true))), (None, LaterWriter::Nobody));
         let begun = new.begun(&found(2, false), false);
         assert_eq!(begun.epoch.0, 0, "attach 2 is not ours to give back");
-        assert_eq!(begun.begun(&found(3, true), false).since(&found(3, true)), Since::PerhapsUs);
+        assert_eq!(
+            begun.begun(&found(3, true), false).since(&found(3, true)),
+            LaterWriter::PerhapsUs
+        );
         let known = begun.attached(AttachEpoch(3));
         assert_eq!(known.interrupted().begun(&found(4, true), true).attaches(), Some((4, 4)));
         assert_eq!(known.attaches(), Some((2, 3)), "the last writer's guest may wait here");
-        assert_eq!(known.since(&found(3, true)), Since::Nobody, "our predecessor has it");
-        assert_eq!(known.since(&found(3, false)), Since::Nobody, "we gave it back");
-        assert_eq!(known.since(&found(4, true)), Since::PerhapsUs);
-        assert_eq!(known.since(&found(3 + 2 * RECOVERY_SKIPS, false)), Since::Nobody);
-        assert_eq!(known.since(&found(4 + RECOVERY_SKIPS, false)), Since::Somebody);
-        assert_eq!(known.since(&found(4, false)), Since::Somebody);
+        assert_eq!(known.since(&found(3, true)), LaterWriter::Nobody, "our predecessor has it");
+        assert_eq!(known.since(&found(3, false)), LaterWriter::Nobody, "we gave it back");
+        assert_eq!(known.since(&found(4, true)), LaterWriter::PerhapsUs);
+        assert_eq!(known.since(&found(3 + 2 * RECOVERY_SKIPS, false)), LaterWriter::Nobody);
+        assert_eq!(known.since(&found(4 + RECOVERY_SKIPS, false)), LaterWriter::Somebody);
+        assert_eq!(known.since(&found(4, false)), LaterWriter::Somebody);
         assert_eq!(known.attached(AttachEpoch(4)).attaches(), Some((2, 4)));
         assert_eq!(known.interrupted().attached(AttachEpoch(5)).attaches(), Some((5, 5)));
     }

@@ -1,4 +1,4 @@
-//! The daemon that serves volumes to virtual machines. One engine has two ways in:
+//! The daemon that serves volumes to virtual machines. One engine has two entry points:
 //!
 //! ```text
 //!   serve.rs   any number of volumes, named on a control socket ─┐
@@ -6,19 +6,19 @@
 //!   single.rs  one volume, named on the command line ────────────┘                (one a volume)
 //! ```
 //!
-//! | file | what |
+//! | file | contents |
 //! | --- | --- |
-//! | `daemon.rs`, `table.rs` | attach and detach; what is attached, by socket |
-//! | `attachment.rs`, `running.rs` | the life of one volume; its server's thread |
-//! | `known.rs` | which guests may go on with a volume |
-//! | `book.rs`, `state.rs` | what the next daemon must know; the state file |
-//! | `control.rs`, `protocol.rs`, `spec.rs` | the control socket and its language |
-//! | `guests.rs` | volumes that go when their virtual machine goes |
-//! | `take_over.rs` | an upgrade without a reconnection |
-//! | `figures.rs`, `null_device.rs` | `/metrics`; a device for measurements |
+//! | `daemon.rs`, `table.rs` | attach and detach; attachments by socket |
+//! | `attachment.rs`, `running.rs` | life cycle of one volume; its server thread |
+//! | `known.rs` | which guests may resume on a volume |
+//! | `book.rs`, `state.rs` | saving state for the next daemon; the state file |
+//! | `control.rs`, `protocol.rs`, `spec.rs` | the control socket and its protocol |
+//! | `guests.rs` | detaching a volume when its VM stops |
+//! | `take_over.rs` | upgrade without a reconnection |
+//! | `figures.rs`, `null_device.rs` | `/metrics`; a device for benchmarks |
 //!
-//! The process is one client to the MDS. Invariants: trouble with one volume changes nothing for
-//! the others. A volume is followed by its number, never by its name.
+//! The MDS sees the process as one client. Invariants: a failure of one volume does not affect the
+//! others. Volumes are tracked by id, never by name.
 
 mod attachment;
 mod book;
@@ -48,6 +48,6 @@ pub trait Launcher {
     /// Connects to the cluster as this client.
     fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster, CliError>;
 
-    /// Tells the user that every volume was tried once. An error ends the daemon.
+    /// Reports readiness after each volume's first attach attempt. An error stops the daemon.
     fn ready(&self, volumes: Vec<Listed>, metrics: Option<SocketAddr>) -> Result<(), CliError>;
 }

@@ -1,8 +1,7 @@
-//! A device that answers everything at once and keeps nothing: what is left is the cost of the path
-//! to it.
+//! A device that completes every request immediately and stores nothing.
 //!
-//! Served by `ogee vhost-blk --null SIZE` for measurements. Reads are zeros. Invariant: no IO
-//! waits, fails (inside the device) or allocates here.
+//! `ogee vhost-blk --null SIZE` serves it to measure the overhead of the IO path. Reads return
+//! zeros. Invariant: the device never waits, fails or allocates.
 
 use bytes::Bytes;
 use ogee_client::{BlockDevice, DeviceInfo, IoError, ReadData, ReadPiece};
@@ -10,7 +9,6 @@ use ogee_common::limits::SECTOR_BYTES;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// The device.
 #[derive(Debug, Clone)]
 pub(crate) struct NullDevice {
     size_bytes: u64,
@@ -18,7 +16,7 @@ pub(crate) struct NullDevice {
 }
 
 impl NullDevice {
-    /// A device of so many bytes, a multiple of 4,096.
+    /// `size_bytes` must be a multiple of 4,096.
     #[must_use]
     pub(crate) fn new(size_bytes: u64) -> Self {
         Self { size_bytes, resized: Arc::new(watch::Sender::new(size_bytes)) }

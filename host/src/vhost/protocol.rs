@@ -1,4 +1,4 @@
-//! The language of the control socket: one JSON object on one line asks, one answers. Pure.
+//! The control protocol. Each request and each reply is one line of JSON. This module does no IO.
 //!
 //! ```text
 //! > {"version":1,"request":{"attach":{"spec":{"volume":"vm1","socket":"/run/ogee/vm1.sock"}}}}
@@ -9,9 +9,9 @@
 //! < {"version":1,"reply":{"error":{"kind":"usage","message":"request: expected ident at line 1 column 2"}}}
 //! ```
 //!
-//! Invariants: no bytes make the parser panic or take more memory than a few times their own; an
-//! unknown field, command or version is an error and is never passed over. Both sides are one
-//! program, so there is one version; the number is for the day on which they are not.
+//! Invariants: no input makes the parser panic or allocate more than a few times its size; an
+//! unknown field, command or version in a request is an error. Client and daemon are the same
+//! program, so there is only one version so far.
 
 use super::spec::Spec;
 use crate::error::{CliError, ErrorKind};
@@ -19,20 +19,20 @@ use ogee_common::limits::VHOST_CONTROL_LINE_BYTES_MAX;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::path::PathBuf;
 
-/// The version that is spoken.
+/// The protocol version.
 pub const VERSION: u32 = 1;
 
-/// What a client may ask.
+/// A request from a client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Request {
-    /// Attach a volume and serve it; answered when its socket can be connected to.
+    /// Attach and serve a volume. The daemon replies once the socket accepts connections.
     Attach(Attach),
-    /// Stop serving a volume and give it back; answered when that is done.
+    /// Stop serving a volume and detach it. The daemon replies when it is done.
     Detach(Detach),
-    /// What is attached.
+    /// List the attached volumes.
     List,
-    /// What the volumes did.
+    /// Get IO statistics for each volume.
     Stats,
 }
 
@@ -40,13 +40,13 @@ pub enum Request {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Attach {
-    /// What and where.
+    /// The volume, its socket and its options.
     pub spec: Spec,
-    /// Take it from the client that has it attached.
+    /// Take the volume from the client that has it attached.
     #[serde(default)]
     pub steal: bool,
-    /// The virtual machine that it is for, until that is gone. What nobody has on the socket
-    /// becomes its.
+    /// The VM that owns the attachment until it stops. It adopts an unowned attachment of the same
+    /// volume on the socket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guest: Option<String>,
 }
@@ -55,58 +55,58 @@ pub struct Attach {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Detach {
-    /// Which.
+    /// The attachment to detach.
     pub of: Which,
-    /// Also under a front end, which loses its disk.
+    /// Detach even if a front end is connected. Its guest loses the disk.
     #[serde(default)]
     pub force: bool,
-    /// This virtual machine is gone. What is not its stays, and nothing to detach is no error.
+    /// The VM that stopped. Only its own attachment is detached, and finding none is not an error.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guest: Option<String>,
 }
 
-/// How an attached volume is named.
+/// Selects an attachment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Which {
-    /// By its name; refused if several sockets have it.
+    /// By volume name. Refused if the volume is attached on several sockets.
     Volume(String),
     /// By its socket, an absolute path.
     Socket(PathBuf),
 }
 
-/// An answer.
+/// The daemon's reply.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Reply {
     /// An attach or detach is done.
     Done,
-    /// What is attached, by socket.
+    /// The attached volumes, sorted by socket.
     List(Vec<Listed>),
-    /// What the volumes did, by socket.
+    /// Statistics for each volume, sorted by socket.
     Stats(Vec<Figures>),
-    /// It was refused or failed.
-    Error(Refusal),
+    /// The request was refused or failed.
+    Error(ControlRefusal),
 }
 
-/// How an attached volume is.
+/// The state of an attachment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Phase {
-    /// It is being attached.
+    /// The daemon is attaching the volume.
     Starting,
-    /// Its socket is served.
+    /// The daemon is serving the socket.
     Serving,
-    /// As serving, but another client has taken the volume: every IO of the guest fails.
+    /// The socket is served, but another client has taken the volume, so all guest IO fails.
     Fenced,
-    /// It could not be attached, or its server ended; it is tried again.
+    /// The attach failed or the server exited. The daemon will retry.
     Waiting,
-    /// It is being given back.
+    /// The daemon is detaching the volume.
     Leaving,
 }
 
 impl Phase {
-    /// The word for people.
+    /// The display name.
     pub const fn word(self) -> &'static str {
         match self {
             Self::Starting => "starting",
@@ -118,90 +118,90 @@ impl Phase {
     }
 }
 
-/// One attached volume.
+/// The status of one attachment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listed {
-    /// Its name.
+    /// The volume's name.
     pub volume: String,
-    /// Where it is served.
+    /// The vhost-user socket.
     pub socket: PathBuf,
     /// Whether writes are refused.
     pub read_only: bool,
-    /// How it is.
+    /// The attachment's state.
     pub state: Phase,
     /// Whether a front end is connected.
     pub connected: bool,
     /// Queues offered.
     pub queues: u16,
-    /// Its size; 0 while it is not attached.
+    /// The volume's size, or 0 while it is not served.
     pub size_bytes: u64,
-    /// Since when it is attached, Unix time; 0 while it is not.
+    /// When serving began, or 0 while the volume is not served.
     pub since_unix_ms: u64,
-    /// Why it waits.
+    /// The reason for [`Phase::Waiting`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }
 
-/// What a volume did since it was attached.
+/// A volume's statistics since it was attached.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Figures {
-    /// Its name.
+    /// The volume's name.
     pub volume: String,
-    /// Where it is served.
+    /// The vhost-user socket.
     pub socket: PathBuf,
     /// Front ends that connected.
     pub connections: u64,
-    /// Requests of a dead daemon that were run again.
+    /// Requests resubmitted after a crash or a hand-over.
     pub resubmitted: u64,
-    /// IOs that have not ended.
+    /// IOs in flight.
     pub in_flight: u64,
-    /// IOs that waited for the volume's limits.
+    /// IOs delayed by the volume's rate limits.
     pub throttled: u64,
     /// By kind of IO: read, write, flush, discard, write_zeroes.
     pub kinds: Vec<KindFigures>,
 }
 
-/// What a volume did of one kind of IO.
+/// A volume's statistics for one kind of IO.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KindFigures {
-    /// Which.
+    /// The kind of IO.
     pub kind: String,
-    /// IOs that ended, well or not.
+    /// Completed IOs, including failed ones.
     pub ios: u64,
-    /// Of these, those that failed.
+    /// Failed IOs.
     pub errors: u64,
-    /// Bytes of those that ended well.
+    /// Bytes of successful IOs.
     pub bytes: u64,
     /// Entry `i` counts IOs that took from 2^i up to 2^(i+1) microseconds, the last one all longer.
     pub latency_us_log2: Vec<u64>,
 }
 
-/// Why something was not done.
+/// Why a request was refused or failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
-pub struct Refusal {
-    /// What a script can act on.
+pub struct ControlRefusal {
+    /// The class of the error.
     #[serde(serialize_with = "write_kind", deserialize_with = "read_kind")]
     pub kind: ErrorKind,
-    /// One line.
+    /// A one-line description.
     pub message: String,
 }
 
-impl Refusal {
-    /// A refusal.
+impl ControlRefusal {
+    /// Creates a refusal.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into() }
     }
 }
 
-impl From<CliError> for Refusal {
+impl From<CliError> for ControlRefusal {
     fn from(error: CliError) -> Self {
         Self::new(error.kind(), error.chain())
     }
 }
 
-impl From<Refusal> for CliError {
-    fn from(refusal: Refusal) -> Self {
+impl From<ControlRefusal> for CliError {
+    fn from(refusal: ControlRefusal) -> Self {
         Self::new(refusal.kind, refusal.message)
     }
 }
@@ -212,74 +212,75 @@ fn write_kind<S: Serializer>(kind: &ErrorKind, to: S) -> Result<S::Ok, S::Error>
 
 fn read_kind<'de, D: Deserializer<'de>>(from: D) -> Result<ErrorKind, D::Error> {
     let word = String::deserialize(from)?;
-    // A kind that a newer daemon knows is a failure to us.
+    // A newer daemon may send a kind that we do not know.
     Ok(ErrorKind::ALL.into_iter().find(|kind| kind.as_str() == word).unwrap_or(ErrorKind::Failure))
 }
 
-/// The version alone, whatever else the line says.
+/// Parses only the version and ignores all other fields.
 #[derive(Deserialize)]
-struct Spoken {
+struct VersionProbe {
     version: u32,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Asked {
+struct RequestEnvelope {
     version: u32,
     request: Request,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Answered {
+struct ReplyEnvelope {
     version: u32,
     reply: Reply,
 }
 
-/// Reads a request line, with or without its end.
+/// Parses a request line, with or without its newline.
 ///
 /// # Errors
-/// [`ErrorKind::Usage`]: too long, no JSON of ours, or another version.
-pub fn parse_request(line: &[u8]) -> Result<Request, Refusal> {
-    let wrong = |text: String| Refusal::new(ErrorKind::Usage, text);
+/// [`ErrorKind::Usage`] if the line is too long, malformed, or of another version.
+pub fn parse_request(line: &[u8]) -> Result<Request, ControlRefusal> {
+    let wrong = |text: String| ControlRefusal::new(ErrorKind::Usage, text);
     if line.len() > VHOST_CONTROL_LINE_BYTES_MAX {
         return Err(wrong(format!("request: longer than {VHOST_CONTROL_LINE_BYTES_MAX} bytes")));
     }
-    let Spoken { version } =
+    let VersionProbe { version } =
         serde_json::from_slice(line).map_err(|e| wrong(format!("request: {e}")))?;
     if version != VERSION {
         return Err(wrong(format!(
             "request: version {version}; this daemon speaks version {VERSION}"
         )));
     }
-    let asked: Asked = serde_json::from_slice(line).map_err(|e| wrong(format!("request: {e}")))?;
+    let asked: RequestEnvelope =
+        serde_json::from_slice(line).map_err(|e| wrong(format!("request: {e}")))?;
     Ok(asked.request)
 }
 
-/// A request as a line with its end.
+/// Encodes a request as a line, including the newline.
 ///
 /// # Errors
-/// A path that is not UTF-8 ([`ErrorKind::Usage`]).
+/// [`ErrorKind::Usage`] if a path is not UTF-8.
 pub fn request_line(request: Request) -> Result<String, CliError> {
-    let asked = Asked { version: VERSION, request };
+    let asked = RequestEnvelope { version: VERSION, request };
     let line = serde_json::to_string(&asked);
     line.map(|line| line + "\n")
         .map_err(|e| CliError::caused(ErrorKind::Usage, "write the request as JSON", e))
 }
 
-/// A reply as a line with its end.
+/// Encodes a reply as a line, including the newline.
 #[must_use]
 pub fn reply_line(reply: Reply) -> String {
-    let line = serde_json::to_string(&Answered { version: VERSION, reply });
+    let line = serde_json::to_string(&ReplyEnvelope { version: VERSION, reply });
     line.expect("its only paths are sockets, which came as JSON and so are text") + "\n"
 }
 
-/// Reads a reply line.
+/// Parses a reply line.
 ///
 /// # Errors
-/// No JSON of ours, or another version ([`ErrorKind::Failure`]); what the daemon refused.
+/// The daemon's own error, or [`ErrorKind::Failure`] for a malformed line or another version.
 pub fn parse_reply(line: &[u8]) -> Result<Reply, CliError> {
     let wrong = |e| CliError::caused(ErrorKind::Failure, "read the daemon's answer", e);
-    let answered: Answered = serde_json::from_slice(line).map_err(wrong)?;
+    let answered: ReplyEnvelope = serde_json::from_slice(line).map_err(wrong)?;
     match (answered.version, answered.reply) {
         (VERSION, Reply::Error(refusal)) => Err(refusal.into()),
         (VERSION, reply) => Ok(reply),

@@ -1,11 +1,11 @@
 //! An open volume and the thread that serves it.
 //!
-//! Made and ended by the volume's keeper (`attachment.rs`). Invariants: the volume is attached
-//! before anybody can connect to its socket, and given back after the server has let it go (ADR
-//! 0011 needs the first, the second keeps a late IO from being refused); an open volume that cannot
-//! be served is given back.
+//! The attachment's task (`attachment.rs`) owns both. Invariants: except for an incoming migration,
+//! the volume is attached before its socket accepts connections (ADR 0011); it is detached only
+//! after the server stops, so that late IO is not refused; a volume that cannot be served is
+//! detached.
 
-use super::daemon::{Entrance, Site};
+use super::daemon::{DaemonContext, DaemonMode};
 use super::spec::Spec;
 use crate::error::{CliError, ErrorKind};
 use crate::logging;
@@ -20,7 +20,6 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use tokio::sync::watch;
 
-/// Why a volume's socket is not served.
 pub(super) fn serve_failed(error: ServeError) -> CliError {
     use ogee_vhost_blk::SocketError;
     let kind = match &error {
@@ -35,27 +34,27 @@ pub(super) fn serve_failed(error: ServeError) -> CliError {
     CliError::caused(kind, "vhost-user socket", error)
 }
 
-/// Makes the socket of a volume that is not attached yet; nobody can connect to it.
+/// Creates a volume's socket before the attach. The socket accepts no connections yet.
 ///
 /// # Errors
-/// There is no such folder ([`ErrorKind::NotFound`]), something that is not a socket is there
-/// ([`ErrorKind::Usage`]), somebody listens there ([`ErrorKind::Conflict`]), or group and mode
-/// cannot be had.
-pub(super) async fn reserve(site: &Site, spec: &Spec) -> Result<VhostBlkSocket, CliError> {
+/// The directory is missing ([`ErrorKind::NotFound`]), the path is not a socket
+/// ([`ErrorKind::Usage`]), the socket is in use ([`ErrorKind::Conflict`]), or the group or mode
+/// cannot be set.
+pub(super) async fn reserve(site: &DaemonContext, spec: &Spec) -> Result<VhostBlkSocket, CliError> {
     let (mut config, mut folder) = (spec.config(), None);
-    if let Entrance::Control { path, socket_mode, socket_group } = &site.entrance {
+    if let DaemonMode::Control { path, socket_mode, socket_group } = &site.entrance {
         config.socket_mode = spec.socket_mode.or(*socket_mode);
         config.socket_group = spec.socket_group.or(*socket_group);
-        // One guest must not be able to end the daemon of all.
+        // One guest must not be able to crash the shared daemon.
         config.sealed_memory = true;
-        // By default a volume in a folder has its socket in a folder of that name.
+        // The default socket path mirrors the volume's folder, so create that directory.
         let has_its_place = spec.socket == path.with_file_name(format!("{}.sock", spec.volume));
         folder = spec.socket.parent().filter(|_| has_its_place).map(Path::to_owned);
     }
-    // A stranger's socket at the path may let a connection wait.
+    // Probing another process's socket at this path may block.
     let reserved = tokio::task::spawn_blocking(move || {
         if let Some(folder) = folder {
-            // What is wrong with it is said of the socket.
+            // If this fails, creating the socket reports the error.
             let _ = std::fs::create_dir_all(folder);
         }
         VhostBlkSocket::reserve(config)
@@ -66,12 +65,12 @@ pub(super) async fn reserve(site: &Site, spec: &Spec) -> Result<VhostBlkSocket, 
     reserved.map_err(serve_failed)
 }
 
-/// What is served.
+/// The device behind a socket.
 #[derive(Clone)]
 pub(super) enum Disk {
     /// An attached volume.
     Attached(Volume),
-    /// One that a guest brings along, or has brought.
+    /// The volume of a guest that will migrate here, or already has.
     Incoming(IncomingVolume),
 }
 
@@ -84,7 +83,7 @@ impl Disk {
         }
     }
 
-    /// Waits until a guest has brought it along; for ever if none will.
+    /// Waits until a migrated guest attaches the volume. Never returns for `Attached`.
     pub(super) async fn arrived(&self) -> Volume {
         match self {
             Self::Attached(_) => std::future::pending().await,
@@ -92,7 +91,6 @@ impl Disk {
         }
     }
 
-    /// Its size.
     pub(super) fn size_bytes(&self) -> u64 {
         match self {
             Self::Attached(volume) => volume.info().size_bytes,
@@ -100,8 +98,8 @@ impl Disk {
         }
     }
 
-    /// Gives it back. One that a guest brought along, and still uses, stays attached for the next
-    /// daemon if `stays`.
+    /// Detaches the volume. With `stays`, a volume that a migrated guest still uses remains
+    /// attached for the next daemon.
     pub(super) async fn close(
         &self,
         name: &VolumeRef,
@@ -121,8 +119,7 @@ impl Disk {
     }
 }
 
-/// A volume that is served.
-pub(super) struct Running {
+pub(super) struct ServedVolume {
     pub(super) disk: Disk,
     pub(super) server: ServerThread,
 }
@@ -139,7 +136,7 @@ pub(super) struct ServerThread {
 impl ServerThread {
     /// Listens on a reserved socket and serves `device` there.
     pub(super) fn listen(
-        site: &Site,
+        site: &DaemonContext,
         socket: VhostBlkSocket,
         device: impl BlockDevice,
         identity: Identity,
@@ -158,13 +155,13 @@ impl ServerThread {
         Self::spawn(server, stop, &name.to_string())
     }
 
-    /// Runs a server that listens already; `stop` is its handle.
+    /// Runs a server that is already listening. `stop` must be that server's handle.
     pub(super) fn spawn(
         server: VhostBlkServer<impl BlockDevice>,
         stop: StopHandle,
         volume: &str,
     ) -> Result<Self, CliError> {
-        // From here on a person reads the log; before, an error is one line.
+        // Start logging only now, so that an earlier error prints as a single line.
         logging::start_for_daemon();
         let stats = server.stats();
         let (running, runs) = watch::channel(());
@@ -178,18 +175,18 @@ impl ServerThread {
         Ok(Self { stats, stop, runs, thread })
     }
 
-    /// Whether somebody has told it to stop.
+    /// Whether a stop was requested.
     pub(super) fn is_stopped(&self) -> bool {
         self.stop.is_stopped()
     }
 
-    /// Waits for its end. Cancellation-safe.
+    /// Waits for the thread to exit. Cancellation-safe.
     pub(super) async fn ended(&mut self) {
         let _ = self.runs.changed().await;
     }
 
-    /// Answers what is in flight, for at most the drain timeout, and removes the socket. Says how
-    /// the server ended, which may have been before this call.
+    /// Stops the server, which drains requests (up to the drain timeout) and removes the socket.
+    /// Returns the server's result, even if it had already exited.
     pub(super) async fn end(mut self) -> Result<ServeEnd, CliError> {
         self.stop.stop();
         self.ended().await;

@@ -1,18 +1,18 @@
-//! `ogee vhost-blk serve`: the daemon from its start to its end.
+//! `ogee vhost-blk serve`: startup and shutdown of the multi-volume daemon.
 //!
-//! Life: claim the control socket, read the state file, bind, begin to attach what it had, answer,
-//! say `ready` when each was tried once; on SIGINT or SIGTERM close the control socket, stop, drain
-//! and give back all volumes at once, and end with 0. A second signal ends it at once; nothing
-//! acknowledged is lost then either. The claim (`claim.rs`) names the one client of the daemon: a
-//! daemon that follows a killed one on the control socket attaches as the same client, so the MDS
-//! lets it have each volume at once.
+//! The daemon claims and binds the control socket, starts attaching the state file's volumes, and
+//! serves requests. It reports `ready` after one attempt per volume. On SIGINT or SIGTERM it closes
+//! the control socket, drains and detaches all volumes concurrently, and exits with 0. A second
+//! signal exits immediately, which loses no acknowledged write. The claim (`claim.rs`) holds the
+//! daemon's client id. A killed daemon's successor reuses it, so the MDS grants each attach
+//! immediately.
 
 use super::Launcher;
-use super::book::{Book, Store};
-use super::control::Control;
-use super::daemon::{Daemon, Entrance, Site};
+use super::book::{PersistentTable, TableStore};
+use super::control::ControlSocket;
+use super::daemon::{Daemon, DaemonContext, DaemonMode};
 use super::figures::DaemonFigures;
-use super::state::{Kept, StateFile};
+use super::state::{SavedAttachment, StateFile};
 use crate::claim::Claim;
 use crate::error::{CliError, ErrorKind};
 use crate::logging;
@@ -26,31 +26,31 @@ use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// What the claim says in place of a volume's name; no name has spaces.
+/// Stands in for the volume name in the claim. Real names have no spaces.
 const CLAIMED: &str = "many volumes";
 
-/// How the daemon is reached, and what it keeps.
+/// Options of `ogee vhost-blk serve`.
 #[derive(Debug, Clone)]
 pub struct ServeConfig {
     /// The control socket.
     pub control: PathBuf,
-    /// A group that may use it too.
+    /// A group that may also use the control socket.
     pub control_group: Option<u32>,
     /// The state file; without one nothing is attached again after a restart.
     pub state: Option<PathBuf>,
-    /// Permission bits of sockets that are attached without their own.
+    /// Default permission bits for volume sockets.
     pub socket_mode: Option<u32>,
-    /// Group of sockets that are attached without their own.
+    /// Default group for volume sockets.
     pub socket_group: Option<u32>,
     /// Where to answer `GET /metrics`.
     pub metrics: Option<SocketAddr>,
 }
 
-/// Carries out `ogee vhost-blk serve`.
+/// Runs `ogee vhost-blk serve`.
 ///
 /// # Errors
-/// The control socket or the metrics cannot be served, the state file makes no sense, or a volume
-/// was not given back.
+/// The control socket or metrics address cannot be bound, the state file is invalid, or a detach
+/// fails at shutdown.
 pub async fn run(launcher: &dyn Launcher, config: &ServeConfig) -> Result<(), CliError> {
     let mut signals = StopSignals::listen()?;
     let claim = Claim::take(&config.control, CLAIMED)?;
@@ -61,7 +61,7 @@ pub async fn run(launcher: &dyn Launcher, config: &ServeConfig) -> Result<(), Cl
             return Err(error);
         }
     };
-    let Prepared { daemon, control, metrics, volumes } = prepared;
+    let PreparedDaemon { daemon, control, metrics, volumes } = prepared;
     logging::start_for_daemon();
     let begun = daemon.resume(volumes);
     let accepting = tokio::spawn(control.serve(Arc::clone(&daemon)));
@@ -71,7 +71,7 @@ pub async fn run(launcher: &dyn Launcher, config: &ServeConfig) -> Result<(), Cl
     });
     let tried = async {
         for first in begun {
-            // How it went is shown and logged where it happened.
+            // The attachment logs and reports its own result.
             let _ = first.await;
         }
     };
@@ -85,7 +85,7 @@ pub async fn run(launcher: &dyn Launcher, config: &ServeConfig) -> Result<(), Cl
         }
         () = signals.wait() => Ok(()),
     };
-    // The control socket goes first: nobody is told of a volume that is about to go.
+    // Close the control socket first, so that no reply reports a volume that is about to detach.
     missing.abort();
     accepting.abort();
     let _ = accepting.await;
@@ -93,7 +93,7 @@ pub async fn run(launcher: &dyn Launcher, config: &ServeConfig) -> Result<(), Cl
         ended = daemon.end() => ended,
         () = signals.wait() => Err(CliError::new(ErrorKind::Failure, "second signal: volumes stay attached")),
     };
-    // Else the next daemon follows as the same client.
+    // If a volume may still be attached, keep the client id for the next daemon.
     if let Ok(true) = ended {
         claim.given_back();
     }
@@ -101,21 +101,21 @@ pub async fn run(launcher: &dyn Launcher, config: &ServeConfig) -> Result<(), Cl
     ended.map(drop)
 }
 
-struct Prepared {
+struct PreparedDaemon {
     daemon: Arc<Daemon>,
-    control: Control,
+    control: ControlSocket,
     metrics: Option<MetricsServer>,
-    volumes: Vec<Kept>,
+    volumes: Vec<SavedAttachment>,
 }
 
 fn prepare(
     launcher: &dyn Launcher,
     config: &ServeConfig,
     client: u64,
-) -> Result<Prepared, CliError> {
-    // No other thread makes files yet.
+) -> Result<PreparedDaemon, CliError> {
+    // The umask is process-wide, but no other thread creates files yet.
     let before = umask(Mode::from_raw_mode(0o177));
-    let control = Control::bind(&config.control, config.control_group);
+    let control = ControlSocket::bind(&config.control, config.control_group);
     umask(before);
     let control = control?;
     let (state, volumes) = match &config.state {
@@ -123,14 +123,17 @@ fn prepare(
         None => (None, vec![]),
     };
     let cluster = launcher.connect(NonZeroU64::new(client))?;
-    let entrance = Entrance::Control {
+    let entrance = DaemonMode::Control {
         path: std::path::absolute(&config.control).unwrap_or_else(|_| config.control.clone()),
         socket_mode: config.socket_mode,
         socket_group: config.socket_group,
     };
-    let daemon =
-        Arc::new(Daemon::new(Site::new(entrance, cluster, Book::new(state.map(Store::State)))));
+    let daemon = Arc::new(Daemon::new(DaemonContext::new(
+        entrance,
+        cluster,
+        PersistentTable::new(state.map(TableStore::State)),
+    )));
     let serve_metrics = |addr| serve_figures(addr, Arc::new(DaemonFigures(Arc::clone(&daemon))));
     let metrics = config.metrics.map(serve_metrics).transpose()?;
-    Ok(Prepared { daemon, control, metrics, volumes })
+    Ok(PreparedDaemon { daemon, control, metrics, volumes })
 }

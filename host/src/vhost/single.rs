@@ -1,20 +1,20 @@
 //! `ogee vhost-blk VOLUME`: the daemon with one volume and no control socket.
 //!
-//! The claim beside the socket takes the place of the state file. SIGINT or SIGTERM drains the
-//! volume and gives it back. A second signal ends the daemon at once, which loses nothing that was
-//! acknowledged. When another daemon takes over, this one ends and gives nothing back.
+//! The socket's claim file replaces the state file. SIGINT or SIGTERM drains and detaches the
+//! volume. A second signal exits immediately, which loses no acknowledged write. After a hand-over,
+//! the daemon exits without detaching.
 
 use super::Launcher;
-use super::attachment::{Attachment, Begin, Ended, Until};
-use super::book::{Book, Store};
-use super::daemon::{Daemon, Entrance, Site};
+use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
+use super::book::{PersistentTable, TableStore};
+use super::daemon::{Daemon, DaemonContext, DaemonMode};
 use super::figures::DaemonFigures;
-use super::known::Known;
+use super::known::AttachHistory;
 use super::null_device::NullDevice;
 use super::protocol::{Listed, Phase};
 use super::running::{ServerThread, serve_failed};
 use super::spec::Spec;
-use super::state::Kept;
+use super::state::SavedAttachment;
 use super::take_over;
 use crate::claim::{Claim, Follows};
 use crate::error::{CliError, ErrorKind};
@@ -32,11 +32,11 @@ use std::num::NonZeroU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// After an upgrade the old daemon has the address of the metrics until it has ended.
+/// Retry delay for the metrics address, which the old daemon holds until it exits after an upgrade.
 const METRICS_PAUSE: Duration = Duration::from_millis(100);
 const METRICS_ATTEMPTS: u32 = 300;
 
-/// What to serve, and how to begin.
+/// Options of `ogee vhost-blk VOLUME`.
 #[derive(Debug, Clone)]
 pub struct SingleConfig {
     /// The volume and its socket, whose path may be relative.
@@ -51,20 +51,20 @@ pub struct SingleConfig {
     pub metrics: Option<SocketAddr>,
 }
 
-/// What a daemon with one volume has in the place of a control socket.
-pub(super) struct Alone {
+/// State that only a single-volume daemon has.
+pub(super) struct SingleVolumeState {
     claim: Mutex<Claim>,
     /// See [`HandOverTerms::subject`].
     subject: String,
     pub(super) records_reads: bool,
 }
 
-impl Alone {
+impl SingleVolumeState {
     pub(super) fn claim(&self) -> MutexGuard<'_, Claim> {
         self.claim.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What a daemon gets that takes over.
+    /// Returns the terms to offer a successor.
     pub(super) fn terms(&self) -> Result<HandOverTerms, CliError> {
         let claim = self.claim();
         let volume = claim.served_before().map_or(0, |id| id.0);
@@ -91,18 +91,15 @@ impl Alone {
 }
 
 /// A claimed socket whose volume is known.
-pub(super) struct Claimed {
+pub(super) struct ClaimedSocket {
     pub(super) claim: Claim,
     pub(super) cluster: Cluster,
     pub(super) volume_id: VolumeId,
-    pub(super) begin: Begin,
+    pub(super) begin: StartReason,
 }
 
-/// Serves one volume until a signal comes or another daemon takes over. Returns the volume if it
-/// was attached from the start and was given back.
-///
-/// # Errors
-/// The volume cannot be opened or given back, or the socket cannot be served.
+/// Serves one volume until a signal arrives or another daemon takes over. Returns the volume if it
+/// was attached at startup and detached at the end.
 pub async fn run(
     launcher: &dyn Launcher,
     config: &SingleConfig,
@@ -111,22 +108,25 @@ pub async fn run(
     let (spec, name) = (&config.spec, config.spec.name()?);
     let upgrade = if config.upgrade { take_over::ask(spec, &mut signals).await? } else { None };
     let late_metrics = config.metrics.filter(|_| upgrade.is_some());
-    let Claimed { claim, cluster, volume_id, begin } = match upgrade {
+    let ClaimedSocket { claim, cluster, volume_id, begin } = match upgrade {
         Some(upgrade) => take_over::run(launcher, spec, upgrade, &mut signals).await?,
         None => claim(launcher, config, &name).await?,
     };
-    let known = Known::new(volume_id, claim.attaches());
-    let alone = Arc::new(Alone {
+    let known = AttachHistory::new(volume_id, claim.attaches());
+    let alone = Arc::new(SingleVolumeState {
         claim: Mutex::new(claim),
         subject: take_over::subject(spec),
         records_reads: config.records_reads,
     });
-    let book = Book::new(Some(Store::Claim(Arc::clone(&alone))));
-    let daemon =
-        Arc::new(Daemon::new(Site::new(Entrance::Alone(Arc::clone(&alone)), cluster, book)));
+    let book = PersistentTable::new(Some(TableStore::Claim(Arc::clone(&alone))));
+    let daemon = Arc::new(Daemon::new(DaemonContext::new(
+        DaemonMode::Alone(Arc::clone(&alone)),
+        cluster,
+        book,
+    )));
     let figures = Arc::new(DaemonFigures(Arc::clone(&daemon)));
     let attachment = Arc::new(Attachment::new(
-        Kept { spec: spec.clone(), attach: Some(known), guest: None },
+        SavedAttachment { spec: spec.clone(), attach: Some(known), guest: None },
         name,
     ));
     // The attach comes last: it may take the volume from a guest elsewhere.
@@ -147,19 +147,19 @@ pub async fn run(
         }
     }
     let guest = attachment.guest_is_there();
-    attachment.end(Until::NextDaemon);
+    attachment.end(ResumeWhen::NextDaemon);
     let ended = tokio::select! {
         ended = attachment.wait_ended() => ended,
         () = signals.wait() => return Err(CliError::new(ErrorKind::Failure, "second signal: the volume stays attached")),
     };
     match ended {
-        Ended::GivenBack => {
+        AttachmentEnd::GivenBack => {
             alone.claim().given_back_by_guest(guest);
             said.map(|()| volume)
         }
-        // The next daemon follows as the same client.
-        Ended::HandedOver | Ended::NotAttached => said.map(|()| None),
-        Ended::Failed(refusal) => Err(refusal.into()),
+        // Keep the claim, so that the next daemon reuses the client id.
+        AttachmentEnd::HandedOver | AttachmentEnd::NotAttached => said.map(|()| None),
+        AttachmentEnd::Failed(refusal) => Err(refusal.into()),
     }
 }
 
@@ -167,7 +167,7 @@ async fn claim(
     launcher: &dyn Launcher,
     config: &SingleConfig,
     name: &VolumeRef,
-) -> Result<Claimed, CliError> {
+) -> Result<ClaimedSocket, CliError> {
     let mut claim = Claim::take(&config.spec.socket, &config.spec.volume)?;
     let identify = async {
         let mut cluster = launcher.connect(NonZeroU64::new(claim.client()))?;
@@ -178,11 +178,16 @@ async fn claim(
         Ok::<_, CliError>((cluster, volume_id))
     };
     let (cluster, volume_id) = identify.await.inspect_err(|_| claim.not_attached())?;
-    Ok(Claimed { claim, cluster, volume_id, begin: Begin::Asked { steal: config.steal } })
+    Ok(ClaimedSocket {
+        claim,
+        cluster,
+        volume_id,
+        begin: StartReason::Asked { steal: config.steal },
+    })
 }
 
-/// Which volume the name means. A guest that waits here keeps its volume, even if another one has
-/// got the name since.
+/// Resolves the name to a volume id. A waiting guest keeps its volume, even if the name now refers
+/// to another one.
 async fn meant(
     cluster: &Cluster,
     name: &VolumeRef,
@@ -194,7 +199,7 @@ async fn meant(
     let Some(before) = awaited else { return Ok(named) };
     match look_up_known(cluster, name, before).await {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(named),
-        // Nobody may lose a volume that was not named.
+        // Never take a volume from another client unless the user named that volume.
         Ok(found) if takes => {
             let text = format!(
                 "the guest of this socket still runs, and its volume is called {} now; to serve it \
@@ -224,7 +229,7 @@ async fn metrics_when_free(addr: Option<SocketAddr>, figures: Arc<DaemonFigures>
     std::future::pending().await
 }
 
-/// Serves a device that keeps nothing, until a signal comes. It needs no cluster.
+/// Serves the null device until a signal arrives. Needs no cluster.
 pub async fn run_null(
     launcher: &dyn Launcher,
     spec: &Spec,

@@ -1,13 +1,12 @@
-//! What one volume of the daemon is attached as: what `attach` asks for, the state file keeps and
-//! `ls` shows. Pure.
+//! The settings of one attachment. `attach` sends them, the state file stores them and `ls` shows
+//! them. This module does no IO.
 //!
-//! Invariants: a [`Spec`] that passed [`Spec::check`] has a name that parses, an absolute socket
-//! path that fits into an address, and numbers that the server takes. That nobody else has the
-//! socket or the volume is not known here, nor which volume the name means. Absent: `steal`, which
-//! is said once and never kept: a daemon that starts again must not take a volume from who took it
-//! meanwhile.
+//! Invariant: a [`Spec`] that passed [`Spec::check`] has a valid name, an absolute socket path that
+//! fits a socket address, and numbers that the server accepts. The check does not resolve the name
+//! or detect conflicts. `steal` is deliberately not stored: a restarted daemon must not take a
+//! volume back from a client that has attached it since.
 
-use super::protocol::{Listed, Phase, Refusal};
+use super::protocol::{ControlRefusal, Listed, Phase};
 use crate::error::ErrorKind;
 use ogee_client::Volume;
 use ogee_common::limits::VHOST_QUEUES_MAX;
@@ -27,21 +26,19 @@ pub struct Spec {
     /// Whether writes are refused.
     #[serde(default)]
     pub read_only: bool,
-    /// Whether a virtual machine brings it along by live migration: it is attached when that goes
-    /// on here.
+    /// Expect a live migration, and attach the volume only when the VM resumes here.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub incoming: bool,
     /// Queues offered, 1 to 64.
     #[serde(default = "queues_default")]
     pub queues: u16,
-    /// What the guest sees as the disk's serial, 1 to 20 printable characters; none: the volume's
-    /// own.
+    /// The disk serial that the guest sees, 1 to 20 printable characters. Defaults to the volume's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub serial: Option<String>,
-    /// Permission bits of the socket; none: the daemon's.
+    /// Permission bits of the socket. Defaults to the daemon's setting.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub socket_mode: Option<u32>,
-    /// Id of the socket's group; none: the daemon's.
+    /// The socket's group id. Defaults to the daemon's setting.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub socket_group: Option<u32>,
 }
@@ -50,10 +47,7 @@ const fn queues_default() -> u16 {
     ogee_vhost_blk::NUM_QUEUES_DEFAULT
 }
 
-/// A serial as virtio-blk has it: 1 to 20 printable ASCII characters.
-///
-/// # Errors
-/// A sentence that says what is understood.
+/// Validates a virtio-blk serial: 1 to 20 printable ASCII characters.
 pub fn serial(text: &str) -> Result<String, String> {
     let is_serial = (1..=ogee_vhost_blk::ID_BYTES).contains(&text.len())
         && text.bytes().all(|b| b.is_ascii_graphic());
@@ -65,7 +59,7 @@ pub fn serial(text: &str) -> Result<String, String> {
 }
 
 impl Spec {
-    /// A volume that is written, with all defaults.
+    /// Creates a read-write spec with default settings.
     pub fn new(volume: String, socket: PathBuf) -> Self {
         Self {
             volume,
@@ -79,12 +73,12 @@ impl Spec {
         }
     }
 
-    pub(super) fn name(&self) -> Result<VolumeRef, Refusal> {
-        VolumeRef::parse(&self.volume)
-            .map_err(|e| Refusal::new(ErrorKind::Usage, format!("volume {:?}: {e}", self.volume)))
+    pub(super) fn name(&self) -> Result<VolumeRef, ControlRefusal> {
+        VolumeRef::parse(&self.volume).map_err(|e| {
+            ControlRefusal::new(ErrorKind::Usage, format!("volume {:?}: {e}", self.volume))
+        })
     }
 
-    /// The configuration of its server.
     pub(super) fn config(&self) -> VhostBlkConfig {
         let Self { queues, socket_mode, socket_group, .. } = *self;
         VhostBlkConfig {
@@ -95,7 +89,7 @@ impl Spec {
         }
     }
 
-    /// The volume with the serial that was asked for.
+    /// Applies the configured serial, if any.
     pub(super) fn with_serial(&self, volume: Volume) -> Volume {
         match &self.serial {
             Some(serial) => volume.with_serial(serial),
@@ -103,7 +97,7 @@ impl Spec {
         }
     }
 
-    /// How it is listed before it is served.
+    /// Returns the status to show before the volume is served.
     pub(super) fn listed(&self) -> Listed {
         let Self { volume, socket, read_only, queues, .. } = self.clone();
         Listed {
@@ -119,12 +113,10 @@ impl Spec {
         }
     }
 
-    /// Checks what can be checked without looking at anything; gives the volume's name.
-    ///
-    /// # Errors
-    /// The first thing wrong, [`ErrorKind::Usage`].
-    pub fn check(&self) -> Result<VolumeRef, Refusal> {
-        let wrong = |text: String| Refusal::new(ErrorKind::Usage, text);
+    /// Validates the fields and returns the parsed volume name. Reports the first invalid field as
+    /// [`ErrorKind::Usage`].
+    pub fn check(&self) -> Result<VolumeRef, ControlRefusal> {
+        let wrong = |text: String| ControlRefusal::new(ErrorKind::Usage, text);
         let name = self.name()?;
         if name.snapshot.is_some() && !self.read_only {
             return Err(wrong(format!("{name} is a snapshot; attach it read-only or clone it")));
@@ -167,7 +159,7 @@ impl Spec {
 pub(super) mod tests {
     use super::*;
 
-    /// A good one.
+    /// Returns a valid spec.
     pub(in crate::vhost) fn spec(volume: &str, socket: &str) -> Spec {
         Spec { queues: 2, ..Spec::new(volume.to_owned(), socket.into()) }
     }

@@ -1,19 +1,19 @@
-//! The state file: what is attached, so that a daemon that starts again serves the same sockets.
+//! The state file. It lists the attachments, so that a restarted daemon serves the same sockets.
 //!
 //! ```text
 //! STATE        {"format": "ogee-vhost-blk-state", "version": 1, "volumes": [ a spec each, and its "attach" ]}     mode 0600, by socket
 //! STATE.lock   locked by the daemon that uses it          STATE.new   the next one in the making; means nothing
 //! ```
 //!
-//! Invariants: the file under the name is whole: the next one is written beside it, made durable,
-//! given the name, and the name made durable before anybody is told; a file that makes no sense is
-//! never written over, and no daemon starts on it. It names no client: who may write is the MDS's
-//! to say, at each start anew. Of each volume it has the number and the epoch of the last attach
-//! (`known.rs`), so that a guest does not go on with another volume, or with one that another
-//! client had; older files have neither. Without `--state` nothing is kept.
+//! Invariants: updates are atomic and durable before they are acknowledged (write, sync, rename,
+//! sync the directory); an invalid file is never overwritten, and the daemon refuses to start on
+//! it. The file holds no client id, because the MDS decides at each start who may write. Each entry
+//! has the volume id and the last attach epoch (`known.rs`), so that a guest never resumes on a
+//! different volume or after another writer. Older files have neither. Without `--state` nothing is
+//! saved.
 
 use super::guests::Guest;
-use super::known::Known;
+use super::known::AttachHistory;
 use super::spec::Spec;
 use crate::error::{CliError, ErrorKind};
 use ogee_common::file_lock;
@@ -29,32 +29,31 @@ const VERSION: u32 = 1;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Contents {
+struct StateFileContents {
     format: String,
     version: u32,
-    volumes: Vec<Kept>,
+    volumes: Vec<SavedAttachment>,
 }
 
-/// What is kept of a volume.
-// serde does not promise that unknown fields are denied beside a flattened struct; a test holds it
-// to that.
+/// One entry of the state file.
+// serde does not guarantee `deny_unknown_fields` together with `flatten`, so a test checks it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Kept {
-    /// As what it is attached.
+pub(crate) struct SavedAttachment {
+    /// The attachment's settings.
     #[serde(flatten)]
     pub spec: Spec,
-    /// What is known of it beyond its name; nothing in files of older daemons.
+    /// The volume id and attach epochs. Missing in files of older daemons.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub attach: Option<Known>,
-    /// The virtual machine that it is attached for; none: until it is detached.
+    pub attach: Option<AttachHistory>,
+    /// The VM that owns the attachment. Without one, it lasts until an explicit detach.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guest: Option<Guest>,
 }
 
-impl Kept {
-    /// Whether both cannot be there at once: one socket, or two that write one volume. Of which a
-    /// number is known the name does not count: it may have moved to another volume.
+impl SavedAttachment {
+    /// Whether two entries share a socket or write the same volume. Volumes are compared by id if
+    /// both ids are known, because names can move.
     pub(super) fn conflicts_with(&self, other: &Self) -> bool {
         // A leading slash names the same volume.
         let name = |kept: &Self| kept.spec.volume.trim_start_matches('/').to_owned();
@@ -67,7 +66,7 @@ impl Kept {
     }
 }
 
-/// A state file that this process alone uses.
+/// A state file, locked by this process.
 #[derive(Debug)]
 pub(crate) struct StateFile {
     path: PathBuf,
@@ -76,12 +75,12 @@ pub(crate) struct StateFile {
 }
 
 impl StateFile {
-    /// Takes the file, and reads what is in it; nothing if there is none yet. Blocks.
+    /// Locks and reads the file. A missing file counts as empty. Blocks.
     ///
     /// # Errors
-    /// Another daemon uses it ([`ErrorKind::Conflict`]), it makes no sense
-    /// ([`ErrorKind::Failure`]), or the file system refuses.
-    pub(crate) fn open(path: &Path) -> Result<(Self, Vec<Kept>), CliError> {
+    /// Another daemon uses the file ([`ErrorKind::Conflict`]), or it is invalid
+    /// ([`ErrorKind::Failure`]) or unreadable.
+    pub(crate) fn open(path: &Path) -> Result<(Self, Vec<SavedAttachment>), CliError> {
         let lock_path = beside(path, ".lock");
         let lock = File::options().create(true).append(true).mode(0o600).open(&lock_path);
         let lock = lock.map_err(|e| CliError::file("open", &lock_path, e))?;
@@ -103,11 +102,9 @@ impl StateFile {
         Ok((Self { path: path.to_owned(), _lock: lock }, volumes))
     }
 
-    /// Replaces what is in it; durable when this returns. Blocks.
-    ///
-    /// # Errors
-    /// What the file system says; the old content may or may not be there still.
-    pub(crate) fn save(&self, volumes: Vec<Kept>) -> Result<(), CliError> {
+    /// Durably replaces the contents. Blocks. After an error, the file has either the old or the
+    /// new contents.
+    pub(crate) fn save(&self, volumes: Vec<SavedAttachment>) -> Result<(), CliError> {
         let text = text_of(volumes)?;
         let new = beside(&self.path, ".new");
         let mut options = File::options();
@@ -134,14 +131,14 @@ fn beside(path: &Path, ending: &str) -> PathBuf {
     name.into()
 }
 
-fn text_of(volumes: Vec<Kept>) -> Result<String, CliError> {
-    let contents = Contents { format: FORMAT.to_owned(), version: VERSION, volumes };
+fn text_of(volumes: Vec<SavedAttachment>) -> Result<String, CliError> {
+    let contents = StateFileContents { format: FORMAT.to_owned(), version: VERSION, volumes };
     let text = serde_json::to_string_pretty(&contents);
     text.map(|text| text + "\n")
         .map_err(|e| CliError::caused(ErrorKind::Failure, "write the state as JSON", e))
 }
 
-fn read(file: File, path: &Path) -> Result<Vec<Kept>, CliError> {
+fn read(file: File, path: &Path) -> Result<Vec<SavedAttachment>, CliError> {
     let mut text = vec![];
     let limit = u64::try_from(VHOST_STATE_BYTES_MAX).unwrap_or(u64::MAX);
     file.take(limit + 1).read_to_end(&mut text).map_err(|e| CliError::file("read", path, e))?;
@@ -151,12 +148,12 @@ fn read(file: File, path: &Path) -> Result<Vec<Kept>, CliError> {
     })
 }
 
-/// What is in a state file, or the first thing wrong with it. Pure.
-fn parse(text: &[u8]) -> Result<Vec<Kept>, String> {
+/// Parses and validates a state file.
+fn parse(text: &[u8]) -> Result<Vec<SavedAttachment>, String> {
     if text.len() > VHOST_STATE_BYTES_MAX {
         return Err(format!("longer than {VHOST_STATE_BYTES_MAX} bytes"));
     }
-    let contents: Contents = serde_json::from_slice(text).map_err(|e| e.to_string())?;
+    let contents: StateFileContents = serde_json::from_slice(text).map_err(|e| e.to_string())?;
     if contents.format != FORMAT || contents.version != VERSION {
         return Err(format!(
             "format {:?} version {}, not {FORMAT} version {VERSION}",
@@ -217,7 +214,7 @@ mod tests {
   ]
 }
 "#;
-    /// As daemons wrote it that knew volumes by their names alone.
+    /// A file from an older daemon, which tracked volumes only by name.
     const OLD: &str = r#"{
   "format": "ogee-vhost-blk-state",
   "version": 1,
@@ -232,7 +229,7 @@ mod tests {
 }
 "#;
 
-    fn both() -> Vec<Kept> {
+    fn both() -> Vec<SavedAttachment> {
         let (mode, group) = (Some(0o660), Some(64_055));
         let golden = spec("golden@v1", "/run/ogee/g.sock");
         let golden = Spec {
@@ -242,24 +239,31 @@ mod tests {
             socket_group: group,
             ..golden
         };
-        let known = Known { volume_id: VolumeId(7), epoch: AttachEpoch(3), first: 2 };
+        let known = AttachHistory { volume_id: VolumeId(7), epoch: AttachEpoch(3), first: 2 };
         vec![
-            Kept { spec: spec("team/a", "/run/ogee/a.sock"), attach: Some(known), guest: None },
-            Kept { spec: golden, attach: None, guest: None },
+            SavedAttachment {
+                spec: spec("team/a", "/run/ogee/a.sock"),
+                attach: Some(known),
+                guest: None,
+            },
+            SavedAttachment { spec: golden, attach: None, guest: None },
         ]
     }
 
     #[test]
     fn a_socket_and_a_writer_are_there_once() {
-        let writer =
-            |volume, socket| Kept { spec: spec(volume, socket), attach: None, guest: None };
-        let reader = |volume, socket| Kept {
+        let writer = |volume, socket| SavedAttachment {
+            spec: spec(volume, socket),
+            attach: None,
+            guest: None,
+        };
+        let reader = |volume, socket| SavedAttachment {
             spec: Spec { read_only: true, ..spec(volume, socket) },
             attach: None,
             guest: None,
         };
-        let known = |volume, socket, number| Kept {
-            attach: Some(Known::unattached(VolumeId(number))),
+        let known = |volume, socket, number| SavedAttachment {
+            attach: Some(AttachHistory::unattached(VolumeId(number))),
             ..writer(volume, socket)
         };
         assert!(writer("a", "/s").conflicts_with(&writer("b", "/s")));
@@ -281,9 +285,12 @@ mod tests {
         assert_eq!(parse(GOLDEN.as_bytes()).expect("read again"), both());
         let without_range =
             parse(GOLDEN.replace(",\n        \"first\": 2", "").as_bytes()).expect("an older one");
-        assert_eq!(without_range[0].attach.and_then(Known::attaches), Some((0, 3)));
-        let old =
-            vec![Kept { spec: spec("team/a", "/run/ogee/a.sock"), attach: None, guest: None }];
+        assert_eq!(without_range[0].attach.and_then(AttachHistory::attaches), Some((0, 3)));
+        let old = vec![SavedAttachment {
+            spec: spec("team/a", "/run/ogee/a.sock"),
+            attach: None,
+            guest: None,
+        }];
         assert_eq!(parse(OLD.as_bytes()).expect("an older one"), old);
         assert_eq!(text_of(old).expect("text"), OLD);
     }
@@ -315,7 +322,10 @@ mod tests {
         let twice = GOLDEN.replace("/run/ogee/g.sock", "/run/ogee/a.sock");
         let writers = text_of(
             ["a", "b"]
-                .map(|name| Kept { spec: spec(name, &format!("/{name}")), ..both().remove(0) })
+                .map(|name| SavedAttachment {
+                    spec: spec(name, &format!("/{name}")),
+                    ..both().remove(0)
+                })
                 .to_vec(),
         )
         .expect("text");

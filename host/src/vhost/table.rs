@@ -1,14 +1,14 @@
-//! What is attached, by socket. Pure: whoever holds the table decides, others do.
+//! The table of attachments, keyed by socket. This module does no IO.
 //!
-//! Invariants: a socket is there once, and a volume once for writing, under whatever names, from
-//! before it is attached until after it was given back; an entry that is *kept* is one whose attach
-//! was answered or stood in the state file, and that nobody detaches. Only kept entries go into the
-//! state file and can be detached.
+//! Invariants: each socket has at most one entry, and each volume at most one writer under any
+//! name. An entry exists from before the attach until after the detach. It is *kept* once its
+//! attach has succeeded or it was loaded from the state file, and until a detach begins. Only kept
+//! entries are saved or can be detached.
 
 use super::attachment::Attachment;
-use super::known::Known;
-use super::protocol::{Refusal, Which};
-use super::state::Kept;
+use super::known::AttachHistory;
+use super::protocol::{ControlRefusal, Which};
+use super::state::SavedAttachment;
 use crate::error::ErrorKind;
 use ogee_common::id::VolumeId;
 use ogee_common::limits::VHOST_VOLUMES_MAX;
@@ -16,42 +16,42 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-struct Entry {
+struct TableEntry {
     attachment: Arc<Attachment>,
     is_kept: bool,
 }
 
-/// See the module.
 #[derive(Default)]
-pub(super) struct Table {
-    entries: BTreeMap<PathBuf, Entry>,
-    /// Of machines that an earlier boot of the host ended with: not served, and not given back yet.
-    left: Vec<Kept>,
+pub(super) struct AttachmentTable {
+    entries: BTreeMap<PathBuf, TableEntry>,
+    /// Pending detaches: volumes that are no longer served but may still be attached at the MDS.
+    left: Vec<SavedAttachment>,
     is_closed: bool,
 }
 
-impl Table {
-    /// Adds one that is not kept yet.
+impl AttachmentTable {
+    /// Adds an attachment, initially not kept.
     ///
     /// # Errors
-    /// The daemon ends ([`ErrorKind::Unavailable`]), the socket or the volume is there already
-    /// ([`ErrorKind::Conflict`]), or there are too many ([`ErrorKind::NoSpace`]).
-    pub(super) fn add(&mut self, attachment: &Arc<Attachment>) -> Result<(), Refusal> {
+    /// The daemon is stopping ([`ErrorKind::Unavailable`]), the socket or volume is in use
+    /// ([`ErrorKind::Conflict`]), or the table is full ([`ErrorKind::NoSpace`]).
+    pub(super) fn add(&mut self, attachment: &Arc<Attachment>) -> Result<(), ControlRefusal> {
         if self.is_closed {
-            return Err(Refusal::new(ErrorKind::Unavailable, "the daemon is ending"));
+            return Err(ControlRefusal::new(ErrorKind::Unavailable, "the daemon is ending"));
         }
         if self.entries.len() >= VHOST_VOLUMES_MAX {
-            return Err(Refusal::new(
+            return Err(ControlRefusal::new(
                 ErrorKind::NoSpace,
                 format!("{VHOST_VOLUMES_MAX} volumes are attached, which is the limit"),
             ));
         }
         let mine = attachment.kept();
         let mut others = self.entries.values().map(|entry| entry.attachment.kept());
-        if let Some(Kept { spec, .. }) = others.find(|other| other.conflicts_with(&mine)) {
+        if let Some(SavedAttachment { spec, .. }) = others.find(|other| other.conflicts_with(&mine))
+        {
             let at = format!("{} on {}", spec.volume, spec.socket.display());
             let text = match mine.attach {
-                Some(Known { volume_id, .. })
+                Some(AttachHistory { volume_id, .. })
                     if spec.volume != mine.spec.volume && spec.socket != mine.spec.socket =>
                 {
                     format!(
@@ -61,30 +61,36 @@ impl Table {
                 }
                 _ => format!("attached already: {at}"),
             };
-            return Err(Refusal::new(ErrorKind::Conflict, text));
+            return Err(ControlRefusal::new(ErrorKind::Conflict, text));
         }
-        self.entries
-            .insert(mine.spec.socket, Entry { attachment: Arc::clone(attachment), is_kept: false });
+        self.entries.insert(
+            mine.spec.socket,
+            TableEntry { attachment: Arc::clone(attachment), is_kept: false },
+        );
         Ok(())
     }
 
-    /// Makes known which volume it is, of one of which nothing was known.
+    /// Sets the volume id of an attachment that only had a name.
     ///
     /// # Errors
-    /// Another one writes that volume ([`ErrorKind::Conflict`]).
+    /// [`ErrorKind::Conflict`] if the volume would have two writers.
     pub(super) fn identify(
         &self,
         attachment: &Attachment,
         volume_id: VolumeId,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ControlRefusal> {
         self.check_writers(attachment, volume_id)?;
-        attachment.learn(Known::unattached(volume_id));
+        attachment.learn(AttachHistory::unattached(volume_id));
         Ok(())
     }
 
-    /// To the MDS all of a daemon is one client, which may take a volume from itself: it must not
-    /// come to that.
-    fn check_writers(&self, attachment: &Attachment, volume_id: VolumeId) -> Result<(), Refusal> {
+    /// Rejects a second writer. The MDS cannot: it sees the daemon as one client, and lets a client
+    /// take a volume from itself.
+    fn check_writers(
+        &self,
+        attachment: &Attachment,
+        volume_id: VolumeId,
+    ) -> Result<(), ControlRefusal> {
         let spec = attachment.spec();
         let mut others = self.entries.values().map(|entry| &entry.attachment);
         match others.find(|other| other.spec().socket != spec.socket && other.writes(volume_id)) {
@@ -95,13 +101,12 @@ impl Table {
                     attachment.name(),
                     volume_id.0
                 );
-                Err(Refusal::new(ErrorKind::Conflict, text))
+                Err(ControlRefusal::new(ErrorKind::Conflict, text))
             }
             _ => Ok(()),
         }
     }
 
-    /// From now on it is kept, or not.
     pub(super) fn keep(&mut self, attachment: &Arc<Attachment>, is_kept: bool) {
         if let Some(entry) = self.entries.get_mut(&attachment.spec().socket)
             && Arc::ptr_eq(&entry.attachment, attachment)
@@ -110,7 +115,7 @@ impl Table {
         }
     }
 
-    /// Removes it; not another one on the same socket.
+    /// Removes this attachment, but not a different one on the same socket.
     pub(super) fn remove(&mut self, attachment: &Arc<Attachment>) {
         let socket = &attachment.spec().socket;
         if self.entries.get(socket).is_some_and(|entry| Arc::ptr_eq(&entry.attachment, attachment))
@@ -119,18 +124,17 @@ impl Table {
         }
     }
 
-    /// The kept one that is meant. `number` is that of the volume which has the name now, if there
-    /// is one: what is served keeps its place here when it is renamed, and another volume may have
-    /// got its name.
+    /// Finds the kept attachment that `which` selects. `number` is the id that the name currently
+    /// resolves to, if any. It takes precedence, because names in the table may be stale.
     ///
     /// # Errors
-    /// There is none ([`ErrorKind::NotFound`]), there are several ([`ErrorKind::Usage`]), or it is
-    /// not kept: it is being attached or detached ([`ErrorKind::Conflict`]).
+    /// Nothing matches ([`ErrorKind::NotFound`]), several match ([`ErrorKind::Usage`]), or the
+    /// match is being attached or detached ([`ErrorKind::Conflict`]).
     pub(super) fn find(
         &self,
         which: &Which,
         number: Option<VolumeId>,
-    ) -> Result<Arc<Attachment>, Refusal> {
+    ) -> Result<Arc<Attachment>, ControlRefusal> {
         let has_name = |attachment: &Attachment, volume: &str| {
             attachment.name().to_string() == volume.trim_start_matches('/')
         };
@@ -156,60 +160,62 @@ impl Table {
                     let socket = entry.attachment.spec().socket.display();
                     format!("; it is not the volume on {socket}, which had this name before")
                 });
-                Err(Refusal::new(ErrorKind::NotFound, format!("{what} is not attached here{hint}")))
+                Err(ControlRefusal::new(
+                    ErrorKind::NotFound,
+                    format!("{what} is not attached here{hint}"),
+                ))
             }
-            (Some(_), Some(_)) => Err(Refusal::new(
+            (Some(_), Some(_)) => Err(ControlRefusal::new(
                 ErrorKind::Usage,
                 format!("{what} is attached on several sockets; say which one with --socket"),
             )),
             (Some(entry), None) if entry.is_kept => Ok(Arc::clone(&entry.attachment)),
-            (Some(_), None) => Err(Refusal::new(
+            (Some(_), None) => Err(ControlRefusal::new(
                 ErrorKind::Conflict,
                 format!("{what} is being attached or detached"),
             )),
         }
     }
 
-    /// Everything, by socket.
+    /// Returns all attachments, sorted by socket.
     pub(super) fn all(&self) -> Vec<Arc<Attachment>> {
         self.entries.values().map(|entry| Arc::clone(&entry.attachment)).collect()
     }
 
-    /// Whether it is there and kept.
     pub(super) fn is_kept(&self, attachment: &Attachment) -> bool {
         let entry = self.entries.get(&attachment.spec().socket);
         entry.is_some_and(|entry| entry.is_kept && std::ptr::eq(&*entry.attachment, attachment))
     }
 
-    /// What is served on a socket, kept or not.
+    /// Returns the attachment on `socket`, kept or not.
     pub(super) fn on_socket(&self, socket: &Path) -> Option<Arc<Attachment>> {
         self.entries.get(socket).map(|entry| Arc::clone(&entry.attachment))
     }
 
-    /// Stays in the state file without being served, until it is forgotten.
-    pub(super) fn leave(&mut self, kept: Kept) {
+    /// Adds a pending detach. It stays in the state file until `forget`.
+    pub(super) fn leave(&mut self, kept: SavedAttachment) {
         self.left.push(kept);
     }
 
-    /// It is given back.
-    pub(super) fn forget(&mut self, kept: &Kept) {
+    /// Removes a pending detach that has completed.
+    pub(super) fn forget(&mut self, kept: &SavedAttachment) {
         self.left.retain(|other| other != kept);
     }
 
-    /// Whether something is not given back that is not served either.
+    /// Whether any detach is pending.
     pub(super) fn has_left(&self) -> bool {
         !self.left.is_empty()
     }
 
-    /// What the state file has to have, by socket. Whoever attached again what was left has it now.
-    pub(super) fn kept(&self) -> Vec<Kept> {
-        let mut all: Vec<Kept> = self
+    /// Returns the state file's entries. A kept attachment replaces a conflicting pending detach.
+    pub(super) fn kept(&self) -> Vec<SavedAttachment> {
+        let mut all: Vec<SavedAttachment> = self
             .entries
             .values()
             .filter(|entry| entry.is_kept)
             .map(|entry| entry.attachment.kept())
             .collect();
-        let left: Vec<Kept> = self
+        let left: Vec<SavedAttachment> = self
             .left
             .iter()
             .filter(|left| !all.iter().any(|kept| kept.conflicts_with(left)))
@@ -219,7 +225,7 @@ impl Table {
         all
     }
 
-    /// Nothing can be added any more; gives what is there.
+    /// Rejects further additions and returns all attachments.
     pub(super) fn close(&mut self) -> Vec<Arc<Attachment>> {
         self.is_closed = true;
         self.all()
@@ -239,23 +245,23 @@ mod tests {
 
     fn attachment(spec: Spec) -> Arc<Attachment> {
         let name = spec.check().expect("good");
-        Arc::new(Attachment::new(Kept { spec, attach: None, guest: None }, name))
+        Arc::new(Attachment::new(SavedAttachment { spec, attach: None, guest: None }, name))
     }
 
-    /// One of which it is known which volume it is.
+    /// Returns an attachment with a known volume id.
     fn identified(spec: Spec, volume: u64) -> Arc<Attachment> {
         let attachment = attachment(spec);
-        attachment.learn(Known::unattached(VolumeId(volume)));
+        attachment.learn(AttachHistory::unattached(VolumeId(volume)));
         attachment
     }
 
-    fn kind(refused: Result<Arc<Attachment>, Refusal>) -> ErrorKind {
+    fn kind(refused: Result<Arc<Attachment>, ControlRefusal>) -> ErrorKind {
         refused.err().expect("refused").kind
     }
 
     #[test]
     fn what_is_attached_is_there_once_and_found_by_either_name() {
-        let mut table = Table::default();
+        let mut table = AttachmentTable::default();
         let volume = |name: &str| Which::Volume(name.to_owned());
         let (a, b) = (attachment(spec("a", "/a")), attachment(spec("team/b", "/b")));
         table.add(&a).expect("room");
@@ -280,11 +286,11 @@ mod tests {
         assert!(Arc::ptr_eq(&table.find(&volume("/team/b"), None).expect("there"), &b));
         assert!(Arc::ptr_eq(&table.find(&Which::Socket("/b".into()), None).expect("there"), &b));
         assert_eq!(kind(table.find(&volume("c"), None)), ErrorKind::NotFound);
-        let known = Known { volume_id: VolumeId(7), epoch: AttachEpoch(3), first: 2 };
+        let known = AttachHistory { volume_id: VolumeId(7), epoch: AttachEpoch(3), first: 2 };
         b.learn(known);
         let (kept_a, kept_b) = (
-            Kept { spec: spec("a", "/a"), attach: None, guest: None },
-            Kept { spec: spec("team/b", "/b"), attach: Some(known), guest: None },
+            SavedAttachment { spec: spec("a", "/a"), attach: None, guest: None },
+            SavedAttachment { spec: spec("team/b", "/b"), attach: Some(known), guest: None },
         );
         assert_eq!(table.kept(), [kept_a, kept_b.clone()]);
         table.keep(&a, false);
@@ -302,7 +308,7 @@ mod tests {
 
     #[test]
     fn a_volume_is_written_once_whatever_it_is_called() {
-        let mut table = Table::default();
+        let mut table = AttachmentTable::default();
         let reader = |name, socket| Spec { read_only: true, ..spec(name, socket) };
         table.add(&identified(spec("old", "/a"), 1)).expect("room");
         let refused = table.add(&identified(spec("new", "/b"), 1)).expect_err("it was renamed");
@@ -322,12 +328,12 @@ mod tests {
         );
         assert_eq!(unknown.known(), None);
         table.identify(&unknown, VolumeId(3)).expect("nobody else has it");
-        assert_eq!(unknown.known(), Some(Known::unattached(VolumeId(3))));
+        assert_eq!(unknown.known(), Some(AttachHistory::unattached(VolumeId(3))));
     }
 
     #[test]
     fn a_name_that_moved_to_another_volume_does_not_find_the_one_that_had_it() {
-        let mut table = Table::default();
+        let mut table = AttachmentTable::default();
         let renamed = identified(spec("vm1", "/a"), 7);
         table.add(&renamed).expect("room");
         table.keep(&renamed, true);
@@ -352,7 +358,7 @@ mod tests {
 
     #[test]
     fn readers_of_one_volume_are_told_apart_by_socket() {
-        let mut table = Table::default();
+        let mut table = AttachmentTable::default();
         for socket in ["/a", "/b"] {
             let reader = attachment(Spec { read_only: true, ..spec("golden@v1", socket) });
             table.add(&reader).expect("room");
@@ -367,7 +373,7 @@ mod tests {
 
     #[test]
     fn there_is_a_limit() {
-        let mut table = Table::default();
+        let mut table = AttachmentTable::default();
         for i in 0..VHOST_VOLUMES_MAX {
             table.add(&attachment(spec(&format!("v{i}"), &format!("/{i}")))).expect("room");
         }

@@ -1,13 +1,13 @@
-//! Takes over from the daemon that serves a socket, without a reconnection of the guest (ADR 0015).
+//! Takes over from the daemon that serves a socket, without making the guest reconnect (ADR 0015).
 //!
-//! First this daemon opens the volume without attaching it and starts its threads. Then it takes
-//! the sockets, the claim and the front end. Only then it attaches. Until the running daemon has
-//! let go, a failure here leaves that one serving.
+//! This daemon first opens the volume without attaching it for writing, and starts its threads. It
+//! then takes the sockets, the claim and the front end, and attaches last. If it fails before the
+//! running daemon has stopped, that daemon keeps serving.
 
 use super::Launcher;
-use super::attachment::Begin;
-use super::running::{Disk, Running, ServerThread, serve_failed};
-use super::single::Claimed;
+use super::attachment::StartReason;
+use super::running::{Disk, ServedVolume, ServerThread, serve_failed};
+use super::single::ClaimedSocket;
 use super::spec::Spec;
 use crate::claim::Claim;
 use crate::error::{CliError, ErrorKind};
@@ -23,7 +23,7 @@ use ogee_vhost_blk::{
 };
 use std::num::NonZeroU64;
 
-/// What a daemon must serve, and how, to take over. Older builds compare these very words.
+/// The string that both daemons must agree on. Do not change it: older builds compare it verbatim.
 pub(super) fn subject(spec: &Spec) -> String {
     let mode = if spec.read_only { "read-only" } else { "read-write" };
     let incoming = if spec.incoming { " incoming" } else { "" };
@@ -31,7 +31,7 @@ pub(super) fn subject(spec: &Spec) -> String {
     format!("{} {mode}{incoming}{serial}", spec.volume)
 }
 
-/// Asks the daemon that serves the socket whether this one may take over; `None`: there is none.
+/// Asks the daemon on the socket for a hand-over. Returns `None` if there is no daemon.
 pub(super) async fn ask(
     spec: &Spec,
     signals: &mut StopSignals,
@@ -40,7 +40,7 @@ pub(super) async fn ask(
     or_stopped(signals, blocking(move || Upgrade::begin(&config, &terms).map_err(failed))).await
 }
 
-/// What has taken nothing from the running daemon yet, unless a signal comes first.
+/// Cancels `work` on a signal. Only for steps that take nothing from the running daemon.
 async fn or_stopped<T>(
     signals: &mut StopSignals,
     work: impl Future<Output = Result<T, CliError>>,
@@ -57,11 +57,11 @@ pub(super) async fn run(
     spec: &Spec,
     upgrade: Upgrade,
     signals: &mut StopSignals,
-) -> Result<Claimed, CliError> {
+) -> Result<ClaimedSocket, CliError> {
     let cluster = launcher.connect(NonZeroU64::new(upgrade.client()))?;
     let (name, volume_id, serial) =
         (spec.name()?, VolumeId(upgrade.volume()), spec.serial.as_deref());
-    // The guest goes on with the volume that it has, whatever that is called by now.
+    // The guest keeps its volume, even if that has been renamed.
     let found = or_stopped(signals, look_up_known(&cluster, &name, volume_id)).await?;
     let path = VolumePath::parse(&found.path).unwrap_or(name.path);
     let name = &VolumeRef { path, snapshot: name.snapshot };
@@ -83,7 +83,7 @@ pub(super) async fn run(
         let standby = or_stopped(signals, prepare).await?;
         check_volume(name, standby.id(), &upgrade)?;
         let taken = take(spec, upgrade, standby.clone(), standby.layer(), signals).await?;
-        // The guest waits from here on; without an MDS for as long as there is none.
+        // Guest IO stalls from here until the MDS answers, however long that takes.
         let volume = tokio::select! {
             attached = standby.attach() => attached.map_err(|e| not_attached(name, e))?,
             () = signals.wait() => {
@@ -93,25 +93,30 @@ pub(super) async fn run(
         };
         taken.run(Disk::Attached(volume), name)?
     };
-    Ok(Claimed { claim, cluster, volume_id, begin: Begin::TakenOver(Box::new(running)) })
+    Ok(ClaimedSocket {
+        claim,
+        cluster,
+        volume_id,
+        begin: StartReason::TakenOver(Box::new(running)),
+    })
 }
 
-/// What was taken, and how the server that goes on with it is stopped.
-struct Taken<D: BlockDevice> {
+/// A server that was taken over but is not running yet.
+struct TakenServer<D: BlockDevice> {
     server: VhostBlkServer<D>,
     stop: StopHandle,
     claim: Claim,
 }
 
-impl<D: BlockDevice> Taken<D> {
-    fn run(self, disk: Disk, name: &VolumeRef) -> Result<(Claim, Running), CliError> {
+impl<D: BlockDevice> TakenServer<D> {
+    fn run(self, disk: Disk, name: &VolumeRef) -> Result<(Claim, ServedVolume), CliError> {
         let server = ServerThread::spawn(self.server, self.stop, &name.to_string())?;
-        Ok((self.claim, Running { disk, server }))
+        Ok((self.claim, ServedVolume { disk, server }))
     }
 }
 
-/// Whether the name still means what the running daemon serves: it may have moved to another volume
-/// since it was looked up.
+/// Checks that the name still refers to the running daemon's volume. It may have moved since the
+/// lookup.
 fn check_volume(name: &VolumeRef, found: VolumeId, upgrade: &Upgrade) -> Result<(), CliError> {
     if found.0 == upgrade.volume() {
         return Ok(());
@@ -123,14 +128,15 @@ fn check_volume(name: &VolumeRef, found: VolumeId, upgrade: &Upgrade) -> Result<
     Err(CliError::new(ErrorKind::NotTakenOver, text))
 }
 
-/// A signal stops it as long as nothing was taken; after that the server ends as soon as it runs.
+/// Performs the hand-over. A signal aborts it, or, if that is too late, stops the server as soon as
+/// it runs.
 async fn take<D: BlockDevice>(
     spec: &Spec,
     upgrade: Upgrade,
     device: D,
     layer: LayerId,
     signals: &mut StopSignals,
-) -> Result<Taken<D>, CliError> {
+) -> Result<TakenServer<D>, CliError> {
     let attaches = Claim::attaches_beside(&spec.socket);
     let identity = Identity { layer: layer.0, attaches };
     let config = VhostBlkConfig { identity, ..spec.config() };
@@ -140,7 +146,7 @@ async fn take<D: BlockDevice>(
     let take = move || {
         upgrade
             .prepare(device, config, stops)
-            .and_then(ogee_vhost_blk::Prepared::take)
+            .and_then(ogee_vhost_blk::PreparedUpgrade::take)
             .map_err(failed)
     };
     let mut taking = std::pin::pin!(blocking(take));
@@ -154,10 +160,9 @@ async fn take<D: BlockDevice>(
     let TakenOver { server, claim } = taken?;
     let lost = || CliError::new(ErrorKind::Failure, "the running daemon handed no claim over");
     let claim = Claim::handed_over(&spec.socket, &spec.volume, claim.ok_or_else(lost)?, client)?;
-    Ok(Taken { server, stop, claim })
+    Ok(TakenServer { server, stop, claim })
 }
 
-/// Runs what blocks its thread.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, CliError> + Send + 'static,
 ) -> Result<T, CliError> {

@@ -1,4 +1,4 @@
-//! Bytes of generic netlink messages, without IO.
+//! Encodes and decodes generic netlink messages, without IO.
 //!
 //! ```text
 //! nlmsghdr    len u32 | type u16 | flags u16 | sequence u32 | port u32      of the whole message
@@ -6,18 +6,17 @@
 //! nlattr      len u16 | type u16 | payload, padded to 4 bytes               any number of them; a nest's payload is nlattrs
 //! ```
 //!
-//! Source: `linux/netlink.h`, `linux/genetlink.h`. Numbers are in the machine's own order. Written
-//! here because the crates for it bring more than these four messages need, and the attributes of
-//! NBD would have to be written anyway. Invariants: decoding never reads behind the end and never
-//! panics; a message that lies about its length is refused whole.
+//! Source: `linux/netlink.h`, `linux/genetlink.h`. Integers are in native byte order. The netlink
+//! crates are too large for four messages and lack the NBD attributes. Invariants: decoding never
+//! reads past the end or panics; a message with a wrong length is rejected entirely.
 
-/// Flags of a request: it is one, and its end is to be said (`NLM_F_REQUEST`, `NLM_F_ACK`).
+/// `NLM_F_REQUEST | NLM_F_ACK`.
 const REQUEST_WITH_ACK: u16 = 1 | 4;
-/// Message types: an error or acknowledgement, the end of a list, nothing.
+/// Message types: no-op, error or acknowledgement, end of a list.
 const TYPE_NOOP: u16 = 1;
 const TYPE_ERROR: u16 = 2;
 const TYPE_DONE: u16 = 3;
-/// Bit of an attribute's type: its payload is attributes (`NLA_F_NESTED`).
+/// `NLA_F_NESTED`: the attribute's payload holds attributes.
 const NESTED: u16 = 1 << 15;
 /// Bits of an attribute's type without the flags (`NLA_TYPE_MASK`).
 const TYPE_MASK: u16 = 0x3fff;
@@ -27,12 +26,11 @@ const GENERIC_HEADER_BYTES: usize = 4;
 const ATTRIBUTE_HEADER_BYTES: usize = 4;
 const ALIGN: usize = 4;
 
-/// A request that is being written.
+/// A request builder.
 #[derive(Debug, Clone)]
 pub(super) struct Request(Vec<u8>);
 
 impl Request {
-    /// A request to a family.
     pub(super) fn new(family: u16, command: u8, version: u8) -> Self {
         let mut bytes = vec![0; 4];
         bytes.extend(family.to_ne_bytes());
@@ -50,7 +48,7 @@ impl Request {
         self.nest_as(kind, |request| request.0.extend(value.to_ne_bytes()));
     }
 
-    /// Text with a NUL at its end.
+    /// Appends a NUL-terminated string.
     pub(super) fn string(&mut self, kind: u16, value: &str) {
         self.nest_as(kind, |request| {
             request.0.extend(value.as_bytes());
@@ -58,12 +56,12 @@ impl Request {
         });
     }
 
-    /// An attribute of attributes.
+    /// Appends a nested attribute.
     pub(super) fn nest(&mut self, kind: u16, fill: impl FnOnce(&mut Self)) {
         self.nest_as(kind | NESTED, fill);
     }
 
-    /// The attribute's head, what `fill` appends, and the padding.
+    /// Appends an attribute: the header, the payload that `fill` writes, and padding.
     fn nest_as(&mut self, kind: u16, fill: impl FnOnce(&mut Self)) {
         let start = self.0.len();
         self.0.extend([0; 2]);
@@ -75,7 +73,7 @@ impl Request {
         self.0.resize(self.0.len().next_multiple_of(ALIGN), 0);
     }
 
-    /// The message.
+    /// Fills in the length and sequence number, and returns the message.
     pub(super) fn finish(mut self, sequence: u32) -> Vec<u8> {
         let len = u32::try_from(self.0.len()).expect("a few attributes of less than 64 KiB each");
         self.0[..4].copy_from_slice(&len.to_ne_bytes());
@@ -87,9 +85,9 @@ impl Request {
 /// A message from the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Response {
-    /// Of the request it belongs to.
+    /// The request's sequence number.
     pub(super) sequence: u32,
-    /// The attributes of an answer; nothing: all is done; or an errno.
+    /// The reply's attributes, `None` for the final acknowledgement, or an errno.
     pub(super) outcome: Result<Option<Vec<u8>>, i32>,
 }
 
@@ -122,12 +120,11 @@ impl Response {
     }
 }
 
-/// Attributes one after the other. Iterating gives `None` once for a malformed one, and then ends.
+/// An iterator over attributes. A malformed one yields `Some(None)` and ends the iteration.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Attributes<'a>(pub(super) &'a [u8]);
 
 impl<'a> Attributes<'a> {
-    /// The first of this type.
     pub(super) fn find(self, kind: u16) -> Option<Attribute<'a>> {
         self.map_while(|attribute| attribute).find(|attribute| attribute.kind == kind)
     }
@@ -156,7 +153,6 @@ impl<'a> Iterator for Attributes<'a> {
     }
 }
 
-/// One attribute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Attribute<'a> {
     /// Its type, without flags.
@@ -177,7 +173,6 @@ impl<'a> Attribute<'a> {
         u32_at(self.payload, 0)
     }
 
-    /// The attributes in it.
     pub(super) fn nested(self) -> Attributes<'a> {
         Attributes(self.payload)
     }

@@ -1,5 +1,4 @@
-//! The kernel's NBD client: `/dev/nbdN` attached, given new sockets and detached through generic
-//! netlink.
+//! Controls the kernel's NBD client over generic netlink: attach, reconnect and detach `/dev/nbdN`.
 //!
 //! Called by the CLI's `nbd map`. Sources: `linux/nbd-netlink.h`, `linux/genetlink.h`,
 //! `drivers/block/nbd.c` of Linux 6.1.
@@ -10,14 +9,13 @@
 //!                            ^────── RECONFIGURE ───────────┘
 //! ```
 //!
-//! What the kernel does that a caller must know: a request that was on a socket when that died is
-//! sent again when it is [`Attach::resend_after`] old, not at once; a socket given by RECONFIGURE
-//! takes the place of a dead one, and is let go *without an error* if none is dead ([`is_taken`]
-//! tells); the sockets stay the kernel's own when the caller ends.
+//! When a socket dies, the kernel resends its requests only once they are [`Attach::resend_after`]
+//! old. RECONFIGURE replaces a dead socket; if none is dead, the kernel drops the new one *without
+//! an error* (see [`is_taken`]). The kernel keeps the sockets after the caller exits.
 //!
-//! Invariants: nothing here is read from anybody but the kernel (netlink lets nobody but root send
-//! to us); answers to older questions are skipped; every answer is bounded. Calls block: CONNECT
-//! and DISCONNECT as long as the kernel takes. Absent: the ioctl interface, multicast messages.
+//! Invariants: replies come only from the kernel (netlink lets only root send to us); stale replies
+//! are skipped; every reply is bounded. Calls block, CONNECT and DISCONNECT for as long as the
+//! kernel takes. The ioctl interface and multicast messages are not used.
 
 mod message;
 
@@ -28,12 +26,12 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-/// `AF_NETLINK`, `NETLINK_GENERIC`.
-/// No device has such a number: there are 2^20 minors.
+/// An index that no device has: there are only 2^20 minors.
 const NO_DEVICE: u32 = 1 << 30;
+/// `AF_NETLINK`, `NETLINK_GENERIC`.
 const FAMILY_NETLINK: i32 = 16;
 const PROTOCOL_GENERIC: i32 = 16;
-/// The family that knows all others (`GENL_ID_CTRL`), its command GETFAMILY and its attributes.
+/// The controller family (`GENL_ID_CTRL`), its GETFAMILY command and its attributes.
 const CONTROLLER: u16 = 16;
 const GET_FAMILY: u8 = 3;
 const CONTROLLER_VERSION: u8 = 1;
@@ -62,18 +60,18 @@ const DEVICE_ITEM: u16 = 1;
 const DEVICE_INDEX: u16 = 1;
 const DEVICE_CONNECTED: u16 = 2;
 
-/// Longest answer: STATUS has 20 bytes for a device.
+/// Longest reply. STATUS takes 20 bytes per device.
 const ANSWER_BYTES_MAX: usize = 1 << 18;
-/// The answer is there when the question was taken; this is for a kernel that misbehaves.
+/// The reply is ready when the send returns. This timeout guards against a faulty kernel.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
-/// Answers of one question, those to older ones included.
+/// Maximum replies read per request, including stale ones.
 const ANSWERS_MAX: usize = 64;
 
 const EPERM: i32 = 1;
 const ENOENT: i32 = 2;
 const EBUSY: i32 = 16;
 
-/// Why the kernel did not do it.
+/// Why a netlink request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum KernelError {
     /// The module `nbd` is not loaded, or this kernel has none.
@@ -82,7 +80,7 @@ pub enum KernelError {
     /// The caller lacks CAP_SYS_ADMIN.
     #[error("{verb}: only root may do that")]
     NotPermitted {
-        /// What was tried.
+        /// The operation.
         verb: &'static str,
     },
     /// The device is attached already.
@@ -94,25 +92,25 @@ pub enum KernelError {
     /// The kernel refused; its log (`dmesg`) says why.
     #[error("{verb}")]
     Refused {
-        /// What was tried.
+        /// The operation.
         verb: &'static str,
         /// The kernel's error.
         #[source]
         source: io::Error,
     },
-    /// The netlink socket.
+    /// The netlink socket failed.
     #[error("{verb} netlink socket")]
     Socket {
-        /// What was tried.
+        /// The operation.
         verb: &'static str,
         /// The cause.
         #[source]
         source: io::Error,
     },
-    /// An answer that makes no sense.
+    /// The kernel's reply is malformed.
     #[error("{verb}: the kernel's answer is malformed")]
     Malformed {
-        /// What was tried.
+        /// The operation.
         verb: &'static str,
     },
 }
@@ -120,22 +118,21 @@ pub enum KernelError {
 /// How a device is attached.
 #[derive(Debug, Clone)]
 pub struct Attach<'a> {
-    /// The device's number; `None`: the first free one, made if there is none.
+    /// The device's number. `None` picks the first free device, or creates one.
     pub index: Option<u32>,
     /// Size of the export.
     pub size_bytes: u64,
     /// Logical and physical block size: 512 to the page size, a power of two.
     pub block_bytes: u64,
-    /// A request without an answer for so long costs its connection and is sent again on another
-    /// one. Whole seconds, at least one.
+    /// The request timeout, after which the kernel drops the connection and resends on another.
+    /// Whole seconds, at least one.
     pub resend_after: Duration,
-    /// IO waits so long for a new socket when all are dead; then it fails and the device is given
-    /// up. Whole seconds.
+    /// How long IO waits for a new socket when all are dead. Then it fails and the kernel gives up
+    /// the device. Whole seconds.
     pub dead_limit: Duration,
     /// Transmission flags of the server.
     pub server_flags: u16,
-    /// Who serves it: shown in `/sys/block/nbdN/backend`, and asked for when sockets are replaced
-    /// (Linux 5.14).
+    /// Identifies the server in `/sys/block/nbdN/backend`. Must match on reconnect (Linux 5.14).
     pub backend: &'a str,
 }
 
@@ -148,10 +145,10 @@ pub struct KernelNbd {
 }
 
 impl KernelNbd {
-    /// Finds it.
+    /// Opens a netlink socket and resolves the NBD family.
     ///
     /// # Errors
-    /// [`KernelError::NoModule`] if it is not there.
+    /// [`KernelError::NoModule`] if the kernel has no NBD client loaded.
     pub fn open() -> Result<Self, KernelError> {
         let failed = |verb| move |source| KernelError::Socket { verb, source };
         let socket = Socket::new(
@@ -176,12 +173,11 @@ impl KernelNbd {
         Ok(kernel)
     }
 
-    /// Attaches a device to sockets that are through with the handshake, and gives its number. The
-    /// kernel keeps its own hold of them.
+    /// Attaches a device to sockets that have completed the handshake, and returns its number. The
+    /// kernel takes its own references to the sockets.
     ///
     /// # Errors
-    /// [`KernelError::InUse`], [`KernelError::NotPermitted`], and what the kernel says of the
-    /// arguments.
+    /// [`KernelError::InUse`], [`KernelError::NotPermitted`], or the kernel rejects the arguments.
     pub fn connect(
         &mut self,
         attach: &Attach<'_>,
@@ -202,8 +198,8 @@ impl KernelNbd {
         index.ok_or(KernelError::Malformed { verb })
     }
 
-    /// Gives an attached device a socket in place of a dead one, and the size that its server says.
-    /// Whether the socket was taken: [`is_taken`].
+    /// Replaces a dead socket of an attached device and updates its size. Use [`is_taken`] to check
+    /// that the kernel accepted the socket.
     ///
     /// # Errors
     /// [`KernelError::Refused`] with EINVAL if the device is not attached, was given up, or belongs
@@ -218,7 +214,7 @@ impl KernelNbd {
         self.call("give NBD device a new connection", request).map(drop)
     }
 
-    /// Detaches a device: what is in flight fails. That it is not attached is no error.
+    /// Detaches a device and fails its requests in flight. Succeeds if it is already detached.
     ///
     /// # Errors
     /// [`KernelError::NotPermitted`], or there is no such device.
@@ -228,11 +224,10 @@ impl KernelNbd {
         self.call("detach NBD device", request).map(drop)
     }
 
-    /// Whether this process may attach and detach devices. Changes nothing: it asks to detach one
-    /// that cannot exist.
+    /// Checks that this process may attach and detach devices, by detaching one that cannot exist.
     ///
     /// # Errors
-    /// [`KernelError::NotPermitted`], or no answer.
+    /// [`KernelError::NotPermitted`], or the kernel does not answer.
     pub fn check_permission(&mut self) -> Result<(), KernelError> {
         match self.disconnect(NO_DEVICE) {
             Err(KernelError::Refused { .. }) => Ok(()),
@@ -240,10 +235,7 @@ impl KernelNbd {
         }
     }
 
-    /// Number of each device, and whether it is attached.
-    ///
-    /// # Errors
-    /// The kernel refuses.
+    /// Lists each device's number and whether it is attached.
     pub fn status(&mut self) -> Result<Vec<(u32, bool)>, KernelError> {
         let verb = "list NBD devices";
         let answers = self.call(verb, Request::new(self.family, COMMAND_STATUS, NBD_VERSION))?;
@@ -251,12 +243,12 @@ impl KernelNbd {
         Ok(listed.ok_or(KernelError::Malformed { verb })?.concat())
     }
 
-    /// One question and its answers.
+    /// Sends one request and collects its replies.
     fn call(&mut self, verb: &'static str, request: Request) -> Result<Vec<Vec<u8>>, KernelError> {
         let failed = |verb| move |source| KernelError::Socket { verb, source };
         self.sequence = self.sequence.wrapping_add(1);
         let sequence = self.sequence;
-        // Without an address: to the kernel.
+        // A message without an address goes to the kernel.
         self.socket.send(&request.finish(sequence)).map_err(failed("write to"))?;
         let (mut buffer, mut answers) = (vec![0; ANSWER_BYTES_MAX], vec![]);
         for _ in 0..ANSWERS_MAX {
@@ -281,11 +273,8 @@ impl KernelNbd {
     }
 }
 
-/// Whether the kernel took a socket over: it then has the time limit of the device for sending, and
-/// had none before. Once a socket was taken this stays so, whatever becomes of it.
-///
-/// # Errors
-/// The socket cannot be asked.
+/// Whether the kernel has accepted a socket that had no send timeout: the kernel then sets the
+/// device's timeout on it. This stays true even after the socket dies.
 pub fn is_taken(socket: &UnixStream) -> io::Result<bool> {
     Ok(socket.write_timeout()?.is_some())
 }
@@ -299,7 +288,7 @@ fn connect_request(family: u16, attach: &Attach<'_>, sockets: &[BorrowedFd<'_>])
     request.u64(BLOCK_SIZE_BYTES, attach.block_bytes);
     request.u64(TIMEOUT, attach.resend_after.as_secs());
     request.u64(SERVER_FLAGS, u64::from(attach.server_flags));
-    // Not detached by the last close, not removed when detached.
+    // Do not detach on last close, and do not remove the device on detach.
     request.u64(CLIENT_FLAGS, 0);
     request.u64(DEAD_CONN_TIMEOUT, attach.dead_limit.as_secs());
     request.string(BACKEND_IDENTIFIER, attach.backend);

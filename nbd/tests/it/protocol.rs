@@ -5,8 +5,8 @@ use ogee_client::{ReadData, ReadPiece};
 use ogee_nbd::wire::{Errno, option};
 use ogee_nbd::{
     Agreement, Command, ContextExtents, Contexts, ExportInfo, Framing, Handshake, HandshakeError,
-    Outcome, Progress, Refusal, Replies, ReplyTo, RequestError, RequestHead, StatusExtent,
-    TlsOffer, check,
+    Progress, Replies, ReplyTo, RequestError, RequestHead, RequestOutcome, RequestRefusal,
+    StatusExtent, TlsOffer, check,
 };
 use proptest::prelude::*;
 
@@ -572,7 +572,7 @@ fn large_sectors_are_said_and_asked_for() {
     }
 }
 
-fn reply(framing: Framing, outcome: Outcome) -> Vec<u8> {
+fn reply(framing: Framing, outcome: RequestOutcome) -> Vec<u8> {
     let mut replies = Replies::new(framing);
     replies.push(ReplyTo { cookie: 0xc00c, offset: 512 }, outcome);
     let mut out = vec![];
@@ -594,20 +594,20 @@ fn pieces(pieces: &[ReadPiece]) -> ReadData {
 fn replies_as_they_go_over_the_wire() {
     use Framing::{Extended, Simple, Structured};
     let data = |text: &'static str| ReadPiece::Data(Bytes::from_static(text.as_bytes()));
-    let mixed = |one_chunk| Outcome::Read {
+    let mixed = |one_chunk| RequestOutcome::Read {
         data: pieces(&[data("ab"), data("cd"), ReadPiece::Zeros(3), data("e")]),
         one_chunk,
     };
-    let refused = || Outcome::Failed(Refusal { errno: Errno::NoSpc, reason: "no" });
+    let refused = || RequestOutcome::Failed(RequestRefusal { errno: Errno::NoSpc, reason: "no" });
     let is = |framing, outcome, expected: &str| {
         let got = reply(framing, outcome);
         assert_eq!(got, hex(expected).to_vec(), "{framing:?} {got:02x?}");
     };
-    is(Simple, Outcome::Done, "67446698 00000000 000000000000c00c");
-    is(Structured, Outcome::Done, "67446698 00000000 000000000000c00c");
+    is(Simple, RequestOutcome::Done, "67446698 00000000 000000000000c00c");
+    is(Structured, RequestOutcome::Done, "67446698 00000000 000000000000c00c");
     is(
         Extended,
-        Outcome::Done,
+        RequestOutcome::Done,
         "6e8a278c 0001 0000 000000000000c00c 0000000000000200 0000000000000000",
     );
     is(Simple, refused(), "67446698 0000001c 000000000000c00c");
@@ -630,7 +630,7 @@ fn replies_as_they_go_over_the_wire() {
         mixed(true),
         "668e33ef 0001 0001 000000000000c00c 00000010 0000000000000200 'abcd' 000000 'e'",
     );
-    let zeros = Outcome::Read {
+    let zeros = RequestOutcome::Read {
         data: pieces(&[ReadPiece::Zeros(2), ReadPiece::Zeros(3)]),
         one_chunk: true,
     };
@@ -641,7 +641,8 @@ fn replies_as_they_go_over_the_wire() {
     );
     let allocation =
         vec![StatusExtent { len: 4096, flags: 3 }, StatusExtent { len: 1 << 33, flags: 0 }];
-    let extents = || Outcome::Extents(vec![ContextExtents { id: 1, extents: allocation.clone() }]);
+    let extents =
+        || RequestOutcome::Extents(vec![ContextExtents { id: 1, extents: allocation.clone() }]);
     is(
         Structured,
         extents(),
@@ -654,7 +655,7 @@ fn replies_as_they_go_over_the_wire() {
          0000000000001000 0000000000000003 0000000200000000 0000000000000000",
     );
     let of = |id, flags| ContextExtents { id, extents: vec![StatusExtent { len: 512, flags }] };
-    let two = || Outcome::Extents(vec![of(1, 0), of(3, 1)]);
+    let two = || RequestOutcome::Extents(vec![of(1, 0), of(3, 1)]);
     is(
         Structured,
         two(),
@@ -770,7 +771,7 @@ proptest! {
         prop_assume!(!data.is_empty());
         let expected = data.to_vec();
         let mut queue = Replies::new(Framing::Structured);
-        queue.push(ReplyTo { cookie: 1, offset: 0 }, Outcome::Read { data, one_chunk });
+        queue.push(ReplyTo { cookie: 1, offset: 0 }, RequestOutcome::Read { data, one_chunk });
         let mut out = BytesMut::new();
         while queue.bytes() > 0 {
             let part: Vec<u8> = queue.slices().iter().flat_map(|slice| slice.to_vec()).collect();

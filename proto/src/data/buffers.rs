@@ -1,32 +1,31 @@
-//! Memory of large frames, used again and again.
+//! A pool of buffers for large frames, limited to [`FRAME_MEMORY_KEPT_BYTES`].
 //!
-//! An allocator gives so much memory back to the system and then gets it anew, page by page and
-//! zeroed; and what was in use a moment ago is still in the CPU's cache, so the one that was given
-//! back last is taken first. One store for the process, as frames often end on another thread than
-//! they began on. Invariant: it keeps at most [`FRAME_MEMORY_KEPT_BYTES`].
+//! The allocator would return buffers this large to the kernel and fault them in again, zeroed,
+//! page by page. The pool is LIFO, because a recently used buffer is still in the CPU cache. It is
+//! process-wide, because one thread often frees a frame that another allocated.
 
 use ogee_common::limits::FRAME_MEMORY_KEPT_BYTES;
 use std::ops::{Deref, DerefMut};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Lengths are rounded up to this, so that frames of nearly the same length can follow each other.
+/// Lengths are rounded up to this, so that frames of similar length can reuse a buffer.
 const UNIT_BYTES: usize = 64 << 10;
-/// Memory of more than so many times the length that is needed stays for others.
+/// A pooled buffer is skipped if it is more than this many times larger than needed.
 const EXCESS_MAX: usize = 4;
 
-static KEPT: Mutex<Kept> = Mutex::new(Kept { bytes: 0, memory: Vec::new() });
+static KEPT: Mutex<BufferPool> = Mutex::new(BufferPool { bytes: 0, memory: Vec::new() });
 
 #[derive(Debug)]
-struct Kept {
+struct BufferPool {
     bytes: usize,
     memory: Vec<Box<[u8]>>,
 }
 
-fn kept() -> MutexGuard<'static, Kept> {
+fn kept() -> MutexGuard<'static, BufferPool> {
     KEPT.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A buffer of a fixed length that holds anything at first. It goes back when it is dropped.
+/// A fixed-length buffer with arbitrary initial content. Returns to the pool on drop.
 #[derive(Debug)]
 pub(super) struct Buffer {
     memory: Box<[u8]>,

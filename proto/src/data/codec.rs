@@ -3,7 +3,7 @@
 
 use bytes::BufMut;
 
-/// Why bytes are not a message.
+/// Why a message could not be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// Fewer bytes than the fields need.

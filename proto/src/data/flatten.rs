@@ -1,7 +1,7 @@
-//! [`FlattenHead`]: the log entry by which a layer gets pages of its ancestors as its own.
+//! [`FlattenHead`]: the log entry that copies pages from a layer's ancestors into the layer.
 //!
-//! Invariant: it names everything that its effect depends on besides immutable versions: the pages,
-//! and the chain they are read through. So it is the same on every replica and when it is replayed.
+//! Invariant: the entry lists the pages and the ancestry, and otherwise depends only on immutable
+//! versions. So it has the same effect on every replica and on replay.
 
 use super::codec::{DecodeError, Reader, put_count};
 use super::frame::Opcode;
@@ -10,11 +10,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::id::{ChunkIndex, LayerId};
 use ogee_common::limits::{PAGES_PER_ROW, ROWS_PER_CHUNK};
 
-/// Bytes of a set of the pages of one row.
+/// Bytes of the page bitmap of one row.
 const PAGE_SET_BYTES: usize = PAGES_PER_ROW as usize / 8;
 
-/// Copy pages of one row of a chunk from the ancestors of a layer into the layer, below everything
-/// it has. In the Raft log only.
+/// Copy pages of one row from a layer's ancestors into its base version. In the Raft log only.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FlattenHead {
     /// The layer.
@@ -23,8 +22,8 @@ pub struct FlattenHead {
     pub chunk: ChunkIndex,
     /// The row of 256 pages in it.
     pub row: u8,
-    /// The pages of the row: bit 0 of the first byte is its first page. May be none; then only the
-    /// ancestors are sealed.
+    /// The pages to copy: bit 0 of the first byte is the row's first page. If there are none, the
+    /// entry only seals the ancestors.
     pub pages: [u8; PAGE_SET_BYTES],
     /// The ancestors, nearest first; at least one.
     pub chain: Vec<Ancestor>,
@@ -46,9 +45,6 @@ impl FlattenHead {
     }
 
     /// Decodes a head that fills `head`.
-    ///
-    /// # Errors
-    /// [`DecodeError`].
     pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
         let mut r = Reader(head);
         if r.u8("opcode")? != Opcode::Flatten as u8 {

@@ -1,8 +1,8 @@
-//! Frame header, received and outgoing frames. A stream is cut into them by `reader.rs`.
+//! The frame header, and received and outgoing frames. `reader.rs` splits a stream into frames.
 //!
-//! Invariants: a header is believed only after its CRC; a body length is compared with
-//! [`FRAME_BODY_BYTES_MAX`] before anything is allocated. The payload is **not** checked here: its
-//! checksums travel in the head and are checked where the data is used.
+//! Invariants: a header is trusted only after its CRC check. A body length is checked against
+//! [`FRAME_BODY_BYTES_MAX`] before allocating. The payload is **not** checked here: its checksums
+//! travel in the head and are verified where the data is used.
 
 use super::codec::{DecodeError, Reader};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -11,36 +11,33 @@ use ogee_common::limits::FRAME_BODY_BYTES_MAX;
 
 /// First two bytes of a frame: "OG".
 pub const MAGIC: u16 = 0x474F;
-/// Version of the form of frames, in every header.
+/// Version of the frame format, in every header.
 pub const VERSION: u8 = 1;
 /// Lowest version of the protocol that this build speaks.
 pub const PROTOCOL_MIN: u16 = 1;
 /// Highest version of the protocol that this build speaks.
 pub const PROTOCOL_MAX: u16 = 5;
-/// The version that has [`Opcode::PageMap`]: an older process ends a connection on which it comes.
+/// First version with [`Opcode::PageMap`]. An older process closes the connection on that opcode.
 pub const PAGE_MAP_SINCE: u16 = 2;
-/// The version that has [`Opcode::Paste`], reads that tell missing pages, and zeroings that always
-/// mask: an older process would take the latter two for plain ones.
+/// First version with [`Opcode::Paste`], reads that report missing pages, and masking zero
+/// requests. An older process would treat the last two as plain requests.
 pub const PASTE_SINCE: u16 = 3;
-/// The version whose chunkservers know [`Opcode::Merge`] in a Raft log.
+/// First version whose chunkservers support [`Opcode::Merge`] in a Raft log.
 pub const MERGE_SINCE: u16 = 4;
-/// The version whose chunkservers know [`Opcode::Reclaim`] in a Raft log.
+/// First version whose chunkservers support [`Opcode::Reclaim`] in a Raft log.
 pub const RECLAIM_SINCE: u16 = 5;
 /// Bytes of a header.
 pub const HEADER_BYTES: usize = 32;
 
 macro_rules! opcodes {
     ($($(#[$doc:meta])* $name:ident = $value:literal),+ $(,)?) => {
-        /// What a frame asks for. A reply carries the opcode of its request with bit 7 set.
+        /// The operation of a frame. A reply carries the opcode of its request with bit 7 set.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         #[repr(u8)]
         pub enum Opcode { $($(#[$doc])* $name = $value),+ }
 
         impl Opcode {
             /// The opcode with this number.
-            ///
-            /// # Errors
-            /// [`DecodeError::Opcode`].
             pub const fn parse(value: u8) -> Result<Self, DecodeError> {
                 match value { $($value => Ok(Self::$name),)+ other => Err(DecodeError::Opcode(other)) }
             }
@@ -62,11 +59,11 @@ opcodes! {
     Read = 0x04,
     /// Raise the fence of a layer in a copyset and teach it the ancestry.
     OpenLayer = 0x05,
-    /// Who leads a copyset.
+    /// Ask who leads a copyset.
     Status = 0x06,
-    /// What a chunk holds, page by page, and what changed in it.
+    /// Ask which pages of a chunk hold data, and which have changed.
     PageMap = 0x07,
-    /// Fill pages of a layer below everything that it has, with content of the backup it stands on.
+    /// Fill pages of a layer's base version with data from its backup.
     Paste = 0x08,
     /// Only in the Raft log: refuse writes below a seq.
     Seal = 0x10,
@@ -105,9 +102,9 @@ pub struct Header {
     pub is_reply: bool,
     /// [`super::Status`] of a reply; 0 in a request.
     pub status: u16,
-    /// Flags of the operation; unknown bits are refused.
+    /// Reserved. Always sent as 0; the decoder does not check it.
     pub flags: u16,
-    /// Chosen by the asker, unique among its unanswered requests on the connection.
+    /// Chosen by the sender, unique among its pending requests on the connection.
     pub request: u64,
     /// Bytes of the head.
     pub head_len: u32,

@@ -1,8 +1,8 @@
-//! Heads of requests. Each is `encode` into bytes and a total `decode`.
+//! Request heads. Each has an `encode`, and a `decode` that never panics.
 //!
-//! Invariant: the head of a Write starts with its opcode and tells its own length, so that
-//! `head ++ payload` is a self-describing [`Command`] that goes into the Raft log and to the
-//! followers byte for byte as the client sent it.
+//! Invariant: the head of a Write starts with its opcode and encodes its own length. So `head ++
+//! payload` is a self-describing [`Command`], which goes into the Raft log and to the followers
+//! exactly as the client sent it.
 
 use super::codec::{DecodeError, Reader, put_count};
 use super::flatten::FlattenHead;
@@ -17,7 +17,7 @@ use ogee_common::id::{
 };
 use ogee_common::limits::{ANCESTRY_DEPTH_MAX, CHUNK_BYTES, REQUEST_BYTES_MAX, SECTOR_BYTES};
 
-/// Who opens a connection.
+/// The kind of process that opens a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Role {
@@ -32,15 +32,15 @@ pub enum Role {
 /// First frame of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HelloHead {
-    /// Lowest protocol version the asker speaks.
+    /// Lowest protocol version the sender supports.
     pub version_min: u16,
-    /// Highest protocol version the asker speaks.
+    /// Highest protocol version the sender supports.
     pub version_max: u16,
-    /// Who asks.
+    /// The sender's role.
     pub role: Role,
-    /// Chunkserver id or MDS node number of the asker; 0 for a client.
+    /// The sender's chunkserver id or MDS node number; 0 for a client.
     pub process: u32,
-    /// The process the asker believes to talk to; 0 if it does not know. A wrong one is refused.
+    /// The process that the sender expects to reach; 0 if unknown. A mismatch is refused.
     pub target: u32,
     /// The SDK session; 0 for servers.
     pub session: SessionId,
@@ -67,9 +67,6 @@ impl HelloHead {
     }
 
     /// Decodes the head.
-    ///
-    /// # Errors
-    /// [`DecodeError`].
     pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
         let mut r = Reader(head);
         let v = Self {
@@ -112,9 +109,6 @@ impl HelloReply {
     }
 
     /// Decodes the head.
-    ///
-    /// # Errors
-    /// [`DecodeError`].
     pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
         let mut r = Reader(head);
         let v = Self { version: r.u16("version")?, process: r.u32("process")? };
@@ -128,11 +122,11 @@ impl HelloReply {
 pub struct Ancestor {
     /// The layer.
     pub layer: LayerId,
-    /// Newest seq that is seen.
+    /// The newest visible seq.
     pub seq: VolumeSeq,
 }
 
-/// The fields that Write, Zero, Read and PageMap share: where, and by what right.
+/// The address and fencing fields shared by Write, Zero, Read and PageMap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LayerHead {
     /// The copyset the chunk lies in.
@@ -141,7 +135,7 @@ pub struct LayerHead {
     pub chunk: ChunkIndex,
     /// The layer.
     pub layer: LayerId,
-    /// Write: the seq written with. Read: the newest seq seen.
+    /// For a write, its seq. For a read, the newest visible seq.
     pub seq: VolumeSeq,
     /// The fence; 0 for a read-only attach.
     pub epoch: AttachEpoch,
@@ -197,7 +191,7 @@ impl LayerHead {
         if !aligned || v.len == 0 || v.len > len_max || end > CHUNK_BYTES {
             return Err(DecodeError::OutOfRange("offset or len"));
         }
-        // Seq 0 is the base version: no write has it, and only page maps are asked of it.
+        // Seq 0 is the base version. Only page map requests may use it.
         if v.layer.0 == 0 || v.copyset.0 == 0 || (v.seq.0 == 0 && opcode != Opcode::PageMap) {
             return Err(DecodeError::OutOfRange("id 0"));
         }
@@ -205,11 +199,10 @@ impl LayerHead {
     }
 }
 
-/// Write `len` bytes of payload. One CRC32C for each page that is touched: of the fragment inside
-/// that page.
+/// Write `len` bytes of payload, with one CRC32C per page fragment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WriteHead {
-    /// Where and by what right.
+    /// Address and fencing fields.
     pub at: LayerHead,
     /// Fragment checksums, in page order.
     pub crcs: Vec<u32>,
@@ -226,9 +219,6 @@ impl WriteHead {
     }
 
     /// Decodes a head that fills `head`.
-    ///
-    /// # Errors
-    /// [`DecodeError`].
     pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
         let mut r = Reader(head);
         let v = Self::take(&mut r)?;
@@ -238,7 +228,7 @@ impl WriteHead {
 
     fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let (at, modifier, count) = LayerHead::take(Opcode::Write, REQUEST_BYTES_MAX, r)?;
-        // A later version may give it a meaning; in a log entry that must not be passed over.
+        // A later version may define this byte, and a replica must not ignore it in a log entry.
         if modifier != 0 {
             return Err(DecodeError::OutOfRange("modifier"));
         }
@@ -259,10 +249,10 @@ impl WriteHead {
 /// Make a range read as zeros; up to a whole chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ZeroHead {
-    /// Where and by what right.
+    /// Address and fencing fields.
     pub at: LayerHead,
-    /// Record zero pages also where nothing lies below: a backup may (since
-    /// [`super::PASTE_SINCE`]).
+    /// Record zero pages even if no version lies below them, because a backup may have data there.
+    /// Requires [`super::PASTE_SINCE`].
     pub masks: bool,
 }
 
@@ -277,9 +267,6 @@ impl ZeroHead {
     }
 
     /// Decodes the head.
-    ///
-    /// # Errors
-    /// [`DecodeError`].
     pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
         let mut r = Reader(head);
         let (at, modifier, _) = LayerHead::take(Opcode::Zero, CHUNK_BYTES, &mut r)?;
@@ -320,10 +307,10 @@ pub(super) fn take_chain(count: usize, r: &mut Reader<'_>) -> Result<Vec<Ancesto
 /// A read-only one (epoch 0) sends it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadHead {
-    /// Where and by what right.
+    /// Address and fencing fields.
     pub at: LayerHead,
-    /// Answer with a [`super::ThinReply`], which tells the pages that no version has from zeros
-    /// (since [`super::PASTE_SINCE`]).
+    /// Reply with a [`super::ThinReply`], which distinguishes missing pages from zeros. Requires
+    /// [`super::PASTE_SINCE`].
     pub tells_missing: bool,
     /// Parents to read through to, nearest first.
     pub chain: Vec<Ancestor>,
@@ -341,9 +328,6 @@ impl ReadHead {
     }
 
     /// Decodes the head.
-    ///
-    /// # Errors
-    /// [`DecodeError`].
     pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
         let mut r = Reader(head);
         let (at, modifier, count) = LayerHead::take(Opcode::Read, REQUEST_BYTES_MAX, &mut r)?;
@@ -389,9 +373,6 @@ impl OpenLayerHead {
     }
 
     /// Decodes the head.
-    ///
-    /// # Errors
-    /// [`DecodeError`].
     pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
         let mut r = Reader(head);
         if r.u8("opcode")? != Opcode::OpenLayer as u8 || r.u8("modifier")? != 0 {
@@ -430,9 +411,6 @@ impl StatusHead {
     }
 
     /// Decodes the head.
-    ///
-    /// # Errors
-    /// [`DecodeError`].
     pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
         let mut r = Reader(head);
         let v = Self { copyset: CopysetId(r.u32("copyset")?) };
@@ -441,16 +419,16 @@ impl StatusHead {
     }
 }
 
-/// The seq of a seal that ends a layer's time as head: every attach of it is fenced from then on.
-/// No write has it.
+/// A seal with this seq retires a layer as a volume's head and fences all its attaches. No write
+/// uses this seq.
 pub const SEALED_FOR_GOOD: VolumeSeq = VolumeSeq(u64::MAX);
 
-/// The seq at which a client reads a live volume that others write: newer than every write. Half of
-/// the range, so that a reader of the message may add to it.
+/// The seq for reading a live volume that others write: newer than every write. It is half of the
+/// range, so that the receiver can add to it without overflow.
 pub const LIVE_READ_SEQ: VolumeSeq = VolumeSeq(u64::MAX >> 1);
 
-/// The `next` of a [`DropVersionHead`] behind whose `seq` nobody reads the layer: it is no head any
-/// more and has no later snapshot. No write has it.
+/// The value of `next` in a [`DropVersionHead`] if nothing after `seq` can be read: the layer is no
+/// longer a head and has no later snapshot. No write uses this seq.
 pub const NOBODY_READS: VolumeSeq = VolumeSeq(u64::MAX);
 
 /// Refuse writes to a layer with a seq below `seq`, in the Raft log only.
@@ -492,17 +470,17 @@ pub enum Command {
     DropVersion(DropVersionHead),
     /// The leader's order to copy pages of a layer's ancestors into it.
     Flatten(FlattenHead),
-    /// A part of a DropVersion, as the leader cuts it.
+    /// One step of a DropVersion that the leader has split up.
     Merge(MergeHead),
-    /// The leader's order to free what nobody can read.
+    /// The leader's order to free pages that can no longer be read.
     Reclaim(ReclaimHead),
-    /// Pages of the backup that a layer stands on, with their data.
+    /// Pages from a layer's backup, with their data.
     Paste(PasteHead, Bytes),
 }
 
 impl Command {
-    /// Encodes the command as it goes into the Raft log. A Write or Paste from a frame is not
-    /// encoded again: the frame's body is already this.
+    /// Encodes the command for the Raft log. A received Write or Paste needs no encoding, because
+    /// its frame body already has this format.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::new();
@@ -529,10 +507,8 @@ impl Command {
         b.freeze()
     }
 
-    /// Decodes a command; data of a Write or Paste is a slice of `bytes`, not a copy.
-    ///
-    /// # Errors
-    /// [`DecodeError`]. The data's checksums are not checked here.
+    /// Decodes a command. The data of a Write or Paste is a slice of `bytes`, and its checksums are
+    /// not verified.
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
         let opcode = Opcode::parse(*bytes.first().ok_or(DecodeError::Short("opcode"))?)?;
         let mut r = Reader(bytes);
@@ -592,13 +568,12 @@ fn put_u64s(b: &mut BytesMut, opcode: Opcode, fields: &[u64]) {
     fields.iter().for_each(|f| b.put_u64_le(*f));
 }
 
-/// Head of every Raft frame: which group and replica, then the message, whose form belongs to the
-/// Raft layer.
+/// Head of every Raft frame: the group, the replica, and a message that the Raft layer defines.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftHead {
     /// The group: the copyset id, or 0 for the MDS.
     pub group: u64,
-    /// The replica that shall receive it; another one refuses.
+    /// The intended recipient. Any other replica refuses the frame.
     pub target: u64,
     /// The message without entry payloads.
     pub message: Bytes,
@@ -616,9 +591,6 @@ impl RaftHead {
     }
 
     /// Decodes the head; the message is a slice of `head`.
-    ///
-    /// # Errors
-    /// [`DecodeError`].
     pub fn decode(head: &Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader(head);
         let (group, target) = (r.u64("group")?, r.u64("target")?);

@@ -1,6 +1,5 @@
-//! [`MergeHead`]: the log entry that merges versions of one chunk, a row at a time. So a merge that
-//! copies gigabytes holds up nobody's writes for longer than a row takes, which [`DropVersionHead`]
-//! alone does.
+//! [`MergeHead`]: the log entry that merges versions of one chunk, a row at a time. Unlike a single
+//! [`DropVersionHead`], it blocks writes for only one row, even if the merge copies gigabytes.
 
 use super::codec::{DecodeError, Reader};
 use super::frame::Opcode;
@@ -9,15 +8,15 @@ use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::ROWS_PER_CHUNK;
 
-/// Carry out an order to merge versions in a part of a chunk, in the Raft log only.
+/// Merge versions in one part of a chunk. In the Raft log only.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MergeHead {
-    /// What is merged.
+    /// The versions to merge.
     pub order: DropVersionHead,
     /// The chunk.
     pub chunk: ChunkIndex,
-    /// The row of 256 pages that is copied; `None`: whatever is left of the chunk is, and the
-    /// versions that are not needed go.
+    /// The row of 256 pages to copy. `None` copies the rest of the chunk and deletes the obsolete
+    /// versions.
     pub row: Option<u8>,
 }
 
@@ -35,9 +34,6 @@ impl MergeHead {
     }
 
     /// Decodes a head that fills `head`.
-    ///
-    /// # Errors
-    /// [`DecodeError`].
     pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
         let mut r = Reader(head);
         if r.u8("opcode")? != Opcode::Merge as u8 {

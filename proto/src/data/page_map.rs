@@ -1,9 +1,7 @@
-//! [`PageMapHead`] and [`PageMapReply`]: what a chunk holds, page by page, and what changed in it
-//! since an earlier moment.
+//! [`PageMapHead`] and [`PageMapReply`]: which pages of a chunk hold data, and which have changed.
 //!
-//! Part of version 2 of the protocol; who agreed on version 1 is not asked. Invariants: the answer
-//! is about the whole chunk and has one of two sizes, so it is bounded whatever the chunk holds; no
-//! page is both data and zero.
+//! Requires protocol version 2. Invariants: a reply covers the whole chunk and has one of two fixed
+//! sizes, whatever the chunk holds. No page is both data and zero.
 
 use super::codec::{DecodeError, Reader};
 use super::frame::Opcode;
@@ -12,7 +10,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_common::limits::{CHUNK_BYTES, PAGES_PER_CHUNK, PAGES_PER_ROW};
 
-/// Bytes of a set of the pages of one row.
+/// Bytes of the page bitmap of one row.
 const ROW_BYTES: usize = PAGES_PER_ROW as usize / 8;
 
 /// A set of pages of a chunk.
@@ -35,25 +33,25 @@ impl ChunkPages {
         Self(Box::new([0xFF; Self::BYTES]))
     }
 
-    /// Whether it holds a page, 0 to 4095.
+    /// Whether the set contains `page` (0 to 4095).
     #[must_use]
     pub fn contains(&self, page: u32) -> bool {
         self.0[page as usize / 8] >> (page % 8) & 1 == 1
     }
 
-    /// Pages of either.
+    /// The pages in either set.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
         Self(Box::new(std::array::from_fn(|byte| self.0[byte] | other.0[byte])))
     }
 
-    /// Pages of both.
+    /// The pages in both sets.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
         Self(Box::new(std::array::from_fn(|byte| self.0[byte] & other.0[byte])))
     }
 
-    /// How many they are.
+    /// The number of pages.
     #[must_use]
     pub fn count(&self) -> u32 {
         self.0.iter().map(|byte| byte.count_ones()).sum()
@@ -64,7 +62,7 @@ impl ChunkPages {
         self.0[page as usize / 8] |= 1 << (page % 8);
     }
 
-    /// Replaces what it holds of a row, 0 to 15, by a set of the pages of a row.
+    /// Replaces the bitmap of one row (0 to 15).
     pub fn set_row(&mut self, row: u8, pages: &[u8; ROW_BYTES]) {
         self.0[usize::from(row) * ROW_BYTES..][..ROW_BYTES].copy_from_slice(pages);
     }
@@ -74,11 +72,10 @@ impl ChunkPages {
     }
 }
 
-/// Ask what a chunk holds, as seen at a seq of a layer through its ancestors, and which of its
-/// pages may have changed.
+/// Requests a chunk's page map at one seq of a layer, including pages from its ancestors.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageMapHead {
-    /// Where and by what right, as in a Read; always a whole chunk.
+    /// Address and fencing fields, as in a Read. Always covers a whole chunk.
     pub at: LayerHead,
     /// The moment to compare with: a seq of the layer itself or of one of its ancestors. `None`:
     /// nothing is compared.
@@ -100,9 +97,6 @@ impl PageMapHead {
     }
 
     /// Decodes the head.
-    ///
-    /// # Errors
-    /// [`DecodeError`].
     pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
         let mut r = Reader(head);
         let (at, modifier, count) = LayerHead::take(Opcode::PageMap, CHUNK_BYTES, &mut r)?;
@@ -126,21 +120,20 @@ impl PageMapHead {
     }
 }
 
-/// What a chunk holds. A page that is neither data nor zero was never written, also not in an
-/// ancestor.
+/// A chunk's page map. A page in neither set was never written, not even in an ancestor.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageMapReply {
     /// Pages with data.
     pub data: ChunkPages,
-    /// Pages that were made zeros and take no space.
+    /// Pages that were zeroed and take no space.
     pub zero: ChunkPages,
-    /// Pages that may differ from the moment to compare with: all that do, and some that were
-    /// written with what they had. There if it was asked for.
+    /// Pages that may have changed after `since`, if it was given. Includes all that differ, and
+    /// some that were rewritten with the same content.
     pub changed: Option<ChunkPages>,
 }
 
 impl PageMapReply {
-    /// What is said of a chunk of which nothing is known: data, and all of it changed.
+    /// The safe assumption for an unknown chunk: every page has data and has changed.
     #[must_use]
     pub fn unknown() -> Self {
         Self { data: ChunkPages::all(), zero: ChunkPages::none(), changed: Some(ChunkPages::all()) }
@@ -159,9 +152,6 @@ impl PageMapReply {
     }
 
     /// Decodes the head.
-    ///
-    /// # Errors
-    /// [`DecodeError`].
     pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
         let mut r = Reader(head);
         let flags = r.u8("flags")?;

@@ -1,8 +1,8 @@
-//! [`PasteHead`]: pages of the backup that a layer stands on, for the layer's base version.
+//! [`PasteHead`]: copies pages from a layer's backup into the layer's base version.
 //!
-//! Part of version 3 of the protocol. Invariants: the head tells its own length and that of the
-//! data behind it, so that `head ++ payload` is a self-describing [`super::Command`], as that of a
-//! Write; it names no seq, epoch or term, because its effect is the same whoever sends it and when
+//! Requires protocol version 3. Invariants: the head encodes its own length and the payload's, so
+//! `head ++ payload` is a self-describing [`super::Command`], like a Write. It has no seq, epoch or
+//! term, because its effect does not depend on the sender or the time
 //! (`ogee_chunkserver::store::paste`). A page is data or zeros, never both.
 
 use super::codec::{DecodeError, Reader, put_count};
@@ -12,7 +12,7 @@ use ogee_common::checksum::{PAGE, ZERO_PAGE_CRC, crc32c};
 use ogee_common::id::{ChunkIndex, CopysetId, LayerId};
 use ogee_common::limits::{PAGES_PER_ROW, ROWS_PER_CHUNK};
 
-/// Bytes of a set of the pages of one row.
+/// Bytes of the page bitmap of one row.
 const PAGE_SET_BYTES: usize = PAGES_PER_ROW as usize / 8;
 
 /// Pages of one row of a chunk: bit 0 of the first byte of a set is the row's first page.
@@ -29,8 +29,8 @@ pub struct PastePages {
 }
 
 impl PastePages {
-    /// Content that starts at a page of a row and stays in it, as sets, and the data of those pages
-    /// that are not zeros. `content` is whole pages; `wanted` says which of them are meant.
+    /// Builds the bitmaps and the payload (the non-zero pages) for the pages that `wanted` selects.
+    /// `content` must be whole pages that start at `first_page` and stay within the row.
     #[must_use]
     pub fn of(
         row: u8,
@@ -63,13 +63,13 @@ impl PastePages {
         self.data.iter().chain(&self.zero).all(|b| *b == 0)
     }
 
-    /// Bytes of the data that belongs to it.
+    /// Length of the payload in bytes.
     #[must_use]
     pub fn data_bytes(&self) -> usize {
         self.crcs.len() * PAGE
     }
 
-    /// Whether `data` has the checksums.
+    /// Whether `data` has the right length and checksums.
     #[must_use]
     pub fn matches(&self, data: &[u8]) -> bool {
         data.len() == self.data_bytes()
@@ -77,15 +77,15 @@ impl PastePages {
     }
 }
 
-/// Fill pages of a layer that its base version lacks. Carried by the client that read them from the
-/// backup, and in the Raft log.
+/// Fill pages that a layer's base version lacks. Sent by the client that read them from the backup,
+/// and stored in the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PasteHead {
     /// The copyset the chunk lies in.
     pub copyset: CopysetId,
-    /// The layer that stands on the backup.
+    /// The layer being restored.
     pub layer: LayerId,
-    /// The chunk of it.
+    /// The chunk of the layer.
     pub chunk: ChunkIndex,
     /// The pages.
     pub pages: PastePages,
@@ -110,9 +110,6 @@ impl PasteHead {
     }
 
     /// Decodes a head that fills `head`.
-    ///
-    /// # Errors
-    /// [`DecodeError`].
     pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
         let mut r = Reader(head);
         let v = Self::take(&mut r)?;

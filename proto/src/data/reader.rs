@@ -1,11 +1,11 @@
-//! [`FrameReader`]: cuts a byte stream into frames.
+//! [`FrameReader`]: splits a byte stream into frames.
 //!
-//! Many small frames come with one read and share its buffer. A large one is read into memory of
-//! its own, right where it stays: otherwise the part that came with the frame before it would have
-//! to be copied out of that one's buffer, half of it on average. So behind a large frame little is
-//! asked for, a header and what small frames may follow. Invariants: a header is believed, and its
-//! length allocated, only after its CRC; the head's CRC is checked before the frame is handed on;
-//! the payload is **not** checked here.
+//! Small frames arrive many per read and share a buffer. A large frame is read directly into its
+//! own buffer. Any part of it that arrived with the previous frame must be copied, and with full
+//! reads that would be half on average. So the read after a large frame is short.
+//!
+//! Invariants: a header's CRC is checked before its length is used to allocate. The head's CRC is
+//! checked before the frame is returned. The payload is **not** checked here.
 
 use super::buffers::Buffer;
 use super::codec::DecodeError;
@@ -15,11 +15,11 @@ use ogee_common::checksum::crc32c;
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// Asked from the socket at once: many small frames.
+/// Normal read size: enough for many small frames.
 const READ_BYTES: usize = 128 << 10;
-/// The same behind a large frame: of the next one, if it is large too, no more than this is copied.
+/// Read size after a large frame. If the next frame is large too, at most this much is copied.
 const READ_BYTES_BEHIND_LARGE: usize = 4 << 10;
-/// Bodies from this length on have memory of their own.
+/// Bodies of at least this length get their own buffer.
 const LARGE_BYTES: usize = 32 << 10;
 
 /// A large frame that is being received.
@@ -30,23 +30,23 @@ struct Large {
     filled: usize,
 }
 
-/// What lies in the buffer.
-enum Next {
+/// The result of parsing the buffer.
+enum ParseStep {
     Frame(Frame),
-    /// The beginning of a large one, which has left the buffer.
+    /// The start of a large frame, now moved out of the buffer.
     Large(Large),
-    /// At least so many bytes are missing.
+    /// At least this many more bytes are needed.
     Missing(usize),
 }
 
-/// See the module's documentation.
+/// Reads frames from a byte stream.
 #[derive(Debug)]
 pub struct FrameReader<R> {
     stream: R,
     /// Received, and not yet part of a frame.
     buffer: BytesMut,
     large: Option<Large>,
-    /// What the next read into the buffer asks for.
+    /// Size of the next read into the buffer.
     read_bytes: usize,
 }
 
@@ -60,12 +60,11 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Self { stream, buffer: BytesMut::new(), large: None, read_bytes: READ_BYTES }
     }
 
-    /// The next frame, or `None` when the peer closed between two frames. A call that is dropped
-    /// loses nothing.
+    /// The next frame, or `None` if the peer closed between two frames. Cancellation-safe.
     ///
     /// # Errors
-    /// Errors of the socket; `InvalidData` with a [`DecodeError`] inside for bytes that are no
-    /// frame. The connection is of no use afterwards.
+    /// Socket errors, or `InvalidData` wrapping a [`DecodeError`] for a malformed frame. The
+    /// connection is unusable afterwards.
     pub async fn next(&mut self) -> io::Result<Option<Frame>> {
         loop {
             if let Some(large) = &mut self.large {
@@ -83,15 +82,15 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                     .map_err(invalid);
             }
             match self.cut().map_err(invalid)? {
-                Next::Frame(frame) => {
+                ParseStep::Frame(frame) => {
                     self.read_bytes = READ_BYTES;
                     return Ok(Some(frame));
                 }
-                Next::Large(large) => self.large = Some(large),
-                Next::Missing(missing) => {
+                ParseStep::Large(large) => self.large = Some(large),
+                ParseStep::Missing(missing) => {
                     let wanted = self.read_bytes.max(missing);
-                    // A buffer that is nearly used up serves one more read; a new one costs a copy
-                    // of what is left in it.
+                    // Use a nearly full buffer for one more read, because replacing it means
+                    // copying its remaining bytes.
                     self.buffer.reserve(missing.max(wanted / 4));
                     if self.stream.read_buf(&mut (&mut self.buffer).limit(wanted)).await? == 0 {
                         return if self.buffer.is_empty() {
@@ -105,25 +104,25 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
-    fn cut(&mut self) -> Result<Next, DecodeError> {
+    fn cut(&mut self) -> Result<ParseStep, DecodeError> {
         let Some(head) = self.buffer.first_chunk::<HEADER_BYTES>() else {
-            return Ok(Next::Missing(HEADER_BYTES - self.buffer.len()));
+            return Ok(ParseStep::Missing(HEADER_BYTES - self.buffer.len()));
         };
         let header = Header::decode(head)?;
         let total = HEADER_BYTES + header.body_len();
         if self.buffer.len() >= total {
             let body = self.buffer.split_to(total).freeze().slice(HEADER_BYTES..);
-            return checked(Frame { header, body }).map(Next::Frame);
+            return checked(Frame { header, body }).map(ParseStep::Frame);
         }
         if header.body_len() < LARGE_BYTES {
-            return Ok(Next::Missing(total - self.buffer.len()));
+            return Ok(ParseStep::Missing(total - self.buffer.len()));
         }
         let begun = &self.buffer[HEADER_BYTES..];
         let filled = begun.len();
         let mut body = Buffer::take(header.body_len());
         body[..filled].copy_from_slice(begun);
         self.buffer.clear();
-        Ok(Next::Large(Large { header, body, filled }))
+        Ok(ParseStep::Large(Large { header, body, filled }))
     }
 }
 

@@ -1,7 +1,7 @@
-//! [`ReclaimHead`]: the log entry that frees the data of pages which nobody can read any more.
+//! [`ReclaimHead`]: the log entry that frees pages that can no longer be read.
 //!
-//! Invariant: it names the pages. So its effect depends on nothing else, and is the same on every
-//! replica and when it is replayed.
+//! Invariant: the entry lists the pages explicitly, so it has the same effect on every replica and
+//! on replay.
 
 use super::codec::{DecodeError, Reader};
 use super::frame::Opcode;
@@ -9,7 +9,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::{PAGES_PER_ROW, ROWS_PER_CHUNK};
 
-/// Bytes of a set of the pages of one row.
+/// Bytes of the page bitmap of one row.
 const PAGE_SET_BYTES: usize = PAGES_PER_ROW as usize / 8;
 
 /// Free data of a chunk version. In the Raft log only.
@@ -21,17 +21,17 @@ pub struct ReclaimHead {
     pub chunk: ChunkIndex,
     /// The seq of the version.
     pub seq: VolumeSeq,
-    /// What goes.
+    /// The pages to free.
     pub pages: ReclaimPages,
 }
 
-/// What goes of a chunk version.
+/// The part of a chunk version to free.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReclaimPages {
-    /// All of it.
+    /// The whole version.
     Version,
-    /// Of some rows the data of these pages, which read as zeros from then on: bit 0 of the first
-    /// byte is the row's first page. At least one row.
+    /// The given pages of one or more rows, which then read as zeros. Bit 0 of the first byte is
+    /// the row's first page.
     Rows(Vec<(u8, [u8; PAGE_SET_BYTES])>),
 }
 
@@ -54,9 +54,6 @@ impl ReclaimHead {
     }
 
     /// Decodes a head that fills `head`.
-    ///
-    /// # Errors
-    /// [`DecodeError`].
     pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
         let mut r = Reader(head);
         if r.u8("opcode")? != Opcode::Reclaim as u8 {

@@ -49,11 +49,11 @@ statuses! {
     Corrupt = 7,
     /// Too many requests; try later.
     Overloaded = 8,
-    /// The request is malformed. Final. Payload: a sentence.
+    /// The request is malformed. Final. Payload: an error message.
     BadRequest = 9,
     /// The payload does not match its checksums; send again.
     PayloadChecksum = 10,
-    /// No common protocol version. Head: two `u16`, lowest and highest spoken here.
+    /// No common protocol version.
     Version = 11,
     /// The replica is starting, or has no quorum; try later.
     NotReady = 12,
@@ -63,9 +63,9 @@ statuses! {
     OldGeneration = 14,
     /// The layer was deleted. Final.
     LayerGone = 15,
-    /// Another cluster or another process than the asker wanted.
+    /// The sender expected a different cluster or process.
     WrongTarget = 16,
-    /// The asker's certificate does not allow the role it claims. Final.
+    /// The sender's certificate does not allow the role it claims. Final.
     Forbidden = 17,
     /// A code that this build does not know.
     Unknown = 65535,
@@ -91,9 +91,6 @@ impl Redirect {
     }
 
     /// Decodes the head.
-    ///
-    /// # Errors
-    /// [`DecodeError`].
     pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
         let mut r = Reader(head);
         let v = Self { leader: r.u32("leader")?, term: Term(r.u64("term")?) };
@@ -122,9 +119,6 @@ impl StatusReply {
     }
 
     /// Decodes the head.
-    ///
-    /// # Errors
-    /// [`DecodeError`].
     pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
         let (at, rest) = head.split_at_checked(12).ok_or(DecodeError::Short("redirect"))?;
         let mut r = Reader(rest);
@@ -134,8 +128,8 @@ impl StatusReply {
     }
 }
 
-/// Head of a Read reply: one CRC32C per touched page, of the fragment in that page; none when all
-/// is zero, and then there is no payload either.
+/// Head of a Read reply: one CRC32C per page fragment. An all-zero range may have neither checksums
+/// nor payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadReply {
     /// Fragment checksums in page order; empty: everything reads as zero.
@@ -153,9 +147,6 @@ impl ReadReply {
     }
 
     /// Decodes the head.
-    ///
-    /// # Errors
-    /// [`DecodeError`].
     pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
         let mut r = Reader(head);
         let count = usize::from(r.u16("count")?);

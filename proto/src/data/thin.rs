@@ -1,19 +1,19 @@
-//! [`ThinReply`]: the answer to a Read that asked which pages no version has.
+//! [`ThinReply`]: the reply to a Read that asked which pages are missing.
 //!
-//! Part of version 3 of the protocol. Invariant: a missing page reads as zeros in the payload (or
-//! there is no payload), and only the asker knows what belongs there: what a backup has.
+//! Requires protocol version 3. A missing page is zeros in the payload, if there is a payload. The
+//! client must fill it in from the backup.
 
 use super::codec::{DecodeError, Reader};
 use super::reply::ReadReply;
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::limits::{PAGE_BYTES, REQUEST_BYTES_MAX};
 
-/// Head of the reply: that of a plain one, and the pages that are missing.
+/// A normal read reply head, plus the missing pages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ThinReply {
     /// As in a plain reply.
     pub read: ReadReply,
-    /// For each page that the range touches, in order, whether no version has it.
+    /// For each page that the range touches, in order, whether it is missing from every version.
     pub missing: Vec<bool>,
 }
 
@@ -37,9 +37,6 @@ impl ThinReply {
     }
 
     /// Decodes the head.
-    ///
-    /// # Errors
-    /// [`DecodeError`].
     pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
         let mut r = Reader(head);
         let count = usize::from(r.u16("pages")?);

@@ -1,9 +1,8 @@
-//! The files of a process's certificates: read, checked, and read anew when they change.
+//! Loads, validates and reloads a process's certificate files.
 //!
-//! Used by `tls.rs` (connections of the cluster) and `serve.rs` (servers of other protocols).
-//! Invariants: what is in use was read whole and goes together; changed files are used for new
-//! connections within [`RELOAD_INTERVAL`], and files that went bad leave the old ones in use, with
-//! a warning. Absent: who is let in.
+//! Used by `tls.rs` (cluster connections) and `serve.rs` (other protocols). Invariants: only a
+//! complete, consistent set of files is used. New connections pick up changes within
+//! [`RELOAD_INTERVAL`]. If the new files are invalid, we log a warning and keep the old ones.
 
 use ogee_common::clock::{self, Instant};
 use rustls::RootCertStore;
@@ -14,39 +13,39 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
-/// PEM file of the authorities whose certificates are believed.
+/// PEM file of the trusted certificate authorities.
 pub const CA_FILE: &str = "ca.pem";
-/// PEM file of this process's certificate, and those between it and the authority.
+/// PEM file of this process's certificate and any intermediates.
 pub const CERTIFICATE_FILE: &str = "cert.pem";
 /// PEM file of this process's private key.
 pub const KEY_FILE: &str = "key.pem";
 
-/// Files are looked at again when a connection is made and the last look is older.
+/// A new connection checks the files for changes if the last check is older than this.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Why the files are of no use.
+/// Why the certificate files cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A file cannot be read, or holds none of what it should.
+    /// A file is unreadable or lacks the expected content.
     #[error("read {what} from {path}: {why}")]
     File {
-        /// What was looked for.
+        /// The expected content.
         what: &'static str,
         /// The file.
         path: PathBuf,
-        /// What was wrong.
+        /// The cause.
         why: String,
     },
-    /// The files do not go together, e.g. a key of another certificate.
+    /// The files are inconsistent, e.g. the key belongs to another certificate.
     #[error("use the certificate in {dir}")]
     Unusable {
         /// The directory.
         dir: PathBuf,
-        /// What was found.
+        /// The cause.
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// The certificate is for clients alone: every client would refuse a server that shows it.
+    /// The certificate is valid only for clients, so every client would reject it from a server.
     #[error("the certificate in {dir} is for clients, not for servers")]
     ForClients {
         /// The directory.
@@ -63,12 +62,12 @@ impl TlsError {
     }
 }
 
-/// What the three files hold.
+/// The contents of the three files.
 #[derive(Debug)]
 pub(super) struct Identity {
-    /// The authorities that are believed.
+    /// The trusted authorities.
     pub(super) roots: Arc<RootCertStore>,
-    /// The certificate, and those between it and its authority.
+    /// The certificate, followed by any intermediates.
     pub(super) chain: Vec<CertificateDer<'static>>,
     pub(super) key: PrivateKeyDer<'static>,
 }
@@ -101,26 +100,26 @@ fn certificates(
     if list.is_empty() { Err(fail("it holds no certificate in PEM".to_owned())) } else { Ok(list) }
 }
 
-/// Times of change of the three files, `None` for one that cannot be looked at.
-type Stamps = [Option<SystemTime>; 3];
+/// Modification times of the three files; `None` where `stat` fails.
+type FileStamps = [Option<SystemTime>; 3];
 
-fn stamps(dir: &Path) -> Stamps {
+fn stamps(dir: &Path) -> FileStamps {
     [CA_FILE, CERTIFICATE_FILE, KEY_FILE]
         .map(|file| std::fs::metadata(dir.join(file)).and_then(|m| m.modified()).ok())
 }
 
 #[derive(Debug)]
-struct State<T> {
+struct ReloadState<T> {
     loaded: Arc<T>,
-    stamps: Stamps,
+    stamps: FileStamps,
     looked: Instant,
 }
 
-/// What was made of the files of a directory, made anew when they change.
+/// A value built from a directory's certificate files, and rebuilt when they change.
 pub(super) struct Watched<T> {
     dir: PathBuf,
     read: fn(&Path) -> Result<T, TlsError>,
-    state: Mutex<State<T>>,
+    state: Mutex<ReloadState<T>>,
 }
 
 impl<T> fmt::Debug for Watched<T> {
@@ -134,13 +133,13 @@ impl<T> Watched<T> {
         dir: &Path,
         read: fn(&Path) -> Result<T, TlsError>,
     ) -> Result<Self, TlsError> {
-        // Looked at first: files that change while they are read are read once more.
+        // Take the timestamps first, so that a change during the read triggers a reload.
         let stamps = stamps(dir);
-        let state = State { loaded: Arc::new(read(dir)?), stamps, looked: clock::now() };
+        let state = ReloadState { loaded: Arc::new(read(dir)?), stamps, looked: clock::now() };
         Ok(Self { dir: dir.to_owned(), read, state: Mutex::new(state) })
     }
 
-    /// What to use for a new connection.
+    /// The value to use for a new connection.
     pub(super) fn current(&self) -> Arc<T> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if state.looked.elapsed() >= RELOAD_INTERVAL {
@@ -150,7 +149,7 @@ impl<T> Watched<T> {
         state.loaded.clone()
     }
 
-    fn reload(&self, state: &mut State<T>) {
+    fn reload(&self, state: &mut ReloadState<T>) {
         let now = stamps(&self.dir);
         if now == state.stamps {
             return;

@@ -6,11 +6,11 @@ use std::io;
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-/// Pings of an idle connection: a dead host is noticed within two of them.
+/// Ping interval on an idle connection. A dead host is detected within two intervals.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
-/// A channel to `host:port` that connects when it is first used, within `connect_timeout`, and
-/// again after a loss. `None` if the address makes no URI.
+/// A channel to `host:port` that connects on first use, within `connect_timeout`, and reconnects
+/// automatically. `None` if the address is not a valid URI.
 #[must_use]
 pub fn channel(network: &Network, host: &str, connect_timeout: Duration) -> Option<Channel> {
     // The scheme is a formality: the connector decides about TLS.

@@ -1,11 +1,10 @@
-//! The network seam: nothing outside this module names `tokio::net`. A simulation swaps these types
-//! for its own.
+//! The network seam: nothing outside this module names `tokio::net`, so a simulation can replace
+//! it.
 //!
-//! [`Network`] says how this process reaches others and who may reach it: plainly, or by TLS 1.3
-//! with a certificate on both sides ([`tls`]). Invariants: once a certificate is configured, no
-//! byte of a plain connection from or to another host is given to anybody; loopback is plain unless
-//! asked for otherwise; both ends come to the same decision, because both look at the address of
-//! their peer alone. Absent: routing, retries, what is said on a connection.
+//! [`Network`] connects and accepts over plain TCP or mutual TLS 1.3 ([`tls`]). Invariants: once a
+//! certificate is configured, no plaintext is exchanged with other hosts. Loopback is plain unless
+//! configured otherwise. Both ends make the same choice, because it depends only on the peer's
+//! address.
 
 mod certificates;
 mod channel;
@@ -29,37 +28,34 @@ use tls::{Server, Tls};
 
 /// A listening socket.
 #[derive(Debug)]
-pub struct Listener(Listening);
+pub struct Listener(ListenerKind);
 
 #[derive(Debug)]
-enum Listening {
+enum ListenerKind {
     Socket(tokio::net::TcpListener),
     Wire { port: Box<dyn Port>, addr: SocketAddr },
 }
 
 impl Listener {
-    /// The address it listens on.
-    ///
-    /// # Errors
-    /// The error of the socket call.
+    /// The local address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match &self.0 {
-            Listening::Socket(listener) => listener.local_addr(),
-            Listening::Wire { addr, .. } => Ok(*addr),
+            ListenerKind::Socket(listener) => listener.local_addr(),
+            ListenerKind::Wire { addr, .. } => Ok(*addr),
         }
     }
 }
 
 impl From<tokio::net::TcpListener> for Listener {
     fn from(listener: tokio::net::TcpListener) -> Self {
-        Self(Listening::Socket(listener))
+        Self(ListenerKind::Socket(listener))
     }
 }
 
-/// A client that connected must have shown its certificate within this time.
+/// A new client must complete the TLS handshake within this time.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a connection is for. Told by ALPN under TLS, else by the first byte.
+/// The protocol of a connection, identified by ALPN under TLS and by the first byte otherwise.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Plane {
     /// Frames of the data protocol.
@@ -68,18 +64,14 @@ pub enum Plane {
     Control,
 }
 
-/// How connections of this process are made and taken. Clones share certificates.
+/// Opens and accepts this process's connections. Clones share certificates.
 #[derive(Debug, Clone, Default)]
 pub struct Network {
     tls: Option<Arc<Tls>>,
 }
 
 impl Network {
-    /// With TLS if there is a configuration; its files are read and checked now, and again when
-    /// they change.
-    ///
-    /// # Errors
-    /// [`TlsError`] names the file that is of no use.
+    /// Enables TLS if `config` is given. Loads its files now, and again whenever they change.
     pub fn new(config: Option<&TlsConfig>) -> Result<Self, TlsError> {
         let tls = config.map(|c| Tls::load(c).map(Arc::new)).transpose()?;
         Ok(Self { tls })
@@ -137,17 +129,15 @@ impl Network {
         }
     }
 
-    /// Makes an accepted connection usable: under TLS the client shows its certificate first. Run
-    /// it on the connection's own task, because the client decides how long it takes (at most five
-    /// seconds).
+    /// Completes the TLS handshake of an accepted connection, if one is needed. Run it on the
+    /// connection's own task, because a client can stall it for up to five seconds.
     ///
     /// # Errors
-    /// The connection is of no use: a client of another host without TLS, or without a certificate
-    /// of our authority.
+    /// TLS is required, but the client does not use it or has no certificate from our authority.
     pub async fn admit(&self, accepted: Accepted) -> io::Result<Stream> {
         let stream = match accepted.stream {
-            Incoming::Socket(stream) => stream,
-            Incoming::Wire(pipe) => return Ok(Stream::wire(pipe)),
+            AcceptedStream::Socket(stream) => stream,
+            AcceptedStream::Wire(pipe) => return Ok(Stream::wire(pipe)),
         };
         let Some(tls) = self.tls_with(accepted.addr) else { return Ok(Stream::plain(stream)) };
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
@@ -157,64 +147,55 @@ impl Network {
     }
 }
 
-/// A connection on which nothing was said yet; see [`Network::admit`].
+/// An accepted connection before any handshake; see [`Network::admit`].
 #[derive(Debug)]
 pub struct Accepted {
-    stream: Incoming,
+    stream: AcceptedStream,
     addr: SocketAddr,
 }
 
 #[derive(Debug)]
-enum Incoming {
+enum AcceptedStream {
     Socket(tokio::net::TcpStream),
     Wire(Box<dyn Pipe>),
 }
 
 impl Accepted {
-    /// Who connected.
+    /// The peer's address.
     #[must_use]
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// The same socket once more, by which a test can shut it down under its owner.
-    ///
-    /// # Errors
-    /// Out of file descriptors.
+    /// Duplicates the socket, so that a test can shut it down while it is in use.
     pub fn second_descriptor(&self) -> io::Result<std::net::TcpStream> {
         use std::os::fd::AsFd;
         match &self.stream {
-            Incoming::Socket(stream) => stream.as_fd().try_clone_to_owned().map(Into::into),
-            Incoming::Wire(_) => Err(io::ErrorKind::Unsupported.into()),
+            AcceptedStream::Socket(stream) => stream.as_fd().try_clone_to_owned().map(Into::into),
+            AcceptedStream::Wire(_) => Err(io::ErrorKind::Unsupported.into()),
         }
     }
 }
 
 /// Listens on `addr`; port 0 picks a free one.
-///
-/// # Errors
-/// The error of the socket call.
 pub async fn listen(addr: SocketAddr) -> io::Result<Listener> {
     match wire::current() {
         None => Ok(tokio::net::TcpListener::bind(addr).await?.into()),
-        Some(wire) => Ok(Listener(Listening::Wire { port: wire.listen(addr)?, addr })),
+        Some(wire) => Ok(Listener(ListenerKind::Wire { port: wire.listen(addr)?, addr })),
     }
 }
 
 /// Accepts one connection, with TCP_NODELAY.
-///
-/// # Errors
-/// The error of the socket call.
 pub async fn accept(listener: &Listener) -> io::Result<Accepted> {
     match &listener.0 {
-        Listening::Socket(listener) => {
+        ListenerKind::Socket(listener) => {
             let (stream, addr) = listener.accept().await?;
             stream.set_nodelay(true)?;
-            Ok(Accepted { stream: Incoming::Socket(stream), addr })
+            Ok(Accepted { stream: AcceptedStream::Socket(stream), addr })
         }
-        Listening::Wire { port, .. } => {
+        ListenerKind::Wire { port, .. } => {
             let (pipe, addr) = std::future::poll_fn(|cx| port.poll_accept(cx)).await?;
-            Ok(Accepted { stream: Incoming::Wire(pipe), addr })
+            Ok(Accepted { stream: AcceptedStream::Wire(pipe), addr })
         }
     }
 }

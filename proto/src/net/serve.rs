@@ -1,10 +1,9 @@
-//! TLS 1.3 for a server of another protocol than the cluster's own: NBD.
+//! Server-side TLS 1.3 for external protocols (NBD).
 //!
-//! The same files as in `tls.rs`, a certificate of a daemon, and no ALPN, which such clients do not
-//! know. Invariants: a stream comes about only after the handshake, and with
-//! [`ClientProof::Certificate`] only for clients with a certificate of an authority in `ca.pem`;
-//! nothing is remembered for a resumption, so that every connection shows its certificate. Absent:
-//! what is said before and after.
+//! Uses the same files as `tls.rs` and needs a daemon certificate. There is no ALPN, because these
+//! clients do not support it. Invariants: a stream exists only after the handshake. With
+//! [`ClientProof::Certificate`], the client needs a certificate from an authority in `ca.pem`.
+//! Session resumption is off, so every connection presents its certificate.
 
 use super::certificates::{Identity, TlsError, Watched};
 use super::tls::explain;
@@ -18,36 +17,33 @@ use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
 
-/// A connection under TLS, the server's side. What was written may stay in it until it is flushed.
+/// The server side of a TLS connection. Writes may be buffered until they are flushed.
 pub use tokio_rustls::server::TlsStream as ServerTlsStream;
 
-/// What a client must show.
+/// How a client must authenticate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientProof {
-    /// A certificate of an authority in `ca.pem` that is good for clients.
+    /// With a client certificate from an authority in `ca.pem`.
     Certificate,
-    /// Nothing: anybody may connect, and knows whom it talks to.
+    /// Not at all. Only the server is authenticated.
     Nothing,
 }
 
 /// A handshake that failed.
 #[derive(Debug)]
 pub struct TlsRefused<IO> {
-    /// Why, for people.
+    /// A human-readable cause.
     pub error: io::Error,
-    /// What the handshake went over; the client was told already.
+    /// The underlying stream. The client has already been notified.
     pub io: IO,
 }
 
-/// The certificates of a server, read anew when their files change.
+/// A server's certificates, reloaded when their files change.
 #[derive(Debug)]
 pub struct ServerTls(Watched<Arc<ServerConfig>>);
 
 impl ServerTls {
     /// Reads and checks `ca.pem`, `cert.pem` and `key.pem` in `dir`.
-    ///
-    /// # Errors
-    /// [`TlsError`].
     pub fn load(dir: &Path, proof: ClientProof) -> Result<Self, TlsError> {
         let read: fn(&Path) -> Result<Arc<ServerConfig>, TlsError> = match proof {
             ClientProof::Certificate => |dir| server(dir, ClientProof::Certificate),
@@ -56,11 +52,10 @@ impl ServerTls {
         Watched::load(dir, read).map(Self)
     }
 
-    /// Shakes hands with a client. It decides how long that takes.
+    /// Performs the handshake with a client. There is no timeout.
     ///
     /// # Errors
-    /// [`TlsRefused`]: the client speaks no TLS 1.3, shows no certificate that is believed, or does
-    /// not believe ours.
+    /// The client does not support TLS 1.3, presents no trusted certificate, or rejects ours.
     pub async fn accept<IO>(&self, io: IO) -> Result<ServerTlsStream<IO>, TlsRefused<IO>>
     where
         IO: AsyncRead + AsyncWrite + Unpin,
@@ -94,8 +89,8 @@ fn server(dir: &Path, proof: ClientProof) -> Result<Arc<ServerConfig>, TlsError>
     Ok(Arc::new(config))
 }
 
-/// Whether the certificate's usages leave out servers, as far as its authority is one of ours and
-/// tells.
+/// Whether verifying the certificate against our own authorities shows that its key usage excludes
+/// servers.
 fn is_for_clients_alone(own: &Identity) -> bool {
     let Some((first, between)) = own.chain.split_first() else { return false };
     let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;

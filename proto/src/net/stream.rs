@@ -9,64 +9,61 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio_rustls::TlsStream;
 
-/// What is known of who is at the other end.
+/// How the other end of a connection has authenticated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Peer {
-    /// Nothing: the connection is plain.
+    /// Not at all: the connection is plain.
     Unverified,
-    /// It has a certificate of our authority that is good for clients alone.
+    /// With a client-only certificate from our authority.
     Client,
-    /// It has a certificate of our authority that is good for servers: a daemon of the cluster.
+    /// With a server certificate from our authority: the peer is a daemon of the cluster.
     Daemon,
 }
 
 #[derive(Debug)]
-enum Kind {
+enum StreamKind {
     Plain(TcpStream),
     Tls { stream: Box<TlsStream<TcpStream>>, plane: Plane },
     Wire(Box<dyn Pipe>),
 }
 
-/// A connected stream. What was written may stay in it until it is flushed.
+/// A connected stream. Writes may be buffered until they are flushed.
 #[derive(Debug)]
 pub struct Stream {
-    kind: Kind,
+    kind: StreamKind,
     peer: Peer,
 }
 
 impl Stream {
     pub(super) fn plain(stream: TcpStream) -> Self {
-        Self { kind: Kind::Plain(stream), peer: Peer::Unverified }
+        Self { kind: StreamKind::Plain(stream), peer: Peer::Unverified }
     }
 
     pub(super) fn wire(pipe: Box<dyn Pipe>) -> Self {
-        Self { kind: Kind::Wire(pipe), peer: Peer::Unverified }
+        Self { kind: StreamKind::Wire(pipe), peer: Peer::Unverified }
     }
 
     pub(super) fn tls(stream: TlsStream<TcpStream>, plane: Plane, peer: Peer) -> Self {
-        Self { kind: Kind::Tls { stream: Box::new(stream), plane }, peer }
+        Self { kind: StreamKind::Tls { stream: Box::new(stream), plane }, peer }
     }
 
-    /// Who is at the other end.
+    /// How the peer has authenticated.
     #[must_use]
     pub fn peer(&self) -> Peer {
         self.peer
     }
 
-    /// What the peer is going to speak: it waits for its first byte, which stays unread, unless TLS
-    /// has told already. `None` when it said nothing and closed.
-    ///
-    /// # Errors
-    /// Errors of the socket.
+    /// Detects the peer's protocol from ALPN, or else by peeking at its first byte. Returns `None`
+    /// if the peer closed without sending anything.
     pub async fn plane(&mut self) -> io::Result<Option<Plane>> {
         const FRAME_BYTE: u8 = crate::data::MAGIC.to_le_bytes()[0];
         match &mut self.kind {
-            Kind::Tls { plane, .. } => Ok(Some(*plane)),
-            Kind::Wire(pipe) => {
+            StreamKind::Tls { plane, .. } => Ok(Some(*plane)),
+            StreamKind::Wire(pipe) => {
                 let first = std::future::poll_fn(|cx| pipe.poll_first(cx)).await?;
                 Ok(first.map(|byte| if byte == FRAME_BYTE { Plane::Data } else { Plane::Control }))
             }
-            Kind::Plain(stream) => {
+            StreamKind::Plain(stream) => {
                 let mut first = [0];
                 let read = stream.peek(&mut first).await?;
                 let plane = if first[0] == FRAME_BYTE { Plane::Data } else { Plane::Control };
@@ -75,19 +72,19 @@ impl Stream {
         }
     }
 
-    /// Both directions, for two tasks.
+    /// Splits the stream so that separate tasks can read and write.
     #[must_use]
     pub fn into_split(self) -> (ReadHalf, WriteHalf) {
         match self.kind {
-            Kind::Plain(stream) => {
+            StreamKind::Plain(stream) => {
                 let (read, write) = stream.into_split();
                 (ReadHalf::Plain(read), WriteHalf::Plain(write))
             }
-            Kind::Tls { stream, .. } => {
+            StreamKind::Tls { stream, .. } => {
                 let (read, write) = tokio::io::split(stream);
                 (ReadHalf::Tls(read), WriteHalf::Tls(write))
             }
-            Kind::Wire(pipe) => {
+            StreamKind::Wire(pipe) => {
                 let (read, write) = tokio::io::split(pipe);
                 (ReadHalf::Wire(read), WriteHalf::Wire(write))
             }
@@ -98,26 +95,26 @@ impl Stream {
 /// The receiving direction of a [`Stream`].
 #[derive(Debug)]
 pub enum ReadHalf {
-    /// Of a plain connection.
+    /// Plain TCP.
     Plain(OwnedReadHalf),
-    /// Of one under TLS.
+    /// TLS.
     Tls(tokio::io::ReadHalf<Box<TlsStream<TcpStream>>>),
-    /// Of one that is no socket.
+    /// Simulated.
     Wire(tokio::io::ReadHalf<Box<dyn Pipe>>),
 }
 
 /// The sending direction of a [`Stream`]; dropping it ends that direction.
 #[derive(Debug)]
 pub enum WriteHalf {
-    /// Of a plain connection.
+    /// Plain TCP.
     Plain(OwnedWriteHalf),
-    /// Of one under TLS.
+    /// TLS.
     Tls(tokio::io::WriteHalf<Box<TlsStream<TcpStream>>>),
-    /// Of one that is no socket.
+    /// Simulated.
     Wire(tokio::io::WriteHalf<Box<dyn Pipe>>),
 }
 
-/// Calls a poll function of whatever is inside.
+/// Forwards a poll call to the wrapped stream.
 macro_rules! inside {
     ($this:expr, $plain:pat => $a:expr, $tls:pat => $b:expr, $wire:pat => $c:expr, $trait:ident :: $call:ident ( $($arg:expr),* )) => {
         match $this {
@@ -145,8 +142,8 @@ impl AsyncRead for Stream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        inside!(&mut self.get_mut().kind, Kind::Plain(s) => s, Kind::Tls { stream: s, .. } => s,
-            Kind::Wire(s) => s, AsyncRead::poll_read(cx, buf))
+        inside!(&mut self.get_mut().kind, StreamKind::Plain(s) => s, StreamKind::Tls { stream: s, .. } => s,
+            StreamKind::Wire(s) => s, AsyncRead::poll_read(cx, buf))
     }
 }
 
@@ -177,7 +174,7 @@ macro_rules! write_through {
                 inside!($inner, $plain => $a, $tls => $b, $wire => $c, AsyncWrite::poll_write_vectored(cx, bufs))
             }
 
-            // Both kinds gather.
+            // Both TCP and TLS support vectored writes.
             fn is_write_vectored(&self) -> bool {
                 true
             }
@@ -186,7 +183,7 @@ macro_rules! write_through {
 }
 
 write_through!(WriteHalf, this => this, WriteHalf::Plain(s) => s, WriteHalf::Tls(s) => s, WriteHalf::Wire(s) => s);
-write_through!(Stream, this => &mut this.kind, Kind::Plain(s) => s, Kind::Tls { stream: s, .. } => s, Kind::Wire(s) => s);
+write_through!(Stream, this => &mut this.kind, StreamKind::Plain(s) => s, StreamKind::Tls { stream: s, .. } => s, StreamKind::Wire(s) => s);
 
 impl tonic::transport::server::Connected for Stream {
     type ConnectInfo = Peer;

@@ -1,11 +1,10 @@
-//! TLS 1.3 with certificates on both sides.
+//! Mutual TLS 1.3 for cluster connections.
 //!
-//! One directory holds what a process needs: its certificate chain, its key, and the authorities it
-//! believes. Who has a certificate of the authority is in; one whose extended key usage leaves out
-//! server authentication is a client and may not speak as a daemon ([`Peer`]). Invariants: a
-//! connection comes about only when both certificates were verified, the server's for the very
-//! address or name that was connected to. Files: `certificates.rs`. Absent: revocation (replace the
-//! authority).
+//! One directory holds a process's certificate chain, key and trusted authorities
+//! (`certificates.rs`). Any peer with a certificate from such an authority may connect. If its
+//! extended key usage lacks server authentication, it is a client and cannot act as a daemon
+//! ([`Peer`]). Invariant: both certificates are verified, and the server's must match the address
+//! or name that the client connected to. Revocation is not supported: replace the authority.
 
 use super::certificates::{Identity, TlsError, Watched};
 use super::{Peer, Plane, Stream};
@@ -37,16 +36,16 @@ pub struct TlsConfig {
     pub loopback: bool,
 }
 
-/// Who a server's certificate must be for.
+/// The name or address that a server's certificate must match.
 #[derive(Debug, Clone)]
 pub(super) enum Server {
     Address(IpAddr),
     Name(String),
 }
 
-/// The files as they were when they were last read.
+/// The rustls configurations built from the certificate files.
 #[derive(Debug)]
-struct Loaded {
+struct LoadedConfigs {
     data: Arc<ClientConfig>,
     control: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
@@ -57,12 +56,15 @@ struct Loaded {
 #[derive(Debug)]
 pub(super) struct Tls {
     loopback: bool,
-    files: Watched<Loaded>,
+    files: Watched<LoadedConfigs>,
 }
 
 impl Tls {
     pub(super) fn load(config: &TlsConfig) -> Result<Self, TlsError> {
-        Ok(Self { loopback: config.loopback, files: Watched::load(&config.dir, Loaded::read)? })
+        Ok(Self {
+            loopback: config.loopback,
+            files: Watched::load(&config.dir, LoadedConfigs::read)?,
+        })
     }
 
     pub(super) fn covers_loopback(&self) -> bool {
@@ -86,7 +88,7 @@ impl Tls {
         };
         let stream =
             TlsConnector::from(config.clone()).connect(name, stream).await.map_err(explain)?;
-        // Only servers have got this far, and a server's certificate was verified as such.
+        // The handshake verified a server certificate, so the peer is a daemon.
         Ok(Stream::tls(TlsStream::Client(stream), plane, Peer::Daemon))
     }
 
@@ -110,7 +112,7 @@ impl Tls {
     }
 }
 
-/// The commonest mistakes by their names.
+/// Turns the most common TLS errors into clear messages.
 pub(super) fn explain(error: io::Error) -> io::Error {
     let Some(inner) = error.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>()) else {
         return error;
@@ -129,7 +131,7 @@ pub(super) fn explain(error: io::Error) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-impl Loaded {
+impl LoadedConfigs {
     fn read(dir: &Path) -> Result<Self, TlsError> {
         let Identity { roots, chain, key } = Identity::read(dir)?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -159,7 +161,7 @@ impl Loaded {
         Ok(Self { data, control, server: Arc::new(server), roots })
     }
 
-    /// What a verified client may be, by its certificate.
+    /// Classifies a verified peer as a client or a daemon by its certificate.
     fn peer(&self, chain: &[CertificateDer<'_>]) -> Peer {
         let Some((own, between)) = chain.split_first() else { return Peer::Client };
         let algorithms = self.server.crypto_provider().signature_verification_algorithms.all;

@@ -1,8 +1,7 @@
-//! The other kind of wire: connections that somebody else makes, for a simulation.
+//! Traits through which a simulation replaces the network.
 //!
-//! A simulation names the wire of this thread's current process before it lets that process run
-//! ([`use_wire`]); from then on connections and listeners are made by it. Invariant: a thread that
-//! was never told uses sockets. Absent: any such wire.
+//! The simulation calls [`use_wire`] before it runs each process. That wire then creates all of the
+//! thread's connections and listeners. A thread without a wire uses real sockets.
 
 use std::cell::RefCell;
 use std::fmt::Debug;
@@ -14,24 +13,18 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// A connection of a wire.
+/// A simulated connection.
 pub trait Pipe: AsyncRead + AsyncWrite + Send + Sync + Unpin + Debug {
-    /// The first byte that was not read yet, which stays; `None` at the end.
-    ///
-    /// # Errors
-    /// Of the connection.
+    /// Peeks at the next byte without consuming it. `None` at the end of the stream.
     fn poll_first(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Option<u8>>>;
 }
 
-/// What becomes ready with a connection.
+/// A pending connection attempt.
 pub type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn Pipe>>> + Send>>;
 
-/// Where connections come in.
+/// A simulated listener.
 pub trait Port: Send + Sync + Debug {
-    /// The next one, and who it is.
-    ///
-    /// # Errors
-    /// The process has no network.
+    /// Accepts the next connection and returns its peer address. Fails if the network is gone.
     fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<(Box<dyn Pipe>, SocketAddr)>>;
 }
 
@@ -51,7 +44,7 @@ thread_local! {
     static WIRE: RefCell<Option<Arc<dyn Wire>>> = const { RefCell::new(None) };
 }
 
-/// The wire of what this thread does from now on; `None`: sockets.
+/// Sets this thread's wire. `None` selects real sockets.
 pub fn use_wire(wire: Option<Arc<dyn Wire>>) {
     WIRE.set(wire);
 }

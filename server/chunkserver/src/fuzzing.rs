@@ -1,22 +1,21 @@
-//! Decoders of this crate over hostile bytes, for the fuzz targets of `vm-tests`
-//! (`vm-tests/src/fuzz`). Each function panics when a promise of a decoder is broken. Not an
-//! interface.
+//! Runs this crate's decoders on hostile input, for the fuzz targets in `vm-tests/src/fuzz`. Each
+//! function panics if a decoder breaks its contract. Not a public API.
 
 use crate::copyset::fetch::{
     FetchRequest, ListAnswer, RowsAnswer, decode_manifest, encode_manifest,
 };
 use crate::daemon::superblock_fuzz;
-use crate::store::record::{Recovery, VersionRecord, decode_applied, encode_applied, seal};
+use crate::store::record::{RecoveryRecord, VersionRecord, decode_applied, encode_applied, seal};
 use crate::store::row::Row;
 use crate::store::{LayerInfo, VersionKey};
 use bytes::Bytes;
 
-/// The superblock: what decodes encodes to itself.
+/// Checks that a decoded superblock round-trips.
 pub fn superblock(data: &[u8]) {
     superblock_fuzz(data);
 }
 
-/// Keys and records of the metadata store, as they come and with a right checksum.
+/// Decodes metadata keys and records, both raw and with a valid checksum appended.
 pub fn checkpoint_rows(data: &[u8]) {
     if let Some(version) = VersionKey::decode(data) {
         assert_eq!(version.encode(ogee_common::id::CopysetId(0))[4..], data[4..]);
@@ -29,8 +28,8 @@ pub fn checkpoint_rows(data: &[u8]) {
         if let Ok(record) = VersionRecord::decode(key, &record) {
             assert_eq!(VersionRecord::decode(key, &record.encode(key)).ok(), Some(record));
         }
-        if let Ok(recovery) = Recovery::decode(key, &record) {
-            assert_eq!(Recovery::decode(key, &recovery.encode(key)).ok(), Some(recovery));
+        if let Ok(recovery) = RecoveryRecord::decode(key, &record) {
+            assert_eq!(RecoveryRecord::decode(key, &recovery.encode(key)).ok(), Some(recovery));
         }
         if let Ok(applied) = decode_applied(key, &record) {
             assert_eq!(decode_applied(key, &encode_applied(key, &applied)).ok(), Some(applied));
@@ -41,7 +40,7 @@ pub fn checkpoint_rows(data: &[u8]) {
     }
 }
 
-/// Raft manifests and what is fetched to install them, as they come and with a right checksum.
+/// Decodes Raft manifests and fetch messages, both raw and with a valid checksum appended.
 pub fn manifests(data: &[u8]) {
     for message in [data.to_vec(), seal(&[], data.to_vec())] {
         if let Ok(layers) = decode_manifest(&message) {

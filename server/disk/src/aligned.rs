@@ -1,8 +1,7 @@
-//! [`AlignedBuf`]: memory that a direct write may use. Used by the log writer and by log reads.
+//! [`AlignedBuf`]: a buffer for direct IO, used to write and read the log.
 //!
-//! Its start lies on a page bound and its capacity is whole pages; it never moves and never grows,
-//! so that the kernel may read from it while a write is in flight. Built from a `Vec` with one page
-//! of slack, so it needs no unsafe code.
+//! It is page-aligned and holds whole pages. It never moves or grows, so the kernel can read it
+//! while a write is in flight. A `Vec` with one page of slack backs it, which avoids unsafe code.
 
 use std::ops::{Deref, DerefMut};
 
@@ -10,7 +9,7 @@ use std::ops::{Deref, DerefMut};
 /// sectors accept it.
 pub const ALIGN: usize = 4096;
 
-/// A fixed-capacity byte buffer on page bounds. Dereferences to its filled part.
+/// A page-aligned byte buffer of fixed capacity. Dereferences to its filled part.
 #[derive(Debug)]
 pub struct AlignedBuf {
     raw: Vec<u8>,
@@ -30,13 +29,13 @@ impl AlignedBuf {
         Self { raw, start, capacity, len: 0 }
     }
 
-    /// Bytes it can hold.
+    /// Capacity in bytes.
     #[must_use]
     pub const fn capacity(&self) -> usize {
         self.capacity
     }
 
-    /// Empties it; the memory keeps its old content.
+    /// Sets the length to 0 without zeroing the memory.
     pub const fn clear(&mut self) {
         self.len = 0;
     }
@@ -60,10 +59,10 @@ impl AlignedBuf {
         self.len = end;
     }
 
-    /// Sets the filled length, for a read into the buffer; what was there before shows.
+    /// Sets the filled length before a read into the buffer. This exposes the old content.
     ///
     /// # Panics
-    /// When `len` is above the capacity.
+    /// If `len` exceeds the capacity.
     pub fn set_len(&mut self, len: usize) {
         assert!(len <= self.capacity, "aligned buffer overflow");
         self.len = len;

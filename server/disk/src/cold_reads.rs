@@ -1,12 +1,12 @@
-//! [`ColdReads`]: reads of data files that the page cache does not hold, without waking a thread
-//! for each.
+//! [`ColdReads`] serves data file reads that miss the page cache, without waking a thread for each.
 //!
-//! Short reads go through one io_uring on the caller's tokio loop; the kernel copies a page there
-//! when the device has answered. Long ones, whose copy would hold up the loop, go to the blocking
-//! pool, and so does everything where there is no io_uring, in a simulation, and on a disk with
-//! planned faults. Invariant: buffer and files belong to the ring from the submission until the
-//! kernel has answered for every part, whoever gives up waiting. What the ring does not read in
-//! full is read again on the pool, which then says why.
+//! Short reads use one io_uring on the caller's tokio loop, and the kernel copies the data on that
+//! thread. Long reads would stall the loop, so they use the blocking pool. So do all reads without
+//! io_uring, in a simulation, or on a disk with a fault plan. A part that the ring does not read in
+//! full is retried on the pool, which reports the error.
+//!
+//! Invariant: the ring owns the buffer and the files from submission until every part has
+//! completed, even if the caller stops waiting.
 #![allow(unsafe_code)]
 
 use crate::data_file::DataFile;
@@ -24,50 +24,47 @@ use std::time::Duration;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::oneshot;
 
-/// Places of the submission queue; the completion queue has twice as many.
+/// Size of the submission queue. The completion queue is twice as large.
 const RING_ENTRIES: u32 = 256;
-/// Parts that are under way at once; what comes beyond goes to the pool.
+/// Maximum parts in flight. Further reads use the pool.
 const PARTS_MAX: usize = 512;
-/// Parts of one read: its number and theirs, a byte, come back with each answer.
+/// Maximum parts per read: `user_data` holds the read's id and one byte for the part.
 const READ_PARTS_MAX: usize = 256;
 /// Longer reads go to the pool.
 const READ_BYTES_MAX: usize = 64 << 10;
-/// Pause before a submission that the kernel had no memory for is tried again.
+/// Delay before retrying a submission for which the kernel had no memory.
 const SUBMIT_PAUSE: Duration = Duration::from_millis(1);
 
-/// A range of the buffer and where its bytes are.
+/// A range of the buffer and the file position to fill it from.
 #[derive(Debug, Clone)]
 pub struct Part {
     /// The file.
     pub file: Arc<DataFile>,
-    /// Where in the file, bytes.
+    /// Byte offset in the file.
     pub offset: u64,
-    /// Where in the buffer, bytes.
+    /// Byte range in the buffer.
     pub range: Range<usize>,
 }
 
-/// The runtime that the read was waited for on has ended.
+/// The runtime shut down before the read completed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the runtime has ended")]
-pub struct Ended;
+pub struct RuntimeEnded;
 
-/// The reads of one process. The first one binds it to the runtime that it is called on.
+/// The reader of one process. Its first read binds it to the calling runtime.
 #[derive(Debug, Default)]
 pub struct ColdReads {
-    ring: OnceLock<Option<Ring>>,
+    ring: OnceLock<Option<ReadRing>>,
 }
 
 impl ColdReads {
-    /// Fills the parts of `buf`, which do not overlap. Gives the buffer back, and the parts that
-    /// could not be read, with the reason.
-    ///
-    /// # Errors
-    /// [`Ended`].
+    /// Fills the given parts of `buf`, which must not overlap. Returns the buffer and the error of
+    /// each part that failed.
     pub async fn read(
         &self,
         buf: BytesMut,
         parts: Vec<Part>,
-    ) -> Result<(BytesMut, Vec<(Range<usize>, DiskError)>), Ended> {
+    ) -> Result<(BytesMut, Vec<(Range<usize>, DiskError)>), RuntimeEnded> {
         let bytes: usize = parts.iter().map(|part| part.range.len()).sum();
         let short = !parts.is_empty()
             && bytes <= READ_BYTES_MAX
@@ -81,7 +78,7 @@ impl ColdReads {
         let (mut buf, parts) = match ring {
             None => (buf, parts),
             Some(ring) => match ring.submit(buf, parts) {
-                Ok(answer) => answer.await.map_err(|_| Ended)?,
+                Ok(answer) => answer.await.map_err(|_| RuntimeEnded)?,
                 Err(undone) => undone,
             },
         };
@@ -98,11 +95,11 @@ impl ColdReads {
             let failed = parts.into_iter().filter_map(read).collect();
             (buf, failed)
         });
-        rest.await.map_err(|_| Ended)
+        rest.await.map_err(|_| RuntimeEnded)
     }
 
-    fn ring(&self) -> Option<&Ring> {
-        let make = || match Ring::new() {
+    fn ring(&self) -> Option<&ReadRing> {
+        let make = || match ReadRing::new() {
             Ok(ring) => Some(ring),
             Err(error) => {
                 tracing::warn!(target: "controlpath", %error, "io_uring refused: reads from the disk use threads");
@@ -114,67 +111,66 @@ impl ColdReads {
 }
 
 /// A buffer with the parts that are not read yet.
-type Undone = (BytesMut, Vec<Part>);
+type UnreadParts = (BytesMut, Vec<Part>);
 
-/// A read under way.
-struct Read {
+struct PendingRead {
     buf: BytesMut,
     parts: Vec<Part>,
-    /// Numbers of parts that were not read in full.
+    /// Indexes of the parts that were not read in full.
     missing: Vec<usize>,
-    /// Parts that the kernel has not answered for.
+    /// Number of parts still in flight.
     open: usize,
-    /// `None` when nobody is told any more.
-    done: Option<oneshot::Sender<Undone>>,
+    /// `None` after the watcher task has ended.
+    done: Option<oneshot::Sender<UnreadParts>>,
 }
 
-struct Core {
+struct ReadRingState {
     uring: IoUring,
-    reads: HashMap<u64, Read>,
+    reads: HashMap<u64, PendingRead>,
     next: u64,
-    /// Parts under way, of all reads.
+    /// Parts in flight across all reads.
     open: usize,
-    /// Nobody watches for answers any more.
+    /// The watcher task has ended.
     ended: bool,
 }
 
-/// The ring, and the task that watches for its answers.
+/// The ring and the task that reaps its completions.
 #[derive(Debug)]
-struct Ring {
-    core: Arc<Mutex<Core>>,
+struct ReadRing {
+    core: Arc<Mutex<ReadRingState>>,
     watcher: tokio::task::AbortHandle,
 }
 
-impl std::fmt::Debug for Core {
+impl std::fmt::Debug for ReadRingState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Core").field("open", &self.open).finish_non_exhaustive()
     }
 }
 
-fn lock(core: &Mutex<Core>) -> MutexGuard<'_, Core> {
+fn lock(core: &Mutex<ReadRingState>) -> MutexGuard<'_, ReadRingState> {
     core.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Ring {
+impl ReadRing {
     fn new() -> io::Result<Self> {
         let (uring, event) = watched_uring(RING_ENTRIES)?;
-        let core = Arc::new(Mutex::new(Core {
+        let core = Arc::new(Mutex::new(ReadRingState {
             uring,
             reads: HashMap::new(),
             next: 0,
             open: 0,
             ended: false,
         }));
-        let watcher = tokio::spawn(watch(Watched(Arc::clone(&core)), event)).abort_handle();
+        let watcher = tokio::spawn(watch(WatcherGuard(Arc::clone(&core)), event)).abort_handle();
         Ok(Self { core, watcher })
     }
 
-    /// Gives a read to the kernel; what comes out of the channel is not read yet. `Err`: all of it.
+    /// Submits a read. The channel yields the parts left unread. `Err` means nothing was submitted.
     fn submit(
         &self,
         mut buf: BytesMut,
         parts: Vec<Part>,
-    ) -> Result<oneshot::Receiver<Undone>, Undone> {
+    ) -> Result<oneshot::Receiver<UnreadParts>, UnreadParts> {
         let mut core = lock(&self.core);
         if core.ended
             || core.open + parts.len() > PARTS_MAX
@@ -191,12 +187,12 @@ impl Ring {
             .collect();
         let open = parts.len();
         core.open += open;
-        core.reads.insert(id, Read { buf, parts, missing: vec![], open, done: Some(done) });
+        core.reads.insert(id, PendingRead { buf, parts, missing: vec![], open, done: Some(done) });
         for entry in &entries {
             loop {
-                // SAFETY: the entry points into the heap memory of a buffer that `reads` now owns
-                // and that is neither moved nor freed before all its parts were answered for, and
-                // names a file that `reads` keeps open as long.
+                // SAFETY: the entry points into a heap buffer that `reads` now owns. That memory is
+                // neither moved nor freed, and `reads` keeps the file open, until all parts have
+                // completed.
                 if unsafe { core.uring.submission().push(entry) }.is_ok() {
                     break;
                 }
@@ -204,13 +200,12 @@ impl Ring {
             }
         }
         core.flush();
-        // What was in memory after all is there at once.
+        // Reads that hit the page cache after all have already completed.
         core.reap();
         Ok(answer)
     }
 }
 
-/// The kernel's order for one part.
 fn entry(buf: &mut BytesMut, part: &Part, user_data: u64) -> io_uring::squeue::Entry {
     let into = &mut buf[part.range.clone()];
     let len = u32::try_from(into.len()).expect("short reads only");
@@ -220,15 +215,15 @@ fn entry(buf: &mut BytesMut, part: &Part, user_data: u64) -> io_uring::squeue::E
         .user_data(user_data)
 }
 
-impl Core {
+impl ReadRingState {
     /// Hands everything queued to the kernel.
     fn flush(&mut self) {
         while !self.uring.submission().is_empty() {
             if let Err(error) = self.uring.submit()
                 && error.kind() != io::ErrorKind::Interrupted
             {
-                // It has no memory now, or wants its answers taken first. The orders stay in the
-                // queue.
+                // The kernel is out of memory or the completion queue is full. The entries stay
+                // queued.
                 tracing::warn!(target: "datapath", %error, "io_uring takes no reads now");
                 self.reap();
                 std::thread::sleep(SUBMIT_PAUSE);
@@ -236,7 +231,6 @@ impl Core {
         }
     }
 
-    /// Takes the kernel's answers.
     fn reap(&mut self) {
         while let Some(answer) = self.uring.completion().next() {
             let (id, number) = (answer.user_data() >> 8, (answer.user_data() & 0xff) as usize);
@@ -252,21 +246,20 @@ impl Core {
             {
                 let missing =
                     read.missing.iter().map(|number| read.parts[*number].clone()).collect();
-                // Whoever waited for it may have gone.
+                // The caller may have stopped waiting.
                 let _ = read.done.map(|done| done.send((read.buf, missing)));
             }
         }
     }
 }
 
-impl Drop for Core {
+impl Drop for ReadRingState {
     fn drop(&mut self) {
         while self.open > 0 {
             if let Err(error) = self.uring.submit_and_wait(1)
                 && error.kind() != io::ErrorKind::Interrupted
             {
-                // The kernel may still write to the memory and cannot be asked: it is leaked rather
-                // than freed.
+                // The kernel may still write to the buffers, so leak them.
                 return std::mem::forget(std::mem::take(&mut self.reads));
             }
             self.reap();
@@ -274,27 +267,25 @@ impl Drop for Core {
     }
 }
 
-impl Drop for Ring {
+impl Drop for ReadRing {
     fn drop(&mut self) {
         self.watcher.abort();
     }
 }
 
-/// The watcher's hold on the ring.
-struct Watched(Arc<Mutex<Core>>);
+/// The watcher task's reference to the ring.
+struct WatcherGuard(Arc<Mutex<ReadRingState>>);
 
-impl Drop for Watched {
+impl Drop for WatcherGuard {
     fn drop(&mut self) {
         let mut core = lock(&self.0);
         core.ended = true;
-        // The buffers stay until the kernel has let go of them; who waits hears that no answer
-        // comes.
+        // Fail all waiters, but keep the buffers until the kernel is done with them.
         core.reads.values_mut().for_each(|read| read.done = None);
     }
 }
 
-/// Takes answers as they come.
-async fn watch(ring: Watched, event: AsyncFd<File>) {
+async fn watch(ring: WatcherGuard, event: AsyncFd<File>) {
     loop {
         if rung(&event).await.is_err() {
             return;

@@ -1,10 +1,10 @@
-//! [`DataDir`]: a directory with one owner. Used by the chunkserver and the MDS for everything they
-//! keep.
+//! [`DataDir`]: a locked directory that holds all files of a chunkserver or an MDS node.
 //!
-//! Invariants: at most one live `DataDir` per directory in the machine (a lock on the file `LOCK`);
-//! a small file is either its old or its new content, whole, whatever happens
-//! ([`DataDir::write_small`]); every name that was created, renamed or removed is durable when the
-//! function returns. Deliberately absent: what the files mean.
+//! Invariants:
+//! - A directory has at most one live `DataDir` on the machine, enforced by locking `LOCK`.
+//! - [`DataDir::write_small`] replaces a file atomically, even across a crash.
+//! - Changes to names are durable on return, except for [`DataDir::unlink`] and
+//!   [`DataDir::create_data`].
 
 use crate::data_file::{DataCounters, DataFile};
 use crate::error::{DiskError, DiskErrorKind};
@@ -17,16 +17,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Name of the lock file.
 const LOCK_NAME: &str = "LOCK";
 
 /// How long [`DataDir::open`] waits for a former owner.
 const LOCK_LIMIT: Duration = Duration::from_secs(3);
 
-/// Takes the lock of a file within `limit`. Blocks.
-///
-/// # Errors
-/// `Locked` when another owner lives, `Io`.
+/// Locks a file, blocking for up to `limit`. Fails with `Locked` if another owner holds it.
 pub(crate) fn take(
     lock: &File,
     limit: Duration,
@@ -41,17 +37,17 @@ pub(crate) fn take(
     })
 }
 
-/// Size and room of a file system, bytes.
+/// Size and free space of a file system, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskUsage {
     /// Size of the file system.
     pub total_bytes: u64,
-    /// What an unprivileged process may still allocate.
+    /// Space that an unprivileged process can still allocate.
     pub free_bytes: u64,
 }
 
 #[derive(Debug)]
-struct Inner {
+struct LockedDir {
     root: PathBuf,
     _lock: File,
     counters: Arc<DataCounters>,
@@ -60,22 +56,21 @@ struct Inner {
 /// A locked directory. Clones share the lock; the last one dropped releases it.
 #[derive(Debug, Clone)]
 pub struct DataDir {
-    inner: Arc<Inner>,
+    inner: Arc<LockedDir>,
     faults: Faults,
 }
 
 impl DataDir {
-    /// Opens a directory, creating it and its parents, and takes its lock.
+    /// Opens and locks a directory, creating it and its parents if needed.
     ///
     /// # Errors
-    /// `Locked` when another owner lives; `NoSpace`, `Io`.
+    /// `Locked` if another owner holds the lock; `NoSpace`, `Io`.
     pub fn open(root: &Path) -> Result<Self, DiskError> {
         Self::open_with_faults(root, crate::simulated::faults())
     }
 
-    /// Whether there is nothing at `root` that an owner has left: no folder, or an empty one.
-    /// Changes nothing, so that a folder on which a disk should be mounted can be left as it was
-    /// found.
+    /// Whether `root` is missing or holds only the lock file. Changes nothing, so that the mount
+    /// point of an unmounted disk stays untouched.
     #[must_use]
     pub fn is_vacant(root: &Path) -> bool {
         match fs::read_dir(root) {
@@ -84,10 +79,7 @@ impl DataDir {
         }
     }
 
-    /// As [`DataDir::open`], with a plan of failures for tests.
-    ///
-    /// # Errors
-    /// As [`DataDir::open`].
+    /// Like [`DataDir::open`], with a fault plan for tests.
     pub fn open_with_faults(root: &Path, plan: Option<Arc<FaultPlan>>) -> Result<Self, DiskError> {
         let op = "open data directory";
         create_dirs(root).map_err(|e| DiskError::new(op, root, e))?;
@@ -96,19 +88,22 @@ impl DataDir {
         let lock = options.map_err(|e| DiskError::new(op, &path, e))?;
         take(&lock, LOCK_LIMIT, op, &path)?;
         Ok(Self {
-            inner: Arc::new(Inner { root: root.to_owned(), _lock: lock, counters: Arc::default() }),
+            inner: Arc::new(LockedDir {
+                root: root.to_owned(),
+                _lock: lock,
+                counters: Arc::default(),
+            }),
             faults: plan,
         })
     }
 
-    /// The absolute or given path of a name in the directory; an empty name is the directory
-    /// itself.
+    /// The path of `name` in the directory. An empty name means the directory itself.
     #[must_use]
     pub fn path(&self, name: &str) -> PathBuf {
         if name.is_empty() { self.inner.root.clone() } else { self.inner.root.join(name) }
     }
 
-    /// What was done to its data files, for metrics.
+    /// IO counters of the data files, for metrics.
     #[must_use]
     pub fn data_counters(&self) -> &DataCounters {
         &self.inner.counters
@@ -149,12 +144,12 @@ impl DataDir {
         Ok(names)
     }
 
-    /// Replaces a small file whole: temporary file, flush, rename, flush of the directory. Blocks
-    /// for two flushes.
+    /// Replaces a small file atomically: writes and flushes a temporary file, renames it, and
+    /// flushes the directory. Blocks for two flushes.
     ///
     /// # Errors
-    /// `NoSpace`, `Io`. The old content is then still there, or (after a failed directory flush)
-    /// one of both.
+    /// `NoSpace`, `Io`. The old content remains. After a failed directory flush, either content may
+    /// survive.
     pub fn write_small(&self, name: &str, bytes: &[u8]) -> Result<(), DiskError> {
         let path = self.path(name);
         let temp = self.path(&format!("{name}.new"));
@@ -206,11 +201,8 @@ impl DataDir {
         self.sync_dir_of(to)
     }
 
-    /// Removes a file; a missing one is no error. The removal is durable after the next flush of
-    /// the directory ([`DataDir::sync_dir_of`]), so that many can share one.
-    ///
-    /// # Errors
-    /// `Io`.
+    /// Removes a file if it exists. The removal is durable only after [`DataDir::sync_dir_of`], so
+    /// that many removals can share one flush.
     pub fn unlink(&self, name: &str) -> Result<(), DiskError> {
         let path = self.path(name);
         fault::check(&self.faults, DiskOp::Unlink, "remove file", &path)?;
@@ -222,11 +214,7 @@ impl DataDir {
         }
     }
 
-    /// Makes creations, renames and removals in the directory that holds `name` durable. Blocks for
-    /// a flush.
-    ///
-    /// # Errors
-    /// `Io`.
+    /// Flushes the directory that holds `name`, making its creations, renames and removals durable.
     pub fn sync_dir_of(&self, name: &str) -> Result<(), DiskError> {
         let path = self.path(name);
         let dir = path.parent().unwrap_or(&path);
@@ -258,26 +246,20 @@ impl DataDir {
         Ok(DataFile::new(file, path, self.faults.clone(), self.inner.counters.clone()))
     }
 
-    /// Whether a file or folder is where it was: a directory that somebody deleted under a running
-    /// process still takes writes, into files that nobody will find again.
+    /// Whether a file or directory still exists. If someone deletes the directory under a running
+    /// process, writes to open files still succeed but their data is lost.
     #[must_use]
     pub fn holds(&self, name: &str) -> bool {
         self.path(name).exists()
     }
 
-    /// Bytes of the blocks that a file takes, or a folder with all that is in it; 0 if it is gone.
-    ///
-    /// # Errors
-    /// `Io`.
+    /// Bytes allocated to a file or, recursively, to a directory; 0 if it does not exist.
     pub fn taken_bytes(&self, name: &str) -> Result<u64, DiskError> {
         let path = self.path(name);
         taken_bytes(&path).map_err(|e| DiskError::new("stat", &path, e))
     }
 
-    /// Size and room of the file system.
-    ///
-    /// # Errors
-    /// `Io`.
+    /// Size and free space of the file system.
     pub fn usage(&self) -> Result<DiskUsage, DiskError> {
         if ogee_common::sim::running() {
             return Ok(DiskUsage { total_bytes: 1 << 40, free_bytes: 1 << 39 });

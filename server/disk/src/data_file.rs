@@ -1,9 +1,8 @@
-//! [`DataFile`]: one sparse file of a chunk version. Used by the chunk store.
+//! [`DataFile`]: the sparse file of one chunk version.
 //!
-//! Writes go to the page cache and are durable only after [`DataFile::sync_data`]; the caller holds
-//! the log that repeats them until then. Every function blocks its thread for as long as the page
-//! cache makes it wait, except [`DataFile::append_nowait`]. Deliberately absent: locking and
-//! checksums; both are the chunk store's.
+//! Writes go to the page cache and are durable only after [`DataFile::sync_data`]. Until then the
+//! caller must keep the log entries that replay them. Every function except
+//! [`DataFile::append_nowait`] may block. Locking and checksums are up to the chunk store.
 
 use crate::error::DiskError;
 use crate::fault::{self, DiskOp, Faults};
@@ -16,15 +15,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Bytes that one system call writes at most, within a block of as many. ext4 makes the folio of
-/// the page cache as large as the write that creates it, and every later write walks all blocks of
-/// its folio: 4 KiB into one of 1 MiB cost 20 us, into one of 64 KiB 5 us.
+/// Writes are split at multiples of this many bytes. ext4 makes a page cache folio as large as the
+/// write that creates it, and every later write walks all blocks of its folio. A 4 KiB write costs
+/// 20 us in a 1 MiB folio and 5 us in a 64 KiB folio.
 const WRITE_STEP: u64 = 64 << 10;
 
-/// What was done to the data files of a directory since it was opened. The counters only grow.
+/// Monotonic IO counters for the data files of a directory since it was opened.
 #[derive(Debug, Default)]
 pub struct DataCounters {
-    /// Bytes written, to the page cache first.
+    /// Bytes written to the page cache.
     pub written_bytes: AtomicU64,
     /// Calls that made a file durable.
     pub syncs: AtomicU64,
@@ -55,12 +54,11 @@ impl DataFile {
         &self.path
     }
 
-    /// Its descriptor, for a system call that is over before the file is dropped.
+    /// The descriptor, valid only until the file is dropped.
     pub(crate) fn raw_fd(&self) -> RawFd {
         self.file.as_raw_fd()
     }
 
-    /// Whether a test has planned faults.
     pub(crate) const fn has_faults(&self) -> bool {
         self.faults.is_some()
     }
@@ -69,7 +67,7 @@ impl DataFile {
         move |e| DiskError::new(op, &self.path, e)
     }
 
-    /// Fills `buf` from `offset`, bytes. Holes read as zeros.
+    /// Fills `buf` from byte `offset`. Holes read as zeros.
     ///
     /// # Errors
     /// `Corrupt` beyond the end of the file; `Io`.
@@ -79,11 +77,8 @@ impl DataFile {
         self.file.read_exact_at(buf, offset).map_err(self.fail(op))
     }
 
-    /// Appends `len` bytes from `offset` on to `buf`, but never waits for the device: `Ok(false)`
-    /// when a part of them is not in the page cache. Whatever was not read is zeros.
-    ///
-    /// # Errors
-    /// `Io`.
+    /// Reads `len` bytes at `offset` and appends them to `buf` without waiting for the device.
+    /// Returns `Ok(false)` if some are not in the page cache, and appends zeros in their place.
     pub fn append_nowait(
         &self,
         buf: &mut BytesMut,
@@ -132,10 +127,7 @@ impl DataFile {
         Ok(())
     }
 
-    /// Frees the blocks of a range; it reads as zeros afterwards.
-    ///
-    /// # Errors
-    /// `Io`.
+    /// Frees the blocks of a range, which then reads as zeros.
     pub fn punch_hole(&self, offset: u64, len: u64) -> Result<(), DiskError> {
         let op = "punch data file";
         fault::check(&self.faults, DiskOp::Punch, op, &self.path)?;
@@ -144,7 +136,7 @@ impl DataFile {
         crate::io::punch_hole(&self.file, offset, len).map_err(self.fail(op))
     }
 
-    /// Sets the size, bytes; what is added is a hole.
+    /// Sets the size in bytes. Growing the file adds a hole.
     ///
     /// # Errors
     /// `NoSpace`, `Io`.
@@ -153,28 +145,22 @@ impl DataFile {
         self.file.set_len(bytes).map_err(self.fail("size data file"))
     }
 
-    /// Size, bytes.
-    ///
-    /// # Errors
-    /// `Io`.
+    /// Size in bytes.
     pub fn size(&self) -> Result<u64, DiskError> {
         Ok(self.file.metadata().map_err(self.fail("stat data file"))?.len())
     }
 
-    /// Bytes the file system has allocated for it.
-    ///
-    /// # Errors
-    /// `Io`.
+    /// Bytes that the file system has allocated to the file.
     pub fn allocated_bytes(&self) -> Result<u64, DiskError> {
         // st_blocks counts 512-byte units whatever the block size of the file system (stat(2)).
         Ok(self.file.metadata().map_err(self.fail("stat data file"))?.blocks() * 512)
     }
 
-    /// Makes every earlier write, hole and size durable. Blocks for a flush.
+    /// Makes all earlier writes, holes and size changes durable. Blocks for a flush.
     ///
     /// # Errors
-    /// `Io`, `NoSpace`. What is durable is then unknown and stays so: a second call proves nothing,
-    /// the caller poisons.
+    /// `Io`, `NoSpace`. It is then unknown what is durable, even if a retry succeeds. The caller
+    /// must poison its store.
     pub fn sync_data(&self) -> Result<(), DiskError> {
         let op = "flush data file";
         fault::check(&self.faults, DiskOp::Sync, op, &self.path)?;
@@ -184,10 +170,7 @@ impl DataFile {
         Ok(())
     }
 
-    /// Starts writing back a range and does not wait; makes nothing durable.
-    ///
-    /// # Errors
-    /// `Io`.
+    /// Starts writeback of a range without waiting. This makes nothing durable.
     pub fn start_writeback(&self, offset: u64, len: u64) -> Result<(), DiskError> {
         crate::io::start_writeback(&self.file, offset, len)
             .map_err(self.fail("write back data file"))
@@ -282,7 +265,7 @@ mod tests {
         f.write_at(&[2; 8192], 0).expect("write");
         f.write_at(&[3; 10], 4090).expect("write over a page bound");
         f.punch_hole(4096, 4096).expect("punch");
-        // Page 0: of two writes one survives; page 1: of three none.
+        // Page 0 keeps one of its two writes; page 1 keeps none of its three.
         let mut survive = |n: usize| if n == 2 { 1 } else { 0 };
         plan.power_cut(&mut survive).expect("cut");
         assert_eq!(f.write_at(&[9; 1], 0).expect_err("no power").kind(), DiskErrorKind::Io);

@@ -1,22 +1,20 @@
-//! [`DiskError`]: what failed, doing what, on which path. Every function of this crate that touches
-//! a file returns it.
+//! [`DiskError`]: the kind, operation and path of a failed file operation.
 //!
-//! The kind is decided here once, from the errno, so that callers can act on it without knowing the
-//! operating system: `NoSpace` is answered by refusing work, `WouldBlock` by taking the slow path,
-//! all others poison what they hit. Deliberately absent: retries. A failed write or flush is never
-//! repeated (`docs/internals/invariants.md`).
+//! This file maps errno to a kind, so callers need not know the operating system. They refuse work
+//! on `NoSpace`, take the slow path on `WouldBlock`, and otherwise poison the affected component. A
+//! failed write or flush is never retried (`docs/internals/invariants.md`).
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// What a caller can act on.
+/// The category of a [`DiskError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum DiskErrorKind {
-    /// The file system or quota is full. Nothing of the operation may be relied on.
+    /// The file system or quota is full. The operation's effect is unknown.
     NoSpace,
     /// The device or file system failed.
     Io,
-    /// What was read cannot be right: shorter than it must be, or longer than its limit.
+    /// The data read is too short or exceeds its limit.
     Corrupt,
     /// The file or directory does not exist.
     NotFound,
@@ -28,7 +26,7 @@ pub enum DiskErrorKind {
     WouldBlock,
 }
 
-/// A failed disk operation. `Display` says operation and path; the source says why.
+/// A failed disk operation. `Display` shows the operation and path; the source is the cause.
 #[derive(Debug, thiserror::Error)]
 #[error("{op} {}: {kind:?}", path.display())]
 pub struct DiskError {
@@ -40,13 +38,13 @@ pub struct DiskError {
 }
 
 impl DiskError {
-    /// Wraps an error of the operating system; the kind follows from it.
+    /// Wraps an operating system error and derives the kind from it.
     #[must_use]
     pub fn new(op: &'static str, path: &Path, source: io::Error) -> Self {
         Self { kind: kind_of(&source), op, path: path.to_owned(), source }
     }
 
-    /// An error whose kind the operating system does not know.
+    /// Wraps an error with an explicit kind.
     #[must_use]
     pub fn with_kind(
         kind: DiskErrorKind,
@@ -57,7 +55,7 @@ impl DiskError {
         Self { kind, op, path: path.to_owned(), source }
     }
 
-    /// What a caller can act on.
+    /// The category of the error.
     #[must_use]
     pub const fn kind(&self) -> DiskErrorKind {
         self.kind

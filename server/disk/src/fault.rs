@@ -1,14 +1,12 @@
-//! The fault seam: a plan of failures that a test hands to a [`crate::DataDir`]; every operation on
-//! it asks the plan.
+//! Fault injection: a test gives a [`crate::DataDir`] a plan that every operation consults.
 //!
-//! In production there is no plan and the question is one test of an `Option`. A rule matches by
-//! operation and by a part of the path, lets `skip` operations pass, then strikes `times` times.
-//! Rules are asked in the order they were added and the first that strikes decides. A plan that
-//! watches power ([`FaultPlan::watch_power`]) can also lose what was not flushed
-//! ([`FaultPlan::power_cut`]).
+//! Production has no plan, so the cost is one `Option` check. A rule matches by operation and path
+//! substring, lets `skip` operations pass, then fires `times` times. Rules are checked in the order
+//! they were added, and the first that fires wins. After [`FaultPlan::watch_power`], a plan can
+//! also discard unflushed writes ([`FaultPlan::power_cut`]).
 
 use crate::error::DiskError;
-use crate::power::Unflushed;
+use crate::power::UnflushedPages;
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -45,7 +43,7 @@ pub enum Fault {
         /// Bytes that reach the file.
         bytes: usize,
     },
-    /// Succeeds, this much later. Writes to the page cache are never late: their flush is.
+    /// Succeeds after this delay. Has no effect on page cache writes; delay their flush instead.
     Delay(Duration),
 }
 
@@ -60,7 +58,7 @@ pub struct FaultRule {
     pub skip: u64,
     /// Matching operations that then fail; `u64::MAX` for all.
     pub times: u64,
-    /// What happens.
+    /// The fault to inject.
     pub fault: Fault,
 }
 
@@ -68,7 +66,7 @@ pub struct FaultRule {
 #[derive(Debug, Default)]
 pub struct FaultPlan {
     rules: Mutex<Vec<FaultRule>>,
-    unflushed: Mutex<Option<Unflushed>>,
+    unflushed: Mutex<Option<UnflushedPages>>,
     dead: std::sync::atomic::AtomicBool,
     struck: std::sync::atomic::AtomicU64,
 }
@@ -80,38 +78,38 @@ impl FaultPlan {
         Arc::default()
     }
 
-    /// Adds a rule behind the others.
+    /// Appends a rule.
     pub fn add(&self, rule: FaultRule) {
         self.rules.lock().unwrap_or_else(PoisonError::into_inner).push(rule);
     }
 
-    /// Has these rules instead of those before.
+    /// Replaces all rules.
     pub fn replace(&self, rules: Vec<FaultRule>) {
         *self.rules.lock().unwrap_or_else(PoisonError::into_inner) = rules;
     }
 
-    /// All operations succeed again.
+    /// Removes all rules.
     pub fn clear(&self) {
         self.rules.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
-    /// Failures so far.
+    /// Number of faults injected so far.
     #[must_use]
     pub fn struck(&self) -> u64 {
         self.struck.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// From now on, remembers what unflushed writes to data files replaced. Costs a read per write.
+    /// Starts saving the data that unflushed data file writes overwrite. Costs a read per write.
     pub fn watch_power(&self) {
         self.unflushed.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_default();
     }
 
-    /// Cuts the power: of each page with `n` unflushed writes, the first `survive(n)` have reached
-    /// the disk. From then on every operation under this plan fails with `Io`; the test opens the
-    /// directory anew with another plan.
+    /// Simulates a power cut: a page with `n` unflushed writes keeps the first `survive(n)`. Every
+    /// later operation under this plan fails with `Io`, so the test must reopen the directory with
+    /// another plan.
     ///
     /// # Errors
-    /// When the files cannot be put back; the test is then void.
+    /// If the files cannot be rolled back, which invalidates the test.
     pub fn power_cut(&self, survive: &mut dyn FnMut(usize) -> usize) -> io::Result<()> {
         self.dead.store(true, std::sync::atomic::Ordering::SeqCst);
         match self.unflushed.lock().unwrap_or_else(PoisonError::into_inner).as_mut() {
@@ -142,11 +140,10 @@ impl FaultPlan {
     }
 }
 
-/// What each file and directory carries: usually nothing.
+/// The fault plan of a file or directory; usually `None`.
 pub(crate) type Faults = Option<Arc<FaultPlan>>;
 
-/// Asks the plan before an operation that cannot be torn. Blocks for as long as the plan makes it
-/// late.
+/// Consults the plan before an operation that cannot be torn. Sleeps for any injected delay.
 pub(crate) fn check(
     faults: &Faults,
     op: DiskOp,
@@ -159,7 +156,7 @@ pub(crate) fn check(
     Ok(())
 }
 
-/// As [`check`], but leaves it to the caller to wait.
+/// Like [`check`], but returns the delay instead of sleeping.
 pub(crate) fn check_late(
     faults: &Faults,
     op: DiskOp,
@@ -175,7 +172,7 @@ pub(crate) fn check_late(
     Err(DiskError::new(what, path, io::Error::from_raw_os_error(errno)))
 }
 
-/// Asks the plan before a write; `Ok(Some(n))` says that only `n` bytes may reach the file.
+/// Consults the plan before a write. `Ok(Some(n))` means only `n` bytes may reach the file.
 pub(crate) fn check_write(
     faults: &Faults,
     what: &'static str,
@@ -214,7 +211,6 @@ pub(crate) fn flushed(faults: &Faults, path: &Path) {
     }
 }
 
-/// The error of a write that stored less than it was given.
 pub(crate) fn short_write(what: &'static str, path: &Path) -> DiskError {
     DiskError::new(what, path, io::Error::from(io::ErrorKind::WriteZero))
 }

@@ -1,8 +1,7 @@
-//! A fault plan that follows a file: how a torture of real processes makes one disk fail while the
-//! process runs.
+//! A fault plan read from a file, so that torture tests can fail the disk of a running process.
 //!
-//! The file is named by the environment variable [`FAULTS_VARIABLE`] and has one rule a line (`#`
-//! begins a comment):
+//! The environment variable [`FAULTS_VARIABLE`] names the file. It has one rule per line, and `#`
+//! starts a comment:
 //!
 //! ```text
 //! OPERATION PATH-PART SKIP TIMES FAULT
@@ -11,17 +10,16 @@
 //! sync segment- 0 always delay:100  # every log write takes 100 ms longer
 //! ```
 //!
-//! Invariants: a process without the variable has no plan and never looks at it; one with it says
-//! so loudly when it starts, and looks at the file every 20 ms; a file that changed replaces all
-//! rules, one that is missing means none, one that cannot be understood keeps those that hold and
-//! says why. Not for production: it makes a healthy disk lie.
+//! Without the variable, a process has no plan. With it, the process logs a warning at startup and
+//! polls the file every 20 ms. A changed file replaces all rules, and a missing file clears them. A
+//! parse error is logged and keeps the current rules. Never use this in production.
 
 use crate::fault::{DiskOp, Fault, FaultPlan, FaultRule};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// Names the file with the faults of this process's disk.
+/// The environment variable that names the fault file.
 pub const FAULTS_VARIABLE: &str = "OGEE_DISK_FAULTS";
 
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
@@ -32,7 +30,7 @@ pub(crate) fn of_process() -> Option<Arc<FaultPlan>> {
     PLAN.get_or_init(|| std::env::var_os(FAULTS_VARIABLE).map(|path| follow(path.into()))).clone()
 }
 
-/// A plan that follows a file for as long as the process lives.
+/// Returns a plan that tracks the file for the life of the process.
 fn follow(path: PathBuf) -> Arc<FaultPlan> {
     tracing::warn!(target: "controlpath", path = %path.display(), "disk faults are planted from a file ({FAULTS_VARIABLE}): this process is being tested");
     let plan = FaultPlan::new();
@@ -62,10 +60,7 @@ fn look(path: &Path, known: &mut String, plan: &FaultPlan) {
     *known = text;
 }
 
-/// Reads the rules of a file.
-///
-/// # Errors
-/// What is wrong with which line.
+/// Parses the rules in a fault file. An error names the line and the problem.
 pub fn parse(text: &str) -> Result<Vec<FaultRule>, String> {
     let lines =
         text.lines().map(|line| line.split('#').next().unwrap_or_default().trim()).enumerate();

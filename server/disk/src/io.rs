@@ -1,9 +1,8 @@
-//! System calls that std does not offer, and the io_uring ring of the log.
+//! System calls that std does not offer, and the log's io_uring.
 //!
-//! Called by `data_file`, `data_dir` and `log_file`. Invariant: memory handed to the kernel
-//! outlives the operation. The ring therefore owns the buffer of the write in flight; dropping the
-//! ring waits for the kernel to let go of it. Deliberately absent: more than one write in flight,
-//! because the log needs exactly one.
+//! Invariant: memory passed to the kernel outlives the operation. The ring therefore owns the
+//! buffer of the write in flight, and dropping the ring waits for that write. The ring supports
+//! only one write in flight, which is all the log needs.
 #![allow(unsafe_code)]
 
 use crate::aligned::AlignedBuf;
@@ -30,7 +29,7 @@ pub(crate) fn punch_hole(file: &File, offset: u64, len: u64) -> io::Result<()> {
     if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Starts writing back the dirty pages of a range and does not wait. Says nothing about durability.
+/// Starts writeback of the dirty pages in a range. Does not wait or make them durable.
 pub(crate) fn start_writeback(file: &File, offset: u64, len: u64) -> io::Result<()> {
     let flags = libc::SYNC_FILE_RANGE_WRITE;
     // SAFETY: sync_file_range takes no pointers; the descriptor is open for the life of `file`.
@@ -40,8 +39,8 @@ pub(crate) fn start_writeback(file: &File, offset: u64, len: u64) -> io::Result<
     if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Appends what the page cache holds of `len` bytes and says how much that is; `WouldBlock` when
-/// the first byte is not there.
+/// Appends up to `len` bytes from the page cache and returns their number. Fails with `WouldBlock`
+/// if the first byte is not cached.
 pub(crate) fn append_nowait(
     file: &File,
     buf: &mut BytesMut,
@@ -57,8 +56,7 @@ pub(crate) fn append_nowait(
     let rc =
         unsafe { libc::preadv2(file.as_raw_fd(), &raw const iov, 1, offset, libc::RWF_NOWAIT) };
     let read = usize::try_from(rc).map_err(|_| io::Error::last_os_error())?;
-    // SAFETY: the kernel has written so many bytes behind the last one of `buf`, where it has room
-    // for `len`.
+    // SAFETY: the kernel initialized `read` bytes of the `len` that were reserved in `buf`.
     unsafe { buf.set_len(buf.len() + read) };
     Ok(read)
 }
@@ -77,8 +75,7 @@ pub(crate) fn file_system_bytes(path: &Path) -> io::Result<(u64, u64)> {
     Ok((stat.f_blocks.saturating_mul(stat.f_frsize), stat.f_bavail.saturating_mul(stat.f_frsize)))
 }
 
-/// An io_uring with the eventfd that it rings when it has answers, watched by the calling tokio
-/// runtime.
+/// Creates an io_uring and registers its completion eventfd with the calling tokio runtime.
 pub(crate) fn watched_uring(entries: u32) -> io::Result<(IoUring, AsyncFd<File>)> {
     let ring = IoUring::new(entries)?;
     // SAFETY: eventfd takes no pointers.
@@ -95,8 +92,8 @@ pub(crate) fn watched_uring(entries: u32) -> io::Result<(IoUring, AsyncFd<File>)
     Ok((ring, event))
 }
 
-/// Waits until the eventfd rings and empties it. An answer that comes from then on rings anew; look
-/// for those that came before.
+/// Waits for the eventfd and resets it. Later completions signal it again; the caller must reap the
+/// earlier ones.
 pub(crate) async fn rung(event: &AsyncFd<File>) -> io::Result<()> {
     let mut ready = event.readable().await?;
     let _ = event.get_ref().read(&mut [0u8; 8]);
@@ -105,25 +102,24 @@ pub(crate) async fn rung(event: &AsyncFd<File>) -> io::Result<()> {
 }
 
 /// One io_uring with an eventfd that tokio watches. Takes one write at a time.
-pub(crate) struct Ring {
+pub(crate) struct LogRing {
     ring: IoUring,
     event: AsyncFd<File>,
     /// The buffer the kernel may be reading from. `Some` while a write is in flight.
     in_flight: Option<AlignedBuf>,
 }
 
-impl Ring {
+impl LogRing {
     /// Sets up a ring; must be called inside a tokio runtime with IO enabled.
     pub(crate) fn new() -> io::Result<Self> {
         let (ring, event) = watched_uring(4)?;
         Ok(Self { ring, event, in_flight: None })
     }
 
-    /// Writes `buf` at `offset` and makes it durable (`RWF_DSYNC`); gives the number of bytes
-    /// written and the buffer back.
+    /// Writes `buf` durably (`RWF_DSYNC`) at `offset`. Returns the bytes written and the buffer.
     ///
-    /// Not cancellation-safe: when the future is dropped the write may or may not happen; the ring
-    /// keeps the buffer and waits for the kernel in the next call or when dropped.
+    /// Not cancellation-safe: if the future is dropped, the write may or may not happen. The ring
+    /// keeps the buffer and waits for the kernel in the next call or on drop.
     pub(crate) async fn write(
         &mut self,
         file: &File,
@@ -150,8 +146,8 @@ impl Ring {
         };
         let result = match submitted {
             Ok(()) => self.completion().await,
-            // Whether the kernel took the entry is unknown: the buffer stays with the ring and the
-            // file is poisoned.
+            // The kernel may have taken the entry, so the ring keeps the buffer. The caller poisons
+            // the log.
             Err(e) => return (Err(e), AlignedBuf::with_capacity(0)),
         };
         match (result, self.in_flight.take()) {
@@ -184,15 +180,14 @@ impl Ring {
             } else if let Err(e) = self.ring.submit_and_wait(1)
                 && e.kind() != io::ErrorKind::Interrupted
             {
-                // The kernel may still use the memory and cannot be asked: it is leaked rather than
-                // freed.
+                // The kernel may still use the buffer, so leak it.
                 std::mem::forget(self.in_flight.take());
             }
         }
     }
 }
 
-impl Drop for Ring {
+impl Drop for LogRing {
     fn drop(&mut self) {
         self.drain();
     }
@@ -225,7 +220,7 @@ mod tests {
     #[tokio::test]
     async fn the_ring_writes_and_reports_errors() {
         let (_temp, file) = direct_file(8);
-        let mut ring = Ring::new().expect("ring");
+        let mut ring = LogRing::new().expect("ring");
         for i in 0..8u8 {
             let (result, buf) = ring.write(&file, u64::from(i) * 4096, page(i + 1, 1)).await;
             assert_eq!(result.expect("write"), 4096);
@@ -243,7 +238,7 @@ mod tests {
     #[tokio::test]
     async fn an_abandoned_write_is_waited_for() {
         let (_temp, file) = direct_file(256);
-        let mut ring = Ring::new().expect("ring");
+        let mut ring = LogRing::new().expect("ring");
         for fill in 1..20u8 {
             {
                 let mut write = std::pin::pin!(ring.write(&file, 0, page(fill, 256)));
@@ -254,7 +249,7 @@ mod tests {
                 })
                 .await;
             }
-            // The next write must not meet the completion of the abandoned one.
+            // The next write must not consume the completion of the abandoned one.
             let (result, _) = ring.write(&file, 4096, page(fill + 100, 1)).await;
             assert_eq!(result.expect("write"), 4096);
             let mut found = page(0, 3);

@@ -1,12 +1,11 @@
-//! The disk seams: data directory, chunk files, log files over io_uring, and the metadata store
-//! (RocksDB).
+//! Disk access: the data directory, chunk files, log files and the metadata store.
 //!
-//! Called by the Raft log (`ogee-raft`), the chunk store and the MDS; nothing outside this crate
-//! names `std::fs`, io_uring or RocksDB. It keeps three invariants: a failure always carries its
-//! kind, its operation and its path; a directory has at most one owner ([`DataDir`] holds a lock);
-//! unsafe code lives in `io.rs` and `cold_reads.rs` alone. Every operation consults an optional
-//! [`FaultPlan`], so that a test disk can fail, tear or fill up; in production that is one test of
-//! a `None`. Deliberately absent: formats. What the bytes mean is the caller's.
+//! The Raft log (`ogee-raft`), the chunk store and the MDS use this crate instead of `std::fs`,
+//! io_uring or RocksDB. They define the file formats. Every operation consults an optional
+//! [`FaultPlan`], so that a test disk can fail, tear writes or fill up.
+//!
+//! Invariants: a failure always carries its kind, operation and path. A directory has at most one
+//! owner ([`DataDir`] holds a lock). Only `io.rs` and `cold_reads.rs` contain unsafe code.
 
 pub mod aligned;
 pub mod cold_reads;

@@ -1,19 +1,18 @@
-//! Log files: preallocated files that are overwritten in place with direct, durable writes. Used by
-//! the write-ahead log.
+//! Files of the write-ahead log. [`LogFile::create_zeroed`] preallocates them. They never grow, and
+//! direct, durable writes overwrite them in place.
 //!
-//! [`LogWriter`] writes through io_uring from the calling tokio loop; where the kernel refuses
-//! io_uring, or the file system refuses direct IO (tmpfs), it falls back to `pwrite` + `fdatasync`
-//! on the blocking pool, and says so once. Invariants: a write is durable when it returns `Ok`, but
-//! for [`LogWriter::write_unflushed`]; a short write is an error; a file is locked while it is
-//! open, and the lock lives until the kernel has finished its last write, so that a new process
-//! cannot read a log that an old one is still writing. Deliberately absent: growing files; space is
-//! written once, by [`LogFile::create_zeroed`].
+//! [`LogWriter`] uses io_uring on the calling tokio loop. Without io_uring or direct IO (tmpfs), it
+//! falls back to `pwrite` and `fdatasync` on the blocking pool, and logs this once.
+//!
+//! Invariants: a write that returns `Ok` is durable, except for [`LogWriter::write_unflushed`]. A
+//! short write is an error. A file stays locked until it is closed and the kernel has finished its
+//! last write, so a new process cannot read a log that an old one is still writing.
 
 use crate::aligned::{ALIGN, AlignedBuf};
 use crate::data_dir::{self, DataDir};
 use crate::error::DiskError;
 use crate::fault::{self, DiskOp, Faults};
-use crate::io::Ring;
+use crate::io::LogRing;
 use ogee_common::sim::{self, Canary};
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -22,8 +21,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long [`LogFile::open`] waits for a former owner. A killed process lets go as soon as the
-/// device has answered its last write.
+/// How long [`LogFile::open`] waits for a former owner. A killed process releases the lock as soon
+/// as its last write completes.
 const LOCK_LIMIT: Duration = Duration::from_secs(10);
 /// Bytes written at a time when a file is created.
 const ZERO_STEP: usize = 1 << 20;
@@ -40,7 +39,7 @@ pub struct LogFile {
 
 impl LogFile {
     /// Creates a file of `bytes` zeros (a multiple of [`ALIGN`]) and makes it and its name durable.
-    /// Blocks for the time the device takes to write it. On failure nothing of the name is left.
+    /// Blocks until it is written. Removes the file if writing fails.
     ///
     /// # Errors
     /// `NoSpace`, `AlreadyExists`, `Io`.
@@ -56,8 +55,8 @@ impl LogFile {
         let written = write_zeros(&file, bytes).map_err(|e| DiskError::new(op, &path, e));
         if written.is_err() {
             drop(file);
-            // Best effort: the caller sees the first error, and an unfinished file is not a log
-            // file by its name.
+            // Best effort: report the first error. A leftover file still has its temporary name, so
+            // it is not mistaken for a log file.
             let _ = std::fs::remove_file(&path);
         }
         written?;
@@ -88,7 +87,7 @@ impl LogFile {
         Ok(Self { file, direct, bytes, path, faults: dir.faults().clone() })
     }
 
-    /// Size, bytes.
+    /// Size in bytes.
     #[must_use]
     pub const fn bytes(&self) -> u64 {
         self.bytes
@@ -119,10 +118,7 @@ impl LogFile {
         Ok(buf)
     }
 
-    /// Makes durable what was written so far. Blocks.
-    ///
-    /// # Errors
-    /// `Io`.
+    /// Blocks until all earlier writes are durable.
     pub fn flush(&self) -> Result<(), DiskError> {
         let op = "flush log file";
         fault::check(&self.faults, DiskOp::Sync, op, &self.path)?;
@@ -149,7 +145,7 @@ fn write_zeros(file: &File, bytes: u64) -> io::Result<()> {
 /// How log writes reach the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogEngine {
-    /// io_uring with `RWF_DSYNC`; where it is refused, as `Blocking`.
+    /// io_uring with `RWF_DSYNC`. Falls back to `Blocking` if io_uring is unavailable.
     Auto,
     /// `pwrite` and `fdatasync` on the blocking pool.
     Blocking,
@@ -157,7 +153,7 @@ pub enum LogEngine {
 
 /// Writes log files, one write at a time.
 pub struct LogWriter {
-    ring: Option<Ring>,
+    ring: Option<LogRing>,
     told: bool,
 }
 
@@ -168,7 +164,7 @@ impl LogWriter {
         let ring = match engine {
             LogEngine::Blocking => None,
             LogEngine::Auto if sim::running() => None,
-            LogEngine::Auto => match Ring::new() {
+            LogEngine::Auto => match LogRing::new() {
                 Ok(ring) => Some(ring),
                 Err(e) => {
                     tracing::warn!(target: "controlpath", error = %e, "io_uring refused: the log uses pwrite and fdatasync");
@@ -185,14 +181,14 @@ impl LogWriter {
         self.ring.is_some() && file.is_direct()
     }
 
-    /// Writes `buf` (whole [`ALIGN`] units, at such an offset) and makes it durable; gives the
-    /// buffer back, or a new one when the old one is lost to a failure. Not cancellation-safe: a
-    /// dropped future leaves it unknown whether the bytes were written, but never frees memory the
-    /// kernel uses.
+    /// Writes `buf` durably. Its length and `offset` must be multiples of [`ALIGN`]. Returns the
+    /// buffer, or a new one if a failure lost it.
+    ///
+    /// Not cancellation-safe: if the future is dropped, the write may or may not happen. Memory
+    /// that the kernel uses is never freed.
     ///
     /// # Errors
-    /// `Io` or `NoSpace`. Whatever the kind: what the file holds in this range is unknown, and the
-    /// caller poisons the log.
+    /// `Io` or `NoSpace`. The content of the range is then unknown: the caller must poison the log.
     pub async fn write(
         &mut self,
         file: &Arc<LogFile>,
@@ -237,11 +233,8 @@ impl LogWriter {
         }
     }
 
-    /// Writes `buf` as [`LogWriter::write`] does, but does not make it durable: a killed process
-    /// leaves it, a power cut may take it or tear it.
-    ///
-    /// # Errors
-    /// As for [`LogWriter::write`].
+    /// Like [`LogWriter::write`], but without the flush. The data survives a killed process, but a
+    /// power cut may lose or tear it.
     pub async fn write_unflushed(
         &self,
         file: &Arc<LogFile>,
@@ -264,7 +257,7 @@ impl LogWriter {
     }
 }
 
-/// A write takes time. Whoever is killed or loses power in between leaves the first part of it.
+/// A simulated write takes time. A kill or power cut during that time leaves only a prefix.
 async fn write_simulated(
     file: &Arc<LogFile>,
     offset: u64,
@@ -317,7 +310,7 @@ async fn on_pool(
 }
 
 fn write_torn(file: &LogFile, offset: u64, buf: &AlignedBuf, bytes: usize) -> DiskError {
-    // Whole pages and then the rest, by sectors, as a device would tear it.
+    // Tear at a sector boundary, as a device would.
     let keep = (bytes.min(buf.len()) / 512) * 512;
     let mut torn = AlignedBuf::with_capacity(buf.len());
     torn.extend(&buf[..keep]);

@@ -1,10 +1,8 @@
-//! Simulated power cuts for data files: remembers what every page held before each write that was
-//! not flushed since.
+//! Simulated power cuts for data files, part of a [`crate::FaultPlan`] and so for tests only.
 //!
-//! Part of a [`crate::FaultPlan`], so tests only. After a cut each page holds what it held after
-//! some number of its unflushed writes, none to all, independently of other pages: what a page
-//! cache and a disk without order allow. Deliberately absent: names. Creations and removals count
-//! as durable at once; log files have torn writes instead.
+//! This module saves each page's content before every unflushed write. After a cut, each page
+//! independently keeps a prefix of its unflushed writes, as a page cache and a reordering disk
+//! allow. Creations and removals count as durable at once. Log files get torn writes instead.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -15,14 +13,14 @@ use std::path::{Path, PathBuf};
 const PAGE: u64 = 4096;
 const ZEROS: [u8; 4096] = [0; 4096];
 
-/// What pages held before their unflushed writes, oldest first; a page of zeros as nothing.
+/// Page contents before each unflushed write, oldest first. An empty `Vec` is a page of zeros.
 #[derive(Debug, Default)]
-pub(crate) struct Unflushed {
+pub(crate) struct UnflushedPages {
     files: BTreeMap<PathBuf, BTreeMap<u64, Vec<Vec<u8>>>>,
 }
 
-impl Unflushed {
-    /// Takes note of the pages that an operation is about to change.
+impl UnflushedPages {
+    /// Saves the pages that an operation is about to change.
     pub(crate) fn before_change(
         &mut self,
         file: &File,

@@ -1,9 +1,8 @@
-//! The disk of a simulated process: the fault plan and the metadata store that stand in for those
-//! of this thread's current process.
+//! The disk of a simulated process: a thread-local fault plan and metadata store.
 //!
-//! Set by a simulation before it lets a process run. Invariants: without it, directories have no
-//! fault plan and metadata is in RocksDB; a store in memory outlives the process that used it, as a
-//! disk does. Absent: time and order ([`ogee_common::sim`]).
+//! The simulation sets the disk before it runs a process. The in-memory store outlives the process,
+//! as a real disk does. Without a simulated disk, metadata is in RocksDB. Time and scheduling are
+//! in [`ogee_common::sim`].
 
 use crate::fault::FaultPlan;
 use crate::fault_file;
@@ -12,10 +11,10 @@ use std::cell::RefCell;
 use std::path::Path;
 use std::sync::Arc;
 
-/// What a simulated process has for a disk.
+/// The disk of a simulated process.
 #[derive(Debug, Clone)]
 pub struct SimulatedDisk {
-    /// Failures and power of its files.
+    /// Injects faults and power cuts into its files.
     pub faults: Arc<FaultPlan>,
     /// Its metadata.
     pub meta: Arc<MemStore>,
@@ -25,7 +24,7 @@ thread_local! {
     static DISK: RefCell<Option<SimulatedDisk>> = const { RefCell::new(None) };
 }
 
-/// The disk of what this thread does from now on; `None`: a real one.
+/// Sets the disk that this thread uses from now on. `None` selects the real disk.
 pub fn simulate(disk: Option<SimulatedDisk>) {
     DISK.set(disk);
 }
@@ -36,10 +35,7 @@ pub(crate) fn faults() -> Option<Arc<FaultPlan>> {
     DISK.with_borrow(|disk| disk.as_ref().map(|d| d.faults.clone())).or_else(fault_file::of_process)
 }
 
-/// Opens the metadata store of a process. Blocks for its recovery.
-///
-/// # Errors
-/// As [`RocksStore::open`].
+/// Opens the metadata store of a process. Blocks during recovery. Fails like [`RocksStore::open`].
 pub fn open_meta(path: &Path) -> Result<Arc<dyn MetaStore>, StoreError> {
     match DISK.with_borrow(|disk| disk.as_ref().map(|d| d.meta.clone())) {
         Some(meta) => Ok(meta),

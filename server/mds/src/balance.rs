@@ -1,52 +1,45 @@
-//! Decides who should lead which copyset, so that every chunkserver leads about as many as the
-//! others. Pure; called by the leader of the MDS once a second.
+//! Plans leadership transfers so that every chunkserver leads about the same number of copysets.
+//! Pure; the MDS leader calls it once a second.
 //!
-//! Invariants: a lead is handed over only between replicas that have long been up, of a copyset
-//! whose replicas all are and that does not move, to one that has applied nearly everything; every
-//! hand-over makes the numbers more even (the chunkserver that gives leads at least two more than
-//! the one that takes), so it comes to an end and never swings back; a chunkserver that is out
-//! gives everything away. At most [`HAND_OVERS_MAX`] at once: each is a moment's pause of its
-//! copyset.
+//! Invariants:
+//! - Leadership moves only if all replicas have been up for a while, no move is in progress, and
+//!   the target has nearly caught up.
+//! - The source leads at least two more copysets than the target, so balancing converges and never
+//!   oscillates. A chunkserver that is out hands over every copyset that it leads.
+//! - At most [`HAND_OVERS_MAX`] transfers run at once, because each briefly pauses its copyset.
 
 use crate::machine::row::CopysetRow;
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 use std::collections::{HashMap, HashSet};
 
-/// Hand-overs that are asked for at once in the whole cluster.
+/// Maximum number of leadership transfers requested at once, cluster-wide.
 pub(crate) const HAND_OVERS_MAX: usize = 2;
-/// A replica that has applied all but so many entries may lead: it catches up in a moment.
+/// A replica at most this many entries behind may become leader: it catches up quickly.
 pub(crate) const BEHIND_MAX: u64 = 1024;
 
-/// A copyset that may be led by another replica.
+/// A copyset and its current leader.
 #[derive(Debug, Clone)]
-pub(crate) struct Led<'a> {
-    /// The copyset.
+pub(crate) struct LedCopyset<'a> {
     pub(crate) copyset: CopysetId,
-    /// Its replicas.
     pub(crate) row: &'a CopysetRow,
-    /// Who leads it.
     pub(crate) leader: ChunkserverId,
-    /// How far each replica is, by chunkserver.
+    /// Applied index of each replica, by chunkserver.
     pub(crate) applied: HashMap<ChunkserverId, u64>,
-    /// It must not change hands now: a move goes on, or it changed hands a moment ago.
+    /// The leader must stay: a move is in progress, or a transfer was requested recently.
     pub(crate) fixed: bool,
 }
 
-/// A lead that should change hands.
+/// A planned leadership transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct HandOver {
-    /// The copyset.
     pub(crate) copyset: CopysetId,
-    /// Who leads it.
     pub(crate) from: ChunkserverId,
-    /// The replica that should.
     pub(crate) to: ReplicaId,
 }
 
-/// What to hand over next. `steady` are the chunkservers that have long been up, `out` those that
-/// are given up.
+/// Plans the next transfers. The chunkservers in `steady` have been up for a while.
 pub(crate) fn plan(
-    copysets: &[Led<'_>],
+    copysets: &[LedCopyset<'_>],
     steady: &HashSet<ChunkserverId>,
     out: &HashSet<ChunkserverId>,
 ) -> Vec<HandOver> {
@@ -57,7 +50,7 @@ pub(crate) fn plan(
     let mut orders: Vec<HandOver> = vec![];
     while orders.len() < HAND_OVERS_MAX {
         let of = |id: ChunkserverId| leads.get(&id).copied().unwrap_or(0);
-        // Giving away what is out counts as the greatest unevenness.
+        // Transfers away from a chunkserver that is out come first.
         let gain = |from, to| {
             if out.contains(&from) { usize::MAX } else { of(from).saturating_sub(of(to)) }
         };
@@ -78,9 +71,9 @@ pub(crate) fn plan(
     orders
 }
 
-/// Who could lead instead.
+/// The replicas that could take over as leader.
 fn heirs<'a>(
-    led: &'a Led<'a>,
+    led: &'a LedCopyset<'a>,
     steady: &'a HashSet<ChunkserverId>,
     out: &'a HashSet<ChunkserverId>,
 ) -> impl Iterator<Item = (ChunkserverId, ReplicaId)> + 'a {
@@ -111,9 +104,9 @@ mod tests {
         CopysetRow { pool: PoolId(1), conf_epoch: 1, replicas: on.iter().map(replica).collect() }
     }
 
-    fn led(copyset: u32, row: &CopysetRow, leader: u32) -> Led<'_> {
+    fn led(copyset: u32, row: &CopysetRow, leader: u32) -> LedCopyset<'_> {
         let (copyset, leader) = (CopysetId(copyset), ChunkserverId(leader));
-        Led { copyset, row, leader, applied: HashMap::new(), fixed: false }
+        LedCopyset { copyset, row, leader, applied: HashMap::new(), fixed: false }
     }
 
     fn ids(ids: impl IntoIterator<Item = u32>) -> HashSet<ChunkserverId> {
@@ -124,15 +117,16 @@ mod tests {
     fn only_what_is_whole_steady_and_caught_up_changes_hands() {
         let r = row(1, &[1, 2, 3]);
         let other = row(2, &[1, 2, 3]);
-        let both = |first: Led<'_>| plan(&[first, led(2, &other, 1)], &ids(1..=3), &ids([]));
+        let both = |first: LedCopyset<'_>| plan(&[first, led(2, &other, 1)], &ids(1..=3), &ids([]));
         assert_eq!(both(led(1, &r, 1)).len(), 1, "one of two goes");
         assert_eq!(both(led(1, &r, 2)), vec![], "one each is even");
-        let behind = Led { applied: HashMap::from([(ChunkserverId(1), 5000)]), ..led(1, &r, 1) };
+        let behind =
+            LedCopyset { applied: HashMap::from([(ChunkserverId(1), 5000)]), ..led(1, &r, 1) };
         assert!(
             both(behind).iter().all(|o| o.copyset == CopysetId(2)),
             "nobody else has applied that much"
         );
-        let fixed = Led { fixed: true, ..led(1, &r, 1) };
+        let fixed = LedCopyset { fixed: true, ..led(1, &r, 1) };
         assert!(both(fixed).iter().all(|o| o.copyset == CopysetId(2)));
         let pair = [led(1, &r, 1), led(2, &other, 1)];
         assert_eq!(plan(&pair, &ids(1..=2), &ids([])), vec![], "a replica is not steady");
@@ -145,15 +139,14 @@ mod tests {
     }
 
     proptest! {
-        /// Carrying out plan after plan ends, with every chunkserver within one of the others where
-        /// all have all copysets.
+        /// If every chunkserver hosts every copyset, leader counts converge to within one.
         #[test]
         fn it_becomes_even_and_then_stays(servers in 3u32..6, copysets in 1u32..40, seeds in prop::collection::vec(0u32..100, 40)) {
             let all: Vec<u32> = (1..=servers).collect();
             let rows: Vec<CopysetRow> = (1..=copysets).map(|c| row(c, &all)).collect();
             let mut leaders: Vec<u32> = seeds.iter().take(copysets as usize).map(|s| s % servers + 1).collect();
             for _ in 0..60 {
-                let now: Vec<Led<'_>> =
+                let now: Vec<LedCopyset<'_>> =
                     (1u32..).zip(&rows).zip(&leaders).map(|((c, r), l)| led(c, r, *l)).collect();
                 let orders = plan(&now, &ids(1..=servers), &ids([]));
                 prop_assert!(orders.len() <= HAND_OVERS_MAX);

@@ -1,17 +1,19 @@
-//! The leader's memory of which process speaks for each chunkserver: when the one that has the
-//! identity was last heard of, who else claims it, and what its disk has promised.
+//! The leader's in-memory record of which process holds each chunkserver identity: when the holder
+//! last reported, which other processes claim the identity, and what the disk has promised.
 //!
 //! ```text
 //!   a newcomer claims ── same address, disk as it should be ─────────────> it has the identity at once
 //!                     └─ else: wait ── the holder falls silent ──────────> it has the identity
 //!                                  └── the holder is heard of again ─────> refused
 //! ```
-//! Two processes cannot listen on one address, so a claim from there is a restart. From elsewhere
-//! it is a host that got another address, or a copy of the disk; only the holder's silence tells.
-//! Invariants: a newcomer is refused only when the holder was certainly alive after the newcomer
-//! had spoken; it is taken only when the holder was silent for [`HEARTBEAT_DOWN_AFTER`] under this
-//! leader. A new leader starts empty and waits as long. What a disk has promised is also kept in
-//! the rows, at most [`SAVE_EVERY`] late, or as soon as its process falls silent.
+//! Two processes cannot listen on one address, so a claim from the same address is a restart. Any
+//! other claim comes from a host whose address changed, or from a copy of the disk. Only the
+//! holder's silence tells the two apart.
+//!
+//! Invariants: the leader refuses a newcomer only if the holder was provably alive after the
+//! newcomer first called. It accepts one only after it has itself heard nothing from the holder for
+//! [`HEARTBEAT_DOWN_AFTER`]. It saves promises to the rows every [`SAVE_EVERY`], and as soon as a
+//! process falls silent.
 
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, Term};
@@ -20,57 +22,56 @@ use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// A heartbeat may have been on its way for this long when it arrives: longer than a call may take.
+/// Upper bound on the time a heartbeat is in flight. Longer than the call timeout.
 const LATE: Duration = Duration::from_millis(2500);
-/// What disks have promised is written to the log this often.
+/// How often the disks' promises are written to the log.
 const SAVE_EVERY: Duration = Duration::from_secs(60);
-/// Newcomers remembered for one chunkserver; each start of a process is one.
+/// Maximum newcomers remembered per chunkserver. Each process start counts as one.
 const NEWCOMERS_MAX: usize = 64;
 
 #[derive(Debug, Default)]
-struct Known {
-    /// The holder, since this lead began.
+struct ChunkserverClaims {
+    /// When the holder last reported in this term.
     heard: Option<Instant>,
     promised: u64,
-    /// What the rows say of it.
+    /// The value of `promised` in the rows.
     saved: u64,
-    /// Runs that spoke without having the identity, and when each was first heard of.
+    /// Incarnations that called without holding the identity, and when each first called.
     newcomers: Vec<(u64, Instant)>,
-    /// The one that a claim from the same address has replaced.
+    /// The incarnation that held the identity before the current holder.
     replaced: u64,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct ClaimsState {
     term: Term,
     since: Option<Instant>,
     saved: Option<Instant>,
-    known: HashMap<ChunkserverId, Known>,
+    known: HashMap<ChunkserverId, ChunkserverClaims>,
 }
 
-/// See the module's documentation.
 #[derive(Debug, Default)]
-pub(crate) struct Claims(Mutex<State>);
+pub(crate) struct Claims(Mutex<ClaimsState>);
 
 fn passed(since: Option<Instant>, limit: Duration) -> bool {
     since.is_some_and(|at| clock::now().saturating_duration_since(at) >= limit)
 }
 
 impl Claims {
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, ClaimsState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The node leads in `term`; what is known from an earlier term is forgotten.
+    /// Notes that this node leads in `term`. Discards state from earlier terms.
     pub(crate) fn enter(&self, term: Term) {
         let mut state = self.lock();
         if term > state.term {
             let now = Some(clock::now());
-            *state = State { term, since: now, saved: now, ..State::default() };
+            *state = ClaimsState { term, since: now, saved: now, ..ClaimsState::default() };
         }
     }
 
-    /// The holder was heard of. Its disk has `promised`; the rows say `saved`.
+    /// Records a report from the holder. Its disk has `promised`; the rows say `saved`.
     pub(crate) fn heard(&self, id: ChunkserverId, promised: u64, saved: u64) {
         let mut state = self.lock();
         let known = state.known.entry(id).or_default();
@@ -90,12 +91,12 @@ impl Claims {
         }
     }
 
-    /// The most that the holder's disk has said to have promised.
+    /// The highest `promised` value that the holder has reported.
     pub(crate) fn promised(&self, id: ChunkserverId) -> u64 {
         self.lock().known.get(&id).map_or(0, |known| known.promised)
     }
 
-    /// Whether this incarnation had the identity and lost it to another one at the same address.
+    /// Whether this incarnation lost the identity to the current holder.
     pub(crate) fn was_replaced(&self, id: ChunkserverId, incarnation: u64) -> bool {
         self.lock()
             .known
@@ -103,7 +104,7 @@ impl Claims {
             .is_some_and(|known| incarnation != 0 && known.replaced == incarnation)
     }
 
-    /// Whether this node has led for long enough to know who is silent.
+    /// Whether this node has led long enough to know which chunkservers are silent.
     pub(crate) fn is_informed(&self) -> bool {
         passed(self.lock().since, HEARTBEAT_DOWN_AFTER)
     }
@@ -115,8 +116,8 @@ impl Claims {
         passed(heard.or(state.since), HEARTBEAT_DOWN_AFTER)
     }
 
-    /// `incarnation` speaks and does not have the identity. Whether the holder certainly lives
-    /// beside it.
+    /// Records a call from `incarnation`, which does not hold the identity. Returns whether the
+    /// holder was provably alive at the same time.
     pub(crate) fn lives_beside(&self, id: ChunkserverId, incarnation: u64) -> bool {
         let mut state = self.lock();
         let known = state.known.entry(id).or_default();
@@ -134,7 +135,7 @@ impl Claims {
         known.heard.is_some_and(|at| at >= first + LATE)
     }
 
-    /// What should be written to the log now: when it is time, or somebody has fallen silent.
+    /// The promises to write to the log. Empty unless a save is due or a holder has fallen silent.
     pub(crate) fn unsaved(&self) -> Vec<(ChunkserverId, u64)> {
         let state = self.lock();
         let news = || state.known.iter().filter(|(_, known)| known.promised > known.saved);
@@ -146,7 +147,7 @@ impl Claims {
         due
     }
 
-    /// It is written.
+    /// Notes that these promises are in the log.
     pub(crate) fn saved(&self, promised: &[(ChunkserverId, u64)]) {
         let mut state = self.lock();
         state.saved = Some(clock::now());

@@ -1,8 +1,8 @@
-//! [`MdsConfig`]: what one MDS node must be told. TOML; an unknown key is an error.
+//! [`MdsConfig`]: the TOML configuration of one MDS node. Unknown keys are errors.
 //!
-//! Invariant: a configuration that passed [`MdsConfig::validate`] can be run; it reports every
-//! problem at once, so that an operator edits the file once. Absent: times of Raft, which have one
-//! tested set of values.
+//! Invariant: a configuration that passes [`MdsConfig::validate`] can be run. Validation reports
+//! all problems at once, so that the operator edits the file only once. Raft timings are not
+//! configurable, because only one set of values is tested.
 
 use ogee_common::limits::{
     COPYSETS_PER_CHUNKSERVER_LIMIT, COPYSETS_PER_CHUNKSERVER_MAX, MDS_NODES_MAX,
@@ -15,52 +15,50 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// Most nodes that form an MDS: five survive two losses.
+/// Maximum number of founding nodes. Five survive two failures.
 const FOUNDERS_MAX: usize = 5;
 
-/// Less than this is a pause of a busy machine.
+/// A shorter silence may just be a stall on a busy machine.
 const REBUILD_AFTER_SECONDS_MIN: u32 = 3;
 
 /// The configuration of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MdsConfig {
-    /// Number of this node among those that form a new cluster, from 1. A node that joins a cluster
-    /// gets its number there and needs none here.
+    /// This node's number among the founders of a new cluster, from 1. Not needed to join an
+    /// existing cluster, which assigns a number.
     #[serde(default)]
     pub node: u32,
     /// Name of the cluster, the same on all nodes: nodes of other clusters are refused.
     pub cluster: String,
-    /// Directory of this node's data, an absolute path. Made if missing.
+    /// Absolute path of this node's data directory. Created if missing.
     pub data_dir: PathBuf,
     /// Where this node listens, for gRPC and for the other nodes' Raft: `ip:port`.
     pub listen: SocketAddr,
-    /// Allows an empty data directory to become a node of the MDS: one of those that form the
-    /// cluster, or a new one with a new number if there is a cluster. It may stay set. Default:
-    /// false.
+    /// Lets a node start with an empty data directory: as a founder, or with a new number if the
+    /// cluster already exists. Safe to leave set. Default: false.
     #[serde(default)]
     pub bootstrap: bool,
-    /// Where `GET /metrics` is answered, for Prometheus: `ip:port`; by default nowhere. It shows no
-    /// names of volumes and asks for no password.
+    /// Where to serve `GET /metrics` for Prometheus: `ip:port`. Default: off. The endpoint is
+    /// unauthenticated and exposes no volume names.
     #[serde(default)]
     pub metrics: Option<SocketAddr>,
-    /// A chunkserver that is silent for so many seconds is given up: its replicas are rebuilt on
-    /// others. Default: 600, at least 3. A planned restart should be over in less.
+    /// Seconds of silence after which the MDS marks a chunkserver out and rebuilds its replicas
+    /// elsewhere. Default: 600, at least 3. Planned restarts should be shorter than this.
     #[serde(default = "default_rebuild_after_seconds")]
     pub rebuild_after_seconds: u32,
-    /// Copysets that one chunkserver may hold. Default: 50, at most 1,024. More cost CPU also when
-    /// nobody asks anything of them.
+    /// Maximum copysets per chunkserver. Default: 50, at most 1,024. Even idle copysets cost CPU.
     #[serde(default = "default_copysets_per_chunkserver_max")]
     pub copysets_per_chunkserver_max: u32,
-    /// Volumes and snapshots that people delete can be brought back for so many hours, and so can
-    /// what a volume held before a rollback. Default: 24. 0: they are deleted at once.
+    /// Hours for which the trash keeps deleted volumes and snapshots, and a volume's contents from
+    /// before a rollback. Default: 24. With 0, deletion is immediate.
     #[serde(default = "default_trash_hours")]
     pub trash_hours: u32,
     /// TLS with other hosts, for gRPC and for Raft; by default none. See [`TlsConfig`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<TlsConfig>,
-    /// For a new cluster: all nodes that form it, this one included, the same on all of them. To
-    /// join a cluster: some of its nodes. Empty: this node is alone.
+    /// For a new cluster: all founders, including this node; the list must be the same on each. To
+    /// join a cluster: some of its nodes. Empty for a single-node MDS.
     #[serde(default)]
     pub peers: Vec<PeerConfig>,
 }
@@ -81,21 +79,21 @@ fn default_trash_hours() -> u32 {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PeerConfig {
-    /// Its number; only of account when a cluster is formed.
+    /// The node's number. Only used to form a cluster.
     #[serde(default)]
     pub id: u32,
     /// Where clients, chunkservers and the other nodes reach it.
     pub addr: SocketAddr,
 }
 
-/// Why a configuration is of no use.
+/// Why a configuration was rejected.
 #[derive(Debug)]
 pub enum ConfigError {
     /// The file cannot be read.
     Read(std::io::ErrorKind),
     /// Not TOML, a missing or unknown key, or a value of the wrong kind.
     Syntax(Box<toml::de::Error>),
-    /// Keys with values that cannot be.
+    /// Some keys have invalid values.
     Invalid(Vec<ConfigProblem>),
 }
 
@@ -117,7 +115,7 @@ impl std::error::Error for ConfigError {}
 /// One wrong value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigProblem {
-    /// It neither forms a cluster nor joins one.
+    /// Neither a node number nor peers are given.
     #[error("node: give a number from 1, or the nodes of a cluster to join as peers")]
     NodeZero,
     /// The cluster's name is malformed.
@@ -132,15 +130,15 @@ pub enum ConfigProblem {
     /// Port 0, or a wildcard without peers that say how to reach this node.
     #[error("listen = {0}: give the address and port that others connect to")]
     Listen(SocketAddr),
-    /// A moment's silence would move everything.
+    /// So short that a brief silence would trigger a rebuild.
     #[error("rebuild_after_seconds = {0}: at least {REBUILD_AFTER_SECONDS_MIN}")]
     RebuildAfter(u32),
-    /// None, or more than heartbeats can report.
+    /// Zero, or more than a heartbeat can report.
     #[error(
         "copysets_per_chunkserver_max = {0}: 1 to {COPYSETS_PER_CHUNKSERVER_LIMIT} are possible"
     )]
     CopysetsMax(u32),
-    /// The number of nodes gives no better majority than one less, or is too large.
+    /// The number of nodes is too large, or is even and so adds no fault tolerance.
     #[error("peers: {0} nodes cannot form a cluster; 1, 3 or 5 can, and others join it then")]
     PeerCount(usize),
     /// A number is used twice, or is 0.
@@ -149,7 +147,7 @@ pub enum ConfigProblem {
     /// This node is not among the peers.
     #[error("peers: node {0} is missing")]
     OwnMissing(u32),
-    /// An address is used twice or nobody can connect to it.
+    /// An address is used twice, is a wildcard, or has port 0.
     #[error("peers: address {0} is used twice or is none that others can connect to")]
     PeerAddr(SocketAddr),
 }
@@ -159,10 +157,7 @@ fn is_reachable(addr: SocketAddr) -> bool {
 }
 
 impl MdsConfig {
-    /// Reads and checks a file.
-    ///
-    /// # Errors
-    /// [`ConfigError`] with everything that is wrong.
+    /// Reads and validates a file.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let text = std::fs::read_to_string(path).map_err(|e| ConfigError::Read(e.kind()))?;
         let config: Self = toml::from_str(&text).map_err(|e| ConfigError::Syntax(Box::new(e)))?;
@@ -170,10 +165,7 @@ impl MdsConfig {
         Ok(config)
     }
 
-    /// Checks everything and reports every problem.
-    ///
-    /// # Errors
-    /// [`ConfigError::Invalid`] with all problems.
+    /// Validates the configuration. Returns all problems in one [`ConfigError::Invalid`].
     pub fn validate(&self) -> Result<(), ConfigError> {
         let mut problems = vec![];
         if self.node == 0 && self.peers.is_empty() {
@@ -217,7 +209,7 @@ impl MdsConfig {
         }
     }
 
-    /// Why no cluster can be formed with this configuration; it may do to join one.
+    /// Why this configuration cannot form a cluster. It may still be able to join one.
     pub(crate) fn founding_problems(&self) -> Vec<ConfigProblem> {
         let nodes = self.nodes();
         let mut problems = vec![];

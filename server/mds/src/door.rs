@@ -1,9 +1,9 @@
-//! The one listening socket of a node: gRPC and the other nodes' Raft share it.
+//! The node's only listening socket, shared by gRPC and Raft.
 //!
-//! The first byte of a plain connection tells them apart (a frame of the data protocol begins with
-//! `O`, the preface of HTTP/2 with `P`), and ALPN one under TLS. Invariants: a connection that says
-//! nothing is closed after [`FIRST_BYTE_TIMEOUT`]; at most [`WAITING_MAX`] connections wait for
-//! gRPC to take them; every connection's task ends with the door.
+//! On a plain connection the first byte selects the protocol (`O` starts a data protocol frame, `P`
+//! the HTTP/2 preface). Under TLS, ALPN selects it. Invariants: a silent connection is closed after
+//! [`FIRST_BYTE_TIMEOUT`]; at most [`WAITING_MAX`] connections queue for gRPC; dropping the accept
+//! loop ends all its connection tasks.
 
 use crate::nodes::book::{NodeBook, link_identity};
 use ogee_proto::data::{Role, Status};
@@ -16,29 +16,26 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-/// A connection must begin to speak within this time.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections that wait for gRPC to take them.
+/// Maximum connections queued for the gRPC server.
 const WAITING_MAX: usize = 64;
-/// Connections whose first byte is waited for, and Raft connections; further ones wait in the
-/// socket's backlog.
+/// Limit on unclassified connections plus Raft connections. Others wait in the socket's backlog.
 const CONNECTIONS_MAX: usize = 1024;
-/// Pause after a failed accept: out of file descriptors passes.
+/// Backoff after a failed accept. Running out of file descriptors is transient.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// What connections are told apart for.
+/// Routes incoming connections to gRPC or Raft.
 #[derive(Clone)]
 pub(crate) struct Door {
     /// This node and the others.
     pub(crate) nodes: Arc<NodeBook>,
-    /// Who gets Raft connections; `None` until the node is a member.
+    /// Handles Raft connections. `None` until the node is a member.
     pub(crate) raft: Option<Arc<RaftProcess>>,
-    /// How connections are taken.
     pub(crate) network: Network,
 }
 
 impl Door {
-    /// Accepts connections until it is dropped. gRPC connections come out of the receiver.
+    /// Returns the queue of gRPC connections and the accept loop, which runs until dropped.
     pub(crate) fn open(
         self,
         listener: Arc<Listener>,
@@ -78,7 +75,7 @@ impl Door {
         match tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.plane()).await {
             Ok(Ok(Some(Plane::Data))) => self.serve_peer(stream).await,
             Ok(Ok(Some(Plane::Control))) => {
-                // An error means that gRPC has stopped, and so will the door.
+                // An error means that gRPC has stopped; the accept loop is about to stop too.
                 let _ = grpc.send(Ok(stream)).await;
             }
             _ => {}

@@ -1,10 +1,9 @@
-//! What a leader does unasked: it gives the cluster its identity, finishes snapshots that another
-//! leader left half-made, cuts long chains of layers, empties the trash, makes the tasks of
-//! schedules that are due, and ends every client's stream when it does not lead any more. One task
-//! per node, owned by [`crate::run()`].
+//! The leader's background work: it assigns the cluster id, settles snapshots that a previous
+//! leader left unfinished, flattens long layer chains, empties the trash, and runs due schedules.
+//! On losing leadership it closes all client streams. One task per node, owned by [`crate::run()`].
 //!
-//! Invariant: each duty is a command that changes nothing when it is not needed, so it does no harm
-//! if two nodes believe to lead or a duty is repeated.
+//! Invariant: each duty's command is a no-op when it is not needed. So it is safe to repeat a duty,
+//! and safe if two nodes both believe that they lead.
 
 use crate::log::Lead;
 use crate::machine::command::Command;
@@ -16,10 +15,10 @@ use ogee_proto::FEATURE_LEVEL;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A leader looks after half-made snapshots this often.
+/// How often the leader runs its duties.
 const DUTY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Follows the lead until the node's replica stops.
+/// Runs the duties whenever this node leads, until its replica stops.
 pub(crate) async fn run(core: Arc<Core>) {
     let mut lead = core.log.lead();
     loop {
@@ -49,7 +48,7 @@ async fn duty(core: &Core) -> Result<(), CallError> {
     if core.read(|tx| Ok(tx.get::<ClusterRow>(&())?))?.is_none() {
         let (high, low) = (rng::nonzero_u64(), rng::nonzero_u64());
         let cluster = ((u128::from(high) << 64) | u128::from(low)).to_be_bytes();
-        // Nodes of older builds form no cluster with this one.
+        // Older builds cannot found a cluster together with this build.
         if core.nodes.known().nodes.values().all(|node| node.instance != [0; 16]) {
             core.propose(None, Command::RaiseLevel { level: FEATURE_LEVEL }).await?;
         }
@@ -57,7 +56,7 @@ async fn duty(core: &Core) -> Result<(), CallError> {
         tracing::info!(target: "controlpath", "the cluster was given its identity");
     }
     core.begin_lead().await?;
-    // Metadata from the past gives no orders.
+    // The remaining duties must not act on outdated metadata.
     core.lead().await?;
     core.save_promises().await?;
     core.look_after_replicas().await?;

@@ -12,9 +12,9 @@ pub enum MdsErrorStage {
     Certificate,
     /// Listening on its addresses.
     Listen,
-    /// Taking its data directory.
+    /// Opening its data directory.
     DataDir,
-    /// Reading who it is.
+    /// Reading its identity.
     Identity,
     /// Opening its metadata.
     Store,
@@ -44,13 +44,13 @@ impl fmt::Display for MdsErrorStage {
     }
 }
 
-/// A node that cannot run.
+/// Why a node cannot run.
 #[derive(Debug, thiserror::Error)]
 pub enum MdsError {
     /// The configuration is wrong.
     #[error("read configuration")]
     Config(#[source] ConfigError),
-    /// The data directory has no identity and the node was not told that it is new.
+    /// The data directory has no identity and `bootstrap` is not set.
     #[error("{} has no identity; with `bootstrap = true` it becomes that of a new node", .0.display())]
     NoIdentity(PathBuf),
     /// The data directory belongs to another node or cluster.
@@ -63,27 +63,26 @@ pub enum MdsError {
         /// The cluster it belongs to.
         cluster: String,
     },
-    /// The node was taken out of the cluster, or its number is that of another data directory.
+    /// The node was removed from the cluster, or its number belongs to another data directory.
     #[error("MDS node {node} was removed from the cluster; to let this machine join again as a new node, delete {}", dir.display())]
     Removed {
         /// Its number.
         node: u32,
-        /// Its directory, which is of no use any more.
+        /// Its now unusable data directory.
         dir: PathBuf,
     },
-    /// An emptied directory has formed a cluster of its own although there is one of its name.
+    /// A wiped node formed a new cluster although one with that name already exists.
     #[error(
         "{addr} belongs to a cluster of this name, which knows this node: delete {}, write `peers = [{{ addr = \"{addr}\" }}]` \
          into the configuration and start again", dir.display()
     )]
     SecondCluster {
-        /// A node of the cluster that there was.
+        /// A node of the original cluster.
         addr: String,
-        /// The directory of the new one, which has no chunkservers.
+        /// The data directory of the new cluster, which has no chunkservers.
         dir: PathBuf,
     },
-    /// The other nodes were emptied or restored from older copies, and have taken back what this
-    /// one knows.
+    /// The other nodes were wiped or restored from older copies and lost changes that this one has.
     #[error(
         "MDS node {node} knows changes that the other nodes have lost; if `ogee status` asks for it, type `ogee mds recover`; \
          then move {} away and start this node again: it joins as a new one", dir.display()
@@ -94,10 +93,10 @@ pub enum MdsError {
         /// Its directory.
         dir: PathBuf,
     },
-    /// Something below failed.
+    /// A lower layer failed.
     #[error("{stage}")]
     Failed {
-        /// What was tried.
+        /// What the node was doing.
         stage: MdsErrorStage,
         /// Why it failed.
         #[source]
@@ -106,7 +105,7 @@ pub enum MdsError {
 }
 
 impl MdsError {
-    /// Wraps what failed below.
+    /// Wraps an error from a lower layer.
     pub(crate) fn at<E: Into<Box<dyn Error + Send + Sync>>>(
         stage: MdsErrorStage,
     ) -> impl FnOnce(E) -> Self {

@@ -1,6 +1,5 @@
-//! Decoders of this crate over hostile bytes, for the fuzz targets of `vm-tests`
-//! (`vm-tests/src/fuzz`). Each function panics when a promise of a decoder is broken. Not an
-//! interface.
+//! Feeds hostile bytes to this crate's decoders, for the fuzz targets in `vm-tests/src/fuzz`. Each
+//! function panics if a decoder breaks its contract. Not a public API.
 
 use crate::machine::command::{Envelope, decode_answer, encode_answer};
 use crate::machine::row::{
@@ -17,7 +16,7 @@ fn row<R: Row>(value: &[u8]) {
     }
 }
 
-/// Log entries, answers and rows: decoded or refused; what decodes keeps its meaning.
+/// Decodes `data` as a log entry, an answer and a row. Anything that decodes must round-trip.
 pub fn mds_records(data: &[u8]) {
     if let Ok(envelope) = Envelope::decode(data) {
         let again = envelope.encode();

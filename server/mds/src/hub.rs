@@ -1,11 +1,12 @@
-//! The leader's memory of attached clients: their event streams, and the holds asked of them.
+//! The leader's in-memory state of attached clients: their event streams and pending holds. Each
+//! node has one [`Hub`], which is used only while the node leads and is reset in each term.
 //!
-//! One [`Hub`] per node; it is only used while the node leads and forgets everything when a new
-//! lead begins. Invariants: at most one stream per volume, the newest; states are sent under the
-//! lock that read them, so a client never hears an older seq after a newer one; an acknowledgement
-//! counts only for the hold that is under way on the same stream: a new stream or any state sent on
-//! it breaks the hold, because the client lets go then. Bounded: one session per attached volume,
-//! [`EVENTS_MAX`] events per stream; a client that does not read loses its stream and comes back.
+//! Invariants:
+//! - A volume has at most one session and one stream, the newest.
+//! - A state is read and sent under one lock, so a client never sees the seq go backwards.
+//! - An acknowledgement counts only for the pending hold on the same stream. A new stream or a
+//!   state event breaks the hold, because the client then resumes its writes.
+//! - A stream buffers [`EVENTS_MAX`] events. A client that falls further behind must reconnect.
 
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{AttachEpoch, Term, VolumeId};
@@ -22,31 +23,28 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_stream::Stream;
 use tonic::Status;
 
-/// Events that wait in one stream for a client that reads slowly.
+/// Maximum events buffered per stream for a slow client.
 const EVENTS_MAX: usize = 16;
-/// A client whose stream ended this recently, or that this leader has not had the time to hear of,
-/// counts as alive.
+/// A client counts as alive for this long after its stream ends, and after a leader change.
 pub(crate) const ATTACH_GRACE: Duration = Duration::from_secs(5);
 
-/// What the stream of an attach carries.
 pub(crate) type Item = Result<AttachEvent, Status>;
 
-/// A hold under way.
-struct Hold {
+struct PendingHold {
     token: u64,
     acknowledged: Option<oneshot::Sender<()>>,
 }
 
-struct Session {
+struct AttachSession {
     epoch: AttachEpoch,
     /// The stream and its number.
     stream: Option<(u64, mpsc::Sender<Item>)>,
-    /// When the client was last known to be there.
+    /// When the client was last known to be alive.
     seen: Instant,
-    hold: Option<Hold>,
+    hold: Option<PendingHold>,
 }
 
-impl Session {
+impl AttachSession {
     fn new(epoch: AttachEpoch) -> Self {
         Self { epoch, stream: None, seen: clock::now(), hold: None }
     }
@@ -55,7 +53,7 @@ impl Session {
         self.stream.as_ref().is_some_and(|(_, s)| !s.is_closed())
     }
 
-    /// Sends an event; a full or closed stream is given up.
+    /// Sends an event. Drops the stream if it is full or closed.
     fn send(&mut self, event: Event) -> bool {
         let sent = self
             .stream
@@ -70,44 +68,41 @@ impl Session {
 }
 
 #[derive(Default)]
-struct State {
+struct HubState {
     term: Term,
     since: Option<Instant>,
-    sessions: HashMap<VolumeId, Session>,
+    sessions: HashMap<VolumeId, AttachSession>,
     streams: u64,
 }
 
-/// See the module's documentation.
 #[derive(Default)]
 pub(crate) struct Hub {
-    state: Mutex<State>,
-    /// Told when a stream opens.
+    state: Mutex<HubState>,
+    /// Notified when a stream opens.
     opened: Notify,
-    /// Where the nodes of the MDS listen: part of every state.
+    /// Addresses of the MDS nodes, included in every state event.
     nodes: Mutex<Vec<String>>,
 }
 
-/// What a client must know of its attach.
+/// The state of an attach, as sent to its client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Current {
-    /// The epoch it belongs to.
+pub(crate) struct CurrentAttach {
     pub(crate) epoch: AttachEpoch,
     /// The seq to write with.
     pub(crate) seq: u64,
-    /// Bytes.
     pub(crate) size_bytes: u64,
-    /// What the client may do in a second.
+    /// The client's rate limits.
     pub(crate) limits: VolumeLimits,
-    /// What it writes to stands on no backup.
+    /// The head layer does not depend on a backup.
     pub(crate) complete: bool,
 }
 
 impl Hub {
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, HubState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on clients are told that the nodes of the MDS listen there. `true`: it is news.
+    /// Sets the MDS addresses sent to clients. Returns whether they changed.
     pub(crate) fn name_nodes(&self, addrs: Vec<String>) -> bool {
         let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
         let is_news = *nodes != addrs;
@@ -115,49 +110,49 @@ impl Hub {
         is_news
     }
 
-    /// What a client is told.
-    fn told(&self, current: Current) -> Event {
+    /// Builds a state event.
+    fn told(&self, current: CurrentAttach) -> Event {
         let mds = self.nodes.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let Current { seq, size_bytes, limits, complete, .. } = current;
+        let CurrentAttach { seq, size_bytes, limits, complete, .. } = current;
         Event::State(AttachState { seq, size_bytes, limits: Some(limits.into()), complete, mds })
     }
 
-    /// The node leads in `term`; what is known from an earlier term is forgotten. A term that it
-    /// left is over for good.
+    /// Notes that this node leads in `term`. Discards state from earlier terms. A term that the
+    /// node has left cannot be entered again.
     pub(crate) fn enter(&self, term: Term) {
         let mut state = self.lock();
         if term > state.term {
             let streams = state.streams;
-            *state = State { term, since: Some(clock::now()), streams, ..State::default() };
+            *state = HubState { term, since: Some(clock::now()), streams, ..HubState::default() };
         }
     }
 
-    /// The node does not lead any more: every stream ends.
+    /// Closes all streams, because this node no longer leads.
     pub(crate) fn leave(&self) {
         let mut state = self.lock();
         state.sessions.clear();
         state.since = None;
     }
 
-    /// The metadata was replaced: every stream ends, and clients come back for what is true now.
+    /// Closes all streams after a metadata recovery. Clients reconnect and get the new state.
     pub(crate) fn begin_again(&self) {
         let mut state = self.lock();
         state.sessions.clear();
         state.since = state.since.map(|_| clock::now());
     }
 
-    /// A client attached; an earlier one of the volume is told that it is over.
+    /// Records a new attach and tells the volume's previous client that it is detached.
     pub(crate) fn attached(&self, volume: VolumeId, epoch: AttachEpoch) {
         let mut state = self.lock();
         if state.sessions.get(&volume).is_some_and(|s| s.epoch >= epoch) {
             return;
         }
-        if let Some(mut old) = state.sessions.insert(volume, Session::new(epoch)) {
+        if let Some(mut old) = state.sessions.insert(volume, AttachSession::new(epoch)) {
             old.send(Event::Detached(Empty {}));
         }
     }
 
-    /// An attach was ended by others, and its client is told. A later attach is left alone.
+    /// Tells a client that its attach was ended by force. Ignores newer attaches.
     pub(crate) fn ended(&self, volume: VolumeId, epoch: AttachEpoch) {
         let mut state = self.lock();
         if state.sessions.get(&volume).is_some_and(|s| s.epoch <= epoch)
@@ -167,7 +162,7 @@ impl Hub {
         }
     }
 
-    /// An attach was ended by its own client, who need not be told.
+    /// Forgets an attach that its own client ended. Sends no event.
     pub(crate) fn detached(&self, volume: VolumeId, epoch: AttachEpoch) {
         let mut state = self.lock();
         if state.sessions.get(&volume).is_some_and(|s| s.epoch <= epoch) {
@@ -175,7 +170,7 @@ impl Hub {
         }
     }
 
-    /// Whether the client of an attach is there, or may be.
+    /// Whether the client is connected or still within its grace period.
     pub(crate) fn is_alive(&self, volume: VolumeId, epoch: AttachEpoch) -> bool {
         let state = self.lock();
         let recent = |at: Instant| clock::now().saturating_duration_since(at) < ATTACH_GRACE;
@@ -185,19 +180,19 @@ impl Hub {
         }
     }
 
-    /// Whether the client of an attach is there now.
+    /// Whether the client has an open stream.
     pub(crate) fn is_connected(&self, volume: VolumeId, epoch: AttachEpoch) -> bool {
         self.lock().sessions.get(&volume).is_some_and(|s| s.epoch == epoch && s.is_open())
     }
 
-    /// Opens the event stream of an attach. `read` says what is current; its answer is the first
-    /// event. `None` when the attach is over, or when the node does not lead any more, so that no
-    /// client waits at a node that says nothing.
+    /// Opens the event stream of an attach, with the state from `read` as its first event. Returns
+    /// `None` if the attach has ended or this node no longer leads, so that no client waits on a
+    /// dead stream.
     pub(crate) fn watch(
         self: &Arc<Self>,
         volume: VolumeId,
         epoch: AttachEpoch,
-        read: impl FnOnce() -> Option<Current>,
+        read: impl FnOnce() -> Option<CurrentAttach>,
     ) -> Option<EventStream> {
         let (sender, events) = mpsc::channel(EVENTS_MAX);
         let mut state = self.lock();
@@ -205,9 +200,10 @@ impl Hub {
         let current = read().filter(|c| c.epoch == epoch)?;
         state.streams += 1;
         let number = state.streams;
-        let session = state.sessions.entry(volume).or_insert_with(|| Session::new(current.epoch));
+        let session =
+            state.sessions.entry(volume).or_insert_with(|| AttachSession::new(current.epoch));
         if session.epoch < current.epoch {
-            *session = Session::new(current.epoch);
+            *session = AttachSession::new(current.epoch);
         }
         session.stream = Some((number, sender));
         session.hold = None;
@@ -239,11 +235,11 @@ impl Hub {
         let session = state.sessions.get_mut(&volume).filter(|s| s.epoch == epoch)?;
         let token = rng::nonzero_u64();
         let (sender, receiver) = oneshot::channel();
-        session.hold = Some(Hold { token, acknowledged: Some(sender) });
+        session.hold = Some(PendingHold { token, acknowledged: Some(sender) });
         session.send(Event::Hold(token)).then_some((token, receiver))
     }
 
-    /// The client says that it holds. `false` when this hold is not under way.
+    /// Records the client's acknowledgement. Returns `false` if this hold is not pending.
     pub(crate) fn acknowledge(&self, volume: VolumeId, epoch: AttachEpoch, token: u64) -> bool {
         let mut state = self.lock();
         let session = state.sessions.get_mut(&volume).filter(|s| s.epoch == epoch);
@@ -251,8 +247,7 @@ impl Hub {
             return false;
         };
         if let Some(sender) = hold.acknowledged.take() {
-            // An error means that the MDS gave up waiting; the state that follows lets the client
-            // go.
+            // An error means that the MDS timed out. The next state event releases the client.
             let _ = sender.send(());
         }
         true
@@ -265,8 +260,8 @@ impl Hub {
         session.is_some_and(|s| s.is_open() && s.hold.as_ref().is_some_and(|h| h.token == token))
     }
 
-    /// Lets the client go and tells it what is current. The hold, if any, is over.
-    pub(crate) fn release(&self, volume: VolumeId, read: impl FnOnce() -> Option<Current>) {
+    /// Sends the client the current state, which releases any hold.
+    pub(crate) fn release(&self, volume: VolumeId, read: impl FnOnce() -> Option<CurrentAttach>) {
         let mut state = self.lock();
         let Some(current) = read() else { return };
         if let Some(session) = state.sessions.get_mut(&volume).filter(|s| s.epoch == current.epoch)
@@ -276,8 +271,8 @@ impl Hub {
         }
     }
 
-    /// Tells the client what is current, unless a hold is under way: its end will tell.
-    pub(crate) fn refresh(&self, volume: VolumeId, read: impl FnOnce() -> Option<Current>) {
+    /// Sends the client the current state. Does nothing during a hold, whose release will send it.
+    pub(crate) fn refresh(&self, volume: VolumeId, read: impl FnOnce() -> Option<CurrentAttach>) {
         let mut state = self.lock();
         let Some(current) = read() else { return };
         let session = state
@@ -343,8 +338,8 @@ mod tests {
 
     const V: VolumeId = VolumeId(7);
 
-    fn current(epoch: u64, seq: u64) -> Current {
-        Current {
+    fn current(epoch: u64, seq: u64) -> CurrentAttach {
+        CurrentAttach {
             epoch: AttachEpoch(epoch),
             seq,
             size_bytes: 1 << 20,
@@ -353,7 +348,7 @@ mod tests {
         }
     }
 
-    fn state_event(current: Current) -> Event {
+    fn state_event(current: CurrentAttach) -> Event {
         Hub::default().told(current)
     }
 

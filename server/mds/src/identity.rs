@@ -1,4 +1,4 @@
-//! Who a data directory belongs to: the file `identity`, written before anything else.
+//! The `identity` file, which names the owner of a data directory. It is written first.
 //!
 //! ```text
 //! offset size field
@@ -10,13 +10,12 @@
 //! 34     n    name, UTF-8
 //! 34+n   4    CRC32C of everything before
 //! ```
-//! Version 1 has neither the configured number, which is its number, nor the instance, which is
-//! zero.
+//! Version 1 lacks the configured number (read as the node number) and the instance (read as zero).
 //!
-//! Invariants: a directory is only ever used by the node and cluster it was made for. A node is its
-//! number *and* its instance: a directory that was lost comes back as another instance, so nobody
-//! takes it for the node that it was, which remembered its votes and its log. The number is written
-//! last, when the list of nodes is durable ([`crate::nodes::founding`]).
+//! Invariants: only the node and cluster that created a directory use it. A node is identified by
+//! its number *and* its instance. A wiped directory gets a new instance, so peers cannot mistake it
+//! for the old node, whose votes and log it has lost. The number is written last, once the roster
+//! is durable ([`crate::nodes::founding`]).
 
 use crate::config::MdsConfig;
 use crate::error::{MdsError, MdsErrorStage};
@@ -27,13 +26,12 @@ use ogee_disk::DataDir;
 const NAME: &str = "identity";
 const MAGIC_1: &[u8; 8] = b"OGEEMDS1";
 const MAGIC_2: &[u8; 8] = b"OGEEMDS2";
-/// Longest file: the fields and a name of 255 bytes.
+/// Maximum file size: enough for the fields and a 255-byte name.
 const BYTES_MAX: u64 = 512;
 
-/// Why an identity file is of no use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the identity file is damaged")]
-struct Damaged;
+struct DamagedIdentity;
 
 /// The identity of a data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,7 +40,7 @@ pub(crate) struct Identity {
     pub(crate) node: u32,
     /// `node` of the configuration at its first start.
     pub(crate) configured: u32,
-    /// Random; zeros: made by an older build.
+    /// Random, or all zeros if an older build created the directory.
     pub(crate) instance: [u8; 16],
     /// Name of the cluster.
     pub(crate) cluster: String,
@@ -62,41 +60,38 @@ impl Identity {
         bytes
     }
 
-    fn decode(bytes: &[u8]) -> Result<Self, Damaged> {
-        let (body, crc) = bytes.split_last_chunk().ok_or(Damaged)?;
+    fn decode(bytes: &[u8]) -> Result<Self, DamagedIdentity> {
+        let (body, crc) = bytes.split_last_chunk().ok_or(DamagedIdentity)?;
         if u32::from_le_bytes(*crc) != crc32c(body) {
-            return Err(Damaged);
+            return Err(DamagedIdentity);
         }
-        let (magic, rest) = body.split_first_chunk::<8>().ok_or(Damaged)?;
-        let (node, rest) = rest.split_first_chunk().ok_or(Damaged)?;
+        let (magic, rest) = body.split_first_chunk::<8>().ok_or(DamagedIdentity)?;
+        let (node, rest) = rest.split_first_chunk().ok_or(DamagedIdentity)?;
         let node = u32::from_le_bytes(*node);
         let (configured, instance, rest) = match magic {
             MAGIC_1 => (node, [0; 16], rest),
             MAGIC_2 => {
-                let (configured, rest) = rest.split_first_chunk().ok_or(Damaged)?;
-                let (instance, rest) = rest.split_first_chunk().ok_or(Damaged)?;
+                let (configured, rest) = rest.split_first_chunk().ok_or(DamagedIdentity)?;
+                let (instance, rest) = rest.split_first_chunk().ok_or(DamagedIdentity)?;
                 (u32::from_le_bytes(*configured), *instance, rest)
             }
-            _ => return Err(Damaged),
+            _ => return Err(DamagedIdentity),
         };
-        let (len, name) = rest.split_first_chunk().ok_or(Damaged)?;
+        let (len, name) = rest.split_first_chunk().ok_or(DamagedIdentity)?;
         if usize::from(u16::from_le_bytes(*len)) != name.len() {
-            return Err(Damaged);
+            return Err(DamagedIdentity);
         }
-        let cluster = str::from_utf8(name).map_err(|_| Damaged)?.to_owned();
+        let cluster = str::from_utf8(name).map_err(|_| DamagedIdentity)?.to_owned();
         Ok(Self { node, configured, instance, cluster })
     }
 
-    /// Whether a configuration is that of this node. One that joined has another number than its
-    /// configuration says, and an operator may put that right.
+    /// Whether `config` belongs to this node. A node that joined is assigned a new number, and the
+    /// operator may update the configuration to match.
     fn fits(&self, config: &MdsConfig) -> bool {
         self.cluster == config.cluster && [0, self.configured, self.node].contains(&config.node)
     }
 
-    /// Makes the directory that of a member. Blocks for two flushes.
-    ///
-    /// # Errors
-    /// `Failed` when it cannot be written.
+    /// Durably records the node's number. Blocks for two flushes.
     pub(crate) fn become_member(mut self, dir: &DataDir, node: u32) -> Result<Self, MdsError> {
         self.node = node;
         dir.write_small(NAME, &self.encode()).map_err(MdsError::at(MdsErrorStage::Identity))?;
@@ -104,11 +99,8 @@ impl Identity {
     }
 }
 
-/// Writes an identity of version 1 in the form of version 2, which older builds refuse before they
-/// touch anything else. Blocks for two flushes, or for a read if that is done.
-///
-/// # Errors
-/// `Failed` when it cannot be read or written.
+/// Rewrites a version 1 identity as version 2, which older builds refuse before they touch anything
+/// else. Blocks for one read, and for two flushes if it rewrites the file.
 pub(crate) fn renew(dir: &DataDir) -> Result<(), MdsError> {
     let bytes = dir.read_small(NAME, BYTES_MAX).map_err(MdsError::at(MdsErrorStage::Identity))?;
     let Some(bytes) = bytes.filter(|bytes| bytes.starts_with(MAGIC_1)) else { return Ok(()) };
@@ -116,8 +108,7 @@ pub(crate) fn renew(dir: &DataDir) -> Result<(), MdsError> {
     dir.write_small(NAME, &identity.encode()).map_err(MdsError::at(MdsErrorStage::Identity))
 }
 
-/// Makes sure that a directory belongs to the configured node. Blocks for two flushes when it is
-/// new.
+/// Checks that a directory belongs to the configured node. Blocks for two flushes if it is new.
 ///
 /// # Errors
 /// `NoIdentity` for a new directory without `bootstrap`, `OtherIdentity`; `Failed` when it cannot
@@ -131,7 +122,7 @@ pub(crate) fn claim(dir: &DataDir, config: &MdsConfig) -> Result<Identity, MdsEr
                 return Ok(found);
             }
             if found.node == 0 && found.cluster == config.cluster {
-                // No member yet: the number in its configuration may still be put right.
+                // Not a member yet, so the operator may still change the configured number.
                 return Identity { configured: config.node, ..found }.become_member(dir, 0);
             }
             let node = if found.node == 0 { found.configured } else { found.node };
@@ -166,8 +157,8 @@ mod tests {
             prop_assert_eq!(Identity::decode(&bytes), Ok(identity));
             let at = at % bytes.len();
             bytes[at] ^= flip;
-            prop_assert_eq!(Identity::decode(&bytes), Err(Damaged));
-            prop_assert_eq!(Identity::decode(&bytes[..at]), Err(Damaged));
+            prop_assert_eq!(Identity::decode(&bytes), Err(DamagedIdentity));
+            prop_assert_eq!(Identity::decode(&bytes[..at]), Err(DamagedIdentity));
         }
     }
 
@@ -184,7 +175,7 @@ mod tests {
         );
     }
 
-    /// As older builds wrote it.
+    /// Encodes an identity the way older builds did.
     fn version_1(node: u32, cluster: &str) -> Vec<u8> {
         let mut bytes = MAGIC_1.to_vec();
         bytes.extend_from_slice(&node.to_le_bytes());

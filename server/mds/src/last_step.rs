@@ -1,34 +1,32 @@
-//! Where tests end the leader: it has carried a command out and told nobody, so that its caller
-//! repeats what is done already.
+//! Fault injection for tests: kills the leader after it applies a command but before it replies, so
+//! that the caller retries a command that already took effect. Not for production.
 //!
-//! The environment variable [`VARIABLE`] names a folder. A file in it is called as commands are
-//! written in debug form, or as that begins (`RenameVolume`, `ServiceTask(Note`). The leader that
-//! carries out such a command takes the file away and dies, as `kill -9` would end it. Invariants:
-//! one file ends one leader, whoever looks at it at the same time; a process without the variable
-//! never looks. Not for production.
+//! The environment variable [`VARIABLE`] names a folder. Each file name in it is a prefix of a
+//! command's `Debug` output (`RenameVolume`, `ServiceTask(Note`). A leader that applies a matching
+//! command deletes the file and sends itself SIGKILL. Invariants: one file kills one leader, even
+//! if several race for it; without the variable the process reads no folder.
 
 use crate::machine::command::Command;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-/// Names the folder.
 const VARIABLE: &str = "OGEE_MDS_DIE_AFTER";
 
-/// A command was carried out, and its caller is about to hear of it.
+/// Called after a command is applied, just before the reply.
 pub(crate) fn carried_out(command: &Command) {
     static FOLDER: OnceLock<Option<PathBuf>> = OnceLock::new();
     let Some(folder) = FOLDER.get_or_init(|| std::env::var_os(VARIABLE).map(PathBuf::from)) else {
         return;
     };
     if is_last(folder, command) {
-        // There is nobody left to act on an error.
+        // Nothing can be done about an error here.
         let _ =
             rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
     }
 }
 
-/// Whether a file of the folder meant this command; it is gone then.
+/// Deletes a file in `folder` that matches `command`. Returns whether there was one.
 fn is_last(folder: &Path, command: &Command) -> bool {
     let text = format!("{command:?}");
     let means = |name: &OsStr| name.to_str().is_some_and(|name| text.starts_with(name));

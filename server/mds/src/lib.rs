@@ -1,14 +1,15 @@
 //! The metadata service (MDS): names, layers, snapshots, placement and topology of one cluster.
 //!
-//! A Raft group of 1, 3 or 5 nodes over a metadata store. [`run()`] is a whole node: the `ogee-mds`
-//! daemon and the development cluster call it with a [`MdsConfig`]. Inside, `machine` is the
-//! replicated state machine (pure over rows), `placement` and `segments` are its planners,
-//! `service` is gRPC, `hub`, `liveness` and `claims` are the leader's memory of who is there,
-//! `duties` what a leader does unasked, `nodes` who belongs to the MDS, `log` the one seam to Raft.
-//! Invariants: everything a client was told survives the loss of any minority of nodes; an answer
-//! is never stale (reads under the leader's lease); nothing that safety rests on is kept only in a
-//! leader's memory. Deliberately absent: data of volumes, chunk storage, any import of the
-//! chunkserver.
+//! The MDS is a Raft group of 1, 3 or 5 nodes over a metadata store. The `ogee-mds` daemon and the
+//! development cluster start a node by calling [`run()`] with a [`MdsConfig`].
+//!
+//! - `machine`: the replicated state machine, pure over rows. `log`: the interface to Raft.
+//! - `placement`, `segments`: planners. `service`: gRPC. `nodes`: MDS membership.
+//! - `hub`, `liveness`, `claims`: the leader's in-memory state. `duties`: its background work.
+//!
+//! Invariants: every acknowledged change survives the loss of any minority of nodes. Reads run
+//! under the leader's lease, so they are never stale. Safety never depends on the leader's memory
+//! alone. This crate stores no volume data and never imports the chunkserver.
 
 mod balance;
 mod claims;

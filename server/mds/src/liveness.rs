@@ -1,10 +1,9 @@
-//! The leader's memory of chunkservers: when each was last heard of, its room, and who leads which
-//! copyset.
+//! The leader's in-memory view of chunkservers: last heartbeat, free space and copyset leaders.
 //!
-//! Used by heartbeats, listings and segment placement. Invariants: nothing here is needed for
-//! safety, so it is not replicated and a new leader starts empty; a chunkserver that this leader
-//! has not had the time to hear of counts as up; the leader of a copyset is that of the highest
-//! term reported. Bounded by the number of chunkservers and copysets.
+//! Used by heartbeats, listings and segment placement. Invariants: safety does not depend on this
+//! state, so it is not replicated and a new leader starts empty. A chunkserver counts as up until
+//! it has had time to report. The report with the highest term decides who leads a copyset. Memory
+//! is bounded by the number of chunkservers and copysets.
 
 use crate::balance::HandOver;
 use ogee_common::clock::{self, Instant};
@@ -15,39 +14,37 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// A replica that lacks entries and applies none for this long does not catch up by itself.
+/// A lagging replica that applies nothing for this long counts as stuck.
 const STUCK_AFTER: Duration = Duration::from_secs(30);
 
-/// A copyset that was asked to change hands is left alone for this long.
+/// Minimum time between two leadership transfers of one copyset.
 const COOL_DOWN: Duration = Duration::from_secs(20);
 
-/// What a heartbeat says of a chunkserver.
+/// A chunkserver's state, from its heartbeat.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Vitals {
-    /// Bytes.
     pub(crate) capacity_bytes: u64,
     /// Bytes that can still be allocated.
     pub(crate) free_bytes: u64,
-    /// It takes no new data.
+    /// The disk accepts no new data.
     pub(crate) full: bool,
     /// Empty: healthy.
     pub(crate) disk_error: String,
-    /// Replicas that are damaged or missing there while the disk works.
+    /// Replicas that are damaged or missing although the disk works.
     pub(crate) failed: Vec<ReplicaId>,
-    /// Its scrub.
     pub(crate) scrub: ScrubReport,
-    /// Its verification of single volumes.
+    /// Progress of its single-volume verification.
     pub(crate) verify: ScrubReport,
-    /// Newest version of the data protocol that it speaks; 0: it did not say.
+    /// Newest data protocol version that it supports; 0 if not reported.
     pub(crate) protocol: u32,
-    /// Of its build, for people; empty: it did not say.
+    /// Build version, for display; empty if not reported.
     pub(crate) version: String,
-    /// Newest level that its build knows.
+    /// Newest feature level that its build supports.
     pub(crate) level: u32,
 }
 
 impl Vitals {
-    /// What people should know; empty: nothing.
+    /// Describes any problem for the operator. Empty if there is none.
     pub(crate) fn trouble(self) -> String {
         match self.failed.len() {
             n if n > 0 && self.disk_error.is_empty() => {
@@ -61,7 +58,7 @@ impl Vitals {
 /// Whether a chunkserver works.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Health {
-    /// Heard of lately.
+    /// It reported recently.
     Up,
     /// Silent for [`HEARTBEAT_DOWN_AFTER`].
     Down,
@@ -70,7 +67,7 @@ pub(crate) enum Health {
 }
 
 impl Health {
-    /// The word in listings.
+    /// The name shown in listings.
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Up => "up",
@@ -85,71 +82,72 @@ impl Health {
 pub(crate) struct ReportedLeader {
     /// 0: unknown.
     pub(crate) chunkserver: ChunkserverId,
-    /// Its term.
     pub(crate) term: Term,
 }
 
-/// The scrubs of a chunkserver.
+/// The scrub status of a chunkserver.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Scrubbing {
-    /// What it said last; `None`: nothing.
+pub(crate) struct ScrubStatus {
+    /// The last scrub report, if any.
     pub(crate) scrub: Option<ScrubReport>,
-    /// The order that it has not obeyed yet; 0: none.
+    /// Id of the pending scrub order; 0 if none.
     pub(crate) ordered: u64,
-    /// The same of a single volume.
+    /// The last report on a single-volume verification, if any.
     pub(crate) verify: Option<ScrubReport>,
-    /// The same.
+    /// Id of the pending verification order; 0 if none.
     pub(crate) verify_ordered: u64,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct LivenessState {
     term: Term,
     since: Option<Instant>,
     seen: HashMap<ChunkserverId, (Instant, Vitals)>,
     leaders: HashMap<CopysetId, ReportedLeader>,
     applied: HashMap<(CopysetId, ChunkserverId), u64>,
-    /// Replicas that lack entries: since when they have applied none.
+    /// When each lagging replica last made progress.
     lagging: HashMap<(CopysetId, ChunkserverId), Instant>,
-    /// Since when a chunkserver has been heard of without a break.
+    /// Start of each chunkserver's unbroken run of healthy heartbeats.
     steady: HashMap<ChunkserverId, Instant>,
-    /// Chunkservers at whose address another one serves now: they are gone, also before their
-    /// silence says so.
+    /// Chunkservers whose address another one has taken. They count as down without a timeout.
     displaced: HashSet<ChunkserverId>,
-    /// Leads that are to change hands: who gives, who takes, since when.
+    /// Requested leadership transfers, with the time of the request.
     hand_overs: HashMap<CopysetId, (HandOver, Instant)>,
-    /// Scrubs that were ordered and not yet obeyed.
+    /// Pending scrub orders.
     scrubs: HashMap<ChunkserverId, ScrubOrder>,
-    /// The same of single volumes.
+    /// Pending orders to verify a single volume.
     verifications: HashMap<ChunkserverId, ScrubOrder>,
-    /// Replicas on disks that the metadata does not know.
+    /// Replicas that exist on disk but not in the metadata.
     orphans: HashMap<ChunkserverId, Vec<(CopysetId, ReplicaId)>>,
 }
 
-/// See the module's documentation.
 #[derive(Debug, Default)]
-pub(crate) struct Liveness(Mutex<State>);
+pub(crate) struct Liveness(Mutex<LivenessState>);
 
 impl Liveness {
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, LivenessState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The node leads in `term`; what is known from an earlier term is forgotten.
+    /// Notes that this node leads in `term`. Discards state from earlier terms.
     pub(crate) fn enter(&self, term: Term) {
         let mut state = self.lock();
         if term > state.term {
-            *state = State { term, since: Some(clock::now()), ..State::default() };
+            *state = LivenessState { term, since: Some(clock::now()), ..LivenessState::default() };
         }
     }
 
-    /// The metadata was replaced: everybody is to be heard of anew before anybody counts as silent.
+    /// Resets the state after a metadata recovery. Every chunkserver gets a new grace period.
     pub(crate) fn begin_again(&self) {
         let mut state = self.lock();
-        *state = State { term: state.term, since: Some(clock::now()), ..State::default() };
+        *state = LivenessState {
+            term: state.term,
+            since: Some(clock::now()),
+            ..LivenessState::default()
+        };
     }
 
-    /// A chunkserver was heard of.
+    /// Records a heartbeat.
     pub(crate) fn heard(&self, id: ChunkserverId, vitals: Vitals) {
         let mut state = self.lock();
         let now = clock::now();
@@ -169,7 +167,7 @@ impl Liveness {
         }
     }
 
-    /// A chunkserver holds these replicas, which the metadata does not know.
+    /// Records a chunkserver's orphans.
     pub(crate) fn note_orphans(&self, id: ChunkserverId, orphans: &[(CopysetId, ReplicaId)]) {
         let mut state = self.lock();
         if orphans.is_empty() {
@@ -179,7 +177,7 @@ impl Liveness {
         }
     }
 
-    /// Replicas that nobody knows, by chunkserver.
+    /// All orphans, sorted by chunkserver.
     pub(crate) fn orphans(&self) -> Vec<(ChunkserverId, CopysetId, ReplicaId)> {
         let state = self.lock();
         let all = state
@@ -191,13 +189,13 @@ impl Liveness {
         all
     }
 
-    /// Another chunkserver has taken its address. Until it is heard of again it counts as down.
+    /// Marks a chunkserver down until its next heartbeat, because another one took its address.
     pub(crate) fn displace(&self, id: ChunkserverId) {
         self.lock().displaced.insert(id);
     }
 
-    /// Orders a scrub (one with layers: a verification) or its end; an order of the kind that was
-    /// not obeyed yet is forgotten.
+    /// Queues an order to start or cancel a scrub, or a verification if the order names layers.
+    /// Replaces a pending order of the same kind.
     pub(crate) fn order_scrub(&self, id: ChunkserverId, order: ScrubOrder) {
         let mut state = self.lock();
         let orders =
@@ -205,25 +203,25 @@ impl Liveness {
         orders.insert(id, order);
     }
 
-    /// The scrub that a chunkserver was ordered and has not begun.
+    /// The chunkserver's pending scrub order.
     pub(crate) fn scrub_order(&self, id: ChunkserverId) -> Option<ScrubOrder> {
         self.lock().scrubs.get(&id).cloned()
     }
 
-    /// The verification that a chunkserver was ordered and has not begun.
+    /// The chunkserver's pending verification order.
     pub(crate) fn verify_order(&self, id: ChunkserverId) -> Option<ScrubOrder> {
         self.lock().verifications.get(&id).cloned()
     }
 
-    /// What a chunkserver has said of its scrubs, and its orders that stand: of one moment, so that
-    /// an order is either there or obeyed.
-    pub(crate) fn scrubbing(&self, id: ChunkserverId) -> Scrubbing {
+    /// A chunkserver's scrub reports and pending orders. Both are read under one lock, so an order
+    /// always shows up in one of them.
+    pub(crate) fn scrubbing(&self, id: ChunkserverId) -> ScrubStatus {
         let state = self.lock();
         let vitals = state.seen.get(&id).map(|(_, vitals)| vitals);
         let number = |orders: &HashMap<ChunkserverId, ScrubOrder>| {
             orders.get(&id).map_or(0, |order| order.id)
         };
-        Scrubbing {
+        ScrubStatus {
             scrub: vitals.map(|v| v.scrub),
             ordered: number(&state.scrubs),
             verify: vitals.map(|v| v.verify),
@@ -231,7 +229,7 @@ impl Liveness {
         }
     }
 
-    /// A chunkserver says who leads a copyset.
+    /// Records a report of who leads a copyset.
     pub(crate) fn leads(&self, copyset: CopysetId, leader: ReportedLeader) {
         if leader.chunkserver.0 == 0 {
             return;
@@ -243,7 +241,7 @@ impl Liveness {
         }
     }
 
-    /// A replica says how far it is.
+    /// Records a replica's applied index.
     pub(crate) fn applies(&self, copyset: CopysetId, id: ChunkserverId, index: u64) {
         let mut state = self.lock();
         let before = state.applied.insert((copyset, id), index);
@@ -260,19 +258,19 @@ impl Liveness {
         }
     }
 
-    /// Whether a replica lacks entries and has applied none for long, though its chunkserver is up.
+    /// Whether a replica lags and has stopped making progress, although its chunkserver is up.
     pub(crate) fn is_stuck(&self, copyset: CopysetId, id: ChunkserverId) -> bool {
         let since = self.lock().lagging.get(&(copyset, id)).copied();
         since.is_some_and(|at| clock::now().saturating_duration_since(at) >= STUCK_AFTER)
             && self.health(id) == Health::Up
     }
 
-    /// How far a replica was when it was last heard of; 0: never.
+    /// A replica's last reported applied index; 0 if it never reported.
     pub(crate) fn applied(&self, copyset: CopysetId, id: ChunkserverId) -> u64 {
         self.lock().applied.get(&(copyset, id)).copied().unwrap_or(0)
     }
 
-    /// Chunkservers that are up and have been for `least`.
+    /// Chunkservers that have been up for `least` or longer.
     pub(crate) fn steady(&self, least: Duration) -> HashSet<ChunkserverId> {
         let state = self.lock();
         let now = clock::now();
@@ -290,8 +288,7 @@ impl Liveness {
         long.map(|(id, _)| *id).collect()
     }
 
-    /// Asks for hand-overs; they stand until [`Liveness::hand_overs_of`] has given them out for
-    /// `COOL_DOWN`.
+    /// Queues leadership transfers for [`Liveness::hand_overs_of`]. They expire after `COOL_DOWN`.
     pub(crate) fn ask_hand_overs(&self, orders: Vec<HandOver>) {
         let mut state = self.lock();
         let now = clock::now();
@@ -299,13 +296,13 @@ impl Liveness {
         state.hand_overs.extend(orders.into_iter().map(|order| (order.copyset, (order, now))));
     }
 
-    /// Whether a copyset was asked to change hands a while ago.
+    /// Whether a leadership transfer was requested for this copyset recently.
     pub(crate) fn was_asked(&self, copyset: CopysetId) -> bool {
         self.lock().hand_overs.contains_key(&copyset)
     }
 
-    /// What a chunkserver should hand over now. Given out once: a lead that did not change hands is
-    /// asked for again later.
+    /// The transfers that a chunkserver should make now. Each is returned once; if it fails, the
+    /// balancer requests it again later.
     pub(crate) fn hand_overs_of(&self, id: ChunkserverId) -> Vec<HandOver> {
         let mut state = self.lock();
         let own: Vec<CopysetId> = state
@@ -318,14 +315,14 @@ impl Liveness {
         for copyset in own {
             if let Some((order, _)) = state.hand_overs.get_mut(&copyset) {
                 orders.push(*order);
-                // It stays in the table, as nobody's, for the time of the cool-down.
+                // Keep the entry, without a source, until the cool-down ends.
                 order.from = ChunkserverId(0);
             }
         }
         orders
     }
 
-    /// Whether it was heard of since this lead began.
+    /// Whether the chunkserver has reported in this term.
     pub(crate) fn heard_of(&self, id: ChunkserverId) -> bool {
         self.lock().seen.contains_key(&id)
     }
@@ -340,7 +337,6 @@ impl Liveness {
         self.lock().leaders.values().filter(|l| l.chunkserver == id).count()
     }
 
-    /// Whether a chunkserver works.
     pub(crate) fn health(&self, id: ChunkserverId) -> Health {
         let state = self.lock();
         let silent =
@@ -355,8 +351,8 @@ impl Liveness {
         }
     }
 
-    /// Those whose disks take no new data. One that is silent holds up nobody: what it missed waits
-    /// until it is back.
+    /// Chunkservers that are up and full. A silent one must not block writes: it catches up when it
+    /// returns.
     pub(crate) fn full(&self) -> HashSet<ChunkserverId> {
         let full: Vec<ChunkserverId> = self
             .lock()
@@ -368,8 +364,7 @@ impl Liveness {
         full.into_iter().filter(|id| self.health(*id) == Health::Up).collect()
     }
 
-    /// What the last heartbeat said, and how long ago that was; the time of this lead for one that
-    /// was not heard of.
+    /// The last heartbeat and its age. Without a heartbeat, the age is how long this node has led.
     pub(crate) fn vitals(&self, id: ChunkserverId) -> (Option<Vitals>, Duration) {
         let state = self.lock();
         let ago = |at: Instant| clock::now().saturating_duration_since(at);

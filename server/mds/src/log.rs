@@ -26,20 +26,20 @@ pub(crate) struct Lead {
 
 /// A replicated log.
 pub(crate) trait ReplicatedLog: Send + Sync + 'static {
-    /// Proposes a command; queued at the call. Ends when it is applied here, with the state
-    /// machine's answer.
+    /// Proposes a command, which is queued immediately. Resolves to the state machine's answer once
+    /// this node has applied it.
     fn propose(&self, command: Bytes) -> BoxFuture<'static, Result<Bytes, RaftError>>;
 
-    /// Waits until what is applied here is linearizable for a read that starts now.
+    /// Waits until a local read that starts now is linearizable.
     fn read_barrier(&self) -> BoxFuture<'static, Result<Term, RaftError>>;
 
-    /// Changes of the lead.
+    /// Subscribes to leadership changes.
     fn lead(&self) -> watch::Receiver<Lead>;
 
     /// Index of the last entry applied here.
     fn applied(&self) -> u64;
 
-    /// The Raft group below, if there is one: it says who votes.
+    /// The underlying Raft group, if any, for membership queries.
     fn group(&self) -> Option<&RaftGroup> {
         None
     }
@@ -52,7 +52,7 @@ pub(crate) struct GroupLog {
 }
 
 impl GroupLog {
-    /// Follows a group; the task that does so ends with the group.
+    /// Spawns a task that tracks the group's leader until the group stops.
     pub(crate) fn new(group: RaftGroup) -> Self {
         let mut state = group.state();
         let (sender, lead) = watch::channel(Lead::default());

@@ -1,7 +1,6 @@
-//! What an MDS node shows at `/metrics`.
+//! The metrics that an MDS node serves at `/metrics`.
 //!
-//! Invariant: a scrape reads rows without holding up commands. What only the leader knows is shown
-//! by the leader only.
+//! Invariant: a scrape never blocks commands. Only the leader exports cluster health.
 
 use crate::machine::row::{ChunkserverRow, CopysetRow, SnapshotRow, TaskRow, VolumeRow};
 use crate::service::Core;
@@ -11,14 +10,14 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// Where the figures come from.
+/// The sources of the metrics.
 pub(crate) struct Metrics {
     pub(crate) core: Arc<Core>,
     pub(crate) group: RaftGroup,
     pub(crate) wal: Wal,
 }
 
-/// Serves the figures. An address that cannot be had is told and is no reason not to serve.
+/// Starts the metrics server. If that fails, logs the error; the node runs without metrics.
 pub(crate) fn serve(addr: SocketAddr, metrics: Metrics) -> Option<MetricsServer> {
     match MetricsServer::start(addr, Arc::new(metrics)) {
         Ok(server) => Some(server),
@@ -61,7 +60,7 @@ impl Figures for Metrics {
             ("mds_tasks", "Tasks under way", shared.count::<TaskRow>()),
         ];
         for (name, meaning, rows) in rows {
-            // A store that cannot be read ends the node by other ways; here its figure is missing.
+            // Omit the metric. An unreadable store stops the node elsewhere.
             if let Ok(rows) = rows {
                 page.gauge(name, meaning, rows)?;
             }
@@ -71,7 +70,7 @@ impl Figures for Metrics {
 }
 
 impl Metrics {
-    /// What only the leader knows. A scrape that it cannot answer now lacks these figures.
+    /// Adds the leader-only metrics. Omits them if they are unavailable right now.
     fn cluster(&self, page: &mut Page<'_>) -> fmt::Result {
         let (Ok(status), Ok(scene)) = (self.core.known_status(), self.core.scene()) else {
             return Ok(());

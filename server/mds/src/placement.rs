@@ -1,29 +1,26 @@
-//! Plans the copysets of a pool: which chunkservers hold the replicas of each. Pure; called by the
-//! leader.
+//! Plans which chunkservers hold the replicas of each copyset in a pool. Pure; the leader calls it.
 //!
-//! Invariants: the replicas of a copyset lie in distinct zones; every zone is used in proportion to
-//! its disks, as far as "once per copyset" allows; inside a zone the numbers of copysets per disk
-//! differ by at most one; no disk gets more than it may. Among equally loaded disks the one that
-//! shares the fewest copysets with those already chosen is taken, which makes the scatter width
-//! (number of distinct partners of a disk) wide, so that many disks help to rebuild a lost one. Any
-//! number of zones and unequal zones are planned; there is no retry loop.
+//! Invariants: a copyset's replicas are in distinct zones. Each zone is used in proportion to its
+//! disks, but at most once per copyset. Within a zone, copyset counts per disk differ by at most
+//! one, and no disk exceeds its limit. Among equally loaded disks, the planner picks the one that
+//! shares the fewest copysets with those already chosen. This widens the scatter (distinct partners
+//! per disk), so many disks help to rebuild a lost one. The planner handles any number and size of
+//! zones without retries.
 
 use crate::seeded::Seeded;
 use ogee_common::id::ChunkserverId;
 use std::collections::BTreeMap;
 
-/// Copysets made per chunkserver when the operator names no number: as few as keep placement even,
-/// because entries of one group share the work of Raft. 24 cost about a tenth more CPU per 4 KiB
-/// write at depth 32.
+/// Default copysets per chunkserver: the fewest that keep placement even, because Raft batches
+/// entries per group. With 24, a 4 KiB write at depth 32 costs about 10 % more CPU.
 pub(crate) const COPYSETS_PER_CHUNKSERVER_DEFAULT: u32 = 16;
 
-/// Most replicas of a copyset: five survive two losses.
+/// Maximum replicas per copyset. Five survive two failures.
 pub(crate) const REPLICAS_MAX: u32 = 5;
 
 /// A disk that can hold replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Disk {
-    /// The chunkserver.
     pub(crate) id: ChunkserverId,
     /// Its failure domain.
     pub(crate) zone: String,
@@ -32,7 +29,7 @@ pub(crate) struct Disk {
 /// Why no plan exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum PlacementError {
-    /// Replicas need as many zones.
+    /// Each replica needs its own zone.
     #[error("{replicas} replicas need {replicas} zones with chunkservers, there are {zones}")]
     TooFewZones {
         /// Zones that have a chunkserver.
@@ -40,14 +37,14 @@ pub(crate) enum PlacementError {
         /// Replicas wanted.
         replicas: u32,
     },
-    /// A chunkserver would hold more than it may.
+    /// A chunkserver would exceed its copyset limit.
     #[error(
         "{needed} copysets on one chunkserver, at most {max} are allowed (copysets_per_chunkserver_max of the MDS); ask for fewer"
     )]
     TooManyCopysets {
         /// Copysets on the fullest chunkserver of the plan.
         needed: usize,
-        /// Copysets that one may hold.
+        /// The limit per chunkserver.
         max: u32,
     },
     /// Replicas outside 1 to 5.
@@ -55,17 +52,14 @@ pub(crate) enum PlacementError {
     Replicas(u32),
 }
 
-/// The number of copysets for a pool of `disks` when none was asked for.
+/// The default number of copysets for a pool with `disks` disks.
 pub(crate) fn default_copysets(disks: usize, replicas: u32) -> u32 {
     let disks = u32::try_from(disks).unwrap_or(u32::MAX);
     (disks.saturating_mul(COPYSETS_PER_CHUNKSERVER_DEFAULT) / replicas.max(1)).max(1)
 }
 
-/// Plans `copysets` copysets of `replicas` over `disks`, at most `max` on each; the first
-/// chunkserver of each is the preferred first leader.
-///
-/// # Errors
-/// [`PlacementError`].
+/// Plans `copysets` copysets with `replicas` replicas each, at most `max` per disk. The first
+/// chunkserver of a copyset is its preferred initial leader.
 pub(crate) fn plan(
     disks: &[Disk],
     replicas: u32,
@@ -144,8 +138,8 @@ impl<'a> Planner<'a> {
     fn next_copyset(&mut self, replicas: usize, quotas: &mut [usize]) -> Vec<ChunkserverId> {
         let mut order: Vec<usize> = (0..quotas.len()).collect();
         self.random.shuffle(&mut order);
-        // Taking the zones with the largest rest keeps every rest at most the number of copysets
-        // still to come.
+        // Take the zones with the largest remaining quota, so that no quota exceeds the number of
+        // copysets left to plan.
         order.sort_by_key(|z| std::cmp::Reverse(quotas[*z]));
         order.truncate(replicas);
         self.random.shuffle(&mut order);
@@ -260,7 +254,7 @@ mod tests {
                 let partners: BTreeSet<_> =
                     plan.iter().filter(|c| c.contains(&disk.id)).flatten().filter(|id| **id != disk.id).collect();
                 let possible = (disks.len() - per_zone).min(2 * COPYSETS_PER_CHUNKSERVER_DEFAULT as usize);
-                // By chance alone 2 * 16 partners drawn from 28 are 19 different ones.
+                // Drawing 2 * 16 partners at random from 28 yields about 19 distinct ones.
                 prop_assert!(partners.len() * 10 >= possible * 6, "{} of {possible} partners", partners.len());
             }
         }

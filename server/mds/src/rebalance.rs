@@ -1,30 +1,30 @@
-//! Decides which replicas move so that every disk of a pool holds its share, by capacity. A new
-//! disk gets replicas this way, and full ones get room. Pure; the leader calls it once a second,
-//! after [`Scene::plan`] found nothing to rebuild.
+//! Plans replica moves so that each disk holds a share of its pool proportional to its capacity.
+//! This fills new disks and relieves full ones. Pure; the leader calls it once a second if
+//! [`ClusterScene::plan`] found nothing to rebuild.
 //!
 //! Invariants:
-//! - A move begins only while every disk of the pool is up, and has been for a while, and every
-//!   replica of the copyset is in order. The old replica stays until the new one has joined.
-//! - After a move the giver is still at least as full as the taker. So the moves come to an end and
-//!   nothing ever moves back and forth.
-//! - At most [`REBALANCE_MOVES_MAX`] go on at once: nobody waits for them, and guests use the
-//!   disks.
+//! - A move starts only if every disk of the pool has been up for a while and every replica of the
+//!   copyset is healthy. The old replica stays until the new one has joined.
+//! - After a move the source is still at least as full as the target. So rebalancing converges and
+//!   never oscillates.
+//! - At most [`REBALANCE_MOVES_MAX`] moves run at once: they are not urgent and compete with
+//!   guests.
 
 use crate::machine::row::{CopysetRow, ReplicaRow};
-use crate::rebuild::{Action, Scene};
+use crate::rebuild::{ClusterScene, MoveAction};
 use ogee_common::id::{ChunkserverId, CopysetId, PoolId, ReplicaId};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-/// Moves for balance that go on at once in the whole cluster.
+/// Maximum concurrent rebalancing moves, cluster-wide.
 const REBALANCE_MOVES_MAX: usize = 2;
-/// Moves that a preview looks ahead.
+/// Maximum moves in a preview.
 const PREVIEW_MAX: usize = 10_000;
 
-/// The room on a disk.
+/// The space usage of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct DiskRoom {
-    /// Bytes; not 0.
+    /// Never 0.
     pub(crate) capacity_bytes: u64,
     /// Bytes that can still be allocated.
     pub(crate) free_bytes: u64,
@@ -32,18 +32,14 @@ pub(crate) struct DiskRoom {
     pub(crate) data_bytes: u64,
 }
 
-/// A replica that should lie elsewhere.
+/// A planned rebalancing move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Transfer {
-    /// Its copyset.
     pub(crate) copyset: CopysetId,
-    /// The replica.
     pub(crate) replica: ReplicaId,
-    /// Where it lies.
     pub(crate) from: ChunkserverId,
-    /// Where it should.
     pub(crate) to: ChunkserverId,
-    /// What is copied, about.
+    /// Estimated bytes to copy.
     pub(crate) bytes: u64,
 }
 
@@ -55,7 +51,7 @@ struct DiskLoad {
     room: DiskRoom,
     /// Replicas that it will have when all moves have ended.
     replicas: u64,
-    /// Of these, those that are still being copied here: they take room that still counts as free.
+    /// How many of those are still being copied here. The space that they need still shows as free.
     incoming: u64,
 }
 
@@ -66,30 +62,30 @@ impl DiskLoad {
         (u128::from(own) * u128::from(b)).cmp(&(u128::from(others) * u128::from(a)))
     }
 
-    /// Bytes of one of its replicas, about: chunks are dealt out evenly.
+    /// Estimated size of one replica. Chunks are spread evenly over copysets.
     fn replica_bytes(&self) -> u64 {
         self.room.data_bytes / self.replicas.max(1)
     }
 
-    /// Whether one more replica of this size leaves a fiftieth of the disk free.
+    /// Whether one more replica of this size leaves 2 % of the disk free.
     fn has_room_for(&self, bytes: u64) -> bool {
         let taken = bytes.saturating_mul(self.incoming + 1);
         self.room.free_bytes.saturating_sub(taken) > self.room.capacity_bytes / 50
     }
 }
 
-impl Scene {
-    /// The next move for balance, if one should begin now.
-    pub(crate) fn rebalance(&self) -> Option<Action> {
+impl ClusterScene {
+    /// The next rebalancing move, if one should start now.
+    pub(crate) fn rebalance(&self) -> Option<MoveAction> {
         if self.rebalance_paused || self.moves.len() >= REBALANCE_MOVES_MAX || self.waiting() > 0 {
             return None;
         }
         let Transfer { copyset, replica, to, .. } = self.next_transfer()?;
         let (_, row) = self.copysets.iter().find(|(id, _)| *id == copyset)?;
-        Some(Action::Start { copyset, conf_epoch: row.conf_epoch, removed: replica, to })
+        Some(MoveAction::Start { copyset, conf_epoch: row.conf_epoch, removed: replica, to })
     }
 
-    /// Everything that would move for balance if nothing else changed.
+    /// All moves that rebalancing would make if nothing else changed.
     pub(crate) fn rebalance_preview(&self) -> Vec<Transfer> {
         let mut then = self.clone();
         let mut transfers = vec![];
@@ -136,7 +132,7 @@ impl Scene {
         }
     }
 
-    /// The disks of pools in which everybody is well.
+    /// The disks of those pools whose chunkservers are all healthy.
     fn balanced_disks(&self) -> Vec<DiskLoad> {
         let counts = self.replicas_per_disk();
         let staying = || self.chunkservers.values().filter(|c| !c.out);
@@ -145,7 +141,7 @@ impl Scene {
             .map(|c| c.pool)
             .collect();
         let known = self.chunkservers.iter().filter(|(_, c)| !c.out && !unclear.contains(&c.pool));
-        let load = |(id, c): (&ChunkserverId, &crate::rebuild::Candidate)| {
+        let load = |(id, c): (&ChunkserverId, &crate::rebuild::CandidateDisk)| {
             let replicas = counts.get(id).copied().unwrap_or(0);
             let incoming =
                 self.moves.values().filter(|m| m.added.chunkserver == *id).count() as u64;
@@ -164,7 +160,7 @@ impl Scene {
                 .iter()
                 .for_each(|r| hosted.entry(r.chunkserver).or_default().push((*id, row, r)));
         }
-        // The fullest gives to the emptiest that can take something.
+        // Move from the fullest disk to the emptiest one that can take a replica.
         for giver in disks.iter().rev() {
             let bytes = giver.replica_bytes();
             for taker in disks.iter().filter(|taker| taker.pool == giver.pool) {
@@ -175,7 +171,7 @@ impl Scene {
                 }
                 let own = hosted.get(&giver.id).into_iter().flatten();
                 let fits = own.filter(|(_, row, replica)| self.may_hold(taker.id, row, replica));
-                // A copyset pauses for a moment when its leader goes.
+                // Prefer followers: moving the leader briefly pauses the copyset.
                 let first =
                     fits.min_by_key(|(id, ..)| (self.leaders.get(id) == Some(&giver.id), *id));
                 if let Some((copyset, _, replica)) = first {
@@ -203,7 +199,7 @@ impl Scene {
 mod tests {
     use super::*;
     use crate::machine::row::{MoveRow, MoveState};
-    use crate::rebuild::Candidate;
+    use crate::rebuild::CandidateDisk;
     use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_MAX;
     use proptest::prelude::*;
     use std::collections::BTreeSet;
@@ -211,9 +207,9 @@ mod tests {
     const POOL: PoolId = PoolId(1);
     const TIB: u64 = 1 << 40;
 
-    /// Disks by zone and size, and copysets by the disks that they lie on.
-    fn scene(disks: &[(usize, u64)], copysets: &[Vec<u32>]) -> Scene {
-        let disk = |(zone, tib): &(usize, u64)| Candidate {
+    /// Builds a scene from disks as `(zone, TiB)` and copysets as lists of disks.
+    fn scene(disks: &[(usize, u64)], copysets: &[Vec<u32>]) -> ClusterScene {
+        let disk = |(zone, tib): &(usize, u64)| CandidateDisk {
             zone: format!("z{zone}"),
             pool: Some(POOL),
             up: true,
@@ -235,19 +231,19 @@ mod tests {
             let replicas = on.iter().map(|on| replica(id, on)).collect();
             (CopysetId(id), CopysetRow { pool: POOL, conf_epoch: 1, replicas })
         };
-        Scene {
+        ClusterScene {
             chunkservers: (1u32..).zip(disks).map(|(id, d)| (ChunkserverId(id), disk(d))).collect(),
             copysets: (1u32..).zip(copysets).map(copyset).collect(),
             copysets_max: COPYSETS_PER_CHUNKSERVER_MAX,
-            ..Scene::default()
+            ..ClusterScene::default()
         }
     }
 
-    fn counts(scene: &Scene) -> Vec<u64> {
+    fn counts(scene: &ClusterScene) -> Vec<u64> {
         scene.replicas_per_disk().into_values().collect()
     }
 
-    fn after(mut scene: Scene) -> Vec<u64> {
+    fn after(mut scene: ClusterScene) -> Vec<u64> {
         for transfer in scene.rebalance_preview() {
             scene.carry_out(&transfer);
         }
@@ -272,12 +268,12 @@ mod tests {
     fn nothing_moves_while_anybody_is_in_trouble_or_an_operator_has_paused_it() {
         let grown = scene(&[(0, 1), (1, 1), (2, 1), (3, 1)], &vec![vec![1, 2, 3]; 8]);
         assert!(grown.rebalance().is_some());
-        let with = |change: &dyn Fn(&mut Scene)| {
+        let with = |change: &dyn Fn(&mut ClusterScene)| {
             let mut scene = grown.clone();
             change(&mut scene);
             scene.rebalance()
         };
-        let first = |s: &mut Scene, change: fn(&mut Candidate)| {
+        let first = |s: &mut ClusterScene, change: fn(&mut CandidateDisk)| {
             change(s.chunkservers.get_mut(&ChunkserverId(1)).expect("known"))
         };
         assert_eq!(with(&|s| s.rebalance_paused = true), None);
@@ -332,8 +328,7 @@ mod tests {
     }
 
     proptest! {
-        /// Moves end; each keeps replicas in distinct zones; afterwards no disk could give to
-        /// another one with profit.
+        /// Rebalancing converges and keeps replicas in distinct zones.
         #[test]
         fn moves_come_to_an_end_and_keep_zones_apart(
             disks in prop::collection::vec((0usize..5, 1u64..5), 3..12), copysets in 1usize..40, seed: u64,
@@ -341,7 +336,7 @@ mod tests {
             let candidates: Vec<_> = (1u32..).zip(&disks)
                 .map(|(id, (zone, _))| crate::placement::Disk { id: ChunkserverId(id), zone: format!("z{zone}") }).collect();
             let count = u32::try_from(copysets).expect("few");
-            // The pool was made when there were only the first few.
+            // The pool was created with only the first few disks.
             let first = candidates.len().div_ceil(2).max(3);
             let Ok(plan) = crate::placement::plan(&candidates[..first], 3, count, COPYSETS_PER_CHUNKSERVER_MAX, seed)
                 else { return Ok(()) };

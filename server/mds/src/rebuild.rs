@@ -1,54 +1,51 @@
-//! Decides which replicas move where, so that every copyset has all its replicas, in order, on
-//! chunkservers that are not given up. Pure; called by the leader once a second.
+//! Plans the moves that replace failed replicas and replicas on chunkservers that are out. Pure;
+//! the leader calls it once a second.
 //!
-//! A replica that its chunkserver reports as failed (damaged or missing, on a disk that works) is
-//! rebuilt in its place, as a new replica on the same chunkserver. Invariants: any other replica
-//! moves only from a chunkserver that is out, to one that is up, not out, of the same pool, in a
-//! zone that no other replica of the copyset is in, and below what a chunkserver may hold; a move
-//! begins only while a majority of the copyset's replicas is up and in order; nothing moves to a
-//! chunkserver of an older build that would not understand what is written; at most [`MOVES_MAX`]
-//! moves go on, [`MOVES_PER_TARGET_MAX`] onto one chunkserver, so that a rebuild does not take the
-//! disks from the guests. Copysets that have lost most come first, then targets with the fewest
-//! copysets. A move whose target went away is given up.
+//! A failed replica (damaged or missing on a working disk) is rebuilt in place, as a new replica on
+//! the same chunkserver. The most degraded copysets come first and go to the least loaded targets.
+//! A move is cancelled if its target goes away. Invariants:
+//! - Any other replica moves only off a chunkserver that is out. The target is up, not out, in the
+//!   same pool, below its copyset limit, and in a zone that no other replica of the copyset uses.
+//! - A move starts only while a majority of the copyset's replicas is up and healthy.
+//! - The target's build understands every log entry in use.
+//! - At most [`MOVES_MAX`] moves run at once, [`MOVES_PER_TARGET_MAX`] per target, so that rebuilds
+//!   do not starve guest IO.
 
 use crate::machine::row::{CopysetRow, MoveRow, MoveState, ReplicaRow};
 use crate::rebalance::DiskRoom;
 use ogee_common::id::{ChunkserverId, CopysetId, PoolId, ReplicaId};
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-/// Moves that go on at once in the whole cluster.
+/// Maximum concurrent moves, cluster-wide.
 const MOVES_MAX: usize = 16;
-/// Moves onto one chunkserver at once.
+/// Maximum concurrent moves to one chunkserver.
 const MOVES_PER_TARGET_MAX: usize = 2;
 
 /// A chunkserver as a rebuild sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Candidate {
+pub(crate) struct CandidateDisk {
     /// Its failure domain.
     pub(crate) zone: String,
     /// The pool it registered for, if that exists.
     pub(crate) pool: Option<PoolId>,
-    /// Heard of lately, with a healthy disk.
+    /// It reported recently, with a healthy disk.
     pub(crate) up: bool,
-    /// Up for so long that nothing is about to change.
+    /// It has been up long enough to count as stable.
     pub(crate) steady: bool,
-    /// Given up.
     pub(crate) out: bool,
-    /// Understands every entry that is written to copysets now. One of an older build may do so
-    /// only while no volume stands on a backup.
+    /// It understands every log entry now written to copysets. For an older build, that holds only
+    /// while no volume depends on a backup.
     pub(crate) understands: bool,
     /// Unknown until its first heartbeat.
     pub(crate) room: Option<DiskRoom>,
 }
 
-/// Everything there is.
+/// The cluster state that the planners work on.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Scene {
-    /// Every chunkserver.
-    pub(crate) chunkservers: BTreeMap<ChunkserverId, Candidate>,
-    /// Every copyset.
+pub(crate) struct ClusterScene {
+    pub(crate) chunkservers: BTreeMap<ChunkserverId, CandidateDisk>,
     pub(crate) copysets: Vec<(CopysetId, CopysetRow)>,
-    /// Moves that go on.
+    /// Moves in progress.
     pub(crate) moves: HashMap<CopysetId, MoveRow>,
     /// Replicas that failed on chunkservers that are up.
     pub(crate) failed: HashSet<ReplicaId>,
@@ -56,34 +53,31 @@ pub(crate) struct Scene {
     pub(crate) copysets_max: u32,
     /// Who leads each copyset, as far as known.
     pub(crate) leaders: HashMap<CopysetId, ChunkserverId>,
-    /// An operator wants no moves that are only for balance.
+    /// Rebalancing is paused; rebuilds continue.
     pub(crate) rebalance_paused: bool,
 }
 
-/// What to do.
+/// A planner's decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Action {
+pub(crate) enum MoveAction {
     /// Begin a move.
     Start {
-        /// The copyset.
         copyset: CopysetId,
-        /// Its `conf_epoch`.
         conf_epoch: u64,
-        /// The replica that goes.
+        /// The replica to replace.
         removed: ReplicaId,
-        /// Who gets a new one.
+        /// Host of the new replica.
         to: ChunkserverId,
     },
-    /// Give a move up.
+    /// Cancel a move.
     Cancel {
-        /// The copyset.
         copyset: CopysetId,
-        /// The replica that was to come.
+        /// The replica that the move was adding.
         added: ReplicaId,
     },
 }
 
-impl Scene {
+impl ClusterScene {
     fn is_up(&self, id: ChunkserverId) -> bool {
         self.chunkservers.get(&id).is_some_and(|c| c.up)
     }
@@ -106,7 +100,7 @@ impl Scene {
         self.to_replace(row).count()
     }
 
-    /// Replicas in order on chunkservers that are up.
+    /// Number of healthy replicas on chunkservers that are up.
     pub(crate) fn working(&self, row: &CopysetRow) -> usize {
         row.replicas
             .iter()
@@ -114,15 +108,15 @@ impl Scene {
             .count()
     }
 
-    /// Replicas to be replaced for which no move goes on.
+    /// Number of replicas that need replacing, in copysets without a move.
     pub(crate) fn waiting(&self) -> usize {
         let without = self.copysets.iter().filter(|(id, _)| !self.moves.contains_key(id));
         without.map(|(_, row)| self.missing(row)).sum()
     }
 
-    /// What to do next.
-    pub(crate) fn plan(&self) -> Vec<Action> {
-        let mut actions: Vec<Action> = vec![];
+    /// The moves to start or cancel now.
+    pub(crate) fn plan(&self) -> Vec<MoveAction> {
+        let mut actions: Vec<MoveAction> = vec![];
         let mut load: HashMap<ChunkserverId, usize> = HashMap::new();
         for replica in self.copysets.iter().flat_map(|(_, row)| &row.replicas) {
             *load.entry(replica.chunkserver).or_default() += 1;
@@ -133,7 +127,7 @@ impl Scene {
             *load.entry(moving.added.chunkserver).or_default() += 1;
             let target = moving.added.chunkserver;
             if moving.state == MoveState::Adding && (!self.is_up(target) || self.is_out(target)) {
-                actions.push(Action::Cancel { copyset: *copyset, added: moving.added.replica });
+                actions.push(MoveAction::Cancel { copyset: *copyset, added: moving.added.replica });
             }
         }
         let mut wanting: Vec<&(CopysetId, CopysetRow)> =
@@ -143,12 +137,12 @@ impl Scene {
         });
         for (copyset, row) in wanting {
             if self.moves.len()
-                + actions.iter().filter(|a| matches!(a, Action::Start { .. })).count()
+                + actions.iter().filter(|a| matches!(a, MoveAction::Start { .. })).count()
                 >= MOVES_MAX
             {
                 break;
             }
-            // A failed one is there to disturb; one that is out may still work.
+            // Replace a failed replica first. One that is only out may still work.
             let Some(lost) = self.to_replace(row).max_by_key(|r| self.failed.contains(&r.replica))
             else {
                 continue;
@@ -156,7 +150,7 @@ impl Scene {
             let Some(to) = self.target(row, lost, &load, &onto) else { continue };
             *load.entry(to).or_default() += 1;
             *onto.entry(to).or_default() += 1;
-            actions.push(Action::Start {
+            actions.push(MoveAction::Start {
                 copyset: *copyset,
                 conf_epoch: row.conf_epoch,
                 removed: lost.replica,
@@ -207,12 +201,11 @@ impl Scene {
             && staying.all(|r| zone_of(r) != Some(&new.zone))
     }
 
-    /// Whether a silent chunkserver may be given up unasked: not while most of its pool is away
-    /// too, because then the network or the MDS is what is broken, and moving everything would only
-    /// make it worse.
+    /// Whether the MDS may mark a silent chunkserver out on its own. Most of its pool must be up.
+    /// Otherwise the network or the MDS is probably at fault, and mass moves would make it worse.
     pub(crate) fn may_give_up(&self, id: ChunkserverId) -> bool {
         let Some(own) = self.chunkservers.get(&id) else { return false };
-        let same: Vec<&Candidate> =
+        let same: Vec<&CandidateDisk> =
             self.chunkservers.values().filter(|c| c.pool == own.pool && !c.out).collect();
         2 * same.iter().filter(|c| c.up).count() > same.len()
     }
@@ -227,8 +220,8 @@ mod tests {
 
     const POOL: PoolId = PoolId(1);
 
-    fn candidate(zone: usize) -> Candidate {
-        Candidate {
+    fn candidate(zone: usize) -> CandidateDisk {
+        CandidateDisk {
             zone: format!("z{zone}"),
             pool: Some(POOL),
             up: true,
@@ -249,19 +242,19 @@ mod tests {
         (CopysetId(id), CopysetRow { pool: POOL, conf_epoch: 1, replicas })
     }
 
-    fn scene(zones: &[usize], copysets: &[&[u32]]) -> Scene {
+    fn scene(zones: &[usize], copysets: &[&[u32]]) -> ClusterScene {
         let chunkservers =
             (1u32..).zip(zones).map(|(id, z)| (ChunkserverId(id), candidate(*z))).collect();
         let copysets = (1u32..).zip(copysets).map(|(id, on)| copyset(id, on)).collect();
-        Scene {
+        ClusterScene {
             chunkservers,
             copysets,
             copysets_max: COPYSETS_PER_CHUNKSERVER_MAX,
-            ..Scene::default()
+            ..ClusterScene::default()
         }
     }
 
-    fn change(scene: &mut Scene, id: u32, change: impl FnOnce(&mut Candidate)) {
+    fn change(scene: &mut ClusterScene, id: u32, change: impl FnOnce(&mut CandidateDisk)) {
         change(scene.chunkservers.get_mut(&ChunkserverId(id)).expect("known"));
     }
 
@@ -273,7 +266,7 @@ mod tests {
         assert_eq!(s.plan(), vec![], "silence alone moves nothing");
         change(&mut s, 2, |c| c.out = true);
         let (copyset, removed, to) = (CopysetId(1), ReplicaId(102), ChunkserverId(4));
-        assert_eq!(s.plan(), vec![Action::Start { copyset, conf_epoch: 1, removed, to }]);
+        assert_eq!(s.plan(), vec![MoveAction::Start { copyset, conf_epoch: 1, removed, to }]);
         change(&mut s, 3, |c| c.up = false);
         assert_eq!(s.plan(), vec![], "no majority");
         change(&mut s, 3, |c| c.up = true);
@@ -288,7 +281,7 @@ mod tests {
         let mut s = scene(&[0, 1, 2], &[&[1, 2, 3]]);
         s.failed.insert(ReplicaId(102));
         let (copyset, removed, to) = (CopysetId(1), ReplicaId(102), ChunkserverId(2));
-        assert_eq!(s.plan(), vec![Action::Start { copyset, conf_epoch: 1, removed, to }]);
+        assert_eq!(s.plan(), vec![MoveAction::Start { copyset, conf_epoch: 1, removed, to }]);
         assert_eq!(s.waiting(), 1);
         s.failed.insert(ReplicaId(103));
         assert_eq!(s.plan(), vec![], "two of three have failed: nobody can say what is right");
@@ -314,7 +307,10 @@ mod tests {
         s.moves.insert(CopysetId(1), row.clone());
         assert_eq!(s.plan(), vec![]);
         change(&mut s, 4, |c| c.up = false);
-        assert_eq!(s.plan(), vec![Action::Cancel { copyset: CopysetId(1), added: added.replica }]);
+        assert_eq!(
+            s.plan(),
+            vec![MoveAction::Cancel { copyset: CopysetId(1), added: added.replica }]
+        );
         s.moves.insert(CopysetId(1), MoveRow { state: MoveState::Cancelling, ..row });
         assert_eq!(s.plan(), vec![]);
     }
@@ -331,8 +327,7 @@ mod tests {
     }
 
     proptest! {
-        /// Applying plan after plan ends with every replica on a chunkserver that is in, if there
-        /// is room in the zones.
+        /// Repeated planning moves every replica off a chunkserver that is out, if there is room.
         #[test]
         fn every_copyset_is_whole_in_the_end(
             per_zone in 1usize..4, zones in 4usize..7, copysets in 1u32..30, out in 1u32..4, seed: u64,
@@ -350,7 +345,7 @@ mod tests {
                 let actions = s.plan();
                 let mut onto: HashMap<ChunkserverId, usize> = HashMap::new();
                 for action in actions {
-                    let Action::Start { copyset, removed, to, .. } = action else { panic!("nothing went away") };
+                    let MoveAction::Start { copyset, removed, to, .. } = action else { panic!("nothing went away") };
                     prop_assert!(s.chunkservers[&to].up && !s.chunkservers[&to].out);
                     let count = onto.entry(to).or_default();
                     *count += 1;

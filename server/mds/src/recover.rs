@@ -1,16 +1,14 @@
-//! Puts new metadata together from an older copy and what the chunkservers know. Pure: rows in,
-//! rows out.
+//! Rebuilds the metadata from an older copy and the chunkservers' reports. Pure: rows in, rows out.
 //!
-//! A copy of the metadata is at most seconds old when a chunkserver had it, but it may also be
-//! yesterday's. What changed since then has left traces on the chunkservers: members of the
-//! copysets, layers with their fences and seqs, and the chunks that have data. [`reconcile`]
-//! corrects the copy by them and says what it could not put back.
+//! A copy from a chunkserver is seconds old, but another copy may be from yesterday. Later changes
+//! have left traces on the chunkservers: copyset memberships, layer fences and seqs, and chunks
+//! with data. [`reconcile`] updates the copy from them and reports what it could not restore.
 //!
-//! Invariants, whatever is missing:
-//! - no number is given out again: every counter is raised far above what anybody has seen;
-//! - no client that is attached now shares its epoch with a later one;
-//! - a chunk with data is found where its data is, or the volume is named in [`Findings::unknown`];
-//! - nothing is deleted: layers and replicas that the copy does not know are kept and named.
+//! Invariants, however much is missing:
+//! - No id is reused: every counter is raised far above any reported value.
+//! - No attached client shares its epoch with a later client.
+//! - Each chunk with data maps to its copyset, or [`RecoveryFindings::unknown`] names its volume.
+//! - Nothing is deleted: layers and replicas that are not in the copy are kept and reported.
 
 use crate::machine::recovery::skip;
 use crate::machine::row::{
@@ -29,14 +27,14 @@ use ogee_common::id::{
 use ogee_common::limits::CHUNKS_PER_SEGMENT;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Ids of 64 bits that are skipped, because somebody may have seen numbers that nobody reports.
+/// How many 64-bit ids to skip, because some may have been issued but not reported.
 const IDS_SKIPPED: u64 = 1 << 20;
-/// Ids of 32 bits that are skipped: people type them.
+/// How many 32-bit ids to skip. Few, because operators type them.
 const SHORT_IDS_SKIPPED: u64 = 10;
-/// Snapshots of one layer that are named anew; more were not made between two copies.
+/// Maximum snapshots recreated per layer. More are not expected between two copies.
 const LOST_SNAPSHOTS_MAX: u64 = 64;
 
-/// Where a chunkserver is, from its registration.
+/// A chunkserver's registration details.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Host {
     pub(crate) id: ChunkserverId,
@@ -48,18 +46,18 @@ pub(crate) struct Host {
     pub(crate) capacity_bytes: u64,
 }
 
-/// A replica as its chunkserver has it.
+/// A replica as its chunkserver reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Replica {
     pub(crate) copyset: CopysetId,
     pub(crate) replica: ReplicaId,
-    /// Whether it leads, its term, and how far it has applied: the report of the highest counts.
+    /// Leader flag, term and applied index. The report with the highest tuple wins.
     pub(crate) standing: (bool, u64, u64),
-    /// The committed voters, with who hosts them.
+    /// The committed voters and their hosts.
     pub(crate) voters: BTreeMap<ReplicaId, ChunkserverId>,
 }
 
-/// A layer as one copyset has it.
+/// A layer as one copyset reports it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Layer {
     pub(crate) copyset: CopysetId,
@@ -74,59 +72,60 @@ pub(crate) struct Layer {
     pub(crate) merged: Vec<(VolumeSeq, VolumeSeq)>,
 }
 
-/// What one chunkserver knows.
+/// One chunkserver's report.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Facts {
+pub(crate) struct ChunkserverFacts {
     pub(crate) host: Host,
     pub(crate) replicas: Vec<Replica>,
     pub(crate) layers: Vec<Layer>,
 }
 
-/// What people are told.
+/// The report for the operator.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Findings {
-    /// What differs from the copy.
+pub(crate) struct RecoveryFindings {
+    /// Corrections made to the copy.
     pub(crate) changes: Vec<String>,
-    /// What is there and could not be put back.
+    /// Data that exists but could not be restored.
     pub(crate) unknown: Vec<String>,
 }
 
-/// What all copysets together know of a layer.
+/// The combined reports of all copysets on one layer.
 #[derive(Debug, Default)]
-struct Known {
+struct LayerSummary {
     /// The highest epoch of an attach.
     fence: AttachEpoch,
     /// The lowest seq that may still be written.
     min_seq: VolumeSeq,
     newest_seq: VolumeSeq,
     gone: bool,
-    /// A rollback has left it behind.
+    /// A rollback replaced this layer as head.
     left: bool,
     parent: Option<LayerId>,
     chunks: BTreeMap<ChunkIndex, CopysetId>,
     merged: Vec<(VolumeSeq, VolumeSeq)>,
 }
 
-impl Known {
-    /// Whether the snapshot at a seq was deleted. One copyset is enough: the MDS had committed that
-    /// before it told any.
+impl LayerSummary {
+    /// Whether the snapshot at `seq` was deleted. One copyset's report is enough, because the MDS
+    /// commits a deletion before it tells any copyset.
     fn is_merged(&self, seq: VolumeSeq) -> bool {
         self.merged.iter().any(|(first, last)| (*first..=*last).contains(&seq))
     }
 }
 
-/// Corrects the rows of a copy by what chunkservers report.
-///
-/// # Errors
-/// Those of the rows only: the copy is damaged.
-pub(crate) fn reconcile(tx: &mut Tx<'_>, facts: &[Facts], now_unix_ms: u64) -> Step<Findings> {
-    let mut found = Findings::default();
+/// Updates the rows of a copy from the chunkservers' reports. Fails only if the copy is damaged.
+pub(crate) fn reconcile(
+    tx: &mut Tx<'_>,
+    facts: &[ChunkserverFacts],
+    now_unix_ms: u64,
+) -> Step<RecoveryFindings> {
+    let mut found = RecoveryFindings::default();
     for facts in facts {
         chunkserver(tx, &facts.host, now_unix_ms, &mut found)?;
     }
     copysets(tx, facts, &mut found)?;
     let known = known_layers(facts);
-    // Volumes whose clients know placements that nobody else does: they must not go on by them.
+    // Volumes whose clients may have cached placements that are lost. They must attach again.
     let mut ended = BTreeSet::new();
     for (id, known) in &known {
         match tx.get::<LayerRow>(id)? {
@@ -150,7 +149,12 @@ pub(crate) fn reconcile(tx: &mut Tx<'_>, facts: &[Facts], now_unix_ms: u64) -> S
     Ok(found)
 }
 
-fn chunkserver(tx: &mut Tx<'_>, host: &Host, now_unix_ms: u64, found: &mut Findings) -> Step<()> {
+fn chunkserver(
+    tx: &mut Tx<'_>,
+    host: &Host,
+    now_unix_ms: u64,
+    found: &mut RecoveryFindings,
+) -> Step<()> {
     let known: Option<ChunkserverRow> = tx.get(&host.id)?;
     if known.as_ref().is_some_and(|row| row.uuid != host.uuid) {
         found.unknown.push(format!(
@@ -178,8 +182,8 @@ fn chunkserver(tx: &mut Tx<'_>, host: &Host, now_unix_ms: u64, found: &mut Findi
     skip(tx, Counter::Chunkserver, host.id.0.into())
 }
 
-/// Makes the rows of copysets say what their groups have committed.
-fn copysets(tx: &mut Tx<'_>, facts: &[Facts], found: &mut Findings) -> Step<()> {
+/// Updates the copyset rows to the memberships that the groups have committed.
+fn copysets(tx: &mut Tx<'_>, facts: &[ChunkserverFacts], found: &mut RecoveryFindings) -> Step<()> {
     let mut best: BTreeMap<CopysetId, &Replica> = BTreeMap::new();
     let pools: BTreeMap<ChunkserverId, &str> =
         facts.iter().map(|f| (f.host.id, &f.host.pool[..])).collect();
@@ -211,7 +215,7 @@ fn copysets(tx: &mut Tx<'_>, facts: &[Facts], found: &mut Findings) -> Step<()> 
     Ok(())
 }
 
-/// The pool with a name, made if the copy does not know it; it gets one copyset more.
+/// Finds or creates the named pool and increments its copyset count.
 fn pool_of(tx: &mut Tx<'_>, name: &str, replicas: usize) -> Step<PoolId> {
     let id = match tx.get::<PoolNameRow>(&name.to_owned())? {
         Some(PoolNameRow(id)) => id,
@@ -231,7 +235,7 @@ fn members(
     pool: PoolId,
     old: Option<CopysetRow>,
     voters: &BTreeMap<ReplicaId, ChunkserverId>,
-    found: &mut Findings,
+    found: &mut RecoveryFindings,
 ) -> Step<()> {
     let is_new = old.is_none();
     let old = old.unwrap_or(CopysetRow { pool, conf_epoch: 0, replicas: vec![] });
@@ -244,7 +248,7 @@ fn members(
         false => format!("{id}: its replicas had moved after the copy was made"),
     });
     for gone in old.replicas.iter().filter(|r| !voters.contains_key(&r.replica)) {
-        // The group has committed members without it: that is the proof that it was replaced.
+        // The committed membership lacks this replica, which proves that it was replaced.
         tx.put(&(id, gone.replica), &RetiredRow { chunkserver: gone.chunkserver });
         tx.delete::<HostedRow>(&(gone.chunkserver, id));
     }
@@ -268,11 +272,11 @@ fn members(
     skip(tx, Counter::Copyset, id.0.into())
 }
 
-fn known_layers(facts: &[Facts]) -> BTreeMap<LayerId, Known> {
-    let mut layers: BTreeMap<LayerId, Known> = BTreeMap::new();
+fn known_layers(facts: &[ChunkserverFacts]) -> BTreeMap<LayerId, LayerSummary> {
+    let mut layers: BTreeMap<LayerId, LayerSummary> = BTreeMap::new();
     for report in facts.iter().flat_map(|f| &f.layers) {
         let known = layers.entry(report.layer).or_default();
-        // A head that a rollback left behind is fenced for good: that is no attach.
+        // `u64::MAX` is the permanent fence of a rollback, not an attach epoch.
         if report.fence.0 != u64::MAX {
             known.fence = known.fence.max(report.fence);
         }
@@ -287,7 +291,7 @@ fn known_layers(facts: &[Facts]) -> BTreeMap<LayerId, Known> {
     layers
 }
 
-fn unknown_layer(tx: &Tx<'_>, id: LayerId, known: &Known) -> Step<String> {
+fn unknown_layer(tx: &Tx<'_>, id: LayerId, known: &LayerSummary) -> Step<String> {
     let parent = match known.parent {
         Some(parent) => match tx.get::<LayerRow>(&parent)? {
             Some(row) => format!(", on top of a snapshot of {}", path(tx, row.volume)?),
@@ -308,14 +312,14 @@ fn path(tx: &Tx<'_>, volume: VolumeId) -> Step<String> {
     }
 }
 
-/// Corrects a layer; whether segments of it had to be placed anew.
+/// Updates a layer. Returns whether any of its segments had to be placed again.
 fn layer(
     tx: &mut Tx<'_>,
     id: LayerId,
     mut row: LayerRow,
-    known: &Known,
+    known: &LayerSummary,
     now_unix_ms: u64,
-    found: &mut Findings,
+    found: &mut RecoveryFindings,
 ) -> Step<bool> {
     let name = path(tx, row.volume)?;
     if known.gone && trash::has_volume(tx, row.volume)? {
@@ -341,12 +345,12 @@ fn layer(
     Ok(placed)
 }
 
-/// Removes snapshots that were deleted after the copy was made: nothing can be read of them, and a
-/// clone of one would hold zeros.
+/// Removes snapshots that were deleted after the copy was made. Their data is gone, so a clone
+/// would read zeros.
 fn deleted_snapshots(
     tx: &mut Tx<'_>,
-    known: &BTreeMap<LayerId, Known>,
-    found: &mut Findings,
+    known: &BTreeMap<LayerId, LayerSummary>,
+    found: &mut RecoveryFindings,
 ) -> Step<()> {
     for (id, known) in known.iter().filter(|(_, known)| !known.merged.is_empty()) {
         let (from, to) = ((*id, VolumeSeq(0)), (*id, VolumeSeq(u64::MAX)));
@@ -359,8 +363,7 @@ fn deleted_snapshots(
             let row: SnapshotRow = tx.expect(&snapshot)?;
             let name = format!("{}@{}", path(tx, row.volume)?, row.name);
             if row.clones + row.rollbacks == 0 {
-                // Only its rows: no copyset is told to delete anything by a copy that is not
-                // complete.
+                // Remove only the rows. An incomplete copy must never make a copyset delete data.
                 let layer = snapshots::forget(tx, snapshot, &row)?;
                 tx.put(id, &layer);
                 found.changes.push(format!("{name}: it was deleted after the copy was made"));
@@ -374,13 +377,13 @@ fn deleted_snapshots(
     Ok(())
 }
 
-/// A volume that was rolled back after the copy was made has another head, whose layer the copy
-/// does not know. What the old one held behind its last snapshot may be freed by now. So the volume
-/// stands on that snapshot.
+/// Handles volumes that were rolled back after the copy was made. The copy lacks the new head, and
+/// the old head's data after its last snapshot may be freed. So the volume gets a new head on that
+/// snapshot.
 fn heads_left_behind(
     tx: &mut Tx<'_>,
-    known: &BTreeMap<LayerId, Known>,
-    found: &mut Findings,
+    known: &BTreeMap<LayerId, LayerSummary>,
+    found: &mut RecoveryFindings,
 ) -> Step<()> {
     for (id, _) in known.iter().filter(|(_, known)| known.left && !known.gone) {
         let Some(row) = tx.get::<LayerRow>(id)?.filter(|row| row.head && !row.dropping) else {
@@ -410,19 +413,18 @@ fn heads_left_behind(
     Ok(())
 }
 
-/// What was in the trash when the copy was made may have been brought back and be in use: it must
-/// not go because its time is over. A volume with a newer client was; everything else stays as long
-/// as if it had been deleted now.
+/// Keeps items in the copy's trash from expiring, because they may have been recovered and be in
+/// use. A volume with a newer client leaves the trash. For all others the retention starts again.
 fn trash(
     tx: &mut Tx<'_>,
-    known: &BTreeMap<LayerId, Known>,
+    known: &BTreeMap<LayerId, LayerSummary>,
     now_unix_ms: u64,
-    found: &mut Findings,
+    found: &mut RecoveryFindings,
 ) -> Step<()> {
     for (id, deleted) in tx.scan::<DeletedVolumeRow>(&(), None, usize::MAX)? {
         let volume: VolumeRow = tx.expect(&id)?;
         match known.get(&volume.layer) {
-            // It was deleted for good after the copy was made.
+            // It was purged after the copy was made.
             Some(head) if head.gone => {}
             Some(head) if head.fence > volume.epoch => {
                 let taken = namespace::volume(tx, &deleted.path).is_ok();
@@ -448,12 +450,12 @@ fn trash(
     Ok(())
 }
 
-/// Snapshots that the copy does not know get names of their own, so that what they hold is neither
+/// Recreates snapshots that the copy lacks under generated names, so that their data is neither
 /// lost nor merged away.
 fn lost_snapshots(
     tx: &mut Tx<'_>,
     id: LayerId,
-    (row, known): (&mut LayerRow, &Known),
+    (row, known): (&mut LayerRow, &LayerSummary),
     seq: VolumeSeq,
     now_unix_ms: u64,
 ) -> Step<Vec<String>> {
@@ -491,14 +493,14 @@ fn lost_snapshots(
     Ok(names)
 }
 
-/// Places segments that were placed after the copy was made, and checks all others.
+/// Reconstructs placements made after the copy, and checks all others.
 fn segments(
     tx: &mut Tx<'_>,
     id: LayerId,
     row: &mut LayerRow,
-    known: &Known,
+    known: &LayerSummary,
     name: &str,
-    found: &mut Findings,
+    found: &mut RecoveryFindings,
 ) -> Step<bool> {
     let mut by_segment: BTreeMap<SegmentIndex, BTreeMap<usize, CopysetId>> = BTreeMap::new();
     for (chunk, copyset) in &known.chunks {
@@ -539,7 +541,7 @@ fn segments(
                 &distinct,
             )?
         };
-        // Seq 0: whatever stands on the layer sees where its chunks lie.
+        // Seq 0 makes the placement visible to all children.
         tx.put(&(id, index), &SegmentRow { copysets, seq: VolumeSeq(0), sealing });
         row.segments += 1;
         placed += 1;
@@ -552,19 +554,19 @@ fn segments(
     Ok(placed > 0)
 }
 
-/// Guests that run keep their attach; whoever attaches next gets an epoch that nobody has seen.
+/// Lets running guests keep their attach, and ensures that the next attach gets an unused epoch.
 fn attaches(
     tx: &mut Tx<'_>,
-    known: &BTreeMap<LayerId, Known>,
+    known: &BTreeMap<LayerId, LayerSummary>,
     ended: &BTreeSet<VolumeId>,
-    found: &mut Findings,
+    found: &mut RecoveryFindings,
 ) -> Step<()> {
     for (id, mut row) in tx.scan::<VolumeRow>(&(), None, usize::MAX)? {
         let fence = known.get(&row.layer).map_or(AttachEpoch(0), |layer| layer.fence);
         if ended.contains(&id) {
             row.attached = None;
         } else if fence > row.epoch {
-            // Who it was nobody knows; it proves itself by its epoch.
+            // The client's id is unknown, so only its epoch identifies it.
             let description =
                 "a client that attached after the copy of the metadata was made".to_owned();
             row.attached = Some(AttachRow { epoch: fence, client: 0, description });

@@ -1,9 +1,9 @@
-//! [`Refusal`]: why the state machine did not do what a command asked. Part of the log's answers,
-//! so it is plain data.
+//! [`CommandRefusal`]: why the state machine refused a command. It is serialized in the command's
+//! answer.
 //!
-//! Invariants: a refused command changed nothing; every refusal has one [`MdsErrorKind`], which is
-//! what programs act on; the text says what to change. Deliberately absent: failures of Raft or the
-//! network, see `service::status`.
+//! Invariants: a refused command changes nothing. Every refusal maps to one [`MdsErrorKind`] for
+//! programs, and its message tells the user what to change. Raft and network failures are in
+//! `service::status`.
 
 use crate::machine::flatten::FLATTENS_MAX;
 use ogee_common::id::{
@@ -17,16 +17,16 @@ use ogee_common::size::ByteLen;
 use ogee_proto::MdsErrorKind;
 use serde::{Deserialize, Serialize};
 
-/// Snapshots one volume may have, hidden ones included: it bounds a listing and the versions a read
-/// may pass.
+/// Maximum snapshots per volume, including hidden ones. Bounds listings and the number of versions
+/// that a read searches.
 pub(crate) const SNAPSHOTS_PER_VOLUME_MAX: u32 = 4096;
 
-/// Names shown when something is in use.
+/// Maximum names listed in an "in use" error.
 pub(crate) const USERS_SHOWN_MAX: usize = 8;
 
 /// A refused command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub(crate) enum Refusal {
+pub(crate) enum CommandRefusal {
     #[error("there is no volume {path:?}")]
     NoSuchVolume { path: String },
     #[error("the volume does not exist any more")]
@@ -166,8 +166,8 @@ fn list(names: &[String], more: bool) -> String {
     format!("{}{dots}", names.join(", "))
 }
 
-impl Refusal {
-    /// What a program can act on.
+impl CommandRefusal {
+    /// The machine-readable error kind.
     pub(crate) const fn kind(&self) -> MdsErrorKind {
         use MdsErrorKind as Kind;
         match self {

@@ -1,4 +1,4 @@
-//! [`run()`]: one MDS node from its configuration to its end.
+//! [`run()`]: starts, runs and stops one MDS node.
 //!
 //! | in the data directory | what |
 //! | --- | --- |
@@ -7,11 +7,10 @@
 //! | `wal/` | the Raft log |
 //! | `meta/` | the rows (RocksDB) |
 //!
-//! Invariants: nothing is served before the directory is known to be this node's; the log is only
-//! purged behind a checkpoint of the rows; a failed disk ends the node, it does not go on without;
-//! when told to stop, the node lets streams end, makes a checkpoint and closes its log, and a node
-//! that is killed instead loses nothing. Everything runs on the runtime that polls [`run()`],
-//! usually a current-thread one.
+//! Invariants: the node serves nothing until it has verified that it owns the directory. It purges
+//! the log only up to a checkpoint of the rows. A disk failure stops it. On shutdown it closes its
+//! streams, takes a checkpoint and closes its log; killing it instead loses nothing. Everything
+//! runs on the runtime that polls [`run()`], usually a current-thread one.
 
 use crate::config::MdsConfig;
 use crate::door::Door;
@@ -19,7 +18,7 @@ use crate::duties;
 use crate::error::{MdsError, MdsErrorStage};
 use crate::identity::Identity as NodeIdentity;
 use crate::log::GroupLog;
-use crate::machine::{MdsMachine, Shared};
+use crate::machine::{MdsMachine, SharedRows};
 use crate::metrics::{self, Metrics};
 use crate::nodes::book::{NodeBook, link_identity};
 use crate::nodes::{self, founding};
@@ -46,29 +45,25 @@ use tonic::transport::Server;
 
 /// The Raft group of the MDS; copysets are numbered below 2^32.
 const GROUP: u64 = 1 << 32;
-/// Rows are made durable at least this often while they change, which bounds what a start replays.
+/// Maximum time between checkpoints while rows change. Bounds the replay at startup.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
-/// And whenever this many entries are only in the log.
+/// This many entries since the last checkpoint also trigger one.
 const CHECKPOINT_ENTRIES: u64 = 4096;
-/// How often that is looked at.
+/// How often to check whether a checkpoint is due.
 const CHECKPOINT_LOOK: Duration = Duration::from_secs(1);
-/// Pings of idle gRPC connections: a client whose host died is noticed within two of them, so its
-/// stream ends.
+/// Ping interval and timeout for gRPC. The stream of a dead host closes within twice this time.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
-/// Calls under way are given this long when the node stops.
+/// Grace period for calls in flight at shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// A stopping leader waits this long for another node to take the lead.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Bytes of a log segment: metadata commands are small.
 const SEGMENT_BYTES: u64 = 16 << 20;
-/// Log bytes that are kept for nodes that were away.
+/// Log bytes retained so that absent nodes can catch up.
 const LOG_BYTES_MAX: u64 = 64 << 20;
 
-/// Runs a node until `shutdown` is ready. It is boxed, so that the node is compiled here and not in
-/// every caller.
-///
-/// # Errors
-/// [`MdsError`]: it cannot start, or its disk failed.
+/// Runs a node until `shutdown` resolves. The future is boxed so that it is compiled once, not in
+/// every caller. Fails if the node cannot start or its disk fails.
 pub fn run<'a>(
     config: MdsConfig,
     shutdown: impl Future<Output = ()> + Send + 'a,
@@ -88,10 +83,7 @@ fn listen_and_run(
     })
 }
 
-/// As [`run()`], on a socket that listens already.
-///
-/// # Errors
-/// [`MdsError`].
+/// Like [`run()`], on an existing listener.
 pub fn run_on<'a>(
     listener: Listener,
     config: MdsConfig,
@@ -138,7 +130,7 @@ async fn found_and_serve(
     result
 }
 
-/// Makes an empty data directory that of a node, while others can ask it who it is.
+/// Founds or joins a cluster with an empty data directory, and answers identity probes meanwhile.
 async fn settle(
     listener: &Arc<Listener>,
     config: &MdsConfig,
@@ -150,14 +142,13 @@ async fn settle(
     let (stop, stopped) = oneshot::channel::<()>();
     let service = MdsService { core: None, nodes: book.clone() };
     let mut server = tokio::spawn(serve_calls(service, incoming, stopped));
-    // It may wait for the other nodes for long: the starts of several hosts must not wait for each
-    // other.
+    // Report ready now: peers may take a long time, and hosts must not block each other's startup.
     notify_ready();
     let settled = tokio::select! {
         settled = founding::settle(identity, &book, config, dir, network) => settled,
         () = door => unreachable!("the door stays open"),
     };
-    // Whoever is connected comes back, and finds the node that this has become.
+    // Connected peers reconnect and then reach the full service.
     drop(stop);
     if tokio::time::timeout(STOP_TIMEOUT, &mut server).await.is_err() {
         server.abort();
@@ -178,7 +169,7 @@ async fn serve_calls(
             MdsServer::new(service),
             ReceiverStream::new(incoming),
             async {
-                // An error means that the function that would tell has ended.
+                // A dropped sender also means stop.
                 let _ = stopped.await;
             },
         )
@@ -190,7 +181,7 @@ struct Node {
     raft: Arc<RaftProcess>,
     group: RaftGroup,
     wal: Wal,
-    shared: Arc<Shared>,
+    shared: Arc<SharedRows>,
     network: Network,
     nodes: Arc<NodeBook>,
     _dir: DataDir,
@@ -216,7 +207,7 @@ impl Node {
         let cluster = link_identity(&config.cluster, &nodes.own.instance);
         let own = Identity { process: number, role: Role::Mds, cluster, network: network.clone() };
         let raft = RaftProcess::new(own, wal.clone(), nodes.clone(), tuning);
-        let shared = Shared::new(store);
+        let shared = SharedRows::new(store);
         let machine = MdsMachine::new(shared.clone());
         let group = raft.open_group(GROUP, ReplicaId(number.into()), machine, shared.clone()).await;
         let group = group.map_err(MdsError::at(MdsErrorStage::Join))?;
@@ -288,8 +279,7 @@ impl Node {
         Metrics { core: core.clone(), group: self.group.clone(), wal: self.wal.clone() }
     }
 
-    /// Gives the lead to another node, so that nobody waits for an election. Does nothing if this
-    /// one does not lead.
+    /// Transfers leadership, so that clients need not wait for an election. A no-op on a follower.
     async fn hand_over(&self) {
         let own = self.group.replica();
         let Some(next) = self.group.members().into_keys().find(|id| *id != own) else { return };
@@ -301,7 +291,7 @@ impl Node {
         }
     }
 
-    /// Ends when the node cannot go on.
+    /// Resolves when the node's Raft replica stops.
     async fn failed(&self, config: &MdsConfig) -> Result<(), MdsError> {
         let mut state = self.group.state();
         let status = match state.wait_for(|s| s.status != GroupStatus::Running).await {
@@ -347,7 +337,7 @@ async fn checkpoints(group: RaftGroup, raft: Arc<RaftProcess>) {
             return;
         }
         (done, at) = (applied, clock::now());
-        // What a checkpoint holds back is purged after the next one.
+        // Entries that cannot be purged yet go after the next checkpoint.
         let _ = raft.trim_log(LOG_BYTES_MAX).await;
     }
 }

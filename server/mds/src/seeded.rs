@@ -26,7 +26,7 @@ impl Seeded {
 
     /// A number below `bound`, which is at least 1.
     pub(crate) fn below(&mut self, bound: u128) -> u128 {
-        // 128 random bits make the bias of the remainder smaller than anything placement can show.
+        // With 128 random bits the modulo bias is negligible.
         let wide = (u128::from(self.next()) << 64) | u128::from(self.next());
         wide % bound
     }

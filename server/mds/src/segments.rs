@@ -14,24 +14,24 @@ use std::collections::BTreeMap;
 
 /// A copyset that could hold chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Candidate {
-    /// The copyset.
+pub(crate) struct CandidateCopyset {
     pub(crate) id: CopysetId,
     /// Its share of new chunks, in any unit; 0 is never chosen.
     pub(crate) weight: u64,
 }
 
 /// The copysets of a segment's chunks, in chunk order; `None` when no candidate has weight.
-pub(crate) fn choose(candidates: &[Candidate], seed: u64) -> Option<Vec<CopysetId>> {
+pub(crate) fn choose(candidates: &[CandidateCopyset], seed: u64) -> Option<Vec<CopysetId>> {
     let mut random = Seeded::new(seed);
-    let mut list: Vec<Candidate> = candidates.iter().copied().filter(|c| c.weight > 0).collect();
+    let mut list: Vec<CandidateCopyset> =
+        candidates.iter().copied().filter(|c| c.weight > 0).collect();
     if list.is_empty() {
         return None;
     }
     random.shuffle(&mut list);
     let total: u128 = list.iter().map(|c| u128::from(c.weight)).sum();
     let chunks = u128::from(CHUNKS_PER_SEGMENT);
-    // Point i stands at (start + i * total) / 64; weights are scaled by 64 to stay in integers.
+    // Point i is at (start + i * total) / 64. Weights are scaled by 64 to stay in integers.
     let start = random.below(total);
     let mut reached = 0;
     let mut taken = 0;
@@ -55,8 +55,8 @@ mod tests {
     proptest! {
         #[test]
         fn every_copyset_gets_its_share(weights in prop::collection::vec(0u64..1 << 45, 1..200), seed: u64) {
-            let candidates: Vec<Candidate> =
-                weights.iter().zip(1..).map(|(w, id)| Candidate { id: CopysetId(id), weight: *w }).collect();
+            let candidates: Vec<CandidateCopyset> =
+                weights.iter().zip(1..).map(|(w, id)| CandidateCopyset { id: CopysetId(id), weight: *w }).collect();
             let total: u128 = weights.iter().map(|w| u128::from(*w)).sum();
             let Some(chosen) = choose(&candidates, seed) else {
                 prop_assert_eq!(total, 0);
@@ -72,7 +72,7 @@ mod tests {
 
         #[test]
         fn few_copysets_take_turns(n in 2u32..64, seed: u64) {
-            let candidates: Vec<Candidate> = (1..=n).map(|id| Candidate { id: CopysetId(id), weight: 1 }).collect();
+            let candidates: Vec<CandidateCopyset> = (1..=n).map(|id| CandidateCopyset { id: CopysetId(id), weight: 1 }).collect();
             let chosen = choose(&candidates, seed).expect("weights");
             // Two rounds may meet at the same copyset when the last round is short.
             prop_assert!(chosen.windows(2).filter(|w| w[0] == w[1]).count() <= 1);
@@ -81,8 +81,8 @@ mod tests {
 
     #[test]
     fn the_start_is_random() {
-        let candidates: Vec<Candidate> =
-            (1..=100).map(|id| Candidate { id: CopysetId(id), weight: 5 }).collect();
+        let candidates: Vec<CandidateCopyset> =
+            (1..=100).map(|id| CandidateCopyset { id: CopysetId(id), weight: 5 }).collect();
         assert_ne!(choose(&candidates, 1), choose(&candidates, 2));
         assert_eq!(choose(&candidates, 1), choose(&candidates, 1));
     }

@@ -1,12 +1,10 @@
-//! The `/metrics` endpoint of the daemons: HTTP/1.1 on a thread of its own, text in the format of
-//! OpenMetrics, which Prometheus reads.
+//! The daemons' `/metrics` endpoint. It serves OpenMetrics text for Prometheus over HTTP/1.1.
 //!
-//! Called by the daemons and by `ogee vhost-blk`: they implement [`Figures`] over counters that
-//! they keep anyway, and start a [`MetricsServer`]. Invariants: nothing is counted or remembered
-//! here, a scrape reads the counters as they are; a scrape never runs on the daemon's loop; one
-//! connection is served at a time, for at most [`CONNECTION_TIMEOUT`], so that no client can hold
-//! memory or threads. Deliberately absent: TLS and passwords. Names of volumes are shown by
-//! `ogee vhost-blk serve` alone.
+//! The daemons and `ogee vhost-blk` implement [`Figures`] over their existing counters and start a
+//! [`MetricsServer`]. Invariants: this crate keeps no counters; each scrape reads current values.
+//! Scrapes run on a dedicated thread, never on the daemon's event loop. The server handles one
+//! connection at a time, for at most [`CONNECTION_TIMEOUT`], so clients cannot tie up memory or
+//! threads. There is no TLS or authentication. Only `ogee vhost-blk serve` exposes volume names.
 //!
 //! ```no_run
 //! # use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! One scrape as text. Pure.
+//! Renders one scrape as text. Pure.
 //!
-//! Invariants: every name begins with `ogee_`; counters end with `_total`, as OpenMetrics 1.0 wants
-//! it; every figure has a line that says what it is.
+//! Invariants: every name starts with `ogee_`, every metric has a help line, and counters end with
+//! `_total` as OpenMetrics 1.0 requires.
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, text};
@@ -12,36 +12,24 @@ use prometheus_client::registry::Registry;
 use std::fmt::{self, Debug};
 use std::sync::Arc;
 
-/// What a daemon has to show. Called from the server's thread, once for each scrape; must not block
-/// for long.
+/// A source of metrics. The server thread calls it once per scrape; it must not block for long.
 pub trait Figures: Debug + Send + Sync + 'static {
-    /// Puts every figure on the page.
-    ///
-    /// # Errors
-    /// Only those of the page's own functions.
+    /// Writes all metrics to the page. Should fail only if a [`Page`] method fails.
     fn fill(&self, page: &mut Page<'_>) -> fmt::Result;
 }
 
-/// The page that is being filled.
+/// The output of one scrape. A write error aborts the scrape.
 #[derive(Debug)]
 pub struct Page<'a>(DescriptorEncoder<'a>);
 
 impl Page<'_> {
-    /// A number that only grows; shown as `ogee_<name>_total`. The unit is the last word of the
-    /// name.
-    ///
-    /// # Errors
-    /// When the page cannot be written; that ends the scrape.
+    /// Writes a counter as `ogee_<name>_total`. The last word of the name is the unit.
     pub fn counter(&mut self, name: &str, meaning: &str, value: u64) -> fmt::Result {
         let metric = ConstCounter::new(value);
         metric.encode(self.0.encode_descriptor(name, meaning, None, MetricType::Counter)?)
     }
 
-    /// Numbers of one kind that only grow, told apart by a label; shown as
-    /// `ogee_<name>_total{label="..."}`.
-    ///
-    /// # Errors
-    /// As [`Page::counter`].
+    /// Writes counters with one label as `ogee_<name>_total{label="..."}`.
     pub fn counters<'v>(
         &mut self,
         name: &str,
@@ -57,11 +45,8 @@ impl Page<'_> {
         Ok(())
     }
 
-    /// Numbers that only grow, told apart by several labels; shown as
-    /// `ogee_<name>_total{a="...",b="..."}`. No two may have the same labels.
-    ///
-    /// # Errors
-    /// As [`Page::counter`].
+    /// Writes counters with several labels as `ogee_<name>_total{a="...",b="..."}`. Each set of
+    /// label values must be unique.
     pub fn counters_by<'v, const N: usize>(
         &mut self,
         name: &str,
@@ -77,10 +62,7 @@ impl Page<'_> {
         Ok(())
     }
 
-    /// Numbers that come and go, told apart by a label; shown as `ogee_<name>{label="..."}`.
-    ///
-    /// # Errors
-    /// As [`Page::counter`].
+    /// Writes gauges with one label as `ogee_<name>{label="..."}`.
     pub fn gauges<'v>(
         &mut self,
         name: &str,
@@ -96,10 +78,7 @@ impl Page<'_> {
         Ok(())
     }
 
-    /// A number that comes and goes; shown as `ogee_<name>`.
-    ///
-    /// # Errors
-    /// As [`Page::counter`].
+    /// Writes a gauge as `ogee_<name>`.
     pub fn gauge(&mut self, name: &str, meaning: &str, value: u64) -> fmt::Result {
         let metric = ConstGauge::new(value);
         metric.encode(self.0.encode_descriptor(name, meaning, None, MetricType::Gauge)?)
@@ -115,10 +94,7 @@ impl Collector for Adapter {
     }
 }
 
-/// The text of a scrape.
-///
-/// # Errors
-/// What [`Figures::fill`] returned.
+/// Renders the text of a scrape.
 pub fn render(figures: &Arc<dyn Figures>) -> Result<String, fmt::Error> {
     let mut registry = Registry::with_prefix("ogee");
     registry.register_collector(Box::new(Adapter(figures.clone())));

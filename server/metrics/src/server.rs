@@ -20,11 +20,11 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 
-/// A connection is served for so long, then it is closed.
+/// Maximum lifetime of a connection.
 pub const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a connection could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(500);
-/// Bytes of a request's head; what a scraper sends is far below.
+/// Maximum size of a request head, far more than a scraper needs.
 const HEAD_BYTES_MAX: usize = 16 << 10;
 /// OpenMetrics 1.0, "Protocol negotiation".
 const TEXT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -33,14 +33,14 @@ const TEXT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 #[derive(Debug, thiserror::Error)]
 #[error("serve metrics on {addr}")]
 pub struct MetricsError {
-    /// Where.
+    /// The address to listen on.
     pub addr: SocketAddr,
-    /// The port is taken, or there is no thread to be had.
+    /// The cause, such as a port in use or a failure to spawn the thread.
     #[source]
     pub source: io::Error,
 }
 
-/// The endpoint; it ends when this is dropped.
+/// The running endpoint. It stops when dropped.
 #[derive(Debug)]
 pub struct MetricsServer {
     addr: SocketAddr,
@@ -49,10 +49,7 @@ pub struct MetricsServer {
 }
 
 impl MetricsServer {
-    /// Binds the address and serves it from a thread of its own. Port 0 takes a free one.
-    ///
-    /// # Errors
-    /// [`MetricsError`].
+    /// Binds the address and serves it from a dedicated thread. Port 0 picks a free port.
     pub fn start(addr: SocketAddr, figures: Arc<dyn Figures>) -> Result<Self, MetricsError> {
         let fail = |source| MetricsError { addr, source };
         let listener = std::net::TcpListener::bind(addr).map_err(fail)?;
@@ -65,7 +62,7 @@ impl MetricsServer {
             runtime.block_on(async {
                 tokio::select! {
                     () = accept_all(listener, figures) => {}
-                    // An error means that the server was dropped, which is the same wish.
+                    // An error means that the server was dropped, so stop in that case too.
                     _ = stopped => {}
                 }
             });
@@ -75,7 +72,7 @@ impl MetricsServer {
         Ok(Self { addr: bound, stop: Some(stop), thread: Some(thread) })
     }
 
-    /// Where it listens.
+    /// The bound address.
     #[must_use]
     pub const fn addr(&self) -> SocketAddr {
         self.addr

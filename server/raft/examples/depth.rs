@@ -1,8 +1,7 @@
-//! What a replicated write costs here: three processes on one runtime, commands of 4 KiB, one group
-//! or several.
+//! Measures the cost of a replicated 4 KiB write: three processes on one runtime, 1 or 16 groups.
 //!
 //! `cargo run --release -p ogee-raft --example depth -- DIR [SECONDS]`. Prints writes per second,
-//! CPU per write of all three together, latency, and flushes per 1,000 writes and disk.
+//! total CPU per write, latency, and each disk's flushes per 1,000 writes.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -26,7 +25,7 @@ use std::time::Duration;
 
 const CLUSTER: [u8; 16] = *b"depth benchmark!";
 
-/// Counts, and keeps nothing.
+/// A state machine that tracks only its position.
 #[derive(Default)]
 struct Counter(Applied);
 
@@ -81,7 +80,6 @@ impl AddressBook for Book {
     }
 }
 
-/// What process `process` says of itself.
 fn identity(process: u32) -> Identity {
     Identity { process, role: Role::Chunkserver, cluster: CLUSTER, network: Network::default() }
 }

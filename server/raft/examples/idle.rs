@@ -1,9 +1,8 @@
-//! What groups cost that have nothing to do: three processes of [`RaftProcess`] on a thread and a
-//! runtime each, N groups of three replicas.
+//! Measures the cost of idle groups of three replicas. Each of three [`RaftProcess`] instances has
+//! its own thread and runtime.
 //!
-//! `cargo run --release --example idle -- DIR [SECONDS] [GROUPS]...`. Prints CPU per second of each
-//! process (its thread, from /proc), frames that it received and times that it was woken per second
-//! (voluntary context switches).
+//! `cargo run --release --example idle -- DIR [SECONDS] [GROUPS]...`. Prints total frames per
+//! second, and each thread's CPU use and wake-ups (voluntary context switches) per second.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -27,7 +26,7 @@ use tokio::sync::oneshot;
 
 const CLUSTER: [u8; 16] = *b"idle benchmark !";
 
-/// Keeps nothing.
+/// A state machine that tracks only its position.
 #[derive(Default)]
 struct Nothing(Applied);
 
@@ -85,7 +84,7 @@ impl AddressBook for Book {
     }
 }
 
-/// Counts what comes in.
+/// Counts incoming frames.
 struct Counted(PeerConnection, Arc<Book>);
 
 impl Handler for Counted {
@@ -99,7 +98,6 @@ impl Handler for Counted {
     }
 }
 
-/// What process `process` says of itself.
 fn identity(process: u32) -> Identity {
     Identity { process, role: Role::Chunkserver, cluster: CLUSTER, network: Network::default() }
 }
@@ -137,7 +135,7 @@ async fn open(process: u32, dir: PathBuf, groups: u64, book: Arc<Book>) -> Vec<R
     opened
 }
 
-/// One process: a thread.
+/// A thread that stands in for a process.
 struct Process {
     groups: Vec<RaftGroup>,
     handle: tokio::runtime::Handle,
@@ -189,7 +187,7 @@ impl Process {
         self.groups.iter().filter(|g| g.is_leader()).count()
     }
 
-    /// CPU seconds, and times it was woken.
+    /// CPU seconds and number of wake-ups.
     fn spent(&self) -> (f64, f64) {
         let stat = std::fs::read_to_string(self.place.join("schedstat")).expect("procfs");
         let nanos: f64 =
@@ -220,7 +218,7 @@ fn measure(dir: &Path, groups: u64, span: Duration) {
     while processes.iter().map(Process::leads).sum::<usize>() as u64 != groups {
         std::thread::sleep(Duration::from_millis(100));
     }
-    // Until what the elections left behind is done.
+    // Let the groups settle after the elections.
     std::thread::sleep(Duration::from_secs(5));
     let (before, frames) = (
         processes.iter().map(Process::spent).collect::<Vec<_>>(),

@@ -1,5 +1,4 @@
-//! openraft's generic types with our type configuration filled in, and conversions between its
-//! words and ours.
+//! Aliases of openraft's generic types, and conversions between its types and ours.
 
 use crate::api::LogPos;
 use crate::types::TypeConfig;
@@ -16,12 +15,10 @@ pub(crate) type TransferRequest = openraft::raft::TransferLeaderRequest<TypeConf
 pub(crate) type TransferResponse = openraft::raft::TransferLeaderResponse<TypeConfig>;
 pub(crate) type RpcError = openraft::errors::RPCError<TypeConfig>;
 
-/// The position of a log id.
 pub(crate) fn pos_of(id: &LogId) -> LogPos {
     LogPos { term: Term(id.leader_id.term), index: id.index }
 }
 
-/// The log id at a position.
 pub(crate) fn log_id_at(pos: LogPos) -> LogId {
     LogId::new(pos.term.0.into(), pos.index)
 }

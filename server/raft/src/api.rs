@@ -1,10 +1,10 @@
-//! What the Raft layer wants from a replicated state machine, and the words both sides share.
+//! The interface between the Raft layer and a replicated state machine, free of openraft types.
 //!
-//! Implemented by the copyset (chunkserver) and by the MDS; called by one task per group, so
-//! `&mut self` methods never overlap. Nothing here names openraft. Invariants: entries are applied
-//! in log order, each at least once after the position that [`StateMachine::load`] reported, and
-//! never before a majority holds them durably; whatever was applied after the last checkpoint is
-//! applied again after a crash.
+//! The chunkserver's copyset and the MDS implement it. Calls to `&mut self` methods never overlap.
+//!
+//! Invariants: entries are applied in log order, and only once a majority holds them durably. Every
+//! entry after the position that [`StateMachine::load`] reported is applied at least once. After a
+//! crash, all entries since the last checkpoint are applied again.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -22,7 +22,7 @@ pub struct LogPos {
     pub index: u64,
 }
 
-/// What a checkpoint holds besides the state machine's own rows.
+/// The Raft state that a checkpoint stores with the state machine's own rows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Applied {
     /// Last entry whose effect the state holds; `None` for a new replica.
@@ -31,15 +31,14 @@ pub struct Applied {
     pub membership: Bytes,
 }
 
-/// What an entry asks for.
+/// The content of an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EntryKind {
     /// Nothing (a new leader's first entry).
     Blank,
     /// A command of the state machine.
     Command(Bytes),
-    /// A command whose data its [`Placer`] keeps, found in the log after a restart: the reference
-    /// that it gave.
+    /// The reference that the [`Placer`] returned for a command, read from the log after a restart.
     Placed(Bytes),
     /// A new membership, opaque: keep it as [`Applied::membership`].
     Membership(Bytes),
@@ -48,13 +47,13 @@ pub enum EntryKind {
 /// A committed entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApplyEntry {
-    /// Where it stands in the log.
+    /// Position in the log.
     pub pos: LogPos,
-    /// What it asks for.
+    /// The entry's content.
     pub kind: EntryKind,
 }
 
-/// A Raft snapshot as it travels: never data pages, only what is needed to fetch them.
+/// A Raft snapshot as sent to a follower. It describes how to fetch the data pages but has none.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftSnapshot {
     /// Position and membership of the state.
@@ -63,78 +62,74 @@ pub struct RaftSnapshot {
     pub manifest: Bytes,
 }
 
-/// Bytes of a manifest: it travels in one frame.
+/// Maximum size of a manifest, which must fit in one frame.
 pub const MANIFEST_BYTES_MAX: usize = 7 << 20;
 
-/// A state machine that can go on no more. The replica stops and says so; nothing is retried.
+/// A fatal state machine failure. The replica stops and reports it without retrying.
 #[derive(Debug, thiserror::Error)]
 #[error("{verb}")]
 pub struct StateMachineError {
-    /// What was tried, as "verb object".
+    /// The failed operation, as "verb object".
     pub verb: &'static str,
     /// Why it failed.
     #[source]
     pub source: Box<dyn std::error::Error + Send + Sync>,
 }
 
-/// Fetches parts of the sender's state while a snapshot is installed. The request and the answer's
-/// form belong to the state machine; a request is at most 64 KiB, an answer at most
-/// [`MANIFEST_BYTES_MAX`].
+/// Fetches parts of the sender's state during a snapshot install. The state machine defines the
+/// formats. A request is at most 64 KiB, a reply at most [`MANIFEST_BYTES_MAX`].
 pub trait SnapshotSource: Send + Sync {
-    /// Asks the replica that sent the snapshot.
+    /// Sends a request to the replica that sent the snapshot.
     ///
     /// # Errors
-    /// When the sender cannot be reached or refuses; the install fails and is tried again by the
-    /// leader.
+    /// If the sender is unreachable or refuses. The install fails and the leader retries.
     fn fetch(
         &self,
         request: Bytes,
     ) -> impl Future<Output = Result<Bytes, StateMachineError>> + Send;
 }
 
-/// The other side of [`SnapshotSource`]: answers a replica that installs a snapshot of this one. It
-/// is called while the state machine goes on applying, so it works on its own handle of the store.
+/// Serves the [`SnapshotSource`] of a replica that is installing this replica's snapshot. It runs
+/// while the state machine applies entries, so it needs its own handle to the store.
 pub trait FetchHandler: Send + Sync + 'static {
-    /// Answers one request of a [`SnapshotSource::fetch`].
+    /// Answers one [`SnapshotSource::fetch`] request.
     ///
     /// # Errors
-    /// When the request makes no sense or the data cannot be read; the asker's install fails and is
-    /// tried again.
+    /// If the request is invalid or the data is unreadable. The install fails and is retried.
     fn fetch(&self, request: Bytes) -> BoxFuture<'_, Result<Bytes, StateMachineError>>;
 }
 
-/// Puts the data of large commands where the state machine will have them, before they are
-/// committed, so that they are written once: the log of this replica then keeps a reference. Every
-/// replica does so by itself; what travels between them are whole commands.
+/// Writes the data of large commands to its final location before commit, so that it is written
+/// only once. The local log then keeps a reference. Each replica places data independently;
+/// replicas always send each other whole commands.
 ///
-/// Invariants it must keep, whatever happens to the entry: data that were placed stay until a
-/// checkpoint at or above their index is durable, because until then others may need the entry from
-/// this log; and what placing writes is nothing that the state machine, or a replay from its last
-/// checkpoint, reads or writes by another entry.
+/// An implementation must keep these invariants, whether or not the entry commits:
+/// - Placed data stays until a checkpoint at or above its index is durable. Until then, other
+///   replicas may need the entry from this log.
+/// - Placing never touches data that another entry reads or writes, either in the state machine or
+///   in a replay from its last checkpoint.
 pub trait Placer: Send + Sync + 'static {
-    /// Says, once and before anything is placed, which entry the log ended with when the replica
-    /// was opened: nothing is known of the places of what is in it, so nothing is placed before all
-    /// of it was applied.
+    /// Reports the last log index when the replica opens. Called once, before anything is placed.
+    /// The placer does not know which locations those entries touch, so it must place nothing until
+    /// all of them are applied.
     fn opened(&self, log_end: u64);
 
-    /// Whether the command of an entry that is being appended is to be placed: [`Placer::place`] is
-    /// then called with it, and applying the entry may wait for that. Returns at once.
+    /// Decides, without blocking, whether to place a command that is being appended. If so, a call
+    /// to [`Placer::place`] follows, and applying the entry may wait for it.
     fn expect(&self, pos: LogPos, command: &Bytes) -> bool;
 
-    /// Places the data of commands, durably, in the order of the log. For each the reference, or
-    /// `None`: the log keeps the command. It never fails: what cannot be placed stays in the log.
-    /// Awaited to its end; not called again before.
+    /// Durably places the data of `commands`, in log order. Returns a reference for each, or `None`
+    /// if it could not be placed and stays in the log. Calls never overlap and are never cancelled.
     fn place(&self, commands: Vec<(LogPos, Bytes)>) -> BoxFuture<'_, Vec<Option<Bytes>>>;
 
     /// Bytes of the command that a reference stands for.
     fn command_bytes(&self, reference: &Bytes) -> usize;
 
-    /// The command that a reference stands for, or `None` when its data were written over since.
+    /// Reads back the command for a reference. Returns `None` if its data has been overwritten.
     fn recall(&self, reference: Bytes) -> BoxFuture<'_, Option<Bytes>>;
 }
 
-/// A replicated state machine. A call that has begun is awaited to its end, unless the process
-/// ends.
+/// A replicated state machine. Calls are never cancelled unless the process exits.
 pub trait StateMachine: Send + Sync + 'static {
     /// The position of the last durable checkpoint. Called once, before anything else.
     ///
@@ -143,56 +138,48 @@ pub trait StateMachine: Send + Sync + 'static {
     fn load(&mut self) -> impl Future<Output = Result<Applied, StateMachineError>> + Send;
 
     /// Applies entries in order and returns one reply per entry (empty for blanks and memberships).
-    /// A command that is refused (stale epoch, malformed) is a normal reply, not an error.
-    ///
-    /// # Errors
-    /// Only when the replica cannot go on (disk failure); it stops.
+    /// A refused command (stale epoch, malformed) gets a normal reply. Errors (disk failure) stop
+    /// the replica.
     fn apply(
         &mut self,
         entries: Vec<ApplyEntry>,
     ) -> impl Future<Output = Result<Vec<Bytes>, StateMachineError>> + Send;
 
-    /// Makes everything applied so far durable and returns its position: from then on the log up to
-    /// there may be purged.
-    ///
-    /// # Errors
-    /// Only when the replica cannot go on.
+    /// Makes all applied entries durable and returns the position up to which the log may now be
+    /// purged. An error stops the replica.
     fn checkpoint(&mut self) -> impl Future<Output = Result<Applied, StateMachineError>> + Send;
 
-    /// As [`StateMachine::checkpoint`], for a machine that need not stand still for it: what is
-    /// applied now is settled during this call, and the work is awaited while entries are applied.
-    /// `None`, the default: it cannot, or not now, and apply waits for its checkpoints.
+    /// Like [`StateMachine::checkpoint`], but in the background: this call captures the applied
+    /// state, and the future runs while further entries are applied. Returns `None` (the default)
+    /// if that is not possible now; apply then waits for the checkpoint.
     fn checkpoint_aside(&self) -> Option<BoxFuture<'static, Result<Applied, StateMachineError>>> {
         None
     }
 
-    /// Who places the data of large commands; `None`, the default: the log keeps them. Asked once,
+    /// The placer for large commands, or `None` (the default) to keep them in the log. Called once,
     /// before [`StateMachine::load`].
     fn placer(&self) -> Option<Arc<dyn Placer>> {
         None
     }
 
     /// Describes the state of the last checkpoint (or a later one) for a replica that fell behind
-    /// the log.
-    ///
-    /// # Errors
-    /// Only when the replica cannot go on.
+    /// the log. An error stops the replica.
     fn snapshot(&mut self) -> impl Future<Output = Result<RaftSnapshot, StateMachineError>> + Send;
 
-    /// As [`StateMachine::snapshot`], for a machine whose whole state is in the manifest and whose
-    /// store can be read as it was at one moment: the work is awaited while the machine goes on
-    /// applying. `None`, the default: it cannot, and apply waits for its snapshots.
+    /// Like [`StateMachine::snapshot`], but the future runs while further entries are applied. This
+    /// requires that the manifest holds the whole state and that the store has point-in-time reads.
+    /// With `None` (the default), apply waits for the snapshot.
     fn snapshot_aside(
         &self,
     ) -> Option<BoxFuture<'static, Result<RaftSnapshot, StateMachineError>>> {
         None
     }
 
-    /// Replaces the state by the snapshot's and makes it durable before returning.
+    /// Replaces the state with the snapshot's and makes it durable before returning.
     ///
     /// # Errors
-    /// When the source fails, the old state (or a partly fetched one that is marked as not servable
-    /// and will be fetched again) remains and the leader tries again.
+    /// If the source fails; the leader then retries. Either the old state remains, or a partial one
+    /// that is marked as not servable and will be fetched again.
     fn install(
         &mut self,
         snapshot: RaftSnapshot,
@@ -200,14 +187,14 @@ pub trait StateMachine: Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), StateMachineError>> + Send;
 }
 
-/// Where processes of the cluster listen. Filled by the MDS's answers, or from configuration for
-/// the MDS itself.
+/// The addresses of the cluster's processes. They come from the MDS or, on the MDS itself, from the
+/// configuration.
 pub trait AddressBook: Send + Sync + 'static {
     /// The data address of a process (chunkserver id or MDS node number), if known.
     fn addr(&self, process: u32) -> Option<std::net::SocketAddr>;
 
-    /// What the hello to this process names as the cluster, if that is not the same for all
-    /// processes: it must be the very process that is meant, not a new one under its number.
+    /// Overrides the cluster id in the hello to this process, so that only the intended process
+    /// accepts it, and not a new one with the same number.
     fn identity(&self, _process: u32) -> Option<[u8; 16]> {
         None
     }
@@ -219,13 +206,13 @@ pub type Members = BTreeMap<ReplicaId, u32>;
 /// A proposal that was applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proposed {
-    /// Where it stands in the log.
+    /// Position in the log.
     pub pos: LogPos,
-    /// What the state machine answered.
+    /// The state machine's reply.
     pub reply: Bytes,
 }
 
-/// What is known of the leader: a hint.
+/// A possibly stale view of who leads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LeaderHint {
     /// The process that hosts the leader; 0 unknown.
@@ -237,17 +224,16 @@ pub struct LeaderHint {
 /// Why a proposal or a read barrier failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RaftError {
-    /// This replica does not lead, or leads in another term than the one expected. Nothing was
-    /// proposed.
+    /// This replica is not the leader, or not in the expected term. Nothing was proposed.
     #[error("not the leader (leader hint: process {}, {})", .0.process, .0.term)]
     NotLeader(LeaderHint),
     /// The replica leads but has no majority now, or its lease ran out. Nothing was proposed.
     #[error("no majority")]
     NoQuorum,
-    /// Leadership was lost while the proposal was under way: its outcome is unknown.
+    /// Leadership was lost while the proposal was in flight. Its outcome is unknown.
     #[error("outcome unknown: leadership was lost")]
     Unknown,
-    /// Too much is proposed already. Nothing was proposed.
+    /// Too many proposals are in flight. Nothing was proposed.
     #[error("too many proposals")]
     Overloaded,
     /// The command is longer than [`ogee_common::limits::RAFT_COMMAND_BYTES_MAX`]. Nothing was

@@ -1,15 +1,13 @@
-//! Pipelined AppendEntries to one follower: several frames under way on the ordered connection,
-//! answers in order.
+//! Pipelined AppendEntries to one follower, for openraft's replication and heartbeat tasks
+//! ([`crate::network`]). Bounded by [`RAFT_PIPELINE_FRAMES_MAX`] and [`RAFT_PIPELINE_BYTES_MAX`].
 //!
-//! Used by openraft's replication and heartbeat tasks through [`crate::network`]. Invariants:
-//! frames are queued on the connection in the order of openraft's requests, and the follower hands
-//! them to its Raft in that order (see [`crate::inbound`]); answers are yielded in the order of the
-//! frames, and the stream ends with the first error. A request that exceeds a frame becomes several
-//! frames with an answer each, which openraft allows: an answer only says up to where the logs
-//! match. Entries that the log has by reference only go by [`crate::recall`] first. An answer that
-//! no commit waits for, since the others made a majority, is held for the next one, which says it
-//! as well: each costs openraft's core a turn. Bounded by [`RAFT_PIPELINE_FRAMES_MAX`] and
-//! [`RAFT_PIPELINE_BYTES_MAX`].
+//! Invariants: frames are sent in request order, and the follower passes them to its Raft in that
+//! order ([`crate::inbound`]). Replies are yielded in frame order. The first error ends the stream.
+//!
+//! A large request is split into several frames, each with its own reply. openraft allows this
+//! because a reply only says how far the logs match. Entries stored by reference first go through
+//! [`crate::recall`]. Each reply costs openraft's core a loop iteration, so a reply for entries
+//! that are already committed is held back in case the next one supersedes it.
 
 use crate::alias::{AppendRequest, AppendResponse, RpcError};
 use crate::codec::{self, AppendFrame};
@@ -32,15 +30,14 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-/// An answer that takes longer makes the connection suspect. A follower answers after its flush, so
-/// this is far above a slow flush.
+/// A slower reply makes the connection suspect. Followers flush before they reply, so this is far
+/// longer than a slow flush.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// News of what is committed waits so long for entries to travel with. It saves a frame and its
-/// answer per write and follower under light load, and costs only that followers apply a little
-/// later.
+/// How long a commit update waits for entries to piggyback on. Under light load this saves one
+/// round trip per write and follower. The only cost is that followers apply slightly later.
 const COMMIT_HOLD: Duration = Duration::from_millis(20);
 
-/// An answer that no commit waits for is held so long.
+/// How long to hold back a reply that no commit is waiting for.
 const ANSWER_HOLD: Duration = Duration::from_millis(20);
 
 type Answer = Pin<Box<dyn Future<Output = Result<Frame, LinkError>> + Send>>;
@@ -52,7 +49,7 @@ fn recalled(call: &PeerCall, request: AppendRequest) -> Recalled<'_> {
     Box::pin(recall::whole(call, request))
 }
 
-struct UnderWay {
+struct InFlightFrame {
     answer: Answer,
     sent: Instant,
     frame: AppendFrame,
@@ -68,17 +65,17 @@ pub(crate) struct AppendStream<'a, S> {
     recalled: Option<Recalled<'a>>,
     /// Frames of the last request that wait for room.
     waiting: SmallVec<[AppendFrame; 1]>,
-    /// A frame that says only what is committed. Never the first of a stream, so heartbeats are not
-    /// held.
+    /// A frame that only updates the commit index. The first frame of a stream is never held, so
+    /// heartbeats are not delayed.
     held: Option<AppendFrame>,
     hold_timer: Option<Pin<Box<tokio::time::Sleep>>>,
-    under_way: VecDeque<UnderWay>,
+    under_way: VecDeque<InFlightFrame>,
     under_way_bytes: usize,
     timer: Option<Pin<Box<tokio::time::Sleep>>>,
     /// The last answer, if no commit waits for it.
     spare: Option<Item>,
     spare_timer: Option<Pin<Box<tokio::time::Sleep>>>,
-    /// What came after `spare` and cannot say the same.
+    /// A reply that followed `spare` but does not supersede it.
     next: Option<Item>,
     failed: bool,
 }
@@ -127,12 +124,12 @@ where
         let sent = clock::now();
         let answer = Box::pin(self.live.call(Opcode::RaftAppend, &head, payload));
         self.under_way_bytes += frame.payload_bytes;
-        self.under_way.push_back(UnderWay { answer, sent, frame });
+        self.under_way.push_back(InFlightFrame { answer, sent, frame });
     }
 
     fn queue(&mut self, request: AppendRequest) {
         self.waiting = recall::frames_of(request);
-        // What was held is in here too. openraft needs no answer of its own to each request.
+        // This request supersedes any held frame. openraft does not need a reply to each request.
         self.held = if self.waiting.iter().any(|frame| frame.has_entries) {
             None
         } else {
@@ -140,7 +137,7 @@ where
         };
     }
 
-    /// Sends what openraft has ready and the pipeline has room for.
+    /// Sends openraft's pending requests while the pipeline has room.
     fn fill(&mut self, cx: &mut Context<'_>) {
         while self.has_room() {
             if !self.waiting.is_empty() {
@@ -174,8 +171,8 @@ where
         }
     }
 
-    /// Ready when what is held has been held long enough. The timer runs on when its frame leaves,
-    /// so that it is set at most once in [`COMMIT_HOLD`].
+    /// Ready when the held frame is due. The timer keeps running if the frame is superseded, so it
+    /// is armed at most once per [`COMMIT_HOLD`].
     fn poll_hold(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.held.is_none() {
             return Poll::Pending;
@@ -207,8 +204,7 @@ where
         Ok(reply.into_stream_result(done.frame.prev, done.frame.last))
     }
 
-    /// Whether the first frame under way has waited too long. The timer is set again only when it
-    /// fires, not per frame.
+    /// Ready when the oldest frame in flight times out. The timer is rearmed only when it fires.
     fn poll_timeout(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             let Some(first) = self.under_way.front() else { return Poll::Pending };
@@ -223,16 +219,15 @@ where
         }
     }
 
-    /// Whether everybody who waits for this answer has been served without it.
+    /// Whether this reply can be held back because its entries are already committed.
     fn is_spare(&self, item: &Item) -> bool {
-        // The end of a stream waits for its last answer.
+        // Never hold back the last reply of a stream.
         let goes_on =
             self.requests.is_some() || !self.under_way.is_empty() || !self.waiting.is_empty();
         goes_on && matches!(item, Ok(Ok(Some(matching))) if self.call.is_committed(matching))
     }
 
-    /// Ready when `spare` has been held long enough. The timer is set at most once in
-    /// [`ANSWER_HOLD`].
+    /// Ready when `spare` is due. The timer is armed at most once per [`ANSWER_HOLD`].
     fn poll_spare(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item>> {
         if self.spare.is_none() {
             return Poll::Pending;

@@ -1,19 +1,19 @@
-//! One heartbeat frame per peer process and interval, for all groups that this process leads.
+//! The shared heartbeat: one frame per peer and interval for all groups that this process leads.
 //!
-//! openraft's own heartbeat costs a turn of two cores, a task's wake-up and a frame per group and
-//! follower. A group that has nothing new says so here in a line of 32 bytes; the follower compares
-//! it with what its core published, starts its election timer anew and promises a lease
-//! ([`crate::promise`]), and the core sleeps on. What the two disagree about is left to openraft: a
-//! refused line makes its heartbeat go out at once, over the network. Invariants: a line is
-//! answered as accepted only if the follower's core follows that very leader's term and knows all
-//! of what the line says is committed; the leader's clock moves to the **sending** of the answered
-//! frame, before which no follower can have promised anything; a leader whose core has stopped, has
-//! lost its majority or hands over says nothing.
+//! For each group and follower, openraft's own heartbeat costs a frame, a task wake-up and work in
+//! both Raft cores. Here an idle group sends a 32-byte *beat* instead. The follower checks it
+//! against its core's metrics, resets its election timer and promises a lease ([`crate::promise`]),
+//! all without waking the core. A refused beat triggers a real openraft heartbeat at once.
 //!
-//! The leader's core still wants to hear that it leads. Its heartbeats come less often and are
-//! answered on the spot by [`crate::network`] for followers whose answer to a beat is fresh.
-//! openraft's clock may then be ahead of ours by the age of that answer; it decides only whether
-//! proposals are taken and whether the leader falls silent, never reads.
+//! Invariants:
+//! - A follower accepts a beat only if its core follows that term and has reached its commit index.
+//! - The leader's lease starts when the frame was **sent**, which precedes any follower's promise.
+//! - A leader sends no beats if its core has stopped, lost its majority or is handing over.
+//!
+//! The leader's core still needs heartbeat replies, though less often. [`crate::network`] produces
+//! them locally for followers that accepted a beat recently. openraft's lease clock may then be
+//! ahead of ours by the age of that beat. It only decides whether the leader accepts proposals and
+//! keeps sending heartbeats, never whether it serves reads.
 
 use crate::codec::{self, BEATS_MAX, Beat};
 use crate::links::Links;
@@ -28,14 +28,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// An answer that takes longer makes the connection suspect. Bounds the frames under way with it.
+/// A slower reply makes the connection suspect. This also bounds the frames in flight.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
-type Line = (Arc<Replica>, Beat);
+type OutgoingBeat = (Arc<Replica>, Beat);
 
-/// Sends what the leaders of this process have to say.
+/// Sends the beats of all leaders in this process.
 pub(crate) fn send(process: &RaftProcess) {
-    let mut lines: HashMap<u32, Vec<Line>> = HashMap::new();
+    let mut lines: HashMap<u32, Vec<OutgoingBeat>> = HashMap::new();
     process.for_each(|replica| {
         replica.beats(|peer, beat| lines.entry(peer).or_default().push((replica.clone(), beat)));
     });
@@ -48,8 +48,8 @@ pub(crate) fn send(process: &RaftProcess) {
     }
 }
 
-async fn exchange(links: Arc<Links>, peer: u32, lines: Vec<Line>) {
-    // A peer that is down is openraft's business: without answers its own heartbeats go out again.
+async fn exchange(links: Arc<Links>, peer: u32, lines: Vec<OutgoingBeat>) {
+    // If the peer is down, openraft falls back to its own heartbeats.
     let Ok(live) = links.acquire(peer).await else { return };
     let beats: Vec<Beat> = lines.iter().map(|(_, beat)| *beat).collect();
     let message = codec::encode_beats(&beats);
@@ -77,12 +77,12 @@ async fn exchange(links: Arc<Links>, peer: u32, lines: Vec<Line>) {
             continue;
         }
         replica.lease.refused(beat.target);
-        // Not ready: the core is busy; the next beat comes soon.
+        // If the core is busy, the next beat retries.
         let _ = poll_once::ready(replica.raft.trigger().heartbeat());
     }
 }
 
-/// Answers a frame of another process.
+/// Answers the heartbeat frame of another process.
 pub(crate) fn receive(process: &RaftProcess, message: &[u8], responder: Responder) {
     let beats = match codec::decode_beats(message) {
         Ok(beats) => beats,

@@ -1,29 +1,26 @@
-//! [`BeatCount`]: how many heartbeats of one leader a follower has accepted since its process
-//! started. Pure.
+//! [`BeatCount`]: how many beats a follower has accepted from one leader since process start.
 //!
-//! A beat carries what its leader knew to be committed a beat before. From the third one on, that
-//! moment lies after the first one was accepted, hence after the start of this process: so it
-//! covers everything that an earlier process of this replica can have applied, provided that the
-//! leader has committed an entry of its own term.
+//! A beat carries the leader's commit index as of the previous beat. From the third beat on, that
+//! index was sampled after the first beat was accepted, and so after this process started. It
+//! therefore covers everything that this replica can have applied before a restart, provided that
+//! the leader has committed an entry of its own term.
 
 use std::sync::{Mutex, PoisonError};
 
-/// Beats that settle the question.
 const ENOUGH: u64 = 3;
 
-/// Beats of the newest term.
+/// The latest term and the number of beats accepted in it.
 #[derive(Debug, Default)]
 pub(crate) struct BeatCount(Mutex<(u64, u64)>);
 
 impl BeatCount {
-    /// A beat of a leader of `term` was accepted.
+    /// Records an accepted beat from the leader of `term`.
     pub(crate) fn heard(&self, term: u64) {
         let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         *seen = if seen.0 == term { (term, seen.1.saturating_add(1)) } else { (term, 1) };
     }
 
-    /// Whether what the leader of `term` says to be committed covers everything before this
-    /// process.
+    /// Whether the commit index from the leader of `term` covers everything before process start.
     pub(crate) fn is_enough(&self, term: u64) -> bool {
         let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         seen.0 == term && seen.1 >= ENOUGH

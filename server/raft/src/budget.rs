@@ -1,37 +1,35 @@
-//! How much may be proposed to one group before it is applied. Used by [`crate::group`]; pure
-//! counting.
+//! Limits the proposals in flight in one group. Used by [`crate::group`].
 //!
-//! Invariant: what was taken is given back exactly once, when the proposal is answered or
-//! abandoned.
+//! Invariant: a permit is released exactly once, when its proposal is answered or abandoned.
 
 use ogee_common::limits::{RAFT_PROPOSAL_BYTES_MAX, RAFT_PROPOSALS_MAX};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// What is proposed and not yet answered, bounded.
+/// Number and total size of the proposals in flight.
 #[derive(Debug, Default)]
-pub(crate) struct Budget {
+pub(crate) struct ProposalBudget {
     requests: AtomicUsize,
     bytes: AtomicUsize,
 }
 
-impl Budget {
-    /// Takes room for one proposal; `None` if there is none.
-    pub(crate) fn take(self: &Arc<Self>, bytes: usize) -> Option<Spent> {
-        let spent = Spent { budget: self.clone(), bytes };
+impl ProposalBudget {
+    /// Reserves room for one proposal. Returns `None` if the budget is exhausted.
+    pub(crate) fn take(self: &Arc<Self>, bytes: usize) -> Option<ProposalPermit> {
+        let spent = ProposalPermit { budget: self.clone(), bytes };
         let requests = self.requests.fetch_add(1, Ordering::AcqRel) + 1;
         let bytes = self.bytes.fetch_add(bytes, Ordering::AcqRel) + bytes;
         (requests <= RAFT_PROPOSALS_MAX && bytes <= RAFT_PROPOSAL_BYTES_MAX).then_some(spent)
     }
 }
 
-/// A part of a [`Budget`]; given back when dropped.
-pub(crate) struct Spent {
-    budget: Arc<Budget>,
+/// A share of a [`ProposalBudget`], released on drop.
+pub(crate) struct ProposalPermit {
+    budget: Arc<ProposalBudget>,
     bytes: usize,
 }
 
-impl Drop for Spent {
+impl Drop for ProposalPermit {
     fn drop(&mut self) {
         self.budget.requests.fetch_sub(1, Ordering::AcqRel);
         self.budget.bytes.fetch_sub(self.bytes, Ordering::AcqRel);
@@ -44,8 +42,8 @@ mod tests {
 
     #[test]
     fn room_is_bounded_by_number_and_by_bytes_and_comes_back() {
-        let budget = Arc::new(Budget::default());
-        let many: Vec<Spent> =
+        let budget = Arc::new(ProposalBudget::default());
+        let many: Vec<ProposalPermit> =
             (0..RAFT_PROPOSALS_MAX).map(|_| budget.take(0).expect("room")).collect();
         assert!(budget.take(0).is_none());
         drop(many);

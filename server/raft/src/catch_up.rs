@@ -1,47 +1,46 @@
-//! [`CatchUp`]: whether large commands are to stay in the log for now, because a member needs them
-//! after a snapshot.
+//! [`CatchUp`] keeps large commands in the leader's log while a member catches up from a snapshot.
 //!
-//! Set by [`crate::network`], asked by [`crate::log_store`]. A reference is worth nothing to a
-//! follower once its data were written over, and then only another snapshot helps. While one is
-//! being sent, and until its receiver is close, the log of the leader keeps whole commands:
-//! otherwise a replica that comes back under load could go from snapshot to snapshot.
+//! A reference is useless to a follower once its data is overwritten; the follower then needs
+//! another snapshot. Under load this could repeat forever. So the log keeps whole commands while a
+//! snapshot is being sent and until the receiver has nearly caught up. [`crate::network`] sets the
+//! state and [`crate::log_store`] reads it.
 
-use crate::network::Published;
+use crate::network::CoreMetrics;
 use openraft::async_runtime::{Instant as _, WatchReceiver as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// A member that lacks no more entries than this gets them before anything happens to them.
+/// A member at most this many entries behind receives them before they are overwritten.
 const CLOSE_ENTRIES: u64 = 64;
-/// One that has not answered for so long will need a snapshot in any case; nothing is kept for it.
+/// A member that is silent this long needs a snapshot anyway, so nothing is kept for it.
 const AWAY: Duration = Duration::from_secs(10);
 
-/// Of one replica; of use while it leads.
+/// The catch-up state of one replica. Only relevant on the leader.
 #[derive(Default)]
 pub(crate) struct CatchUp {
     sending: AtomicUsize,
-    /// A snapshot was sent, and nobody has seen since that all members are close.
+    /// A snapshot was sent, and no check since has found all members nearly caught up.
     is_open: AtomicBool,
-    published: Published,
+    published: CoreMetrics,
 }
 
 /// A snapshot that is being sent.
-pub(crate) struct Sending(Arc<CatchUp>);
+pub(crate) struct SnapshotSendGuard(Arc<CatchUp>);
 
 impl CatchUp {
-    pub(crate) fn new(published: Published) -> Arc<Self> {
+    pub(crate) fn new(published: CoreMetrics) -> Arc<Self> {
         Arc::new(Self { published, ..Self::default() })
     }
 
-    /// Until the answer is dropped a snapshot is being sent.
-    pub(crate) fn begin(self: &Arc<Self>) -> Sending {
+    /// Marks a snapshot as being sent until the returned guard is dropped.
+    pub(crate) fn begin(self: &Arc<Self>) -> SnapshotSendGuard {
         self.is_open.store(true, Ordering::Relaxed);
         self.sending.fetch_add(1, Ordering::Relaxed);
-        Sending(Arc::clone(self))
+        SnapshotSendGuard(Arc::clone(self))
     }
 
-    /// Whether a member may need what is appended now later than usual.
+    /// Whether a member is still catching up, and so will read new entries late.
     pub(crate) fn is_under_way(&self) -> bool {
         if self.sending.load(Ordering::Relaxed) > 0 {
             return true;
@@ -54,7 +53,7 @@ impl CatchUp {
             let last = metrics.last_log_index.unwrap_or(0);
             let answered = |id| metrics.heartbeat.as_ref()?.get(id).copied().flatten();
             let is_away = |id| answered(id).is_none_or(|at| at.into_inner().elapsed() >= AWAY);
-            // A replica that does not lead knows of nobody.
+            // `replication` is `None` unless this replica leads.
             let mut members = metrics.replication.iter().flatten();
             members
                 .all(|(id, at)| at.map_or(0, |at| at.index) + CLOSE_ENTRIES >= last || is_away(id))
@@ -64,7 +63,7 @@ impl CatchUp {
     }
 }
 
-impl Drop for Sending {
+impl Drop for SnapshotSendGuard {
     fn drop(&mut self) {
         self.0.sending.fetch_sub(1, Ordering::Relaxed);
     }

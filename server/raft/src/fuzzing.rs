@@ -1,18 +1,17 @@
-//! Decoders of this crate over hostile bytes, for the fuzz targets of `vm-tests`
-//! (`vm-tests/src/fuzz`). Each function panics when a promise of a decoder is broken. Not an
-//! interface.
+//! Entry points for the fuzz targets in `vm-tests/src/fuzz`; not a public API. Each function feeds
+//! hostile bytes to decoders and panics if one breaks its contract.
 
 use crate::codec;
 use crate::wal::format::{
-    BatchEncoder, BatchId, EntryKind, LogPoint, Record, SavedVote, decode_batch, entry_payload,
+    BatchEncoder, BatchId, EntryKind, LogPoint, SavedVote, WalRecord, decode_batch, entry_payload,
 };
 use bytes::Bytes;
 use ogee_disk::AlignedBuf;
 
 const ID: BatchId = BatchId { log: 7, segment: 3, sequence: 11 };
 
-/// A batch of the log: as it comes, and one made of these bytes of which some are then changed: it
-/// decodes to what was encoded or not at all.
+/// Decodes `data` as a log batch. Then builds a batch from `data`, corrupts some bytes, and checks
+/// that it decodes to the original records or not at all.
 pub fn log_batch(data: &[u8]) {
     let _ = decode_batch(data, ID.log, ID.segment);
     let Some((changes, rest)) = data.split_first() else { return };
@@ -25,19 +24,19 @@ pub fn log_batch(data: &[u8]) {
         let point = LogPoint { term: number(1), index: number(2) };
         let payload = piece.get(3..).unwrap_or_default();
         let (record, payload) = match piece[0] % 6 {
-            0 => (Record::Entry { kind: EntryKind::Command, point }, payload),
-            1 => (Record::Entry { kind: EntryKind::Membership, point }, payload),
+            0 => (WalRecord::Entry { kind: EntryKind::Command, point }, payload),
+            1 => (WalRecord::Entry { kind: EntryKind::Membership, point }, payload),
             2 => (
-                Record::Vote(SavedVote {
+                WalRecord::Vote(SavedVote {
                     term: number(1),
                     replica: number(2),
                     committed: number(3) % 2 == 1,
                 }),
                 &[][..],
             ),
-            3 => (Record::TruncateFrom(number(2)), &[][..]),
-            4 => (Record::Purge(point), &[][..]),
-            _ => (Record::Remove, &[][..]),
+            3 => (WalRecord::TruncateFrom(number(2)), &[][..]),
+            4 => (WalRecord::Purge(point), &[][..]),
+            _ => (WalRecord::Remove, &[][..]),
         };
         let at = encoder.push(number(4), &record, payload);
         wanted.push((number(4), record, at, payload));
@@ -57,7 +56,7 @@ pub fn log_batch(data: &[u8]) {
                     (found.group, found.record, found.at, found.payload),
                     (*group, *record, *at, payload.len())
                 );
-                if let Record::Entry { kind, point } = *record {
+                if let WalRecord::Entry { kind, point } = *record {
                     assert_eq!(entry_payload(&buf, *at, *group, kind, point), Some(*payload));
                 }
             }
@@ -66,7 +65,7 @@ pub fn log_batch(data: &[u8]) {
     }
 }
 
-/// Messages between replicas.
+/// Decodes `data` as messages between replicas.
 pub fn raft_messages(data: &[u8]) {
     let half = data.len() / 2;
     let (message, payload) = data.split_at(half);

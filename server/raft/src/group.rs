@@ -1,11 +1,10 @@
-//! One replica of one group: proposals, reads, checkpoints, administration.
+//! [`RaftGroup`], the owner's handle to a replica: proposals, reads, checkpoints, administration.
 //!
-//! [`RaftGroup`] is what the owner holds. Invariants: proposals enter the log in the order of the
-//! calls of [`RaftGroup::propose`]; an error other than `Unknown` and `Stopped` says that nothing
-//! was proposed.
+//! Invariants: proposals enter the log in the order of the [`RaftGroup::propose`] calls. An error
+//! other than `Unknown` and `Stopped` means that nothing was proposed.
 
 use crate::api::{LeaderHint, Members, Proposed, RaftError};
-use crate::budget::Spent;
+use crate::budget::ProposalPermit;
 use crate::poll_once;
 use crate::replica::{LeaseRead, Replica};
 use crate::settled::TakenBack;
@@ -42,23 +41,20 @@ impl std::fmt::Debug for RaftGroup {
 }
 
 impl RaftGroup {
-    /// The group.
+    /// The group id.
     #[must_use]
     pub fn group(&self) -> u64 {
         self.0.group
     }
 
-    /// This replica.
+    /// The replica id.
     #[must_use]
     pub fn replica(&self) -> ReplicaId {
         self.0.id
     }
 
-    /// Gives a new group its members. To be called on every replica with the same members; a
-    /// replica that has members already is left alone.
-    ///
-    /// # Errors
-    /// [`InitializeError`].
+    /// Sets the members of a new group. Call it on every replica with the same members. Does
+    /// nothing if the replica already has members.
     pub async fn initialize(&self, members: Members) -> Result<(), InitializeError> {
         let nodes: BTreeMap<u64, PeerNode> = members
             .into_iter()
@@ -75,14 +71,13 @@ impl RaftGroup {
         }
     }
 
-    /// Proposes a command. It is queued at the call, in the order of calls, not when the future is
-    /// first polled; the future ends when the command is applied here. Dropping it abandons the
-    /// answer, not the command. With `expected_term` the command is proposed only if this replica
-    /// leads in that term. While a majority cannot be reached, what was queued before that stays
-    /// open: the caller has its own timeout.
+    /// Proposes a command. The call itself queues it, not the first poll. The future resolves when
+    /// this replica has applied the command; dropping it does not cancel the command. With
+    /// `expected_term`, the command is proposed only if this replica leads in that term. Queued
+    /// commands stay pending while no majority is reachable, so the caller needs its own timeout.
     ///
     /// # Errors
-    /// [`RaftError`]. After `Unknown` the command may still be applied.
+    /// After [`RaftError::Unknown`] the command may still be applied.
     pub fn propose(
         &self,
         command: Bytes,
@@ -94,7 +89,7 @@ impl RaftGroup {
             let (answer, _spent) = queued?;
             match answer.await {
                 Ok(result) => replica.proposed(result),
-                // The core ended with the command in its hands.
+                // The core stopped while the command was pending.
                 Err(_) => Err(RaftError::Unknown),
             }
         }
@@ -104,8 +99,10 @@ impl RaftGroup {
         &self,
         command: Bytes,
         expected_term: Option<Term>,
-    ) -> Result<(tokio::sync::oneshot::Receiver<ClientWriteResult<TypeConfig>>, Spent), RaftError>
-    {
+    ) -> Result<
+        (tokio::sync::oneshot::Receiver<ClientWriteResult<TypeConfig>>, ProposalPermit),
+        RaftError,
+    > {
         if command.len() > RAFT_COMMAND_BYTES_MAX {
             return Err(RaftError::TooLong);
         }
@@ -123,7 +120,7 @@ impl RaftGroup {
         match poll_once::ready(request.into_future()) {
             Some(Ok(())) => Ok((answer, spent)),
             Some(Err(_)) => Err(RaftError::Stopped),
-            // The core's queue is full, or the core has ended and its error is being waited for.
+            // The core's queue is full, or the core has stopped and openraft is awaiting its error.
             None if self.is_stopped() => Err(RaftError::Stopped),
             None => Err(RaftError::Overloaded),
         }
@@ -134,8 +131,8 @@ impl RaftGroup {
             || self.0.state.borrow().status != GroupStatus::Running
     }
 
-    /// Waits until the applied state is linearizable for a read that starts now, and returns the
-    /// term of the lead. Under a lease, with everything applied, this is a few comparisons.
+    /// Waits until a read that starts now is linearizable, and returns the leader's term. With a
+    /// valid lease and everything applied, this takes only a few comparisons.
     ///
     /// # Errors
     /// [`RaftError`]: `NotLeader`, `NoQuorum`, `Stopped`.
@@ -152,9 +149,8 @@ impl RaftGroup {
         }
     }
 
-    /// Whether this replica has applied everything that any earlier process of it can have applied:
-    /// by a read barrier if it leads, by its leader's heartbeats if it follows. False is no
-    /// statement: ask again later.
+    /// Whether this replica has applied everything it can have applied before a restart. A leader
+    /// uses a read barrier, a follower its leader's heartbeats. `false` means unknown: retry later.
     pub async fn has_caught_up(&self) -> bool {
         if self.is_leader() {
             return self.read_barrier().await.is_ok();
@@ -166,7 +162,7 @@ impl RaftGroup {
             && metrics.last_applied >= metrics.local_committed
     }
 
-    /// Who leads, as far as this replica knows.
+    /// The leader, as far as this replica knows.
     #[must_use]
     pub fn leader(&self) -> LeaderHint {
         self.0.leader()
@@ -190,19 +186,19 @@ impl RaftGroup {
         self.0.metrics.borrow_watched().purged.map_or(0, |id| id.index)
     }
 
-    /// State changes: leader, term, status.
+    /// Subscribes to changes of leader, term and status.
     #[must_use]
     pub fn state(&self) -> watch::Receiver<GroupState> {
         self.0.state.subscribe()
     }
 
-    /// Makes everything applied durable in the state machine. From then on
-    /// [`crate::RaftProcess::trim_log`] may purge the log up to there; what is more than a tail of
-    /// [`RaftTuning::tail_entries`] goes at once. While a snapshot is being installed nothing is
-    /// done, and nothing is waited for.
+    /// Makes all applied entries durable in the state machine, so that
+    /// [`crate::RaftProcess::trim_log`] may purge them. All but the last
+    /// [`crate::RaftTuning::tail_entries`] are purged now. During a snapshot install, this returns
+    /// immediately without a checkpoint.
     ///
     /// # Errors
-    /// `Stopped`, also when the state machine fails meanwhile.
+    /// `Stopped`, also if the state machine fails during the call.
     pub async fn checkpoint(&self) -> Result<(), RaftError> {
         let replica = &self.0;
         let _one_at_a_time = replica.checkpointing.lock().await;
@@ -221,15 +217,15 @@ impl RaftGroup {
         }
         let checkpoint = replica.machine.checkpointed().await;
         if let Some(upto) = checkpoint.and_then(|at| at.checked_sub(replica.tuning.tail_entries)) {
-            // openraft clips this to the checkpoint it knows, which it may learn of a moment later:
-            // then the rest is purged after the next one.
+            // openraft clamps this to the last checkpoint it knows. If it has not seen this one
+            // yet, the rest is purged after the next checkpoint.
             replica.raft.trigger().purge_log(upto).await.map_err(|_| RaftError::Stopped)?;
         }
         Ok(())
     }
 
-    /// Hands the lead over to `to`. Does nothing unless this replica leads. Reads and proposals are
-    /// refused from here on in this term, whether or not the other replica gets the lead.
+    /// Transfers leadership to `to`. Does nothing unless this replica leads. It then refuses reads
+    /// and proposals for the rest of the term, even if the transfer fails.
     pub async fn transfer_leader(&self, to: ReplicaId) {
         let term = {
             let metrics = self.0.metrics.borrow_watched();
@@ -238,15 +234,15 @@ impl RaftGroup {
         if let Some(term) = term
             && to != self.0.id
         {
-            // Before openraft lets go: the new leader is voted for in spite of the lease.
+            // Give up the lease first: followers vote for the new leader despite it.
             self.0.handed_over.store(term, Ordering::Release);
-            // An error means that the replica has stopped, which leads nowhere either.
+            // An error means that the replica has stopped, so it no longer leads anyway.
             let _ = self.0.raft.trigger().transfer_leader(to.0).await;
         }
     }
 
-    /// Asks for votes now, if no leader's lease runs. Does nothing within a lease of a restart,
-    /// while a leader may still rely on what this replica promised before it.
+    /// Starts an election unless a leader's lease is still valid. Does nothing for one lease after
+    /// a restart, because a leader may still rely on an earlier promise of this replica.
     pub async fn elect(&self) {
         if clock::now() < self.0.votes_from {
             return;
@@ -267,7 +263,7 @@ impl RaftGroup {
         membership.voter_ids().map(|id| (ReplicaId(id), process(&id))).collect()
     }
 
-    /// The other voters, to be asked for parts of their state.
+    /// Sources for fetching state from the other voters.
     #[must_use]
     pub fn others(&self) -> Vec<ReplicaSource> {
         let others = self.members().into_iter().filter(|(replica, _)| *replica != self.0.id);
@@ -283,8 +279,7 @@ impl RaftGroup {
         membership.learner_ids().map(|id| (ReplicaId(id), process(&id))).collect()
     }
 
-    /// The sets of voters of which each needs a majority, as numbers of processes: two while a
-    /// change is under way.
+    /// The voter sets that each need a majority, as process ids. A membership change has two.
     #[must_use]
     pub fn quorum_sets(&self) -> Vec<BTreeSet<u32>> {
         let metrics = self.0.metrics.borrow_watched();
@@ -297,8 +292,7 @@ impl RaftGroup {
             .collect()
     }
 
-    /// Voters and learners, by replica and process, once they are committed and as long as no
-    /// change is under way.
+    /// The voters and learners, or `None` while the membership is uncommitted or changing.
     #[must_use]
     pub fn settled_members(&self) -> Option<(Members, Members)> {
         let (changed, uniform, applied) = {
@@ -314,7 +308,7 @@ impl RaftGroup {
             .then(|| (self.members(), self.learners()))
     }
 
-    /// Entries that another replica lacks, as this leader knows; `None` if it knows nothing of it.
+    /// How many entries `replica` lags behind this leader; `None` if unknown.
     #[must_use]
     pub fn behind(&self, replica: ReplicaId) -> Option<u64> {
         let metrics = self.0.metrics.borrow_watched();
@@ -322,15 +316,15 @@ impl RaftGroup {
         Some(metrics.last_log_index.unwrap_or(0).saturating_sub(matching.index))
     }
 
-    /// Why this replica had to stop, if its group took back entries that are applied here. Another
-    /// one has to take its place.
+    /// `Some` if this replica stopped because its group rolled back entries that it had applied.
+    /// The replica must then be replaced.
     #[must_use]
     pub fn taken_back(&self) -> Option<TakenBack> {
         self.0.machine.settled().taken_back()
     }
 
-    /// Members that have lost entries which they had acknowledged to this leader. They never catch
-    /// up while it leads and may have forgotten a vote: each is to be replaced by a new replica.
+    /// Members that lost entries they had acknowledged to this leader. They cannot catch up in this
+    /// term and may have forgotten a vote, so each must be replaced with a new replica.
     #[must_use]
     pub fn short_logs(&self) -> Vec<ReplicaId> {
         let metrics = self.0.metrics.borrow_watched();
@@ -342,20 +336,14 @@ impl RaftGroup {
         sure.filter(|id| membership.get_node(id).is_some()).map(ReplicaId).collect()
     }
 
-    /// Takes a replica out that has no vote. Returns when the change is committed.
-    ///
-    /// # Errors
-    /// [`MembershipError`].
+    /// Removes a learner. Returns when the change is committed.
     pub async fn remove_learner(&self, replica: ReplicaId) -> Result<(), MembershipError> {
         let gone = ChangeMembers::RemoveNodes(BTreeSet::from([replica.0]));
         let result = self.0.raft.change_membership(gone, false).await;
         self.changed(result.err())
     }
 
-    /// Adds a replica without a vote; it starts to catch up. Returns when the change is committed.
-    ///
-    /// # Errors
-    /// [`MembershipError`].
+    /// Adds a learner, which starts to catch up. Returns when the change is committed.
     pub async fn add_learner(
         &self,
         replica: ReplicaId,
@@ -365,13 +353,11 @@ impl RaftGroup {
         self.changed(result.err())
     }
 
-    /// Makes exactly `voters` the voters, all of them members already; others leave the group.
-    /// Returns when the change is committed. A leader that is not among `voters` removes nobody: it
-    /// hands the lead over to one of them that votes already and answers `NotLeader`, and the new
-    /// leader is to be asked. So nobody leads a group that it has left.
+    /// Replaces the voters with `voters`, which must already be members. The other voters leave the
+    /// group. Returns when the change is committed.
     ///
-    /// # Errors
-    /// [`MembershipError`].
+    /// A leader never removes itself. If it is not in `voters`, it transfers leadership to one of
+    /// them that already votes and returns `NotLeader`. The caller then retries on the new leader.
     pub async fn change_voters(&self, voters: BTreeSet<ReplicaId>) -> Result<(), MembershipError> {
         if !voters.contains(&self.0.id) {
             self.hand_over(&voters).await?;
@@ -382,8 +368,7 @@ impl RaftGroup {
         self.changed(result.err())
     }
 
-    /// Leaves the lead to the one of `voters` that has most of the log. `Ok` if this replica does
-    /// not lead anyway.
+    /// Transfers leadership to the most up-to-date of `voters`. Returns `Ok` only on a non-leader.
     async fn hand_over(&self, voters: &BTreeSet<ReplicaId>) -> Result<(), MembershipError> {
         let (term, heir) = {
             let metrics = self.0.metrics.borrow_watched();
@@ -404,8 +389,8 @@ impl RaftGroup {
         let over = state.wait_for(|s| {
             !s.is_leader || s.leader.term.0 > term || s.status != GroupStatus::Running
         });
-        // A refused heir gets no second chance here: its group falls silent and elects somebody
-        // when the lease ends.
+        // A failed transfer is not retried: heartbeats stop, and the group elects a leader when the
+        // lease expires.
         let _ = tokio::time::timeout(self.0.tuning.lease() * 2, over).await;
         Err(MembershipError::NotLeader(self.leader()))
     }
@@ -427,8 +412,8 @@ impl RaftGroup {
         })
     }
 
-    /// Stops the replica. Its log and state machine stay as they are;
-    /// [`crate::RaftProcess::close_group`] also forgets it.
+    /// Stops the replica and keeps its log and state. [`crate::RaftProcess::close_group`] also
+    /// unregisters it.
     pub async fn shutdown(&self) {
         // An error means that its task panicked; it has ended either way.
         let _ = self.0.raft.shutdown().await;

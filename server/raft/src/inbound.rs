@@ -1,12 +1,11 @@
-//! What other replicas ask of this one.
-//!
-//! Called on the task of the connection, in the order of arrival. Invariants: AppendEntries reach
-//! openraft in that order (each is queued before the call returns, its answer is awaited
-//! elsewhere); a frame for another replica of the same group is refused, so an old address never
-//! reaches a new incarnation; no vote reaches openraft while a leader may still rely on a promise
-//! that openraft does not know of: one made before a restart, or by a beat ([`crate::promise`]);
-//! entries that the log of a full disk has no room for are refused, and the leader sends them
-//! again, because behind an append that waits for room would wait the purges that make it.
+//! Handles requests from other replicas, in arrival order, on the connection's task. Invariants:
+//! - AppendEntries reach openraft in that order: each is queued before the call returns.
+//! - A frame for another replica of the group is refused, so a stale address never reaches a new
+//!   incarnation.
+//! - No vote request reaches openraft while a leader may rely on a promise that openraft does not
+//!   know: one made before a restart or in reply to a beat ([`crate::promise`]).
+//! - Entries that do not fit on a full disk are refused, and the leader resends them. An append
+//!   that waited for space would block the purges that free it.
 
 use crate::alias::{AppendRequest, AppendResponse, VoteRequest, VoteResponse};
 use crate::api::MANIFEST_BYTES_MAX;
@@ -15,7 +14,7 @@ use crate::poll_once;
 use crate::promise::Doubt;
 use crate::replica::Replica;
 use crate::snapshot;
-use crate::state::Cause;
+use crate::state::FailureCause;
 use crate::wal::WalErrorKind;
 use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
@@ -23,7 +22,6 @@ use ogee_proto::data::{Opcode, RaftHead, Status};
 use ogee_proto::link::Responder;
 use std::sync::Arc;
 
-/// Carries out one request.
 pub(crate) fn dispatch(
     replica: &Arc<Replica>,
     opcode: Opcode,
@@ -63,7 +61,7 @@ fn refuse(replica: &Replica, opcode: Opcode, error: &codec::CodecError, responde
     responder.bad_request(error);
 }
 
-/// Whether the disk is full and the log has to keep what is left of it.
+/// Whether the disk is full and the log must reserve its remaining space.
 fn has_no_room(replica: &Replica, bytes: usize) -> bool {
     replica.wal.admit(bytes).is_err_and(|e| e.kind() == WalErrorKind::NoSpace)
 }
@@ -72,7 +70,7 @@ fn append(replica: &Arc<Replica>, request: AppendRequest, responder: Responder) 
     if let Err(why) = replica.machine.settled().check_append(&request, &replica.wal, replica.group)
     {
         let replica = replica.clone();
-        tokio::spawn(async move { replica.fail(Cause::TakenBack(why)).await });
+        tokio::spawn(async move { replica.fail(FailureCause::TakenBack(why)).await });
         return responder.status(Status::DiskFailed);
     }
     let (term, arrival) = (request.vote.leader_id.term, replica.heard(&request.vote));
@@ -95,7 +93,7 @@ fn append(replica: &Arc<Replica>, request: AppendRequest, responder: Responder) 
     }
 }
 
-/// Whether a vote counts.
+/// A real vote or a pre-vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Ballot {
     Binding,
@@ -108,7 +106,7 @@ fn vote(replica: &Arc<Replica>, message: &[u8], ballot: Ballot, responder: Respo
         Err(error) => return refuse(replica, Opcode::RaftVote, &error, responder),
     };
     let now = clock::now();
-    // A transfer is asked for by the very leader that the promise was made to.
+    // A transfer is exempt: the leader that holds the promise requested it.
     if !request.leadership_transfer && now < replica.votes_from {
         return responder.status(Status::NotReady);
     }
@@ -118,7 +116,7 @@ fn vote(replica: &Arc<Replica>, message: &[u8], ballot: Ballot, responder: Respo
     };
     let replica = replica.clone();
     if ballot == Ballot::Probe {
-        // It changes nothing, whatever the core answers.
+        // A pre-vote never changes the core's vote.
         drop(doubt);
         tokio::spawn(async move {
             let Ok(reply) = replica.raft.pre_vote(request).await else {
@@ -142,7 +140,7 @@ fn vote(replica: &Arc<Replica>, message: &[u8], ballot: Ballot, responder: Respo
     });
 }
 
-/// Whether the core may hear of a vote: not while a lease runs that it knows nothing of.
+/// Admits a vote request to the core, unless a lease that the core does not know is still valid.
 fn let_through(replica: &Arc<Replica>, request: &VoteRequest, now: Instant) -> Option<Doubt> {
     if request.leadership_transfer {
         return Some(replica.promise.authorized());

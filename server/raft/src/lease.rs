@@ -1,38 +1,37 @@
-//! When a majority last heard of this replica as leader: what lease reads rest on.
+//! Tracks when a majority last acknowledged this replica as leader. Lease reads depend on it.
 //!
-//! Filled by [`crate::append_stream`] and [`crate::beat`] with the time at which each answered
-//! frame was **sent**; asked by [`crate::replica`]. openraft keeps such a clock too, but counts an
-//! answer for every request with the same last entry that was made before it came, also for those
-//! that never arrived; under a one-way partition beside a slow flush that is too late by the time
-//! of the flush. Invariants: only the answer to a frame moves the clock, to the sending of that
-//! very frame; the clock of one term says nothing of another. A follower's own lease starts at the
-//! receipt, which is later, and is at least as long; an answer to a beat starts one as well
-//! ([`crate::promise`]).
+//! [`crate::append_stream`] and [`crate::beat`] record when each answered frame was **sent**, and
+//! [`crate::replica`] reads the result. openraft has its own clock, but it credits a reply to all
+//! earlier requests with the same last entry, even those that never arrived. With a one-way
+//! partition and a slow flush, its lease is too long by the duration of the flush.
+//!
+//! Invariants: only a reply advances the clock, and only to the send time of its own frame. Each
+//! term has its own clock. A follower's lease starts later, on receipt, and is at least as long.
+//! Accepting a beat also starts one ([`crate::promise`]).
 
 use ogee_common::clock::Instant;
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 
 #[derive(Debug, Default)]
-struct Inner {
+struct LeaseState {
     term: u64,
-    /// Replica, and the latest sending it answered.
+    /// Per replica: the send time of the latest frame it answered.
     answered: Vec<(u64, Instant)>,
-    /// Replica, the latest sending of a beat it answered, and the committed index that the beat
-    /// named.
+    /// Per replica: the send time and commit index of the latest beat it accepted.
     beaten: Vec<(u64, Instant, u64)>,
 }
 
 /// The clock of one replica.
 #[derive(Debug, Default)]
-pub(crate) struct LeaseClock(Mutex<Inner>);
+pub(crate) struct LeaseClock(Mutex<LeaseState>);
 
 impl LeaseClock {
-    /// `replica` has accepted, in `term`, a frame that was sent at `sent`.
+    /// Records that `replica` accepted, in `term`, a frame sent at `sent`.
     pub(crate) fn answered(&self, term: u64, replica: u64, sent: Instant) {
         let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if term > inner.term {
-            *inner = Inner { term, ..Inner::default() };
+            *inner = LeaseState { term, ..LeaseState::default() };
         }
         if term == inner.term {
             match inner.answered.iter_mut().find(|(id, _)| *id == replica) {
@@ -42,8 +41,7 @@ impl LeaseClock {
         }
     }
 
-    /// `replica` has answered, in `term`, a beat that was sent at `sent` and said that all up to
-    /// `committed` is committed.
+    /// Records that `replica` accepted, in `term`, a beat sent at `sent` with index `committed`.
     pub(crate) fn beaten(&self, term: u64, replica: u64, sent: Instant, committed: u64) {
         self.answered(term, replica, sent);
         let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -56,14 +54,14 @@ impl LeaseClock {
         }
     }
 
-    /// `replica` has refused a beat: openraft's own heartbeat is to reach it.
+    /// Records that `replica` refused a beat, so that openraft's next heartbeat is really sent.
     pub(crate) fn refused(&self, replica: u64) {
         let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         inner.beaten.retain(|(id, ..)| *id != replica);
     }
 
-    /// Whether `replica` has answered in `term` a beat sent at `since` or later, and knows of
-    /// `committed`.
+    /// Whether `replica` accepted, in `term`, a beat sent at or after `since` with a commit index
+    /// of at least `committed`.
     pub(crate) fn knows(&self, term: u64, replica: u64, since: Instant, committed: u64) -> bool {
         let inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let known = |(id, sent, upto): &(u64, Instant, u64)| {
@@ -72,8 +70,8 @@ impl LeaseClock {
         inner.term == term && inner.beaten.iter().any(known)
     }
 
-    /// Since when a majority of each of `configs` follows `me` in `term`, at `now`; `None` if one
-    /// does not.
+    /// The start of the lease: the latest time at which a majority of each of `configs` followed
+    /// `me` in `term`. `None` if one of them has no majority.
     pub(crate) fn held(
         &self,
         term: u64,
@@ -84,7 +82,7 @@ impl LeaseClock {
         self.held_without(None, (term, me), configs, now)
     }
 
-    /// The same if the answers of one replica do not count.
+    /// Like [`Self::held`], but ignores the replies of `left_out`.
     pub(crate) fn held_without(
         &self,
         left_out: Option<u64>,

@@ -1,12 +1,12 @@
-//! The one Raft layer of chunkservers and MDS: openraft behind a small facade.
+//! The Raft layer of chunkservers and the MDS: a small facade that keeps openraft replaceable.
 //!
-//! [`RaftProcess`] is one per process and owns the shared write-ahead log, the connections to other
-//! processes and the clock of all groups; [`RaftGroup`] is the handle of one replica. What is
-//! replicated is a [`StateMachine`]. Nothing outside this crate names openraft, so that it can be
-//! replaced. Invariants: a proposal is acknowledged only after a majority holds it durably and the
-//! leader has applied it; a read barrier succeeds only while no other leader can exist. Everything
-//! of one process runs on one tokio runtime, usually a current-thread one. Absent: what commands
-//! mean, where replicas are placed.
+//! Each process has one [`RaftProcess`], which owns the write-ahead log, the peer connections and
+//! the timer that all groups share. It runs on one tokio runtime, usually current-thread.
+//! [`RaftGroup`] is the handle to one replica of a [`StateMachine`]. The meaning of commands and
+//! the placement of replicas are up to the caller.
+//!
+//! Invariants: a proposal is acknowledged only after a majority holds it durably and the leader has
+//! applied it. A read barrier succeeds only while no other leader can exist.
 
 mod alias;
 pub mod api;

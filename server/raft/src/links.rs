@@ -1,15 +1,15 @@
-//! One connection per pair of processes, shared by all their groups.
+//! One connection to each peer process, shared by all groups.
 //!
-//! Used by [`crate::network`] and by the installation of snapshots. Life of a peer:
+//! Used by [`crate::network`] and by snapshot installs. The states of a peer:
 //!
 //! ```text
 //!   Down(retry at, failures) --acquire, after retry at--> Connecting --hello answered--> Up
 //!            ^                                              |                            |
 //!            +-------------- failed: failures + 1 ----------+     closed or stalled -----+
 //! ```
-//! Invariants: at most one attempt to connect per peer at a time, and it goes on when the caller
-//! that started it gives up; while a peer is down callers fail at once instead of waiting; each end
-//! of a connection is reported once to [`LinkEvents`]. Absent: retries of requests.
+//! Invariants: each peer has at most one connection attempt at a time, which continues even if its
+//! caller gives up. While a peer is down, calls fail immediately. Each disconnect is reported once
+//! to [`LinkEvents`]. This module does not retry requests.
 
 use crate::api::AddressBook;
 use bytes::Bytes;
@@ -34,12 +34,12 @@ pub(crate) enum PeerDown {
     /// The address book does not know the process.
     #[error("the address of process {0} is unknown")]
     NoAddress(u32),
-    /// The last attempt failed a moment ago, or the one waited for did.
+    /// The current or a very recent connection attempt failed.
     #[error("process {0} cannot be reached")]
     Unreachable(u32),
 }
 
-/// Who wants to know about connections.
+/// Receives connection events.
 pub(crate) trait LinkEvents: Send + Sync {
     /// A connection to `process` was made.
     fn peer_up(&self, process: u32);
@@ -53,7 +53,7 @@ pub(crate) struct LiveLink {
     link: Link,
     generation: u64,
     process: u32,
-    /// Milliseconds after `Links::epoch` of the last answer.
+    /// Time of the last reply, in milliseconds since `Links::epoch`.
     answered: Arc<AtomicU64>,
     /// Set when the connection is replaced, so that calls without a timeout end.
     torn: watch::Sender<bool>,
@@ -61,8 +61,7 @@ pub(crate) struct LiveLink {
 }
 
 impl LiveLink {
-    /// Queues a request at once and returns the future of its answer. The connection lives at least
-    /// as long.
+    /// Queues a request immediately. The returned future keeps the connection alive.
     pub(crate) fn call(
         &self,
         opcode: Opcode,
@@ -79,8 +78,8 @@ impl LiveLink {
         }
     }
 
-    /// As [`LiveLink::call`], for requests that may take hours: ends as well when the connection is
-    /// given up.
+    /// Like [`LiveLink::call`], for requests that may take hours. Also fails if the connection is
+    /// abandoned.
     pub(crate) async fn long_call(
         &self,
         opcode: Opcode,
@@ -100,7 +99,7 @@ fn since_ms(epoch: Instant) -> u64 {
     u64::try_from(clock::now().saturating_duration_since(epoch).as_millis()).unwrap_or(u64::MAX)
 }
 
-enum State {
+enum PeerState {
     Down { retry_at: Option<Instant>, failures: u32 },
     Connecting { failures: u32 },
     Up(LiveLink),
@@ -108,27 +107,27 @@ enum State {
 
 struct Peer {
     process: u32,
-    state: Mutex<State>,
+    state: Mutex<PeerState>,
     changed: Notify,
 }
 
 impl Peer {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, PeerState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// What every hello of this process says, and how its connections are made.
+/// How this process identifies itself in a hello, and how it connects.
 #[derive(Debug, Clone)]
 pub struct Identity {
     /// The chunkserver id or the number of the MDS node.
     pub process: u32,
-    /// What the process is.
+    /// The role of this process.
     pub role: Role,
-    /// The cluster; peers of another one refuse. [`AddressBook::identity`] may name another value
-    /// for a peer.
+    /// The cluster id. Peers of another cluster refuse the hello. [`AddressBook::identity`] can
+    /// override it per peer.
     pub cluster: [u8; 16],
-    /// How peers are connected to.
+    /// The transport to peers.
     pub network: Network,
 }
 
@@ -152,7 +151,7 @@ impl Links {
         Arc::new(Self { identity, book, events, peers, generation, epoch: clock::now() })
     }
 
-    /// The process that all this belongs to.
+    /// The id of the local process.
     pub(crate) fn process(&self) -> u32 {
         self.identity.process
     }
@@ -160,16 +159,13 @@ impl Links {
     fn peer(&self, process: u32) -> Arc<Peer> {
         let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         let new = || {
-            let state = Mutex::new(State::Down { retry_at: None, failures: 0 });
+            let state = Mutex::new(PeerState::Down { retry_at: None, failures: 0 });
             Arc::new(Peer { process, state, changed: Notify::new() })
         };
         peers.entry(process).or_insert_with(new).clone()
     }
 
-    /// A connection to `process`: the one there is, or a new one.
-    ///
-    /// # Errors
-    /// [`PeerDown`], at once if an attempt failed a moment ago.
+    /// Returns the connection to `process`, connecting if needed. Fails immediately during backoff.
     pub(crate) async fn acquire(self: &Arc<Self>, process: u32) -> Result<LiveLink, PeerDown> {
         let peer = self.peer(process);
         let mut waited = false;
@@ -180,21 +176,21 @@ impl Links {
             {
                 let mut state = peer.state();
                 match &*state {
-                    State::Up(live) if !live.link.is_closed() => return Ok(live.clone()),
+                    PeerState::Up(live) if !live.link.is_closed() => return Ok(live.clone()),
                     // Its watcher is about to notice.
-                    State::Up(_) => return Err(PeerDown::Unreachable(process)),
-                    State::Down { .. } if waited => return Err(PeerDown::Unreachable(process)),
-                    State::Down { retry_at: Some(at), .. } if clock::now() < *at => {
+                    PeerState::Up(_) => return Err(PeerDown::Unreachable(process)),
+                    PeerState::Down { .. } if waited => return Err(PeerDown::Unreachable(process)),
+                    PeerState::Down { retry_at: Some(at), .. } if clock::now() < *at => {
                         return Err(PeerDown::Unreachable(process));
                     }
-                    State::Down { failures, .. } => {
+                    PeerState::Down { failures, .. } => {
                         if self.book.addr(process).is_none() {
                             return Err(PeerDown::NoAddress(process));
                         }
-                        *state = State::Connecting { failures: *failures };
+                        *state = PeerState::Connecting { failures: *failures };
                         tokio::spawn(self.clone().connect(peer.clone()));
                     }
-                    State::Connecting { .. } => {}
+                    PeerState::Connecting { .. } => {}
                 }
             }
             waited = true;
@@ -208,10 +204,12 @@ impl Links {
             Ok(link) => link,
             Err(error) => {
                 let mut state = peer.state();
-                if let State::Connecting { failures } = *state {
+                if let PeerState::Connecting { failures } = *state {
                     let failures = failures.saturating_add(1);
-                    *state =
-                        State::Down { retry_at: Some(clock::now() + backoff(failures)), failures };
+                    *state = PeerState::Down {
+                        retry_at: Some(clock::now() + backoff(failures)),
+                        failures,
+                    };
                     if failures == 1 {
                         let process = peer.process;
                         tracing::info!(
@@ -231,15 +229,21 @@ impl Links {
         let torn = watch::Sender::new(false);
         let mut torn_watch = torn.subscribe();
         let answered = Arc::new(AtomicU64::new(since_ms(self.epoch)));
-        *peer.state() =
-            State::Up(LiveLink { link, generation, process, answered, torn, epoch: self.epoch });
+        *peer.state() = PeerState::Up(LiveLink {
+            link,
+            generation,
+            process,
+            answered,
+            torn,
+            epoch: self.epoch,
+        });
         peer.changed.notify_waiters();
         tracing::debug!(process, "connected to peer");
         let events = self.events.clone();
         if let Some(events) = events.upgrade() {
             events.peer_up(process);
         }
-        // The watcher holds neither the connection nor the table: both may end while it waits.
+        // Do not keep the connection or the peer table alive while waiting.
         drop(self);
         tokio::select! {
             () = closed => {}
@@ -276,9 +280,8 @@ impl Links {
         }
     }
 
-    /// Reports that an answer on `live` did not come in time. If nothing at all came for
-    /// [`RAFT_LINK_STALL`], the connection is given up: after a partition TCP itself may wait
-    /// minutes before it tries again.
+    /// Reports a timeout on `live`. Abandons the connection if no reply at all has arrived for
+    /// [`RAFT_LINK_STALL`], because after a partition TCP may wait minutes before it retransmits.
     pub(crate) fn suspect(&self, live: &LiveLink) {
         let silent = since_ms(self.epoch).saturating_sub(live.answered.load(Ordering::Relaxed));
         if Duration::from_millis(silent) >= RAFT_LINK_STALL {
@@ -294,12 +297,12 @@ impl Links {
         }
     }
 
-    /// Gives up every connection, for shutdown.
+    /// Closes all connections, for shutdown.
     pub(crate) fn close(&self) {
         let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         for (_, peer) in peers.drain() {
-            let down = State::Down { retry_at: None, failures: 0 };
-            if let State::Up(live) = std::mem::replace(&mut *peer.state(), down) {
+            let down = PeerState::Down { retry_at: None, failures: 0 };
+            if let PeerState::Up(live) = std::mem::replace(&mut *peer.state(), down) {
                 live.torn.send_replace(true);
             }
         }
@@ -309,9 +312,9 @@ impl Links {
 /// Takes a connection out of its slot; `false` if it was no longer there.
 fn end(peer: &Peer, generation: u64) -> bool {
     let mut state = peer.state();
-    let current = matches!(&*state, State::Up(live) if live.generation == generation);
+    let current = matches!(&*state, PeerState::Up(live) if live.generation == generation);
     if current {
-        *state = State::Down { retry_at: None, failures: 0 };
+        *state = PeerState::Down { retry_at: None, failures: 0 };
     }
     current
 }

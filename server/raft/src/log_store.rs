@@ -1,18 +1,18 @@
-//! [`LogStore`]: one group's log and vote as openraft sees them, on the shared write-ahead log.
+//! [`LogStore`]: openraft's storage for one group's log and vote, on the shared write-ahead log.
 //!
-//! Called by openraft's core task (writes) and by its replication and apply tasks (reads, through
-//! clones). Invariants are those openraft asks for: appended entries are readable at once; votes
-//! and appends of a group reach the disk in the order they were given; a flush callback comes only
-//! after the entries, and every vote saved before them, are durable. The committed position is not
-//! stored: a state machine restarts at its checkpoint and serves only once it has caught up with
-//! what a leader knows to be committed. The data of large commands may lie at their place instead
-//! of in the log ([`crate::placing`]): then the log gives the reference. Deliberately absent: the
-//! state machine.
+//! openraft's core task writes; its replication and apply tasks read through clones. It requires:
+//! - Appended entries are readable immediately.
+//! - A group's votes and appends reach the disk in submission order.
+//! - A flush callback runs only after its entries and all earlier votes are durable.
+//!
+//! The commit index is not stored. A state machine restarts from its checkpoint and serves only
+//! after it has caught up with a leader's commit index. For a placed command ([`crate::placing`]),
+//! the log may return a reference instead of the data.
 
 use crate::api::{LogPos, Placer};
 use crate::catch_up::CatchUp;
-use crate::placing::{Held, Placing};
-use crate::settled::Settled;
+use crate::placing::{HeldEntry, Placing};
+use crate::settled::AppliedPrefix;
 use crate::types::{Command, Entry, LogId, Membership, TypeConfig, Vote};
 use crate::wal::{EntryKind, LogEntry, LogPoint, SavedVote, Wal, WalError, completion};
 use bytes::Bytes;
@@ -34,7 +34,7 @@ pub struct LogStore {
     wal: Wal,
     group: u64,
     placing: Option<Placing>,
-    settled: Arc<Settled>,
+    settled: Arc<AppliedPrefix>,
 }
 
 fn log_id(point: LogPoint) -> LogId {
@@ -75,7 +75,6 @@ fn decode(entry: LogEntry) -> Result<Entry, io::Error> {
     Ok(Entry { log_id, payload })
 }
 
-/// The indexes a range means, end excluded.
 fn indexes(range: &impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
         Bound::Included(i) => *i,
@@ -95,32 +94,31 @@ impl LogStore {
         Self { wal, group, placing: None, settled: Arc::default() }
     }
 
-    /// Has the data of large commands placed from now on; to be called before the log is used.
+    /// Enables placing for large commands. Call this before using the log.
     pub(crate) fn place_by(&mut self, placer: Arc<dyn Placer>) {
         placer.opened(self.wal.group(self.group).last.map_or(0, |last| last.index));
         self.placing = Some(Placing::new(placer));
     }
 
-    /// Keeps large commands whole while `catch_up` is under way; to be called before the log is
-    /// used.
+    /// Keeps large commands whole while `catch_up` is active. Call this before using the log.
     pub(crate) fn whole_during(&mut self, catch_up: Arc<CatchUp>) {
         if let Some(placing) = &mut self.placing {
             placing.catch_up = catch_up;
         }
     }
 
-    /// Refuses from now on to remove entries that are settled.
-    pub(crate) fn keep_settled(&mut self, settled: Arc<Settled>) {
+    /// From now on, refuses to truncate applied entries.
+    pub(crate) fn keep_settled(&mut self, settled: Arc<AppliedPrefix>) {
         self.settled = settled;
     }
 
-    /// The log it lies in.
+    /// The underlying write-ahead log.
     #[must_use]
     pub const fn wal(&self) -> &Wal {
         &self.wal
     }
 
-    /// Its group.
+    /// The group id.
     #[must_use]
     pub const fn group(&self) -> u64 {
         self.group
@@ -131,12 +129,11 @@ impl LogStore {
         entries.into_iter().map(decode).collect()
     }
 
-    /// Who places the data of large commands.
     pub(crate) fn placer(&self) -> Option<Arc<dyn Placer>> {
         self.placing.as_ref().map(|placing| Arc::clone(&placing.placer))
     }
 
-    /// Bytes that an entry has when it is sent.
+    /// The size of an entry on the wire.
     fn sent_bytes(&self, entry: &Entry) -> usize {
         match (&entry.payload, &self.placing) {
             (EntryPayload::Normal(command), Some(placing)) if command.is_reference => {
@@ -149,14 +146,14 @@ impl LogStore {
 }
 
 /// Entries that are read in bounded parts, because a restart may apply more than fits in memory.
-struct Parts {
+struct EntryCursor {
     store: LogStore,
     range: Range<u64>,
     part: VecDeque<Entry>,
     failed: bool,
 }
 
-impl Parts {
+impl EntryCursor {
     async fn next(mut self) -> Option<(Result<Entry, io::Error>, Self)> {
         if self.part.is_empty() && !self.failed && !self.range.is_empty() {
             match self.store.read(self.range.clone(), WAL_READ_BYTES_MAX).await {
@@ -183,13 +180,13 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let parts = Parts {
+        let parts = EntryCursor {
             store: self.clone(),
             range: indexes(&range),
             part: VecDeque::new(),
             failed: false,
         };
-        Box::pin(stream::unfold(parts, Parts::next))
+        Box::pin(stream::unfold(parts, EntryCursor::next))
     }
 
     async fn try_get_log_entries<RB>(&mut self, range: RB) -> Result<Vec<Entry>, io::Error>
@@ -216,7 +213,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
         let mut entries = self.read(start..end, WAL_READ_BYTES_MAX).await?;
-        // Of entries from before a restart the log knows only how long their references are.
+        // For placed entries from before a restart, the log counted only the reference's size.
         let mut bytes = 0;
         let fitting = entries.iter().take_while(|entry| {
             bytes += self.sent_bytes(entry);
@@ -276,7 +273,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         for entry in entries.iter().filter(|e| e.kind == EntryKind::Command) {
             let pos = LogPos { term: Term(entry.term), index: entry.index };
             if placing.placer.expect(pos, &entry.payload) {
-                held.push(Held { pos, command: entry.payload.clone(), stamp: 0 });
+                held.push(HeldEntry { pos, command: entry.payload.clone(), stamp: 0 });
             }
         }
         if held.is_empty() {
@@ -287,7 +284,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         held.iter_mut()
             .zip(appended.iter().flatten())
             .for_each(|(held, stamp)| held.stamp = *stamp);
-        // Also when the log took nothing: the placer expects them.
+        // Submit even if the append failed, because the placer expects these entries.
         placing.submit(&self.wal, self.group, held);
         Ok(appended.map(drop)?)
     }

@@ -1,20 +1,20 @@
-//! The state machine as openraft sees it, and as the network and the installation of snapshots
-//! share it.
+//! Shares the state machine between openraft, the network and snapshot installs.
 //!
-//! openraft's worker owns [`MachineAdapter`]; the machine itself lives in [`Machine`] behind a lock
-//! that is held for one batch or one installation, never across two, and for a checkpoint or a
-//! snapshot if the state machine cannot do it aside. Invariants: entries reach the state machine in
-//! log order and each once since its last load; an entry at or below its position is skipped, not
-//! applied again, because an installed snapshot may be ahead of what openraft knows (see
-//! [`crate::snapshot`]); `checkpoint` is what the state machine holds durably, and openraft is told
-//! of nothing later, so the log is never purged beyond it.
+//! openraft's worker owns [`MachineAdapter`]. [`SharedMachine`] keeps the state behind a lock,
+//! taken for one batch or install at a time. Checkpoints and snapshots also hold the lock unless
+//! they can run in the background. Invariants:
+//! - After a load, each entry reaches the state machine once, in log order.
+//! - Entries at or below its position are skipped, because an installed snapshot may be ahead of
+//!   openraft ([`crate::snapshot`]).
+//! - `checkpoint` is the durable position. openraft never sees a later one, so it never purges the
+//!   log beyond it.
 
 use crate::alias::{Entry, LogId, Membership, SnapshotMeta, StoredMembership, log_id_at, pos_of};
 use crate::api::{
     Applied, ApplyEntry, EntryKind, LogPos, RaftSnapshot, StateMachine, StateMachineError,
 };
 use crate::codec::{self, CodecError};
-use crate::settled::Settled;
+use crate::settled::AppliedPrefix;
 use crate::snapshot::ReplicaSource;
 use crate::types::{Reply, TypeConfig};
 use bytes::Bytes;
@@ -30,7 +30,7 @@ use std::io;
 use std::sync::Arc;
 use tokio::sync::{Mutex, watch};
 
-/// [`StateMachine`] without its types.
+/// An object-safe [`StateMachine`].
 trait AnyMachine: Send + Sync {
     fn apply(
         &mut self,
@@ -83,24 +83,16 @@ impl<S: StateMachine> AnyMachine for S {
     }
 }
 
-/// Why a state machine cannot be worked with, besides its own errors.
+/// The state machine failed or broke its contract.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MachineFault {
-    /// Its membership is not what it was given.
     #[error("read the membership that the state machine kept")]
     Membership(#[from] CodecError),
-    /// It gave more or fewer replies than it got entries.
     #[error("the state machine answered {replies} of {entries} entries")]
-    Replies {
-        /// Entries given.
-        entries: usize,
-        /// Replies got.
-        replies: usize,
-    },
-    /// openraft wants to install what was not fetched.
+    Replies { entries: usize, replies: usize },
+    /// openraft confirmed a snapshot that was never installed.
     #[error("a snapshot that was not installed is to be confirmed")]
     NotInstalled,
-    /// The state machine failed.
     #[error(transparent)]
     Machine(#[from] StateMachineError),
 }
@@ -111,39 +103,37 @@ impl From<MachineFault> for io::Error {
     }
 }
 
-/// What of an installation came about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Installed {
+pub(crate) enum InstallOutcome {
     /// The state was replaced.
     Now,
-    /// The state was as new already.
+    /// The state was already at least as new.
     Already,
 }
 
-struct Inner {
+struct MachineState {
     machine: Box<dyn AnyMachine>,
-    /// Where the state machine is.
+    /// The state machine's position.
     applied: Option<LogId>,
     membership: StoredMembership,
-    /// Where openraft believes it is: behind `applied` between the installation of a snapshot and
-    /// its confirmation.
+    /// The position that openraft knows. It lags `applied` between a snapshot's install and its
+    /// confirmation.
     confirmed: Option<LogId>,
     checkpoint: Option<SnapshotMeta>,
 }
 
 /// The state machine of one replica, shared.
-pub(crate) struct Machine {
+pub(crate) struct SharedMachine {
     /// Group and replica, for a simulation.
     name: (u64, u64),
-    inner: Mutex<Inner>,
-    /// Counts checkpoints that ended, so that one can be waited for.
+    inner: Mutex<MachineState>,
+    /// Counts finished checkpoints, so that callers can wait for one.
     checkpoints: watch::Sender<u64>,
     /// Follows `confirmed`.
-    settled: Arc<Settled>,
+    settled: Arc<AppliedPrefix>,
 }
 
-impl Machine {
-    /// Loads the state machine.
+impl SharedMachine {
     pub(crate) async fn load<S: StateMachine>(
         name: (u64, u64),
         mut machine: S,
@@ -152,14 +142,14 @@ impl Machine {
         let membership = codec::decode_stored_membership(&loaded.membership)?;
         let applied = loaded.pos.map(log_id_at);
         let checkpoint = applied.map(|id| meta(id, membership.clone()));
-        let inner = Inner {
+        let inner = MachineState {
             machine: Box::new(machine),
             applied,
             membership,
             confirmed: applied,
             checkpoint,
         };
-        let settled = Arc::new(Settled::default());
+        let settled = Arc::new(AppliedPrefix::default());
         settled.raise(applied);
         Ok(Arc::new(Self {
             name,
@@ -169,24 +159,23 @@ impl Machine {
         }))
     }
 
-    /// What cannot be taken back any more.
-    pub(crate) const fn settled(&self) -> &Arc<Settled> {
+    pub(crate) const fn settled(&self) -> &Arc<AppliedPrefix> {
         &self.settled
     }
 
-    /// Tells a simulation what is applied.
+    /// Reports an applied entry to the simulation.
     fn observe(&self, pos: LogPos, kind: &EntryKind) {
         let bytes: &[u8] = match kind {
             EntryKind::Blank => &[],
             EntryKind::Command(bytes) | EntryKind::Membership(bytes) => bytes,
-            // Applied before this restart as well, if the simulation saw it at all.
+            // If the simulation saw this entry at all, it did so before the restart.
             EntryKind::Placed(_) => return,
         };
         let ((group, replica), term, index) = (self.name, pos.term.0, pos.index);
         sim::saw(|| sim::Seen::Applied { group, index, term, crc: crc32c(bytes), replica });
     }
 
-    /// Tells a simulation who votes from now on.
+    /// Reports the new voters to the simulation.
     fn observe_members(&self, pos: LogPos, members: &Membership) {
         sim::saw(|| {
             let mut voters = [0; sim::VOTERS_MAX];
@@ -195,14 +184,13 @@ impl Machine {
         });
     }
 
-    /// Where the state machine is.
     pub(crate) async fn applied(&self) -> Option<LogId> {
         self.inner.lock().await.applied
     }
 
-    /// A manifest of the state. Apply waits only if the machine cannot help it. What was begun is
-    /// finished when the caller gives up, as openraft does whenever a leader steps down: a
-    /// checkpoint that is left half made may be the last one that a machine makes.
+    /// Builds a manifest, in the background if the state machine supports that. The work has its
+    /// own task because openraft cancels the caller whenever a leader steps down, and a
+    /// half-finished checkpoint could prevent all later ones.
     pub(crate) async fn snapshot(self: &Arc<Self>) -> io::Result<RaftSnapshot> {
         let own = Arc::clone(self);
         tokio::spawn(async move { own.describe().await }).await.map_err(io::Error::other)?
@@ -220,28 +208,28 @@ impl Machine {
         Ok(described.map_err(MachineFault::Machine)?)
     }
 
-    /// Replaces the state by a newer one. Apply waits meanwhile.
+    /// Replaces the state with a newer one. Blocks apply until done.
     pub(crate) async fn install(
         &self,
         snapshot: RaftSnapshot,
         source: &ReplicaSource,
-    ) -> Result<Installed, MachineFault> {
+    ) -> Result<InstallOutcome, MachineFault> {
         let mut inner = self.inner.lock().await;
         let Some(target) = snapshot.applied.pos.map(log_id_at) else {
-            return Ok(Installed::Already);
+            return Ok(InstallOutcome::Already);
         };
         if inner.applied >= Some(target) {
-            return Ok(Installed::Already);
+            return Ok(InstallOutcome::Already);
         }
         let membership = codec::decode_stored_membership(&snapshot.applied.membership)?;
         inner.machine.install(snapshot, source).await?;
         inner.applied = Some(target);
         inner.membership = membership.clone();
         inner.checkpoint = Some(meta(target, membership));
-        Ok(Installed::Now)
+        Ok(InstallOutcome::Now)
     }
 
-    /// Counts the checkpoints that ended.
+    /// Subscribes to the number of finished checkpoints.
     pub(crate) fn checkpoints(&self) -> watch::Receiver<u64> {
         self.checkpoints.subscribe()
     }
@@ -253,8 +241,8 @@ impl Machine {
 
     async fn checkpoint(&self) -> Result<SnapshotMeta, MachineFault> {
         let mut inner = self.inner.lock().await;
-        // A snapshot was installed since openraft asked. It would take the confirmation for old
-        // news if it heard of a checkpoint as new before.
+        // A snapshot was installed since openraft asked. If openraft first saw an equally new
+        // checkpoint, it would ignore the snapshot's confirmation as stale.
         if inner.applied != inner.confirmed {
             return Ok(SnapshotMeta::default());
         }
@@ -270,7 +258,7 @@ impl Machine {
         let membership = codec::decode_stored_membership(&done.membership)?;
         let checkpoint =
             SnapshotMeta { last_log_id: done.pos.map(log_id_at), last_membership: membership };
-        // An installation may have come in between.
+        // An install may have recorded a newer checkpoint while the lock was released.
         if inner.checkpoint.as_ref().is_none_or(|known| known.last_log_id <= checkpoint.last_log_id)
         {
             inner.checkpoint = Some(checkpoint.clone());
@@ -283,19 +271,17 @@ fn meta(last: LogId, membership: StoredMembership) -> SnapshotMeta {
     SnapshotMeta { last_log_id: Some(last), last_membership: membership }
 }
 
-/// What openraft calls a snapshot: nothing but its position, which is beside it. The manifest is
-/// made when it is sent.
+/// Empty snapshot data for openraft, which only needs the position. The manifest is built on send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SnapshotMarker;
 
 /// The state machine that openraft owns.
-pub(crate) struct MachineAdapter(pub(crate) Arc<Machine>);
+pub(crate) struct MachineAdapter(pub(crate) Arc<SharedMachine>);
 
-/// One entry with whom to answer.
-type Waiting = (Entry, Option<ApplyResponder<TypeConfig>>);
+type PendingEntry = (Entry, Option<ApplyResponder<TypeConfig>>);
 
 impl MachineAdapter {
-    async fn apply_batch(&self, batch: Vec<io::Result<Waiting>>) -> io::Result<()> {
+    async fn apply_batch(&self, batch: Vec<io::Result<PendingEntry>>) -> io::Result<()> {
         let mut inner = self.0.inner.lock().await;
         let mut entries = Vec::with_capacity(batch.len());
         let mut responders = Vec::with_capacity(batch.len());
@@ -305,8 +291,8 @@ impl MachineAdapter {
             let (entry, responder) = item?;
             last = Some(entry.log_id);
             if inner.applied.is_some_and(|at| entry.log_id.index <= at.index) {
-                // Part of an installed snapshot. Its proposer, if it is here at all, lost the lead
-                // before that.
+                // An installed snapshot covers this entry. If this replica proposed it, it has lost
+                // leadership since.
                 drop(responder);
                 continue;
             }
@@ -373,8 +359,7 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Checkpointer> {
         let inner = self.0.inner.lock().await;
-        // openraft must not hear of a checkpoint beyond what it has applied. It will, after the
-        // confirmation.
+        // openraft must not see a checkpoint beyond its applied index before the confirmation.
         if !force && inner.applied != inner.confirmed {
             drop(inner);
             self.0.checkpoints.send_modify(|n| *n += 1);
@@ -409,8 +394,8 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
     }
 }
 
-/// Makes a checkpoint in a task of its own, as openraft wants it.
-pub(crate) struct Checkpointer(Arc<Machine>);
+/// Makes a checkpoint in a separate task, as openraft requires.
+pub(crate) struct Checkpointer(Arc<SharedMachine>);
 
 impl RaftSnapshotBuilder<TypeConfig> for Checkpointer {
     type SnapshotData = SnapshotMarker;
@@ -464,11 +449,11 @@ mod tests {
         }
     }
 
-    /// openraft takes the confirmation of a snapshot for old news if it has heard of a checkpoint
-    /// as new, and then goes without what the snapshot says.
+    /// If openraft has seen an equally new checkpoint, it ignores the confirmation as stale and
+    /// never adopts the snapshot's metadata.
     #[tokio::test]
     async fn a_checkpoint_says_nothing_of_a_snapshot_that_was_not_confirmed() {
-        let machine = Machine::load((1, 1), Still).await.expect("load");
+        let machine = SharedMachine::load((1, 1), Still).await.expect("load");
         assert_eq!(
             machine.checkpoint().await.expect("checkpoint").last_log_id.map(|at| at.index),
             Some(5)

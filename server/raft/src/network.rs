@@ -1,9 +1,9 @@
-//! openraft's view of the other replicas of one group.
+//! openraft's network for one group. Each task and target has a [`PeerClient`]; all share
+//! [`Links`].
 //!
-//! openraft makes one [`PeerClient`] per task and target; all share the process's [`Links`].
-//! Invariants: a request goes to the replica it is meant for or fails, because its id travels in
-//! the frame; a peer that is down makes every call fail at once with `Unreachable`, which openraft
-//! retries with backoff. Timeouts of votes are openraft's.
+//! Invariants: each frame carries the target's id, so a request reaches the intended replica or
+//! fails. Calls to a peer that is down fail immediately with `Unreachable`, and openraft retries
+//! with backoff. openraft also applies the timeouts for votes.
 
 use crate::alias::{
     AppendRequest, AppendResponse, LogId, RpcError, TransferRequest, TransferResponse, Vote,
@@ -15,7 +15,7 @@ use crate::catch_up::CatchUp;
 use crate::codec::{self, CodecError, SnapshotHead};
 use crate::lease::LeaseClock;
 use crate::links::{Links, LiveLink};
-use crate::machine::{Machine, SnapshotMarker};
+use crate::machine::{SharedMachine, SnapshotMarker};
 use crate::short_logs::ShortLogs;
 use crate::ticker::ElectionTimer;
 use crate::types::{PeerNode, TypeConfig};
@@ -37,49 +37,32 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// A snapshot waits at most so long until everything in the log is applied.
+/// How long a snapshot waits at most for the whole log to be applied.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Replicas that have not answered for so long help to commit nothing.
+/// Replicas that are silent this long are not expected to help commit entries.
 const SILENT: Duration = Duration::from_secs(1);
 
-/// Why an answer is of no use.
+/// Why a request to a peer failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PeerRefused {
-    /// The peer answered with a status.
     #[error("replica {target} answered {status:?}")]
-    Status {
-        /// The replica asked.
-        target: u64,
-        /// Its answer.
-        status: Status,
-    },
+    Status { target: u64, status: Status },
     /// The manifest does not fit a frame.
     #[error("the manifest for replica {target} has {bytes} bytes")]
-    ManifestTooLong {
-        /// The replica that was to get it.
-        target: u64,
-        /// Its length.
-        bytes: usize,
-    },
-    /// The data of an entry that it lacks were written over here: only a snapshot helps.
+    ManifestTooLong { target: u64, bytes: usize },
+    /// The peer lacks an entry whose data was overwritten here, so it needs a snapshot.
     #[error("entry {index}, which replica {target} lacks, is gone")]
-    Gone {
-        /// The replica that lacks it.
-        target: u64,
-        /// The entry.
-        index: u64,
-    },
-    /// openraft's stream of answers ended without one.
+    Gone { target: u64, index: u64 },
+    /// The reply stream was empty.
     #[error("replica {0} gave no answer")]
     NoAnswer(u64),
 }
 
-/// openraft's error for a peer that cannot be talked to now.
 pub(crate) fn unreachable(error: &(impl std::error::Error + 'static)) -> RpcError {
     RpcError::Unreachable(Unreachable::new(error))
 }
 
-/// The frame of a good answer.
+/// Returns the reply frame if its status is `Ok`.
 pub(crate) fn answer(call: &PeerCall, result: Result<Frame, LinkError>) -> Result<Frame, RpcError> {
     let frame = result.map_err(|e| unreachable(&e))?;
     match Status::parse(frame.header.status) {
@@ -93,22 +76,22 @@ pub(crate) struct GroupNetwork {
     pub(crate) links: Arc<Links>,
     pub(crate) group: u64,
     pub(crate) replica: u64,
-    pub(crate) machine: Arc<Machine>,
+    pub(crate) machine: Arc<SharedMachine>,
     pub(crate) timer: Arc<ElectionTimer>,
     pub(crate) lease: Arc<LeaseClock>,
-    /// An answer to a beat of this age stands for one to a heartbeat.
+    /// An accepted beat up to this age counts as a heartbeat reply.
     pub(crate) fresh: Duration,
-    pub(crate) published: Published,
-    /// Of the entries whose data were written over, the last one that another replica needed.
+    pub(crate) published: CoreMetrics,
+    /// The highest index that another replica needed after its data was overwritten.
     pub(crate) gone: Arc<AtomicU64>,
     pub(crate) short: Arc<ShortLogs>,
     pub(crate) catch_up: Arc<CatchUp>,
-    /// Who knows the commands that the log has by reference only.
+    /// Reads back commands that the log stores by reference.
     pub(crate) placer: Option<Arc<dyn Placer>>,
 }
 
-/// What the replica's core published last; filled when there is one.
-pub(crate) type Published = Arc<OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>>;
+/// The latest metrics of the replica's core. Set once the core has started.
+pub(crate) type CoreMetrics = Arc<OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>>;
 
 impl GroupNetwork {
     fn client(&self, target: u64, node: &PeerNode, fresh: Option<Duration>) -> PeerClient {
@@ -141,18 +124,18 @@ impl RaftNetworkFactory<TypeConfig> for GroupNetwork {
     }
 }
 
-/// Whom to call.
+/// The context for calls to one peer replica.
 pub(crate) struct PeerCall {
     links: Arc<Links>,
     group: u64,
-    /// The replica that asks.
+    /// The local replica.
     pub(crate) replica: u64,
-    /// The replica asked.
+    /// The remote replica.
     pub(crate) target: u64,
     process: u32,
-    /// Where answers to AppendEntries are noted.
+    /// Records replies to AppendEntries.
     pub(crate) lease: Arc<LeaseClock>,
-    published: Published,
+    published: CoreMetrics,
     pub(crate) gone: Arc<AtomicU64>,
     short: Arc<ShortLogs>,
     catch_up: Arc<CatchUp>,
@@ -169,14 +152,14 @@ impl PeerCall {
         RaftHead { group: self.group, target: self.target, message }.encode()
     }
 
-    /// Whether the core has said that everything up to `at` is committed.
+    /// Whether the core reports `at` as committed.
     pub(crate) fn is_committed(&self, at: &LogId) -> bool {
         self.published.get().is_some_and(|core| {
             core.borrow_watched().cluster_committed.is_some_and(|upto| upto >= *at)
         })
     }
 
-    /// The replica refused a frame of `term` that was sent at `sent` and began behind `prev`.
+    /// Records that the target refused a frame of `term`, sent at `sent`, that began after `prev`.
     pub(crate) fn refused(&self, term: u64, prev: &LogId, sent: Instant) {
         let Some(core) = self.published.get() else { return };
         let matching = core
@@ -201,9 +184,9 @@ impl PeerCall {
 /// openraft's client of one other replica.
 pub(crate) struct PeerClient {
     call: PeerCall,
-    machine: Arc<Machine>,
+    machine: Arc<SharedMachine>,
     timer: Arc<ElectionTimer>,
-    /// Of a client for heartbeats: how old an answer to a beat may be to stand for one.
+    /// Heartbeat clients only: an accepted beat up to this age counts as a heartbeat reply.
     fresh: Option<Duration>,
 }
 
@@ -240,8 +223,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            // The request comes first: openraft waits out its backoff while it makes one. A call
-            // that fails before that would be repeated at once, for as long as the peer is down.
+            // Take the request before connecting, because openraft backs off while producing it.
+            // Failing earlier would retry in a busy loop while the peer is down.
             let Some(first) = input.next().await else {
                 let nothing: BoxStream<'s, _> = Box::pin(futures_util::stream::empty());
                 return Ok(nothing);
@@ -303,8 +286,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
 }
 
 impl PeerClient {
-    /// Whether a heartbeat would tell the follower nothing that it did not confirm a moment ago
-    /// ([`crate::beat`]).
+    /// Whether the follower recently accepted a [`crate::beat`] that makes this heartbeat
+    /// redundant.
     fn is_known(&self, request: &AppendRequest) -> bool {
         let since = self.fresh.and_then(|fresh| clock::now().checked_sub(fresh));
         let committed = request.leader_commit.map_or(0, |id| id.index);
@@ -314,10 +297,9 @@ impl PeerClient {
             })
     }
 
-    /// Waits until what is in the log now is applied: large commands before the beginning of
-    /// [`CatchUp`] are references, and the snapshot is to hold them. Where the others are no
-    /// majority without the receiver nothing is applied before it has the snapshot. It may need
-    /// another one then.
+    /// Waits until the current log is applied. Large commands from before [`CatchUp`] began are
+    /// references, so the snapshot should include them. Gives up if there is no majority without
+    /// the receiver, because nothing can be applied then. The receiver may need a second snapshot.
     async fn wait_until_applied(&self) {
         let Some(mut core) = self.call.published.get().cloned() else { return };
         let last = core.borrow_watched().last_log_index;
@@ -336,7 +318,7 @@ impl PeerClient {
                 let held = self.call.lease.held_without(Some(self.call.target), me, configs, now);
                 (held.map_or(begun, |at| at.max(begun)) + SILENT).min(begun + APPLY_TIMEOUT)
             };
-            // At the end of the wait the others may have answered once more.
+            // After a timeout, check again: new replies may have extended the deadline.
             let changed =
                 tokio::time::timeout(until.saturating_duration_since(now), core.changed());
             if now >= until || matches!(changed.await, Ok(Err(_))) {

@@ -1,12 +1,11 @@
-//! Placing the data of large entries before their records are written: the work between
-//! [`crate::log_store`] and a [`Placer`].
+//! Has a [`Placer`] place the data of large entries before [`crate::log_store`] writes their
+//! records.
 //!
 //! ```text
 //!  append ──> the log holds the records ──> task: place all that came meanwhile, one flush ──> records with references
 //! ```
-//! Invariants: one call of the placer at a time for each replica, in the order of the log; whatever
-//! was handed in is settled, also when the replica was closed meanwhile, so nothing waits for ever
-//! behind it.
+//! Invariants: each replica makes one placer call at a time, in log order. Every submitted entry is
+//! settled, even if the replica closes, so later records never wait forever.
 
 use crate::api::{LogPos, Placer};
 use crate::catch_up::CatchUp;
@@ -14,28 +13,27 @@ use crate::wal::Wal;
 use bytes::Bytes;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// A held entry.
-pub(crate) struct Held {
+pub(crate) struct HeldEntry {
     pub(crate) pos: LogPos,
     pub(crate) command: Bytes,
-    /// By which the log knows it.
+    /// Identifies the entry in the write-ahead log.
     pub(crate) stamp: u64,
 }
 
 #[derive(Default)]
-struct Queue {
-    held: Vec<Held>,
-    /// A task works on them.
+struct PlacingQueue {
+    held: Vec<HeldEntry>,
+    /// A task is draining the queue.
     is_served: bool,
 }
 
-/// One replica's placer and what waits for it. Clones share it.
+/// One replica's placer and its queue. Clones share both.
 #[derive(Clone)]
 pub(crate) struct Placing {
     pub(crate) placer: Arc<dyn Placer>,
-    /// While it is under way nothing is placed.
+    /// Nothing is placed during a catch-up.
     pub(crate) catch_up: Arc<CatchUp>,
-    queue: Arc<Mutex<Queue>>,
+    queue: Arc<Mutex<PlacingQueue>>,
 }
 
 impl std::fmt::Debug for Placing {
@@ -50,7 +48,7 @@ impl Placing {
     }
 
     /// Places held entries of a group and settles them in the log.
-    pub(crate) fn submit(&self, wal: &Wal, group: u64, held: Vec<Held>) {
+    pub(crate) fn submit(&self, wal: &Wal, group: u64, held: Vec<HeldEntry>) {
         let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
         queue.held.extend(held);
         if !std::mem::replace(&mut queue.is_served, true) {
@@ -58,7 +56,7 @@ impl Placing {
         }
     }
 
-    fn next(&self) -> Option<Vec<Held>> {
+    fn next(&self) -> Option<Vec<HeldEntry>> {
         let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
         queue.is_served = !queue.held.is_empty();
         queue.is_served.then(|| std::mem::take(&mut queue.held))

@@ -1,19 +1,17 @@
-//! Starting a future at the call that makes it.
+//! Polls a future once, at the point where it is created.
 //!
-//! openraft takes requests through asynchronous sends into a bounded queue. The order of requests
-//! matters to us (log entries of one follower, proposals of one client), so the send is polled once
-//! where the request is made: the queue then holds it, or its place in the line of waiters, before
-//! the caller goes on. Invariant: the first poll is exempt from tokio's budget, so a send into a
-//! queue with room is always complete after it.
+//! openraft receives requests through async sends to a bounded queue, and their order matters (a
+//! follower's entries, a client's proposals). After one poll, the request is either queued or on
+//! the queue's wait list. Invariant: that poll is exempt from tokio's cooperative budget, so a send
+//! to a queue with room always completes.
 
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-/// A future on the heap.
 pub(crate) type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// Polls `future` once: its result, or the future to go on with.
+/// Polls `future` once. Returns its result, or the future if it is still pending.
 pub(crate) fn start<T: 'static>(
     future: impl Future<Output = T> + Send + 'static,
 ) -> Result<T, Boxed<T>> {
@@ -24,7 +22,7 @@ pub(crate) fn start<T: 'static>(
     }
 }
 
-/// Polls a future once that is of no use unless it is ready then.
+/// Polls `future` once and drops it if it is still pending.
 pub(crate) fn ready<T>(future: impl Future<Output = T>) -> Option<T> {
     let mut future = std::pin::pin!(tokio::task::unconstrained(future));
     match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {

@@ -8,21 +8,21 @@
 use crate::api::{AddressBook, FetchHandler, StateMachine};
 use crate::beat;
 use crate::beat_count::BeatCount;
-use crate::budget::Budget;
+use crate::budget::ProposalBudget;
 use crate::catch_up::CatchUp;
 use crate::group::RaftGroup;
 use crate::inbound;
 use crate::lease::LeaseClock;
 use crate::links::{Identity, LinkEvents, Links};
 use crate::log_store::LogStore;
-use crate::machine::{Machine, MachineAdapter, MachineFault};
-use crate::network::{GroupNetwork, Published};
+use crate::machine::{MachineAdapter, MachineFault, SharedMachine};
+use crate::network::{CoreMetrics, GroupNetwork};
 use crate::poll_once;
 use crate::repair::{self, RepairError};
 use crate::replica::Replica;
 use crate::short_logs::ShortLogs;
-use crate::state::{Cause, GroupState, GroupStatus};
-use crate::ticker::{self, ElectionTimer, Started};
+use crate::state::{FailureCause, GroupState, GroupStatus};
+use crate::ticker::{self, ElectionTimer, ReplicaStart};
 use crate::tuning::{RaftTuning, TuningError};
 use crate::types::TypeConfig;
 use crate::wal::{Wal, WalError, WalErrorKind};
@@ -47,27 +47,27 @@ pub enum OpenError {
     /// The group is open in this process.
     #[error("group {0} is open already")]
     AlreadyOpen(u64),
-    /// The times of the process do not go together.
+    /// The timing settings are inconsistent.
     #[error("check the times of raft")]
     Tuning(#[source] TuningError),
-    /// openraft refuses the times of the process.
+    /// openraft rejects the timing settings.
     #[error("check the times of raft")]
     Config(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// The log has no place for the group.
+    /// The log cannot hold another group.
     #[error("open the log of group {group}")]
     Log {
         /// The group.
         group: u64,
-        /// What the log said.
+        /// The cause.
         #[source]
         source: WalError,
     },
-    /// The state machine or the log cannot be read, or they do not belong together.
+    /// The state machine or the log is unreadable, or they do not match.
     #[error("load group {group}")]
     Load {
         /// The group.
         group: u64,
-        /// What was found.
+        /// The cause.
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
@@ -78,8 +78,7 @@ impl OpenError {
         Self::Load { group, source: source.into() }
     }
 
-    /// Whether log and checkpoint of the group do not belong together: what the checkpoint lacks
-    /// was purged from the log. Something on the disk was lost.
+    /// Whether the log was purged beyond the checkpoint, which means that the disk lost data.
     #[must_use]
     pub fn is_gap(&self) -> bool {
         matches!(self, Self::Load { source, .. } if matches!(source.downcast_ref(), Some(RepairError::Gap { .. })))
@@ -93,7 +92,7 @@ pub struct RaftProcess {
     tuning: RaftTuning,
     /// `None` while a group is being opened.
     groups: RwLock<HashMap<u64, Option<Arc<Replica>>>>,
-    /// A leader's process went away: the ticker is to look at everybody's timer.
+    /// A peer disconnected, so the ticker must check all election timers.
     hurry: AtomicBool,
 }
 
@@ -106,7 +105,7 @@ impl std::fmt::Debug for RaftProcess {
 }
 
 impl RaftProcess {
-    /// Sets the layer up on the calling tokio runtime, on which everything of it stays.
+    /// Starts the Raft layer. All its tasks run on the calling tokio runtime.
     #[must_use]
     pub fn new(
         identity: Identity,
@@ -132,12 +131,8 @@ impl RaftProcess {
         this
     }
 
-    /// Starts a replica: loads its state machine, brings its log in line and takes part from then
-    /// on. A new group is given its members by [`RaftGroup::initialize`]; a replica that joins
-    /// later is added by the leader.
-    ///
-    /// # Errors
-    /// [`OpenError`].
+    /// Loads a replica's state machine, reconciles its log and starts it. For a new group, call
+    /// [`RaftGroup::initialize`] next. A replica that joins later is added by the leader.
     pub async fn open_group<S: StateMachine>(
         self: &Arc<Self>,
         group: u64,
@@ -145,14 +140,14 @@ impl RaftProcess {
         machine: S,
         fetch: Arc<dyn FetchHandler>,
     ) -> Result<RaftGroup, OpenError> {
-        let place = Place::take(self, group)?;
+        let place = GroupReservation::take(self, group)?;
         self.tuning.validate().map_err(OpenError::Tuning)?;
         let mut log =
             self.wal.open_group(group).map_err(|source| OpenError::Log { group, source })?;
         if let Some(placer) = machine.placer() {
             log.place_by(placer);
         }
-        let machine = Machine::load((group, replica.0), machine)
+        let machine = SharedMachine::load((group, replica.0), machine)
             .await
             .map_err(|e: MachineFault| OpenError::load(group, e))?;
         let opened = Arc::new(self.start(group, replica, log, machine, fetch).await?);
@@ -165,7 +160,7 @@ impl RaftProcess {
         group: u64,
         id: ReplicaId,
         mut log: LogStore,
-        machine: Arc<Machine>,
+        machine: Arc<SharedMachine>,
         fetch: Arc<dyn FetchHandler>,
     ) -> Result<Replica, OpenError> {
         let applied = machine.applied().await;
@@ -176,7 +171,7 @@ impl RaftProcess {
         let mut reader = log.get_log_reader().await;
         let vote = reader.read_vote().await.map_err(|e| OpenError::load(group, e))?;
         let promised = vote.is_some_and(|v| v.leader_id.term > 0);
-        let started = if promised { Started::Again } else { Started::Fresh };
+        let started = if promised { ReplicaStart::Again } else { ReplicaStart::Fresh };
         let promise = if promised { self.tuning.lease() } else { std::time::Duration::ZERO };
         let config = self
             .tuning
@@ -186,7 +181,7 @@ impl RaftProcess {
         let links = self.links.clone();
         let timer = Arc::new(ElectionTimer::new(&self.tuning, started));
         let lease = Arc::new(LeaseClock::default());
-        let published = Published::default();
+        let published = CoreMetrics::default();
         let gone: Arc<AtomicU64> = Arc::default();
         let short: Arc<ShortLogs> = Arc::default();
         let catch_up = CatchUp::new(published.clone());
@@ -198,8 +193,7 @@ impl RaftProcess {
             machine: machine.clone(),
             timer: timer.clone(),
             lease: lease.clone(),
-            // One may be lost, or late on a busy machine, without every group falling back to
-            // frames of its own.
+            // Tolerate one lost or late beat before all groups fall back to their own heartbeats.
             fresh: self.tuning.heartbeat * 3,
             published: published.clone(),
             gone: gone.clone(),
@@ -212,7 +206,7 @@ impl RaftProcess {
             Raft::<TypeConfig, MachineAdapter>::new(id.0, Arc::new(config), network, log, adapter)
                 .await
                 .map_err(|e: Fatal<TypeConfig>| OpenError::load(group, e))?;
-        // Set once, here.
+        // Cannot fail: nothing else sets it.
         let _ = published.set(raft.metrics());
         let now = clock::now();
         let state = watch::Sender::new(GroupState::starting());
@@ -243,13 +237,12 @@ impl RaftProcess {
             votes_from: now + promise,
             installing: watch::Sender::new(false),
             handed_over: AtomicU64::new(u64::MAX),
-            budget: Arc::new(Budget::default()),
+            budget: Arc::new(ProposalBudget::default()),
             checkpointing: tokio::sync::Mutex::new(()),
         })
     }
 
-    /// Carries out one Raft or fetch request. To be called in the order of arrival, on the
-    /// connection's task.
+    /// Handles one Raft or fetch request. Call it in arrival order, on the connection's task.
     #[allow(clippy::needless_pass_by_value)] // a handler owns its frame
     pub fn handle(&self, frame: Frame, responder: Responder) {
         let opcode = frame.header.opcode;
@@ -267,7 +260,7 @@ impl RaftProcess {
         }
     }
 
-    /// Whether [`RaftProcess::handle`] is for requests with this opcode.
+    /// Whether [`RaftProcess::handle`] serves this opcode.
     #[must_use]
     pub const fn handles(opcode: Opcode) -> bool {
         matches!(
@@ -282,8 +275,8 @@ impl RaftProcess {
         )
     }
 
-    /// Tells the layer that a connection **from** `process` ended; those **to** it it watches
-    /// itself. Groups led from there ask for votes as soon as the lease allows.
+    /// Reports that an **incoming** connection from `process` closed; this layer watches outgoing
+    /// ones itself. Groups led by that process start an election as soon as the lease allows.
     pub fn peer_lost(&self, process: u32) {
         self.for_each(|replica| replica.process_lost(process));
         self.hurry.store(true, Ordering::Release);
@@ -308,10 +301,9 @@ impl RaftProcess {
         &self.links
     }
 
-    /// Purges what lies outside the newest `keep_bytes` of the log, as far as checkpoints allow,
-    /// and entries that a follower needs but whose data were written over; a follower that lacks
-    /// what was purged gets a snapshot. Returns the groups whose last checkpoint is in the way:
-    /// only a new one makes room.
+    /// Purges entries outside the newest `keep_bytes` of the log, as far as checkpoints allow. Also
+    /// purges entries that a follower needs but whose data was overwritten, so that it gets a
+    /// snapshot. Returns the groups that need a new checkpoint before more can be purged.
     pub async fn trim_log(&self, keep_bytes: u64) -> Vec<u64> {
         let mut held = vec![];
         let mut outside: BTreeMap<u64, u64> = self.wal.outside(keep_bytes).into_iter().collect();
@@ -330,7 +322,7 @@ impl RaftProcess {
                 let metrics = replica.metrics.borrow_watched();
                 (metrics.snapshot.map(|at| at.index), metrics.last_applied.map(|at| at.index))
             };
-            // A checkpoint frees nothing that is not applied yet.
+            // A new checkpoint can only free applied entries.
             if checkpoint < applied.min(Some(upto)) && !*replica.installing.borrow() {
                 held.push(group);
             }
@@ -348,7 +340,7 @@ impl RaftProcess {
         &self.wal
     }
 
-    /// Stops a replica and forgets it. Its log stays; [`Wal::remove_group`] removes it.
+    /// Stops and unregisters a replica. Its log stays until [`Wal::remove_group`].
     pub async fn close_group(&self, group: u64) {
         let replica =
             self.groups.write().unwrap_or_else(PoisonError::into_inner).remove(&group).flatten();
@@ -374,7 +366,7 @@ impl RaftProcess {
 
 impl LinkEvents for RaftProcess {
     fn peer_up(&self, process: u32) {
-        // Replication that backs off from this peer goes on at once.
+        // Resume any replication that is backing off from this peer.
         self.for_each(|replica| {
             let metrics = replica.metrics.borrow_watched();
             let here: Vec<u64> = metrics
@@ -386,7 +378,7 @@ impl LinkEvents for RaftProcess {
             let leads = metrics.state == openraft::ServerState::Leader;
             drop(metrics);
             if leads && !here.is_empty() {
-                // Not ready: the core is busy, and the backoff is short.
+                // If the core is busy, skip the reset: the backoff is short.
                 let _ = poll_once::ready(replica.raft.trigger().reset_backoff(here));
             }
         });
@@ -397,14 +389,14 @@ impl LinkEvents for RaftProcess {
     }
 }
 
-/// The place of a group that is being opened; given up again unless it is filled.
-struct Place {
+/// Reserves a group's slot while it is being opened. Dropping it unfilled releases the slot.
+struct GroupReservation {
     process: Arc<RaftProcess>,
     group: u64,
     filled: bool,
 }
 
-impl Place {
+impl GroupReservation {
     fn take(process: &Arc<RaftProcess>, group: u64) -> Result<Self, OpenError> {
         let mut groups = process.groups.write().unwrap_or_else(PoisonError::into_inner);
         if groups.contains_key(&group) {
@@ -425,7 +417,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for GroupReservation {
     fn drop(&mut self) {
         if !self.filled {
             self.process.groups.write().unwrap_or_else(PoisonError::into_inner).remove(&self.group);
@@ -433,7 +425,7 @@ impl Drop for Place {
     }
 }
 
-/// Publishes what changes rarely; ends with the replica's core.
+/// Publishes the [`GroupState`] until the replica's core stops.
 async fn publish_state(
     (group, replica): (u64, u64),
     mut server: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
@@ -460,8 +452,8 @@ async fn publish_state(
     publish.send_if_modified(|known| known.stop(GroupStatus::of(fatal)));
 }
 
-/// Stops all replicas when the log fails (INV): those that write nothing would not notice, and one
-/// that leads would go on serving reads from a disk that is out.
+/// Stops all replicas when the log fails (INV). Idle replicas would not notice, and a leader would
+/// keep serving reads from a failed disk.
 async fn watch_log(mut ended: watch::Receiver<Option<WalError>>, process: Weak<RaftProcess>) {
     let why = match ended.wait_for(Option::is_some).await {
         Ok(why) => why.clone(),
@@ -475,11 +467,11 @@ async fn watch_log(mut ended: watch::Receiver<Option<WalError>>, process: Weak<R
     let mut replicas = Vec::new();
     process.for_each(|replica| replicas.push(replica.clone()));
     for replica in replicas {
-        replica.fail(Cause::Log(why.clone())).await;
+        replica.fail(FailureCause::Log(why.clone())).await;
     }
 }
 
-/// Serves a connection of another process of the same role: everything on it is Raft.
+/// Serves a connection from a process of the same role, which carries only Raft traffic.
 #[derive(Debug)]
 pub struct PeerConnection {
     process: Arc<RaftProcess>,
@@ -487,7 +479,7 @@ pub struct PeerConnection {
 }
 
 impl PeerConnection {
-    /// A connection from process `peer`, as its hello says.
+    /// Creates the handler. `peer` is the process id from the hello.
     #[must_use]
     pub const fn new(process: Arc<RaftProcess>, peer: u32) -> Self {
         Self { process, peer }

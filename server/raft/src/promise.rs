@@ -1,52 +1,51 @@
-//! What a replica has promised to a leader outside of openraft, and when it may promise more.
+//! Tracks the leases that a replica has promised to a leader without openraft's knowledge.
 //!
-//! A follower whose leader has nothing new answers a line of a common frame ([`crate::beat`])
-//! instead of an AppendEntries of its own: openraft's core hears nothing of it. Such an answer is a
-//! promise like any other: for a lease from then on this replica gives no vote and asks for none.
-//! It is kept here, because openraft's own lease of the vote was not renewed. Invariants:
+//! An idle leader sends a [`crate::beat`] instead of an AppendEntries. By accepting it, the
+//! follower promises not to vote or campaign for one lease. openraft's core never sees the beat and
+//! does not renew its own lease, so this module enforces the promise. Invariants:
 //!
-//! 1. While a promise runs, no vote but one authorized by the leader itself reaches the core
-//!    ([`Promise::ballot`]), and the core is not told to stand for election.
-//! 2. A promise to the leader of a term is made only while the core still stands by that term. The
-//!    core's vote changes without a word to us in two ways only: by a vote that was let through, or
-//!    by an election of its own. Both open a [`Doubt`] before the core can hear of them, which ends
-//!    when it has. After a doubt, and after a start, nothing is promised until the core itself has
-//!    accepted an AppendEntries of the term that was queued after the doubt ended: its queue is in
-//!    order, and an AppendEntries that it accepts ends an election that it only probed for.
-//! 3. A leader that lets a vote through may have given it away before it says so: its lease counts
-//!    for nothing from the moment the doubt opens ([`Promise::may_lead`]).
+//! 1. While a promise is valid, the core is not told to campaign, and it gets only vote requests
+//!    that the leader authorized ([`Promise::ballot`]).
+//! 2. A replica makes a promise for a term only while its core still follows that term. The core's
+//!    vote can change unnoticed in only two ways: by an admitted vote request or by its own
+//!    election. Both hold a [`Doubt`] from before the core can see them until it has. After a doubt
+//!    or a start, the replica promises nothing until the core accepts an AppendEntries of that term
+//!    that was queued after the doubt ended. This suffices because the core's queue is ordered, and
+//!    an accepted AppendEntries cancels a pre-vote.
+//! 3. A leader that admits a vote request may grant it before its metrics show that. Its lease is
+//!    therefore void as soon as the doubt opens ([`Promise::may_lead`]).
 //!
 //! ```text
 //!   Doubtful --an AppendEntries of term T, queued with no doubt open, is accepted--> Trusted(T) --beat of T--> promised
 //!      ^                                                                                |
 //!      +------------ vote let through, election asked for, lead handed here ------------+
 //! ```
-//! A higher term that reaches this replica by AppendEntries needs no doubt: its leader was elected
-//! by others, each of which kept its own promises.
+//! A higher term that arrives by AppendEntries needs no doubt: other replicas elected its leader,
+//! and each of them kept its own promises.
 
 use ogee_common::clock::Instant;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 #[derive(Debug, Default)]
-struct Inner {
-    /// When a leader was last promised to.
+struct PromiseState {
+    /// Time of the last promise.
     made: Option<Instant>,
-    /// Doubts that were opened or closed so far.
+    /// Incremented whenever a doubt opens or closes.
     count: u64,
     open: u32,
     /// The count and the term of the last AppendEntries that the core has accepted.
     trusted: Option<(u64, u64)>,
-    /// The highest term of which a vote may have been given away.
+    /// The highest term in which this replica may have granted a vote.
     voted: u64,
 }
 
 /// The promises of one replica.
 #[derive(Debug, Default)]
-pub(crate) struct Promise(Mutex<Inner>);
+pub(crate) struct Promise(Mutex<PromiseState>);
 
 impl Promise {
-    fn inner(&self) -> MutexGuard<'_, Inner> {
+    fn inner(&self) -> MutexGuard<'_, PromiseState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -55,8 +54,8 @@ impl Promise {
         self.inner().made.is_some_and(|at| now < at + lease)
     }
 
-    /// Before the core hears of a vote or of an election that no leader has authorized: `None`
-    /// while a promise runs.
+    /// Call this before passing the core a vote request or election that no leader authorized.
+    /// Returns `None` while a promise is valid.
     pub(crate) fn ballot(self: &Arc<Self>, now: Instant, lease: Duration) -> Option<Doubt> {
         let mut inner = self.inner();
         if inner.made.is_some_and(|at| now < at + lease) {
@@ -66,19 +65,19 @@ impl Promise {
         Some(Doubt { promise: self.clone(), term: 0 })
     }
 
-    /// The same for what the leader itself asks for.
+    /// Like [`Self::ballot`], for a request that the leader authorized. Ignores the promise.
     pub(crate) fn authorized(self: &Arc<Self>) -> Doubt {
         let mut inner = self.inner();
         (inner.open, inner.count) = (inner.open + 1, inner.count + 1);
         Doubt { promise: self.clone(), term: 0 }
     }
 
-    /// To be taken when an AppendEntries arrives, before the core gets it.
+    /// Call this when an AppendEntries arrives, before passing it to the core.
     pub(crate) fn arrival(&self) -> Arrival {
         Arrival(self.inner().count)
     }
 
-    /// The core has accepted, in `term`, the AppendEntries of `arrival`.
+    /// Records that the core accepted the AppendEntries of `arrival` in `term`.
     pub(crate) fn accepted(&self, term: u64, arrival: Arrival) {
         let mut inner = self.inner();
         if inner.open == 0
@@ -99,20 +98,19 @@ impl Promise {
         sure
     }
 
-    /// Whether this replica, which leads in `term` as far as it knows, has certainly not voted for
-    /// a later one.
+    /// Whether this replica, as leader of `term`, has certainly not voted in a later term.
     pub(crate) fn may_lead(&self, term: u64) -> bool {
         let inner = self.inner();
         inner.open == 0 && inner.voted <= term
     }
 }
 
-/// When an AppendEntries arrived.
+/// The doubt count when an AppendEntries arrived.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Arrival(u64);
 
-/// The core is about to hear of something that may change its vote. Ends when dropped: after the
-/// core has answered, or after the request is in its queue.
+/// Guards a request that may change the core's vote. Drop it after the core has replied or the
+/// request is in its queue.
 #[derive(Debug)]
 pub(crate) struct Doubt {
     promise: Arc<Promise>,
@@ -120,7 +118,7 @@ pub(crate) struct Doubt {
 }
 
 impl Doubt {
-    /// A vote in `term` is asked for: given, unless [`Doubt::refused`] follows.
+    /// Notes a vote request for `term`. It counts as granted unless [`Doubt::refused`] follows.
     pub(crate) fn over(mut self, term: u64) -> Self {
         self.term = term;
         self

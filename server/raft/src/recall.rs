@@ -1,10 +1,9 @@
-//! Sending entries that the log knows by reference only ([`crate::api::Placer`]).
+//! Sends entries that the log stores only by reference ([`crate::api::Placer`]).
 //!
-//! Only a follower that was away lacks them, or one that a new leader knows nothing of; and their
-//! data may be gigabytes. So the follower is asked first whether it has the last of them, and the
-//! data are read back if not. Invariant: an entry whose data were written over is never sent; the
-//! first frame then says that it comes before what follows, which the follower confirms if it has
-//! it ([`crate::append_stream`]).
+//! This happens only if the follower was offline or a new leader does not know its progress. The
+//! data may be gigabytes, so the leader reads it back only if the follower lacks the last such
+//! entry. Invariant: an entry whose data was overwritten is never sent. The first frame names it as
+//! `prev` instead, which succeeds only if the follower has it ([`crate::append_stream`]).
 
 use crate::alias::{AppendRequest, AppendResponse, Entry, LogId};
 use crate::append_stream::ANSWER_TIMEOUT;
@@ -19,12 +18,12 @@ fn is_reference(entry: &Entry) -> bool {
     matches!(&entry.payload, EntryPayload::Normal(command) if command.is_reference)
 }
 
-/// Whether a request has entries that must go by [`whole`].
+/// Whether a request must go through [`whole`].
 pub(crate) fn has_references(request: &AppendRequest) -> bool {
     request.entries.iter().any(is_reference)
 }
 
-/// The request with whole commands, unless the follower has them already or their data are gone.
+/// Replaces references with whole commands, unless the follower has them or their data is gone.
 pub(crate) async fn whole(call: &PeerCall, mut request: AppendRequest) -> AppendRequest {
     let Some(last) =
         request.entries.iter().rfind(|entry| is_reference(entry)).map(|entry| entry.log_id)
@@ -48,7 +47,7 @@ pub(crate) async fn whole(call: &PeerCall, mut request: AppendRequest) -> Append
     request
 }
 
-/// Whether the follower says that it has an entry. No answer is none.
+/// Asks the follower whether it has an entry. An error or timeout counts as no.
 async fn has(call: &PeerCall, request: &AppendRequest, entry: LogId) -> bool {
     let question = AppendRequest {
         vote: request.vote,
@@ -65,7 +64,7 @@ async fn has(call: &PeerCall, request: &AppendRequest, entry: LogId) -> bool {
     matches!(codec::decode_append_reply(frame.head(), Some(&entry)), Ok(AppendResponse::Success))
 }
 
-/// The frames of a request, without the references and what is in front of them.
+/// Encodes a request, omitting all entries up to and including the last reference.
 pub(crate) fn frames_of(mut request: AppendRequest) -> SmallVec<[AppendFrame; 1]> {
     let Some(last) = request.entries.iter().rposition(is_reference) else {
         return codec::encode_append(request);

@@ -1,10 +1,9 @@
-//! Bringing log and checkpoint of a replica together before its Raft starts.
+//! Reconciles a replica's log with its checkpoint before Raft starts.
 //!
-//! A snapshot is installed before openraft drops the log that it replaces ([`crate::snapshot`]).
-//! After a crash in between, the log may hold entries that were never committed at or after the
-//! snapshot's position; openraft would call that corruption. What the checkpoint holds was
-//! committed, so whatever contradicts it was not, and goes. Invariant: nothing that may be
-//! committed is removed.
+//! A snapshot is installed before openraft drops the log that it replaces ([`crate::snapshot`]). A
+//! crash in between can leave uncommitted entries at or after the snapshot's position, which
+//! openraft treats as corruption. The checkpoint is committed, so entries that contradict it are
+//! not and can be removed. Invariant: an entry that may be committed is never removed.
 
 use crate::alias::LogId;
 use crate::log_store::LogStore;
@@ -12,17 +11,16 @@ use openraft::storage::RaftLogStorage;
 use openraft::{LogState, RaftLogReader};
 use std::io;
 
-/// What stands in the way of opening a replica.
+/// Why the log cannot be reconciled with the checkpoint.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RepairError {
     /// The log cannot be read or written.
     #[error("read the log")]
     Io(#[from] io::Error),
-    /// The log begins after the checkpoint: entries are missing, so the checkpoint is not this
-    /// log's.
+    /// Entries are missing between the checkpoint and the log, so the two do not belong together.
     #[error("the log begins after index {purged}, the checkpoint ends at {applied:?}")]
     Gap {
-        /// Last index that is gone from the log.
+        /// Last purged index.
         purged: u64,
         /// Index of the checkpoint.
         applied: Option<u64>,

@@ -1,22 +1,21 @@
-//! Everything of one replica, as the other modules of this crate see it: its timers, its lease, its
-//! answers.
+//! The crate-internal state of one replica: its timers, its lease and its replies.
 //!
-//! Invariants: a read is granted only in a term whose first entry is applied here, within the
-//! lease, and not after the lead was handed over or a vote for another may have been given; what is
-//! answered for a proposal says "nothing was proposed" only when openraft says so.
+//! Invariants: a read is granted only within the lease and after the term's first entry is applied
+//! here. It is never granted after a leadership transfer or a possible vote for another replica. A
+//! queued proposal is reported as "not proposed" only if openraft says so.
 
 use crate::alias::{LogId, Vote};
 use crate::api::{FetchHandler, LeaderHint, Proposed, RaftError};
 use crate::beat_count::BeatCount;
-use crate::budget::Budget;
+use crate::budget::ProposalBudget;
 use crate::codec::Beat;
 use crate::lease::LeaseClock;
 use crate::links::Links;
-use crate::machine::{Machine, MachineAdapter};
+use crate::machine::{MachineAdapter, SharedMachine};
 use crate::poll_once;
 use crate::promise::{Arrival, Promise};
 use crate::short_logs::ShortLogs;
-use crate::state::{Cause, GroupFailure, GroupState, GroupStatus};
+use crate::state::{FailureCause, GroupFailure, GroupState, GroupStatus};
 use crate::ticker::{ElectionTimer, Tick};
 use crate::tuning::RaftTuning;
 use crate::types::TypeConfig;
@@ -33,12 +32,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::watch;
 
-/// Everything of one replica.
 pub(crate) struct Replica {
     pub(crate) group: u64,
     pub(crate) id: ReplicaId,
     pub(crate) raft: Raft<TypeConfig, MachineAdapter>,
-    pub(crate) machine: Arc<Machine>,
+    pub(crate) machine: Arc<SharedMachine>,
     pub(crate) fetch: Arc<dyn FetchHandler>,
     pub(crate) links: Arc<Links>,
     pub(crate) wal: Wal,
@@ -48,36 +46,34 @@ pub(crate) struct Replica {
     pub(crate) timer: Arc<ElectionTimer>,
     pub(crate) lease: Arc<LeaseClock>,
     pub(crate) promise: Arc<Promise>,
-    /// Beats accepted in the present term.
+    /// Beats accepted in the current term.
     pub(crate) beats: BeatCount,
-    /// Of the entries whose data were written over, the last one that another replica needed; 0 for
-    /// none.
+    /// The highest index that another replica needed after its data was overwritten; 0 for none.
     pub(crate) gone: Arc<AtomicU64>,
-    /// Followers that have lost what they acknowledged.
+    /// Followers that lost acknowledged entries.
     pub(crate) short: Arc<ShortLogs>,
-    /// The committed index at the beat before.
+    /// The commit index at the time of the previous beat.
     pub(crate) told: AtomicU64,
-    /// Before this time no vote is given: one may have been promised to a leader before the
-    /// restart.
+    /// The replica grants no vote before this time: it may have promised a lease before restarting.
     pub(crate) votes_from: Instant,
     /// A snapshot is being installed, which may take hours; the state machine does nothing else
     /// meanwhile.
     pub(crate) installing: watch::Sender<bool>,
-    /// The last term in which the lead was handed over: its lease is void for reads from then on.
+    /// The last term in which this replica began a leadership transfer, which voids its read lease.
     pub(crate) handed_over: AtomicU64,
-    pub(crate) budget: Arc<Budget>,
+    pub(crate) budget: Arc<ProposalBudget>,
     pub(crate) checkpointing: tokio::sync::Mutex<()>,
 }
 
 impl Replica {
-    /// Stops for good because of a failure that openraft did not see.
-    pub(crate) async fn fail(&self, why: Cause) {
+    /// Stops permanently after a failure that openraft did not see.
+    pub(crate) async fn fail(&self, why: FailureCause) {
         self.state.send_if_modified(|known| known.stop(GroupStatus::Failed(GroupFailure(why))));
         // An error means that its task panicked; it has ended either way.
         let _ = self.raft.shutdown().await;
     }
 
-    /// The vote of this replica, as far as it is durable.
+    /// The last durable vote of this replica.
     pub(crate) fn vote(&self) -> Vote {
         self.metrics.borrow_watched().vote
     }
@@ -88,7 +84,7 @@ impl Replica {
         metrics.local_committed
     }
 
-    /// An AppendEntries of a leader with `vote` arrived. To be called before the core gets it.
+    /// Records the arrival of an AppendEntries. Call this before passing it to the core.
     pub(crate) fn heard(&self, vote: &Vote) -> Arrival {
         if vote.leader_id.term >= self.metrics.borrow_watched().current_term {
             self.timer.heard();
@@ -96,8 +92,8 @@ impl Replica {
         self.promise.arrival()
     }
 
-    /// Whether a leader's line in a common heartbeat is accepted: then it is promised a lease from
-    /// `now` on.
+    /// Returns whether this replica accepts `beat`. If so, it promises the leader a lease from
+    /// `now`.
     pub(crate) fn beaten(&self, beat: &Beat, now: Instant) -> bool {
         if beat.target != self.id.0 || self.state.borrow().status != GroupStatus::Running {
             return false;
@@ -115,7 +111,7 @@ impl Replica {
         accepted
     }
 
-    /// What this replica has to say to the other members by the common heartbeat.
+    /// If this replica leads, calls `say` with the process and beat of every other member.
     pub(crate) fn beats(&self, mut say: impl FnMut(u32, Beat)) {
         let metrics = self.metrics.borrow_watched();
         let term = metrics.current_term;
@@ -123,15 +119,15 @@ impl Replica {
             && metrics.running_state.is_ok()
             && self.state.borrow().status == GroupStatus::Running
             && self.handed_over.load(Ordering::Acquire) != term;
-        // A core that stands still, or has lost its majority, is left to its followers' timers.
+        // If the core is stalled or has lost its majority, let the followers time out.
         let alive = metrics
             .last_quorum_acked
             .is_some_and(|at| at.into_inner().elapsed() < self.tuning.lease());
         if !leads || !alive {
             return;
         }
-        // What was committed a beat ago: followers learn of commits a little later and shall not
-        // have to refuse.
+        // Send the commit index as of the previous beat. Followers learn of commits slightly late
+        // and would refuse the current one.
         let committed =
             self.told.swap(metrics.cluster_committed.map_or(0, |id| id.index), Ordering::AcqRel);
         for (id, node) in metrics.membership_config.nodes().filter(|(id, _)| **id != self.id.0) {
@@ -151,8 +147,8 @@ impl Replica {
                 .is_some_and(|at| now < at + self.tuning.lease())
     }
 
-    /// Whether the core of this leader should hear that it still leads: as late as leaves time for
-    /// a second try before it takes its lease for lost.
+    /// Whether the leader's core needs a heartbeat to renew its own lease. This comes as late as
+    /// possible while leaving time for one retry.
     fn wants_heartbeat(&self) -> bool {
         let acked = self.metrics.borrow_watched().last_quorum_acked;
         acked.is_none_or(|at| {
@@ -160,22 +156,21 @@ impl Replica {
         })
     }
 
-    /// Looks at this replica's timers.
+    /// Checks this replica's timers.
     pub(crate) fn tick(&self, tick: Tick) {
         let state = self.metrics.borrow_watched().state;
         match state {
             ServerState::Leader if tick.beat => {
                 self.timer.heard();
                 if self.wants_heartbeat() {
-                    // Not ready: the core is so busy that it needs no heartbeat to show that it
-                    // lives.
+                    // If the core's queue is full, it is busy enough not to need a heartbeat.
                     let _ = poll_once::ready(self.raft.trigger().heartbeat());
                 }
             }
             ServerState::Follower | ServerState::Candidate
                 if !tick.stood_still && self.timer.due(tick.now) =>
             {
-                // The doubt ends when the core has it in its queue.
+                // Hold the doubt until the request is in the core's queue.
                 if let Some(_doubt) = self.promise.ballot(tick.now, self.tuning.lease()) {
                     let _ = poll_once::ready(self.raft.trigger().elect(true));
                 }
@@ -184,16 +179,15 @@ impl Replica {
         }
     }
 
-    /// Connections from or to `process` ended: if it leads this group, votes are asked for when its
-    /// lease ends.
+    /// Handles a disconnect of `process`. If it hosts the leader, schedules an election for the end
+    /// of the lease.
     pub(crate) fn process_lost(&self, process: u32) {
         let metrics = self.metrics.borrow_watched();
         let Some(leader) = metrics.current_leader.filter(|id| *id != self.id.0) else { return };
         if metrics.membership_config.get_node(&leader).is_none_or(|node| node.process != process) {
             return;
         }
-        // Each group starts at another of its remaining voters, so that not one process gets the
-        // lead of all.
+        // Rotate the order of the voters by group, so that no single process wins all elections.
         let mut voters: Vec<u64> =
             metrics.membership_config.voter_ids().filter(|id| *id != leader).collect();
         drop(metrics);
@@ -232,7 +226,7 @@ impl Replica {
             }
             Err(ClientWriteError::ForwardToLeader(forward)) => Err(self.refused(&forward)),
             Err(ClientWriteError::LogEntryDiscarded(_)) => Err(RaftError::Unknown),
-            // Answers to changes of the membership, not to commands.
+            // Only membership changes return these errors.
             Err(
                 ClientWriteError::ChangeMembershipError(_)
                 | ClientWriteError::PreconditionFailed(_),
@@ -240,9 +234,8 @@ impl Replica {
         }
     }
 
-    /// The read lease by what this replica published last: no message to the core, no other task.
-    /// What was published may be old; then the lease, which is of this moment, says that nobody
-    /// else can lead yet all the same.
+    /// Checks the read lease using the latest metrics, without involving the core or another task.
+    /// The metrics may be stale, but the lease is current and proves that no other leader exists.
     pub(crate) fn lease_read(&self) -> LeaseRead {
         let metrics = self.metrics.borrow_watched();
         if metrics.running_state.is_err() || self.state.borrow().status != GroupStatus::Running {
@@ -253,9 +246,9 @@ impl Replica {
             return LeaseRead::Refused(RaftError::NotLeader(self.leader()));
         }
         let term = metrics.current_term;
-        // Applied in this term: then everything that earlier leaders acknowledged is applied, and
-        // what this one acknowledged was applied before that. So the state now is linearizable if
-        // nobody else can lead now.
+        // Once an entry of this term is applied, so is everything that earlier leaders
+        // acknowledged. This leader applies before it acknowledges. So a read is linearizable if no
+        // other leader can exist now.
         let caught_up = metrics.last_applied.is_some_and(|id| id.leader_id.term == term);
         let (configs, now) = (metrics.membership_config.get_joint_config(), clock::now());
         let since = self.lease.held(term, self.id.0, configs, now);
@@ -269,8 +262,8 @@ impl Replica {
         }
     }
 
-    /// The same by way of the core: asks the others at once and waits two heartbeats for a
-    /// majority, then until the entries are applied.
+    /// The slow path, through the core: contacts the followers, waits up to two heartbeats for a
+    /// majority, then waits until the entries are applied.
     pub(crate) async fn confirmed_read(&self) -> Result<Term, RaftError> {
         let lease = self.tuning.lease();
         let patience = self.tuning.heartbeat * 2;
@@ -293,8 +286,8 @@ impl Replica {
             Ok(Err(_)) => return Err(RaftError::NoQuorum),
             Err(_) => return Err(RaftError::Stopped),
         }
-        // The last word is with the stricter clock, which the same answers have moved; what is
-        // applied may be published a moment later.
+        // Our stricter clock decides; the same replies have advanced it. Loop because the applied
+        // index may reach the metrics slightly later.
         let deadline = clock::now() + patience;
         loop {
             match self.lease_read() {
@@ -311,12 +304,12 @@ impl Replica {
     }
 }
 
-/// What the lease says of a read.
+/// The result of checking the read lease.
 pub(crate) enum LeaseRead {
-    /// Go on, in this term.
+    /// The read may proceed in this term.
     Granted(Term),
-    /// Not here, not now.
+    /// The replica has stopped or does not lead.
     Refused(RaftError),
-    /// The core must find out.
+    /// The core must confirm leadership first.
     Ask,
 }

@@ -1,43 +1,41 @@
-//! What a replica has applied cannot be taken back. [`Settled`] notices when its group tries to.
+//! [`AppliedPrefix`] detects when a group tries to roll back entries that this replica has applied.
 //!
-//! That happens when most members were emptied or restored from older copies: they go on from there
-//! and write other entries at the same indexes. Called by the log store before it cuts, and for
-//! each AppendEntries before openraft sees it: openraft takes every entry up to the committed index
-//! for known and does not compare (INV), so a replica that knew more would keep its own entries
-//! there and append the others' behind them.
+//! If most members were wiped or restored from older copies, they write different entries at the
+//! same indexes. The check runs before every truncation, and on each AppendEntries before openraft
+//! sees it. openraft does not compare entries up to the commit index (INV), so this replica would
+//! otherwise keep its own entries and append the group's after them.
 
 use crate::alias::{AppendRequest, LogId};
 use crate::wal::Wal;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The part of a log that cannot be taken back, because the state machine has applied it.
+/// The applied part of a log, which cannot be rolled back.
 #[derive(Debug, Default)]
-pub(crate) struct Settled {
+pub(crate) struct AppliedPrefix {
     applied: AtomicU64,
-    /// Up to here the state came as a snapshot: what the log holds there may be left-overs, and
-    /// proves nothing.
+    /// Index of the last installed snapshot. Log entries up to it may be stale and prove nothing.
     installed: AtomicU64,
     taken_back: OnceLock<TakenBack>,
 }
 
-impl Settled {
+impl AppliedPrefix {
     pub(crate) fn raise(&self, applied: Option<LogId>) {
         self.applied.fetch_max(applied.map_or(0, |at| at.index), Ordering::Release);
     }
 
-    /// A snapshot was installed.
+    /// Records an installed snapshot.
     pub(crate) fn install(&self, last: Option<LogId>) {
         self.installed.fetch_max(last.map_or(0, |at| at.index), Ordering::Release);
         self.raise(last);
     }
 
-    /// Why the replica had to stop, if the group tried to take applied entries back.
+    /// `Some` if the group tried to roll back applied entries.
     pub(crate) fn taken_back(&self) -> Option<TakenBack> {
         self.taken_back.get().copied()
     }
 
-    /// Refuses to cut the log behind `kept` if more is applied.
+    /// Fails if truncating the log after `kept` would remove applied entries.
     pub(crate) fn check_cut(&self, kept: u64) -> Result<(), TakenBack> {
         let applied = self.applied.load(Ordering::Acquire);
         if kept >= applied {
@@ -62,8 +60,8 @@ impl Settled {
         else {
             return Ok(());
         };
-        // A leader that was voted out may hold other entries, and nobody believes it. The vote may
-        // be older than the last entry: after a snapshot and a crash.
+        // A deposed leader may hold different entries; that is harmless. After a snapshot and a
+        // crash the vote may be older than the last entry, so check both terms.
         let log = wal.group(group);
         let newest = log.vote.map_or(0, |vote| vote.term).max(log.last.map_or(0, |last| last.term));
         if request.vote.leader_id.term >= newest {
@@ -78,16 +76,15 @@ impl Settled {
     }
 }
 
-/// The group went another way than what this replica has applied: most of its members forgot
-/// entries that were committed, because their disks were emptied or restored from older copies. The
-/// state here can never follow them, so the replica stops instead of differing from the others
-/// without a word.
+/// The group's log conflicts with entries that this replica has applied. Most members lost
+/// committed entries because their disks were wiped or restored from older copies. This replica can
+/// never follow them, so it stops instead of diverging silently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the group has taken back entries after {kept} that were committed and applied here up to {applied}"
 )]
 pub struct TakenBack {
-    /// Last index up to which nothing else is known of the group.
+    /// Last index with no known conflict.
     pub kept: u64,
     /// Last index that is applied here.
     pub applied: u64,

@@ -1,14 +1,13 @@
-//! Followers whose log is shorter than what they acknowledged to this leader.
+//! Detects followers that lost entries they had acknowledged to this leader.
 //!
-//! A disk that was restored from an older copy, or a copy of it that answered for a while in its
-//! place, leaves such a follower. openraft never sends it the missing entries: it takes them for
-//! acknowledged, so the follower stays behind for as long as this leader leads, and every commit
-//! that counted on it has one copy less. It cannot be mended in place, because it may also have
-//! forgotten a vote. So it is named here, and its owner replaces it by a new replica.
+//! This happens if a disk was restored from an older copy, or a copy ran in its place for a while.
+//! openraft never resends acknowledged entries, so the follower lags for the rest of the term, and
+//! the commits that counted on it lack one copy. It may also have forgotten a vote, so it cannot be
+//! repaired in place. This module reports it, and the owner replaces it with a new replica.
 //!
-//! Invariant: a follower is named only after it has refused two frames, the second one sent after
-//! the first refusal, that began at or before what it had acknowledged in the same term. A single
-//! refusal may be an old one that was overtaken.
+//! Invariant: a follower is reported only after it refuses two frames that began at or before its
+//! acknowledged position in the same term. The second frame must be sent after the first refusal,
+//! because a single refusal may be stale.
 
 use crate::alias::LogId;
 use ogee_common::clock::Instant;
@@ -18,18 +17,18 @@ use std::sync::{Mutex, PoisonError};
 struct Suspect {
     term: u64,
     replica: u64,
-    /// When it was first refused.
+    /// Time of the first refusal.
     since: Instant,
     sure: bool,
 }
 
-/// What a leader knows of them.
+/// The followers that a leader suspects.
 #[derive(Debug, Default)]
 pub(crate) struct ShortLogs(Mutex<Vec<Suspect>>);
 
 impl ShortLogs {
-    /// `replica` refused, at `now`, a frame of `term` that was sent at `sent` and began behind
-    /// `prev`; it had acknowledged everything up to `matching`.
+    /// Records that `replica`, which had acknowledged up to `matching`, refused a frame at `now`.
+    /// The frame belonged to `term`, was sent at `sent` and began after `prev`.
     pub(crate) fn refused(
         &self,
         (term, replica): (u64, u64),
@@ -54,7 +53,7 @@ impl ShortLogs {
         }
     }
 
-    /// Those that are known for sure in `term`.
+    /// The followers confirmed in `term` to have lost entries.
     pub(crate) fn sure(&self, term: u64) -> Vec<u64> {
         let suspects = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         suspects.iter().filter(|s| s.sure && s.term == term).map(|s| s.replica).collect()

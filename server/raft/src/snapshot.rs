@@ -1,17 +1,17 @@
-//! Installing another replica's snapshot, and fetching its parts.
+//! Installs another replica's snapshot and fetches its parts.
 //!
-//! The state machine installs **before** openraft hears of the snapshot, and openraft then only
-//! confirms it. Reasons: openraft takes a failed installation as the end of the replica, while ours
-//! fails whenever the sender goes away; and it may take hours, during which openraft's state
-//! machine worker must not be stuck. Invariants: what is installed was committed, whoever sent it,
-//! and is newer than what was there; at most one installation per replica at a time; a crash
-//! between installation and confirmation is mended by [`crate::repair`].
+//! The state machine installs the snapshot **before** openraft sees it; openraft only confirms it.
+//! openraft treats a failed install as fatal, but ours fails whenever the sender disconnects. An
+//! install may also take hours, which must not block openraft's state machine worker.
+//!
+//! Invariants: the installed state is committed, whoever sent it, and newer than the old state. A
+//! replica runs one install at a time. [`crate::repair`] handles a crash before the confirmation.
 
 use crate::alias::{SnapshotMeta, log_id_at};
 use crate::api::{RaftSnapshot, SnapshotSource, StateMachineError};
 use crate::codec::{self, SnapshotHead};
 use crate::links::Links;
-use crate::machine::{Installed, MachineFault, SnapshotMarker};
+use crate::machine::{InstallOutcome, MachineFault, SnapshotMarker};
 use crate::replica::Replica;
 use crate::state::{GroupState, GroupStatus};
 use bytes::Bytes;
@@ -24,15 +24,13 @@ use smallvec::SmallVec;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Fetches parts of another replica's state: of a snapshot from the replica that sent it, or to
-/// repair what is damaged here.
+/// Fetches parts of another replica's state, to install its snapshot or to repair local damage.
 pub struct ReplicaSource {
     links: Arc<Links>,
     process: u32,
     group: u64,
     replica: u64,
-    /// Of a leader that sent its snapshot: the term in which it leads, and what this replica knows
-    /// of later ones.
+    /// For a snapshot: the sending leader's term, and a watch to detect a later term.
     reign: Option<(Term, watch::Receiver<GroupState>)>,
 }
 
@@ -47,15 +45,15 @@ impl ReplicaSource {
         }
     }
 
-    /// The leader of a term: nothing is fetched from it once another term has begun. A leader that
-    /// was deposed because it hangs would hold up this replica until [`RAFT_FETCH_TIMEOUT`], and
-    /// its successor, if that needs this replica for a majority, as well.
+    /// A source that fails once the sender's term is over. Otherwise a hung, deposed leader would
+    /// block this replica until [`RAFT_FETCH_TIMEOUT`], and also a new leader that needs this
+    /// replica for a majority.
     fn leader(own: &Replica, head: &SnapshotHead) -> Self {
         let reign = Some((Term(head.vote.leader_id.term), own.state.subscribe()));
         Self { reign, ..Self::new(own, ReplicaId(head.sender_replica), head.sender_process) }
     }
 
-    /// Returns when the leader that this is about has a successor, or the replica has stopped.
+    /// Resolves when the sender's term is over or this replica has stopped.
     async fn deposed(&self) {
         let Some((term, state)) = &self.reign else { return std::future::pending().await };
         // An error means that the replica is gone.
@@ -75,7 +73,6 @@ impl std::fmt::Debug for ReplicaSource {
     }
 }
 
-/// Why a part did not come.
 #[derive(Debug, thiserror::Error)]
 enum FetchError {
     #[error("a request of {0} bytes is too long")]
@@ -119,10 +116,10 @@ impl SnapshotSource for ReplicaSource {
     }
 }
 
-/// Clears the flag when an installation ends, however it ends.
-struct Installing(Arc<Replica>);
+/// Clears the `installing` flag on drop.
+struct InstallGuard(Arc<Replica>);
 
-impl Installing {
+impl InstallGuard {
     fn begin(replica: &Arc<Replica>) -> Option<Self> {
         replica
             .installing
@@ -131,13 +128,13 @@ impl Installing {
     }
 }
 
-impl Drop for Installing {
+impl Drop for InstallGuard {
     fn drop(&mut self) {
         self.0.installing.send_replace(false);
     }
 }
 
-/// Installs what a leader sent and answers it with this replica's vote.
+/// Installs a leader's snapshot and replies with this replica's vote.
 pub(crate) async fn receive(
     replica: Arc<Replica>,
     head: SnapshotHead,
@@ -148,7 +145,7 @@ pub(crate) async fn receive(
     if known > head.vote {
         return responder.send(Status::Ok, &codec::encode_vote_only(&known), Bytes::new());
     }
-    let Some(installing) = Installing::begin(&replica) else {
+    let Some(installing) = InstallGuard::begin(&replica) else {
         return responder.status(Status::Overloaded);
     };
     let group = replica.group;
@@ -188,7 +185,7 @@ async fn install(
     snapshot: RaftSnapshot,
 ) -> Result<Bytes, InstallError> {
     let last = snapshot.applied.pos.map(log_id_at).ok_or(InstallError::Empty)?;
-    // openraft takes this for its own fault and panics.
+    // openraft would treat this as an internal bug and panic.
     if replica.committed().is_some_and(|at| last > at && last.index <= at.index) {
         return Err(InstallError::Contradiction);
     }
@@ -197,7 +194,7 @@ async fn install(
         codec::decode_stored_membership(&snapshot.applied.membership).map_err(fault)?;
     let source = ReplicaSource::leader(replica, head);
     let done = replica.machine.install(snapshot, &source).await.map_err(InstallError::Machine)?;
-    if done == Installed::Now {
+    if done == InstallOutcome::Now {
         tracing::info!(target: "controlpath", group = replica.group, index = last.index, "raft snapshot installed");
     }
     let meta = SnapshotMeta { last_log_id: Some(last), last_membership: membership };

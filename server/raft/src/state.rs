@@ -1,4 +1,4 @@
-//! What the outside may know of a replica, and the errors of its administration.
+//! The public state of a replica, and the errors of administrative operations.
 
 use crate::api::LeaderHint;
 use crate::settled::TakenBack;
@@ -12,10 +12,10 @@ use openraft::metrics::RaftServerMetrics;
 /// Why a replica failed. The chain of sources says what went wrong.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("the replica failed")]
-pub struct GroupFailure(#[source] pub(crate) Cause);
+pub struct GroupFailure(#[source] pub(crate) FailureCause);
 
 impl PartialEq for GroupFailure {
-    /// Two failures are the same if people would read the same.
+    /// Two failures are equal if their messages are.
     fn eq(&self, other: &Self) -> bool {
         self.0.to_string() == other.0.to_string()
     }
@@ -23,16 +23,15 @@ impl PartialEq for GroupFailure {
 
 impl Eq for GroupFailure {}
 
-/// What went wrong.
 #[derive(Debug, Clone, thiserror::Error)]
-pub(crate) enum Cause {
-    /// openraft ended: the state machine failed, or the log under this group, or there is a bug.
+pub(crate) enum FailureCause {
+    /// openraft stopped because the state machine or this group's log failed, or because of a bug.
     #[error(transparent)]
     Raft(Fatal<TypeConfig>),
-    /// The log of the whole process failed, maybe under another group.
+    /// The shared log failed, possibly while serving another group.
     #[error(transparent)]
     Log(WalError),
-    /// Its group took back what is applied here.
+    /// The group rolled back entries that this replica has applied.
     #[error(transparent)]
     TakenBack(TakenBack),
 }
@@ -45,11 +44,11 @@ pub(crate) enum Cause {
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupStatus {
-    /// It takes part.
+    /// The replica takes part in its group.
     Running,
-    /// It was told to stop.
+    /// The owner stopped the replica.
     Shutdown,
-    /// Its log or its state machine failed. It stays out until the process starts again.
+    /// The log or state machine failed. The replica stays down until the process restarts.
     Failed(GroupFailure),
 }
 
@@ -57,21 +56,19 @@ impl GroupStatus {
     pub(crate) fn of(fatal: Fatal<TypeConfig>) -> Self {
         match fatal {
             Fatal::Stopped => Self::Shutdown,
-            other => Self::Failed(GroupFailure(Cause::Raft(other))),
+            other => Self::Failed(GroupFailure(FailureCause::Raft(other))),
         }
     }
 }
 
-/// What is known of a replica. Changes with leader, term, membership and status, not with each
-/// entry.
+/// The state of a replica. Changes with leader, term, membership and status, not with each entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupState {
-    /// Who leads, as far as this replica knows.
+    /// The leader, as far as this replica knows.
     pub leader: LeaderHint,
-    /// Whether this replica leads. It may not serve reads yet: ask
-    /// [`crate::RaftGroup::read_barrier`].
+    /// Whether this replica leads. Reads still need [`crate::RaftGroup::read_barrier`].
     pub is_leader: bool,
-    /// Whether it runs.
+    /// Whether the replica is running.
     pub status: GroupStatus,
 }
 
@@ -90,7 +87,7 @@ impl GroupState {
         Self { leader: LeaderHint { process, term }, is_leader, status: GroupStatus::Running }
     }
 
-    /// Sets the final status, unless there is one.
+    /// Sets the final status. Returns `false` if the replica had already stopped.
     pub(crate) fn stop(&mut self, status: GroupStatus) -> bool {
         if self.status != GroupStatus::Running {
             return false;
@@ -117,10 +114,10 @@ pub enum MembershipError {
     /// This replica does not lead.
     #[error("not the leader (leader hint: process {}, {})", .0.process, .0.term)]
     NotLeader(LeaderHint),
-    /// Another change is under way, or the change is not possible from the present membership.
+    /// Another change is in progress, or this one is invalid for the current membership.
     #[error("the membership cannot be changed so now")]
     Refused,
-    /// Leadership was lost meanwhile; the change may or may not come about.
+    /// Leadership was lost during the call. The change may or may not take effect.
     #[error("outcome unknown: leadership was lost")]
     Unknown,
     /// The replica has stopped.

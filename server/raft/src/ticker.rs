@@ -1,12 +1,11 @@
-//! The clock of all groups of a process: heartbeats and elections, driven by one timer.
+//! One timer that drives the heartbeats and elections of all groups in a process.
 //!
-//! openraft's own tick costs a timer and a turn of each group's core forty times a second; here an
-//! idle follower costs a comparison. All heartbeats of a process start in the same tick and leave
-//! as one frame per peer ([`crate::beat`]).
+//! openraft's own tick wakes each group's core forty times a second; here an idle follower costs
+//! one comparison. All heartbeats start in the same tick, as one frame per peer ([`crate::beat`]).
 //!
-//! Invariants: this only *asks*. openraft refuses to ask for votes while its lease on a leader
-//! runs, and peers refuse to answer, and of leases that openraft knows nothing of
-//! [`crate::promise`] keeps count; nothing here can shorten one. Life of the timer of a follower:
+//! Invariant: this module only *requests* elections and cannot shorten a lease. During a lease,
+//! openraft refuses to campaign and its peers refuse to vote. [`crate::promise`] enforces the
+//! leases that openraft does not know. A follower's timer:
 //!
 //! ```text
 //!   heard -----------------> lease runs -> patience runs -> ask for votes -> not before: a new patience later -> ...
@@ -14,9 +13,9 @@
 //!     |  lost: patience = rank * election_step
 //!     +---- any AppendEntries of the current term or a later one, or an accepted beat
 //! ```
-//! An election takes two flushes and must not be disturbed: a request for this replica's vote puts
-//! `not before` off, and so does an attempt of its own. Only a refusal of a pre-vote ("my lease
-//! runs a little longer") brings it near again.
+//! An election takes two flushes and must not be disturbed. So both an incoming vote request and
+//! the replica's own attempt postpone `not before`. Only a refused pre-vote, which means that the
+//! peer's lease lasts slightly longer, moves it earlier.
 
 use crate::beat;
 use crate::process::RaftProcess;
@@ -27,23 +26,22 @@ use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 
-struct Inner {
-    /// When a leader was last heard of.
+struct TimerState {
+    /// Time of the last contact with a leader.
     heard: Instant,
-    /// How long after the lease votes are asked for.
+    /// Delay between the end of the lease and an election.
     patience: Duration,
     not_before: Instant,
-    /// The leader's process is gone: votes are asked for as soon as the lease allows, and again
-    /// soon.
+    /// The leader's process disconnected: campaign as soon as the lease allows, and retry quickly.
     suspect: bool,
     attempts: u32,
-    /// Somebody would vote for this replica: the election proper may be under way.
+    /// A peer granted a pre-vote, so the real election may be in progress.
     favoured: bool,
 }
 
 /// The election timer of one replica.
 pub(crate) struct ElectionTimer {
-    inner: Mutex<Inner>,
+    inner: Mutex<TimerState>,
     lease: Duration,
     min: Duration,
     spread: Duration,
@@ -51,19 +49,18 @@ pub(crate) struct ElectionTimer {
 }
 
 impl ElectionTimer {
-    /// A timer for a replica that starts now. `fresh`: it never took part, so no lease can run.
-    pub(crate) fn new(tuning: &RaftTuning, started: Started) -> Self {
+    /// Creates the timer of a starting replica. A [`ReplicaStart::Fresh`] one waits for no lease.
+    pub(crate) fn new(tuning: &RaftTuning, started: ReplicaStart) -> Self {
         let (lease, min, step) = (tuning.lease(), tuning.election_min, tuning.election_step);
         let spread = tuning.election_max.saturating_sub(min);
         let now = clock::now();
         let base = match started {
-            Started::Fresh => now.checked_sub(lease).unwrap_or(now),
-            Started::Again => now,
+            ReplicaStart::Fresh => now.checked_sub(lease).unwrap_or(now),
+            ReplicaStart::Again => now,
         };
-        // Replicas of one group that start together do so within moments; half a timeout tells them
-        // apart.
+        // The replicas of a group often start together. Half a timeout of jitter separates them.
         let patience = rng::jitter(min);
-        let inner = Inner {
+        let inner = TimerState {
             heard: base,
             patience,
             not_before: now,
@@ -74,17 +71,16 @@ impl ElectionTimer {
         Self { inner: Mutex::new(inner), lease, min, spread, step }
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
+    fn inner(&self) -> MutexGuard<'_, TimerState> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn random(&self) -> Duration {
-        // `jitter` spreads over the upper half, so twice the spread less the spread is the whole of
-        // it.
+        // `jitter(2 * spread)` lies in `spread..2 * spread`, so the difference covers `0..spread`.
         self.min + (rng::jitter(self.spread * 2).saturating_sub(self.spread))
     }
 
-    /// A leader was heard of, or this replica leads.
+    /// Resets the timer after contact with a leader, or while this replica leads.
     pub(crate) fn heard(&self) {
         let mut inner = self.inner();
         inner.heard = clock::now();
@@ -94,13 +90,13 @@ impl ElectionTimer {
         }
     }
 
-    /// Someone asks for this replica's vote: let it win.
+    /// Postpones this replica's election, so that a candidate that asked for its vote can win.
     pub(crate) fn asked(&self) {
         let mut inner = self.inner();
         inner.not_before = inner.not_before.max(clock::now() + self.random());
     }
 
-    /// Another replica said whether it would vote for this one.
+    /// Records a reply to this replica's pre-vote.
     pub(crate) fn probed(&self, granted: bool) {
         let mut inner = self.inner();
         if granted {
@@ -112,8 +108,7 @@ impl ElectionTimer {
         }
     }
 
-    /// The leader's process closed its connections. `rank` is this replica's place among those that
-    /// remain.
+    /// Records that the leader disconnected. `rank` orders this replica among the remaining voters.
     pub(crate) fn suspect(&self, rank: u32) {
         let mut inner = self.inner();
         if !inner.suspect {
@@ -122,15 +117,15 @@ impl ElectionTimer {
         }
     }
 
-    /// Before this time [`ElectionTimer::due`] says no, unless [`ElectionTimer::suspect`] is
+    /// [`ElectionTimer::due`] is false before this time, unless [`ElectionTimer::suspect`] is
     /// called.
     fn quiet_until(&self) -> Instant {
         let inner = self.inner();
-        // Answers to an attempt may bring the next one near.
+        // Replies to an attempt can move the next one earlier.
         if inner.attempts > 0 { inner.heard } else { inner.heard + self.lease + inner.patience }
     }
 
-    /// Whether votes are to be asked for at `now`; if so, the timer is set for the next attempt.
+    /// Whether to start an election at `now`. If so, also schedules the next attempt.
     pub(crate) fn due(&self, now: Instant) -> bool {
         let mut inner = self.inner();
         if now < inner.heard + self.lease + inner.patience || now < inner.not_before {
@@ -145,10 +140,10 @@ impl ElectionTimer {
 
 /// Whether a replica that starts has taken part before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Started {
+pub(crate) enum ReplicaStart {
     /// It has neither vote nor log.
     Fresh,
-    /// It may have promised something to a leader a moment ago.
+    /// It may have promised a lease just before the restart.
     Again,
 }
 
@@ -157,20 +152,18 @@ pub(crate) async fn run(process: Weak<RaftProcess>, tuning: RaftTuning) {
     let mut ticks = tokio::time::interval(tuning.tick);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut last, mut beat_at) = (clock::now(), clock::now());
-    // Between two beats nobody is looked at who cannot be due: a thousand timers are a thousand
-    // cache misses.
+    // Between beats, skip the scan until a timer can be due: each timer costs a cache miss.
     let mut quiet_until = last;
     loop {
         ticks.tick().await;
         let Some(process) = process.upgrade() else { return };
         let now = clock::now();
-        // After a standstill of this process the answer to "was the leader silent?" may lie unread
-        // in the sockets.
+        // After this process stalls, the leader's heartbeats may still be unread in the sockets.
         let stood_still = now.saturating_duration_since(last) > tuning.heartbeat;
         last = now;
         let beat = now >= beat_at;
         if beat {
-            // From the planned time, not from now: a late tick shall not slow the beat down.
+            // Count from the scheduled time, so that a late tick does not slow the heartbeat.
             beat_at = (beat_at + tuning.heartbeat).max(now);
         }
         if !process.take_hurry() && !beat && now < quiet_until {
@@ -188,11 +181,10 @@ pub(crate) async fn run(process: Weak<RaftProcess>, tuning: RaftTuning) {
     }
 }
 
-/// One look at the clock.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Tick {
     pub(crate) now: Instant,
-    /// Leaders show themselves in this tick.
+    /// Leaders send heartbeats in this tick.
     pub(crate) beat: bool,
     /// The process did not run for a while.
     pub(crate) stood_still: bool,
@@ -203,7 +195,7 @@ mod tests {
     use super::*;
 
     fn timer() -> ElectionTimer {
-        ElectionTimer::new(&RaftTuning::default(), Started::Again)
+        ElectionTimer::new(&RaftTuning::default(), ReplicaStart::Again)
     }
 
     #[test]
@@ -224,7 +216,7 @@ mod tests {
         assert!(quiet > clock::now() + Duration::from_millis(900 + 200), "lease and patience");
         assert!(!timer.due(quiet - Duration::from_millis(1)) && timer.due(quiet));
         assert!(timer.quiet_until() <= clock::now(), "an attempt is watched closely");
-        let timer = ElectionTimer::new(&RaftTuning::default(), Started::Again);
+        let timer = ElectionTimer::new(&RaftTuning::default(), ReplicaStart::Again);
         timer.suspect(0);
         assert!(timer.quiet_until() < clock::now() + Duration::from_millis(950), "the lease alone");
         assert!(timer.due(timer.quiet_until()));
@@ -251,7 +243,7 @@ mod tests {
         timer.suspect(0);
         timer.asked();
         assert!(!timer.due(now + Duration::from_millis(480)), "the lease alone");
-        let timer = ElectionTimer::new(&RaftTuning::default(), Started::Fresh);
+        let timer = ElectionTimer::new(&RaftTuning::default(), ReplicaStart::Fresh);
         timer.asked();
         assert!(
             !timer.due(clock::now() + Duration::from_millis(490)),
@@ -279,7 +271,7 @@ mod tests {
 
     #[test]
     fn a_fresh_replica_waits_for_no_lease() {
-        let timer = ElectionTimer::new(&RaftTuning::default(), Started::Fresh);
+        let timer = ElectionTimer::new(&RaftTuning::default(), ReplicaStart::Fresh);
         assert!(timer.due(clock::now() + Duration::from_millis(510)));
     }
 }

@@ -1,40 +1,35 @@
-//! The times of the Raft layer and how they hang together.
+//! The timing settings of the Raft layer and their constraints.
 //!
-//! Invariants, checked by [`RaftTuning::validate`]: a follower's lease outlives several heartbeats;
-//! a leader's lease is never longer than its followers' (openraft uses one value, the upper
-//! election timeout, for both, counted from the sending at the leader and from the receipt at the
-//! follower).
+//! Invariants: a follower's lease outlasts several heartbeats ([`RaftTuning::validate`]). A
+//! leader's lease never outlasts its followers'. openraft uses the upper election timeout for both;
+//! the leader counts from sending and the follower from receipt.
 
 use ogee_common::sim;
 use openraft::{Config, SnapshotPolicy, StepDownPolicy};
 use std::time::Duration;
 
-/// Times and lengths. The defaults suit a busy machine with two cores and a flush of up to 50 ms at
-/// p99.
+/// Raft settings. The defaults suit a busy two-core machine with a p99 flush time of up to 50 ms.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftTuning {
-    /// A leader shows itself this often to followers that it has nothing else to send to. Default
-    /// 200 ms: four chances within a lease.
+    /// Interval between heartbeats to idle followers. Default 200 ms, or four per lease.
     pub heartbeat: Duration,
-    /// A follower waits at least this long after the lease before it asks for votes. Default 500
-    /// ms: ten times the p99 flush, and with the lease more than six heartbeats.
+    /// Minimum delay between the end of the lease and an election. Default 500 ms: ten times the
+    /// p99 flush and, together with the lease, more than six heartbeats.
     pub election_min: Duration,
-    /// It waits less than this; and this is the lease: for so long after it heard of a leader a
-    /// follower votes for nobody, and for so long after a majority heard of it a leader serves
-    /// reads without asking. Default 900 ms: a killed leader, noticed by its closed connections, is
-    /// replaced when the lease ends; a hung one in at most twice this.
+    /// Upper bound of that delay, and also the lease. A follower grants no vote for this long after
+    /// it hears from a leader, so a leader that reached a majority can serve reads alone. Default
+    /// 900 ms. A killed leader, detected by its closed connections, is replaced when the lease
+    /// expires; a hung leader within two leases.
     pub election_max: Duration,
-    /// How often timers are looked at. Default 25 ms: all groups together, so that their heartbeats
-    /// leave in one system call.
+    /// Interval between timer checks. Default 25 ms. All groups share the tick, so that one system
+    /// call sends their heartbeats.
     pub tick: Duration,
-    /// When a follower's process closed its connections to its leader, it asks for votes this much
-    /// later than the follower before it in the order of the group, so that they do not split the
-    /// votes. Default 60 ms: a vote with its flush.
+    /// When the leader's process disconnects, its followers start their elections this far apart to
+    /// avoid a split vote. Default 60 ms, enough for a vote and its flush.
     pub election_step: Duration,
-    /// Entries that may stay in the log after a checkpoint, so that a follower that was away for a
-    /// while needs no snapshot. It bounds memory (a hundred bytes for each);
-    /// [`crate::RaftProcess::trim_log`] bounds the log. Default 65,536; in a simulation so few that
-    /// snapshots happen.
+    /// Entries that may stay in the log after a checkpoint, so that a briefly offline follower
+    /// needs no snapshot. This bounds memory (100 bytes each); [`crate::RaftProcess::trim_log`]
+    /// bounds disk space. Default 65,536, or 64 in a simulation to provoke snapshots.
     pub tail_entries: u64,
 }
 
@@ -51,7 +46,7 @@ impl Default for RaftTuning {
     }
 }
 
-/// Why times do not go together.
+/// Why the timing settings are inconsistent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TuningError {
     /// `election_min` must be below `election_max`.
@@ -60,16 +55,13 @@ pub enum TuningError {
     /// `election_min` must exceed twice the heartbeat and a tick.
     #[error("the lower election timeout must exceed two heartbeats and a tick")]
     HeartbeatTooLong,
-    /// `tick` must be at least a millisecond and below the heartbeat.
+    /// `tick` must be at least 1 ms and at most half the heartbeat.
     #[error("the tick must be at least 1 ms and at most half a heartbeat")]
     Tick,
 }
 
 impl RaftTuning {
-    /// Checks that the times go together.
-    ///
-    /// # Errors
-    /// The first rule that is broken.
+    /// Checks the timing settings and returns the first violated rule.
     pub fn validate(&self) -> Result<(), TuningError> {
         if self.election_min >= self.election_max {
             return Err(TuningError::ElectionOrder);
@@ -77,29 +69,27 @@ impl RaftTuning {
         if self.tick < Duration::from_millis(1) || self.tick * 2 > self.heartbeat {
             return Err(TuningError::Tick);
         }
-        // A heartbeat that was suppressed leaves up to one and a half intervals after the last
-        // contact.
+        // After a suppressed heartbeat, the gap between contacts can reach 1.5 intervals.
         if self.election_min <= self.heartbeat * 2 + self.tick {
             return Err(TuningError::HeartbeatTooLong);
         }
         Ok(())
     }
 
-    /// For so long nobody else can be elected after a majority heard of a leader.
+    /// How long no other leader can be elected after a majority heard from the current one.
     pub(crate) fn lease(&self) -> Duration {
         self.election_max
     }
 
-    /// A leader trusts its lease for reads only this long: the rest is for clocks that do not run
-    /// equally fast.
+    /// The part of the lease that a leader uses for reads. The rest is a margin for clock drift.
     pub(crate) fn read_lease(&self) -> Duration {
         self.election_max * 9 / 10
     }
 
-    /// openraft's form of this. Its own ticks are off: [`crate::ticker`] drives elections and
-    /// heartbeats of all groups with one timer. Leader restore is off because a restarted leader
-    /// may have forgotten what it had committed and answered. It never makes snapshots nor purges
-    /// by itself: the owner calls [`crate::RaftGroup::checkpoint`].
+    /// The openraft configuration. Ticks are off because [`crate::ticker`] drives all groups.
+    /// Leader restore is off because a restarted leader may have forgotten what it committed and
+    /// acknowledged. Automatic snapshots and purges are off because the owner calls
+    /// [`crate::RaftGroup::checkpoint`].
     pub(crate) fn openraft(&self) -> Config {
         let ms = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
         Config {
@@ -109,8 +99,7 @@ impl RaftTuning {
             heartbeat_min_interval: Some(ms(self.heartbeat / 2)),
             election_timeout_min: ms(self.election_min),
             election_timeout_max: ms(self.election_max),
-            // Two leases: then a majority that can still talk to each other has had time to elect
-            // another leader.
+            // Two leases give a connected majority time to elect another leader.
             quorum_loss_probe_interval: Some(2 * ms(self.election_max)),
             enable_tick: false,
             enable_pre_vote: Some(true),
@@ -120,7 +109,7 @@ impl RaftTuning {
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
             max_payload_entries: 1024,
-            // A connection that comes back resets the backoff, so its upper end may be long.
+            // Reconnecting resets the backoff, so its maximum can be long.
             backoff: "30ms 60ms 120ms ...1000ms".into(),
             ..Config::default()
         }

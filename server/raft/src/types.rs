@@ -1,11 +1,10 @@
-//! The one openraft configuration, shared by the MDS and the chunkservers. Used by every module of
-//! this crate.
+//! The openraft type configuration, shared by the MDS and the chunkservers.
 //!
-//! Commands and replies are opaque bytes, so the log, the network and openraft never look into
-//! them; cloning one is cloning a reference. Invariants: a node id is a replica id and is never
-//! reused; one leader per term (standard Raft), so a log id is `(term, index)` and nothing else.
-//! Deliberately absent: addresses. A [`PeerNode`] names a process and an address book says where it
-//! listens.
+//! Commands and replies are opaque, reference-counted bytes. A [`PeerNode`] holds only a process
+//! id, which the address book resolves.
+//!
+//! Invariants: a node id is a replica id and is never reused. Each term has at most one leader
+//! (standard Raft), so a log id is just `(term, index)`.
 
 use bytes::Bytes;
 use serde::de::{self, Visitor};
@@ -15,10 +14,10 @@ use std::fmt;
 /// An encoded command of a state machine.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Command {
-    /// The command, or what the log keeps of it.
+    /// The command, or a reference to it.
     pub bytes: Bytes,
-    /// Whether `bytes` is a reference that a [`crate::api::Placer`] gave: the data lie at their
-    /// place. Read from a log only, never sent.
+    /// Whether `bytes` is a reference from a [`crate::api::Placer`]. References come only from the
+    /// local log and are never sent.
     pub is_reference: bool,
 }
 
@@ -28,7 +27,7 @@ impl From<Bytes> for Command {
     }
 }
 
-/// What applying a command answered.
+/// The state machine's reply to a command.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Reply(pub Bytes);
 

@@ -1,18 +1,18 @@
-//! Makes a backup, whoever begins it and whoever comes to its end.
+//! The backup task. A new owner can resume it after any step.
 //!
-//! | step | found by the next owner |
+//! | step | how the next owner resumes |
 //! | --- | --- |
-//! | a snapshot is taken, if none is named | by its name, which has the task's number |
-//! | a run is opened and noted at the MDS; blocks are stored | in the note; its blocks are adopted |
-//! | the lease is checked, earlier runs are buried, the index is published | at the noted run's name |
-//! | of a schedule: backups that are not to stay are removed | it may be repeated, and interrupted: what stays is the same |
-//! | runs are buried and forgotten, the snapshot is deleted | each may be repeated |
+//! | take a snapshot, if none is named | its name contains the task id |
+//! | open a run, note it in the MDS, store blocks | reads the note, adopts the blocks |
+//! | check the lease, bury earlier runs, publish | finds the index under the noted run's name |
+//! | if scheduled, remove expired backups | idempotent, even if interrupted |
+//! | bury and forget the runs, delete the snapshot | idempotent |
 //!
-//! Invariant: exactly one backup comes of a task that ends as done, however many owners it had
-//! (`succession.rs` has the argument).
+//! Invariant: a task that ends as done yields exactly one backup, however many owners it had (see
+//! `succession.rs`).
 
 use super::daemon::Job;
-use super::failure::Failure;
+use super::failure::TaskFailure;
 use super::retention::Keep;
 use super::step;
 use super::task::BackupTask;
@@ -30,7 +30,6 @@ use ogee_proto::mds as m;
 use serde_json::{Value, json};
 use std::sync::{Mutex, PoisonError};
 
-/// What came of it.
 fn result(i: &Index) -> Value {
     json!({
         "backup": i.id, "volume": i.volume, "snapshot": i.snapshot, "generation": i.generation, "size_bytes": i.size_bytes,
@@ -38,11 +37,8 @@ fn result(i: &Index) -> Value {
     })
 }
 
-/// Makes the backup, or finds that an earlier owner has.
-///
-/// # Errors
-/// [`Failure`].
-pub(super) async fn make(job: &Job<'_>, task: &BackupTask) -> Result<Value, Failure> {
+/// Runs the task, resuming an earlier owner's work.
+pub(super) async fn make(job: &Job<'_>, task: &BackupTask) -> Result<Value, TaskFailure> {
     let repo = job.open().await?;
     let index = publish(job, task, &repo).await?;
     step("backup-published");
@@ -55,30 +51,24 @@ pub(super) async fn make(job: &Job<'_>, task: &BackupTask) -> Result<Value, Fail
     Ok(result(&index))
 }
 
-/// Publishes the backup of the task's runs, if no earlier owner has: that one.
-///
-/// # Errors
-/// [`Failure`].
+/// Publishes the backup, or returns the one that an earlier owner published.
 pub(super) async fn publish(
     job: &Job<'_>,
     task: &BackupTask,
     repo: &Repository,
-) -> Result<Index, Failure> {
+) -> Result<Index, TaskFailure> {
     match published(repo, &job.lease.noted().runs).await? {
         Some(index) => Ok(index),
         None => export(job, task, repo).await,
     }
 }
 
-/// Undoes what was begun; of a failed backup the blocks stay, for the next one.
-///
-/// # Errors
-/// [`Failure`].
+/// Undoes partial work. A failed backup leaves its blocks for the next one to adopt.
 pub(super) async fn undo(
     job: &Job<'_>,
     task: &BackupTask,
     is_cancelled: bool,
-) -> Result<Option<Value>, Failure> {
+) -> Result<Option<Value>, TaskFailure> {
     let runs = job.lease.noted().runs;
     let mut index = None;
     if !runs.is_empty() {
@@ -94,31 +84,28 @@ pub(super) async fn undo(
     Ok(index.as_ref().map(result))
 }
 
-/// Makes sure that no run of the task publishes any more; the backup, if one has.
-///
-/// # Errors
-/// [`Failure`].
+/// Stops all of the task's runs from publishing. Returns the backup if one already has.
 pub(super) async fn bury_and_forget(
     job: &Job<'_>,
     repo: &Repository,
-) -> Result<Option<Index>, Failure> {
+) -> Result<Option<Index>, TaskFailure> {
     let runs = job.lease.noted().runs;
     let found = bury(repo, &runs).await?;
     forget(repo, &runs).await?;
     Ok(found)
 }
 
-async fn export(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<Index, Failure> {
+async fn export(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<Index, TaskFailure> {
     let name = snapshot(job, task).await?;
     step("backup-snapshot");
     let (mds, cluster) = (job.cluster.mds(), identity(job).await?);
     let list = mds.list_snapshots(m::ListSnapshotsRequest { path: task.volume.clone() }).await;
     let list =
-        list.map_err(|e| Failure::call(&format!("list snapshots of {}", task.volume), &e))?;
+        list.map_err(|e| TaskFailure::call(&format!("list snapshots of {}", task.volume), &e))?;
     let snapshot = name.snapshot.clone().unwrap_or_default();
     let taken = list.snapshots.iter().find(|s| s.name == snapshot).map_or(0, |s| s.created_unix_ms);
     let opened = Volume::open(job.cluster, &name, OpenMode::ReadOnly).await;
-    let volume = opened.map_err(|e| Failure::open(&format!("open {name}"), e))?;
+    let volume = opened.map_err(|e| TaskFailure::open(&format!("open {name}"), e))?;
     let source = Source {
         cluster,
         volume_id: volume.attach_info().volume.0,
@@ -129,13 +116,14 @@ async fn export(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<I
         full: task.full,
     };
     job.lease.begin(volume.info().size_bytes);
-    let guard = Guard { job, repo, earlier: job.lease.noted().runs, verdict: Mutex::default() };
+    let guard =
+        LeaseGuard { job, repo, earlier: job.lease.noted().runs, verdict: Mutex::default() };
     let throttle = Throttle::new(task.throttle);
     let copied = export_guarded(repo, &volume, source, (&throttle, &guard), |bytes| {
         job.lease.advance(bytes)
     });
     let done = Box::pin(copied).await;
-    // It was attached for reading: whether the MDS hears of the end is of no consequence.
+    // The attach was read-only, so a failed detach is harmless.
     let _ = volume.detach().await;
     match (done, guard.verdict.into_inner().unwrap_or_else(PoisonError::into_inner)) {
         (Ok(report), _) => Ok(report.index),
@@ -144,24 +132,21 @@ async fn export(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<I
     }
 }
 
-/// The cluster's identity, as backups have it.
-///
-/// # Errors
-/// [`Failure`].
-pub(super) async fn identity(job: &Job<'_>) -> Result<String, Failure> {
+/// The cluster id in hexadecimal, as indexes store it.
+pub(super) async fn identity(job: &Job<'_>) -> Result<String, TaskFailure> {
     let status = job
         .cluster
         .mds()
         .cluster_status()
         .await
-        .map_err(|e| Failure::call("ask for the cluster", &e))?;
+        .map_err(|e| TaskFailure::call("ask for the cluster", &e))?;
     Ok(status.cluster.iter().map(|b| format!("{b:02x}")).collect())
 }
 
-/// The name of what is copied; a snapshot of the task's own is taken if none is named.
-async fn snapshot(job: &Job<'_>, task: &BackupTask) -> Result<VolumeRef, Failure> {
+/// Returns the snapshot to copy. Takes one if the task names none.
+async fn snapshot(job: &Job<'_>, task: &BackupTask) -> Result<VolumeRef, TaskFailure> {
     let path = VolumePath::parse(&task.volume)
-        .map_err(|e| Failure::Final(format!("volume {:?}: {e}", task.volume)))?;
+        .map_err(|e| TaskFailure::Final(format!("volume {:?}: {e}", task.volume)))?;
     if let Some(snapshot) = &task.snapshot {
         return Ok(VolumeRef { path, snapshot: Some(snapshot.clone()) });
     }
@@ -173,32 +158,32 @@ async fn snapshot(job: &Job<'_>, task: &BackupTask) -> Result<VolumeRef, Failure
         // An earlier owner took it.
         Err(e) if e.kind == MdsErrorKind::AlreadyExists => {}
         Err(e) => {
-            return Err(Failure::call(&format!("create snapshot {}@{name}", task.volume), &e));
+            return Err(TaskFailure::call(&format!("create snapshot {}@{name}", task.volume), &e));
         }
     }
     Ok(VolumeRef { path, snapshot: Some(name) })
 }
 
-/// What names of snapshots begin with that are taken for scheduled backups.
+/// Name prefix of the snapshots for scheduled backups.
 const SCHEDULED: &str = "scheduled-";
 
 fn own_snapshot(job: &Job<'_>, task: &BackupTask) -> String {
     if task.keep.is_some() { format!("{SCHEDULED}{}", job.lease.task()) } else { unscheduled(job) }
 }
 
-/// The name of snapshots that are taken for a backup that belongs to no schedule.
+/// The snapshot name for an unscheduled backup.
 pub(super) fn unscheduled(job: &Job<'_>) -> String {
     format!("backup-task-{}", job.lease.task())
 }
 
-/// Removes the volume's scheduled backups that are not to stay.
+/// Removes the volume's expired scheduled backups.
 async fn retain(
     job: &Job<'_>,
     task: &BackupTask,
     (repo, made): (&Repository, &Index),
-) -> Result<(), Failure> {
+) -> Result<(), TaskFailure> {
     let Some(keep) = task.keep.filter(Keep::keeps_any) else { return Ok(()) };
-    // Damaged ones cannot be asked whose they are: they stay.
+    // Keep damaged backups: we cannot tell whether they belong to this schedule.
     let mut scheduled: Vec<Index> =
         repo.backups().await?.into_iter().filter_map(Result::ok).collect();
     let is_of_volume = |i: &Index| {
@@ -216,22 +201,19 @@ async fn retain(
     Ok(())
 }
 
-/// Removes a backup that is not to stay. One that something stands on goes with a later retention.
-///
-/// # Errors
-/// [`Failure`].
+/// Removes an expired backup. If a volume depends on it, a later retention pass retries.
 pub(super) async fn remove_old(
     job: &Job<'_>,
     repo: &Repository,
     index: &Index,
-) -> Result<(), Failure> {
+) -> Result<(), TaskFailure> {
     match remove_unless_needed(job, repo, index.backup_id()).await {
         Ok(None) => {}
         Ok(Some(what)) => {
             tracing::warn!(target: "controlpath", task = job.lease.task(), backup = index.id, what, "a backup stays: something stands on it");
             return Ok(());
         }
-        // By hand, or by another retention.
+        // An operator or another retention pass has already removed it.
         Err(_) if repo.is_removed(index.backup_id()).await? => {}
         Err(e) => return Err(e),
     }
@@ -239,8 +221,8 @@ pub(super) async fn remove_old(
     Ok(())
 }
 
-/// Deletes the snapshot that was taken for the task, if one was.
-async fn delete_snapshot(job: &Job<'_>, task: &BackupTask) -> Result<(), Failure> {
+/// Deletes the task's temporary snapshot, if any.
+async fn delete_snapshot(job: &Job<'_>, task: &BackupTask) -> Result<(), TaskFailure> {
     if task.snapshot.is_some() {
         Ok(())
     } else {
@@ -248,39 +230,40 @@ async fn delete_snapshot(job: &Job<'_>, task: &BackupTask) -> Result<(), Failure
     }
 }
 
-/// Deletes a snapshot that was taken for the task, unless it or its volume is gone.
-///
-/// # Errors
-/// [`Failure`].
-pub(super) async fn delete_taken(job: &Job<'_>, volume: &str, name: &str) -> Result<(), Failure> {
+/// Deletes a snapshot that the task took. A missing snapshot or volume is not an error.
+pub(super) async fn delete_taken(
+    job: &Job<'_>,
+    volume: &str,
+    name: &str,
+) -> Result<(), TaskFailure> {
     job.lease.check().await?;
     let request = m::DeleteSnapshotRequest { path: volume.to_owned(), name: name.to_owned() };
     match job.cluster.mds().delete_snapshot(request).await {
         Err(e) if e.kind != MdsErrorKind::NotFound => {
-            Err(Failure::call(&format!("delete snapshot {volume}@{name}"), &e))
+            Err(TaskFailure::call(&format!("delete snapshot {volume}@{name}"), &e))
         }
         _ => Ok(()),
     }
 }
 
-/// Asks the MDS before the run shows.
-struct Guard<'a> {
+/// Notes the run in the MDS, and checks the lease before the run publishes.
+struct LeaseGuard<'a> {
     job: &'a Job<'a>,
     repo: &'a Repository,
     /// Runs of earlier owners.
     earlier: Vec<RunName>,
-    /// What became of the backup, if the run was withdrawn.
-    verdict: Mutex<Option<Result<Index, Failure>>>,
+    /// The backup's outcome, if the guard withdrew the run.
+    verdict: Mutex<Option<Result<Index, TaskFailure>>>,
 }
 
-impl Guard<'_> {
-    fn withdraw(&self, verdict: Result<Index, Failure>) -> TransferError {
+impl LeaseGuard<'_> {
+    fn withdraw(&self, verdict: Result<Index, TaskFailure>) -> TransferError {
         *self.verdict.lock().unwrap_or_else(PoisonError::into_inner) = Some(verdict);
         TransferError::Withdrawn
     }
 }
 
-impl RunGuard for Guard<'_> {
+impl RunGuard for LeaseGuard<'_> {
     async fn opened(&self, run: &RunName) -> Result<(), TransferError> {
         step("backup-run");
         let noted = self.job.lease.write_down(|note| note.runs.push(run.clone())).await;

@@ -1,8 +1,7 @@
-//! [`SnapcloneConfig`]: what an instance must be told. TOML; an unknown key is an error.
+//! [`SnapcloneConfig`]: an instance's TOML configuration. Unknown keys are errors.
 //!
-//! Invariant: a configuration that passed [`SnapcloneConfig::validate`] can be run; it reports
-//! every problem at once, so that an operator edits the file once. Absent: what to do, which the
-//! tasks say.
+//! Invariant: a configuration that passes [`SnapcloneConfig::validate`] can be run. Validation
+//! reports all problems together, so the operator edits the file only once.
 
 use super::failure::chain;
 use super::listen::ListenAddr;
@@ -17,7 +16,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// Tasks at once unless configured: two cores are busy with them.
+/// Default number of concurrent tasks, enough to keep two cores busy.
 const TASKS_DEFAULT: usize = 4;
 
 /// The configuration of one instance.
@@ -27,23 +26,23 @@ pub struct SnapcloneConfig {
     /// Addresses of the MDS nodes, `host:port`.
     #[serde(default)]
     pub mds: Vec<String>,
-    /// Tasks that are done at once. Default: 4.
+    /// Maximum number of concurrent tasks. Default: 4.
     #[serde(default = "default_tasks")]
     pub tasks: usize,
-    /// The repositories that this instance reaches; it leaves tasks of others alone.
+    /// The repositories that this instance can reach. It ignores tasks for other repositories.
     #[serde(rename = "repository", default)]
     pub repositories: Vec<RepositoryConfig>,
-    /// TLS with other hosts, with a client's certificate; by default none. See [`TlsConfig`].
+    /// TLS to the cluster, with a client certificate. Off by default. See [`TlsConfig`].
     #[serde(default)]
     pub tls: Option<TlsConfig>,
-    /// The REST API; by default none.
+    /// The REST API. Off by default.
     #[serde(default)]
     pub api: Option<ApiConfig>,
-    /// Curve's API; by default none.
+    /// Curve's API. Off by default.
     #[serde(default)]
     pub curve: Option<CurveConfig>,
-    /// Where `GET /metrics` is answered, for Prometheus: `ip:port`; by default nowhere. It shows no
-    /// names of volumes and has neither TLS nor tokens.
+    /// The `ip:port` that serves `GET /metrics` for Prometheus. Off by default. The endpoint has no
+    /// TLS or tokens and exposes no volume names.
     #[serde(default)]
     pub metrics: Option<SocketAddr>,
 }
@@ -52,25 +51,23 @@ pub struct SnapcloneConfig {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ApiConfig {
-    /// Where: `ip:port` or `unix:/path`.
+    /// The listen address: `ip:port` or `unix:/path`.
     pub listen: ListenAddr,
-    /// The tokens file. Without one everybody who can connect is let in, so only this host may be
-    /// able to.
+    /// The tokens file. Without one there is no authentication, so `listen` must be local.
     #[serde(default)]
     pub tokens: Option<PathBuf>,
-    /// A folder with `ca.pem`, `cert.pem` and `key.pem`: TLS 1.3 on TCP. By default none.
+    /// A folder with `ca.pem`, `cert.pem` and `key.pem`. Enables TLS 1.3 on TCP. Off by default.
     #[serde(default)]
     pub tls_dir: Option<PathBuf>,
 }
 
-/// Curve's API, whose clients know neither tokens nor TLS.
+/// Curve's API, whose clients support neither tokens nor TLS.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CurveConfig {
-    /// Where: `ip:port` or `unix:/path`.
+    /// The listen address: `ip:port` or `unix:/path`.
     pub listen: ListenAddr,
-    /// Whether others than this host may connect, all of whom may then do everything that the API
-    /// has.
+    /// Allow a non-local address. Every host that can connect then has full access to the API.
     #[serde(default)]
     pub trust_network: bool,
 }
@@ -79,13 +76,13 @@ fn default_tasks() -> usize {
     TASKS_DEFAULT
 }
 
-/// A repository and the name by which tasks call it.
+/// A repository and the name that tasks use for it.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "toml::Table")]
 pub struct RepositoryConfig {
     /// Its name, the same in all instances.
     pub name: String,
-    /// Where it is.
+    /// Its location.
     pub place: Place,
 }
 
@@ -99,14 +96,14 @@ impl TryFrom<toml::Table> for RepositoryConfig {
     }
 }
 
-/// Why a configuration is of no use.
+/// The configuration cannot be used.
 #[derive(Debug)]
 pub enum ConfigError {
     /// The file cannot be read.
     Read(std::io::ErrorKind),
     /// Not TOML, a missing or unknown key, or a value of the wrong kind.
     Syntax(Box<toml::de::Error>),
-    /// Keys with values that cannot be.
+    /// Some values are invalid.
     Invalid(Vec<ConfigProblem>),
 }
 
@@ -128,16 +125,16 @@ impl std::error::Error for ConfigError {}
 /// One wrong value.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigProblem {
-    /// Nobody to take tasks from.
+    /// No MDS address is given.
     #[error("mds: give at least one host:port")]
     NoMds,
-    /// Not an address.
+    /// An MDS address is malformed.
     #[error("mds: {0:?} is not an address; write host:port")]
     MdsAddr(String),
-    /// None, or more than memory is there for.
+    /// `tasks` is 0 or above the limit that bounds memory use.
     #[error("tasks = {0}: 1 to {SNAPCLONE_TASKS_MAX} are possible")]
     Tasks(usize),
-    /// Without a repository there is nothing to do; there is a limit.
+    /// There are no repositories, or too many.
     #[error("[[repository]]: {0} are given; 1 to {SERVICE_TASK_CHOICES_MAX} are possible")]
     Repositories(usize),
     /// A malformed name.
@@ -146,7 +143,7 @@ pub enum ConfigProblem {
     /// A name that is used twice.
     #[error("repository name = {0:?} is used twice")]
     Twice(String),
-    /// A place that makes no sense.
+    /// A repository's location is invalid.
     #[error("repository {0:?}: {text}", text = chain(.1))]
     Place(String, RepoError),
     /// A relative path.
@@ -155,26 +152,23 @@ pub enum ConfigProblem {
     /// A relative path.
     #[error("{0} = {1:?}: give an absolute path")]
     RelativePath(&'static str, PathBuf),
-    /// Everybody could do everything.
+    /// The REST API would be open to the network without tokens.
     #[error(
         "api.listen = {0}: others can connect, so api.tokens must name a tokens file; or listen on a loopback address or unix:/path"
     )]
     Open(ListenAddr),
-    /// Everybody could do everything.
+    /// Curve's API would be open to the network without `trust_network`.
     #[error(
         "curve.listen = {0}: others can connect, and Curve's clients show no tokens; listen on a loopback address or unix:/path, or say curve.trust_network = true"
     )]
     CurveOpen(ListenAddr),
-    /// A socket has no TLS.
+    /// TLS is configured for a UNIX socket.
     #[error("api.tls_dir: a UNIX socket has no TLS")]
     SocketTls,
 }
 
 impl SnapcloneConfig {
-    /// Reads and checks a file.
-    ///
-    /// # Errors
-    /// [`ConfigError`] with everything that is wrong.
+    /// Reads and validates a configuration file.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let text = std::fs::read_to_string(path).map_err(|e| ConfigError::Read(e.kind()))?;
         let config: Self = toml::from_str(&text).map_err(|e| ConfigError::Syntax(Box::new(e)))?;
@@ -182,10 +176,7 @@ impl SnapcloneConfig {
         Ok(config)
     }
 
-    /// Reads the repositories of a file, for who needs only those; its other keys may be absent.
-    ///
-    /// # Errors
-    /// [`ConfigError`] with everything that is wrong with the repositories.
+    /// Reads and validates only the repositories of a file. Other keys may be missing.
     pub fn load_repositories(path: &Path) -> Result<Vec<RepositoryConfig>, ConfigError> {
         let text = std::fs::read_to_string(path).map_err(|e| ConfigError::Read(e.kind()))?;
         let config: Self = toml::from_str(&text).map_err(|e| ConfigError::Syntax(Box::new(e)))?;
@@ -197,10 +188,7 @@ impl SnapcloneConfig {
         }
     }
 
-    /// Checks everything and reports every problem.
-    ///
-    /// # Errors
-    /// [`ConfigError::Invalid`] with all problems.
+    /// Validates the configuration and reports all problems in one [`ConfigError::Invalid`].
     pub fn validate(&self) -> Result<(), ConfigError> {
         let mut problems = vec![];
         if self.mds.is_empty() {

@@ -1,4 +1,4 @@
-//! Takes tasks from the MDS, has them done, and ends them.
+//! Takes tasks from the MDS, runs them, and reports their outcome.
 //!
 //! ```text
 //!   take ──> work ──┬─ done ────────────────────────────> end "done"
@@ -8,16 +8,16 @@
 //!                   ├─ shutdown ────────────────────────> end "released": another instance takes it at once
 //!                   └─ lost ──> nothing: it is another's now
 //! ```
-//! Invariants: whatever is under way for a task is dropped at the moment its lease is lost; at most
-//! as many tasks as configured are done at once; an instance holds nothing that a new one would
-//! need. Work runs on one thread; renewals on others, so that work never holds them up.
+//! Invariants: all work on a task is dropped as soon as its lease is lost. No more tasks run
+//! concurrently than configured. An instance holds no state that a successor needs. Work runs on
+//! one thread and lease renewals on others, so work never delays a renewal.
 
 use super::config::SnapcloneConfig;
 use super::doors::{DoorError, Doors};
-use super::failure::{Failure, chain};
-use super::lease::{Lease, Standing};
+use super::failure::{TaskFailure, chain};
+use super::lease::{Lease, LeaseState};
 use super::metrics::ServiceFigures;
-use super::task::{InitTask, KINDS, Note, Work};
+use super::task::{InitTask, KINDS, TaskNote, Work};
 use super::watch::watch;
 use super::{backup, group, hydrate, restore, upkeep};
 use crate::lazy::Repositories;
@@ -41,28 +41,26 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet};
 
-/// An IO that takes longer fails for a while: the task goes on with it later.
+/// An IO timeout is a transient failure, which the task retries.
 const IO_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An instance that cannot run.
+/// The service cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceError {
-    /// Its certificates are of no use.
+    /// The certificates cannot be used.
     #[error("set TLS up")]
     Tls(#[from] TlsError),
-    /// It cannot be a client of the cluster.
+    /// The cluster client cannot be created.
     #[error("connect to the cluster")]
     Connect(#[from] MdsCallError),
-    /// What it is to listen on cannot be had.
+    /// A listener cannot be set up.
     #[error("listen")]
     Listen(#[from] DoorError),
 }
 
-/// Does tasks and serves the APIs until `shutdown`; then gives back what is under way, and ends the
-/// requests that are.
+/// Runs tasks and serves the APIs until `shutdown`, then releases its tasks and drains requests.
 ///
-/// # Errors
-/// [`ServiceError`]. An MDS or a repository that does not answer is none: it is waited for.
+/// An unreachable MDS or repository is not an error: the service waits for it.
 pub async fn run(
     config: SnapcloneConfig,
     shutdown: impl Future<Output = ()>,
@@ -89,7 +87,7 @@ pub async fn run(
     Ok(())
 }
 
-/// An instance.
+/// One instance of the service.
 #[derive(Debug)]
 pub(super) struct Daemon {
     cluster: Cluster,
@@ -108,7 +106,7 @@ impl Daemon {
             network: Network::new(config.tls.as_ref())?,
             description: format!("{} snapclone {}", host.trim(), std::process::id()),
             io_timeout: Some(IO_TIMEOUT),
-            // A volume that stands on a backup is backed up, too.
+            // Needed to back up a volume whose parent is a backup.
             backups: Some(Arc::new(Repositories::new(places.clone()))),
             ..ClusterConfig::default()
         })?;
@@ -125,7 +123,7 @@ impl Daemon {
             }
             let find = async { if tasks.len() < limit { self.take().await } else { None } };
             let found = tokio::select! {
-                // A task that is being taken is free again after its lease.
+                // If this interrupts a take, the task is free again when its lease expires.
                 () = &mut shutdown => break,
                 found = find => found,
             };
@@ -146,7 +144,7 @@ impl Daemon {
         tracing::info!(target: "controlpath", "snapclone ends");
     }
 
-    /// A task that nobody is at.
+    /// Takes an unowned task. Also returns when the request was sent.
     async fn take(&self) -> Option<(m::ServiceTask, Instant)> {
         let asked = clock::now();
         let kinds = KINDS.iter().map(ToString::to_string).collect();
@@ -170,11 +168,11 @@ impl Daemon {
         tracing::info!(target: "controlpath", task = task.id, kind = task.kind, fence = task.fence, "task taken");
         let mds = self.cluster.mds().clone();
         let read = Work::parse(&task.kind, &task.arguments)
-            .and_then(|work| Ok((work, Note::parse(&task.note)?)));
+            .and_then(|work| Ok((work, TaskNote::parse(&task.note)?)));
         let (work, note) = match read {
             Ok(read) => read,
             Err(error) => {
-                let lease = Lease::new(mds, &task, Note::default(), asked);
+                let lease = Lease::new(mds, &task, TaskNote::default(), asked);
                 said(&lease, "failed", lease.end("failed", bounded(chain(&error))).await);
                 self.figures.ended("other", "failed");
                 return;
@@ -194,14 +192,13 @@ impl Daemon {
         };
         let outcome = Box::pin(job.outcome(stop)).await;
         tokio::select! {
-            () = lease.until(Standing::Lost) => tracing::warn!(target: "controlpath", task = task.id, "task lost"),
+            () = lease.until(LeaseState::Lost) => tracing::warn!(target: "controlpath", task = task.id, "task lost"),
             () = job.part(outcome) => {}
         }
         drop(keeper);
     }
 }
 
-/// Ends with its owner, as a task's keeper with the task.
 struct AbortOnDrop(tokio::task::JoinHandle<()>);
 
 impl Drop for AbortOnDrop {
@@ -216,19 +213,19 @@ fn report(ended: Result<(), tokio::task::JoinError>) {
     }
 }
 
-/// Tells how parting with a task went.
-fn said(lease: &Lease, end: &str, result: Result<(), Failure>) {
+/// Logs the result of ending a task.
+fn said(lease: &Lease, end: &str, result: Result<(), TaskFailure>) {
     let task = lease.task();
     match result {
         Ok(()) => tracing::info!(target: "controlpath", task, end, "task ended"),
-        Err(Failure::Lost) => tracing::warn!(target: "controlpath", task, end, "task lost"),
-        Err(Failure::Passing(why) | Failure::Final(why)) => {
+        Err(TaskFailure::Lost) => tracing::warn!(target: "controlpath", task, end, "task lost"),
+        Err(TaskFailure::Passing(why) | TaskFailure::Final(why)) => {
             tracing::warn!(target: "controlpath", task, end, why, "the end of a task is not noted; the next owner will");
         }
     }
 }
 
-/// A text that the MDS takes.
+/// Truncates `text` to the MDS's limit.
 fn bounded(mut text: String) -> String {
     if text.len() > SERVICE_TASK_TEXT_BYTES_MAX {
         text.truncate(text.floor_char_boundary(SERVICE_TASK_TEXT_BYTES_MAX));
@@ -237,7 +234,7 @@ fn bounded(mut text: String) -> String {
 }
 
 /// How the work on a task ended.
-enum Outcome {
+enum TaskOutcome {
     Done(Value),
     Failed(String),
     Cancelled,
@@ -245,7 +242,7 @@ enum Outcome {
     Lost,
 }
 
-/// A task under way.
+/// A running task.
 pub(super) struct Job<'a> {
     pub(super) cluster: &'a Cluster,
     pub(super) repository: &'a str,
@@ -256,52 +253,49 @@ pub(super) struct Job<'a> {
 }
 
 impl Job<'_> {
-    /// The task's repository.
-    pub(super) async fn open(&self) -> Result<Repository, Failure> {
-        self.place()?.open().await.map_err(|e| Failure::repository(self.repository, &e))
+    /// Opens the task's repository.
+    pub(super) async fn open(&self) -> Result<Repository, TaskFailure> {
+        self.place()?.open().await.map_err(|e| TaskFailure::repository(self.repository, &e))
     }
 
-    /// Where the task's repository is.
-    pub(super) fn place(&self) -> Result<&Place, Failure> {
+    /// The location of the task's repository.
+    pub(super) fn place(&self) -> Result<&Place, TaskFailure> {
         self.place_of(self.repository)
     }
 
-    /// Where a repository is.
-    ///
-    /// # Errors
-    /// This instance does not know it.
-    pub(super) fn place_of(&self, repository: &str) -> Result<&Place, Failure> {
+    /// Looks up a repository in this instance's configuration.
+    pub(super) fn place_of(&self, repository: &str) -> Result<&Place, TaskFailure> {
         self.places.get(repository).ok_or_else(|| {
-            Failure::Final(format!("this snapclone does not know repository {repository:?}"))
+            TaskFailure::Final(format!("this snapclone does not know repository {repository:?}"))
         })
     }
 
-    async fn outcome(&self, mut stop: watch::Receiver<bool>) -> Outcome {
+    async fn outcome(&self, mut stop: watch::Receiver<bool>) -> TaskOutcome {
         if self.lease.fence() > SERVICE_TASK_TAKES_MAX {
-            return Outcome::Failed(format!(
+            return TaskOutcome::Failed(format!(
                 "it was taken {SERVICE_TASK_TAKES_MAX} times and nobody came to its end"
             ));
         }
         tokio::select! {
             biased;
-            () = self.lease.until(Standing::Lost) => Outcome::Lost,
-            () = self.lease.until(Standing::Cancelling) => Outcome::Cancelled,
-            _ = stop.wait_for(|stop| *stop) => Outcome::Released,
+            () = self.lease.until(LeaseState::Lost) => TaskOutcome::Lost,
+            () = self.lease.until(LeaseState::Cancelling) => TaskOutcome::Cancelled,
+            _ = stop.wait_for(|stop| *stop) => TaskOutcome::Released,
             outcome = self.tries() => outcome,
         }
     }
 
-    async fn tries(&self) -> Outcome {
+    async fn tries(&self) -> TaskOutcome {
         let mut attempt = 1;
         loop {
             match self.once().await {
-                Ok(result) => return Outcome::Done(result),
-                Err(Failure::Lost) => return Outcome::Lost,
-                Err(Failure::Final(why)) => return Outcome::Failed(why),
-                Err(Failure::Passing(why)) if attempt == SERVICE_TASK_ATTEMPTS => {
-                    return Outcome::Failed(why);
+                Ok(result) => return TaskOutcome::Done(result),
+                Err(TaskFailure::Lost) => return TaskOutcome::Lost,
+                Err(TaskFailure::Final(why)) => return TaskOutcome::Failed(why),
+                Err(TaskFailure::Passing(why)) if attempt == SERVICE_TASK_ATTEMPTS => {
+                    return TaskOutcome::Failed(why);
                 }
-                Err(Failure::Passing(why)) => {
+                Err(TaskFailure::Passing(why)) => {
                     tracing::warn!(target: "controlpath", task = self.lease.task(), why, attempt, "the task is tried again");
                 }
             }
@@ -310,7 +304,7 @@ impl Job<'_> {
         }
     }
 
-    async fn once(&self) -> Result<Value, Failure> {
+    async fn once(&self) -> Result<Value, TaskFailure> {
         match self.work {
             Work::Backup(task) => Box::pin(backup::make(self, task)).await,
             Work::Group(task) => Box::pin(group::make(self, task)).await,
@@ -323,25 +317,27 @@ impl Job<'_> {
         }
     }
 
-    /// Undoes what was begun. `Some`: it had come to its end already.
-    async fn undo(&self, is_cancelled: bool) -> Result<Option<Value>, Failure> {
+    /// Undoes partial work. Returns the result instead if the task had already completed.
+    async fn undo(&self, is_cancelled: bool) -> Result<Option<Value>, TaskFailure> {
         match self.work {
             Work::Backup(task) => backup::undo(self, task, is_cancelled).await,
             Work::Group(task) => Box::pin(group::undo(self, task, is_cancelled)).await,
             Work::Restore(task) => restore::undo(self, task).await,
-            // A removal is one step, what was pasted is good, an empty repository harms nobody, the
-            // others leave nothing.
+            // Nothing to undo: a removal is atomic, pasted data is valid, an empty repository is
+            // harmless, and the other tasks leave nothing behind.
             Work::Hydrate(_) | Work::Remove(_) | Work::Verify(_) | Work::Gc(_) | Work::Init(_) => {
                 Ok(None)
             }
         }
     }
 
-    async fn undo_at_last(&self, is_cancelled: bool) -> Result<Option<Value>, Failure> {
+    async fn undo_at_last(&self, is_cancelled: bool) -> Result<Option<Value>, TaskFailure> {
         let mut attempt = 1;
         loop {
             match self.undo(is_cancelled).await {
-                Err(Failure::Passing(_) | Failure::Final(_)) if attempt < SERVICE_TASK_ATTEMPTS => {
+                Err(TaskFailure::Passing(_) | TaskFailure::Final(_))
+                    if attempt < SERVICE_TASK_ATTEMPTS =>
+                {
                     attempt += 1
                 }
                 undone => return undone,
@@ -350,24 +346,24 @@ impl Job<'_> {
         }
     }
 
-    async fn part(&self, outcome: Outcome) {
+    async fn part(&self, outcome: TaskOutcome) {
         let (is_cancelled, why) = match outcome {
-            Outcome::Lost => {
+            TaskOutcome::Lost => {
                 return tracing::warn!(target: "controlpath", task = self.lease.task(), "task lost");
             }
-            Outcome::Released => return self.end("released", String::new()).await,
-            Outcome::Done(result) => return self.end("done", result.to_string()).await,
-            Outcome::Cancelled => (true, String::new()),
-            Outcome::Failed(why) => (false, why),
+            TaskOutcome::Released => return self.end("released", String::new()).await,
+            TaskOutcome::Done(result) => return self.end("done", result.to_string()).await,
+            TaskOutcome::Cancelled => (true, String::new()),
+            TaskOutcome::Failed(why) => (false, why),
         };
         match self.undo_at_last(is_cancelled).await {
             Ok(Some(result)) => self.end("done", result.to_string()).await,
             Ok(None) if is_cancelled => self.end("cancelled", String::new()).await,
             Ok(None) => self.end("failed", why).await,
-            Err(Failure::Lost) => {
+            Err(TaskFailure::Lost) => {
                 tracing::warn!(target: "controlpath", task = self.lease.task(), "task lost")
             }
-            Err(Failure::Passing(left) | Failure::Final(left)) => {
+            Err(TaskFailure::Passing(left) | TaskFailure::Final(left)) => {
                 let why = if is_cancelled { "cancelled".to_owned() } else { why };
                 self.end("failed", format!("{why}; what was begun is not undone: {left}")).await;
             }

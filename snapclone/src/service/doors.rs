@@ -1,7 +1,6 @@
-//! [`Doors`]: what an instance listens on, from its configuration.
+//! [`Doors`]: an instance's configured API listeners.
 //!
-//! Invariant: everything is opened before anything is served, so that an instance that cannot do
-//! what it was told says so and ends.
+//! Invariant: all listeners are opened before any of them serves, so a bad setup fails at startup.
 
 use super::api::{self, Api, Tokens, TokensError};
 use super::config::SnapcloneConfig;
@@ -19,37 +18,33 @@ use tokio::task::JoinSet;
 /// An API that cannot be served.
 #[derive(Debug, thiserror::Error)]
 pub enum DoorError {
-    /// Its address.
+    /// The listener cannot be opened.
     #[error("serve {api}")]
     Listen {
         /// Which API.
         api: &'static str,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: ListenError,
     },
-    /// Its tokens.
+    /// The tokens file cannot be loaded.
     #[error("tokens file {path:?}")]
     Tokens {
         /// Which file.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: TokensError,
     },
 }
 
-/// The listeners of an instance.
 pub(super) struct Doors {
     api: Option<(Door, Option<Tokens>)>,
     curve: Option<Door>,
 }
 
 impl Doors {
-    /// Opens what the configuration names. Must be called within a runtime.
-    ///
-    /// # Errors
-    /// [`DoorError`].
+    /// Opens the configured listeners. Must be called within a Tokio runtime.
     pub(super) fn open(config: &SnapcloneConfig) -> Result<Self, DoorError> {
         let mut doors = Self { api: None, curve: None };
         if let Some(api) = &config.api {
@@ -75,7 +70,7 @@ impl Doors {
         Ok(doors)
     }
 
-    /// Serves until told to stop; whoever holds what is returned waits for the end.
+    /// Serves until `stop` is set. The caller joins the returned tasks.
     pub(super) fn serve(
         self,
         (mds, places): (&MdsClient, &BTreeMap<String, Place>),

@@ -1,7 +1,6 @@
-//! Why the work on a task ended before its end, and what follows from that. Pure.
+//! Classifies task failures. No IO.
 //!
-//! Invariant: what may pass (no answer of a repository or of the cluster) is told apart from what
-//! will not, so that only the former is tried again.
+//! Invariant: only transient failures, such as an unreachable repository or cluster, are retried.
 
 use super::task::TaskError;
 use crate::error::{RepoError, RepoErrorKind, TransferError};
@@ -10,24 +9,24 @@ use ogee_client::{IoErrorKind, MdsCallError, OpenError};
 use ogee_proto::MdsErrorKind;
 use std::error::Error;
 
-/// Why work ended.
+/// Why work on a task stopped early.
 #[derive(Debug)]
-pub(super) enum Failure {
-    /// Another instance owns the task, or may by now.
+pub(super) enum TaskFailure {
+    /// The lease is lost, so another instance may own the task.
     Lost,
-    /// It may work later; the text is for people.
+    /// A transient failure, with a human-readable message.
     Passing(String),
-    /// It will not work.
+    /// A permanent failure.
     Final(String),
 }
 
-/// An error with what lies below it, in one line.
+/// Formats an error and its sources as one line.
 pub(super) fn chain(error: &(dyn Error + 'static)) -> String {
     let mut line = error.to_string();
     let mut next = error.source();
     while let Some(cause) = next {
         let text = cause.to_string();
-        // Some libraries print their source themselves; it is not said twice.
+        // Some libraries already print their source. Do not repeat it.
         if !line.ends_with(&text) {
             line.push_str(": ");
             line.push_str(&text);
@@ -37,7 +36,7 @@ pub(super) fn chain(error: &(dyn Error + 'static)) -> String {
     line.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// Why a repository of the configuration cannot be opened, and what to type if it was never made.
+/// Explains why a configured repository cannot be opened, and how to create it if it is missing.
 pub(super) fn not_opened(name: &str, error: &RepoError) -> String {
     let why = format!("repository {name}: {}", chain(error));
     match error.kind {
@@ -48,12 +47,12 @@ pub(super) fn not_opened(name: &str, error: &RepoError) -> String {
     }
 }
 
-impl Failure {
+impl TaskFailure {
     fn of(passes: bool, text: String) -> Self {
         if passes { Self::Passing(text) } else { Self::Final(text) }
     }
 
-    /// A refusal or failure of a call to the MDS about a volume or snapshot.
+    /// A failed MDS call.
     pub(super) fn call(doing: &str, error: &MdsCallError) -> Self {
         Self::of(error.kind.passes(), format!("{doing}: {}", error.message))
     }
@@ -67,8 +66,8 @@ impl Failure {
     }
 }
 
-impl Failure {
-    /// A repository of the configuration that cannot be opened.
+impl TaskFailure {
+    /// A configured repository cannot be opened.
     pub(super) fn repository(name: &str, error: &RepoError) -> Self {
         Self::of(passes(error), not_opened(name, error))
     }
@@ -78,13 +77,13 @@ fn passes(error: &RepoError) -> bool {
     matches!(error.kind, RepoErrorKind::Unavailable | RepoErrorKind::Abandoned)
 }
 
-impl From<RepoError> for Failure {
+impl From<RepoError> for TaskFailure {
     fn from(error: RepoError) -> Self {
         Self::of(passes(&error), chain(&error))
     }
 }
 
-impl From<TransferError> for Failure {
+impl From<TransferError> for TaskFailure {
     fn from(error: TransferError) -> Self {
         match error {
             TransferError::Repo(error) => error.into(),
@@ -98,7 +97,7 @@ impl From<TransferError> for Failure {
     }
 }
 
-impl From<TaskError> for Failure {
+impl From<TaskError> for TaskFailure {
     fn from(error: TaskError) -> Self {
         Self::Final(chain(&error))
     }
@@ -110,25 +109,25 @@ mod tests {
 
     #[test]
     fn only_what_may_pass_is_tried_again() {
-        let repo = |kind| Failure::from(RepoError::new(kind, "read", "x", "because"));
+        let repo = |kind| TaskFailure::from(RepoError::new(kind, "read", "x", "because"));
         assert!(
-            matches!(repo(RepoErrorKind::Unavailable), Failure::Passing(text) if text == "read x: because")
+            matches!(repo(RepoErrorKind::Unavailable), TaskFailure::Passing(text) if text == "read x: because")
         );
-        assert!(matches!(repo(RepoErrorKind::Abandoned), Failure::Passing(_)));
+        assert!(matches!(repo(RepoErrorKind::Abandoned), TaskFailure::Passing(_)));
         for kind in [
             RepoErrorKind::Corrupt,
             RepoErrorKind::Denied,
             RepoErrorKind::NotFound,
             RepoErrorKind::NoSpace,
         ] {
-            assert!(matches!(repo(kind), Failure::Final(_)), "{kind:?}");
+            assert!(matches!(repo(kind), TaskFailure::Final(_)), "{kind:?}");
         }
         let missing =
             RepoError::new(RepoErrorKind::NoRepository, "open", "file:///srv", "there is none");
         let text = "repository main: open file:///srv: there is none; \
             to make a new one: ogee backup init --repo main --detach";
         assert!(
-            matches!(Failure::repository("main", &missing), Failure::Final(said) if said == text)
+            matches!(TaskFailure::repository("main", &missing), TaskFailure::Final(said) if said == text)
         );
         let call = |kind| {
             let error = MdsCallError {
@@ -137,12 +136,12 @@ mod tests {
                 message: "m".to_owned(),
                 outcome_unknown: false,
             };
-            Failure::call("look", &error)
+            TaskFailure::call("look", &error)
         };
         assert!(
-            matches!(call(MdsErrorKind::Unavailable), Failure::Passing(text) if text == "look: m")
+            matches!(call(MdsErrorKind::Unavailable), TaskFailure::Passing(text) if text == "look: m")
         );
-        assert!(matches!(call(MdsErrorKind::NotFound), Failure::Final(_)));
-        assert!(matches!(Failure::from(TransferError::Withdrawn), Failure::Lost));
+        assert!(matches!(call(MdsErrorKind::NotFound), TaskFailure::Final(_)));
+        assert!(matches!(TaskFailure::from(TransferError::Withdrawn), TaskFailure::Lost));
     }
 }

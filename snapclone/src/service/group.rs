@@ -1,21 +1,19 @@
-//! Makes backups of several volumes as they were at one moment, whoever begins them and whoever
-//! comes to the end.
+//! The group task backs up several volumes from one cut. A new owner can resume it after any step.
 //!
-//! | step | found by the next owner |
+//! | step | how the next owner resumes |
 //! | --- | --- |
-//! | snapshots of all volumes are taken as one cut | by their name, which has the task's number |
-//! | one volume after the other is backed up (`backup.rs`) and counted in the note | in the note: how many are made, and the runs of the next one |
-//! | of a schedule: cuts that are not to stay are removed | it may be repeated, and interrupted: what stays is the same |
-//! | the snapshots are deleted | each may be repeated |
+//! | snapshot all volumes as one cut | the snapshot name contains the task id |
+//! | back up each volume in turn (`backup.rs`) | the note has the count done and the current runs |
+//! | if scheduled, remove expired cuts | idempotent, even if interrupted |
+//! | delete the snapshots | idempotent |
 //!
-//! Invariants: a task that ends as done has made one backup of each volume, all of one cut; no
-//! second cut is taken as long as a volume of the first is backed up from it. A volume that is
-//! deleted meanwhile fails the task; what was made of the others stays then, for the next one to
-//! build on.
+//! Invariants: a task that ends as done has made one backup of each volume, all from the same cut.
+//! It takes no second cut while it backs up a volume from the first. Deleting a volume fails the
+//! task; the finished backups remain as bases for the next one.
 
 use super::backup::{self, bury_and_forget, delete_taken, remove_old, unscheduled};
 use super::daemon::Job;
-use super::failure::Failure;
+use super::failure::TaskFailure;
 use super::retention::{CutPart, Keep};
 use super::step;
 use super::task::{BackupTask, GroupTask};
@@ -26,13 +24,13 @@ use ogee_proto::MdsErrorKind;
 use ogee_proto::mds as m;
 use serde_json::{Value, json};
 
-/// The name of a scheduled cut's snapshots: the task's number is the cut's. `group-db-17.2`: cut 17
-/// of group `db`, of two volumes.
+/// The snapshot name of a scheduled cut, which is numbered by its task id. `group-db-17.2` is cut
+/// 17 of group `db`, with two volumes.
 fn scheduled(group: &str, task: u64, volumes: usize) -> String {
     format!("group-{group}-{task}.{volumes}")
 }
 
-/// Cut and number of volumes of a snapshot's name, if it is one of the group's.
+/// Parses a snapshot name of `group` into the cut number and the volume count.
 fn parse(group: &str, snapshot: &str) -> Option<(u64, usize)> {
     let (task, volumes) =
         snapshot.strip_prefix("group-")?.strip_prefix(group)?.strip_prefix('-')?.split_once('.')?;
@@ -48,16 +46,13 @@ fn name_of(job: &Job<'_>, task: &GroupTask) -> String {
     }
 }
 
-/// How many volumes' backups are made.
+/// Number of volumes already backed up.
 fn made(job: &Job<'_>) -> usize {
     job.lease.noted().made.unwrap_or_default()
 }
 
-/// Makes the backups, or those that earlier owners have not made.
-///
-/// # Errors
-/// [`Failure`].
-pub(super) async fn make(job: &Job<'_>, task: &GroupTask) -> Result<Value, Failure> {
+/// Runs the task, resuming an earlier owner's work.
+pub(super) async fn make(job: &Job<'_>, task: &GroupTask) -> Result<Value, TaskFailure> {
     let repo = job.open().await?;
     let cut = name_of(job, task);
     if made(job) < task.volumes.len() {
@@ -87,16 +82,12 @@ pub(super) async fn make(job: &Job<'_>, task: &GroupTask) -> Result<Value, Failu
     Ok(result(&all, &cut))
 }
 
-/// Undoes what was begun; of backups that failed those that were made stay, and the blocks of the
-/// next one.
-///
-/// # Errors
-/// [`Failure`].
+/// Undoes partial work. A failed task keeps its finished backups and the current run's blocks.
 pub(super) async fn undo(
     job: &Job<'_>,
     task: &GroupTask,
     is_cancelled: bool,
-) -> Result<Option<Value>, Failure> {
+) -> Result<Option<Value>, TaskFailure> {
     let (cut, note) = (name_of(job, task), job.lease.noted());
     let mut done = None;
     if note.made.is_some() || !note.runs.is_empty() {
@@ -119,7 +110,7 @@ pub(super) async fn undo(
 }
 
 /// Takes the cut, if no earlier owner has.
-async fn take(job: &Job<'_>, task: &GroupTask, cut: &str) -> Result<(), Failure> {
+async fn take(job: &Job<'_>, task: &GroupTask, cut: &str) -> Result<(), TaskFailure> {
     job.lease.check().await?;
     let member =
         |path: &String| m::CreateSnapshotRequest { path: path.clone(), name: cut.to_owned() };
@@ -127,23 +118,24 @@ async fn take(job: &Job<'_>, task: &GroupTask, cut: &str) -> Result<(), Failure>
         m::CreateSnapshotGroupRequest { members: task.volumes.iter().map(member).collect() };
     match job.cluster.mds().create_snapshot_group(request).await {
         Ok(_) => Ok(()),
-        // All or none of them are there.
+        // The cut is atomic: if one snapshot exists, all do.
         Err(e) if e.kind == MdsErrorKind::AlreadyExists => Ok(()),
-        Err(e) => {
-            Err(Failure::call(&format!("take snapshots {cut} of {}", task.volumes.join(", ")), &e))
-        }
+        Err(e) => Err(TaskFailure::call(
+            &format!("take snapshots {cut} of {}", task.volumes.join(", ")),
+            &e,
+        )),
     }
 }
 
-async fn delete_snapshots(job: &Job<'_>, task: &GroupTask, cut: &str) -> Result<(), Failure> {
+async fn delete_snapshots(job: &Job<'_>, task: &GroupTask, cut: &str) -> Result<(), TaskFailure> {
     for volume in &task.volumes {
         delete_taken(job, volume, cut).await?;
     }
     Ok(())
 }
 
-/// All backups of volumes of this cluster. Damaged ones cannot be asked whose they are.
-async fn backups(job: &Job<'_>, repo: &Repository) -> Result<Vec<Index>, Failure> {
+/// Lists this cluster's backups. Skips damaged ones, whose source cannot be read.
+async fn backups(job: &Job<'_>, repo: &Repository) -> Result<Vec<Index>, TaskFailure> {
     let cluster = backup::identity(job).await?;
     let all = repo.backups().await?.into_iter().filter_map(Result::ok);
     Ok(all.filter(|index| index.cluster == cluster).collect())
@@ -155,12 +147,12 @@ fn result(all: &[Index], cut: &str) -> Value {
     json!({"snapshot": cut, "backups": ids})
 }
 
-/// Removes the group's cuts that are not to stay.
+/// Removes the group's expired cuts.
 async fn retain(
     job: &Job<'_>,
     task: &GroupTask,
     (repo, all): (&Repository, &[Index]),
-) -> Result<(), Failure> {
+) -> Result<(), TaskFailure> {
     let Some(keep) = task.keep.filter(Keep::keeps_any) else { return Ok(()) };
     let part = |index: &Index| {
         let (cut, volumes) = parse(&task.group, &index.snapshot)?;

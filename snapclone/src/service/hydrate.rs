@@ -1,22 +1,24 @@
-//! Fills a volume that stands on a backup, until it needs the backup no more (ADR 0016).
+//! Copies a backup into a lazily restored volume until the volume no longer needs it (ADR 0016).
 //!
 //! ```text
 //!   all leaves read, Merkle root proved ──> pass: profile's blocks, then all in order ──> a pass that found nothing missing ──> complete
 //!                                            ^          │ something was missing, and was pasted
 //!                                            └──────────┘
 //! ```
-//! Invariants: the layer is said to be complete only after a pass over every block that holds data
-//! found all its pages present, for everybody who reads the layer, now and later
-//! (`ogee_client::BackupLayer`); nothing is kept but what is in the layer, so the next owner, or a
-//! second one beside, goes on where the pages end; a repository that does not answer is waited for
-//! as long as the task is owned, damage fails the task. The volume may be attached, cloned, rolled
-//! back or deleted meanwhile: a layer that stands on no backup any more has nothing to be filled.
-//! Guests come first: when they would feel it, less is done at once (`pace.rs`), and what they
-//! read, and its neighbours, their client fills itself before this comes by.
+//! Invariants:
+//! - The layer is marked complete only after a full pass finds all pages of every data block
+//!   present, for all current and future readers (`ogee_client::BackupLayer`).
+//! - The layer itself is the only record of progress, so a later or concurrent owner can resume.
+//! - The task waits for an unreachable repository as long as it has the lease. Damage fails it.
+//!
+//! The volume may be attached, cloned, rolled back or deleted meanwhile; a layer that no longer
+//! depends on a backup needs no work. Guests have priority: the hydrator backs off when latency
+//! rises (`pace.rs`), and a guest's client pastes the blocks it reads, and their neighbours,
+//! itself.
 
 use super::daemon::Job;
-use super::failure::{Failure, chain};
-use super::pace::{Asked, Pace};
+use super::failure::{TaskFailure, chain};
+use super::pace::{LatencySource, Pace};
 use super::step;
 use super::task::HydrateTask;
 use crate::export::first_block;
@@ -33,11 +35,10 @@ use ogee_proto::mds as m;
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Passes after which a task fails: each finds less, and the second of a healthy cluster finds
-/// nothing.
+/// The task fails after this many passes. In a healthy cluster the second finds nothing missing.
 const PASSES_MAX: usize = 16;
 
-/// Which blocks hold data.
+/// A bitmap of the blocks that hold data.
 struct DataBlocks(Vec<u64>);
 
 impl DataBlocks {
@@ -60,7 +61,7 @@ impl DataBlocks {
 }
 
 /// A layer that is being filled.
-struct Filling<'a> {
+struct Hydrator<'a> {
     job: &'a Job<'a>,
     layer: BackupLayer,
     source: RepositoryBackup,
@@ -70,11 +71,8 @@ struct Filling<'a> {
     read_bytes: AtomicU64,
 }
 
-/// Fills the layer, or finds that nothing is left to be done.
-///
-/// # Errors
-/// [`Failure`].
-pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value, Failure> {
+/// Fills the layer, unless it no longer depends on a backup.
+pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value, TaskFailure> {
     let Some((identity, parent)) = standing(job, task.layer).await? else {
         return Ok(result(task, 0));
     };
@@ -84,12 +82,12 @@ pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value, Fai
     step("hydrate-proved");
     let layer = BackupLayer::new(job.cluster, identity, parent);
     let throttle = Throttle::new(task.throttle);
-    // A profile that cannot be read is a pity.
+    // The profile is only a hint, so continue without it.
     let wanted = source.profile().await.unwrap_or_else(|e| {
         tracing::warn!(target: "controlpath", layer = task.layer, error = chain(&e), "a boot profile is not used");
         vec![]
     });
-    let filling = Filling {
+    let filling = Hydrator {
         job,
         layer,
         source,
@@ -99,17 +97,17 @@ pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value, Fai
         read_bytes: AtomicU64::new(0),
     };
     match filling.first(wanted).await {
-        Err(Ended::Gone) => return Ok(result(task, 0)),
-        Err(Ended::Failed(Failure::Lost)) => return Err(Failure::Lost),
-        // The passes come to whatever it was.
-        Err(Ended::Failed(_)) | Ok(()) => {}
+        Err(PassError::Gone) => return Ok(result(task, 0)),
+        Err(PassError::Failed(TaskFailure::Lost)) => return Err(TaskFailure::Lost),
+        // The passes below cover any block that failed here.
+        Err(PassError::Failed(_)) | Ok(()) => {}
     }
     for _ in 0..PASSES_MAX {
         let pasted = match filling.pass().await {
-            Err(Ended::Gone) => {
+            Err(PassError::Gone) => {
                 return Ok(result(task, filling.read_bytes.load(Ordering::Relaxed)));
             }
-            Err(Ended::Failed(failure)) => return Err(failure),
+            Err(PassError::Failed(failure)) => return Err(failure),
             Ok(pasted) => pasted,
         };
         step("hydrate-pass");
@@ -118,13 +116,13 @@ pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value, Fai
             let request = m::CompleteBackupParentRequest { layer: task.layer };
             let completed = job.cluster.mds().complete_backup_parent(request).await;
             completed.map_err(|e| {
-                Failure::call(&format!("say that volume {} is complete", task.volume), &e)
+                TaskFailure::call(&format!("say that volume {} is complete", task.volume), &e)
             })?;
             step("hydrate-completed");
             return Ok(result(task, filling.read_bytes.load(Ordering::Relaxed)));
         }
     }
-    Err(Failure::Final(format!(
+    Err(TaskFailure::Final(format!(
         "pages of volume {} went missing again after they were pasted {PASSES_MAX} times",
         task.volume
     )))
@@ -134,21 +132,25 @@ fn result(task: &HydrateTask, read_bytes: u64) -> Value {
     json!({"volume": task.volume, "layer": task.layer, "read_bytes": read_bytes})
 }
 
-/// The backup that a layer stands on now, and the cluster's identity.
-async fn standing(job: &Job<'_>, layer: u64) -> Result<Option<([u8; 16], BackupParent)>, Failure> {
+/// Returns the cluster id and the layer's parent backup, if it still has one.
+async fn standing(
+    job: &Job<'_>,
+    layer: u64,
+) -> Result<Option<([u8; 16], BackupParent)>, TaskFailure> {
     let request = m::ListBackupParentsRequest { after: layer.saturating_sub(1) };
     let list = job.cluster.mds().list_backup_parents(request).await;
-    let list = list.map_err(|e| Failure::call("ask which layers stand on backups", &e))?;
+    let list = list.map_err(|e| TaskFailure::call("ask which layers stand on backups", &e))?;
     let Some(message) = list.parents.first().filter(|parent| parent.layer == layer) else {
         return Ok(None);
     };
-    let bad =
-        |what: &str| Failure::Final(format!("the MDS tells of layer {layer} with a bad {what}"));
+    let bad = |what: &str| {
+        TaskFailure::Final(format!("the MDS tells of layer {layer} with a bad {what}"))
+    };
     let identity = list.cluster.as_ref().try_into().map_err(|_| bad("cluster"))?;
     Ok(Some((identity, BackupParent::of(message).map_err(bad)?)))
 }
 
-/// Reads all leaves, proves the Merkle root over them, and says which blocks hold data.
+/// Reads all leaves, verifies the Merkle root, and returns the blocks that hold data.
 async fn proved(source: &RepositoryBackup) -> Result<DataBlocks, BackupError> {
     let mut data = DataBlocks::new(source.open().await?.1.blocks());
     let note = |leaf, blocks: &[BlockRef]| {
@@ -161,15 +163,17 @@ async fn proved(source: &RepositoryBackup) -> Result<DataBlocks, BackupError> {
     Ok(data)
 }
 
-/// Repeats what a repository did not answer; the owner's lease ends it.
+/// Retries while the repository is unavailable. Losing the lease cancels the loop.
 async fn patiently<T, F: Future<Output = Result<T, BackupError>>>(
     ask: impl Fn() -> F,
-) -> Result<T, Failure> {
+) -> Result<T, TaskFailure> {
     let mut pause = LAZY_RETRY_MIN;
     loop {
         match ask().await {
             Ok(answer) => return Ok(answer),
-            Err(e) if e.kind == BackupErrorKind::Damaged => return Err(Failure::Final(chain(&e))),
+            Err(e) if e.kind == BackupErrorKind::Damaged => {
+                return Err(TaskFailure::Final(chain(&e)));
+            }
             Err(e) => {
                 tracing::warn!(target: "controlpath", error = chain(&e), "a backup is not read; its hydrator waits")
             }
@@ -180,43 +184,42 @@ async fn patiently<T, F: Future<Output = Result<T, BackupError>>>(
 }
 
 /// Why a pass ended early.
-enum Ended {
+enum PassError {
     /// The layer is gone.
     Gone,
-    /// Something failed.
-    Failed(Failure),
+    Failed(TaskFailure),
 }
 
-impl From<Failure> for Ended {
-    fn from(failure: Failure) -> Self {
+impl From<TaskFailure> for PassError {
+    fn from(failure: TaskFailure) -> Self {
         Self::Failed(failure)
     }
 }
 
-impl From<IoError> for Ended {
+impl From<IoError> for PassError {
     fn from(error: IoError) -> Self {
         match error.kind {
             IoErrorKind::Closed | IoErrorKind::Gone => Self::Gone,
-            // A full disk, and a cluster that does not answer, are waited for.
+            // Retry if a disk is full or the cluster is unreachable.
             IoErrorKind::TimedOut | IoErrorKind::NoSpace => {
-                Self::Failed(Failure::Passing(chain(&error)))
+                Self::Failed(TaskFailure::Passing(chain(&error)))
             }
-            _ => Self::Failed(Failure::Final(chain(&error))),
+            _ => Self::Failed(TaskFailure::Final(chain(&error))),
         }
     }
 }
 
-impl Filling<'_> {
-    /// Pastes blocks without looking whether they are there.
-    async fn first(&self, blocks: Vec<u64>) -> Result<(), Ended> {
+impl Hydrator<'_> {
+    /// Pastes `blocks` without checking whether they are already present.
+    async fn first(&self, blocks: Vec<u64>) -> Result<(), PassError> {
         let wanted = blocks.into_iter().filter(|block| self.data.contains(*block));
         let filled =
             stream::iter(wanted).map(|block| self.fill(block)).buffered(HYDRATE_BLOCKS_PARALLEL);
         filled.try_collect::<()>().await
     }
 
-    /// Looks at every block that holds data and pastes what is missing; how many blocks that were.
-    async fn pass(&self) -> Result<u64, Ended> {
+    /// Checks every data block and pastes the missing ones. Returns how many it pasted.
+    async fn pass(&self) -> Result<u64, PassError> {
         let parent = self.layer.parent();
         self.job.lease.begin(parent.size_bytes);
         let (mut block, mut pasted) = (0, 0);
@@ -231,11 +234,11 @@ impl Filling<'_> {
         Ok(pasted)
     }
 
-    /// Repeats what failed for a while; the owner's lease ends it.
-    async fn neighbours_at_last(&self, block: u64) -> Result<u64, Ended> {
+    /// Retries transient failures. Losing the lease cancels the loop.
+    async fn neighbours_at_last(&self, block: u64) -> Result<u64, PassError> {
         loop {
             match self.neighbours(block).await {
-                Err(Ended::Failed(Failure::Passing(why))) => {
+                Err(PassError::Failed(TaskFailure::Passing(why))) => {
                     tracing::warn!(target: "controlpath", layer = self.layer.parent().layer.0, block, why, "a hydrator waits");
                 }
                 done => return done,
@@ -244,8 +247,8 @@ impl Filling<'_> {
         }
     }
 
-    /// Pastes what is missing of a block and its neighbours.
-    async fn neighbours(&self, block: u64) -> Result<u64, Ended> {
+    /// Pastes the missing blocks among `block` and its neighbours.
+    async fn neighbours(&self, block: u64) -> Result<u64, PassError> {
         if !self.layer.neighbours(block).any(|block| self.data.contains(block)) {
             return Ok(0);
         }
@@ -259,17 +262,18 @@ impl Filling<'_> {
         Ok(count)
     }
 
-    async fn fill(&self, block: u64) -> Result<(), Ended> {
+    async fn fill(&self, block: u64) -> Result<(), PassError> {
         let len = self.layer.parent().block_len(block) as u64;
         self.throttle.pass(len).await;
         let under_way = self.pace.begin().await;
-        // The source said that it holds data; a block that is zeros all the same has nothing to be
-        // pasted.
-        if let Some(content) =
-            self.pace.timed(Asked::Repository, patiently(|| self.source.block(block))).await?
+        // The block should hold data. If it is all zeros anyway, there is nothing to paste.
+        if let Some(content) = self
+            .pace
+            .timed(LatencySource::Repository, patiently(|| self.source.block(block)))
+            .await?
         {
             self.read_bytes.fetch_add(len, Ordering::Relaxed);
-            self.pace.timed(Asked::Chunkservers, self.layer.paste(block, &content)).await?;
+            self.pace.timed(LatencySource::Chunkservers, self.layer.paste(block, &content)).await?;
         }
         under_way.end().await;
         Ok(())

@@ -1,5 +1,4 @@
-//! An owner's hold of a task: it says every second that it is at it, and knows when it is not the
-//! owner any more.
+//! An owner's lease on a task. The owner renews it every second and detects when it is lost.
 //!
 //! ```text
 //!   Held ── the MDS says that it is to be cancelled ──> Cancelling
@@ -7,14 +6,13 @@
 //!                     v  the MDS says that another has it, or said nothing for SERVICE_TASK_GIVE_UP
 //!                    Lost
 //! ```
-//! Invariants: [`Lease::check`] asks the MDS, which answers under its leader's lease, so a task
-//! that was taken by another before the call is found lost; the time without an answer counts from
-//! when the last good one was asked for, so an owner stops by itself before the MDS may give its
-//! task away (the clocks of both only have to run about equally fast, and a wrong one costs work,
-//! never safety).
+//! Invariants: [`Lease::check`] asks the MDS, which answers under its leader lease, so it sees any
+//! takeover before the call. The timeout counts from when the last successful renewal was sent, so
+//! an owner stops before the MDS may reassign the task. The two clocks only need similar rates, and
+//! a bad clock costs work, never safety.
 
-use super::failure::Failure;
-use super::task::Note;
+use super::failure::TaskFailure;
+use super::task::TaskNote;
 use ogee_client::MdsClient;
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{SERVICE_TASK_GIVE_UP, SERVICE_TASK_RENEW};
@@ -24,33 +22,38 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, PoisonError};
 use tokio::sync::watch;
 
-/// What an owner knows of its hold. Only gets worse.
+/// The owner's view of its lease. It only moves to later variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Standing {
-    /// The task is to be done.
+pub(super) enum LeaseState {
+    /// The owner should work on the task.
     Held,
-    /// What was begun is to be undone.
+    /// The owner should undo its partial work.
     Cancelling,
-    /// It is another's, or may be.
+    /// Another instance may own the task.
     Lost,
 }
 
-/// See the module's documentation.
 #[derive(Debug)]
 pub(super) struct Lease {
     mds: MdsClient,
     holder: m::TaskHolder,
-    note: Mutex<Note>,
+    note: Mutex<TaskNote>,
     done: AtomicU64,
     total: AtomicU64,
     heard: Mutex<Instant>,
-    standing: watch::Sender<Standing>,
+    standing: watch::Sender<LeaseState>,
 }
 
 impl Lease {
-    /// The hold of a task that was asked for at `asked` and taken.
-    pub(super) fn new(mds: MdsClient, task: &m::ServiceTask, note: Note, asked: Instant) -> Self {
-        let first = if task.state == "cancelling" { Standing::Cancelling } else { Standing::Held };
+    /// Starts the lease of a task whose take request was sent at `asked`.
+    pub(super) fn new(
+        mds: MdsClient,
+        task: &m::ServiceTask,
+        note: TaskNote,
+        asked: Instant,
+    ) -> Self {
+        let first =
+            if task.state == "cancelling" { LeaseState::Cancelling } else { LeaseState::Held };
         Self {
             mds,
             holder: m::TaskHolder { id: task.id, owner: task.owner, fence: task.fence },
@@ -62,40 +65,40 @@ impl Lease {
         }
     }
 
-    /// The task.
+    /// The task id.
     pub(super) fn task(&self) -> u64 {
         self.holder.id
     }
 
-    /// How often it was taken.
+    /// How many times the task has been taken.
     pub(super) fn fence(&self) -> u64 {
         self.holder.fence
     }
 
-    /// What is noted.
-    pub(super) fn noted(&self) -> Note {
+    /// The task's current note.
+    pub(super) fn noted(&self) -> TaskNote {
         self.note.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Work begins, anew if it failed before.
+    /// Resets the progress at the start of an attempt.
     pub(super) fn begin(&self, total: u64) {
         self.done.store(0, Relaxed);
         self.total.store(total, Relaxed);
     }
 
-    /// So much more is done.
+    /// Adds to the progress.
     pub(super) fn advance(&self, more: u64) {
         self.done.fetch_add(more, Relaxed);
     }
 
-    /// Waits until the standing is this or worse.
-    pub(super) async fn until(&self, standing: Standing) {
+    /// Waits until the lease reaches this state or a later one.
+    pub(super) async fn until(&self, standing: LeaseState) {
         let mut watch = self.standing.subscribe();
-        // The sender lives as long as this.
+        // This cannot fail, because `self` owns the sender.
         let _ = watch.wait_for(|now| *now >= standing).await;
     }
 
-    fn worsen(&self, to: Standing) {
+    fn worsen(&self, to: LeaseState) {
         self.standing.send_if_modified(|now| {
             let worse = to > *now;
             *now = to.max(*now);
@@ -107,13 +110,10 @@ impl Lease {
         *self.heard.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Asks the MDS whether the task is still this owner's.
-    ///
-    /// # Errors
-    /// [`Failure::Lost`].
-    pub(super) async fn check(&self) -> Result<(), Failure> {
-        if *self.standing.borrow() == Standing::Lost {
-            return Err(Failure::Lost);
+    /// Renews the lease. Fails with [`TaskFailure::Lost`] if it expired or was taken over.
+    pub(super) async fn check(&self) -> Result<(), TaskFailure> {
+        if *self.standing.borrow() == LeaseState::Lost {
+            return Err(TaskFailure::Lost);
         }
         let (asked, until) = (clock::now(), self.heard_at() + SERVICE_TASK_GIVE_UP);
         let request = m::RenewServiceTaskRequest {
@@ -126,17 +126,17 @@ impl Lease {
             Ok(Ok(task)) => {
                 *self.heard.lock().unwrap_or_else(PoisonError::into_inner) = asked;
                 if task.state == "cancelling" {
-                    self.worsen(Standing::Cancelling);
+                    self.worsen(LeaseState::Cancelling);
                 }
                 Ok(())
             }
-            // Anything else leaves open whose it is.
+            // Other errors say nothing about who owns the task.
             Ok(Err(e)) if !is_gone(e.kind) && clock::now() < until => {
-                Err(Failure::Passing(format!("renew task {}: {}", self.holder.id, e.message)))
+                Err(TaskFailure::Passing(format!("renew task {}: {}", self.holder.id, e.message)))
             }
             _ => {
-                self.worsen(Standing::Lost);
-                Err(Failure::Lost)
+                self.worsen(LeaseState::Lost);
+                Err(TaskFailure::Lost)
             }
         }
     }
@@ -145,17 +145,20 @@ impl Lease {
     pub(super) async fn keep(&self) {
         loop {
             tokio::time::sleep(SERVICE_TASK_RENEW).await;
-            if let Err(Failure::Lost) = self.check().await {
+            if let Err(TaskFailure::Lost) = self.check().await {
                 return;
             }
         }
     }
 
-    /// Writes down for the next owner what is begun, before it is.
+    /// Records a step in the MDS before it starts, so that the next owner can find it.
     ///
     /// # Errors
-    /// [`Failure::Lost`], or the MDS does not answer; then it may be written down.
-    pub(super) async fn write_down(&self, change: impl FnOnce(&mut Note)) -> Result<(), Failure> {
+    /// [`TaskFailure::Lost`], or the MDS does not answer; the note may still have been saved.
+    pub(super) async fn write_down(
+        &self,
+        change: impl FnOnce(&mut TaskNote),
+    ) -> Result<(), TaskFailure> {
         let mut note = self.noted();
         change(&mut note);
         let request = m::NoteServiceTaskRequest {
@@ -170,29 +173,31 @@ impl Lease {
                 Ok(())
             }
             Err(e) if is_gone(e.kind) => {
-                self.worsen(Standing::Lost);
-                Err(Failure::Lost)
+                self.worsen(LeaseState::Lost);
+                Err(TaskFailure::Lost)
             }
-            Err(e) => Err(Failure::call(&format!("note what task {} began", self.holder.id), &e)),
+            Err(e) => {
+                Err(TaskFailure::call(&format!("note what task {} began", self.holder.id), &e))
+            }
         }
     }
 
-    /// Parts with the task. `end` is the MDS's word.
+    /// Ends or releases the task. `end` is the MDS's name for the outcome.
     ///
     /// # Errors
-    /// [`Failure::Lost`], or the MDS does not answer: the next owner finds everything done.
-    pub(super) async fn end(&self, end: &str, result: String) -> Result<(), Failure> {
+    /// [`TaskFailure::Lost`], or the MDS does not answer, which leaves the task to the next owner.
+    pub(super) async fn end(&self, end: &str, result: String) -> Result<(), TaskFailure> {
         let request =
             m::EndServiceTaskRequest { holder: Some(self.holder), end: end.to_owned(), result };
         match self.mds.end_service_task(request).await {
             Ok(_) => Ok(()),
-            Err(e) if is_gone(e.kind) => Err(Failure::Lost),
-            Err(e) => Err(Failure::call(&format!("end task {}", self.holder.id), &e)),
+            Err(e) if is_gone(e.kind) => Err(TaskFailure::Lost),
+            Err(e) => Err(TaskFailure::call(&format!("end task {}", self.holder.id), &e)),
         }
     }
 }
 
-/// Whether a refusal says that the task is not the owner's.
+/// Whether the error means that we no longer own the task.
 fn is_gone(kind: MdsErrorKind) -> bool {
     matches!(kind, MdsErrorKind::Fenced | MdsErrorKind::NotFound)
 }

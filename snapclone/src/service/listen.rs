@@ -1,10 +1,8 @@
-//! Where the APIs listen, and serving HTTP/1.1 there: on TCP, with TLS if wished, or on a UNIX
-//! socket.
+//! Serves a router over HTTP/1.1, on TCP with optional TLS or on a UNIX socket.
 //!
-//! Invariants: at most [`API_CONNECTIONS_MAX`] connections are served at once, more wait in the
-//! kernel's queue; a client that does not send the head of its request in time is let go of; when
-//! an instance ends no new connection is taken, and requests under way get
-//! [`API_SHUTDOWN_TIMEOUT`]. What is served is the router's business.
+//! Invariants: at most [`API_CONNECTIONS_MAX`] connections are served at once; others wait in the
+//! kernel's backlog. A client that does not send its request headers in time is disconnected. At
+//! shutdown the listener closes, and requests in flight get [`API_SHUTDOWN_TIMEOUT`] to finish.
 
 use axum::Router;
 use hyper::server::conn::http1;
@@ -28,7 +26,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tower::ServiceExt;
 
-/// Who may connect to a UNIX socket: its owner and its group.
+/// Only the owner and group may connect to a UNIX socket.
 const SOCKET_MODE: u32 = 0o660;
 /// Pause after a connection could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(500);
@@ -77,22 +75,22 @@ impl ListenAddr {
     }
 }
 
-/// A listener that cannot be had.
+/// A listener cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    /// The address is taken, or not one of this host.
+    /// The address is in use or does not belong to this host.
     #[error("listen on {addr}")]
     Tcp {
-        /// Where.
+        /// The address.
         addr: SocketAddr,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// The socket cannot be made.
+    /// The UNIX socket cannot be created.
     #[error("make the socket")]
     Unix(#[from] SocketError),
-    /// The certificates are of no use.
+    /// The certificates cannot be used.
     #[error("set TLS of the API up")]
     Tls(#[from] TlsError),
 }
@@ -102,14 +100,10 @@ enum Socket {
     Unix(UnixListener, #[allow(dead_code, reason = "removes the socket when dropped")] BoundSocket),
 }
 
-/// A listener.
 pub(super) struct Door(Socket);
 
 impl Door {
-    /// Listens. Must be called within a runtime.
-    ///
-    /// # Errors
-    /// [`ListenError`].
+    /// Binds the listener. Must be called within a Tokio runtime.
     pub(super) fn open(addr: &ListenAddr, tls_dir: Option<&Path>) -> Result<Self, ListenError> {
         match addr {
             ListenAddr::Tcp(addr) => {
@@ -130,7 +124,7 @@ impl Door {
         }
     }
 
-    /// Serves until told to stop, and then what is under way.
+    /// Serves until `stop` is set, then drains the requests in flight.
     pub(super) async fn serve(self, router: Router, mut stop: watch::Receiver<bool>) {
         let slots = Arc::new(Semaphore::new(API_CONNECTIONS_MAX));
         let mut connections = JoinSet::new();
@@ -203,7 +197,7 @@ impl Listening {
     }
 }
 
-/// Waits until told to stop, or for ever if nobody is left to tell.
+/// Waits until `stop` is set or its sender is dropped.
 async fn stopped(stop: &mut watch::Receiver<bool>) {
     // The sender is gone only when the instance has ended.
     let _ = stop.wait_for(|stop| *stop).await;

@@ -1,8 +1,8 @@
-//! What an instance counts and shows at `/metrics`: tasks by kind and how they ended, requests by
-//! route and status, repositories.
+//! The metrics at `/metrics`: tasks by kind and outcome, requests by route and status, and
+//! repository health.
 //!
-//! Invariants: labels are words of this program or of its configuration, never what a client sent,
-//! so their number is bounded; no names of volumes, no tokens.
+//! Invariants: labels come from the code or the configuration, never from a client, so cardinality
+//! is bounded. They contain no volume names or tokens.
 
 use super::task::KINDS;
 use ogee_metrics::{Figures, MetricsServer, Page};
@@ -11,7 +11,6 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The figures of an instance.
 #[derive(Debug, Default)]
 pub(super) struct ServiceFigures {
     running: Mutex<BTreeMap<&'static str, u64>>,
@@ -24,14 +23,14 @@ fn open<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
     of.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A task is under way as long as this lives.
+/// Counts a task as running until dropped.
 #[derive(Debug)]
-pub(super) struct Running {
+pub(super) struct RunningTask {
     figures: Arc<ServiceFigures>,
     kind: &'static str,
 }
 
-impl Drop for Running {
+impl Drop for RunningTask {
     fn drop(&mut self) {
         let mut running = open(&self.figures.running);
         let count = running.entry(self.kind).or_default();
@@ -40,28 +39,27 @@ impl Drop for Running {
 }
 
 impl ServiceFigures {
-    /// A task of this kind begins.
-    pub(super) fn begin(self: &Arc<Self>, kind: &'static str) -> Running {
+    pub(super) fn begin(self: &Arc<Self>, kind: &'static str) -> RunningTask {
         *open(&self.running).entry(kind).or_default() += 1;
-        Running { figures: self.clone(), kind }
+        RunningTask { figures: self.clone(), kind }
     }
 
-    /// A task of this kind was parted with.
+    /// Counts a task that ended or was released.
     pub(super) fn ended(&self, kind: &'static str, end: &'static str) {
         *open(&self.ended).entry((kind, end)).or_default() += 1;
     }
 
-    /// A request was answered. `route` is a word of this program.
+    /// Counts a response. `route` must not come from the client.
     pub(super) fn answered(&self, route: &str, status: u16) {
         *open(&self.requests).entry((route.to_owned(), status)).or_default() += 1;
     }
 
-    /// Whether backups can go to a repository.
+    /// Records whether a repository can accept backups.
     pub(super) fn repository(&self, name: &str, is_usable: bool) {
         open(&self.usable).insert(name.to_owned(), is_usable);
     }
 
-    /// Serves the figures. An address that cannot be had is told and is no reason not to work.
+    /// Starts the metrics server. A failure is logged but does not stop the service.
     pub(super) fn serve(self: &Arc<Self>, addr: SocketAddr) -> Option<MetricsServer> {
         match MetricsServer::start(addr, self.clone()) {
             Ok(server) => Some(server),
@@ -78,7 +76,7 @@ impl Figures for ServiceFigures {
         let running = open(&self.running).clone();
         page.gauges("snapclone_tasks_running", "Tasks that this instance is at", "kind", running)?;
         let mut ended = open(&self.ended).clone();
-        // Prometheus sees no increase in a figure that begins with 1.
+        // Start at 0: Prometheus sees no increase in a counter that first appears as 1.
         for key in KINDS.iter().flat_map(|kind| [(*kind, "done"), (*kind, "failed")]) {
             ended.entry(key).or_default();
         }

@@ -1,27 +1,25 @@
-//! The service: a daemon that takes tasks from the MDS and does them. Any number of instances; they
-//! keep nothing.
+//! The service: a stateless daemon that runs tasks from the MDS. Any number of instances may run.
 //!
-//! | file | what |
+//! | file | contents |
 //! | --- | --- |
 //! | `config.rs` | `snapclone.toml` |
-//! | `task.rs` | what a task says: kinds, arguments, the note for the next owner |
-//! | `daemon.rs` | takes tasks, has them done, ends them |
-//! | `lease.rs` | an owner's hold of a task |
-//! | `failure.rs` | why work ended: the task is lost, it failed for a while, it failed |
-//! | `backup.rs`, `group.rs`, `restore.rs`, `hydrate.rs`, `upkeep.rs` | the work itself, and undoing it |
-//! | `pace.rs` | how much a hydrator does at once |
-//! | `retention.rs` | which backups of a schedule stay |
-//! | `doors.rs`, `listen.rs` | what an instance listens on; serving HTTP there |
+//! | `task.rs` | task kinds, arguments, and the note for the next owner |
+//! | `daemon.rs` | takes, runs and ends tasks |
+//! | `lease.rs` | an owner's lease on a task |
+//! | `failure.rs` | failure classes: lease lost, transient, permanent |
+//! | `backup.rs`, `group.rs`, `restore.rs`, `hydrate.rs`, `upkeep.rs` | the tasks and their undo |
+//! | `pace.rs` | a hydrator's congestion control |
+//! | `retention.rs` | which scheduled backups to keep |
+//! | `doors.rs`, `listen.rs` | listeners and the HTTP server |
 //! | `api/`, `curve/` | the REST API; Curve's API |
-//! | `metrics.rs`, `watch.rs` | figures; can backups go to the repositories? |
-//! | `step.rs` | where tests end or hold the work |
+//! | `metrics.rs`, `watch.rs` | metrics; repository health checks |
+//! | `step.rs` | fault injection points for tests |
 //!
-//! Invariants: an owner that lost its task stops at once, and asks the MDS whether it still owns it
-//! before each step that others see; what a step makes has a name that follows from the task, or is
-//! noted in the MDS first, so that the next owner finds it, goes on with it or undoes it; steps
-//! that two owners could do at the same time are decided by one create-if-absent or by an attach
-//! epoch, so the end is the same whoever does them. Absent: when scheduled tasks are due (the
-//! MDS's); making volumes that stand on backups, which is one call to the MDS.
+//! Invariants: an owner checks its lease with the MDS before each externally visible step, and
+//! stops at once if it is lost. Everything a step creates is named after the task or first noted in
+//! the MDS, so the next owner can resume or undo it. A create-if-absent or an attach epoch decides
+//! every race between two owners, so the result is the same whichever wins. The MDS, not this
+//! service, decides when scheduled tasks are due and creates lazily restored volumes.
 
 mod api;
 mod backup;

@@ -1,13 +1,13 @@
-//! How many blocks a hydrator has under way: as many as the repository and the chunkservers answer
-//! in time.
+//! Congestion control for a hydrator: limits the blocks in flight based on observed latency.
 //!
-//! Guests are behind both, and feel it when these answer later, whoever it is that keeps them busy.
-//! So the hydrator goes by its own answers: when they take much longer than the quickest of the
-//! last minutes, it halves what it has under way, and while they do not, it adds one for each round
-//! (as TCP does). Below one block it pauses after each. Invariants: it never stops; one slow answer
-//! does not count, because a mean over about eight does; what was quick is forgotten after
-//! [`FLOOR_LASTS`] to twice that, so a cluster that is busy for good is not left without an end.
-//! Absent: the throttle by bytes, which holds besides.
+//! Guests share the repository and the chunkservers, and suffer when either slows down, whatever
+//! the cause. Like TCP, the hydrator halves its window when latency is far above the recent
+//! minimum, and otherwise adds one block per round. With a window below one block, it pauses after
+//! each. The bandwidth throttle applies separately.
+//!
+//! Invariants: the hydrator never stops. Latency is averaged over about eight replies, which
+//! smooths out a single slow one. The minimum expires after one to two [`FLOOR_LASTS`], so
+//! hydration finishes even on a permanently busy cluster.
 
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::HYDRATE_BLOCKS_PARALLEL;
@@ -15,37 +15,37 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Answers are late when they take so many times as long as the quickest ...
+/// Latency is high when it exceeds the minimum times this factor, plus `LATE_SLACK`.
 const LATE_FACTOR: u32 = 3;
-/// ... and this much besides, which nobody feels.
+/// Extra latency that guests do not notice.
 const LATE_SLACK: Duration = Duration::from_millis(10);
-/// For so long the quickest answer is remembered, at least.
+/// The minimum latency is remembered for at least this long.
 const FLOOR_LASTS: Duration = Duration::from_secs(300);
-/// The least that is under way: one block in an eighth of the time.
+/// The smallest window: one block in flight for an eighth of the time.
 const WINDOW_MIN: f64 = 0.125;
 /// The longest pause after a block.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// Who was asked.
+/// The service that a timed request went to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Asked {
-    /// For a block.
+pub(super) enum LatencySource {
+    /// A block read.
     Repository,
-    /// To paste it.
+    /// A paste.
     Chunkservers,
 }
 
-/// Answers of one kind.
+/// Latency statistics of one service.
 #[derive(Debug, Default)]
-struct Answers {
+struct LatencyStats {
     mean: Option<Duration>,
-    /// The quickest since `since`, and of the time before that.
+    /// The minimum of the current period, which began at `since`, and of the previous one.
     quickest: [Option<Duration>; 2],
     since: Option<Instant>,
 }
 
-impl Answers {
-    /// Whether answers are late, this one among them.
+impl LatencyStats {
+    /// Records a sample and returns whether the mean latency is high.
     fn are_late(&mut self, took: Duration, now: Instant) -> bool {
         let since = *self.since.get_or_insert(now);
         if now.saturating_duration_since(since) >= FLOOR_LASTS {
@@ -60,35 +60,35 @@ impl Answers {
 }
 
 #[derive(Debug)]
-struct State {
-    /// Blocks that may be under way.
+struct PaceState {
+    /// Blocks allowed in flight.
     window: f64,
     under_way: u32,
-    repository: Answers,
-    chunkservers: Answers,
+    repository: LatencyStats,
+    chunkservers: LatencyStats,
     halved: Option<Instant>,
 }
 
-impl State {
-    fn note(&mut self, asked: Asked, took: Duration, now: Instant) {
+impl PaceState {
+    fn note(&mut self, asked: LatencySource, took: Duration, now: Instant) {
         let answers = match asked {
-            Asked::Repository => &mut self.repository,
-            Asked::Chunkservers => &mut self.chunkservers,
+            LatencySource::Repository => &mut self.repository,
+            LatencySource::Chunkservers => &mut self.chunkservers,
         };
         if !answers.are_late(took, now) {
-            // Two answers belong to each block.
+            // Each block yields two samples.
             let step = if self.window < 1.0 { WINDOW_MIN / 2.0 } else { 0.5 / self.window };
             self.window = (self.window + step).min(HYDRATE_BLOCKS_PARALLEL as f64);
             return;
         }
-        // What is under way now was asked for before: it is judged once.
+        // Halve at most once per round trip: requests in flight were sent under the old window.
         let mean = answers.mean.unwrap_or(took);
         if self.halved.is_none_or(|at| now.saturating_duration_since(at) >= mean) {
             (self.window, self.halved) = ((self.window / 2.0).max(WINDOW_MIN), Some(now));
         }
     }
 
-    /// How long to do nothing after a block that took so long.
+    /// The idle time after a block that took `took`.
     fn pause(&self, took: Duration) -> Duration {
         if self.window >= 1.0 {
             Duration::ZERO
@@ -98,14 +98,13 @@ impl State {
     }
 }
 
-/// See the module's documentation.
 #[derive(Debug)]
 pub(super) struct Pace {
-    state: Mutex<State>,
+    state: Mutex<PaceState>,
     ended: Notify,
 }
 
-/// A block that is under way until this is dropped.
+/// Counts a block as in flight until dropped.
 pub(super) struct UnderWay<'a> {
     pace: &'a Pace,
     begun: Instant,
@@ -119,21 +118,21 @@ impl Drop for UnderWay<'_> {
 }
 
 impl Pace {
-    /// The pace of one hydrator. It begins with all that it may have under way.
+    /// Starts with the largest window.
     pub(super) fn new() -> Self {
         let window = HYDRATE_BLOCKS_PARALLEL as f64;
         let (repository, chunkservers, halved) = Default::default();
         Self {
-            state: Mutex::new(State { window, under_way: 0, repository, chunkservers, halved }),
+            state: Mutex::new(PaceState { window, under_way: 0, repository, chunkservers, halved }),
             ended: Notify::new(),
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, PaceState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until one more block may be under way.
+    /// Waits until the window has room for another block.
     pub(super) async fn begin(&self) -> UnderWay<'_> {
         loop {
             let ended = self.ended.notified();
@@ -148,8 +147,8 @@ impl Pace {
         }
     }
 
-    /// Asks, and notes how long the answer took.
-    pub(super) async fn timed<T>(&self, asked: Asked, ask: impl Future<Output = T>) -> T {
+    /// Runs `ask` and records its latency.
+    pub(super) async fn timed<T>(&self, asked: LatencySource, ask: impl Future<Output = T>) -> T {
         let begun = clock::now();
         let answer = ask.await;
         let now = clock::now();
@@ -159,7 +158,7 @@ impl Pace {
 }
 
 impl UnderWay<'_> {
-    /// Ends a block, after a pause if there is to be one.
+    /// Completes the block, after a pause if the window is below one.
     pub(super) async fn end(self) {
         let pause = self.pace.state().pause(self.begun.elapsed());
         if !pause.is_zero() {
@@ -175,12 +174,11 @@ mod tests {
 
     const QUICK: Duration = Duration::from_millis(20);
 
-    /// Has so many answers of the chunkservers that take so long, one after the other; what may be
-    /// under way then.
+    /// Feeds `answers` consecutive chunkserver samples of `took` and returns the window.
     fn after(pace: &Pace, now: &mut Instant, answers: u32, took: Duration) -> f64 {
         for _ in 0..answers {
             *now += took;
-            pace.state().note(Asked::Chunkservers, took, *now);
+            pace.state().note(LatencySource::Chunkservers, took, *now);
         }
         pace.state().window
     }
@@ -197,7 +195,7 @@ mod tests {
         let back = after(&pace, &mut now, 30, QUICK);
         assert!(back > 1.0 && back < most, "{back}");
         assert_eq!(after(&pace, &mut now, 200, QUICK), most);
-        // Three minutes are not enough to forget, a quarter of an hour is.
+        // The minimum survives three minutes, but not fifteen.
         assert_eq!(after(&pace, &mut now, 180, Duration::from_secs(1)), WINDOW_MIN);
         assert_eq!(after(&pace, &mut now, 720, Duration::from_secs(1)), most);
     }
@@ -207,8 +205,8 @@ mod tests {
         let (pace, mut now) = (Pace::new(), clock::now());
         for _ in 0..100 {
             now += QUICK;
-            pace.state().note(Asked::Chunkservers, QUICK / 10, now);
-            pace.state().note(Asked::Repository, QUICK * 10, now);
+            pace.state().note(LatencySource::Chunkservers, QUICK / 10, now);
+            pace.state().note(LatencySource::Repository, QUICK * 10, now);
         }
         assert_eq!(pace.state().window, HYDRATE_BLOCKS_PARALLEL as f64);
     }

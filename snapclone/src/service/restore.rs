@@ -1,18 +1,18 @@
-//! Makes a volume from a backup, whoever begins it and whoever comes to its end.
+//! The restore task creates a volume from a backup. A new owner can resume it after any step.
 //!
-//! | step | found by the next owner |
+//! | step | how the next owner resumes |
 //! | --- | --- |
-//! | the backup is looked up and noted | in the note: a newer one of the same name changes nothing |
-//! | a volume `NAME.restoring-TASK` is made and its number noted | by its name, then in the note |
-//! | it is attached with its attach taken from an earlier owner, and written | the same content again |
-//! | it is flushed, detached and gets its name | the volume of that name has the noted number |
+//! | resolve the backup and note its id | reads the note, so a newer backup changes nothing |
+//! | create `NAME.restoring-TASK` and note its id | finds it by name, then in the note |
+//! | steal the attach and write the data | writes the same content again |
+//! | flush, detach and rename | the volume with the final name has the noted id |
 //!
-//! Invariants: a volume of the wanted name shows only when its data is complete; an earlier owner
-//! that still writes is fenced by the attach epoch, and would write the same content anyway, for a
-//! backup does not change.
+//! Invariants: the volume gets its final name only once its data is complete. The attach epoch
+//! fences an earlier owner, which would write the same content anyway because backups are
+//! immutable.
 
 use super::daemon::Job;
-use super::failure::Failure;
+use super::failure::TaskFailure;
 use super::step;
 use super::task::RestoreTask;
 use super::upkeep::resolve;
@@ -27,17 +27,14 @@ use ogee_proto::MdsErrorKind;
 use ogee_proto::mds as m;
 use serde_json::{Value, json};
 
-/// Makes the volume, or finds that an earlier owner has.
-///
-/// # Errors
-/// [`Failure`].
-pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value, Failure> {
+/// Runs the task, resuming an earlier owner's work.
+pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value, TaskFailure> {
     let path = wanted(task)?;
     match stat(job, &path).await? {
         Some(volume) if is_ours(job, &volume) => return Ok(result(job, &volume)),
-        // A name that is taken later is told by the rename.
+        // If the name is taken later, the rename reports the conflict.
         Some(_) if job.lease.noted().volume.is_none() => {
-            return Err(Failure::Final(format!("volume {path} exists")));
+            return Err(TaskFailure::Final(format!("volume {path} exists")));
         }
         _ => {}
     }
@@ -60,22 +57,22 @@ pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value, Fai
     let renamed = job.cluster.mds().rename_volume(request).await;
     if let Err(e) = renamed {
         // An earlier owner may have been faster.
-        return complete(job, task)
-            .await?
-            .ok_or_else(|| Failure::call(&format!("rename {temporary} to {}", task.volume), &e));
+        return complete(job, task).await?.ok_or_else(|| {
+            TaskFailure::call(&format!("rename {temporary} to {}", task.volume), &e)
+        });
     }
     step("restore-renamed");
     let done = complete(job, task).await?;
     done.ok_or_else(|| {
-        Failure::Final(format!("volume {} was taken away right after it was restored", task.volume))
+        TaskFailure::Final(format!(
+            "volume {} was taken away right after it was restored",
+            task.volume
+        ))
     })
 }
 
-/// Deletes the volume that is not complete.
-///
-/// # Errors
-/// [`Failure`].
-pub(super) async fn undo(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Value>, Failure> {
+/// Deletes the incomplete volume.
+pub(super) async fn undo(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Value>, TaskFailure> {
     if let Some(done) = complete(job, task).await? {
         return Ok(Some(done));
     }
@@ -84,32 +81,32 @@ pub(super) async fn undo(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Val
         return Ok(None);
     }
     job.lease.check().await?;
-    // The copy that was dropped, or an earlier owner's, may hold the attach still.
+    // Our cancelled copy, or an earlier owner, may still hold the attach.
     let request = m::DeleteVolumeRequest { path: temporary.to_string(), owner: task.owner.clone() };
     match job.cluster.mds().take_and_delete_volume(request).await {
         Err(e) if e.kind != MdsErrorKind::NotFound => {
-            Err(Failure::call(&format!("delete {temporary}"), &e))
+            Err(TaskFailure::call(&format!("delete {temporary}"), &e))
         }
         _ => Ok(None),
     }
 }
 
-fn temporary(job: &Job<'_>, task: &RestoreTask) -> Result<VolumePath, Failure> {
+fn temporary(job: &Job<'_>, task: &RestoreTask) -> Result<VolumePath, TaskFailure> {
     let name = format!("{}.restoring-{}", task.volume, job.lease.task());
-    VolumePath::parse(&name).map_err(|e| Failure::Final(format!("volume {name:?}: {e}")))
+    VolumePath::parse(&name).map_err(|e| TaskFailure::Final(format!("volume {name:?}: {e}")))
 }
 
-async fn stat(job: &Job<'_>, path: &VolumePath) -> Result<Option<m::Volume>, Failure> {
+async fn stat(job: &Job<'_>, path: &VolumePath) -> Result<Option<m::Volume>, TaskFailure> {
     match job.cluster.mds().stat_volume(m::StatVolumeRequest { path: path.to_string() }).await {
         Ok(volume) => Ok(Some(volume)),
         Err(e) if e.kind == MdsErrorKind::NotFound => Ok(None),
-        Err(e) => Err(Failure::call(&format!("look for volume {path}"), &e)),
+        Err(e) => Err(TaskFailure::call(&format!("look for volume {path}"), &e)),
     }
 }
 
-fn wanted(task: &RestoreTask) -> Result<VolumePath, Failure> {
+fn wanted(task: &RestoreTask) -> Result<VolumePath, TaskFailure> {
     VolumePath::parse(&task.volume)
-        .map_err(|e| Failure::Final(format!("volume {:?}: {e}", task.volume)))
+        .map_err(|e| TaskFailure::Final(format!("volume {:?}: {e}", task.volume)))
 }
 
 /// Whether the volume was made by this task.
@@ -121,8 +118,8 @@ fn result(job: &Job<'_>, volume: &m::Volume) -> Value {
     json!({"volume": volume.path, "backup": job.lease.noted().backup.unwrap_or_default(), "size_bytes": volume.size_bytes})
 }
 
-/// What came of the task, if the task's volume has its name already.
-async fn complete(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Value>, Failure> {
+/// Returns the task's result if its volume already has the final name.
+async fn complete(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Value>, TaskFailure> {
     let Ok(path) = wanted(task) else { return Ok(None) };
     let found = stat(job, &path).await?.filter(|volume| is_ours(job, volume));
     Ok(found.map(|volume| result(job, &volume)))
@@ -133,7 +130,7 @@ async fn create(
     task: &RestoreTask,
     temporary: &VolumePath,
     size_bytes: u64,
-) -> Result<(), Failure> {
+) -> Result<(), TaskFailure> {
     let id = match stat(job, temporary).await? {
         Some(volume) => volume.id,
         None => {
@@ -149,11 +146,11 @@ async fn create(
             };
             match job.cluster.mds().create_volume(request).await {
                 Ok(volume) => volume.id,
-                // An earlier owner did it a moment ago: it is found when the task is tried again.
+                // An earlier owner has just created the volume. The retry will find it.
                 Err(e) if e.kind == MdsErrorKind::AlreadyExists => {
-                    return Err(Failure::Passing(e.message));
+                    return Err(TaskFailure::Passing(e.message));
                 }
-                Err(e) => return Err(Failure::call(&format!("create volume {temporary}"), &e)),
+                Err(e) => return Err(TaskFailure::call(&format!("create volume {temporary}"), &e)),
             }
         }
     };
@@ -164,10 +161,10 @@ async fn create(
     job.lease.write_down(|note| note.volume = Some(id)).await
 }
 
-async fn attach(job: &Job<'_>, path: &VolumePath) -> Result<Volume, Failure> {
+async fn attach(job: &Job<'_>, path: &VolumePath) -> Result<Volume, TaskFailure> {
     let name = VolumeRef { path: path.clone(), snapshot: None };
     let opened = Volume::open(job.cluster, &name, OpenMode::ReadWrite { steal: true }).await;
-    opened.map_err(|e| Failure::open(&format!("open {path}"), e))
+    opened.map_err(|e| TaskFailure::open(&format!("open {path}"), e))
 }
 
 /// Attaches, copies, flushes and detaches.
@@ -176,7 +173,7 @@ async fn fill(
     path: &VolumePath,
     (repo, index): (&Repository, &Index),
     throttle: &Throttle,
-) -> Result<(), Failure> {
+) -> Result<(), TaskFailure> {
     job.lease.check().await?;
     let volume = attach(job, path).await?;
     job.lease.begin(index.size_bytes);
@@ -184,5 +181,5 @@ async fn fill(
         Box::pin(restore(repo, index, &volume, throttle, |bytes| job.lease.advance(bytes))).await;
     let closed = volume.detach().await;
     copied?;
-    closed.map_err(|e| Failure::call(&format!("detach {path}"), &e.0))
+    closed.map_err(|e| TaskFailure::call(&format!("detach {path}"), &e.0))
 }

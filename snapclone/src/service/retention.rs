@@ -1,8 +1,8 @@
-//! Which of a schedule's backups stay: a pure function of their times.
+//! Retention: decides from their timestamps which scheduled backups to keep. No IO.
 //!
-//! Invariants: what stays now stays when it is asked again without what went (so a retention that
-//! was interrupted comes to the same end); the newest backup stays if anything does; more to keep
-//! never keeps less. Backups of a group's cut stay or go together.
+//! Invariants: removing expired backups does not change the kept set, so an interrupted pass can be
+//! repeated. If any backup is kept, the newest is. Raising a count never drops a backup. The
+//! backups of a group's cut are kept or removed together.
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,20 +10,20 @@ use std::collections::{BTreeMap, BTreeSet};
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// How many backups stay, of each kind; one may count for several kinds.
+/// How many backups each rule keeps. One backup may satisfy several rules.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Keep {
-    /// The newest.
+    /// Keep this many of the newest backups.
     #[serde(skip_serializing_if = "is_none")]
     pub last: u32,
-    /// The newest of each of the latest hours that have any (UTC).
+    /// Keep the newest backup of each of the last n hours (UTC) that have one.
     #[serde(skip_serializing_if = "is_none")]
     pub hourly: u32,
-    /// The same of days.
+    /// Likewise for days.
     #[serde(skip_serializing_if = "is_none")]
     pub daily: u32,
-    /// The same of weeks, from Monday on.
+    /// Likewise for weeks, which start on Monday.
     #[serde(skip_serializing_if = "is_none")]
     pub weekly: u32,
 }
@@ -31,31 +31,31 @@ pub struct Keep {
 /// A backup that is part of a group's cut.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct CutPart {
-    /// The cut; later ones have higher numbers, whatever the clock said.
+    /// The cut's number. Later cuts have higher numbers, regardless of the clock.
     pub(super) cut: u64,
-    /// How many volumes it is of.
+    /// Number of volumes in the cut.
     pub(super) volumes: usize,
-    /// The volume that this part is of.
+    /// This backup's volume id.
     pub(super) volume: u64,
     /// Milliseconds since 1970.
     pub(super) taken_unix_ms: u64,
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref)] // serde wants it so
+#[allow(clippy::trivially_copy_pass_by_ref)] // serde passes a reference
 fn is_none(n: &u32) -> bool {
     *n == 0
 }
 
 impl Keep {
-    /// Whether anything stays at all.
+    /// Whether the policy keeps at least one backup.
     #[must_use]
     pub fn keeps_any(&self) -> bool {
         [self.last, self.hourly, self.daily, self.weekly].iter().any(|n| *n > 0)
     }
 
-    /// Which of these backups go: positions in the list of (generation, time in milliseconds since
-    /// 1970). The newest is the one with the highest generation, whatever the clock said: one that
-    /// was ahead for a while must not make all later backups look old.
+    /// Returns the indices of the expired `backups`, given as (generation, milliseconds since
+    /// 1970). Orders by generation, so that a clock that once ran ahead cannot make later backups
+    /// look old.
     #[must_use]
     pub fn goes(&self, backups: &[(u64, u64)]) -> Vec<usize> {
         let mut order: Vec<usize> = (0..backups.len()).collect();
@@ -69,9 +69,9 @@ impl Keep {
             .collect()
     }
 
-    /// Which of these backups go: positions in the list. A cut of which a part is missing (it
-    /// failed, was removed by hand, or cannot be read) takes no other's place, and goes when it
-    /// would go if it were whole: so a removal that was interrupted is brought to its end.
+    /// Returns the indices of the expired `parts`. An incomplete cut (a part failed, was removed,
+    /// or is unreadable) never displaces another. It expires when it would if it were complete,
+    /// which finishes an interrupted removal.
     pub(super) fn cuts_go(&self, parts: &[CutPart]) -> Vec<usize> {
         let mut cuts: BTreeMap<u64, (BTreeSet<u64>, CutPart)> = BTreeMap::new();
         for part in parts {
@@ -94,8 +94,7 @@ impl Keep {
             .collect()
     }
 
-    /// For each of these times (milliseconds since 1970, of the newest backup first) whether its
-    /// backup stays.
+    /// Returns whether to keep each backup, given times in milliseconds since 1970, newest first.
     #[must_use]
     pub fn stays(&self, times_unix_ms: &[u64]) -> Vec<bool> {
         let mut stays: Vec<bool> =
@@ -130,8 +129,7 @@ mod tests {
 
     #[test]
     fn a_clock_that_was_ahead_does_not_make_later_backups_old() {
-        // Generations 1 and 2 were made a year ahead, 3 to 5 after the clock came back, hour by
-        // hour.
+        // The clock was a year ahead for generations 1 and 2, and correct for the hourly 3 to 5.
         let backups = [
             (1, 365 * DAY_MS),
             (2, 365 * DAY_MS + HOUR_MS),
@@ -166,7 +164,7 @@ mod tests {
         assert!(kept(Keep::default()).is_empty() && !Keep::default().keeps_any());
     }
 
-    /// Parts of cuts that are an hour apart, each as (cut, volume); all cuts are of two volumes.
+    /// Builds parts from (cut, volume) pairs. Cuts are an hour apart and have two volumes.
     fn parts(list: &[(u64, u64)]) -> Vec<CutPart> {
         list.iter()
             .map(|(cut, volume)| CutPart {
@@ -185,13 +183,13 @@ mod tests {
         };
         let three = [(1, 7), (1, 8), (2, 7), (2, 8), (3, 7), (3, 8)];
         assert_eq!(gone(keep(2, 0, 0, 0), &three), [(1, 7), (1, 8)]);
-        // The second failed half-way, or was removed by hand: the first one stays for it.
+        // The second cut is incomplete, so the first is kept too.
         let broken = [(1, 7), (1, 8), (2, 7), (3, 7), (3, 8)];
         assert_eq!(gone(keep(2, 0, 0, 0), &broken), []);
-        // Two backups of one volume are no cut of two.
+        // Two backups of the same volume do not complete a cut.
         let twice = [(1, 7), (1, 8), (2, 7), (2, 7)];
         assert_eq!(gone(keep(1, 0, 0, 0), &twice), []);
-        // Its removal was interrupted.
+        // An interrupted removal is finished.
         assert_eq!(gone(keep(1, 0, 0, 0), &broken), [(1, 7), (1, 8), (2, 7)]);
         assert_eq!(gone(keep(1, 0, 0, 0), &[(1, 8), (3, 7), (3, 8)]), [(1, 8)]);
     }
@@ -212,12 +210,12 @@ mod tests {
             prop_assert!(keep.stays(&kept).into_iter().all(|s| s), "a second time changes nothing");
             prop_assert!(kept.len() <= (k.0 + k.1 + k.2 + k.3) as usize);
             prop_assert_eq!(stays.first().copied().unwrap_or(false), keep.keeps_any() && !times.is_empty());
-            // Whatever goes in any order before the retention ends, what stays is the same.
+            // Removing only some of the expired backups does not change the kept set.
             let dropped = times.iter().zip(&stays).enumerate().filter(|(i, (_, s))| **s || i % 2 == 0).map(|(_, (t, _))| *t);
             let half: Vec<u64> = dropped.collect();
             let again: Vec<u64> = half.iter().zip(keep.stays(&half)).filter(|(_, s)| *s).map(|(t, _)| *t).collect();
             prop_assert_eq!(&again, &kept);
-            // The same of cuts of two volumes, of which removals left parts.
+            // The same holds for partly removed cuts of two volumes.
             let moments = times.iter().enumerate().rev();
             let both = moments.flat_map(|(i, t)| [1, 2].map(|volume| (i, CutPart { cut: (times.len() - i) as u64, volumes: 2, volume, taken_unix_ms: *t })));
             let left: Vec<(usize, CutPart)> = both.filter(|(i, part)| stays[*i] || (i + more) % 3 != usize::from(part.volume == 1)).collect();

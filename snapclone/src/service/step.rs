@@ -1,29 +1,29 @@
-//! [`step`]: where tests end the process or hold its work, to see that others come to the same end.
+//! [`step`]: fault injection points, where tests kill or pause the process to exercise takeover.
 //!
-//! Invariant: a process whose environment names no step does nothing here. Not for production.
+//! Invariant: a step does nothing unless the environment names it. Not for production.
 
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// How often a held process looks whether it may go on.
+/// How often a paused process polls the hold file.
 const LOOK: Duration = Duration::from_millis(5);
 
-/// What the environment asks for.
+/// The faults that the environment requests.
 #[derive(Debug, Default)]
-struct Asked {
-    /// `OGEE_SNAPCLONE_DIE_AT`: the step at which the process ends as `kill -9` would end it.
+struct InjectedFaults {
+    /// `OGEE_SNAPCLONE_DIE_AT`: the step at which the process kills itself with SIGKILL.
     die_at: Option<String>,
-    /// `OGEE_SNAPCLONE_HOLD_AT`: a file that is called as a step and made there, the first time.
-    /// The work of all tasks of the process waits until it is gone; renewals of their leases go on.
+    /// `OGEE_SNAPCLONE_HOLD_AT`: a file named after a step, which the process creates when it first
+    /// gets there. All tasks then wait until the file is deleted; lease renewals continue.
     hold_at: Option<PathBuf>,
 }
 
-/// The work on a task has come to this step.
+/// Marks that a task has reached the step `name`.
 pub(super) fn step(name: &str) {
-    static ASKED: OnceLock<Asked> = OnceLock::new();
-    let asked = ASKED.get_or_init(|| Asked {
+    static ASKED: OnceLock<InjectedFaults> = OnceLock::new();
+    let asked = ASKED.get_or_init(|| InjectedFaults {
         die_at: std::env::var("OGEE_SNAPCLONE_DIE_AT").ok(),
         hold_at: std::env::var_os("OGEE_SNAPCLONE_HOLD_AT").map(PathBuf::from),
     });

@@ -1,59 +1,56 @@
-//! What a task says, in the MDS's rows: the kind's word, its arguments and its note, the last two
-//! as JSON. Pure.
+//! A task as the MDS stores it: a kind, JSON arguments, and a JSON note that lets the next owner
+//! resume. No IO.
 //!
-//! Invariant: unknown fields are errors, so that a task of a newer build is not half understood.
-//! The note lets the next owner find what was begun.
+//! Invariant: unknown fields are errors, so that an older build never misreads a newer task.
 
 use super::retention::Keep;
 use crate::succession::RunName;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// The words of all kinds.
+/// The names of all task kinds.
 pub const KINDS: [&str; 8] =
     ["backup", "group", "restore", "hydrate", "remove", "verify", "gc", "init"];
 
-/// A run that said nothing for an hour is dead; it says every half minute that it lives.
+/// A run without a heartbeat for an hour is dead. Live runs send one every 30 s.
 pub(super) const ABANDON_AFTER_SECONDS: u64 = 3600;
 
-/// Back a snapshot up, or a volume as it is when the task is first taken.
+/// Back up a snapshot, or a volume as it is when the task is first taken.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackupTask {
     /// The volume's path.
     pub volume: String,
-    /// The snapshot; none: one is taken for the backup, and deleted with its end.
+    /// The snapshot to back up. If `None`, the task uses a temporary snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<String>,
-    /// Bytes a second sent to the repository, at most; 0: no limit.
+    /// Upload limit in bytes per second; 0 means no limit.
     #[serde(default)]
     pub throttle: u64,
-    /// Read everything that holds data, also what did not change since the last backup.
+    /// Read all data, even if it is unchanged since the last backup.
     #[serde(default)]
     pub full: bool,
-    /// Of a schedule: which of the volume's scheduled backups stay. The others are removed when
-    /// this one is made.
+    /// For a scheduled task: the retention to apply afterwards to the volume's scheduled backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep: Option<Keep>,
 }
 
-/// Back several volumes up as they are at one moment, when the task is first taken.
+/// Back up several volumes from one cut, made when the task is first taken.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupTask {
     /// The volumes' paths.
     pub volumes: Vec<String>,
-    /// Of a schedule: the group's name, by which its backups are known.
+    /// For a scheduled task: the group's name, which identifies its backups.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub group: String,
-    /// Bytes a second sent to the repository, at most; 0: no limit.
+    /// Upload limit in bytes per second; 0 means no limit.
     #[serde(default)]
     pub throttle: u64,
-    /// Read everything that holds data, also what did not change since the last backups.
+    /// Read all data, even if it is unchanged since the last backups.
     #[serde(default)]
     pub full: bool,
-    /// Of a schedule: which of the group's backups stay, all of a moment or none. The others are
-    /// removed when these are made.
+    /// For a scheduled task: the retention to apply afterwards to the group's cuts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep: Option<Keep>,
 }
@@ -62,41 +59,41 @@ pub struct GroupTask {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreTask {
-    /// The backup: digits of its identity, or a name for the newest.
+    /// An id prefix, or a name for the newest matching backup.
     pub backup: String,
     /// The new volume's path.
     pub volume: String,
-    /// Who may delete it; empty: anyone.
+    /// The owner, who may delete the volume. If empty, anyone may.
     #[serde(default)]
     pub owner: String,
     /// The pool of chunkservers that holds it.
     pub pool: String,
-    /// Bytes of a logical sector, 512 or 4096; 0: 512.
+    /// Logical sector size in bytes, 512 or 4096; 0 means 512.
     #[serde(default)]
     pub sector_bytes: u32,
-    /// Bytes a second read from the repository, at most; 0: no limit.
+    /// Download limit in bytes per second; 0 means no limit.
     #[serde(default)]
     pub throttle: u64,
 }
 
-/// Fill a layer that stands on a backup.
+/// Fill a layer from its parent backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HydrateTask {
-    /// The path of the volume that it was made for, then: for people.
+    /// The volume's path when the task was created. Only for display.
     pub volume: String,
     /// The layer.
     pub layer: u64,
-    /// Bytes a second read from the repository, at most; 0: no limit.
+    /// Download limit in bytes per second; 0 means no limit.
     #[serde(default)]
     pub throttle: u64,
 }
 
-/// Something about one backup.
+/// A task whose only argument is a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct OneTask {
-    /// The backup: digits of its identity, or a name for the newest.
+    /// An id prefix, or a name for the newest matching backup.
     pub backup: String,
 }
 
@@ -104,9 +101,9 @@ pub struct OneTask {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VerifyTask {
-    /// The backup: digits of its identity, or a name for the newest.
+    /// An id prefix, or a name for the newest matching backup.
     pub backup: String,
-    /// Every so many blocks one is read.
+    /// Read only every nth block.
     pub sample: u64,
 }
 
@@ -114,23 +111,23 @@ pub struct VerifyTask {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GcTask {
-    /// Runs that said nothing for so long are given up.
+    /// Abandon runs without a heartbeat for this long.
     pub abandon_after_seconds: u64,
 }
 
-/// Make the repository. No other task does.
+/// Create the repository. No other task does so.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InitTask {}
 
-/// What is to be done.
+/// A task's kind and arguments.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Work {
     /// Make a backup.
     Backup(BackupTask),
     /// Make backups of several volumes.
     Group(GroupTask),
-    /// Make a volume.
+    /// Restore a backup to a new volume.
     Restore(RestoreTask),
     /// Fill a layer.
     Hydrate(HydrateTask),
@@ -140,22 +137,22 @@ pub enum Work {
     Verify(VerifyTask),
     /// Collect garbage.
     Gc(GcTask),
-    /// Make the repository.
+    /// Create the repository.
     Init(InitTask),
 }
 
 /// A task that this build does not understand.
 #[derive(Debug, thiserror::Error)]
 pub enum TaskError {
-    /// Its kind.
+    /// The kind is unknown.
     #[error("there is no kind of task {0:?}")]
     Kind(Box<str>),
-    /// Its arguments or its note.
+    /// The arguments or the note cannot be parsed.
     #[error("its {what} make no sense; a newer snapclone may understand them")]
     Text {
-        /// Which.
+        /// The part that failed to parse.
         what: &'static str,
-        /// Why.
+        /// The parse error.
         #[source]
         source: serde_json::Error,
     },
@@ -166,10 +163,7 @@ fn parse<T: DeserializeOwned>(what: &'static str, text: &str) -> Result<T, TaskE
 }
 
 impl Work {
-    /// Reads a task's kind and arguments.
-    ///
-    /// # Errors
-    /// [`TaskError`].
+    /// Parses a task's kind and arguments.
     pub fn parse(kind: &str, arguments: &str) -> Result<Self, TaskError> {
         let what = "arguments";
         match kind {
@@ -185,7 +179,7 @@ impl Work {
         }
     }
 
-    /// The word of its kind.
+    /// The name of the task's kind.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
@@ -200,7 +194,7 @@ impl Work {
         }
     }
 
-    /// Its arguments as they are kept.
+    /// Serializes the arguments for the MDS.
     #[must_use]
     pub fn arguments(&self) -> String {
         let text = match self {
@@ -217,25 +211,25 @@ impl Work {
     }
 }
 
-/// What an owner leaves to the next one.
+/// The progress that an owner records for its successor.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Note {
-    /// The backup that is meant, once it is known: its whole identity.
+pub(super) struct TaskNote {
+    /// The backup's full id, once resolved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) backup: Option<String>,
     /// Runs that were opened for the backup, in order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) runs: Vec<RunName>,
-    /// The volume that was made: its number.
+    /// The id of the volume that the task created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) volume: Option<u64>,
-    /// Of a group: volumes whose backups are made. The runs are those of the next one.
+    /// For a group: how many volumes are backed up. `runs` belongs to the next volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) made: Option<usize>,
 }
 
-impl Note {
+impl TaskNote {
     pub(super) fn parse(text: &str) -> Result<Self, TaskError> {
         if text.is_empty() { Ok(Self::default()) } else { parse("notes", text) }
     }
@@ -301,20 +295,20 @@ mod tests {
     fn a_note_fits_whoever_took_the_task_how_often() {
         let name = format!("{}-{:016x}/{:016x}-{:016x}", "ab".repeat(16), 1, u64::MAX, u64::MAX);
         let run = RunName::try_from(name).expect("a name");
-        // One run for each owner; one that goes on after a failure for a while opens more.
+        // Each owner opens one run, plus one per retry.
         let runs = vec![
             run;
             usize::try_from(SERVICE_TASK_TAKES_MAX).expect("few")
                 + SERVICE_TASK_ATTEMPTS as usize
         ];
-        let note = Note {
+        let note = TaskNote {
             backup: Some("f".repeat(16)),
             runs,
             volume: Some(u64::MAX),
             made: Some(SNAPSHOT_GROUP_VOLUMES_MAX),
         };
         assert!(note.text().len() <= SERVICE_TASK_TEXT_BYTES_MAX, "{}", note.text().len());
-        assert_eq!(Note::parse(&note.text()).expect("a note"), note);
-        assert_eq!(Note::parse("").expect("none yet"), Note::default());
+        assert_eq!(TaskNote::parse(&note.text()).expect("a note"), note);
+        assert_eq!(TaskNote::parse("").expect("none yet"), TaskNote::default());
     }
 }

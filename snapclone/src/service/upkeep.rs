@@ -1,12 +1,12 @@
-//! Making the repository, removing and checking backups, collecting garbage. Each may be repeated
-//! and interrupted anywhere: the repository sees to it.
+//! Maintenance tasks: init, remove, verify and garbage collection. The repository makes each safe
+//! to interrupt and repeat.
 //!
-//! Invariants: which backup a name means is noted before anything is done to it, so that the next
-//! owner does it to the same one; a removal is begun before the cluster is asked what stands on the
-//! backup (`removal.rs`).
+//! Invariants: a task notes the resolved backup id before it acts, so the next owner acts on the
+//! same backup. A removal is recorded before the cluster is checked for dependent volumes
+//! (`removal.rs`).
 
 use super::daemon::Job;
-use super::failure::{Failure, chain};
+use super::failure::{TaskFailure, chain};
 use super::step;
 use super::task::{ABANDON_AFTER_SECONDS, GcTask, OneTask, VerifyTask, Work};
 use crate::error::RepoErrorKind;
@@ -21,18 +21,15 @@ use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// Bytes of the key by which the MDS knows a wish for a task.
+/// Length of a task's idempotency key in the MDS.
 const KEY_BYTES: usize = 16;
 
-/// The backup that the task means.
-///
-/// # Errors
-/// [`Failure`], also when there is none.
+/// Resolves `name` to a backup and notes its id, or reuses the id that is already noted.
 pub(super) async fn resolve(
     job: &Job<'_>,
     repo: &Repository,
     name: &str,
-) -> Result<Index, Failure> {
+) -> Result<Index, TaskFailure> {
     if let Some(known) = job.lease.noted().backup {
         return Ok(repo.find(&known).await?);
     }
@@ -41,23 +38,23 @@ pub(super) async fn resolve(
     Ok(index)
 }
 
-/// Removes a backup unless a volume, or layer without one, of this cluster stands on it: that one.
+/// Removes a backup, or returns the volume or layer of this cluster that still depends on it.
 ///
 /// # Errors
-/// [`Failure`]; the backup stays then, but for a failure of the repository at the very end.
+/// On failure the backup remains, unless the repository failed in the last step.
 pub(super) async fn remove_unless_needed(
     job: &Job<'_>,
     repo: &Repository,
     id: BackupId,
-) -> Result<Option<String>, Failure> {
+) -> Result<Option<String>, TaskFailure> {
     let removal = repo.begin_removal(id).await?;
     step("remove-begun");
     let asked = match standing_on(job.cluster.mds(), id).await {
         Ok(None) => job.lease.check().await.map(|()| None),
-        asked => asked.map_err(|e| Failure::call("ask which layers stand on backups", &e)),
+        asked => asked.map_err(|e| TaskFailure::call("ask which layers stand on backups", &e)),
     };
     if let Ok(None) = asked {
-        return removal.carry_out().await.map(|()| None).map_err(Failure::from);
+        return removal.carry_out().await.map(|()| None).map_err(TaskFailure::from);
     }
     if let Err(e) = removal.take_back().await {
         tracing::warn!(target: "controlpath", backup = %id, error = chain(&e), "a removal that was not carried out is not taken back: gc does it");
@@ -65,11 +62,8 @@ pub(super) async fn remove_unless_needed(
     asked
 }
 
-/// Removes a backup. A damaged one is removed by its whole identity.
-///
-/// # Errors
-/// [`Failure`].
-pub(super) async fn remove(job: &Job<'_>, task: &OneTask) -> Result<Value, Failure> {
+/// Removes a backup. A damaged one must be named by its full id.
+pub(super) async fn remove(job: &Job<'_>, task: &OneTask) -> Result<Value, TaskFailure> {
     let repo = job.open().await?;
     let known = job.lease.noted().backup;
     let name = known.as_deref().unwrap_or(&task.backup);
@@ -85,11 +79,11 @@ pub(super) async fn remove(job: &Job<'_>, task: &OneTask) -> Result<Value, Failu
     match remove_unless_needed(job, &repo, id).await {
         Ok(None) => {}
         Ok(Some(what)) => {
-            return Err(Failure::Final(format!(
+            return Err(TaskFailure::Final(format!(
                 "{what} stands on backup {id}; wait until its hydrate task is done"
             )));
         }
-        // An earlier owner did it.
+        // An earlier owner removed it.
         Err(_) if known.is_some() && repo.is_removed(id).await? => {}
         Err(e) => return Err(e),
     }
@@ -97,11 +91,8 @@ pub(super) async fn remove(job: &Job<'_>, task: &OneTask) -> Result<Value, Failu
     Ok(json!({"removed": id.to_string()}))
 }
 
-/// Checks a backup; damage is a failure.
-///
-/// # Errors
-/// [`Failure`].
-pub(super) async fn check(job: &Job<'_>, task: &VerifyTask) -> Result<Value, Failure> {
+/// Verifies a backup. Damage fails the task.
+pub(super) async fn check(job: &Job<'_>, task: &VerifyTask) -> Result<Value, TaskFailure> {
     let repo = job.open().await?;
     let index = resolve(job, &repo, &task.backup).await?;
     job.lease.begin(index.size_bytes);
@@ -114,16 +105,13 @@ pub(super) async fn check(job: &Job<'_>, task: &VerifyTask) -> Result<Value, Fai
             report.damaged,
             chain(first)
         );
-        return Err(Failure::Final(text));
+        return Err(TaskFailure::Final(text));
     }
     Ok(json!({"backup": index.id, "damaged": 0, "blocks": report.blocks, "bytes": report.bytes}))
 }
 
-/// Makes the repository.
-///
-/// # Errors
-/// [`Failure`], also if there was one.
-pub(super) async fn init(job: &Job<'_>) -> Result<Value, Failure> {
+/// Creates the repository. Fails if it already exists.
+pub(super) async fn init(job: &Job<'_>) -> Result<Value, TaskFailure> {
     job.lease.check().await?;
     let repo = match job.place()?.create().await {
         // An earlier owner of the task may have made it.
@@ -136,9 +124,8 @@ pub(super) async fn init(job: &Job<'_>) -> Result<Value, Failure> {
     Ok(json!({"id": repo.id()}))
 }
 
-/// Has garbage collected as a task of its own, once a day (UTC): schedules remove old backups, and
-/// their space must come back. All instances ask with the same key, and one task comes of it. What
-/// fails here is asked for again after the next scheduled backup.
+/// Creates one garbage collection task per day (UTC), to free the space of expired backups. All
+/// instances use the same idempotency key. After a failure, the next scheduled backup retries.
 pub(super) async fn gc_daily(job: &Job<'_>) {
     const DAY_MS: u64 = 24 * 3_600_000;
     let work = Work::Gc(GcTask { abandon_after_seconds: ABANDON_AFTER_SECONDS });
@@ -161,11 +148,7 @@ pub(super) async fn gc_daily(job: &Job<'_>) {
     }
 }
 
-/// Collects garbage.
-///
-/// # Errors
-/// [`Failure`].
-pub(super) async fn gc(job: &Job<'_>, task: &GcTask) -> Result<Value, Failure> {
+pub(super) async fn gc(job: &Job<'_>, task: &GcTask) -> Result<Value, TaskFailure> {
     let repo = job.open().await?;
     job.lease.check().await?;
     let report = collect(&repo, Duration::from_secs(task.abandon_after_seconds)).await?;

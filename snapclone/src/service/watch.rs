@@ -1,9 +1,7 @@
-//! Looks every minute whether backups can go to the repositories of the configuration, and shows it
-//! at `/metrics`.
+//! Checks every minute that each configured repository can accept backups, for `/metrics`.
 //!
-//! A disk that is not mounted, a deleted bucket or wrong credentials show before a backup fails for
-//! them. Invariant: looking changes nothing in a repository, but for the probe of an S3 server,
-//! once in the life of this process.
+//! This reveals an unmounted disk, a deleted bucket or wrong credentials before a backup fails.
+//! Invariant: the check writes nothing except the S3 probe, once per process.
 
 use super::failure::not_opened;
 use super::metrics::ServiceFigures;
@@ -18,9 +16,10 @@ use std::time::Duration;
 
 const EVERY: Duration = Duration::from_secs(60);
 
-/// Goes on for ever.
+/// Runs forever.
 pub(super) async fn watch(places: BTreeMap<String, Place>, figures: Arc<ServiceFigures>) {
-    let mut watched: Vec<Watched> = places.into_iter().map(Watched::from).collect();
+    let mut watched: Vec<WatchedRepository> =
+        places.into_iter().map(WatchedRepository::from).collect();
     loop {
         for repository in &mut watched {
             let is_usable = repository.look().await;
@@ -30,22 +29,22 @@ pub(super) async fn watch(places: BTreeMap<String, Place>, figures: Arc<ServiceF
     }
 }
 
-struct Watched {
+struct WatchedRepository {
     name: String,
     place: Place,
-    /// Kept, because it knows that its server was probed.
+    /// Cached, so that the S3 server is probed only once.
     backend: Option<Backend>,
     was_usable: bool,
 }
 
-impl From<(String, Place)> for Watched {
+impl From<(String, Place)> for WatchedRepository {
     fn from((name, place): (String, Place)) -> Self {
         Self { name, place, backend: None, was_usable: true }
     }
 }
 
-impl Watched {
-    /// Whether a backup could be made. The log has each change.
+impl WatchedRepository {
+    /// Returns whether the repository is usable, and logs each change.
     async fn look(&mut self) -> bool {
         let found = Box::pin(self.open()).await;
         let name = &self.name;
@@ -82,7 +81,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let (repo, away) = (folder.path().join("repo"), folder.path().join("away"));
         let place = Place { url: format!("file://{}", repo.display()), ..Place::default() };
-        let mut watched = Watched::from(("main".to_owned(), place.clone()));
+        let mut watched = WatchedRepository::from(("main".to_owned(), place.clone()));
         assert!(!watched.look().await && !repo.exists());
         place.create().await.expect("made");
         assert!(watched.look().await);

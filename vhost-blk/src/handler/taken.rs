@@ -1,10 +1,9 @@
-//! The state of a connection as another daemon takes it over, and a handler that goes on with such
-//! a state.
+//! Exports and imports a handler's state for a hand-over.
 //!
-//! Called by the hand-over, in the old process when its protocol thread is parked and its rings
-//! stand still, in the new one before its protocol thread starts. Invariants: what comes from the
-//! other process is checked as what comes from the front end is; after an error the handler is of
-//! no more use; no ring runs and no interrupt is sent before [`Handler::start_rings`].
+//! The old daemon exports while its protocol thread is parked and its rings are paused. The new
+//! daemon imports before its protocol thread starts. Invariants: imported state is validated like
+//! front-end input; a handler is unusable after a failed import; no ring runs and no interrupt is
+//! sent before [`Handler::start_rings`].
 
 use super::{Handler, Mapping, QueueFiles, copy, refused};
 use crate::dirty_log::DirtyLog;
@@ -20,11 +19,7 @@ use virtio_queue::QueueT;
 use vm_memory::{GuestAddress, GuestAddressSpace, GuestMemoryBackend, GuestMemoryRegion};
 
 impl<D: BlockDevice> Handler<D> {
-    /// Everything that the front end has said, and where the rings stand; but for the channel,
-    /// which is not here.
-    ///
-    /// # Errors
-    /// No file descriptors.
+    /// Exports the negotiated state and the ring positions. The caller adds the channel.
     pub(crate) fn state(&self) -> Result<FrontEndState> {
         let inflight = match self.inflight.as_ref().and_then(InflightArea::source) {
             Some((message, file)) => {
@@ -80,7 +75,7 @@ impl<D: BlockDevice> Handler<D> {
                 memory: SharedMemory { size: len, offset: at.start(), file: duplicate(at.file())? },
             })
         };
-        // Memory may have been plugged in at falling addresses, which older daemons do not take.
+        // Hot-plugged regions may be out of order, and older daemons require them sorted.
         let mut mappings = self.mappings.clone();
         mappings.sort_by_key(|mapping| mapping.guest);
         mappings.iter().map(state).collect()
@@ -106,12 +101,9 @@ impl<D: BlockDevice> Handler<D> {
         })
     }
 
-    /// Goes on where another handler stopped; returns the rings that ran there, for
-    /// [`Handler::start_rings`]. The features have been set before, since the crate must see that
-    /// too.
-    ///
-    /// # Errors
-    /// What this daemon would refuse if the front end said it, or cannot do.
+    /// Imports another handler's state and returns the rings that were running, for
+    /// [`Handler::start_rings`]. The caller must first set the features through the `vhost` crate,
+    /// which also tracks them.
     pub(crate) fn adopt(&mut self, state: FrontEndState) -> Result<Vec<usize>> {
         if state.features != self.acked_features || state.queues.len() > self.backend.queues.len() {
             return Err(Error::InvalidParam);
@@ -177,8 +169,8 @@ impl<D: BlockDevice> Handler<D> {
         let vring = &queue.vring;
         vring.set_queue_size(state.size);
         vring.set_queue_info(state.descriptors, state.available, state.used).map_err(refused)?;
-        // Where the driver sees it, as at SET_VRING_ADDR; of a ring that runs this also shows that
-        // it is in guest memory.
+        // Read the used index from guest memory, as for SET_VRING_ADDR. This also checks that a
+        // running ring lies in guest memory.
         match vring.queue_used_idx().map_err(refused) {
             Ok(used) => vring.set_queue_next_used(used),
             Err(error) if state.ready => return Err(error),
@@ -192,8 +184,8 @@ impl<D: BlockDevice> Handler<D> {
         Ok(())
     }
 
-    /// Starts rings. Requests that were in flight in the other process are run again first, as
-    /// after its death (`resubmit.rs`).
+    /// Starts the rings. They first resubmit the old daemon's requests in flight, as after a crash
+    /// (`resubmit.rs`).
     pub(crate) fn start_rings(&self, started: &[usize]) {
         for index in started {
             let record = self.inflight.as_ref().and_then(|area| area.record(*index));

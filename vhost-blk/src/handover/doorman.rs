@@ -1,8 +1,8 @@
-//! Receives daemons that want to take over, while the server serves.
+//! Accepts connections from daemons that want to take over, while the server keeps running.
 //!
-//! One thread of the old daemon, which listens on `PATH.sock.upgrade`, looks who comes, and lets
-//! one at a time get ready; the others are refused at once. When that one says `Ready` it is given
-//! to the server's thread, which does the rest (`giver.rs`).
+//! One thread of the old daemon listens on `PATH.sock.upgrade`. It lets one successor at a time
+//! prepare and refuses others immediately. When the successor sends `Ready`, the server thread does
+//! the rest (`giver.rs`).
 //!
 //! ```text
 //!          Hello is right                Ready                  the server's thread
@@ -11,14 +11,14 @@
 //!    └───────────────────────────┴────────────────────────────────────────────────────┘
 //! ```
 //!
-//! Invariants: nothing of this touches the front end or a ring; strangers (another user, not root)
-//! are not spoken to; a visitor that says nothing holds the thread for [`VHOST_UPGRADE_ACCEPT`] at
-//! most, and one that does not get ready keeps others out for [`VHOST_UPGRADE_PREPARE`].
+//! Invariants: this thread never touches the front end or a ring; users other than ours and root
+//! get no reply; a silent peer blocks the thread for at most [`VHOST_UPGRADE_ACCEPT`]; a successor
+//! that never gets ready blocks others for at most [`VHOST_UPGRADE_PREPARE`].
 
-use crate::handover::wire::{Frame, Kind, VERSION, receive, send};
+use crate::handover::wire::{Frame, FrameKind, VERSION, receive, send};
 use crate::handover::{HandOverRefusal, HandOverTerms, socket_beside, stranger};
 use crate::server::{ServeError, VhostBlkConfig};
-use crate::stop::{Waited, wait_for_one};
+use crate::stop::{WaitOutcome, wait_for_one};
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{VHOST_UPGRADE_ACCEPT, VHOST_UPGRADE_PREPARE};
 use ogee_proto::unix_socket::BoundSocket;
@@ -31,27 +31,26 @@ use vmm_sys_util::event::{
 };
 
 #[derive(Debug)]
-enum Slot {
+enum SuccessorSlot {
     Free,
     Preparing,
     Ready(UnixStream),
     Giving,
 }
 
-/// See the module's documentation.
 #[derive(Debug)]
 pub(crate) struct Doorman {
     pub(crate) listener: UnixListener,
     pub(crate) terms: HandOverTerms,
-    /// Queues and ring entries.
+    /// Number of queues, and entries per ring.
     shape: (u16, u16),
-    slot: Mutex<Slot>,
-    ready: Event,
-    end: Event,
+    slot: Mutex<SuccessorSlot>,
+    ready: EventPair,
+    end: EventPair,
     socket: BoundSocket,
 }
 
-/// A daemon that is ready; when it is dropped the next one may come.
+/// A daemon that is ready to take over. Dropping it frees the slot for another.
 #[derive(Debug)]
 pub(crate) struct Successor<'a> {
     pub(crate) stream: UnixStream,
@@ -60,18 +59,18 @@ pub(crate) struct Successor<'a> {
 
 impl Drop for Successor<'_> {
     fn drop(&mut self) {
-        *self.doorman.slot() = Slot::Free;
+        *self.doorman.slot() = SuccessorSlot::Free;
     }
 }
 
-type Event = (EventConsumer, EventNotifier);
+type EventPair = (EventConsumer, EventNotifier);
 
 fn failed(source: io::Error) -> ServeError {
     ServeError::Io { verb: "prepare for a hand-over", source }
 }
 
-/// What says that somebody is ready, and what ends it all.
-fn events() -> Result<(Event, Event), ServeError> {
+/// Creates the `ready` and `end` events.
+fn events() -> Result<(EventPair, EventPair), ServeError> {
     let event = || {
         new_event_consumer_and_notifier(EventFlag::NONBLOCK | EventFlag::CLOEXEC).map_err(failed)
     };
@@ -79,10 +78,7 @@ fn events() -> Result<(Event, Event), ServeError> {
 }
 
 impl Doorman {
-    /// Listens beside the server's socket.
-    ///
-    /// # Errors
-    /// The socket, or no file descriptors.
+    /// Listens on the hand-over socket.
     pub(crate) fn bind(config: &VhostBlkConfig, terms: HandOverTerms) -> Result<Self, ServeError> {
         let events = events()?;
         let (socket, listener) = BoundSocket::bind(&socket_beside(&config.socket), Some(0o600))?;
@@ -90,10 +86,7 @@ impl Doorman {
         Ok(Self::new(config, terms, (listener, socket), events))
     }
 
-    /// Goes on with the listener of another daemon, whose socket stays where it is if that fails.
-    ///
-    /// # Errors
-    /// The socket is gone, or no file descriptors.
+    /// Adopts the old daemon's listener. On failure, the socket file stays in place.
     pub(crate) fn adopt(
         config: &VhostBlkConfig,
         terms: HandOverTerms,
@@ -109,28 +102,28 @@ impl Doorman {
         config: &VhostBlkConfig,
         terms: HandOverTerms,
         (listener, socket): (UnixListener, BoundSocket),
-        (ready, end): (Event, Event),
+        (ready, end): (EventPair, EventPair),
     ) -> Self {
         let shape = (config.num_queues, config.queue_size);
-        Self { listener, terms, shape, slot: Mutex::new(Slot::Free), ready, end, socket }
+        Self { listener, terms, shape, slot: Mutex::new(SuccessorSlot::Free), ready, end, socket }
     }
 
-    fn slot(&self) -> MutexGuard<'_, Slot> {
+    fn slot(&self) -> MutexGuard<'_, SuccessorSlot> {
         self.slot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Becomes readable when somebody is ready.
+    /// Becomes readable when a successor is ready.
     pub(crate) fn ready_event(&self) -> &dyn AsRawFd {
         &self.ready.0
     }
 
-    /// Who is ready to take over, if somebody is.
+    /// Takes the successor that is ready, if any.
     pub(crate) fn successor(&self) -> Option<Successor<'_>> {
-        // Consumed before it is looked; there may be nothing to consume.
+        // Reset the event before checking the slot. It may not be set.
         let _ = self.ready.0.consume();
         let mut slot = self.slot();
-        match std::mem::replace(&mut *slot, Slot::Giving) {
-            Slot::Ready(stream) => Some(Successor { stream, doorman: self }),
+        match std::mem::replace(&mut *slot, SuccessorSlot::Giving) {
+            SuccessorSlot::Ready(stream) => Some(Successor { stream, doorman: self }),
             other => {
                 *slot = other;
                 None
@@ -138,43 +131,43 @@ impl Doorman {
         }
     }
 
-    /// Ends [`Doorman::run`], now or when it starts.
+    /// Stops [`Doorman::run`], even if it has not started yet.
     pub(crate) fn end(&self) {
         if let Err(error) = self.end.1.notify() {
             tracing::error!(target: "controlpath", %error, "end of hand-overs not signalled");
         }
     }
 
-    /// The socket was given away: its path stays.
+    /// Keeps the socket file, which now belongs to another daemon.
     pub(crate) fn leave(self) {
         self.socket.leave();
     }
 
-    /// Receives visitors until the end. `queues_in_use` says how many queues are in use.
+    /// Accepts successors until [`Doorman::end`].
     pub(crate) fn run(&self, queues_in_use: impl Fn() -> usize) {
         let mut preparing: Option<(UnixStream, Instant)> = None;
         loop {
             let left =
                 preparing.as_ref().map(|(_, until)| until.saturating_duration_since(clock::now()));
-            // First the one that gets ready: if it has ended, the next one may.
+            // Check the preparing successor before the listener: if it exited, its slot is free.
             let mut wanted: Vec<&dyn AsRawFd> = vec![&self.end.0];
             wanted.extend(preparing.as_ref().map(|(stream, _)| stream as &dyn AsRawFd));
             wanted.push(&self.listener);
             let visitor = wanted.len() - 1;
             match wait_for_one(&wanted, left) {
-                Ok(Waited::For(0)) => return,
-                Ok(Waited::For(at)) if at == visitor => {
+                Ok(WaitOutcome::For(0)) => return,
+                Ok(WaitOutcome::For(at)) if at == visitor => {
                     if let Some(stream) = self.accept()
                         && let Some(welcome) = self.greet(stream, queues_in_use())
                     {
                         preparing = Some((welcome, clock::now() + VHOST_UPGRADE_PREPARE));
                     }
                 }
-                Ok(Waited::For(_)) => self.hear(preparing.take()),
-                Ok(Waited::TimedOut) => {
+                Ok(WaitOutcome::For(_)) => self.hear(preparing.take()),
+                Ok(WaitOutcome::TimedOut) => {
                     tracing::warn!(target: "controlpath", limit = ?VHOST_UPGRADE_PREPARE, "a daemon that wants to take over does not get ready");
                     preparing = None;
-                    *self.slot() = Slot::Free;
+                    *self.slot() = SuccessorSlot::Free;
                 }
                 Err(error) => {
                     tracing::error!(target: "controlpath", %error, source = ?std::error::Error::source(&error), "no upgrade is possible any more");
@@ -205,7 +198,7 @@ impl Doorman {
         }
     }
 
-    /// Hears what a visitor wants; gives it back if it may get ready.
+    /// Handles a peer's `Hello`. Returns the stream if the peer may prepare.
     fn greet(&self, stream: UnixStream, queues_in_use: usize) -> Option<UnixStream> {
         let hello = match receive(&stream, VHOST_UPGRADE_ACCEPT) {
             Ok(hello) => hello,
@@ -226,22 +219,22 @@ impl Doorman {
             &queues.to_le_bytes(),
         ]
         .concat();
-        match send(&stream, Kind::Welcome, (&welcome, &[]), VHOST_UPGRADE_ACCEPT) {
+        match send(&stream, FrameKind::Welcome, (&welcome, &[]), VHOST_UPGRADE_ACCEPT) {
             Ok(()) => {
                 tracing::info!(target: "controlpath", "another daemon gets ready to take over");
                 Some(stream)
             }
             Err(error) => {
                 tracing::debug!(target: "controlpath", %error, "visitor gone");
-                *self.slot() = Slot::Free;
+                *self.slot() = SuccessorSlot::Free;
                 None
             }
         }
     }
 
-    /// Whether a visitor may take over; if so, no other one may from now on.
+    /// Checks whether a peer may take over, and if so reserves the slot for it.
     fn judge(&self, hello: &Frame) -> Result<(), HandOverRefusal> {
-        if hello.version != VERSION || hello.kind != Some(Kind::Hello) {
+        if hello.version != VERSION || hello.kind != Some(FrameKind::Hello) {
             return Err(HandOverRefusal::Version);
         }
         let (shape, subject) = hello.body.split_at_checked(4).ok_or(HandOverRefusal::Version)?;
@@ -252,40 +245,39 @@ impl Doorman {
             return Err(HandOverRefusal::OtherSubject);
         }
         let mut slot = self.slot();
-        if matches!(*slot, Slot::Free) {
-            *slot = Slot::Preparing;
+        if matches!(*slot, SuccessorSlot::Free) {
+            *slot = SuccessorSlot::Preparing;
             Ok(())
         } else {
             Err(HandOverRefusal::Busy)
         }
     }
 
-    /// The one that gets ready has said something, or ended.
+    /// Handles a message or a disconnect from the preparing successor.
     fn hear(&self, preparing: Option<(UnixStream, Instant)>) {
         let Some((stream, _)) = preparing else { return };
         let heard = receive(&stream, VHOST_UPGRADE_ACCEPT);
-        if matches!(&heard, Ok(frame) if frame.kind == Some(Kind::Ready)) {
-            *self.slot() = Slot::Ready(stream);
+        if matches!(&heard, Ok(frame) if frame.kind == Some(FrameKind::Ready)) {
+            *self.slot() = SuccessorSlot::Ready(stream);
             if let Err(error) = self.ready.1.notify() {
                 tracing::error!(target: "controlpath", %error, "hand-over not signalled");
             }
             return;
         }
         tracing::warn!(target: "controlpath", ?heard, "a daemon that wanted to take over did not get ready");
-        *self.slot() = Slot::Free;
+        *self.slot() = SuccessorSlot::Free;
     }
 }
 
-/// Queues and ring entries as they are sent.
+/// Encodes the number of queues and the ring size for `Hello`.
 pub(crate) fn shape_bytes((num_queues, queue_size): (u16, u16)) -> [u8; 4] {
     let ([a, b], [c, d]) = (num_queues.to_le_bytes(), queue_size.to_le_bytes());
     [a, b, c, d]
 }
 
-/// Tells why this daemon goes on.
 pub(crate) fn refuse(stream: &UnixStream, refusal: HandOverRefusal) {
     if let Err(error) =
-        send(stream, Kind::Refused, (&refusal.code().to_le_bytes(), &[]), VHOST_UPGRADE_ACCEPT)
+        send(stream, FrameKind::Refused, (&refusal.code().to_le_bytes(), &[]), VHOST_UPGRADE_ACCEPT)
     {
         tracing::debug!(target: "controlpath", %error, "refusal not told");
     }

@@ -1,10 +1,9 @@
-//! Puts one descriptor in the place of another that some other object owns.
+//! Replaces the socket behind a descriptor that another object owns.
 //!
-//! Called by the side that takes a connection over: the `vhost` crate keeps what was negotiated in
-//! private fields of its handler, and the handler keeps its socket to itself. So the handler is
-//! made on a socket pair, led through the negotiation there, and then the front end's connection is
-//! put where the pair's socket was (docs/adr/0015-upgrade-without-reconnection.md). Deliberately
-//! absent: anything else that is unsafe.
+//! The `vhost` crate's handler keeps both its socket and the negotiated features private. So the
+//! new daemon creates the handler on a socket pair, replays the negotiation, and then swaps in the
+//! front end's connection (docs/adr/0015-upgrade-without-reconnection.md). Keep all other unsafe
+//! code out of this module.
 #![allow(unsafe_code)]
 
 use rustix::io::{DupFlags, dup3};
@@ -13,26 +12,23 @@ use std::mem::ManuallyDrop;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
 
-/// A descriptor number and the proof that it may be exchanged.
+/// A descriptor number whose socket may be replaced.
 #[derive(Debug)]
-pub(crate) struct Place(RawFd);
+pub(crate) struct FdSlot(RawFd);
 
-impl Place {
-    /// The place of `socket`, whose owner is about to change.
+impl FdSlot {
+    /// Remembers the descriptor number of `socket` before it moves to its new owner.
     pub(crate) fn of(socket: &UnixStream) -> Self {
         Self(socket.as_raw_fd())
     }
 
-    /// From now on the number is another descriptor of what `by` is. The caller still holds the
-    /// object that owns the number and uses it on this thread only.
-    ///
-    /// # Errors
-    /// Those of dup3(2); nothing was changed then.
+    /// Makes the descriptor a duplicate of `by`. The caller must still hold the descriptor's owner
+    /// and use it only on this thread. If dup3(2) fails, nothing changes.
     pub(crate) fn take(self, by: &UnixStream) -> io::Result<()> {
-        // SAFETY: the number is open, because its owner (the handler that was made from the socket)
-        // lives; `ManuallyDrop` never closes it, so that it is closed once, by its owner. The owner
-        // believes to have a UNIX stream socket and has one before and after. Nobody uses the
-        // number meanwhile: the handler has not been given to its thread yet.
+        // SAFETY: the descriptor is open because its owner, the handler built from the socket, is
+        // alive. `ManuallyDrop` never closes it, so only the owner does. The owner expects a UNIX
+        // stream socket and has one before and after. There is no concurrent use: the handler has
+        // not been passed to its thread yet.
         let mut place = ManuallyDrop::new(unsafe { OwnedFd::from_raw_fd(self.0) });
         dup3(by.as_fd(), &mut place, DupFlags::CLOEXEC).map_err(io::Error::from)
     }
@@ -47,7 +43,7 @@ mod tests {
     fn the_owner_of_the_number_speaks_to_another_peer_and_closes_it_once() {
         let (mut owner, mut before) = UnixStream::pair().unwrap();
         let (by, mut after) = UnixStream::pair().unwrap();
-        Place::of(&owner).take(&by).unwrap();
+        FdSlot::of(&owner).take(&by).unwrap();
         drop(by);
         owner.write_all(b"x").unwrap();
         let mut byte = [0];

@@ -1,16 +1,16 @@
-//! The old daemon's part of a hand-over, once the new one is ready: stand still, hand everything
-//! over, let go; or go on.
+//! The old daemon's side of a hand-over once the new one is ready: pause, transfer the state, then
+//! stop or resume.
 //!
-//! Called on the server's thread, which owns the connection. It takes some milliseconds; the bounds
-//! of each step are in `limits.rs`. Invariant: when it has failed everything goes on as before;
-//! when it has succeeded this process touches neither guest memory nor the device any more.
+//! Runs on the server thread, which owns the connection, and takes a few milliseconds. The timeouts
+//! are in `limits.rs`. Invariant: after a failure the daemon serves as before; after a success it
+//! never touches guest memory or the device again.
 
-use crate::backend::{Backend, NotStill};
+use crate::backend::{Backend, FreezeError};
 use crate::connection::Connection;
 use crate::handover::HandOverRefusal;
 use crate::handover::doorman::{Doorman, Successor, refuse};
 use crate::handover::state::Estate;
-use crate::handover::wire::{Kind, WireError, receive, send};
+use crate::handover::wire::{FrameKind, WireError, receive, send};
 use ogee_client::BlockDevice;
 use ogee_common::clock;
 use ogee_common::limits::{VHOST_UPGRADE_ACCEPT, VHOST_UPGRADE_STEP};
@@ -18,29 +18,24 @@ use std::io;
 use std::os::unix::net::UnixListener;
 use std::sync::PoisonError;
 
-/// Why this daemon goes on.
 #[derive(Debug, thiserror::Error)]
 enum GiveError {
-    /// The front end's message is being answered.
+    /// The protocol thread is still handling a message.
     #[error("stop answering messages")]
     NotParked,
-    /// The device is being taken for the guest: an attempt that is cut short here may still be
-    /// granted.
+    /// An attach is in flight. It might still be granted if we abandoned it.
     #[error("leave the device: it is being attached")]
     Attaching,
-    /// See the kind.
     #[error("stop the rings: {0:?}")]
-    NotStill(NotStill),
-    /// No file descriptors.
+    NotStill(FreezeError),
+    /// Out of file descriptors.
     #[error("collect the state of the rings")]
     State(#[source] vhost::vhost_user::Error),
-    /// The same.
     #[error("duplicate descriptors")]
     Io(#[source] io::Error),
-    /// The new daemon is gone, late, or has refused by ending.
+    /// The new daemon died, timed out, or rejected the state by exiting.
     #[error("speak with the new daemon")]
     Wire(#[source] WireError),
-    /// It said something else.
     #[error("the new daemon said something out of place")]
     OutOfPlace,
 }
@@ -49,14 +44,14 @@ impl GiveError {
     const fn refusal(&self) -> HandOverRefusal {
         match self {
             Self::NotParked => HandOverRefusal::FrontEndBusy,
-            Self::NotStill(NotStill::InFlight) => HandOverRefusal::InFlight,
+            Self::NotStill(FreezeError::InFlight) => HandOverRefusal::InFlight,
             Self::Attaching => HandOverRefusal::Attaching,
             _ => HandOverRefusal::Failed,
         }
     }
 }
 
-/// Tries to hand everything over to `successor`; whether this daemon has to end.
+/// Tries to hand over to `successor`. Returns true if this daemon must now exit.
 pub(crate) fn give<D: BlockDevice>(
     doorman: &Doorman,
     successor: &Successor<'_>,
@@ -73,7 +68,7 @@ pub(crate) fn give<D: BlockDevice>(
     if let Err(error) = given {
         tracing::warn!(target: "controlpath", %error, source = ?std::error::Error::source(&error), stood = ?began.elapsed(),
             "no hand-over: this daemon goes on");
-        // A protocol thread that is not parked may be stopping a ring, which is none of ours then.
+        // If the protocol thread did not park, it may be stopping a ring. Do not thaw that ring.
         if let Some(connection) = connection.filter(|_| !matches!(error, GiveError::NotParked)) {
             connection.backend.thaw();
             connection.parking.release();
@@ -86,7 +81,7 @@ pub(crate) fn give<D: BlockDevice>(
         connection.parking.leave();
     }
     device.leave();
-    match send(&successor.stream, Kind::Go, (&[], &[]), VHOST_UPGRADE_ACCEPT) {
+    match send(&successor.stream, FrameKind::Go, (&[], &[]), VHOST_UPGRADE_ACCEPT) {
         Ok(()) => {
             tracing::info!(target: "controlpath", stood = ?began.elapsed(), "handed over to another daemon")
         }
@@ -101,11 +96,11 @@ fn stand_still<D: BlockDevice>(connection: &Connection<D>, device: &D) -> Result
         return Err(GiveError::NotParked);
     }
     connection.backend.freeze().map_err(GiveError::NotStill)?;
-    // No ring starts any more, so nobody asks for the device from here on.
+    // No ring can start now, so no new attach can begin.
     if device.may_leave() { Ok(()) } else { Err(GiveError::Attaching) }
 }
 
-/// Sends everything, and waits until the new daemon has accepted it.
+/// Sends the state and waits for `Accepted`.
 fn offer<D: BlockDevice>(
     doorman: &Doorman,
     successor: &Successor<'_>,
@@ -134,15 +129,20 @@ fn offer<D: BlockDevice>(
         front_end,
     };
     let encoded = estate.encode();
-    send(&successor.stream, Kind::Estate, (&encoded.bytes, &encoded.files), VHOST_UPGRADE_ACCEPT)
-        .map_err(GiveError::Wire)?;
+    send(
+        &successor.stream,
+        FrameKind::Estate,
+        (&encoded.bytes, &encoded.files),
+        VHOST_UPGRADE_ACCEPT,
+    )
+    .map_err(GiveError::Wire)?;
     let answer = receive(&successor.stream, VHOST_UPGRADE_ACCEPT).map_err(GiveError::Wire)?;
-    if answer.kind == Some(Kind::Accepted) { Ok(()) } else { Err(GiveError::OutOfPlace) }
+    if answer.kind == Some(FrameKind::Accepted) { Ok(()) } else { Err(GiveError::OutOfPlace) }
 }
 
-/// Drops what is in flight and ends the loops: the new daemon runs it again.
+/// Drops requests in flight and stops the queue loops. The new daemon resubmits the requests.
 fn let_go<D: BlockDevice>(backend: &Backend<D>) {
     backend.close_and_give_up();
-    // The loops poll; they end as soon as they are told to drop everything.
+    // The loops never block, so they exit promptly.
     while !backend.wait_idle(VHOST_UPGRADE_STEP) {}
 }

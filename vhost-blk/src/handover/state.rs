@@ -1,8 +1,8 @@
-//! What one daemon hands to the next: its listening sockets, the claim on them, and the state of
-//! its front end; as bytes and descriptors.
+//! The state that a hand-over transfers, and its encoding: the listening sockets, the claim on
+//! them, and the front end's state.
 //!
-//! Used by both sides of a hand-over. Numbers are little-endian; a descriptor travels beside the
-//! bytes, in the order of its field. `?` is a byte, 1 if the field follows and 0 if there is none.
+//! Numbers are little-endian. Descriptors are sent separately from the bytes, in field order. `?`
+//! is a presence byte: 1 if the field follows, 0 if not.
 //!
 //! | field | bytes |
 //! | --- | --- |
@@ -21,9 +21,9 @@
 //! | started, enabled | 1, 1 |
 //! | kick, call, error | each ?, descriptor |
 //!
-//! Invariants: what is decoded has at most as many regions and queues as a front end may have,
-//! every byte and descriptor of it is used, and nothing else is believed: the handler checks it
-//! (`handler/taken.rs`). A change of this layout is a new version of the protocol (`wire.rs`).
+//! Invariants: the decoder enforces the limits on regions and queues, and rejects trailing bytes or
+//! descriptors. The handler validates everything else (`handler/taken.rs`). Changing this layout
+//! requires a new protocol version (`wire.rs`).
 
 use crate::backend::KnownArrival;
 use ogee_common::limits::{VHOST_MEMORY_REGIONS_MAX, VHOST_QUEUES_MAX};
@@ -40,7 +40,7 @@ pub(crate) struct SharedMemory {
     pub(crate) file: File,
 }
 
-/// A region of guest memory, by the guest's and by the front end's address.
+/// A region of guest memory with its guest-physical and front-end addresses.
 #[derive(Debug)]
 pub(crate) struct RegionState {
     pub(crate) guest: u64,
@@ -56,7 +56,7 @@ pub(crate) struct InflightState {
     pub(crate) queue_size: u16,
 }
 
-/// One virtqueue that stands still.
+/// One paused virtqueue.
 #[derive(Debug)]
 pub(crate) struct QueueState {
     pub(crate) size: u16,
@@ -72,7 +72,7 @@ pub(crate) struct QueueState {
     pub(crate) err: Option<File>,
 }
 
-/// What a front end has said, and where its rings stand.
+/// A front end's negotiated state and ring positions.
 #[derive(Debug)]
 pub(crate) struct FrontEndState {
     pub(crate) features: u64,
@@ -88,7 +88,7 @@ pub(crate) struct FrontEndState {
     pub(crate) queues: Vec<QueueState>,
 }
 
-/// Everything.
+/// Everything that the old daemon transfers to the new one.
 #[derive(Debug)]
 pub(crate) struct Estate {
     pub(crate) listener: UnixListener,
@@ -97,34 +97,34 @@ pub(crate) struct Estate {
     pub(crate) front_end: Option<(UnixStream, FrontEndState)>,
 }
 
-/// Why bytes are no estate.
+/// Why the transferred state could not be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EstateError {
-    /// They end too early.
+    /// The data is truncated.
     #[error("the state of the running daemon is cut short")]
     Short,
     /// A descriptor is missing.
     #[error("the state of the running daemon lacks a descriptor")]
     NoDescriptor,
-    /// A number out of range.
+    /// A value is out of range.
     #[error("the state of the running daemon has a bad {field}")]
     Value {
-        /// Which.
+        /// The field's name.
         field: &'static str,
     },
-    /// Something is left over.
+    /// There are trailing bytes or descriptors.
     #[error("the state of the running daemon has more than it should")]
     Trailing,
 }
 
 /// Bytes and descriptors being written.
 #[derive(Debug, Default)]
-pub(crate) struct Encoded<'a> {
+pub(crate) struct EncodedEstate<'a> {
     pub(crate) bytes: Vec<u8>,
     pub(crate) files: Vec<BorrowedFd<'a>>,
 }
 
-impl<'a> Encoded<'a> {
+impl<'a> EncodedEstate<'a> {
     fn u8(&mut self, value: u8) {
         self.bytes.push(value);
     }
@@ -149,8 +149,7 @@ impl<'a> Encoded<'a> {
     }
 
     fn count(&mut self, items: usize) {
-        // A front end may not have more of anything that is counted, and what is cut off makes the
-        // other side refuse.
+        // Valid counts always fit. The decoder rejects a saturated count.
         self.u16(u16::try_from(items).unwrap_or(u16::MAX));
     }
 
@@ -306,12 +305,11 @@ impl Decoder<'_> {
 }
 
 impl Estate {
-    /// As bytes and descriptors.
-    pub(crate) fn encode(&self) -> Encoded<'_> {
-        let mut out = Encoded::default();
+    pub(crate) fn encode(&self) -> EncodedEstate<'_> {
+        let mut out = EncodedEstate::default();
         out.file(&self.listener);
         out.file(&self.upgrades);
-        out.option(self.claim.as_ref(), Encoded::file);
+        out.option(self.claim.as_ref(), EncodedEstate::file);
         out.option(self.front_end.as_ref(), |out, (connection, state)| {
             out.file(connection);
             out.front_end(state);
@@ -319,10 +317,6 @@ impl Estate {
         out
     }
 
-    /// From bytes and descriptors.
-    ///
-    /// # Errors
-    /// [`EstateError`].
     pub(crate) fn decode(bytes: &[u8], files: Vec<OwnedFd>) -> Result<Self, EstateError> {
         let mut from = Decoder { bytes, files: files.into() };
         let estate = Self {

@@ -1,20 +1,20 @@
-//! The new daemon's part of a hand-over, step by step: ask, get ready, take, serve.
+//! The new daemon's side of a hand-over.
 //!
-//! Called by the CLI. [`Upgrade::begin`] asks the running daemon; then the caller opens its device
-//! without taking it from anybody; [`Upgrade::prepare`] starts threads and opens connections;
-//! [`Prepared::take`] stops the old daemon and takes everything over. What it gives is attached and
-//! run by the caller: no ring runs before [`VhostBlkServer::run`]. Invariants: before the old
-//! daemon has let go nothing of the guest or of its front end is touched, and no socket path is
-//! removed; whatever fails before that leaves the old daemon as it was.
+//! [`Upgrade::begin`] contacts the running daemon. The caller then opens the device without
+//! attaching it. [`Upgrade::prepare`] starts threads and opens connections.
+//! [`PreparedUpgrade::take`] stops the old daemon and takes over its state. Finally the caller
+//! attaches the device and calls [`VhostBlkServer::run`], which starts the rings. Invariant: until
+//! the old daemon sends `Go`, this side touches neither the guest nor the front end and removes no
+//! socket file, so an earlier failure leaves the old daemon unchanged.
 
 use crate::backend::Backend;
 use crate::channel::Channel;
 use crate::connection::{Connection, Requests};
 use crate::handler::Handler;
 use crate::handover::doorman::shape_bytes;
-use crate::handover::exchange::Place;
+use crate::handover::exchange::FdSlot;
 use crate::handover::state::{Estate, FrontEndState};
-use crate::handover::wire::{Frame, Kind, VERSION, receive, send};
+use crate::handover::wire::{Frame, FrameKind, VERSION, receive, send};
 use crate::handover::{
     HandOverError, HandOverRefusal, HandOverTerms, io_error, socket_beside, stranger,
 };
@@ -33,16 +33,16 @@ use std::time::Duration;
 use vhost::vhost_user::BackendReqHandler;
 use vhost::vhost_user::message::FrontendReq;
 
-/// From `Ready` to the old daemon's state: it may be waiting for the end of requests of a front end
-/// that has left.
+/// Timeout from `Ready` to `Estate`. The old daemon may still be waiting for the requests of a
+/// disconnected front end.
 const ESTATE_LIMIT: Duration = Duration::from_secs(VHOST_STOP_DRAIN.as_secs() * 2);
-/// From `Accepted` to `Go`, which ends the old daemon: nothing of the guest is touched meanwhile,
-/// so there is nothing to hurry for on a slow machine.
+/// Timeout from `Accepted` to `Go`. It is generous for slow machines: waiting is safe, because
+/// neither daemon touches the guest meanwhile.
 const GO_LIMIT: Duration = Duration::from_secs(60);
-/// Header of a message of the front end: request, flags (version 1), bytes that follow.
+/// Flags of a vhost-user message: version 1.
 const FLAGS: u32 = 1;
 
-/// A running daemon that lets this one get ready.
+/// A connection to a running daemon that has agreed to a hand-over.
 #[derive(Debug)]
 pub struct Upgrade {
     stream: UnixStream,
@@ -53,15 +53,14 @@ pub struct Upgrade {
 }
 
 impl Upgrade {
-    /// Asks the daemon that serves `config.socket` whether this one may take over; `None`: there is
-    /// no daemon.
+    /// Asks the daemon on `config.socket` for a hand-over. Returns `None` if there is no daemon.
     ///
     /// # Errors
-    /// It refuses, is another user's, or speaks another version.
+    /// The daemon refuses, belongs to another user, or uses another protocol version.
     pub fn begin(config: &VhostBlkConfig, subject: &str) -> Result<Option<Self>, HandOverError> {
         config.validate()?;
         let path = socket_beside(&config.socket);
-        // Nobody can listen there: such a daemon is restarted, and warns when it starts.
+        // No daemon can listen on such a path. It warns at startup and needs a restart to upgrade.
         if path.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
             return Ok(None);
         }
@@ -79,9 +78,9 @@ impl Upgrade {
         }
         let hello =
             [&shape_bytes((config.num_queues, config.queue_size))[..], subject.as_bytes()].concat();
-        send(&stream, Kind::Hello, (&hello, &[]), VHOST_UPGRADE_ACCEPT)
+        send(&stream, FrameKind::Hello, (&hello, &[]), VHOST_UPGRADE_ACCEPT)
             .map_err(HandOverError::Wire)?;
-        let welcome = expect(&stream, Kind::Welcome, ESTATE_LIMIT)?;
+        let welcome = expect(&stream, FrameKind::Welcome, ESTATE_LIMIT)?;
         let Some((client, rest)) = welcome.body.split_first_chunk::<8>() else {
             return Err(HandOverError::OutOfPlace);
         };
@@ -97,34 +96,31 @@ impl Upgrade {
         }))
     }
 
-    /// The client as which the running daemon has the volume attached; 0: it has none.
+    /// The client id under which the running daemon attached the volume, or 0.
     #[must_use]
     pub fn client(&self) -> u64 {
         self.client
     }
 
-    /// The number of the volume that it serves, whatever that is called now; 0: none.
+    /// The id of the running daemon's volume, which survives renames, or 0.
     #[must_use]
     pub fn volume(&self) -> u64 {
         self.volume
     }
 
-    /// Starts the threads of the queues and opens their connections. Blocks its thread; not to be
-    /// called from within a tokio runtime's worker.
-    ///
-    /// # Errors
-    /// No threads or file descriptors.
+    /// Starts the queue threads and opens their connections. Blocks, so do not call it from a tokio
+    /// worker thread.
     pub fn prepare<D: BlockDevice>(
         self,
         device: D,
         config: VhostBlkConfig,
         stop: StopHandle,
-    ) -> Result<Prepared<D>, HandOverError> {
+    ) -> Result<PreparedUpgrade<D>, HandOverError> {
         let stats = Arc::new(VhostBlkStats::default());
         let backend = Backend::start(device.clone(), &config, Arc::clone(&stats));
         let backend = backend.map_err(io_error("make queues"))?;
         let prepared =
-            Prepared { upgrade: self, device, config, stop, stats, backend: Some(backend) };
+            PreparedUpgrade { upgrade: self, device, config, stop, stats, backend: Some(backend) };
         if let Some(backend) = &prepared.backend {
             backend.warm_up(prepared.upgrade.queues_in_use);
         }
@@ -133,17 +129,17 @@ impl Upgrade {
 }
 
 /// A daemon that is ready to take over.
-pub struct Prepared<D: BlockDevice> {
+pub struct PreparedUpgrade<D: BlockDevice> {
     upgrade: Upgrade,
     device: D,
     config: VhostBlkConfig,
     stop: StopHandle,
     stats: Arc<VhostBlkStats>,
-    /// Taken out when it is used.
+    /// `None` once the server owns the back end.
     backend: Option<Arc<Backend<D>>>,
 }
 
-/// What was taken over. The device has to be attached before the server runs.
+/// The result of a hand-over. The caller must attach the device before it runs the server.
 pub struct TakenOver<D: BlockDevice> {
     /// The server, with its front end if there was one.
     pub server: VhostBlkServer<D>,
@@ -151,7 +147,7 @@ pub struct TakenOver<D: BlockDevice> {
     pub claim: Option<File>,
 }
 
-impl<D: BlockDevice> Drop for Prepared<D> {
+impl<D: BlockDevice> Drop for PreparedUpgrade<D> {
     fn drop(&mut self) {
         if let Some(backend) = self.backend.take() {
             backend.close_and_give_up();
@@ -160,18 +156,18 @@ impl<D: BlockDevice> Drop for Prepared<D> {
     }
 }
 
-impl<D: BlockDevice> Prepared<D> {
+impl<D: BlockDevice> PreparedUpgrade<D> {
     /// Stops the running daemon and takes its sockets, its claim and its front end.
     ///
     /// # Errors
-    /// The running daemon goes on, except after [`HandOverError::NoGo`], when that is not known,
-    /// and after an error of a system call of this process.
+    /// The running daemon keeps serving. This is not guaranteed after [`HandOverError::NoGo`] or a
+    /// failed system call in this process.
     pub fn take(mut self) -> Result<TakenOver<D>, HandOverError> {
         let stream = self.upgrade.stream.try_clone().map_err(io_error("duplicate connection"))?;
         self.check_stop()?;
-        send(&stream, Kind::Ready, (&[], &[]), VHOST_UPGRADE_ACCEPT)
+        send(&stream, FrameKind::Ready, (&[], &[]), VHOST_UPGRADE_ACCEPT)
             .map_err(HandOverError::Wire)?;
-        let frame = expect(&stream, Kind::Estate, ESTATE_LIMIT)?;
+        let frame = expect(&stream, FrameKind::Estate, ESTATE_LIMIT)?;
         let Estate { listener, upgrades, claim, front_end } =
             Estate::decode(&frame.body, frame.files)?;
         let backend = self.backend.as_ref().map(Arc::clone);
@@ -185,7 +181,7 @@ impl<D: BlockDevice> Prepared<D> {
         let Upgrade { client, volume, .. } = self.upgrade;
         let terms =
             HandOverTerms { subject: self.upgrade.subject.clone(), client, volume, claim: again };
-        // Everything that can fail is done now, while the other one still goes on if it does.
+        // Do all fallible work now, while the old daemon can still resume.
         let server = self.server(listener, upgrades, terms, taken)?;
         if let Err(error) = self.check_stop().and_then(|()| agree(&stream)) {
             server.leave();
@@ -197,8 +193,7 @@ impl<D: BlockDevice> Prepared<D> {
         Ok(TakenOver { server, claim })
     }
 
-    /// Whether this daemon may still go on: who was stopped must not take a guest over, nobody
-    /// would serve it.
+    /// A stopped daemon must not take over, because that would leave the guest unserved.
     fn check_stop(&self) -> Result<(), HandOverError> {
         if self.stop.is_stopped() { Err(HandOverError::Stopped) } else { Ok(()) }
     }
@@ -223,7 +218,7 @@ impl<D: BlockDevice> Prepared<D> {
         Ok(server)
     }
 
-    /// A connection that goes on with `state`; nothing of the guest is touched.
+    /// Rebuilds the connection from `state` without touching the guest.
     fn adopt(
         &self,
         stream: UnixStream,
@@ -244,16 +239,15 @@ impl<D: BlockDevice> Prepared<D> {
     }
 }
 
-/// What answers the front end's messages on `stream`, with what was negotiated: it is said again on
-/// a socket pair, for the crate keeps it in private fields, and then `stream` takes the place of
-/// that pair.
+/// Builds the request handler for `stream`. The `vhost` crate keeps the negotiated features
+/// private, so this replays the negotiation on a socket pair and then swaps in `stream`.
 fn led<D: BlockDevice>(
     stream: &UnixStream,
     handler: &Arc<Mutex<Handler<D>>>,
     state: &FrontEndState,
 ) -> Result<Requests<D>, HandOverError> {
     let (ours, mut theirs) = UnixStream::pair().map_err(io_error("make a socket pair"))?;
-    let place = Place::of(&ours);
+    let place = FdSlot::of(&ours);
     let mut requests = BackendReqHandler::from_stream(ours, Arc::clone(handler));
     let mut say = |request: FrontendReq, value: Option<u64>| {
         let mut message = Vec::new();
@@ -265,7 +259,7 @@ fn led<D: BlockDevice>(
         requests.handle_request().map_err(HandOverError::FrontEnd)
     };
     say(FrontendReq::GET_FEATURES, None)?;
-    // What was not set is not said: 0 has a meaning there.
+    // Skip features that were never set: setting them to 0 has side effects.
     if state.features != 0 {
         say(FrontendReq::SET_FEATURES, Some(state.features))?;
     }
@@ -277,8 +271,8 @@ fn led<D: BlockDevice>(
     Ok(requests)
 }
 
-/// The next frame, which must be of a kind and of this version.
-fn expect(stream: &UnixStream, kind: Kind, limit: Duration) -> Result<Frame, HandOverError> {
+/// Receives a frame and checks its kind and version.
+fn expect(stream: &UnixStream, kind: FrameKind, limit: Duration) -> Result<Frame, HandOverError> {
     let frame = receive(stream, limit).map_err(HandOverError::Wire)?;
     if frame.version == VERSION && frame.kind == Some(kind) {
         Ok(frame)
@@ -287,24 +281,25 @@ fn expect(stream: &UnixStream, kind: Kind, limit: Duration) -> Result<Frame, Han
     }
 }
 
-/// Accepts what was handed over, and waits until the other one has let go of it.
+/// Sends `Accepted` and waits for `Go`.
 fn agree(stream: &UnixStream) -> Result<(), HandOverError> {
-    send(stream, Kind::Accepted, (&[], &[]), VHOST_UPGRADE_ACCEPT).map_err(HandOverError::Wire)?;
+    send(stream, FrameKind::Accepted, (&[], &[]), VHOST_UPGRADE_ACCEPT)
+        .map_err(HandOverError::Wire)?;
     match receive(stream, GO_LIMIT) {
-        Ok(frame) if frame.kind == Some(Kind::Go) => Ok(()),
-        // It waited no longer, and has said why before `Accepted` came.
+        Ok(frame) if frame.kind == Some(FrameKind::Go) => Ok(()),
+        // The old daemon timed out and sent a refusal before `Accepted` arrived.
         Ok(frame) => Err(misplaced(&frame)),
         Err(error) => Err(HandOverError::NoGo(error)),
     }
 }
 
-/// What a frame means that was not expected.
+/// Converts an unexpected frame into an error.
 fn misplaced(frame: &Frame) -> HandOverError {
     if frame.version != VERSION {
         return HandOverError::Version { theirs: frame.version };
     }
     match (frame.kind, &frame.body[..]) {
-        (Some(Kind::Refused), [a, b]) => {
+        (Some(FrameKind::Refused), [a, b]) => {
             HandOverError::Refused(HandOverRefusal::of(u16::from_le_bytes([*a, *b])))
         }
         _ => HandOverError::OutOfPlace,

@@ -1,19 +1,17 @@
-//! Messages between two daemons at a hand-over: frames on a UNIX stream socket, with descriptors
-//! behind those that have some.
+//! The hand-over wire format: frames on a UNIX stream socket, optionally followed by descriptors.
 //!
 //! | bytes | field | |
 //! | --- | --- | --- |
 //! | 0..4 | magic | `OGUP` |
 //! | 4..6 | version | [`VERSION`] |
-//! | 6..8 | kind | [`Kind`] |
+//! | 6..8 | kind | [`FrameKind`] |
 //! | 8..12 | length | bytes of the body that follows |
 //! | 12..16 | descriptors | that follow the body: a byte 0 for each [`BATCH`] of them, sent with it (SCM_RIGHTS); the last batch may be smaller |
 //!
-//! Numbers are little-endian. Magic, version, this header, `Hello` and `Refused` stay as they are
-//! in every version, so that a refusal is understood; everything else is only read from a frame of
-//! the own version. Invariants: nothing is allocated or received beyond the limits below; a peer
-//! that stops in the middle is given up after a limit for each read; a descriptor that was received
-//! and is not wanted is closed.
+//! Numbers are little-endian. The header, `Hello` and `Refused` are the same in every version, so
+//! any daemon understands a refusal. Other frames are only read if the versions match. Invariants:
+//! the limits below bound what is allocated and received; every read has a timeout; unwanted
+//! descriptors are closed.
 
 use rustix::io::Errno;
 use rustix::net::{
@@ -26,38 +24,38 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-/// The protocol that this build speaks, and no other.
+/// The only protocol version that this build supports.
 pub(crate) const VERSION: u16 = 1;
 const MAGIC: [u8; 4] = *b"OGUP";
 const HEADER_BYTES: usize = 16;
-/// Bytes of a body: 509 regions of 32 bytes and 64 queues of 46, and some.
+/// Enough for 509 regions of 32 bytes and 64 queues of 46 bytes, with room to spare.
 const BODY_BYTES_MAX: usize = 64 << 10;
-/// Descriptors of a frame: 509 regions, 3 for each of 64 queues, and seven more. Below the usual
-/// limit of 1,024 for a process.
+/// Descriptors per frame: 509 regions, 3 for each of 64 queues, and 7 more. This stays below the
+/// usual process limit of 1,024.
 const FILES_MAX: usize = 720;
 /// Descriptors sent at once; the kernel takes at most 253 (`SCM_MAX_FD`).
 const BATCH: usize = 64;
 
-/// What a frame is. See the drawing in `handover.rs`.
+/// The type of a frame. See the drawing in `handover.rs`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
-    /// New: what it is going to serve. Body: queues (2), entries (2), then the subject in UTF-8.
+pub(crate) enum FrameKind {
+    /// New daemon: requests a hand-over. Body: queues (2), entries (2), subject in UTF-8.
     Hello,
-    /// Old: it goes on. Body: why (2).
+    /// Old daemon: keeps serving. Body: reason (2).
     Refused,
-    /// Old: get ready. Body: client (8), queues in use (2).
+    /// Old daemon: agrees. Body: client (8), volume (8), queues in use (2).
     Welcome,
-    /// New: stop your rings.
+    /// New daemon: asks the old one to pause its rings.
     Ready,
-    /// Old: they are stopped. Body and descriptors: `state.rs`.
+    /// Old daemon: has paused its rings. Body and descriptors: see `state.rs`.
     Estate,
-    /// New: it can go on with that.
+    /// New daemon: has validated the state.
     Accepted,
-    /// Old: it has ended all IO for good.
+    /// Old daemon: has stopped all IO permanently.
     Go,
 }
 
-impl Kind {
+impl FrameKind {
     const ALL: [Self; 7] = [
         Self::Hello,
         Self::Refused,
@@ -85,8 +83,8 @@ impl Kind {
 #[derive(Debug)]
 pub(crate) struct Frame {
     pub(crate) version: u16,
-    /// `None`: none that this build knows.
-    pub(crate) kind: Option<Kind>,
+    /// `None` if this build does not know the kind.
+    pub(crate) kind: Option<FrameKind>,
     pub(crate) body: Vec<u8>,
     pub(crate) files: Vec<OwnedFd>,
 }
@@ -97,30 +95,30 @@ pub enum WireError {
     /// The other process ended, or closed its socket.
     #[error("the other daemon has ended")]
     Ended,
-    /// It did not say the next thing in time.
+    /// The peer did not respond in time.
     #[error("the other daemon did not answer within {limit:?}")]
     TimedOut {
-        /// What was waited for it.
+        /// The timeout.
         limit: Duration,
     },
-    /// It is no daemon of this kind.
+    /// The frame has the wrong magic.
     #[error("the other process speaks another protocol")]
     Foreign,
-    /// More than a frame may have.
+    /// The frame exceeds the size limits.
     #[error("a message of {bytes} bytes and {files} descriptors: too large")]
     TooLarge {
-        /// Of the body.
+        /// Length of the body.
         bytes: usize,
-        /// Descriptors.
+        /// Number of descriptors.
         files: usize,
     },
     /// Descriptors did not arrive: the limit of open files of one of the processes is too low.
     #[error("descriptors were lost on the way; is the limit of open files too low?")]
     FilesLost,
-    /// A system call.
+    /// A system call failed.
     #[error("{verb} the other daemon")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         verb: &'static str,
         /// The cause.
         #[source]
@@ -128,10 +126,10 @@ pub enum WireError {
     },
 }
 
-/// Sends a frame; gives up when the other side does not read it within `limit`.
+/// Sends a frame. Each write times out after `limit`.
 pub(crate) fn send(
     stream: &UnixStream,
-    kind: Kind,
+    kind: FrameKind,
     (body, files): (&[u8], &[BorrowedFd<'_>]),
     limit: Duration,
 ) -> Result<(), WireError> {
@@ -170,7 +168,7 @@ pub(crate) fn send(
     Ok(())
 }
 
-/// Receives a frame, of whatever version; each read waits at most for `limit`.
+/// Receives a frame of any version. Each read times out after `limit`.
 pub(crate) fn receive(stream: &UnixStream, limit: Duration) -> Result<Frame, WireError> {
     let failed = |source| failed("read from", limit, source);
     stream.set_read_timeout(Some(limit)).map_err(failed)?;
@@ -198,7 +196,7 @@ pub(crate) fn receive(stream: &UnixStream, limit: Duration) -> Result<Frame, Wir
         }
     }
     let code = u16::from_le_bytes([k0, k1]);
-    let kind = Kind::ALL.into_iter().find(|kind| kind.code() == code);
+    let kind = FrameKind::ALL.into_iter().find(|kind| kind.code() == code);
     Ok(Frame { version: u16::from_le_bytes([v0, v1]), kind, body, files })
 }
 
@@ -249,7 +247,7 @@ mod tests {
     #[test]
     fn the_header_is_as_documented() {
         let (ours, mut theirs) = UnixStream::pair().unwrap();
-        send(&ours, Kind::Welcome, (&[7, 8], &[]), LIMIT).unwrap();
+        send(&ours, FrameKind::Welcome, (&[7, 8], &[]), LIMIT).unwrap();
         let mut bytes = [0; 18];
         theirs.read_exact(&mut bytes).unwrap();
         assert_eq!(bytes, *b"OGUP\x01\x00\x03\x00\x02\x00\x00\x00\x00\x00\x00\x00\x07\x08");
@@ -263,12 +261,12 @@ mod tests {
             file.write_all_at(&[u8::try_from(number).unwrap()], 0).unwrap();
         }
         let borrowed: Vec<_> = files.iter().map(AsFd::as_fd).collect();
-        send(&ours, Kind::Estate, (b"body", &borrowed), LIMIT).unwrap();
-        send(&ours, Kind::Go, (&[], &[]), LIMIT).unwrap();
+        send(&ours, FrameKind::Estate, (b"body", &borrowed), LIMIT).unwrap();
+        send(&ours, FrameKind::Go, (&[], &[]), LIMIT).unwrap();
         let frame = receive(&theirs, LIMIT).unwrap();
         assert_eq!(
             (frame.version, frame.kind, &frame.body[..]),
-            (VERSION, Some(Kind::Estate), &b"body"[..])
+            (VERSION, Some(FrameKind::Estate), &b"body"[..])
         );
         let number = |file: OwnedFd| {
             let mut byte = [0];
@@ -279,7 +277,7 @@ mod tests {
             frame.files.into_iter().map(number).collect::<Vec<_>>(),
             (0..BATCH + 3).collect::<Vec<_>>()
         );
-        assert_eq!(receive(&theirs, LIMIT).unwrap().kind, Some(Kind::Go));
+        assert_eq!(receive(&theirs, LIMIT).unwrap().kind, Some(FrameKind::Go));
         drop(ours);
         assert!(matches!(receive(&theirs, LIMIT), Err(WireError::Ended)));
     }

@@ -1,11 +1,8 @@
-//! Which entry of an in-flight record notes which chain, for a ring that has more entries than the
-//! record.
+//! Maps chain heads to entries of an in-flight record, for rings larger than the record.
 //!
-//! Used by [`super::QueueRecord`] alone; it keeps no shared memory, which says the same.
-//! Invariants: an entry is free or notes one chain; a chain has at most one entry; heads that the
-//! ring does not have get none.
+//! This is [`super::QueueRecord`]'s private index of the shared memory. Invariants: an entry is
+//! free or records one chain; a chain has at most one entry; out-of-range heads get none.
 
-/// See the module's documentation.
 #[derive(Debug)]
 pub(super) struct Slots {
     /// The entry of each head of the ring.
@@ -14,25 +11,24 @@ pub(super) struct Slots {
 }
 
 impl Slots {
-    /// For a ring of `ring_size` entries; no entry of the record is known yet.
+    /// Starts with no entries. Recovery adds each one through `free` or `occupy`.
     pub(super) fn new(ring_size: u16) -> Self {
         Self { of_head: vec![None; usize::from(ring_size)], free: Vec::new() }
     }
 
-    /// `entry`, which was not known, notes nothing.
+    /// Adds an unused entry.
     pub(super) fn free(&mut self, entry: u16) {
         self.free.push(entry);
     }
 
-    /// `entry`, which was not known, notes the chain with this head; false if the ring has none or
-    /// another entry notes it.
+    /// Adds an entry that records `head`. Returns false if `head` is out of range or already has an
+    /// entry.
     pub(super) fn occupy(&mut self, entry: u16, head: u16) -> bool {
         let place = self.of_head.get_mut(usize::from(head)).filter(|place| place.is_none());
         place.is_some_and(|place| place.replace(entry).is_none())
     }
 
-    /// The entry for a chain that is taken: its own if the guest has published it twice, or a free
-    /// one.
+    /// Assigns a free entry to `head`. If the guest published the head twice, it keeps its entry.
     pub(super) fn claim(&mut self, head: u16) -> Option<u16> {
         let place = self.of_head.get_mut(usize::from(head))?;
         if place.is_none() {
@@ -41,12 +37,11 @@ impl Slots {
         *place
     }
 
-    /// The entry of a chain.
     pub(super) fn of(&self, head: u16) -> Option<u16> {
         self.of_head.get(usize::from(head)).copied().flatten()
     }
 
-    /// The chain is answered: its entry is free.
+    /// Frees the entry of an answered chain.
     pub(super) fn release(&mut self, head: u16) {
         self.free.extend(self.of_head.get_mut(usize::from(head)).and_then(Option::take));
     }

@@ -151,11 +151,11 @@ fn memory_of_a_guest_that_had_something_else_is_refused() {
         |identity| InflightArea::map(&message, file.try_clone().expect("a descriptor"), identity);
     let served = |first, last| Identity { layer: 7, attaches: Some((first, last)) };
     let eight = Identity { layer: 8, attaches: None };
-    assert!(matches!(map(eight), Err(InflightError::Mismatch(Mismatch::Layer))));
+    assert!(matches!(map(eight), Err(InflightError::Mismatch(IdentityMismatch::Layer))));
     map(Identity::default()).expect("a device that has no number");
     map(served(3, 3)).expect("the same volume, and nothing more is known");
     map(served(3, 4)).expect("the next daemon");
-    assert!(matches!(map(served(5, 5)), Err(InflightError::Mismatch(Mismatch::Written))));
+    assert!(matches!(map(served(5, 5)), Err(InflightError::Mismatch(IdentityMismatch::Written))));
     map(served(4, 5)).expect("the refusal has changed nothing");
     // An older daemon has not said what it served.
     file.write_all_at(&[0; 8], 0).expect("room");

@@ -51,7 +51,7 @@ fn request(parsed: Parsed) -> Request {
     }
 }
 
-fn refusal(parsed: Parsed) -> Refusal {
+fn refusal(parsed: Parsed) -> RequestRefusal {
     match parsed {
         Parsed::Refused { refusal, .. } => refusal,
         other => panic!("not refused with a place for the answer: {other:?}"),
@@ -133,7 +133,7 @@ fn flush_and_id_and_unknown_types() {
     );
     header(&memory, 99, 0);
     let refusal = refusal(parse_chain(&memory, &[HEADER, STATUS]));
-    assert!(matches!(refusal, Refusal::UnknownType { kind: 99 }));
+    assert!(matches!(refusal, RequestRefusal::UnknownType { kind: 99 }));
     assert_eq!(refusal.status().byte(), 2);
 }
 
@@ -195,16 +195,19 @@ fn discard_and_write_zeroes_take_ranges() {
     );
     header(&memory, VIRTIO_BLK_T_DISCARD, 0);
     let unmap = refusal(parse_chain(&memory, &chain));
-    assert!(matches!(unmap, Refusal::UnknownFlags { flags: 1 }));
+    assert!(matches!(unmap, RequestRefusal::UnknownFlags { flags: 1 }));
     assert_eq!(unmap.status(), Status::Unsupported);
     header(&memory, VIRTIO_BLK_T_WRITE_ZEROES, 0);
     range_at(&memory, DATA_AT, 8, 16, 2);
-    assert!(matches!(refusal(parse_chain(&memory, &chain)), Refusal::UnknownFlags { flags: 2 }));
+    assert!(matches!(
+        refusal(parse_chain(&memory, &chain)),
+        RequestRefusal::UnknownFlags { flags: 2 }
+    ));
     range_at(&memory, DATA_AT, 8, VHOST_ZERO_SECTORS_MAX + 1, 0);
-    assert!(matches!(refusal(parse_chain(&memory, &chain)), Refusal::Sectors { .. }));
+    assert!(matches!(refusal(parse_chain(&memory, &chain)), RequestRefusal::Sectors { .. }));
     for len in [0, 15, 17, 16 * (VHOST_ZERO_RANGES_MAX + 1)] {
         let parsed = parse_chain(&memory, &[HEADER, (DATA_AT, len, 0), STATUS]);
-        assert!(matches!(refusal(parsed), Refusal::DataLen { .. }), "{len} bytes of ranges");
+        assert!(matches!(refusal(parsed), RequestRefusal::DataLen { .. }), "{len} bytes of ranges");
     }
 }
 
@@ -221,7 +224,7 @@ fn data_of_a_wrong_length_or_direction_is_refused() {
     ] {
         header(&memory, kind, 0);
         let refusal = refusal(parse_chain(&memory, &chain));
-        assert!(matches!(refusal, Refusal::DataLen { .. }), "{kind} {chain:?}: {refusal}");
+        assert!(matches!(refusal, RequestRefusal::DataLen { .. }), "{kind} {chain:?}: {refusal}");
         assert_eq!(refusal.status().byte(), 1);
     }
 }
@@ -242,7 +245,7 @@ fn more_than_the_io_limit_is_refused_before_anything_is_allocated() {
             IO_BYTES_MAX as usize
         );
         chain.insert(1, (DATA_AT, 512, flags));
-        assert!(matches!(refusal(parse_chain(&memory, &chain)), Refusal::DataLen { .. }));
+        assert!(matches!(refusal(parse_chain(&memory, &chain)), RequestRefusal::DataLen { .. }));
     }
 }
 
@@ -252,7 +255,7 @@ fn sectors_beyond_64_bits_are_refused() {
     for sector in [u64::MAX, u64::MAX / 512 + 1, u64::MAX / 512] {
         header(&memory, VIRTIO_BLK_T_IN, sector);
         let parsed = parse_chain(&memory, &[HEADER, (DATA_AT, 1024, WRITE), STATUS]);
-        assert!(matches!(refusal(parsed), Refusal::Sectors { .. }), "sector {sector:#x}");
+        assert!(matches!(refusal(parsed), RequestRefusal::Sectors { .. }), "sector {sector:#x}");
     }
 }
 
@@ -276,7 +279,7 @@ fn chains_without_a_place_for_the_status_are_unanswerable() {
         }
     }
     let short = refusal(parse_chain(&memory, &[(HEADER_AT, 15, 0), STATUS]));
-    assert!(matches!(short, Refusal::ShortHeader { len: 15 }));
+    assert!(matches!(short, RequestRefusal::ShortHeader { len: 15 }));
 }
 
 #[test]
@@ -288,7 +291,7 @@ fn loops_and_broken_links_end() {
         let descriptors = [RawDescriptor::from(Descriptor::new(HEADER_AT, 16, flags, next))];
         let chain = queue.build_multiple_desc_chains(&descriptors).unwrap();
         assert!(
-            matches!(parse(chain), Parsed::Unanswerable(Refusal::Truncated { .. })),
+            matches!(parse(chain), Parsed::Unanswerable(RequestRefusal::Truncated { .. })),
             "{flags} {next}"
         );
     }
@@ -314,15 +317,15 @@ fn indirect_tables_work_and_nested_ones_do_not() {
     };
     assert_eq!(request(build(48)).operation, Operation::Read { offset: 512, len: 4096 });
     assert!(
-        matches!(build(32), Parsed::Unanswerable(Refusal::Truncated { .. })),
+        matches!(build(32), Parsed::Unanswerable(RequestRefusal::Truncated { .. })),
         "table ends before the chain"
     );
     assert!(
-        matches!(build(47), Parsed::Unanswerable(Refusal::Truncated { .. })),
+        matches!(build(47), Parsed::Unanswerable(RequestRefusal::Truncated { .. })),
         "no whole number of descriptors"
     );
     put(1, (table, 48, indirect), 0);
-    assert!(matches!(build(48), Parsed::Unanswerable(Refusal::Truncated { .. })), "nested");
+    assert!(matches!(build(48), Parsed::Unanswerable(RequestRefusal::Truncated { .. })), "nested");
 }
 
 #[test]
@@ -341,7 +344,7 @@ fn chains_of_too_many_descriptors_are_refused() {
         [RawDescriptor::from(Descriptor::new(table, u32::from(count) * 16, indirect, 0))];
     let parsed = parse(queue.build_multiple_desc_chains(&descriptors).unwrap());
     assert!(
-        matches!(parsed, Parsed::Unanswerable(Refusal::Truncated { descriptors: 1025 })),
+        matches!(parsed, Parsed::Unanswerable(RequestRefusal::Truncated { descriptors: 1025 })),
         "{parsed:?}"
     );
 }

@@ -1,9 +1,9 @@
-//! `make demo`: the main job from beginning to end, one line per step with its time.
+//! `make demo`: the main use case end to end. Prints one line per step with its duration.
 //!
-//! An embedded cluster (one MDS, three chunkservers) is started; an image is imported and cloned; a
-//! real guest boots from the clone through its own boot loader; it is snapshotted, destroys its
-//! disk, is rolled back and boots again; it goes on under verified load while a chunkserver is
-//! killed. Everything is taken down at the end, also after a failure.
+//! The demo starts a cluster (one MDS, three chunkservers), imports an image and clones it. A real
+//! guest boots from the clone through its own boot loader. After a snapshot, the guest wipes its
+//! disk, is rolled back and boots again. Then it runs a verified load while a chunkserver is
+//! killed. Everything is cleaned up at the end, even after a failure.
 
 use anyhow::{Context, Result, ensure};
 use ogee_common::clock;

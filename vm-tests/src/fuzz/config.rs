@@ -1,10 +1,9 @@
-//! What people write: configuration files, sizes, names.
+//! Fuzzes the parsers of user input: configuration files, sizes and names.
 
 use ogee_chunkserver::ChunkserverConfig;
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_mds::MdsConfig;
 
-/// The target.
 pub(super) fn run(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     if let Ok(config) = toml::from_str::<ChunkserverConfig>(&text) {

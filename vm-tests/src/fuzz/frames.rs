@@ -1,6 +1,6 @@
-//! Hostile bytes on a data connection: as a stream of frames (with lengths and checksums mended now
-//! and then, so that the deeper decoders are reached) and as bare heads and commands. Nothing may
-//! panic; what decodes must encode to itself.
+//! Fuzzes the data protocol. The input is decoded as bare heads and commands, as a stream of
+//! frames, and wrapped in a valid frame to reach the inner decoders. Nothing may panic, and decoded
+//! values must round-trip.
 use bytes::Bytes;
 use ogee_proto::data::{
     Command, FrameReader, HelloHead, HelloReply, Opcode, OpenLayerHead, OutFrame, PageMapHead,
@@ -57,7 +57,6 @@ fn frames(bytes: &[u8]) {
     });
 }
 
-/// The target.
 pub(super) fn run(data: &[u8]) {
     heads(data);
     frames(data);

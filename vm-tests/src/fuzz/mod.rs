@@ -1,11 +1,9 @@
-//! Hostile bytes for every decoder of the workspace. Each target takes any bytes and panics when a
-//! decoder breaks a promise: nothing panics, nothing is allocated by an unchecked length, what
-//! decodes keeps its meaning when it is encoded again.
+//! Fuzz targets for every decoder of the workspace. Each target checks that, for any input, the
+//! decoder does not panic or allocate by an unchecked length, and that decoded values round-trip.
 //!
-//! Two drivers call them. `make fuzz` runs libFuzzer, which looks for new paths (`vm-tests/fuzz`);
-//! the test `fuzz_smoke` replays the corpora that libFuzzer left (`vm-tests/fuzz/corpus`) and
-//! changes of them by seed, in the gate. Decoders that a crate keeps to itself are reached through
-//! its module `fuzzing`.
+//! `make fuzz` runs the targets under libFuzzer (`vm-tests/fuzz`). In the gate, the test
+//! `fuzz_smoke` replays libFuzzer's corpora (`vm-tests/fuzz/corpus`) and seeded mutations of them.
+//! Each crate exposes its private decoders through its `fuzzing` module.
 
 mod config;
 mod frames;
@@ -16,11 +14,11 @@ mod request;
 /// One decoder, or a family of them.
 #[derive(Debug, Clone, Copy)]
 pub struct Target {
-    /// Its name: that of its corpus, and of `OGEE_FUZZ` for libFuzzer.
+    /// The name of its corpus, and the value of `OGEE_FUZZ` for libFuzzer.
     pub name: &'static str,
-    /// Feeds it.
+    /// Runs one input.
     pub run: fn(&[u8]),
-    /// Runs in the gate: those that touch files are slower.
+    /// Number of runs in the gate. It is lower for slow targets, such as those that use files.
     pub smoke_runs: u32,
 }
 

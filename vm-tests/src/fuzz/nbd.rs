@@ -1,5 +1,5 @@
-//! The bytes of a hostile client: a handshake, then requests. The first byte chooses the state at
-//! the start, so that requests are reached without a handshake by luck, and whether there is TLS.
+//! Fuzzes the NBD server with a handshake followed by requests. The first byte selects the TLS mode
+//! and the initial state, so the fuzzer can reach requests without guessing a valid handshake.
 
 use bytes::{Buf, BytesMut};
 use ogee_nbd::{
@@ -21,9 +21,8 @@ fn exports() -> Vec<ExportInfo> {
     vec![export("vm1", false), export("vm1@s", true)]
 }
 
-/// What a handshake comes to; `None` if it does not end in an agreement. With `waits` a client
-/// sends no more than what it is waited for, so that it may begin TLS; what it sends afterwards
-/// counts as if it had come that way.
+/// Runs the handshake and returns the agreement, if any. With `waits`, the client sends only as
+/// many bytes as the server needs, so it can start TLS. Later bytes count as sent over TLS.
 fn shake_hands(all: &mut BytesMut, offer: TlsOffer, waits: bool) -> Option<Agreement> {
     let exports = exports();
     let (mut handshake, mut out) = (Handshake::new(offer), BytesMut::new());
@@ -53,7 +52,7 @@ fn shake_hands(all: &mut BytesMut, offer: TlsOffer, waits: bool) -> Option<Agree
             }
             Ok(Progress::Aborted) | Err(_) => return None,
         }
-        // One option: at most a line for each export.
+        // The reply to one option has at most one entry per export.
         assert!(out.len() < 4096);
         out.clear();
     }
@@ -81,7 +80,6 @@ fn requests(input: &mut BytesMut, agreed: &Agreement) {
     }
 }
 
-/// The target.
 pub(super) fn run(bytes: &[u8]) {
     let Some((choice, rest)) = bytes.split_first() else { return };
     let mut input = BytesMut::from(rest);

@@ -1,19 +1,17 @@
-//! Hostile disk images. The bytes are an image as they come, and behind a header that lets them
-//! through to the tables.
+//! Fuzzes the qcow2 reader. The input is used as a whole image, and again after a valid header to
+//! reach the tables.
 
 use ogee_cli::qcow2::{Header, Reader};
 use std::io::{Seek, SeekFrom, Write};
 
-/// Bytes that are read of a disk, and ranges that are asked for.
+/// Limits on the bytes per range and the ranges per image that are read.
 const READ_BYTES: u64 = 1 << 16;
 const RANGES: usize = 16;
 
-/// The target.
 pub(super) fn run(data: &[u8]) {
     let _ = Header::parse(data);
     read(data);
-    // A version 2 image of 1 MiB with clusters of 512 bytes, its tables the fuzzer's bytes from
-    // byte 512 on.
+    // A version 2 image of 1 MiB with 512-byte clusters. The input forms the tables, from byte 512.
     let mut image = vec![0u8; 512];
     image[..4].copy_from_slice(b"QFI\xfb");
     image[7] = 2;

@@ -1,10 +1,9 @@
-//! Builds a descriptor chain from the fuzzer's bytes, mostly a valid request with rare flips, and
-//! parses it.
+//! Fuzzes the virtio request parser with mostly valid descriptor chains.
 //!
-//! Random bytes alone would nearly always stop at the header. So the bytes choose a request type, a
-//! framing and a few mutations; every chain goes through guest memory and the available ring as a
-//! driver's would. The target checks what the parser promises of a request and answers it, so that
-//! a bad address in the answer is found as well.
+//! Random bytes would almost never get past the header, so the input selects a request type, a
+//! framing and a few mutations. Every chain goes through guest memory and the available ring, like
+//! a driver's. The target checks the parser's guarantees and then writes a reply, which also finds
+//! bad reply addresses.
 
 use ogee_common::limits::{IO_BYTES_MAX, VHOST_ZERO_SECTORS_MAX};
 use ogee_vhost_blk::{Operation, Parsed, Status, parse};
@@ -24,7 +23,7 @@ const NEXT: u16 = 1;
 const WRITE: u16 = 2;
 const INDIRECT: u16 = 4;
 
-/// The fuzzer's bytes, one choice after the other; zeros after the end.
+/// Reads the input as a sequence of choices, and yields zeros after its end.
 struct Choices<'a>(&'a [u8]);
 
 impl Choices<'_> {
@@ -55,7 +54,7 @@ fn count(n: u64) -> u32 {
     u32::try_from(n).expect("a short chain")
 }
 
-/// A valid chain for the chosen type, its header and ranges in memory.
+/// Builds a valid chain of the chosen type, and writes its header and ranges to memory.
 fn valid_chain(memory: &GuestMemoryMmap, choices: &mut Choices<'_>) -> Vec<Piece> {
     let kind = [0_u32, 1, 4, 8, 11, 13][usize::from(choices.byte() % 6)];
     let kind = if choices.rarely() { choices.half() } else { kind };
@@ -98,7 +97,7 @@ fn valid_chain(memory: &GuestMemoryMmap, choices: &mut Choices<'_>) -> Vec<Piece
     chain
 }
 
-/// Rare flips of addresses, lengths, directions and order, and other framings of the same bytes.
+/// Occasionally corrupts addresses, lengths, directions or order, or splits a descriptor.
 fn mutate(chain: &mut Vec<Piece>, choices: &mut Choices<'_>) {
     let mut i = 0;
     while i < chain.len() {
@@ -172,7 +171,6 @@ fn check(memory: &GuestMemoryMmap, parsed: Parsed) {
     reply.write_status(memory, Status::Ok.byte()).expect("status was checked");
 }
 
-/// The target.
 pub(super) fn run(bytes: &[u8]) {
     let mut choices = Choices(bytes);
     let memory = GuestMemoryMmap::<()>::from_ranges(&[(GuestAddress(0), MEMORY_BYTES)])

@@ -1,14 +1,14 @@
-//! [`check`]: the whole history, layer by layer, forks before what they were forked from.
+//! [`check`] verifies a whole history layer by layer, forks before their parents.
 //!
-//! Used by tests. Invariants: what a fork shows of its beginning, and what was read of a snapshot,
-//! is one demand per cut and sector; a layer is checked when the demands on all its cuts are known.
-//! Registers next to each other with the same requests are checked once.
+//! Invariants: reads of a snapshot and of a fork's initial content yield one demand per cut and
+//! sector. A layer is checked only when all demands on its cuts are known. Adjacent registers with
+//! identical requests are checked once.
 
-use super::cuts::{Inexact, Register, Window, instants};
+use super::cuts::{CutFailure, Register, Window, instants};
 use super::demands::Demands;
-use super::register::{Effect, Entry, Seen, Stuck};
+use super::register::{Effect, RegisterAccess, RegisterValue, SearchFailure};
 use super::violation::{Violation, ViolationKind as Kind, at, list};
-use super::{Action, History, Layer, Op, Run, Target, Value};
+use super::{Action, History, HistoryOp, Layer, Run, Target, Value};
 use std::collections::{HashMap, HashSet};
 
 /// Violations that are reported of one history.
@@ -19,20 +19,17 @@ const REPORTED_MAX: usize = 8;
 pub struct Checked {
     /// Requests.
     pub operations: usize,
-    /// Of these, such without a known outcome.
+    /// Requests with an unknown outcome.
     pub unknown: usize,
-    /// Sectors of layers that something was known of.
+    /// Sectors, across all layers, that a request or a demand covers.
     pub registers: usize,
-    /// Snapshots that something was seen of.
+    /// Snapshots whose content was observed.
     pub cuts: usize,
-    /// Snapshots whose instant was narrowed down by requests under way.
+    /// Snapshots whose instant was constrained by concurrent requests.
     pub cuts_under_load: usize,
 }
 
-/// Decides whether the promises explain the history.
-///
-/// # Errors
-/// The violations, some of them at least.
+/// Checks the history against the consistency model. On failure, returns the first few violations.
 pub fn check(history: &History) -> Result<Checked, Vec<Violation>> {
     let mut checker = Checker::new(history);
     checker.look_at_reads();
@@ -43,21 +40,21 @@ pub fn check(history: &History) -> Result<Checked, Vec<Violation>> {
     if checker.violations.is_empty() { Ok(checker.checked) } else { Err(checker.violations) }
 }
 
-/// What a request saw of a sector, or nothing for one that stores.
+/// A request's index and the value it read from a sector; `None` for a write or zeroing.
 type Touch = (usize, Option<Value>);
 
 pub(super) struct Checker<'a> {
     pub(super) history: &'a History,
-    pub(super) by_id: HashMap<u64, &'a Op>,
-    /// Begin of the history.
+    pub(super) by_id: HashMap<u64, &'a HistoryOp>,
+    /// Start time of the history.
     pub(super) start: u64,
-    /// When each cut had been seen at the latest.
+    /// When each cut was first observed. It must have been taken by then.
     pub(super) cut_seen: HashMap<u64, u64>,
     /// Layer of each cut.
     pub(super) cut_layer: HashMap<u64, u64>,
-    /// What each cut must show, and the request that says so.
+    /// The values that each cut must contain, each with a witness request.
     pub(super) demands: Demands,
-    /// What a request found in a sector and was reported at once; it takes no further part.
+    /// (request, sector) pairs already reported as violations. The search skips them.
     pub(super) reported: HashSet<(u64, u32)>,
     checked: Checked,
     violations: Vec<Violation>,
@@ -65,7 +62,7 @@ pub(super) struct Checker<'a> {
 
 impl<'a> Checker<'a> {
     fn new(history: &'a History) -> Self {
-        let by_id: HashMap<u64, &Op> = history.ops.iter().map(|op| (op.id, op)).collect();
+        let by_id: HashMap<u64, &HistoryOp> = history.ops.iter().map(|op| (op.id, op)).collect();
         let cut_layer = history.ops.iter().filter(|op| op.action == Action::Cut);
         let cut_layer = cut_layer
             .filter_map(|op| {
@@ -104,7 +101,7 @@ impl<'a> Checker<'a> {
         self.history.layers.get(&layer).and_then(|l| l.parent)
     }
 
-    /// The layer and those below it. Bounded by the number of layers, should they form a ring.
+    /// The layer and its ancestors. The length is bounded in case the layers form a cycle.
     pub(super) fn lineage(&self, layer: u64) -> Vec<u64> {
         let below = |layer: &u64| self.cut_layer.get(&self.parent_of(*layer)?).copied();
         std::iter::successors(Some(layer), below).take(self.history.layers.len() + 1).collect()
@@ -126,7 +123,7 @@ impl<'a> Checker<'a> {
 
     pub(super) fn lines<'b>(
         &self,
-        ops: impl Iterator<Item = (&'b Op, String)>,
+        ops: impl Iterator<Item = (&'b HistoryOp, String)>,
         centre: u64,
     ) -> String {
         list(ops, centre, self.start)
@@ -189,9 +186,10 @@ impl<'a> Checker<'a> {
         self.check_cuts(id, &windows, &tight, &touches);
     }
 
-    /// A register whose beginning was not known had to begin with zeros.
-    fn demand_zeros(&mut self, layer: Layer, register: &Register, initial: Seen) {
-        let Some(parent) = layer.parent.filter(|_| register.open && initial == Seen::Zero) else {
+    /// If a register's unknown initial value had to be zeros, demands zeros of the parent cut.
+    fn demand_zeros(&mut self, layer: Layer, register: &Register, initial: RegisterValue) {
+        let Some(parent) = layer.parent.filter(|_| register.open && initial == RegisterValue::Zero)
+        else {
             return;
         };
         let witness = register.entries.first().map_or(0, |entry| entry.op);
@@ -226,8 +224,7 @@ impl<'a> Checker<'a> {
         touches
     }
 
-    /// Puts a register together. `None` when what is known of its beginning contradicts itself,
-    /// which was reported.
+    /// Builds a register. Returns `None` after reporting contradictory initial values.
     fn register(
         &mut self,
         id: u64,
@@ -237,9 +234,9 @@ impl<'a> Checker<'a> {
         windows: &[Window],
     ) -> Option<Register> {
         let seen = |value: Value| match value {
-            Value::Write { layer, op } if layer == id => Seen::Op(op),
-            Value::Zero => Seen::Zero,
-            _ => Seen::Base,
+            Value::Write { layer, op } if layer == id => RegisterValue::Op(op),
+            Value::Zero => RegisterValue::Zero,
+            _ => RegisterValue::Base,
         };
         let shown = |(i, w): (usize, &Window)| Some((i, self.demands.get(w.cut, sector)?));
         let shown: Vec<(usize, (Value, u64))> =
@@ -250,7 +247,7 @@ impl<'a> Checker<'a> {
                 touched.iter().filter_map(|(i, value)| Some(((*value)?, self.history.ops[*i].id)));
             let inherited: Vec<_> = read
                 .chain(shown.iter().map(|(_, d)| *d))
-                .filter(|(v, _)| seen(*v) == Seen::Base)
+                .filter(|(v, _)| seen(*v) == RegisterValue::Base)
                 .collect();
             inherited
                 .into_iter()
@@ -259,10 +256,10 @@ impl<'a> Checker<'a> {
         let base =
             layer.parent.map(|parent| self.demands.get(parent, sector).map(|(value, _)| value));
         let initial = match base {
-            None | Some(Some(Value::Zero)) => Seen::Zero,
-            Some(_) => Seen::Base,
+            None | Some(Some(Value::Zero)) => RegisterValue::Zero,
+            Some(_) => RegisterValue::Base,
         };
-        // When each write was first seen: an unknown one has taken effect by then.
+        // When each write was first observed. One with an unknown outcome took effect by then.
         let mut first_seen: HashMap<u64, u64> = HashMap::new();
         let reads = touched
             .iter()
@@ -270,7 +267,7 @@ impl<'a> Checker<'a> {
         for (value, time) in
             reads.chain(shown.iter().map(|(i, (value, _))| (seen(*value), windows[*i].to)))
         {
-            if let Seen::Op(op) = value {
+            if let RegisterValue::Op(op) = value {
                 first_seen.entry(op).and_modify(|t| *t = time.min(*t)).or_insert(time);
             }
         }
@@ -284,14 +281,14 @@ impl<'a> Checker<'a> {
         (self.violations.len() == reported).then_some(register)
     }
 
-    /// Checks a register alone. Returns what it begins with.
+    /// Checks a register in isolation and returns its initial value.
     fn solve(
         &mut self,
         id: u64,
         touched: &[Touch],
         register: &Register,
         windows: &[Window],
-    ) -> Option<Seen> {
+    ) -> Option<RegisterValue> {
         let entries = register.with_cuts(windows, &[]);
         if let Some(early) = entries.iter().find(|entry| entry.to < entry.from) {
             let text = format!(
@@ -304,7 +301,7 @@ impl<'a> Checker<'a> {
         }
         match register.explain(windows, &[]) {
             Ok(initial) => Some(initial),
-            Err(Stuck::Undecided) => {
+            Err(SearchFailure::Undecided) => {
                 self.report(
                     Kind::Undecided,
                     id,
@@ -313,7 +310,7 @@ impl<'a> Checker<'a> {
                 );
                 None
             }
-            Err(Stuck::At { entry, held }) => {
+            Err(SearchFailure::At { entry, held }) => {
                 let entry = &entries[entry];
                 let held: Vec<String> = held.iter().map(|value| seen_name(*value)).collect();
                 let what = match entry.effect {
@@ -332,7 +329,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// The requests on a sector, cuts among them, for people.
+    /// Formats the requests and cuts on a sector for a report.
     fn requests(
         &self,
         touched: &[Touch],
@@ -343,7 +340,7 @@ impl<'a> Checker<'a> {
         let remark = |value: &Option<Value>| {
             value.map_or_else(String::new, |value| format!(", found {}", self.name(value)))
         };
-        let mut ops: Vec<(&Op, String)> =
+        let mut ops: Vec<(&HistoryOp, String)> =
             touched.iter().map(|(i, value)| (&self.history.ops[*i], remark(value))).collect();
         let cuts = register.shown.iter().filter_map(|(i, seen)| {
             Some((*self.by_id.get(&windows[*i].cut)?, format!(", shows {}", seen_name(*seen))))
@@ -377,18 +374,18 @@ impl<'a> Checker<'a> {
             Ok(chosen) => {
                 let chosen: Vec<Option<u64>> = chosen.into_iter().map(Some).collect();
                 for register in tight {
-                    // What was chosen explains them all.
+                    // The chosen instants are valid for all registers.
                     let initial = register.explain(windows, &chosen).unwrap_or(register.initial);
                     self.demand_zeros(self.history.layers[&id], register, initial);
                 }
                 return;
             }
-            Err(Inexact::Undecided { sector }) => (
+            Err(CutFailure::Undecided { sector }) => (
                 Kind::Undecided,
                 sector,
                 "no instants of all snapshots were found that agree".to_owned(),
             ),
-            Err(Inexact::Cut { cut, sector, against }) => {
+            Err(CutFailure::Cut { cut, sector, against }) => {
                 let cut = windows[cut].cut;
                 let others =
                     against.map_or_else(|| "others together".to_owned(), |s| format!("sector {s}"));
@@ -412,7 +409,7 @@ impl Register {
             && self.shown == other.shown
     }
 
-    /// Whether something happens within the window of a cut that shows it.
+    /// Whether a request starts or ends within the window of a cut that shows this register.
     fn is_tight(&self, windows: &[Window]) -> bool {
         let mut shown = self.shown.iter().map(|(i, _)| windows[*i]);
         shown.any(|w| {
@@ -423,31 +420,37 @@ impl Register {
     }
 }
 
-/// What a read found, sector by sector.
-pub(super) fn sectors(op: &Op) -> impl Iterator<Item = (u32, Value)> + '_ {
+/// The values that a read returned, by sector.
+pub(super) fn sectors(op: &HistoryOp) -> impl Iterator<Item = (u32, Value)> + '_ {
     let values = op.found.iter().flat_map(|&Run { count, value }| {
         std::iter::repeat_n(value, usize::try_from(count).unwrap_or(0))
     });
     (op.first..op.first.saturating_add(op.count)).zip(values)
 }
 
-/// A request as the search wants it; `None` for one that cannot matter.
-fn entry(op: &Op, found: Option<Seen>, first_seen: &HashMap<u64, u64>) -> Option<Entry> {
+/// Converts a request for the search. Returns `None` if it cannot affect the result.
+fn entry(
+    op: &HistoryOp,
+    found: Option<RegisterValue>,
+    first_seen: &HashMap<u64, u64>,
+) -> Option<RegisterAccess> {
     let (effect, to) = match (op.action, found, op.completed) {
         (Action::Read, Some(found), Some(done)) => (Effect::Find(found), done),
-        (Action::Write, _, Some(done)) => (Effect::Store(Seen::Op(op.id)), done),
-        (Action::Write, _, None) => (Effect::Store(Seen::Op(op.id)), *first_seen.get(&op.id)?),
-        (Action::Zero, _, Some(done)) => (Effect::Store(Seen::Zero), done),
+        (Action::Write, _, Some(done)) => (Effect::Store(RegisterValue::Op(op.id)), done),
+        (Action::Write, _, None) => {
+            (Effect::Store(RegisterValue::Op(op.id)), *first_seen.get(&op.id)?)
+        }
+        (Action::Zero, _, Some(done)) => (Effect::Store(RegisterValue::Zero), done),
         (Action::Zero, _, None) => (Effect::MaybeZero, u64::MAX),
         _ => return None,
     };
-    Some(Entry { op: op.id, effect, from: op.invoked, to, epoch: op.epoch })
+    Some(RegisterAccess { op: op.id, effect, from: op.invoked, to, epoch: op.epoch })
 }
 
-fn seen_name(value: Seen) -> String {
+fn seen_name(value: RegisterValue) -> String {
     match value {
-        Seen::Zero => "zeros".to_owned(),
-        Seen::Base => "what the layer began with".to_owned(),
-        Seen::Op(op) => format!("#{op}"),
+        RegisterValue::Zero => "zeros".to_owned(),
+        RegisterValue::Base => "what the layer began with".to_owned(),
+        RegisterValue::Op(op) => format!("#{op}"),
     }
 }

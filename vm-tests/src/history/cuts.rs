@@ -1,84 +1,85 @@
-//! Whether each snapshot of a layer shows all sectors at one instant. Pure.
+//! Checks that each snapshot of a layer shows all sectors at a single instant.
 //!
-//! Used by `check.rs` once every register alone is explained with the cuts anywhere in their
-//! windows. Only registers with an event within the window of a cut are given: for all others every
-//! instant of the window is the same. Invariants: an instant that is left out is impossible for the
-//! register that left it out, whatever the instants of the other cuts; the instants that are
-//! accepted were checked together in every register.
+//! `check.rs` calls this after each register has passed in isolation, with the cuts anywhere in
+//! their windows. It passes only registers with an event inside a cut's window; the others allow
+//! every instant. Invariants: an instant is rejected only if some register rules it out for all
+//! instants of the other cuts. The accepted instants are checked together against every register.
 
-use super::register::{Effect, Entry, Seen, Stuck, explain};
+use super::register::{Effect, RegisterAccess, RegisterValue, SearchFailure, explain};
 
-/// Choices of instants that are tried before the answer is "not decided".
+/// Combinations of instants to try before the result is "undecided".
 const CHOICES_MAX: usize = 300;
 
-/// One snapshot of the layer.
+/// The interval in which one snapshot of the layer was taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Window {
-    /// The operation.
+    /// Id of the snapshot operation.
     pub cut: u64,
-    /// Its invocation.
+    /// Invocation time.
     pub from: u64,
-    /// When it was complete.
+    /// Time of its completion or first observation, whichever is earlier.
     pub to: u64,
 }
 
-/// What is known of one register.
+/// The observations of one register.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Register {
     /// Its sector.
     pub sector: u32,
-    /// Further sectors of which all else is the same.
+    /// Other sectors with identical observations.
     pub also: Vec<u32>,
-    /// What it begins with.
-    pub initial: Seen,
-    /// What it begins with is not known: zeros would do as well, but then its parent must show
-    /// them.
+    /// Its initial value.
+    pub initial: RegisterValue,
+    /// Whether the initial value is unknown. It may then be zeros, if the parent also shows zeros.
     pub open: bool,
     /// Its requests without cuts.
-    pub entries: Vec<Entry>,
-    /// Which cuts (by index) show what of it.
-    pub shown: Vec<(usize, Seen)>,
+    pub entries: Vec<RegisterAccess>,
+    /// The cuts (by index) that show this register, and the value that each shows.
+    pub shown: Vec<(usize, RegisterValue)>,
 }
 
-/// Why there are no instants.
+/// Why no valid instants were found.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Inexact {
-    /// Cut `cut` cannot have been taken at one instant; these registers exclude each other, or one
-    /// alone with all others.
+pub(super) enum CutFailure {
+    /// No instant fits `cut`. `sector` contradicts `against`, or all other registers combined.
     Cut { cut: usize, sector: u32, against: Option<u32> },
-    /// Nothing was proven.
+    /// The search gave up without a proof.
     Undecided { sector: u32 },
 }
 
-/// Closed ranges of time, apart and in order.
+/// Closed time ranges, disjoint and sorted.
 type Times = Vec<(u64, u64)>;
 
 impl Register {
     /// Its requests with the cuts; `instants[i]` is when cut `i` was taken, if that is fixed.
-    pub(super) fn with_cuts(&self, windows: &[Window], instants: &[Option<u64>]) -> Vec<Entry> {
-        let cut = |&(i, seen): &(usize, Seen)| {
+    pub(super) fn with_cuts(
+        &self,
+        windows: &[Window],
+        instants: &[Option<u64>],
+    ) -> Vec<RegisterAccess> {
+        let cut = |&(i, seen): &(usize, RegisterValue)| {
             let window: &Window = &windows[i];
             let (from, to) =
                 instants.get(i).copied().flatten().map_or((window.from, window.to), |t| (t, t));
-            Entry { op: window.cut, effect: Effect::Find(seen), from, to, epoch: 0 }
+            RegisterAccess { op: window.cut, effect: Effect::Find(seen), from, to, epoch: 0 }
         };
         self.entries.iter().copied().chain(self.shown.iter().map(cut)).collect()
     }
 
-    /// Checks it with the cuts. Returns what it began with.
-    ///
-    /// # Errors
-    /// [`Stuck`], that of an unknown beginning other than zeros.
+    /// Checks the register with its cuts and returns its initial value. If that value is unknown,
+    /// an error describes the attempt with a non-zero one.
     pub(super) fn explain(
         &self,
         windows: &[Window],
         instants: &[Option<u64>],
-    ) -> Result<Seen, Stuck> {
+    ) -> Result<RegisterValue, SearchFailure> {
         let entries = self.with_cuts(windows, instants);
         match explain(self.initial, &entries) {
             Ok(()) => Ok(self.initial),
-            Err(Stuck::At { .. }) if self.open && explain(Seen::Zero, &entries).is_ok() => {
-                Ok(Seen::Zero)
+            Err(SearchFailure::At { .. })
+                if self.open && explain(RegisterValue::Zero, &entries).is_ok() =>
+            {
+                Ok(RegisterValue::Zero)
             }
             Err(stuck) => Err(stuck),
         }
@@ -89,7 +90,12 @@ impl Register {
     }
 
     /// Which of `times` are possible for `cut`.
-    fn possible(&self, cut: usize, windows: &[Window], times: &Times) -> Result<Times, Stuck> {
+    fn possible(
+        &self,
+        cut: usize,
+        windows: &[Window],
+        times: &Times,
+    ) -> Result<Times, SearchFailure> {
         let mut result = Times::new();
         for &(from, to) in times {
             let mut marks: Vec<u64> = self
@@ -105,8 +111,8 @@ impl Register {
                 if self.allows(cut, mark, windows)? {
                     add(&mut result, mark, mark);
                 }
-                // Between two marks nothing happens here, so one instant stands for all; and then
-                // the marks themselves, where more is pending, are possible too.
+                // No event lies between two marks, so one instant represents the gap. If it is
+                // possible, so are both marks, where more requests are pending.
                 let next = marks.get(i + 1).copied().unwrap_or(mark);
                 if next - mark > 1 && self.allows(cut, mark + 1, windows)? {
                     add(&mut result, mark, next);
@@ -116,18 +122,18 @@ impl Register {
         Ok(result)
     }
 
-    fn allows(&self, cut: usize, instant: u64, windows: &[Window]) -> Result<bool, Stuck> {
+    fn allows(&self, cut: usize, instant: u64, windows: &[Window]) -> Result<bool, SearchFailure> {
         let mut instants = vec![None; windows.len()];
         instants[cut] = Some(instant);
         match self.explain(windows, &instants) {
             Ok(_) => Ok(true),
-            Err(Stuck::At { .. }) => Ok(false),
-            Err(Stuck::Undecided) => Err(Stuck::Undecided),
+            Err(SearchFailure::At { .. }) => Ok(false),
+            Err(SearchFailure::Undecided) => Err(SearchFailure::Undecided),
         }
     }
 }
 
-/// Adds a range that begins at or after the begin of the last.
+/// Adds a range that starts no earlier than the last one.
 fn add(times: &mut Times, from: u64, to: u64) {
     match times.last_mut() {
         Some(last) if from <= last.1 => last.1 = last.1.max(to),
@@ -136,10 +142,7 @@ fn add(times: &mut Times, from: u64, to: u64) {
 }
 
 /// Finds instants for all cuts at which all registers agree.
-///
-/// # Errors
-/// [`Inexact`] when there are none, or none was found.
-pub(super) fn instants(windows: &[Window], registers: &[Register]) -> Result<Vec<u64>, Inexact> {
+pub(super) fn instants(windows: &[Window], registers: &[Register]) -> Result<Vec<u64>, CutFailure> {
     let mut possible = vec![];
     for (cut, window) in windows.iter().enumerate() {
         let mut times = vec![(window.from, window.to)];
@@ -147,7 +150,7 @@ pub(super) fn instants(windows: &[Window], registers: &[Register]) -> Result<Vec
             let sector = register.sector;
             times = register
                 .possible(cut, windows, &times)
-                .map_err(|_| Inexact::Undecided { sector })?;
+                .map_err(|_| CutFailure::Undecided { sector })?;
             if times.is_empty() {
                 return Err(opponents(cut, windows, registers, register));
             }
@@ -163,7 +166,7 @@ fn opponents(
     windows: &[Window],
     registers: &[Register],
     register: &Register,
-) -> Inexact {
+) -> CutFailure {
     let window = windows[cut];
     let alone =
         register.possible(cut, windows, &vec![(window.from, window.to)]).unwrap_or_default();
@@ -171,22 +174,22 @@ fn opponents(
         other.shows(cut) && other.possible(cut, windows, &alone).is_ok_and(|left| left.is_empty())
     };
     let against = registers.iter().find(excludes).map(|r| r.sector);
-    Inexact::Cut { cut, sector: register.sector, against }
+    CutFailure::Cut { cut, sector: register.sector, against }
 }
 
-/// Tries instants out of the possible ones.
+/// Tries combinations of the possible instants.
 fn choose(
     windows: &[Window],
     registers: &[Register],
     possible: &[Times],
-) -> Result<Vec<u64>, Inexact> {
+) -> Result<Vec<u64>, CutFailure> {
     let candidates: Vec<Vec<u64>> = possible
         .iter()
         .map(|times| times.iter().flat_map(|(from, to)| [from.midpoint(*to), *from, *to]).collect())
         .collect();
     let mut sector = 0;
     for choice in 0..CHOICES_MAX {
-        // First the same candidate everywhere, then combinations as the digits of the number.
+        // First use the same candidate index for all cuts, then count through the combinations.
         let mut rest = choice.saturating_sub(3);
         let pick = |list: &Vec<u64>| {
             let i = if choice < 3 { choice.min(list.len() - 1) } else { rest % list.len() };
@@ -200,5 +203,5 @@ fn choose(
             Some(register) => sector = register.sector,
         }
     }
-    Err(Inexact::Undecided { sector })
+    Err(CutFailure::Undecided { sector })
 }

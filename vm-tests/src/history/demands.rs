@@ -1,7 +1,7 @@
-//! What each cut must show, sector by sector. A long run has hundreds of cuts of a hundred thousand
-//! sectors, so it is kept in eight bytes each.
+//! The value that each cut must show in each sector. A long run has hundreds of cuts with a hundred
+//! thousand sectors each, so a demand is packed into eight bytes.
 //!
-//! Used by `check.rs` and `reads.rs`. Invariant: the first demand on a sector of a cut stays.
+//! Used by `check.rs` and `reads.rs`. Invariant: the first demand on a sector of a cut wins.
 
 use super::Value;
 use std::collections::HashMap;
@@ -9,14 +9,14 @@ use std::collections::HashMap;
 /// No demand.
 const NONE: u32 = u32::MAX;
 
-/// Gives each thing a small number.
+/// Interns values as `u32` indices.
 #[derive(Debug)]
-struct Numbers<T> {
+struct Interner<T> {
     things: Vec<T>,
     numbers: HashMap<T, u32>,
 }
 
-impl<T: Copy + Eq + std::hash::Hash> Numbers<T> {
+impl<T: Copy + Eq + std::hash::Hash> Interner<T> {
     fn of(&mut self, thing: T) -> u32 {
         *self.numbers.entry(thing).or_insert_with(|| {
             self.things.push(thing);
@@ -26,7 +26,7 @@ impl<T: Copy + Eq + std::hash::Hash> Numbers<T> {
     }
 }
 
-impl<T> Default for Numbers<T> {
+impl<T> Default for Interner<T> {
     fn default() -> Self {
         Self { things: vec![], numbers: HashMap::new() }
     }
@@ -35,14 +35,14 @@ impl<T> Default for Numbers<T> {
 /// See the module's documentation.
 #[derive(Debug, Default)]
 pub(super) struct Demands {
-    values: Numbers<Value>,
-    witnesses: Numbers<u64>,
-    /// Number of the value and of the witness, by sector.
+    values: Interner<Value>,
+    witnesses: Interner<u64>,
+    /// Per cut and sector, the indices of the value and of the witness.
     cuts: HashMap<u64, Vec<(u32, u32)>>,
 }
 
 impl Demands {
-    /// What `cut` must show of `sector`, and the request that says so.
+    /// The value that `cut` must show in `sector`, and the request that observed it.
     pub(super) fn get(&self, cut: u64, sector: u32) -> Option<(Value, u64)> {
         let (value, witness) = *self.cuts.get(&cut)?.get(usize::try_from(sector).ok()?)?;
         Some((
@@ -51,7 +51,7 @@ impl Demands {
         ))
     }
 
-    /// Demands it, unless there is a demand. Returns what is demanded now.
+    /// Adds the demand unless one exists. Returns the demand now in effect.
     pub(super) fn put(
         &mut self,
         cut: u64,

@@ -1,5 +1,5 @@
-//! Events as lines of text. A client that is a process appends each line with one `write` before it
-//! goes on, so what it did is known up to the instant of its death.
+//! Events as lines of text. A client process appends each line with one `write` before it
+//! continues, so its log is complete even if it is killed.
 //!
 //! ```text
 //! L <layer> <volume> <sectors> <parent cut or ->
@@ -8,10 +8,10 @@
 //! values: 0 | w<layer>.<op> | e<layer>.<op>.<sector> | t<op>
 //! ```
 //!
-//! Invariant: [`parse`] of what [`line`] made gives the event back. A last line without its end,
-//! which a killed process may leave, is left out; anything else that cannot be read is an error.
+//! Invariant: [`line`] and [`parse`] round-trip. The parser ignores an unterminated last line,
+//! which a killed process may leave. Any other malformed line is an error.
 
-use super::{Action, Event, Layer, Op, Outcome, Run, Target, Value};
+use super::{Action, Event, HistoryOp, Layer, Outcome, Run, Target, Value};
 use anyhow::{Context, Result, bail};
 use std::fmt::Write;
 
@@ -24,7 +24,7 @@ fn value_text(value: Value) -> String {
     }
 }
 
-/// The line of an event, with its end.
+/// Formats an event as a line, including the newline.
 #[must_use]
 pub(super) fn line(event: &Event) -> String {
     match event {
@@ -43,7 +43,7 @@ pub(super) fn line(event: &Event) -> String {
                 Target::Layer(layer) => format!("l {layer}"),
                 Target::Cut(cut) => format!("c {cut}"),
             };
-            let Op { id, client, epoch, first, count, invoked, .. } = op;
+            let HistoryOp { id, client, epoch, first, count, invoked, .. } = op;
             format!("I {invoked} {id} {client} {action} {target} {epoch} {first} {count}\n")
         }
         Event::Complete { op, time, outcome } => match outcome {
@@ -63,10 +63,7 @@ pub(super) fn line(event: &Event) -> String {
     }
 }
 
-/// Reads the events of a log.
-///
-/// # Errors
-/// A line that is none; its number is said.
+/// Parses a log. An error includes the number of the malformed line.
 pub fn parse(text: &str) -> Result<Vec<Event>> {
     let whole = text.rfind('\n').map_or("", |end| &text[..end]);
     let lines = whole.lines().enumerate();
@@ -113,7 +110,7 @@ fn event(line: &str) -> Result<Event> {
             };
             let (epoch, first, count) =
                 (number(words.next())?, number(words.next())?, number(words.next())?);
-            Ok(Event::Invoke(Op {
+            Ok(Event::Invoke(HistoryOp {
                 id,
                 client,
                 action,

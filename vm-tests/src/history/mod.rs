@@ -1,56 +1,55 @@
-//! History of what clients did to volumes and what they saw, and a checker that decides whether the
-//! promises of section 6 and 7 of the target architecture explain it.
+//! Records the requests of clients and their results, and checks this history against the
+//! guarantees in sections 6 and 7 of the target architecture.
 //!
-//! | file | what it gives |
+//! | file | purpose |
 //! | --- | --- |
-//! | `stamp.rs` | contents of a sector that name layer, sector and write, and show a tear |
-//! | `recorder.rs` | [`Recorder`] (one per client, in memory or to a file) and [`Recorded`], a device that records what it does |
-//! | `log.rs` | events as lines of text, so that clients may be processes that are killed |
-//! | `check.rs` | [`check`]: sorts the history by layer and sector, and puts forks and cuts together |
-//! | `reads.rs` | what can be said of single values |
-//! | `demands.rs` | what each snapshot must show |
+//! | `stamp.rs` | sector contents that identify layer, sector and write, and reveal torn writes |
+//! | `recorder.rs` | [`Recorder`] (one per client) and [`Recorded`], a device that records its IO |
+//! | `log.rs` | events as lines of text, so that client processes can be killed |
+//! | `check.rs` | [`check`]: splits the history by layer and sector, and links forks to cuts |
+//! | `reads.rs` | checks of individual values |
+//! | `demands.rs` | the values that each snapshot must show |
 //! | `register.rs` | whether one sector of one layer is a linearizable register |
 //! | `cuts.rs` | whether each snapshot shows all sectors at one instant |
-//! | `violation.rs` | the counter-example for people |
+//! | `violation.rs` | readable counterexamples |
 //!
-//! # What is promised, as a model
+//! # The consistency model
 //!
-//! Each sector of each layer is a register; a write and a zeroing (discard, write-zeroes) of a
-//! range is one write for each of its sectors, and nothing is promised about the order among the
-//! sectors of one request. The registers are linearizable (Herlihy and Wing 1990): every request
-//! takes effect at one instant between its invocation and its completion. A write without a known
-//! outcome takes effect at one instant after its invocation, or never. It may do so late, until it
-//! is fenced: once a request of a later attach epoch has taken effect in a sector, no write of an
-//! earlier one does. A snapshot is a *cut*: there is one instant between its invocation and the
-//! time when it is ready at which all registers of the layer hold what it shows. A clone or a
-//! rollback is a *fork*: a layer whose registers begin with what a cut shows. A new volume begins
-//! with zeros.
+//! Each sector of each layer is a register. A write or zeroing (discard, write-zeroes) of a range
+//! writes each of its sectors, in no guaranteed order. The registers are linearizable (Herlihy and
+//! Wing 1990): every request takes effect at one instant between its invocation and its completion.
+//! A write with an unknown outcome takes effect at any instant after its invocation, or never. Only
+//! a fence limits this: once a request of a later attach epoch has taken effect in a sector, no
+//! write of an earlier epoch does.
+//!
+//! A snapshot is a *cut*: it shows all registers of the layer at one instant between its invocation
+//! and the time it is ready. A clone or a rollback is a *fork*: a layer whose registers start with
+//! the values of a cut. A new volume starts with zeros.
 //!
 //! # Algorithm
 //!
-//! Linearizability is local, so each register is checked alone; that makes the general problem,
-//! which is NP-complete, nearly linear here (P-compositionality: Horn and Kroening, "Faster
-//! linearizability checking via P-compositionality", 2015). One register is checked by
-//! *just-in-time linearization* (Lowe, "Testing for linearizability", 2017): events are taken in
-//! order of time, with the set of all states the register may be in; when a request completes, each
-//! state is extended by pending requests until that one has taken effect. Values are unique
-//! (Gibbons and Korach, "Testing shared memories", 1997, say why that matters), so an unknown write
-//! that nobody saw is left out, and one that was seen has to take effect before the first request
-//! that saw it completed. Zeros are not unique: an unknown zeroing is an option that is drawn only
-//! when a read of zeros needs it, lowest epoch first, which loses no solution because an earlier
-//! draw, or one of a later epoch, allows nothing more.
+//! Linearizability is local, so each register is checked separately. This makes the NP-complete
+//! general problem nearly linear here (P-compositionality: Horn and Kroening, "Faster
+//! linearizability checking via P-compositionality", 2015). The checker uses *just-in-time
+//! linearization* (Lowe, "Testing for linearizability", 2017). It processes events in time order
+//! and tracks all states that the register may be in. When a request completes, it extends each
+//! state with pending requests until that request has taken effect.
 //!
-//! A cut is a read of every register at one unknown instant. For each register the instants that
-//! are possible are computed by trying every gap between its events within the snapshot's window,
-//! and the sets of all registers are intersected. With several cuts of one layer each set is
-//! computed with the other cuts anywhere in their windows, which is necessary; then instants are
-//! chosen and all registers checked with them, which is sufficient. What falls between is tried a
-//! bounded number of times and else reported as [`ViolationKind::Undecided`], never passed over. A
-//! fork is checked before its parent, and what it shows of its beginning is demanded of the
-//! parent's cut.
+//! Written values are unique (see Gibbons and Korach, "Testing shared memories", 1997). So a write
+//! with an unknown outcome is ignored if no request observed it. Otherwise it must take effect
+//! before its first observer completes. Zeros are not unique: a zeroing with an unknown outcome is
+//! applied only when a read of zeros needs it, lowest epoch first. This loses no solution, because
+//! applying it earlier, or applying one of a later epoch, allows nothing more.
 //!
-//! Deliberately absent: flushes (a completed write is durable already), sizes that change, reads
-//! that failed.
+//! A cut is a read of every register at one unknown instant. The checker finds the possible
+//! instants for each register by trying every gap between its events within the snapshot's window,
+//! and intersects these sets. If a layer has several cuts, it computes each set with the other cuts
+//! anywhere in their windows (a necessary condition). It then chooses instants and checks all
+//! registers with them (a sufficient condition). If a bounded number of choices all fail, it
+//! reports [`ViolationKind::Undecided`]; it never passes silently. A fork is checked before its
+//! parent, and its observed initial values become demands on the parent's cut.
+//!
+//! Not modelled: flushes (a completed write is already durable), resizes, and failed reads.
 
 mod check;
 mod cuts;
@@ -75,19 +74,19 @@ pub use violation::{Violation, ViolationKind};
 use anyhow::{Result, bail};
 use std::collections::{BTreeMap, HashMap};
 
-/// What a sector was seen to hold.
+/// The observed content of a sector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Value {
     /// Zeros.
     Zero,
-    /// What write `op` of `layer` put into this very sector.
+    /// Data that write `op` of `layer` wrote to this sector.
     Write {
         /// The layer that was written.
         layer: u64,
         /// The write's operation.
         op: u64,
     },
-    /// What a write put into another sector.
+    /// Data that was written to another sector.
     Elsewhere {
         /// The layer that was written.
         layer: u64,
@@ -96,19 +95,19 @@ pub enum Value {
         /// The sector it was written to.
         sector: u64,
     },
-    /// No sector that was ever written: parts of several, or garbage.
+    /// Data that no write produced: parts of several writes, or garbage.
     Torn {
         /// The operation that its first bytes name.
         op: u64,
     },
 }
 
-/// So many sectors with one value.
+/// Consecutive sectors with the same value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Run {
-    /// Sectors.
+    /// Number of sectors.
     pub count: u32,
-    /// What each holds.
+    /// The value of each sector.
     pub value: Value,
 }
 
@@ -121,105 +120,105 @@ pub enum Action {
     Zero,
     /// Reads.
     Read,
-    /// Takes a snapshot; the operation's number names the cut.
+    /// Takes a snapshot. The operation's id identifies the cut.
     Cut,
 }
 
-/// What a request is for.
+/// The layer or snapshot that a request accesses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Target {
-    /// The live layer of that number.
+    /// The live layer with this id.
     Layer(u64),
-    /// The snapshot that operation took.
+    /// The snapshot taken by the operation with this id.
     Cut(u64),
 }
 
 /// One request from its invocation to its completion. Times are nanoseconds of the machine's
 /// monotonic clock.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Op {
+pub struct HistoryOp {
     /// Unique in the history, never 0.
     pub id: u64,
-    /// Who asked.
+    /// The client that issued it.
     pub client: u32,
-    /// What it does.
+    /// The kind of request.
     pub action: Action,
-    /// To what.
+    /// The layer or snapshot it accesses.
     pub target: Target,
     /// The attach epoch it carries; 0 for readers that are not attached for writing, and for cuts.
     pub epoch: u64,
     /// First sector.
     pub first: u32,
-    /// Sectors.
+    /// Number of sectors.
     pub count: u32,
-    /// When it was asked for.
+    /// Invocation time.
     pub invoked: u64,
     /// When it succeeded; `None` when its outcome is not known.
     pub completed: Option<u64>,
-    /// What a read that succeeded found.
+    /// The values that a successful read returned.
     pub found: Vec<Run>,
 }
 
 /// How a request ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// It succeeded; a read found this.
+    /// It succeeded. A read returned these values.
     Ok(Vec<Run>),
-    /// It failed, and may have taken effect or may do so yet.
+    /// It failed, but may have taken effect or may still do so.
     Unknown,
     /// It was refused and certainly never takes effect.
     Void,
 }
 
-/// Where a layer comes from.
+/// The size and origin of a layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Layer {
     /// The volume it is or was the head of.
     pub volume: u64,
     /// Its size.
     pub sectors: u32,
-    /// The cut it began with; `None` for zeros.
+    /// The cut it was forked from; `None` if it started as zeros.
     pub parent: Option<u64>,
 }
 
-/// One thing that was recorded.
+/// A recorded event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// A layer exists. The same may be said several times.
+    /// Declares a layer. Identical declarations may repeat.
     Layer {
-        /// Its number.
+        /// The layer's id.
         id: u64,
-        /// What it is.
+        /// Its size and origin.
         layer: Layer,
     },
     /// A request was made: `completed` is `None` and `found` empty.
-    Invoke(Op),
+    Invoke(HistoryOp),
     /// A request ended.
     Complete {
-        /// Which.
+        /// The request's id.
         op: u64,
-        /// When.
+        /// Completion time.
         time: u64,
-        /// How.
+        /// The result.
         outcome: Outcome,
     },
 }
 
-/// Everything that happened.
+/// The requests and layers of all clients.
 #[derive(Debug, Clone, Default)]
 pub struct History {
     /// All requests but those that certainly had no effect, in order of their invocation.
-    pub ops: Vec<Op>,
+    pub ops: Vec<HistoryOp>,
     /// All layers.
     pub layers: BTreeMap<u64, Layer>,
 }
 
 impl History {
-    /// Puts the events of all clients together, in any order.
+    /// Merges the events of all clients, given in any order.
     ///
     /// # Errors
-    /// When they contradict each other: an operation that was invoked twice or ended without having
-    /// begun, a layer with two origins.
+    /// The events are inconsistent: an operation completed twice or without a prior invocation, or
+    /// a layer has two origins.
     pub fn new(events: impl IntoIterator<Item = Event>) -> Result<Self> {
         let (mut ops, mut ends, mut layers) = (Vec::new(), HashMap::new(), BTreeMap::new());
         for event in events {
@@ -243,7 +242,7 @@ impl History {
                     bail!("operation {} ended before it began", op.id)
                 }
                 Some((time, Outcome::Ok(found))) => (op.completed, op.found) = (Some(time), found),
-                // Marked to be left out.
+                // Marks it for removal below.
                 Some((_, Outcome::Void)) => op.count = 0,
                 Some((_, Outcome::Unknown)) | None => {}
             }

@@ -1,16 +1,16 @@
-//! What can be said of each request by itself, or against one other: what was read was written
-//! there, a cut shows one thing, and a fenced writer has no success.
+//! Checks that need only one or two requests: a read returns data that was written there, a cut
+//! never changes, and a fenced writer never succeeds.
 //!
-//! Called by `check.rs` before and after the registers. Invariant: a value that is reported here
-//! takes no part in the search.
+//! `check.rs` runs them before and after the register checks. Invariant: a value that is reported
+//! here is excluded from the search.
 
 use super::check::{Checker, sectors};
 use super::violation::{ViolationKind as Kind, describe};
-use super::{Action, Op, Target, Value};
+use super::{Action, HistoryOp, Target, Value};
 use std::collections::HashMap;
 
 impl Checker<'_> {
-    /// Checks each value that was read by itself, and collects what was seen of cuts.
+    /// Checks each read value in isolation, and collects the observations of cuts.
     pub(super) fn look_at_reads(&mut self) {
         let history = self.history;
         for op in &history.ops {
@@ -43,7 +43,7 @@ impl Checker<'_> {
 
     fn judge(
         &self,
-        read: &Op,
+        read: &HistoryOp,
         lineage: &[u64],
         sector: u32,
         value: Value,
@@ -105,7 +105,7 @@ impl Checker<'_> {
         }
     }
 
-    /// A cut must show this.
+    /// Requires `cut` to show `value` in `sector`, and reports a conflict with an earlier demand.
     pub(super) fn demand(&mut self, cut: u64, sector: u32, value: Value, witness: u64) {
         let (before, first) = self.demands.put(cut, sector, (value, witness));
         if before == value {
@@ -127,8 +127,8 @@ impl Checker<'_> {
         self.report(Kind::CutChanged, layer, sector, text);
     }
 
-    /// No writer has success once a request of a later attach of the same volume has taken effect
-    /// on the sector, in whatever layer.
+    /// Checks that no write succeeds after a request from a later attach of the same volume has
+    /// taken effect on the sector, in any layer.
     pub(super) fn check_fences(&mut self) {
         let mut fences: HashMap<(u64, u32), (u64, usize)> = HashMap::new();
         let ops = &self.history.ops;
@@ -169,6 +169,6 @@ impl Checker<'_> {
     }
 }
 
-fn covers(op: &Op, sector: u32) -> bool {
+fn covers(op: &HistoryOp, sector: u32) -> bool {
     sector >= op.first && sector - op.first < op.count
 }

@@ -1,13 +1,11 @@
-//! [`Recorder`]: notes what a client asks for and gets. [`Recorded`]: a device whose every request
-//! is noted.
+//! [`Recorder`] logs a client's requests and results. [`Recorded`] wraps a device to log its IO.
 //!
-//! Used by test processes and by tests in their own process. Invariants: an invocation is noted
-//! before the request is made, a completion after its answer has come; a request that is dropped or
-//! whose process dies in between stays without outcome, which is *unknown*. Numbers of operations
-//! are unique over all clients of a history, as long as these have different numbers.
+//! Invariants: an invocation is recorded before the request is sent, and a completion after the
+//! reply arrives. If the request is dropped or its process dies in between, its outcome is
+//! *unknown*. Operation ids are unique within a history as long as the client numbers are.
 
 use super::{
-    Action, Event, Layer, Op, Outcome, Run, SECTOR_BYTES, Target, Value, decode, fill, log,
+    Action, Event, HistoryOp, Layer, Outcome, Run, SECTOR_BYTES, Target, Value, decode, fill, log,
 };
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -18,7 +16,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Bits of an operation's number that count; those above are the client's number.
+/// Width of the counter in an operation id. The higher bits hold the client number.
 const COUNT_BITS: u32 = 40;
 
 /// Nanoseconds of the machine's monotonic clock, which all processes share; the clock of
@@ -39,7 +37,7 @@ enum Sink {
     File(File),
 }
 
-/// Notes events of one client. Clones share everything.
+/// Records the events of one client. Clones share all state.
 #[derive(Debug, Clone)]
 pub struct Recorder {
     client: u32,
@@ -55,9 +53,6 @@ impl Recorder {
     }
 
     /// Appends the events to a new file, for a process that may be killed.
-    ///
-    /// # Errors
-    /// When it cannot be made or exists.
     pub fn to_file(client: u32, path: &Path) -> Result<Self> {
         let file = File::options().append(true).create_new(true).open(path);
         Ok(Self::with(
@@ -71,7 +66,7 @@ impl Recorder {
         Self { client, next, sink: Arc::new(Mutex::new(sink)) }
     }
 
-    /// A copy of what was noted in memory; empty when it goes to a file.
+    /// A copy of the events in memory; empty if they go to a file.
     #[must_use]
     pub fn events(&self) -> Vec<Event> {
         match &*self.sink.lock().unwrap_or_else(PoisonError::into_inner) {
@@ -80,18 +75,12 @@ impl Recorder {
         }
     }
 
-    /// Notes that a layer exists.
-    ///
-    /// # Errors
-    /// When the file cannot be written.
+    /// Records that a layer exists.
     pub fn layer(&self, id: u64, layer: Layer) -> Result<()> {
         self.note(Event::Layer { id, layer })
     }
 
-    /// Notes that a request is about to be made. Returns its number.
-    ///
-    /// # Errors
-    /// When the file cannot be written.
+    /// Records that a request is about to be sent, and returns its id.
     pub fn invoke(
         &self,
         action: Action,
@@ -101,7 +90,7 @@ impl Recorder {
     ) -> Result<u64> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let ((first, count), client, invoked) = (range, self.client, now());
-        self.note(Event::Invoke(Op {
+        self.note(Event::Invoke(HistoryOp {
             id,
             client,
             action,
@@ -116,10 +105,7 @@ impl Recorder {
         Ok(id)
     }
 
-    /// Notes how a request ended, just now.
-    ///
-    /// # Errors
-    /// When the file cannot be written.
+    /// Records that a request has just completed.
     pub fn complete(&self, op: u64, outcome: Outcome) -> Result<()> {
         self.note(Event::Complete { op, time: now(), outcome })
     }
@@ -140,20 +126,19 @@ impl Recorder {
 pub struct Recorded<D> {
     /// The device.
     pub device: D,
-    /// Where it is noted.
+    /// Receives the events.
     pub recorder: Recorder,
-    /// What the device reads and writes.
+    /// The layer or snapshot that the device accesses.
     pub target: Target,
     /// The epoch of its attach; 0 when read-only.
     pub epoch: u64,
 }
 
-/// Bytes of so many sectors.
 fn bytes(sectors: u32) -> u64 {
     u64::from(sectors) * SECTOR_BYTES as u64
 }
 
-/// What a failed write or zeroing means.
+/// The outcome of a failed write or zeroing.
 fn failure(error: &IoError) -> Outcome {
     match error.kind {
         IoErrorKind::InvalidInput | IoErrorKind::ReadOnly => Outcome::Void,
@@ -182,7 +167,7 @@ impl<D: BlockDevice> Recorded<D> {
     /// Writes this operation's stamps.
     ///
     /// # Errors
-    /// Outside: the record cannot be kept, or this is a snapshot. Inside: the device's error.
+    /// The outer error: recording failed, or the target is a snapshot. The inner one: IO failed.
     pub async fn write(&self, first: u32, count: u32) -> Result<Result<(), IoError>> {
         let Target::Layer(layer) = self.target else {
             anyhow::bail!("a snapshot cannot be written")
@@ -195,28 +180,19 @@ impl<D: BlockDevice> Recorded<D> {
         self.change(op, self.device.write(bytes(first), Bytes::from(data))).await
     }
 
-    /// Makes the range zeros by a discard.
-    ///
-    /// # Errors
-    /// As [`Recorded::write`].
+    /// Discards the range. Errors are as for [`Recorded::write`].
     pub async fn discard(&self, first: u32, count: u32) -> Result<Result<(), IoError>> {
         let op = self.recorder.invoke(Action::Zero, self.target, self.epoch, (first, count))?;
         self.change(op, self.device.discard(bytes(first), bytes(count))).await
     }
 
-    /// Makes the range zeros.
-    ///
-    /// # Errors
-    /// As [`Recorded::write`].
+    /// Zeroes the range. Errors are as for [`Recorded::write`].
     pub async fn write_zeroes(&self, first: u32, count: u32) -> Result<Result<(), IoError>> {
         let op = self.recorder.invoke(Action::Zero, self.target, self.epoch, (first, count))?;
         self.change(op, self.device.write_zeroes(bytes(first), bytes(count))).await
     }
 
-    /// Reads and notes what was found.
-    ///
-    /// # Errors
-    /// As [`Recorded::write`].
+    /// Reads the range and records the values. Errors are as for [`Recorded::write`].
     pub async fn read(&self, first: u32, count: u32) -> Result<Result<(), IoError>> {
         let op = self.recorder.invoke(Action::Read, self.target, self.epoch, (first, count))?;
         let data = match self.device.read(bytes(first), u32::try_from(bytes(count))?).await {
@@ -236,7 +212,7 @@ impl<D: BlockDevice> Recorded<D> {
     }
 }
 
-/// What was found, in runs.
+/// Decodes the data of a read into runs of equal values.
 fn runs_of(first: u32, data: &[u8]) -> Vec<Run> {
     let mut runs: Vec<Run> = vec![];
     for (i, sector) in data.chunks_exact(SECTOR_BYTES).enumerate() {

@@ -1,11 +1,11 @@
-//! A machine of registers that keeps the promises by construction, and its random histories; and an
-//! oracle that tries every order.
+//! Test support for the checker: a generator of random valid histories, and an oracle that tries
+//! every order.
 //!
-//! Used by the tests of the checker. The machine gives each request an instant per sector between
-//! its begin and its end and carries the instants out in order of time; a writer whose epoch is
-//! below the sector's fence is refused, which makes its request unknown.
+//! The generator assigns each request one instant per sector between its start and its end, and
+//! executes the instants in time order. It rejects a write whose epoch is below the sector's fence,
+//! which makes the request's outcome unknown.
 
-use super::{Action, Event, History, Layer, Op, Outcome, Run, Target, Value};
+use super::{Action, Event, History, HistoryOp, Layer, Outcome, Run, Target, Value};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::{BTreeMap, HashSet};
@@ -17,28 +17,28 @@ pub(super) struct Size {
     pub ops: usize,
     pub cuts: usize,
     pub forks: usize,
-    /// The time in which everything begins.
+    /// Requests start within this time span.
     pub span: u64,
-    /// The longest request.
+    /// Maximum duration of a request.
     pub longest: u64,
 }
 
 /// A request before it is carried out.
-struct Plan {
-    op: Op,
+struct PlannedOp {
+    op: HistoryOp,
     /// Instant per sector; for a cut the one instant. `u64::MAX`: never.
     instants: Vec<u64>,
     known: bool,
 }
 
 #[derive(Default)]
-struct Machine {
+struct RegisterMachine {
     layers: BTreeMap<u64, Vec<Value>>,
     fences: BTreeMap<(u64, u32), u64>,
     cuts: BTreeMap<u64, Vec<Value>>,
 }
 
-/// A random history that keeps the promises. Layer 1 is the root; layer `n` is forked from a cut.
+/// Generates a valid random history. Layer 1 is the root; the others are forked from cuts.
 pub(super) fn history(seed: u64, size: Size) -> History {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut layers = vec![(1u64, 0u64, None)];
@@ -50,7 +50,7 @@ pub(super) fn history(seed: u64, size: Size) -> History {
         let (cut, ready) = (plans[fork].op.id, plans[fork].op.completed.unwrap_or(0));
         let layer = 2 + fork as u64;
         layers.push((layer, ready, Some(cut)));
-        // A cut of the fork, and later a fork of that.
+        // Add a cut of the fork.
         let late = Size { span: size.span.max(ready + 1), ..size };
         let mut nested = plan_cut(&mut rng, late, 2_000_000 + layer, layer);
         let shift = ready;
@@ -66,10 +66,10 @@ pub(super) fn history(seed: u64, size: Size) -> History {
     run(&mut rng, size, plans, &layers)
 }
 
-fn plan_cut(rng: &mut StdRng, size: Size, id: u64, layer: u64) -> Plan {
+fn plan_cut(rng: &mut StdRng, size: Size, id: u64, layer: u64) -> PlannedOp {
     let invoked = rng.random_range(0..size.span);
     let end = invoked + rng.random_range(0..size.longest);
-    let op = Op {
+    let op = HistoryOp {
         id,
         client: 99,
         action: Action::Cut,
@@ -81,10 +81,14 @@ fn plan_cut(rng: &mut StdRng, size: Size, id: u64, layer: u64) -> Plan {
         completed: Some(end),
         found: vec![],
     };
-    Plan { op, instants: vec![rng.random_range(invoked..=end)], known: rng.random_range(0..5) > 0 }
+    PlannedOp {
+        op,
+        instants: vec![rng.random_range(invoked..=end)],
+        known: rng.random_range(0..5) > 0,
+    }
 }
 
-fn plan_io(rng: &mut StdRng, size: Size, id: u64, layer: u64, born: u64) -> Plan {
+fn plan_io(rng: &mut StdRng, size: Size, id: u64, layer: u64, born: u64) -> PlannedOp {
     let first = rng.random_range(0..size.sectors);
     let count = rng.random_range(1..=(size.sectors - first).min(3));
     let invoked = born + rng.random_range(0..size.span);
@@ -99,7 +103,7 @@ fn plan_io(rng: &mut StdRng, size: Size, id: u64, layer: u64, born: u64) -> Plan
         Action::Read,
     ][rng.random_range(0..7)];
     let known = rng.random_range(0..8) > 0;
-    // A new epoch every third of the span, and some who do not know of it yet.
+    // A new epoch starts every third of the span. Some requests still use the previous one.
     let epoch = 1 + invoked * 3 / size.span.max(1);
     let epoch = if rng.random_range(0..6) == 0 { epoch.max(2) - 1 } else { epoch };
     let late = if known { end } else { end + size.span };
@@ -112,7 +116,7 @@ fn plan_io(rng: &mut StdRng, size: Size, id: u64, layer: u64, born: u64) -> Plan
     };
     let instants = (0..count).map(|_| instant(rng)).collect();
     let client = u32::try_from(epoch).expect("small");
-    let op = Op {
+    let op = HistoryOp {
         id,
         client,
         action,
@@ -124,17 +128,17 @@ fn plan_io(rng: &mut StdRng, size: Size, id: u64, layer: u64, born: u64) -> Plan
         completed: Some(end),
         found: vec![],
     };
-    Plan { op, instants, known }
+    PlannedOp { op, instants, known }
 }
 
 /// Carries the plans out in order of their instants.
 fn run(
     rng: &mut StdRng,
     size: Size,
-    mut plans: Vec<Plan>,
+    mut plans: Vec<PlannedOp>,
     layers: &[(u64, u64, Option<u64>)],
 ) -> History {
-    let mut machine = Machine::default();
+    let mut machine = RegisterMachine::default();
     machine.layers.insert(1, vec![Value::Zero; size.sectors as usize]);
     let mut steps: Vec<(u64, usize, usize)> = vec![];
     for (p, plan) in plans.iter().enumerate() {
@@ -162,7 +166,7 @@ fn run(
             }
         }
     }
-    let reads: Vec<Op> = (0..size.cuts * 4)
+    let reads: Vec<HistoryOp> = (0..size.cuts * 4)
         .filter_map(|i| read_cut(rng, size, &machine, 3_000_000 + i as u64))
         .collect();
     let mut events = vec![];
@@ -179,19 +183,19 @@ fn run(
     }
     for read in reads {
         let runs = read.found.clone();
-        push(&mut events, Op { found: vec![], ..read }, true, runs);
+        push(&mut events, HistoryOp { found: vec![], ..read }, true, runs);
     }
     History::new(events).expect("consistent")
 }
 
-fn push(events: &mut Vec<Event>, op: Op, known: bool, found: Vec<Run>) {
+fn push(events: &mut Vec<Event>, op: HistoryOp, known: bool, found: Vec<Run>) {
     let (id, time) = (op.id, op.completed.unwrap_or(op.invoked));
-    events.push(Event::Invoke(Op { completed: None, ..op }));
+    events.push(Event::Invoke(HistoryOp { completed: None, ..op }));
     let outcome = if known { Outcome::Ok(found) } else { Outcome::Unknown };
     events.push(Event::Complete { op: id, time, outcome });
 }
 
-fn read_cut(rng: &mut StdRng, size: Size, machine: &Machine, id: u64) -> Option<Op> {
+fn read_cut(rng: &mut StdRng, size: Size, machine: &RegisterMachine, id: u64) -> Option<HistoryOp> {
     let cuts: Vec<_> = machine.cuts.iter().collect();
     let (cut, state) = cuts.get(rng.random_range(0..cuts.len().max(1)))?;
     let (first, invoked) = (rng.random_range(0..size.sectors), size.span * 9);
@@ -199,7 +203,7 @@ fn read_cut(rng: &mut StdRng, size: Size, machine: &Machine, id: u64) -> Option<
     let found =
         state[first as usize..].iter().map(|value| Run { count: 1, value: *value }).collect();
     let target = Target::Cut(**cut);
-    Some(Op {
+    Some(HistoryOp {
         id,
         client: 98,
         action: Action::Read,
@@ -213,8 +217,8 @@ fn read_cut(rng: &mut StdRng, size: Size, machine: &Machine, id: u64) -> Option<
     })
 }
 
-impl Machine {
-    fn step(&mut self, plan: &mut Plan, sector: u32) -> Option<Value> {
+impl RegisterMachine {
+    fn step(&mut self, plan: &mut PlannedOp, sector: u32) -> Option<Value> {
         let Target::Layer(layer) = plan.op.target else { return None };
         let op = plan.op.id;
         let state = self.layers.get_mut(&layer).expect("forks begin after their cut");
@@ -227,7 +231,7 @@ impl Machine {
             plan.known = false;
             return None;
         }
-        // A read of an earlier epoch is refused as well, or not; both keep the promises.
+        // A read with a stale epoch may be rejected or served; the model allows both.
         *fence = plan.op.epoch.max(*fence);
         let cell = &mut state[sector as usize];
         match plan.op.action {

@@ -1,9 +1,7 @@
-//! What a written sector holds: its layer, its sector, the write's operation, and words that follow
-//! from those three.
+//! The content of a written sector: its layer, sector and operation, then words derived from them.
 //!
-//! Used by the recorder on both ways. Invariant: every eight bytes depend on layer, sector and
-//! operation, so a sector with bytes of two writes, of another sector or of another layer never
-//! decodes as one that was written there: the words are the checksum, and a stronger one, since the
+//! Invariant: every derived word depends on all three. So a torn sector, or data of another sector
+//! or layer, never decodes as a write to this one. This is stronger than a checksum, because the
 //! whole sector can be computed from its first 24 bytes.
 
 use super::Value;
@@ -31,7 +29,7 @@ pub fn fill(layer: u64, op: u64, sector: u64, out: &mut [u8]) {
     }
 }
 
-/// What the bytes found in `sector` are.
+/// Identifies the data that was read from `sector`.
 #[must_use]
 pub fn decode(sector: u64, bytes: &[u8]) -> Value {
     if bytes.iter().all(|byte| *byte == 0) {

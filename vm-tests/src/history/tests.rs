@@ -94,7 +94,7 @@ impl Script {
         let (id, invoked) = (self.next, self.time);
         self.time = completed.unwrap_or(invoked).max(invoked) + 1;
         self.next += 1;
-        self.history.ops.push(Op {
+        self.history.ops.push(HistoryOp {
             id,
             client: 7,
             action,
@@ -359,7 +359,7 @@ fn events_survive_their_log_and_contradictions_are_refused() {
     let mut events: Vec<Event> =
         history.layers.iter().map(|(id, layer)| Event::Layer { id: *id, layer: *layer }).collect();
     for op in &history.ops {
-        events.push(Event::Invoke(Op { completed: None, found: vec![], ..op.clone() }));
+        events.push(Event::Invoke(HistoryOp { completed: None, found: vec![], ..op.clone() }));
         if let Some(time) = op.completed {
             events.push(Event::Complete {
                 op: op.id,

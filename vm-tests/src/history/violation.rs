@@ -1,43 +1,43 @@
-//! A counter-example for people: what was found, where, what was expected, and the requests on that
-//! sector around it.
+//! Readable counterexamples: the location, the observed and expected values, and nearby requests on
+//! the same sector.
 //!
-//! Made by `check.rs` and `cuts.rs`. Times are milliseconds since the first request of the history.
+//! Times are milliseconds since the first request of the history.
 
-use super::{Action, Op, Target};
+use super::{Action, HistoryOp, Target};
 use std::fmt;
 use std::fmt::Write;
 
 /// Requests that are listed on each side of the one in question.
 const AROUND: usize = 12;
 
-/// What kind of promise was broken.
+/// Which guarantee was violated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ViolationKind {
     /// A sector held parts of several writes, or garbage.
     Torn,
     /// A sector held what was written to another sector.
     Misplaced,
-    /// A sector held what was written to a layer that is none of its own.
+    /// A sector held data from a layer outside its ancestry.
     Foreign,
     /// A sector held something that no recorded request had written there by then.
     NeverWritten,
-    /// No order explains the register: a stale read, a lost write, one that came back, or one that
-    /// landed after its fence.
+    /// No valid order exists: a read was stale, or a write was lost, reappeared, or landed after
+    /// its fence.
     NotLinearizable,
-    /// Two reads of one sector of a snapshot, or of what a fork began with, differ.
+    /// Two reads of the same sector of a snapshot, or of a fork's initial content, differ.
     CutChanged,
     /// There is no instant at which all sectors held what the snapshot shows.
     CutNotExact,
-    /// A writer that was fenced off by a later attach of the volume got a success.
+    /// A write succeeded although a later attach of the volume had fenced its client.
     FencedSuccess,
-    /// Too much happened at once to decide; no proof of a violation.
+    /// There was too much concurrency to decide. This does not prove a violation.
     Undecided,
 }
 
-/// A promise that was broken.
+/// A violation of the consistency model.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// What kind.
+    /// The violated guarantee.
     pub kind: ViolationKind,
     /// The layer.
     pub layer: u64,
@@ -62,8 +62,8 @@ pub(super) fn at(start: u64, time: u64) -> String {
     }
 }
 
-/// One request in a line.
-pub(super) fn describe(op: &Op, start: u64) -> String {
+/// Describes a request in one line.
+pub(super) fn describe(op: &HistoryOp, start: u64) -> String {
     let action = match op.action {
         Action::Write => "write",
         Action::Zero => "zero",
@@ -86,9 +86,9 @@ pub(super) fn describe(op: &Op, start: u64) -> String {
     )
 }
 
-/// The requests `ops` (in order of time, each with a remark), those around `centre` only.
+/// Lists the requests near `centre` with their remarks. `ops` must be in time order.
 pub(super) fn list<'a>(
-    ops: impl IntoIterator<Item = (&'a Op, String)>,
+    ops: impl IntoIterator<Item = (&'a HistoryOp, String)>,
     centre: u64,
     start: u64,
 ) -> String {

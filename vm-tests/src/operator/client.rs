@@ -1,4 +1,4 @@
-//! A client that has a volume attached and writes a page of it all the while.
+//! A client that keeps a volume attached and continuously rewrites one page.
 
 use super::model::{NOISE, PAGE, page_bytes};
 use anyhow::{Context, Result, ensure};
@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-/// Longer than the death of any daemon is noticed.
+/// Longer than it takes to detect any dead daemon.
 const PATIENCE: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(5);
 
@@ -48,7 +48,7 @@ impl Client {
         Ok(Self { volume, written, stop, task })
     }
 
-    /// It still has its volume and writes on.
+    /// Checks that the client still has its volume and its writes make progress.
     pub(super) async fn goes_on(&self) -> Result<()> {
         let (before, began) = (self.written.load(Ordering::SeqCst), clock::now());
         while self.written.load(Ordering::SeqCst) < before + 2 {
@@ -63,7 +63,7 @@ impl Client {
         Ok(())
     }
 
-    /// It sees that the volume grew.
+    /// Waits until the client sees the new size.
     pub(super) async fn grows_to(&self, size_bytes: u64) -> Result<()> {
         let began = clock::now();
         while self.volume.info().size_bytes != size_bytes {
@@ -76,7 +76,7 @@ impl Client {
         Ok(())
     }
 
-    /// The volume was taken from it on purpose.
+    /// Waits until the client's writes fail, after its volume was deliberately taken away.
     pub(super) async fn lost(self) -> Result<()> {
         let ended = tokio::time::timeout(PATIENCE, self.task).await;
         let ended = ended.context("a client does not notice that its volume was taken")??;
@@ -90,7 +90,7 @@ impl Client {
         self.volume.detach().await.context("detach")
     }
 
-    /// Writes where the model knows of nothing.
+    /// Writes a sector without telling the model.
     pub(super) async fn wrong_sector(&self) -> Result<()> {
         Ok(self.volume.write(3 * PAGE + 512, Bytes::from(vec![0xBA; 512])).await?)
     }

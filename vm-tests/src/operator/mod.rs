@@ -1,16 +1,15 @@
-//! A random operator: types all volume commands in random order at a real cluster while clients use
-//! the volumes and daemons die, and compares every page with a model after each step.
+//! A random operator: runs all volume commands in random order against a real cluster while clients
+//! use the volumes and daemons die. After each step it compares every page with a model.
 //!
 //! | file | what |
 //! | --- | --- |
-//! | `model` | what there should be: volumes, snapshots, backups, page by page |
-//! | `client` | a client that has a volume attached and writes all the while |
-//! | `steps` | what an operator types, and what must come of it |
+//! | `model` | the expected volumes, snapshots and backups, page by page |
+//! | `client` | a client that keeps a volume attached and writes continuously |
+//! | `steps` | the commands and their expected results |
 //!
-//! Invariants: everything random follows from the seed; a refused command changed nothing, and no
-//! client noticed it; a command whose answer was lost did all it should or nothing. What a guest
-//! has under way when a snapshot is taken is the business of [`crate::torture`]: here it writes a
-//! page apart, which is not compared.
+//! Invariants: the seed determines all random choices. A refused command changes nothing and
+//! disturbs no client. A command whose reply is lost takes full effect or none. Writes in flight
+//! during a snapshot are tested by [`crate::torture`]; here they go to a page that is not compared.
 
 mod client;
 mod model;
@@ -31,35 +30,35 @@ use std::time::Duration;
 /// Chunkservers and MDS nodes: one of each may be dead.
 const CHUNKSERVERS: u32 = 4;
 const MDS: u32 = 3;
-/// Steps that are told when something is wrong.
+/// Number of recent steps that an error includes.
 const TOLD: usize = 25;
 /// An IO that takes longer counts as lost.
 const IO_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A fault that the operator makes himself, to see whether he finds it.
+/// A bug that is planted to check that the test detects it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Plant {
-    /// Somebody writes a wrong sector.
+    /// A client writes a sector that the model does not know about.
     WrongSector,
-    /// Volumes are taken from their clients before it is known whether the command is refused.
+    /// A command takes the volume from its client even if it is then refused.
     TakeFirst,
 }
 
-/// What is to be done.
+/// The parameters of a run.
 #[derive(Debug, Clone, Copy)]
 pub struct Plan {
-    /// What everything random follows from.
+    /// Seeds all random choices.
     pub seed: u64,
-    /// Commands.
+    /// Number of commands to run.
     pub steps: u32,
-    /// What is to be found.
+    /// The bug to plant, if any.
     pub plant: Option<Plant>,
 }
 
-/// How a run went.
+/// The statistics of a run.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// By command: how often it was done, and how often refused.
+    /// Per command, how often it succeeded and how often it was refused.
     pub commands: BTreeMap<&'static str, (u32, u32)>,
     /// Daemons killed.
     pub kills: u32,
@@ -73,7 +72,7 @@ struct Operator {
     rng: StdRng,
     plan: Plan,
     model: Model,
-    /// By the model's number of the volume.
+    /// Keyed by the model's volume id.
     clients: BTreeMap<u64, Client>,
     dead: Option<String>,
     said: Vec<String>,
@@ -85,10 +84,7 @@ fn connect(cluster: &Cluster, description: &str) -> ClusterConfig {
     ClusterConfig { mds, description, io_timeout: Some(IO_TIMEOUT), ..ClusterConfig::default() }
 }
 
-/// Runs a plan against a cluster of its own.
-///
-/// # Errors
-/// What was wrong, with the last steps.
+/// Runs a plan against a new cluster. An error includes the last steps.
 pub async fn run(plan: Plan) -> Result<Report> {
     let cluster = Cluster::start(&format!("operator-{}", plan.seed), CHUNKSERVERS, MDS)?;
     let sdk = Sdk::connect(connect(&cluster, "comparison")).await?;
@@ -104,7 +100,7 @@ pub async fn run(plan: Plan) -> Result<Report> {
         report: Report::default(),
     };
     let outcome = operator.work().await;
-    // Also when nothing was wrong: to compare with a run in which something was.
+    // Save the history on success too, for comparison with failed runs.
     let history = crate::places::logs()?.join(format!("operator-{}.history", plan.seed));
     std::fs::write(&history, operator.said.join("\n"))?;
     let told = operator.said.len().saturating_sub(TOLD);
@@ -143,7 +139,7 @@ impl Operator {
         Ok(())
     }
 
-    /// Kills a daemon now and then, and has the dead one started again some steps later.
+    /// Occasionally kills a daemon, and restarts it a few steps later.
     fn fate(&mut self) -> Result<()> {
         if self.dead.is_some() {
             if self.rng.random_range(0..4) == 0 {
@@ -162,8 +158,7 @@ impl Operator {
         Ok(())
     }
 
-    /// Runs a command of the operator; whether it was done (`None`: nobody knows), and what it
-    /// printed.
+    /// Runs a command. Returns whether it succeeded (`None` if unknown) and its output.
     fn ogee(&mut self, arguments: &[String]) -> Result<(Option<bool>, Value)> {
         let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
         let done = self.cluster.ogee(&words)?;
@@ -173,7 +168,7 @@ impl Operator {
             0 => (Some(true), serde_json::from_str(&done.stdout).context("an answer")?),
             // Usage, not found, conflict: refused.
             2..=4 => (Some(false), Value::Null),
-            // Only with a daemon that is dead or has just come back.
+            // Unavailable: expected only while a daemon is dead or has just restarted.
             5 => (None, Value::Null),
             code => bail!("ogee {} ended with {code}: {}", arguments.join(" "), done.stderr),
         };
@@ -181,7 +176,7 @@ impl Operator {
     }
 
     async fn plant_sector(&mut self) -> Result<()> {
-        // Later, if nobody has attached a volume now.
+        // If no volume is attached, try again after a later step.
         let Some((number, client)) = self.clients.iter().next() else { return Ok(()) };
         self.plan.plant = None;
         ensure!(self.model.volumes.contains_key(number), "a client of no volume");

@@ -1,5 +1,5 @@
-//! What there should be: volumes with their snapshots, page by page. A page is known by a number
-//! that was written to it; 0 reads as zeros.
+//! The expected volumes and snapshots, page by page. Each page is represented by the number that
+//! was written to it; 0 means zeros.
 
 use super::client::Client;
 use anyhow::{Context, Result, ensure};
@@ -10,13 +10,13 @@ use ogee_proto::mds as m;
 use std::collections::BTreeMap;
 
 pub(super) const PAGE: u64 = 4096;
-/// The page that clients write all the while; it is not compared.
+/// The page that clients write continuously. It is not compared.
 pub(super) const NOISE: u32 = 300;
 const ZEROS: [u8; 4096] = [0; 4096];
 /// Bytes read at once.
 const PIECE: u64 = 1 << 20;
 
-/// The bytes of a page with a number.
+/// The page content that `number` represents.
 pub(super) fn page_bytes(number: u32) -> Bytes {
     let bytes = if number == 0 { vec![0; 4096] } else { number.to_le_bytes().repeat(1024) };
     Bytes::from(bytes)
@@ -37,12 +37,12 @@ pub(super) struct Disk {
     pub(super) snapshots: BTreeMap<String, Content>,
 }
 
-/// Everything there is.
+/// The expected state of the cluster.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Model {
-    /// By a number of the model's own, which a volume keeps when it is renamed.
+    /// Keyed by the model's own id, which survives a rename.
     pub(super) volumes: BTreeMap<u64, Disk>,
-    /// By identity.
+    /// Keyed by backup id.
     pub(super) backups: BTreeMap<String, Content>,
     /// Volumes in the trash, the newest last.
     pub(super) deleted: Vec<(u64, Disk)>,
@@ -52,7 +52,7 @@ pub(super) struct Model {
 }
 
 impl Content {
-    /// Compares every page; their count.
+    /// Compares every page and returns the page count.
     async fn compare(&self, device: &Volume, name: &str) -> Result<u64> {
         let size_bytes = device.info().size_bytes;
         ensure!(
@@ -96,7 +96,7 @@ impl Model {
             .insert(self.next, Disk { path: path.to_owned(), now, snapshots: BTreeMap::new() });
     }
 
-    /// Volumes with their snapshots, and whether a client has them, for people.
+    /// For error messages: each volume, its snapshots, and whether it is attached.
     pub(super) fn outline(
         &self,
         clients: &BTreeMap<u64, Client>,
@@ -111,12 +111,12 @@ impl Model {
         self.volumes.iter().map(one).collect()
     }
 
-    /// The volume of a name.
+    /// The id of the volume at `path`.
     pub(super) fn named(&self, path: &str) -> Option<u64> {
         self.volumes.iter().find(|(_, disk)| disk.path == path).map(|(number, _)| *number)
     }
 
-    /// Compares names, sizes, snapshots and every page; the number of pages.
+    /// Compares names, sizes, snapshots and every page. Returns the page count.
     pub(super) async fn compare(&self, sdk: &Sdk, clients: &BTreeMap<u64, Client>) -> Result<u64> {
         self.compare_names(sdk).await?;
         let mut pages = 0;
@@ -132,7 +132,7 @@ impl Model {
         Ok(pages)
     }
 
-    /// Compares the lists.
+    /// Compares the lists of volumes and snapshots.
     pub(super) async fn compare_names(&self, sdk: &Sdk) -> Result<()> {
         let request = m::ListVolumesRequest { recursive: true, limit: 1000, ..Default::default() };
         let list = sdk.mds().list_volumes(request).await.context("list volumes")?;

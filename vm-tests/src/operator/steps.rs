@@ -1,7 +1,7 @@
-//! What the operator types, and what must come of it.
+//! The operator's commands and their expected results.
 //!
-//! Where the model cannot know whether a command is refused (a snapshot may have clones that nobody
-//! sees any more), both is right; what it did or did not do is compared all the same.
+//! Sometimes the model cannot predict a refusal, for example because a snapshot has clones that are
+//! no longer visible. Then either result is accepted, but the resulting state is still compared.
 
 use super::client::Client;
 use super::model::{Content, Model, NOISE, PAGE, page_bytes};
@@ -14,24 +14,24 @@ use rand::seq::IndexedRandom;
 use serde_json::Value;
 use std::time::Duration;
 
-/// Volumes at once; then some are deleted first.
+/// Above this many volumes, the operator only deletes.
 const VOLUMES_MAX: usize = 5;
 const SNAPSHOTS_MAX: usize = 3;
 const NAMES: [&str; 9] = ["a", "b", "c", "d", "web/a", "web/b", "web/db/a", "vm1", "vm2"];
-/// A command whose answer was lost is done or not by then.
+/// After this time, a command whose reply was lost has taken effect or never will.
 const SETTLED: Duration = Duration::from_secs(8);
 const MIB: u64 = 1 << 20;
 
-/// What must come of a command.
+/// The expected result of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Expected {
+enum ExpectedResult {
     Done,
     Refused,
     Either,
 }
 
-fn expected(done: bool) -> Expected {
-    if done { Expected::Done } else { Expected::Refused }
+fn expected(done: bool) -> ExpectedResult {
+    if done { ExpectedResult::Done } else { ExpectedResult::Refused }
 }
 
 fn words(text: &str) -> Vec<String> {
@@ -73,7 +73,7 @@ impl Operator {
         NAMES.choose(&mut self.rng).copied().unwrap_or("a").to_owned()
     }
 
-    /// A volume that exists, mostly.
+    /// Picks a volume name, usually one that exists.
     fn volume(&mut self) -> String {
         let paths: Vec<String> =
             self.model.volumes.values().map(|disk| disk.path.clone()).collect();
@@ -99,12 +99,12 @@ impl Operator {
             .and_then(|number| self.model.volumes[&number].snapshots.get(snapshot).cloned())
     }
 
-    /// Types a command and has the model follow; what it printed, if it was done.
+    /// Runs a command. If it succeeds, applies `effect` to the model and returns the output.
     async fn command(
         &mut self,
         kind: &'static str,
         text: &str,
-        expected: Expected,
+        expected: ExpectedResult,
         effect: impl Fn(&mut Model),
     ) -> Result<Option<Value>> {
         let mut arguments = words(text);
@@ -118,7 +118,8 @@ impl Operator {
                 } else {
                     count.1 += 1
                 }
-                let is_right = expected == Expected::Either || done == (expected == Expected::Done);
+                let is_right = expected == ExpectedResult::Either
+                    || done == (expected == ExpectedResult::Done);
                 ensure!(
                     is_right,
                     "{text}: should be {expected:?}; there were {:?}",
@@ -154,7 +155,7 @@ impl Operator {
         .map(drop)
     }
 
-    /// Writes and zeroes pages at the beginning, around the bound of two chunks and at the end.
+    /// Writes and zeroes pages at the start, around a chunk boundary, and at the end.
     async fn change(&mut self) -> Result<()> {
         let path = self.volume();
         let Some(number) = self.model.named(&path) else { return Ok(()) };
@@ -208,7 +209,7 @@ impl Operator {
         }
     }
 
-    /// Of one volume, or of two as one cut.
+    /// Snapshots one volume, or two as one cut.
     async fn snapshot(&mut self) -> Result<()> {
         let (first, second) = (self.volume(), self.volume());
         let name = format!("s{}", self.rng.random_range(0..9));
@@ -247,8 +248,11 @@ impl Operator {
     async fn remove_snapshot(&mut self) -> Result<()> {
         let path = self.volume();
         let name = self.snapshot_of(&path);
-        let wanted =
-            if self.content(&path, &name).is_some() { Expected::Either } else { Expected::Refused };
+        let wanted = if self.content(&path, &name).is_some() {
+            ExpectedResult::Either
+        } else {
+            ExpectedResult::Refused
+        };
         let effect = |model: &mut Model| {
             let number = model.named(&path).unwrap_or_default();
             let content =
@@ -301,7 +305,7 @@ impl Operator {
         self.taken(done.is_some(), number).await
     }
 
-    /// The client of a volume that a command took knows it.
+    /// If a command took the volume away, checks that its client notices.
     async fn taken(&mut self, done: bool, number: Option<u64>) -> Result<()> {
         match number.filter(|_| done).and_then(|number| self.clients.remove(&number)) {
             Some(client) => client.lost().await,
@@ -309,7 +313,7 @@ impl Operator {
         }
     }
 
-    /// The planted fault: as if a volume were taken before the command is known to succeed.
+    /// The planted bug: takes the volume before the command is known to succeed.
     async fn take_first(&self, path: &str) -> Result<()> {
         if self.plan.plant == Some(Plant::TakeFirst)
             && let Ok(volume) = Volume::open(
@@ -366,8 +370,8 @@ impl Operator {
         let has_snapshots =
             number.is_some_and(|number| !self.model.volumes[&number].snapshots.is_empty());
         let can = number.is_some() && !has_snapshots && (takes || !is_attached);
-        // A clone of the volume as it was keeps it.
-        let wanted = if can { Expected::Either } else { Expected::Refused };
+        // A clone of the live volume may prevent its removal.
+        let wanted = if can { ExpectedResult::Either } else { ExpectedResult::Refused };
         if takes {
             self.take_first(&path).await?;
         }
@@ -442,7 +446,7 @@ impl Operator {
         .map(drop)
     }
 
-    /// Brings a volume or a snapshot back that was deleted.
+    /// Restores a volume or snapshot from the trash.
     async fn undo(&mut self) -> Result<()> {
         if self.rng.random_bool(0.5) {
             let paths: Vec<String> =
@@ -508,7 +512,7 @@ impl Operator {
         Ok(())
     }
 
-    /// As a new volume, or in place of one.
+    /// Restores a backup as a new volume, or in place of an existing one.
     async fn restore(&mut self) -> Result<()> {
         let backups: Vec<_> =
             self.model.backups.iter().map(|(id, content)| (id.clone(), content.clone())).collect();

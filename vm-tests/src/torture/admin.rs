@@ -1,12 +1,10 @@
-//! The administrator of the torture: a process that makes volumes, snapshots, clones, rollbacks and
-//! flattens under load, reads snapshots back, and at the end reads everything and compares the
-//! replicas.
+//! The torture test's administrator process. It creates volumes, snapshots and clones, rolls back,
+//! flattens and reads snapshots under load. Finally it reads everything and compares the replicas.
 //!
-//! Started by the director as `admin NUMBER MDS SEED FILE CHUNKSERVERS`. It says `ready` when the
-//! volumes exist; when its standard input ends it does the last part, and says what it compared.
-//! Invariants: operations on volumes are made one after the other, so the head layer of each is
-//! known; a snapshot counts as taken when it is ready; what a failed operation left behind is never
-//! used.
+//! The director starts it as `admin NUMBER MDS SEED FILE CHUNKSERVERS`. It prints `ready` when the
+//! volumes exist. At EOF on stdin it runs the final checks and prints what it compared. Invariants:
+//! volume operations run one at a time, so each head layer is known. A snapshot counts as taken
+//! when it is ready. Leftovers of a failed operation are never used.
 
 use super::client::{WORKERS, connect, work};
 use super::replicas;
@@ -33,41 +31,38 @@ const SIZE: u64 = 64 << 20;
 const SNAPSHOTS_MAX: usize = 5;
 /// Clones that are kept.
 const CLONES_MAX: usize = 3;
-/// Sectors of a reading request when everything is read.
+/// Sectors per request when reading a whole volume.
 const STEP: u32 = 1024;
-/// A snapshot that is not ready by then is not used.
+/// A snapshot that is not ready within this time is not used.
 const READY_LIMIT: Duration = Duration::from_secs(40);
-/// Everything must be scrubbed by then.
+/// Timeout of the final scrub.
 const SCRUB_LIMIT: Duration = Duration::from_secs(120);
-/// A cluster that is whole again must be healthy by then.
+/// Timeout for a cluster without faults to become healthy.
 const HEALTHY_LIMIT: Duration = Duration::from_secs(120);
 
-/// What the process was told.
+/// The administrator's arguments.
 #[derive(Debug, Clone)]
 pub struct AdminArgs {
-    /// Its number, for the numbers of its operations.
+    /// Its client number, which is part of its operation ids.
     pub number: u32,
     /// Addresses of the MDS.
     pub mds: Vec<String>,
-    /// What everything random follows from.
+    /// Seeds all random choices.
     pub seed: u64,
-    /// Where its history goes.
+    /// Path of its history file.
     pub file: String,
     /// How many chunkservers there are.
     pub chunkservers: u32,
     /// Size of the volumes.
     pub size_bytes: u64,
-    /// Copysets.
+    /// Number of copysets in the pool.
     pub copysets: u32,
-    /// Whether what it has to say is printed.
+    /// Whether to print progress. Also enables the final scrub.
     pub speaks: bool,
 }
 
 impl AdminArgs {
     /// Reads the arguments after the word `admin`.
-    ///
-    /// # Errors
-    /// When one is missing or no number.
     pub(super) fn parse(mut words: impl Iterator<Item = String>) -> Result<Self> {
         let mut next = |what: &str| words.next().with_context(|| format!("admin: no {what}"));
         let number = next("number")?.parse().context("admin: number")?;
@@ -101,7 +96,7 @@ struct Vol {
     head: u64,
     snaps: Vec<Snap>,
     clone: bool,
-    /// The snapshot that its head reads through to, by its cut.
+    /// The cut of the snapshot that is the parent of its head layer.
     stands_on: Option<u64>,
 }
 
@@ -116,17 +111,17 @@ struct Admin {
     stop: Arc<AtomicBool>,
 }
 
-/// Tells the director something.
+/// Prints a line for the director.
 fn say(args: &AdminArgs, what: impl Display) {
     if args.speaks {
         println!("{what}");
     }
 }
 
-/// The whole life of the process.
+/// The administrator's main function.
 ///
 /// # Errors
-/// What must not happen; a cluster that does not become healthy; replicas that differ.
+/// An unexpected error occurs, the cluster does not become healthy, or replicas differ.
 pub async fn run(args: AdminArgs, stop: Arc<AtomicBool>) -> Result<()> {
     let recorder = Recorder::to_file(args.number, Path::new(&args.file))?;
     let rollbacks =
@@ -219,7 +214,7 @@ impl Admin {
         }
     }
 
-    /// Notes the head layer of a volume, a new one or one that was rolled back.
+    /// Records the head layer of a new or rolled-back volume.
     fn note(&mut self, volume: &m::Volume, parent: Option<u64>, clone: bool) -> Result<()> {
         let sectors = u32::try_from(volume.size_bytes / 512).context("a small volume")?;
         self.recorder.layer(volume.layer, Layer { volume: volume.id, sectors, parent })?;
@@ -311,8 +306,8 @@ impl Admin {
         }
         let (new_path, path) = (self.new_name("clone"), self.volumes[v].path.clone());
         let source_snapshot = s.map_or_else(String::new, |s| self.volumes[v].snaps[s].name.clone());
-        // A clone of the live volume takes a snapshot, of which nobody says when it is ready; the
-        // first read of the clone does.
+        // Cloning a live volume takes an implicit snapshot whose readiness is not reported. The
+        // first read of the clone bounds its time.
         let cut = match s {
             Some(s) => self.volumes[v].snaps[s].cut,
             None => {
@@ -363,8 +358,8 @@ impl Admin {
         Ok(Some(Recorded { device, recorder: self.recorder.clone(), target, epoch }))
     }
 
-    /// Rolls back, taking the volume from its client. Tried until it is done: a try that failed may
-    /// have been carried out, or be so later.
+    /// Rolls back, taking the volume from its client. Retries until it succeeds, because a failed
+    /// attempt may have taken effect or may still do so.
     async fn roll_back(&mut self, v: usize, s: usize) -> Result<()> {
         let (path, snap) = (self.volumes[v].path.clone(), self.volumes[v].snaps[s].clone());
         let (id, old) = (self.volumes[v].id, self.volumes[v].head);
@@ -391,8 +386,7 @@ impl Admin {
         }
     }
 
-    /// Has a volume flattened in the background, or stops that. When it is done, the snapshot that
-    /// it stood on may go.
+    /// Starts or cancels a background flatten. Once it is done, the parent snapshot may be deleted.
     async fn flatten(&mut self, v: usize) -> Result<()> {
         let request = m::FlattenVolumeRequest {
             path: self.volumes[v].path.clone(),
@@ -409,7 +403,7 @@ impl Admin {
         Ok(())
     }
 
-    /// Deletes the oldest snapshot that nothing hangs on, when there are many.
+    /// If there are too many snapshots, deletes the oldest one without dependents.
     async fn tidy(&mut self, v: usize) -> Result<()> {
         if self.volumes[v].snaps.len() <= SNAPSHOTS_MAX {
             return Ok(());
@@ -444,8 +438,7 @@ impl Admin {
         Ok(())
     }
 
-    /// Has all replicas read and mended. What was damaged by a disk that could not be read is
-    /// mended by then.
+    /// Scrubs all replicas and checks that every bad page, caused by a read fault, was repaired.
     async fn scrub(&self) -> Result<String> {
         let patience = clock::now() + SCRUB_LIMIT;
         let mds = self.cluster.mds();
@@ -468,8 +461,8 @@ impl Admin {
         }
     }
 
-    /// Reads every volume and every snapshot. Nobody else is there any more, and everything works:
-    /// so nothing may fail.
+    /// Reads every volume and snapshot. The clients are gone and all faults are healed, so every
+    /// volume must be readable.
     async fn read_everything(&mut self) -> Result<()> {
         for v in 0..self.volumes.len() {
             let path = self.volumes[v].path.clone();

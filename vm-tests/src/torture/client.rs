@@ -1,11 +1,10 @@
-//! A client of the torture: a process that attaches a volume, reads and writes it at random, loses
-//! it or lets it go, and begins again.
+//! A client process of the torture test. In a loop, it attaches a volume, reads and writes at
+//! random, and then loses or releases the volume.
 //!
-//! Started by the director as `client NUMBER MDS VOLUME SEED FILE`; ends when its standard input
-//! does. Every request is appended to FILE before it is made. Invariants: everything random follows
-//! from the seed, but for the order in which answers come; an error that the promises allow
-//! (fenced, timed out, closed) is recorded and life goes on, any other ends the process with a
-//! message.
+//! The director starts it as `client NUMBER MDS VOLUME SEED FILE`. It exits at EOF on stdin. It
+//! appends every request to FILE before sending it. Invariants: the seed determines everything but
+//! the order of replies. Expected errors (such as fenced, timed out, closed) are only recorded; any
+//! other error ends the process with a message.
 
 use crate::history::{Recorded, Recorder, Target};
 use anyhow::{Context, Result, bail};
@@ -20,27 +19,27 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Requests in flight, unless the one who starts it says otherwise.
+/// Default number of requests in flight.
 pub const WORKERS: usize = 6;
-/// Sectors of the longest request: crosses pages, and chunks at their bounds.
+/// Maximum sectors per request, enough to cross page and chunk boundaries.
 const SECTORS_MAX: u32 = 96;
-/// Sectors of a hot place, where requests meet.
+/// Size in sectors of a hot spot, where requests collide.
 const HOT: u32 = 160;
 /// Sectors of a chunk.
 const CHUNK: u32 = 32_768;
 
-/// What the process was told.
+/// A client's arguments.
 #[derive(Debug, Clone)]
 pub struct ClientArgs {
-    /// Its number, for the numbers of its operations.
+    /// Its client number, which is part of its operation ids.
     pub number: u32,
     /// Addresses of the MDS.
     pub mds: Vec<String>,
     /// The volume it uses.
     pub volume: String,
-    /// What everything random follows from.
+    /// Seeds all random choices.
     pub seed: u64,
-    /// Where its history goes.
+    /// Path of its history file.
     pub file: String,
     /// Requests in flight.
     pub workers: usize,
@@ -48,9 +47,6 @@ pub struct ClientArgs {
 
 impl ClientArgs {
     /// Reads the arguments after the word `client`.
-    ///
-    /// # Errors
-    /// When one is missing or no number.
     pub(super) fn parse(mut words: impl Iterator<Item = String>) -> Result<Self> {
         let mut next = |what: &str| words.next().with_context(|| format!("client: no {what}"));
         let number = next("number")?.parse().context("client: number")?;
@@ -60,20 +56,20 @@ impl ClientArgs {
     }
 }
 
-/// Whether standard input has ended.
+/// Returns a flag that is set at EOF on stdin.
 pub(super) fn stop_flag() -> Arc<AtomicBool> {
     let stop = Arc::new(AtomicBool::new(false));
     let flag = stop.clone();
     std::thread::spawn(move || {
         let mut rest = vec![];
-        // Whatever it ends with, it has ended.
+        // A read error counts as EOF.
         drop(std::io::stdin().read_to_end(&mut rest));
         flag.store(true, Ordering::Relaxed);
     });
     stop
 }
 
-/// Connects; `None` if nobody answers.
+/// Connects to the cluster. Returns `None` on failure.
 pub(super) async fn connect(mds: &[String], timeout: Option<Duration>) -> Option<Cluster> {
     let config = ClusterConfig {
         mds: mds.to_vec(),
@@ -84,10 +80,7 @@ pub(super) async fn connect(mds: &[String], timeout: Option<Duration>) -> Option
     Cluster::connect(config).await.ok()
 }
 
-/// The whole life of the process.
-///
-/// # Errors
-/// What must not happen.
+/// The client's main function. Fails only on unexpected errors.
 pub async fn run(args: ClientArgs, stop: Arc<AtomicBool>) -> Result<()> {
     let mut rng = StdRng::seed_from_u64(args.seed);
     let recorder = Recorder::to_file(args.number, Path::new(&args.file))?;
@@ -95,7 +88,7 @@ pub async fn run(args: ClientArgs, stop: Arc<AtomicBool>) -> Result<()> {
     let mut attached =
         std::fs::File::create(format!("{}.attached", args.file)).context("note attaches")?;
     while !stop.load(Ordering::Relaxed) {
-        // Half of them wait for ever, as guests do.
+        // Half of the attaches have no IO timeout, like guests.
         let timeout = rng.random_bool(0.5).then_some(Duration::from_secs(6));
         let pause = Duration::from_millis(rng.random_range(0..2_500));
         let opened = match connect(&args.mds, timeout).await {
@@ -117,7 +110,7 @@ pub async fn run(args: ClientArgs, stop: Arc<AtomicBool>) -> Result<()> {
             let stint = Duration::from_millis(rng.random_range(1_500..14_000));
             work(&disk, &mut rng, (stint, args.workers), &stop).await?;
             if rng.random_bool(0.6) {
-                // Not being able to is as good as not having tried.
+                // A failed detach is equivalent to skipping it.
                 drop(tokio::time::timeout(Duration::from_secs(8), volume.detach()).await);
             }
         }
@@ -126,11 +119,8 @@ pub async fn run(args: ClientArgs, stop: Arc<AtomicBool>) -> Result<()> {
     Ok(())
 }
 
-/// Reads and writes at random until the time is over, the volume is lost or the process is to end.
-/// Requests that hang then are dropped.
-///
-/// # Errors
-/// What must not happen.
+/// Reads and writes at random until `stint` is over, the volume is lost, or `stop` is set. Drops
+/// requests that still hang afterwards. Fails only on unexpected errors.
 pub(super) async fn work(
     disk: &Recorded<Volume>,
     rng: &mut StdRng,
@@ -142,7 +132,7 @@ pub(super) async fn work(
         .context("a small volume")?;
     let deadline = clock::now() + stint;
     let start = |_| {
-        let worker = Worker {
+        let worker = TortureWorker {
             disk: disk.for_thread(),
             rng: StdRng::seed_from_u64(rng.random()),
             sectors,
@@ -162,7 +152,7 @@ pub(super) async fn work(
     Ok(())
 }
 
-struct Worker {
+struct TortureWorker {
     disk: Recorded<Volume>,
     rng: StdRng,
     sectors: u32,
@@ -170,13 +160,13 @@ struct Worker {
     stop: Arc<AtomicBool>,
 }
 
-impl Worker {
+impl TortureWorker {
     async fn run(mut self, deadline: clock::Instant) -> Result<()> {
         while clock::now() < deadline
             && !self.over.load(Ordering::Relaxed)
             && !self.stop.load(Ordering::Relaxed)
         {
-            // Sometimes nobody waits for the answer, which makes the outcome unknown.
+            // Sometimes abandon a request, which makes its outcome unknown.
             let patience = if self.rng.random_range(0..40) == 0 {
                 self.rng.random_range(0..30)
             } else {
@@ -211,7 +201,7 @@ impl Worker {
         };
         let chunks = self.sectors / CHUNK;
         let first = if self.rng.random_bool(0.7) {
-            // Around the bound of a chunk, the end of the volume among them.
+            // Near a chunk boundary, including the ends of the volume.
             let bound = self.rng.random_range(0..=chunks) * CHUNK;
             bound.saturating_sub(HOT / 2) + self.rng.random_range(0..HOT)
         } else {

@@ -1,9 +1,8 @@
-//! What goes wrong, when and for how long: a schedule by seed, carried out on the fleet.
-//!
-//! Used by the director. Invariants: every fault that is injected is undone, at its time or by
-//! [`Faults::heal`]; no process suffers two faults at once, so that each can be undone by itself. A
-//! frozen disk thaws by a process of its own, should this one die. A daemon whose disk failed may
-//! end by itself, at once or a little later; it is then started again, as an operator would.
+//! Injects a seeded schedule of faults into the fleet. Invariants:
+//! - Every fault is undone, when it expires or by [`Faults::heal`].
+//! - No process has two faults at once, so each can be undone independently.
+//! - A separate process thaws a frozen disk, even if the director dies.
+//! - A daemon may exit during or shortly after a disk fault. It is then restarted.
 
 use super::fleet::Fleet;
 use anyhow::{Context, Result};
@@ -16,9 +15,9 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// Faults at once.
+/// Maximum number of concurrent faults.
 const ACTIVE_MAX: usize = 3;
-/// What is left on a disk that was filled up.
+/// Free bytes left on a filled disk.
 const FULL_LEFT: u64 = 1 << 20;
 
 /// How to undo a fault.
@@ -34,8 +33,8 @@ enum Undo {
     SetClock(String),
 }
 
-/// What a disk does wrong: operations are those of `server/disk/src/fault_file.rs`. Paths: log,
-/// data files, metadata store.
+/// Disk faults for the log, data files and metadata store, as rules of
+/// `server/disk/src/fault_file.rs`.
 const DISK_FAULTS: [(&str, &str); 12] = [
     ("disk: flush of the log fails", "sync segment- {skip} 1 errno:5"),
     ("disk: short write of the log", "write segment- {skip} 1 torn:{bytes}"),
@@ -50,7 +49,7 @@ const DISK_FAULTS: [(&str, &str); 12] = [
     ("disk: no space for data", "write chunks/ {skip} {times} errno:28"),
     ("disk: slow", "sync - 0 always delay:{delay}"),
 ];
-/// How long after a disk fault a daemon may end by itself because of it.
+/// A daemon may still exit this long after a disk fault has ended.
 const GRACE: Duration = Duration::from_secs(20);
 
 /// The faults of a run.
@@ -60,16 +59,16 @@ pub(super) struct Faults {
     seed: u64,
     began: Instant,
     active: Vec<(Instant, HashSet<String>, Undo)>,
-    /// Daemons whose disk has failed, and until when they may end because of it.
+    /// Daemons that had a disk fault, and until when they may exit because of it.
     shaken: HashMap<String, Instant>,
-    /// How many of each kind.
+    /// Number of injected faults by kind.
     pub counts: BTreeMap<&'static str, u32>,
-    /// One line for each.
+    /// One line per injected fault.
     pub log: Vec<String>,
 }
 
 impl Faults {
-    /// A schedule that follows from `rng`.
+    /// Creates a schedule determined by `rng`.
     #[must_use]
     pub(super) fn new(mut rng: StdRng) -> Self {
         let seed = rng.random();
@@ -95,15 +94,12 @@ impl Faults {
     }
 
     fn millis(&mut self, from: u64, to: u64) -> Duration {
-        // Short ones are as interesting as long ones: the same number in each octave.
+        // Log-uniform, because short faults are as interesting as long ones.
         let (from, to) = (from as f64, to as f64);
         Duration::from_secs_f64(from * (to / from).powf(self.rng.random()) / 1e3)
     }
 
-    /// Undoes what is over, and does one more thing.
-    ///
-    /// # Errors
-    /// When a fault cannot be made or undone.
+    /// Undoes expired faults and injects at most one new one.
     pub(super) fn step(&mut self, fleet: &mut Fleet) -> Result<()> {
         self.undo(fleet, clock::now())?;
         self.raise_shaken(fleet)?;
@@ -222,7 +218,7 @@ impl Faults {
         Ok(())
     }
 
-    /// Ends and starts one after the other, as an upgrade does.
+    /// Restarts daemons one at a time, as an upgrade does.
     fn roll(&mut self, fleet: &mut Fleet, choices: [(&'static str, &[String]); 2]) -> Result<()> {
         let (whom, victims) = choices[self.rng.random_range(0..2)];
         self.note(whom, "");
@@ -235,7 +231,7 @@ impl Faults {
         Ok(())
     }
 
-    /// Every connection of a process breaks, in the middle of whatever is on it.
+    /// Resets every connection of a process, even in mid-transfer.
     fn reset(&mut self, fleet: &mut Fleet, victim: &str) -> Result<()> {
         fleet.network.reset(victim)?;
         self.note("cut connections", victim);
@@ -253,7 +249,7 @@ impl Faults {
         Ok(())
     }
 
-    /// Packets from one process to another get lost, in one direction or both.
+    /// Drops packets between two processes, in one direction or both.
     fn part(&mut self, fleet: &mut Fleet, victim: &str, free: &[String]) -> Result<()> {
         let others: Vec<&String> = free.iter().filter(|n| *n != victim).collect();
         let Some(other) = others.choose(&mut self.rng).map(|n| (*n).clone()) else { return Ok(()) };
@@ -271,8 +267,7 @@ impl Faults {
         Ok(())
     }
 
-    /// Packets from or to everybody get lost, or all that the process sends, or all that it is
-    /// sent.
+    /// Drops all outgoing packets of a process, all incoming ones, or both.
     fn cut_off(&mut self, fleet: &mut Fleet, victim: String) -> Result<()> {
         let others: Vec<String> =
             fleet.network.names().filter(|n| *n != victim).map(str::to_owned).collect();
@@ -294,8 +289,7 @@ impl Faults {
         Ok(())
     }
 
-    /// A client reaches the chunkservers and no MDS: it hears of no hold, no takeover and no
-    /// rollback.
+    /// Cuts a client off from the MDS only, so it misses holds, takeovers and rollbacks.
     fn lose_mds(&mut self, fleet: &mut Fleet, clients: &[String]) -> Result<()> {
         let Some(victim) = clients.choose(&mut self.rng).cloned() else { return Ok(()) };
         let ways: Vec<_> =
@@ -317,7 +311,7 @@ impl Faults {
             rustix::fs::statvfs(&fleet.disk(&victim)?).context("look at the disk's space")?;
         let bytes = (space.f_bavail * space.f_frsize).saturating_sub(FULL_LEFT);
         let file = std::fs::File::create(&path).context("fill the disk")?;
-        // The chunkserver may take some at the same time; then it is full all the same.
+        // This may fail if the chunkserver allocates concurrently, but the disk is full either way.
         let _ = rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes.max(1));
         let length = self.millis(500, 12_000);
         self.note("fill disk", &format!("{victim} for {length:.1?}"));
@@ -327,8 +321,8 @@ impl Faults {
 
     fn freeze(&mut self, fleet: &mut Fleet, victim: String) -> Result<()> {
         let (path, length) = (fleet.disk(&victim)?, self.millis(50, 6_000));
-        // It stands in the folder: should the director die meanwhile, and the namespace's holder
-        // with it, the path would be gone.
+        // The script enters the folder first: the path disappears if the director dies and takes
+        // the namespace's holder with it.
         let script = r#"cd "$1" && fsfreeze -f . || exit 1; sleep "$2"; fsfreeze -u ."#;
         let mut command = Command::new("sh");
         command.args(["-c", script, "sh"]).arg(path).arg(format!("{:.3}", length.as_secs_f64()));
@@ -339,7 +333,7 @@ impl Faults {
         Ok(())
     }
 
-    /// The disk of a daemon fails some operation, or takes long, until it is mended.
+    /// Makes a disk operation of a daemon fail or run slowly for a while.
     fn break_disk(&mut self, fleet: &mut Fleet, victim: String) -> Result<()> {
         let Some((kind, rule)) = DISK_FAULTS.choose(&mut self.rng).copied() else { return Ok(()) };
         let mut number = |below: u64| self.rng.random_range(0..below).to_string();
@@ -365,7 +359,7 @@ impl Faults {
         Ok(())
     }
 
-    /// The wall clock of a daemon jumps, and back again later.
+    /// Shifts the wall clock of a daemon for a while.
     fn set_clock(&mut self, fleet: &mut Fleet, victim: String) -> Result<()> {
         let seconds = self.millis(1_000, 400_000_000_000).as_secs();
         let sign = if self.rng.random_bool(0.5) { '+' } else { '-' };
@@ -376,7 +370,7 @@ impl Faults {
         Ok(())
     }
 
-    /// Starts daemons that ended because of their disk.
+    /// Restarts daemons that exited because of a disk fault.
     fn raise_shaken(&mut self, fleet: &mut Fleet) -> Result<()> {
         for name in self.shaken.keys().cloned().collect::<Vec<_>>() {
             if self.suffers(&name) {
@@ -416,9 +410,6 @@ impl Faults {
     }
 
     /// Undoes everything.
-    ///
-    /// # Errors
-    /// When something cannot be undone.
     pub(super) fn heal(&mut self, fleet: &mut Fleet) -> Result<()> {
         self.undo(fleet, clock::now() + Duration::from_secs(86_400))?;
         while !self.shaken.is_empty() {
@@ -442,7 +433,7 @@ impl Drop for Faults {
     fn drop(&mut self) {
         for (_, _, undo) in &mut self.active {
             if let Undo::Thaw(child) = undo {
-                // Whatever becomes of it: a disk must not stay frozen.
+                // Wait for the thaw: a disk must not stay frozen.
                 drop(child.wait());
             }
         }

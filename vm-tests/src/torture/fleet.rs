@@ -1,9 +1,8 @@
-//! The processes of the torture: daemons with their folders and addresses, clients and the
-//! administrator with their histories.
+//! The processes of the torture test: daemons, clients and the administrator.
 //!
-//! Used by the director. Invariants: a process runs in the namespaces of its member of the network
-//! and dies with the thread that started it; a killed daemon is started again with the same data
-//! and address, a killed client as a new one with a new number and history.
+//! Invariants: a process runs in its network member's namespaces and dies with the thread that
+//! started it. A killed daemon restarts with the same data and address. A killed client restarts
+//! with a new number and history.
 
 use super::network::{Network, wait_gone};
 use crate::process::{send, tied};
@@ -20,16 +19,16 @@ const PORT: u16 = 7000;
 /// Size of a chunkserver's disk, a sparse file.
 const DISK_BYTES: u64 = 3 << 30;
 
-/// Sets the wall clock of each daemon, as its file says. Debian's package `libfaketime`.
+/// Shifts each daemon's wall clock by the offset in its file. From Debian's `libfaketime` package.
 const LIBFAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
-/// The wall clock alone, looked up once a second.
+/// Fake only the wall clock, and reread the offset once a second.
 const FAKETIME: [(&str, &str); 3] = [
     ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
     ("FAKETIME_CACHE_DURATION", "1"),
     ("FAKETIME_DISABLE_SHM", "1"),
 ];
 
-/// A file is either the old or the new one for whoever reads it.
+/// Replaces a file atomically.
 fn replace(path: &Path, text: &str) -> Result<()> {
     let temp = path.with_extension("new");
     std::fs::write(&temp, format!("{text}\n"))
@@ -40,23 +39,23 @@ fn replace(path: &Path, text: &str) -> Result<()> {
 /// A daemon, a client or the administrator.
 #[derive(Debug)]
 pub(super) struct Process {
-    /// Its name, which is also its member of the network.
+    /// Its name. A daemon or client uses the network member of the same name.
     pub name: String,
     child: Child,
     /// Whether it was stopped with SIGSTOP.
     pub stopped: bool,
 }
 
-/// Everything that runs.
+/// All processes of a run.
 #[derive(Debug)]
 pub(super) struct Fleet {
     /// The network.
     pub network: Network,
     folder: PathBuf,
     binary: PathBuf,
-    /// Addresses of the MDS nodes, with commas.
+    /// Comma-separated addresses of the MDS nodes.
     pub mds: String,
-    /// What runs, or is dead.
+    /// All processes, running or dead.
     pub processes: Vec<Process>,
     /// Number of the next client.
     next_client: u32,
@@ -65,10 +64,7 @@ pub(super) struct Fleet {
 }
 
 impl Fleet {
-    /// Makes network and folders, and starts the daemons.
-    ///
-    /// # Errors
-    /// When that is not possible, for want of root or of the `ogee` binary for example.
+    /// Creates the network and folders, and starts the daemons. Needs root and the `ogee` binary.
     pub(super) fn start(folder: &Path, chunkservers: u32, mds: u32, clients: u32) -> Result<Self> {
         let binary = crate::cluster::binary()?;
         let mut network = Network::new()?;
@@ -102,8 +98,7 @@ impl Fleet {
             let addr = SocketAddr::from((network.join(&name, Some((&disk, &mount)))?, PORT));
             let data = mount.join("data");
             std::fs::create_dir_all(network.path(&name, &data)?)?;
-            // Every other one writes whole pages to their place first, however few; the others do
-            // so with large writes only.
+            // Odd chunkservers use the large-write path from one page up, even ones from 256 KiB.
             let large_write_kib = if n % 2 == 1 { 4 } else { 256 };
             let text = format!(
                 "data_dir = {data:?}\nlisten = \"{addr}\"\nmds = {list:?}\npool = \"default\"\nzone = \"zone-{n}\"\nhost = \"host-{n}\"\nmetadata_cache_mib = 16\nscrub_mib_per_second = 1024\nlarge_write_kib = {large_write_kib}\n"
@@ -133,10 +128,7 @@ impl Fleet {
         Ok(fleet)
     }
 
-    /// From now on an MDS that lost its data must not start as a new one.
-    ///
-    /// # Errors
-    /// When a configuration cannot be written.
+    /// Turns off bootstrap, so that an MDS that loses its data does not start as a new one.
     pub(super) fn settle(&self) -> Result<()> {
         for name in self.names("mds-") {
             let path = self.folder.join(format!("{name}.toml"));
@@ -148,7 +140,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Names of the processes whose names begin so.
+    /// The process names that start with `prefix`.
     #[must_use]
     pub(super) fn names(&self, prefix: &str) -> Vec<String> {
         self.processes
@@ -158,18 +150,12 @@ impl Fleet {
             .collect()
     }
 
-    /// The folder of a chunkserver's disk, as seen from here.
-    ///
-    /// # Errors
-    /// When there is no such chunkserver.
+    /// The mount point of a chunkserver's disk, as seen from this process.
     pub(super) fn disk(&self, name: &str) -> Result<PathBuf> {
         self.network.path(name, &self.folder.join(name))
     }
 
-    /// Starts a daemon, whose process must be gone.
-    ///
-    /// # Errors
-    /// When it cannot be started.
+    /// Starts a daemon. Its previous process must have exited.
     pub(super) fn start_daemon(&mut self, name: &str) -> Result<()> {
         let kind = if name.starts_with("mds") { "mds" } else { "chunkserver" };
         let mut command = self.network.command(name, &self.binary)?;
@@ -190,27 +176,17 @@ impl Fleet {
         self.folder.join(format!("{name}.clock"))
     }
 
-    /// What the disk of a daemon does wrong from now on: a rule as in
-    /// `server/disk/src/fault_file.rs`, or nothing.
-    ///
-    /// # Errors
-    /// When it cannot be told.
+    /// Sets a daemon's disk fault rule (`server/disk/src/fault_file.rs`). An empty rule clears it.
     pub(super) fn plant(&self, name: &str, rule: &str) -> Result<()> {
         replace(&self.faults_of(name), rule)
     }
 
-    /// Sets the wall clock of a daemon off by seconds, with their sign.
-    ///
-    /// # Errors
-    /// When it cannot be told.
+    /// Sets a daemon's wall clock offset, in seconds with an explicit sign.
     pub(super) fn set_clock(&self, name: &str, offset: &str) -> Result<()> {
         replace(&self.clock_of(name), offset)
     }
 
-    /// Starts a client on a volume, as the next number.
-    ///
-    /// # Errors
-    /// When it cannot be started.
+    /// Starts a client on a volume, with the next client number.
     pub(super) fn start_client(&mut self, name: &str, volume: &str, seed: u64) -> Result<()> {
         let (number, file) = self.next_history();
         let mut command = self.network.command(name, &std::env::current_exe()?)?;
@@ -227,10 +203,7 @@ impl Fleet {
         self.spawn(name, command)
     }
 
-    /// Starts the administrator. Returns what it says.
-    ///
-    /// # Errors
-    /// When it cannot be started.
+    /// Starts the administrator and returns its stdout.
     pub(super) fn start_admin(
         &mut self,
         seed: u64,
@@ -281,10 +254,6 @@ impl Fleet {
         Ok(())
     }
 
-    /// The process of that name.
-    ///
-    /// # Errors
-    /// When there is none.
     pub(super) fn process(&mut self, name: &str) -> Result<&mut Process> {
         self.processes
             .iter_mut()
@@ -292,11 +261,8 @@ impl Fleet {
             .with_context(|| format!("no process {name}"))
     }
 
-    /// Says which process ended by itself, with the end of what it said; `is_dead` names those that
-    /// are dead on purpose.
-    ///
-    /// # Errors
-    /// That it did.
+    /// Fails with the tail of its log if a process exited unexpectedly. `is_dead` selects the
+    /// processes that may be dead.
     pub(super) fn check_alive(&mut self, is_dead: impl Fn(&str) -> bool) -> Result<()> {
         for process in self.processes.iter_mut().filter(|p| !is_dead(&p.name)) {
             if let Some(status) = process.child.try_wait().context("look at a process")? {
@@ -318,48 +284,32 @@ impl Fleet {
 
 impl Process {
     /// Kills it and waits until it is gone.
-    ///
-    /// # Errors
-    /// When it does not go.
     pub(super) fn kill(&mut self) -> Result<()> {
         self.child.kill().with_context(|| format!("kill {}", self.name))?;
         self.wait().map(drop)
     }
 
-    /// Whether it has ended by itself.
-    ///
-    /// # Errors
-    /// When it cannot be looked at.
     pub(super) fn has_ended(&mut self) -> Result<bool> {
         Ok(self.child.try_wait().with_context(|| format!("look at {}", self.name))?.is_some())
     }
 
-    /// Asks it to end (SIGTERM).
-    ///
-    /// # Errors
-    /// When there is no such process.
+    /// Sends SIGTERM.
     pub(super) fn end(&mut self) -> Result<()> {
         send(self.child.id(), Signal::TERM)
     }
 
-    /// Tells it that nothing more is wanted, by the end of its input.
+    /// Closes its stdin, which tells it to finish.
     pub(super) fn finish(&mut self) {
         drop(self.child.stdin.take());
     }
 
-    /// Waits for its end.
-    ///
-    /// # Errors
-    /// When it takes longer than half a minute.
+    /// Waits up to 30 s for it to exit.
     pub(super) fn wait(&mut self) -> Result<std::process::ExitStatus> {
         wait_gone(self.child.id()).with_context(|| format!("wait for {}", self.name))?;
         self.child.wait().with_context(|| format!("wait for {}", self.name))
     }
 
-    /// Stops it in its tracks, or lets it go on.
-    ///
-    /// # Errors
-    /// When there is no such process.
+    /// Pauses (SIGSTOP) or resumes (SIGCONT) it.
     pub(super) fn stop(&mut self, stopped: bool) -> Result<()> {
         self.stopped = stopped;
         send(self.child.id(), if stopped { Signal::STOP } else { Signal::CONT })

@@ -1,22 +1,23 @@
-//! Torture of real processes: a cluster of MDS nodes and chunkservers, clients that fight over
-//! volumes, an administrator that takes snapshots, clones and rolls back, and faults by seed; at
-//! the end the whole history is checked and the replicas are compared.
+//! A torture test with real processes and seeded faults. Clients compete for volumes while an
+//! administrator takes snapshots, clones and rolls back. At the end, the whole history is checked
+//! and the replicas are compared.
 //!
 //! | file | what it is |
 //! | --- | --- |
-//! | `network.rs` | a network and mount namespace for each process; packets that get lost in one direction |
-//! | `fleet.rs` | daemons and clients as processes, each chunkserver on a disk (a file system in a file) of its own |
-//! | `faults.rs` | what goes wrong, by seed |
-//! | `client.rs` | a client: attaches with `steal`, writes, reads, loses the volume, begins again |
+//! | `network.rs` | a network and mount namespace for each process; one-way packet loss |
+//! | `fleet.rs` | daemon and client processes; each chunkserver has its own loop-mounted disk |
+//! | `faults.rs` | the seeded fault schedule |
+//! | `client.rs` | a client: attaches with `steal`, writes, reads, loses the volume, repeats |
 //! | `admin.rs` | the administrator |
-//! | `replicas.rs` | whether all replicas hold the same |
+//! | `replicas.rs` | checks that all replicas are identical |
 //!
-//! [`run`] is the director. The same program is started again as client and as administrator
-//! ([`play`]), so whoever calls `run` must call `play` first thing in `main`. Invariants: all
-//! randomness follows from the seed (but not the timing, so a seed is a scenario, not a replay bit
-//! by bit); after the last fault everything is healed, and then IO goes on and the cluster is
-//! healthy within a bounded time; of a run that found something, the folder stays. Needs root.
-//! Absent: moves of replicas between chunkservers (`vm-tests/tests/process/lost_disk.rs` has them).
+//! [`run`] is the director and needs root. It re-executes this program as client and administrator,
+//! so its caller must call [`play`] first in `main`. Invariants:
+//! - The seed determines all random choices but not the timing, so a rerun is not an exact replay.
+//! - After all faults are healed, IO resumes and the cluster becomes healthy in bounded time.
+//! - The folder of a failed run is kept.
+//!
+//! Replica moves are tested in `vm-tests/tests/process/lost_disk.rs` instead.
 
 pub mod admin;
 pub mod client;
@@ -40,39 +41,36 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
-/// How long the cluster may take to be made.
+/// Timeout for setting up the cluster.
 const READY_LIMIT: Duration = Duration::from_secs(120);
-/// After all faults are healed, every client must have had a success within this time.
+/// After all faults are healed, the clients must resume IO within this time.
 const RESUME_LIMIT: Duration = Duration::from_secs(60);
 /// For reading everything and comparing the replicas.
 const END_LIMIT: Duration = Duration::from_secs(300);
-/// Lines of the administrator that wait to be read.
+/// Capacity of the queue of output lines from the administrator.
 const LINES_MAX: usize = 64;
 
-/// What to do.
+/// The parameters of a run.
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
-    /// Faults, clients and operations follow from it.
+    /// Seeds the faults, clients and operations.
     pub seed: u64,
     /// How long faults are injected.
     pub length: Duration,
 }
 
-/// What came of it.
+/// The results of a run.
 #[derive(Debug, Clone)]
-pub struct Outcome {
+pub struct TortureReport {
     /// What the history checker checked.
     pub checked: Checked,
     /// Faults by kind.
     pub faults: BTreeMap<&'static str, u32>,
-    /// What the administrator said at the end.
+    /// The administrator's final output.
     pub said: Vec<String>,
 }
 
-/// Whether this process was started as a client or administrator; if so it has done its part.
-///
-/// # Errors
-/// What must not happen.
+/// If this process was started as a client or administrator, runs that role and returns true.
 pub fn play() -> Result<bool> {
     let mut words = std::env::args().skip(1);
     let role = words.next().unwrap_or_default();
@@ -98,12 +96,12 @@ fn volume_of(client: &str) -> &'static str {
     admin::VOLUMES[usize::from(client == "client-3")]
 }
 
-/// One whole run.
+/// Runs the torture test once.
 ///
 /// # Errors
-/// A violation of the promises, with the folder that stays and how to repeat it; anything else that
-/// must not happen.
-pub fn run(options: Options) -> Result<Outcome> {
+/// A consistency violation or any unexpected failure. The message names the kept folder and the
+/// command that repeats the run.
+pub fn run(options: Options) -> Result<TortureReport> {
     let folder = places::scratch_folder()?;
     let reaper = Reaper::of_folder(&folder)?;
     let mut faults = Faults::new(StdRng::seed_from_u64(options.seed));
@@ -112,10 +110,10 @@ pub fn run(options: Options) -> Result<Outcome> {
         .context("write the log of faults")?;
     match result {
         Ok((checked, said)) => {
-            Ok(Outcome { checked, faults: std::mem::take(&mut faults.counts), said })
+            Ok(TortureReport { checked, faults: std::mem::take(&mut faults.counts), said })
         }
         Err(error) => {
-            // What clients saw may tell more than what ended the run.
+            // The histories may reveal more than the error that ended the run.
             let error = match check_folder(&folder) {
                 Err(also) if !error.to_string().contains("violations") => {
                     error.context(format!("{also:#}"))
@@ -140,7 +138,7 @@ pub fn run(options: Options) -> Result<Outcome> {
     }
 }
 
-/// Copies what tells the story; the disks keep their holes.
+/// Copies the folder for debugging, and keeps the disk images sparse.
 fn keep(folder: &Path, kept: &Path) -> Result<()> {
     network::run(
         std::process::Command::new("cp").args(["-a", "--sparse=always"]).arg(folder).arg(kept),
@@ -193,7 +191,7 @@ fn direct(options: Options, folder: &Path, faults: &mut Faults) -> Result<(Check
     Ok((check_files(&histories)?, said))
 }
 
-/// The lines that a process says.
+/// Forwards the output lines of a process to a channel.
 fn listen(output: std::process::ChildStdout) -> Receiver<String> {
     let (send, receive) = sync_channel(LINES_MAX);
     std::thread::spawn(move || {
@@ -218,7 +216,7 @@ fn hear(says: &Receiver<String>, limit: Duration, fleet: &mut Fleet) -> Result<S
     }
 }
 
-/// Waits until every client has had a success since now.
+/// Waits until three histories have grown, as a sign that the clients make progress.
 fn resume(fleet: &mut Fleet) -> Result<()> {
     let newest = |fleet: &Fleet| -> Result<BTreeMap<PathBuf, u64>> {
         fleet
@@ -229,7 +227,7 @@ fn resume(fleet: &mut Fleet) -> Result<()> {
     };
     let before = newest(fleet)?;
     let began = clock::now();
-    // The newest three histories but the administrator's are those of the clients that run.
+    // Only the histories of running processes grow: three clients and the administrator.
     loop {
         fleet.check_alive(|_| false)?;
         let going = newest(fleet)?
@@ -248,9 +246,6 @@ fn resume(fleet: &mut Fleet) -> Result<()> {
 }
 
 /// Checks the histories of a folder that was kept.
-///
-/// # Errors
-/// As [`run`].
 pub fn check_folder(folder: &Path) -> Result<Checked> {
     let mut histories = vec![];
     for n in 1.. {
@@ -263,14 +258,11 @@ pub fn check_folder(folder: &Path) -> Result<Checked> {
     check_files(&histories)
 }
 
-/// Checks histories.
-///
-/// # Errors
-/// As [`run`].
+/// Merges the history files and checks the result.
 pub fn check_files(histories: &[PathBuf]) -> Result<Checked> {
     let mut events = vec![];
     for path in histories {
-        // A client may have been killed before it made one.
+        // A client may have been killed before it created its file.
         let text = if path.exists() { std::fs::read_to_string(path)? } else { String::new() };
         events.extend(parse(&text).with_context(|| format!("read {}", path.display()))?);
     }
@@ -282,8 +274,7 @@ pub fn check_files(histories: &[PathBuf]) -> Result<Checked> {
     })
 }
 
-/// A rollback that was tried twice may have made a layer that only a client saw: it was forked from
-/// the same cut.
+/// Adds layers that only a client saw. A retried rollback can create one, forked from the same cut.
 fn name_strangers(history: &mut History, histories: &[PathBuf]) -> Result<()> {
     let numbers = |path: PathBuf| -> Result<Vec<Vec<u64>>> {
         let text = std::fs::read_to_string(path).unwrap_or_default();

@@ -1,11 +1,9 @@
-//! A network of its own for each process: a network and mount namespace per member, joined by a
-//! bridge in one more namespace.
+//! The torture test's network: a network and mount namespace per member, joined by a bridge in one
+//! more namespace. Needs root, `unshare`, `nsenter` and `ip`.
 //!
-//! Used by the director of the torture. Needs root, `unshare`, `nsenter` and `ip`. Invariants: a
-//! namespace lives as long as its holder, a process that the kernel kills with this one, so nothing
-//! outlives the run, however it ends; a block drops packets in one direction without a word, as a
-//! broken network does: the member's neighbour entry for the other points to an address that nobody
-//! has.
+//! Invariants: a namespace lives as long as its holder process, which the kernel kills when this
+//! process dies, so nothing outlives the run. A block silently drops packets in one direction, as a
+//! broken network does: the sender's neighbour entry points to an unused Ethernet address.
 
 use crate::deadline::wait_for;
 use crate::process::{kill_now, tied};
@@ -17,7 +15,7 @@ use std::time::Duration;
 
 /// The member that has the bridge; it reaches all others.
 pub(super) const HUB: &str = "hub";
-/// An Ethernet address that nobody has.
+/// An unused Ethernet address.
 const NOBODY: &str = "02:00:00:00:00:01";
 
 #[derive(Debug)]
@@ -33,10 +31,7 @@ pub(super) struct Network {
     members: Vec<Member>,
 }
 
-/// Runs a command to its end.
-///
-/// # Errors
-/// When it cannot be started or fails; what it said is told.
+/// Runs a command and returns its stdout. An error includes its stderr.
 pub(super) fn run(command: &mut Command) -> Result<String> {
     let output =
         command.stdin(Stdio::null()).output().with_context(|| format!("run {command:?}"))?;
@@ -46,10 +41,7 @@ pub(super) fn run(command: &mut Command) -> Result<String> {
 }
 
 impl Network {
-    /// Makes the bridge.
-    ///
-    /// # Errors
-    /// When namespaces cannot be made: it needs root.
+    /// Creates the bridge. Needs root.
     pub(super) fn new() -> Result<Self> {
         let mut network = Self { members: vec![] };
         network
@@ -66,10 +58,7 @@ impl Network {
         Ok(network)
     }
 
-    /// Adds a member; with a disk image, that is mounted on the folder for this member alone.
-    ///
-    /// # Errors
-    /// When namespaces, links or the mount cannot be made.
+    /// Adds a member. `disk` is an image and the folder to mount it on, for this member only.
     pub(super) fn join(&mut self, name: &str, disk: Option<(&Path, &Path)>) -> Result<Ipv4Addr> {
         let number = u8::try_from(self.members.len()).context("too many members")?;
         let addr = Ipv4Addr::new(10, 77, 0, number);
@@ -88,9 +77,6 @@ impl Network {
     }
 
     /// A command that runs `program` as that member and dies with the calling thread.
-    ///
-    /// # Errors
-    /// When there is no such member.
     pub(super) fn command(&self, member: &str, program: &Path) -> Result<Command> {
         let pid = self.member(member)?.holder.id();
         let mut command = tied("nsenter");
@@ -102,20 +88,14 @@ impl Network {
         Ok(command)
     }
 
-    /// A path of the member's as seen from here.
-    ///
-    /// # Errors
-    /// When there is no such member.
+    /// Translates a path in the member's mount namespace for use by this process.
     pub(super) fn path(&self, member: &str, path: &Path) -> Result<PathBuf> {
         let pid = self.member(member)?.holder.id();
         let inside = path.strip_prefix("/").context("an absolute path")?;
         Ok(PathBuf::from(format!("/proc/{pid}/root")).join(inside))
     }
 
-    /// Packets from one member to another get lost.
-    ///
-    /// # Errors
-    /// When `ip` fails.
+    /// Drops packets from one member to another.
     pub(super) fn block(&self, from: &str, to: &str) -> Result<()> {
         let addr = self.member(to)?.addr;
         self.ip(
@@ -124,21 +104,15 @@ impl Network {
         )
     }
 
-    /// Packets arrive again. Fine if they did.
-    ///
-    /// # Errors
-    /// When there is no such member.
+    /// Removes a block. Idempotent.
     pub(super) fn open(&self, from: &str, to: &str) -> Result<()> {
         let addr = self.member(to)?.addr;
-        // It fails when there is no entry, which is what is wanted.
+        // This fails if the entry is already gone.
         drop(self.ip(from, &format!("neigh del {addr} dev {}", device(from))));
         Ok(())
     }
 
-    /// Breaks every TCP connection of a member (`ss`, as `ip` of Debian's iproute2).
-    ///
-    /// # Errors
-    /// When there is no such member.
+    /// Resets every TCP connection of a member, using `ss` from iproute2.
     pub(super) fn reset(&self, member: &str) -> Result<()> {
         run(self.command(member, Path::new("ss"))?.args([
             "--kill",
@@ -205,10 +179,7 @@ impl Drop for Network {
     }
 }
 
-/// Waits until nothing listens or lives behind a child any more.
-///
-/// # Errors
-/// When it takes longer than half a minute.
+/// Waits up to 30 s for a process to exit.
 pub(super) fn wait_gone(pid: u32) -> Result<()> {
     wait_for(&format!("the end of process {pid}"), Duration::from_secs(30), || {
         Ok((!crate::process::is_alive(pid)).then_some(()))

@@ -1,5 +1,5 @@
-//! Whether all replicas of all copysets hold the same: versions, page maps, checksums and bytes,
-//! asked of each as a replica that installs a Raft snapshot would. To be called when nobody writes.
+//! Checks that the replicas of each copyset have identical versions, page maps, checksums and data.
+//! It fetches them like a replica that installs a Raft snapshot. No client may write meanwhile.
 
 use anyhow::{Context, Result, bail, ensure};
 use ogee_chunkserver::copyset::fetch::{FetchRequest, FetchedRow, ListAnswer, RowsAnswer};
@@ -26,7 +26,7 @@ pub struct Compared {
     pub copysets: usize,
     /// Replicas.
     pub replicas: usize,
-    /// Rows of 256 pages, of one replica each.
+    /// Rows of 256 pages, summed over all replicas.
     pub rows: usize,
 }
 
@@ -42,7 +42,7 @@ impl Peer {
             version_min: u16::from(VERSION),
             version_max: u16::from(VERSION),
             role: Role::Chunkserver,
-            // No chunkserver has this number; that this one goes away means nothing to anybody.
+            // No chunkserver has this id, so closing the connection has no side effects.
             process: u32::MAX,
             target: replica.chunkserver,
             session: SessionId(1),
@@ -75,7 +75,7 @@ impl Peer {
         Ok(frame.payload())
     }
 
-    /// Everything, and the index it is of; `None` when it changed meanwhile.
+    /// Fetches the applied index and all content. Returns `None` if the replica changed meanwhile.
     async fn content(&self) -> Result<Option<(u64, Content)>> {
         let (mut content, mut from, mut applied) = (Content::new(), Some(ChunkIndex(0)), None);
         while let Some(begin) = from {
@@ -117,8 +117,7 @@ impl Peer {
 /// Compares all replicas.
 ///
 /// # Errors
-/// The first difference; a replica that does not answer; replicas that are not at the same entry
-/// after a minute.
+/// Replicas differ, do not respond, or do not reach the same applied index within a minute.
 pub async fn compare(cluster: &Cluster) -> Result<Compared> {
     let status = cluster.mds().cluster_status().await?;
     let identity: [u8; 16] =
@@ -154,7 +153,7 @@ pub async fn compare(cluster: &Cluster) -> Result<Compared> {
     Ok(compared)
 }
 
-/// What the replicas hold, if all are at the same entry.
+/// The contents of all replicas, if they are at the same applied index.
 async fn gather(identity: [u8; 16], copyset: &Copyset) -> Result<Option<Vec<Content>>> {
     let (mut contents, mut applied) = (vec![], None);
     for replica in &copyset.replicas {

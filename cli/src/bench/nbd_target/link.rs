@@ -1,5 +1,4 @@
-//! A connection of an NBD client without its socket: requests in flight, bytes to send, bytes that
-//! came.
+//! The state of an NBD client connection: requests in flight, bytes to send, and bytes received.
 //!
 //! ```text
 //!            submit                last byte sent               reply                  take
@@ -7,10 +6,10 @@
 //! ```
 //!
 //! Source: proto.md of the NBD project, "Request message" and "Simple reply message". Invariants:
-//! pure; data is sent from and received into the memory that came with the request, but for what
-//! was received in one piece with the head of its reply; nothing a server says is trusted: a reply
-//! has to name a request that was sent and is not answered. Absent: bounds of their own; there are
-//! as many requests as the load has in flight.
+//! - This module does no IO and does not limit the number of requests; the caller does both.
+//! - Data is sent from and received into the request's buffer. Only data that arrives together with
+//!   its reply header is copied.
+//! - The server is not trusted: a reply must match a request that is sent and not yet answered.
 
 use ogee_nbd::wire::{Fields, REQUEST_BYTES, REQUEST_MAGIC, SIMPLE_REPLY_MAGIC, command};
 use smallvec::SmallVec;
@@ -20,25 +19,25 @@ use std::task::Waker;
 
 /// Bytes of a simple reply without its data.
 const REPLY_BYTES: usize = 16;
-/// Buffers given to one vectored write: of as many requests with data as half of it.
+/// Maximum buffers per vectored write. A request with data needs two.
 const SLICES_MAX: usize = 64;
 
-/// What is asked for. The data of a write, or room for that of a read, goes beside it.
+/// A request without its data buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Request {
-    /// Of [`command`].
+    /// A constant from [`command`].
     pub(super) kind: u16,
-    /// Byte of the export.
+    /// In bytes.
     pub(super) offset: u64,
-    /// Bytes.
+    /// In bytes.
     pub(super) len: u32,
 }
 
 impl Request {
-    /// The end of a connection; it has no reply.
+    /// Ends the connection. The server sends no reply.
     pub(super) const DISCONNECT: Self = Self { kind: command::DISC, offset: 0, len: 0 };
 
-    /// The request as it is sent, without flags.
+    /// Encodes the request header, without flags.
     pub(super) fn head(&self, cookie: u64) -> [u8; REQUEST_BYTES] {
         let mut head = [0; REQUEST_BYTES];
         head[..4].copy_from_slice(&REQUEST_MAGIC.to_be_bytes());
@@ -49,32 +48,26 @@ impl Request {
         head
     }
 
-    /// Bytes of data that a server sends if all is well.
+    /// Data bytes in a successful reply.
     const fn reply_len(&self) -> usize {
         if self.kind == command::READ { self.len as usize } else { 0 }
     }
 }
 
-/// The server does not speak NBD as it should.
+/// The server violated the NBD protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ProtocolError {
-    /// The stream is out of step.
+    /// The stream is out of sync.
     #[error("a reply begins with {magic:#010x}")]
-    Magic {
-        /// As sent.
-        magic: u32,
-    },
-    /// A reply to nothing.
+    Magic { magic: u32 },
+    /// The reply matches no outstanding request.
     #[error("a reply to a request {cookie:#x} that waits for none")]
-    Cookie {
-        /// As sent.
-        cookie: u64,
-    },
+    Cookie { cookie: u64 },
 }
 
 /// See the module's documentation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Progress {
+enum RequestProgress {
     #[default]
     Free,
     Queued,
@@ -84,47 +77,46 @@ enum Progress {
     },
 }
 
-/// The place of a request; its number is the cookie.
+/// Holds one request. Its index is the cookie.
 #[derive(Debug)]
-struct Place {
+struct RequestSlot {
     request: Request,
-    progress: Progress,
+    progress: RequestProgress,
     data: Vec<u8>,
     waker: Option<Waker>,
 }
 
-/// A request on its way out.
+/// A request that is not yet fully sent.
 #[derive(Debug)]
 struct Outgoing {
     place: usize,
     head: [u8; REQUEST_BYTES],
 }
 
-/// Data of a reply that is not complete.
+/// The partly received data of a reply.
 #[derive(Debug, Clone, Copy)]
 struct Body {
     place: usize,
-    /// Bytes that are there.
+    /// Bytes received so far.
     have: usize,
 }
 
 /// See the module's documentation.
 #[derive(Debug)]
 pub(super) struct Link {
-    places: Vec<Place>,
+    places: Vec<RequestSlot>,
     free: Vec<usize>,
     outgoing: VecDeque<Outgoing>,
-    /// Bytes of the first of them that were sent.
+    /// Bytes already sent of the first outgoing request.
     sent: usize,
     input: Vec<u8>,
-    /// Bytes of the input that hold something: less than the head of a reply, and nothing while
-    /// there is a body.
+    /// Valid bytes in `input`: less than a reply header, and 0 while `body` is set.
     held: usize,
     body: Option<Body>,
 }
 
 impl Link {
-    /// A fresh connection that receives so many bytes at once besides data, at least 4 KiB.
+    /// Creates a connection with an input buffer of `input_bytes`, but at least 4 KiB.
     pub(super) fn new(input_bytes: usize) -> Self {
         Self {
             places: vec![],
@@ -137,14 +129,14 @@ impl Link {
         }
     }
 
-    /// Queues a request; gives its place.
+    /// Queues a request and returns its slot index.
     pub(super) fn submit(&mut self, request: Request, data: Vec<u8>) -> usize {
         let carries = matches!(request.kind, command::READ | command::WRITE);
         assert!(
             !carries || data.len() >= request.len as usize,
             "a request came with too little memory"
         );
-        let place = Place { request, progress: Progress::Queued, data, waker: None };
+        let place = RequestSlot { request, progress: RequestProgress::Queued, data, waker: None };
         let number = match self.free.pop() {
             Some(number) => {
                 self.places[number] = place;
@@ -159,7 +151,6 @@ impl Link {
         number
     }
 
-    /// Whether there is something to send.
     pub(super) fn has_output(&self) -> bool {
         !self.outgoing.is_empty()
     }
@@ -178,7 +169,7 @@ impl Link {
         }
     }
 
-    /// What is sent next.
+    /// The bytes to send next.
     pub(super) fn output(&self) -> SmallVec<[IoSlice<'_>; SLICES_MAX]> {
         let mut skipped = self.sent;
         let mut slices = SmallVec::new();
@@ -194,7 +185,7 @@ impl Link {
         slices
     }
 
-    /// So many bytes of it were sent.
+    /// Records that `bytes` bytes of the output were sent.
     pub(super) fn sent(&mut self, bytes: usize) {
         self.sent += bytes;
         while let Some(first) = self.outgoing.front() {
@@ -203,12 +194,12 @@ impl Link {
                 return;
             }
             self.sent -= whole;
-            self.places[place].progress = Progress::Sent;
+            self.places[place].progress = RequestProgress::Sent;
             self.outgoing.pop_front();
         }
     }
 
-    /// Where what comes next has to go, in this order. Never without room.
+    /// The buffers to receive into, in order. They are never both empty.
     pub(super) fn space(&mut self) -> [IoSliceMut<'_>; 2] {
         let rest: &mut [u8] = match self.body {
             Some(Body { place, have }) => {
@@ -221,10 +212,7 @@ impl Link {
         [IoSliceMut::new(rest), IoSliceMut::new(&mut self.input[self.held..])]
     }
 
-    /// So many bytes came there.
-    ///
-    /// # Errors
-    /// They are no replies; the connection is of no use any more.
+    /// Processes `bytes` newly received bytes. After an error the connection is unusable.
     pub(super) fn received(&mut self, bytes: usize) -> Result<(), ProtocolError> {
         let mut more = bytes;
         if let Some(Body { place, have }) = self.body {
@@ -237,7 +225,7 @@ impl Link {
         while self.body.is_none() && self.held - from >= REPLY_BYTES {
             let place = self.reply(from)?;
             from += REPLY_BYTES;
-            if self.places[place].progress == (Progress::Answered { errno: 0 }) {
+            if self.places[place].progress == (RequestProgress::Answered { errno: 0 }) {
                 let part = (self.held - from).min(self.places[place].request.reply_len());
                 self.places[place].data[..part].copy_from_slice(&self.input[from..from + part]);
                 from += part;
@@ -251,7 +239,7 @@ impl Link {
         Ok(())
     }
 
-    /// The head of a reply at this place of the input.
+    /// Parses the reply header at offset `at` of the input and returns its slot index.
     fn reply(&mut self, at: usize) -> Result<usize, ProtocolError> {
         let mut fields = Fields(&self.input[at..at + REPLY_BYTES]);
         let magic = fields.u32().unwrap_or_default();
@@ -261,12 +249,14 @@ impl Link {
             return Err(ProtocolError::Magic { magic });
         }
         let number = usize::try_from(cookie).unwrap_or(usize::MAX);
-        let place = self.places.get_mut(number).filter(|place| place.progress == Progress::Sent);
-        place.ok_or(ProtocolError::Cookie { cookie })?.progress = Progress::Answered { errno };
+        let place =
+            self.places.get_mut(number).filter(|place| place.progress == RequestProgress::Sent);
+        place.ok_or(ProtocolError::Cookie { cookie })?.progress =
+            RequestProgress::Answered { errno };
         Ok(number)
     }
 
-    /// So many bytes of the data of a reply are there.
+    /// Records that `have` data bytes of a reply have arrived in total.
     fn data_came(&mut self, place: usize, have: usize) {
         let is_whole = have == self.places[place].request.reply_len();
         self.body = (!is_whole).then_some(Body { place, have });
@@ -281,12 +271,11 @@ impl Link {
         }
     }
 
-    /// Wakes everybody who waits.
     pub(super) fn wake_all(&mut self) {
         self.places.iter_mut().filter_map(|place| place.waker.take()).for_each(Waker::wake);
     }
 
-    /// Who waits for the answer in a place.
+    /// Registers the waker for a slot's reply.
     pub(super) fn wait(&mut self, place: usize, waker: &Waker) {
         let waits = &mut self.places[place].waker;
         if !waits.as_ref().is_some_and(|known| known.will_wake(waker)) {
@@ -294,16 +283,15 @@ impl Link {
         }
     }
 
-    /// The answer in a place and the memory that went with the request, once all of it is there;
-    /// the place is free then.
+    /// If the reply is complete, frees the slot and returns the errno and the request's buffer.
     pub(super) fn take(&mut self, number: usize) -> Option<(u32, Vec<u8>)> {
         let is_coming = self.body.is_some_and(|body| body.place == number);
         let place = &mut self.places[number];
-        let Progress::Answered { errno } = place.progress else { return None };
+        let RequestProgress::Answered { errno } = place.progress else { return None };
         if is_coming {
             return None;
         }
-        place.progress = Progress::Free;
+        place.progress = RequestProgress::Free;
         self.free.push(number);
         Some((errno, std::mem::take(&mut place.data)))
     }
@@ -318,7 +306,7 @@ mod tests {
             .concat()
     }
 
-    /// What the link wants to send, in steps of so many bytes.
+    /// Drains the link's output, `step` bytes at a time.
     fn send_all(link: &mut Link, step: usize) -> Vec<u8> {
         let mut all = vec![];
         while link.has_output() {
@@ -332,7 +320,7 @@ mod tests {
         all
     }
 
-    /// Gives the link these bytes, at most so many at once.
+    /// Feeds `bytes` to the link, at most `step` at a time.
     fn receive_all(link: &mut Link, mut bytes: &[u8], step: usize) -> Result<(), ProtocolError> {
         while !bytes.is_empty() {
             let mut done = 0;

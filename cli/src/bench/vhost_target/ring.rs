@@ -1,10 +1,9 @@
-//! One virtqueue of a vhost-user-blk device, from the driver's side, and the guest memory that it
-//! lies in.
+//! The driver side of one vhost-user-blk virtqueue, and the guest memory that holds it.
 //!
-//! A request has a slot: its header, status, indirect table and data have fixed places, and its
-//! head is the descriptor of the same number, so nothing is allocated and no free list is kept. It
-//! behaves like Linux's virtio-blk driver: one indirect descriptor per request, event index, a kick
-//! only if the device asks for one.
+//! Each request uses a slot with fixed locations for its header, status, indirect table and data.
+//! The slot index is also the head descriptor, so there is no allocation and no free list. Like
+//! Linux's virtio-blk driver, it uses one indirect descriptor per request and the event index, and
+//! kicks only if the device asks for it.
 //!
 //! | bytes of a queue's part | what |
 //! | --- | --- |
@@ -14,8 +13,8 @@
 //! | then, page-aligned | slots of 256 bytes: header at 0, status at 64, indirect table at 128 |
 //! | then, page-aligned | data of the slots |
 //!
-//! Invariants: a slot is in flight at most once; what a device writes is checked before it is used
-//! as a number of a slot.
+//! Invariants: a slot has at most one request in flight. A slot index from the device is validated
+//! before use.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -33,26 +32,25 @@ const SLOT_BYTES: u64 = 256;
 const STATUS_AT: u64 = 64;
 const TABLE_AT: u64 = 128;
 const HEADER_BYTES: u32 = 16;
-/// Entries of the smallest ring, as with QEMU's default.
+/// Minimum ring size, the same as QEMU's default.
 const ENTRIES_MIN: u16 = 128;
-/// Entries of the largest ring that every device takes (virtio 1.2 allows 32,768; vhost-user
-/// devices 1,024).
+/// Maximum ring size. virtio 1.2 allows 32,768, but vhost-user devices accept only 1,024.
 pub(super) const ENTRIES_MAX: u16 = 1024;
-/// Where the front end says it sees guest memory; only ring addresses are told in these terms.
+/// The user address that the front end reports for guest memory. Only ring addresses use it.
 const USER_BASE: u64 = 0x7000_0000_0000;
 
 const F_NEXT: u16 = 1;
 const F_WRITE: u16 = 2;
 const F_INDIRECT: u16 = 4;
-/// Status that no device writes; a request that is answered without one has failed.
+/// A status that no device writes. A request that completes with it has failed.
 const NO_STATUS: u8 = 0xff;
 
-/// How much each queue can have in flight.
+/// The dimensions of each queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct QueueShape {
     /// Requests; at most [`ENTRIES_MAX`].
     pub(super) slots: u16,
-    /// Data of one request, a multiple of the page.
+    /// Data bytes per request, a multiple of the page size.
     pub(super) data_bytes: u64,
 }
 
@@ -77,7 +75,7 @@ impl QueueShape {
         (self.first_slot() + u64::from(self.slots) * SLOT_BYTES).next_multiple_of(PAGE)
     }
 
-    /// Bytes of guest memory of one queue.
+    /// Bytes of guest memory per queue.
     pub(super) fn bytes(self) -> u64 {
         self.first_data() + u64::from(self.slots) * self.data_bytes
     }
@@ -91,10 +89,7 @@ pub(super) struct SharedMemory {
 }
 
 impl SharedMemory {
-    /// So many bytes of zeros; pages that are never touched cost nothing.
-    ///
-    /// # Errors
-    /// No memory file or no address space.
+    /// Creates zeroed memory. Untouched pages cost nothing.
     pub(super) fn new(bytes: u64) -> std::io::Result<Self> {
         let fd = rustix::fs::memfd_create("ogee-bench", rustix::fs::MemfdFlags::CLOEXEC)?;
         let file = File::from(fd);
@@ -105,7 +100,7 @@ impl SharedMemory {
         Ok(Self { map: map.map_err(std::io::Error::other)?, file })
     }
 
-    /// The one region, as the front end tells it.
+    /// The single region to announce to the back end.
     pub(super) fn region(&self) -> VhostUserMemoryRegionInfo {
         VhostUserMemoryRegionInfo {
             guest_phys_addr: 0,
@@ -117,23 +112,17 @@ impl SharedMemory {
     }
 
     /// Copies out of guest memory.
-    ///
-    /// # Errors
-    /// The range is not in it.
     pub(super) fn get(&self, at: u64, to: &mut [u8]) -> Result<(), GuestMemoryError> {
         self.map.read_slice(to, GuestAddress(at))
     }
 
     /// Copies into guest memory.
-    ///
-    /// # Errors
-    /// The range is not in it.
     pub(super) fn put(&self, at: u64, from: &[u8]) -> Result<(), GuestMemoryError> {
         self.map.write_slice(from, GuestAddress(at))
     }
 }
 
-/// What a request does, with the data's length.
+/// The type of a request, with its data length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Request {
     /// VIRTIO_BLK_T_IN.
@@ -167,10 +156,10 @@ impl Request {
     }
 }
 
-/// A device that does not keep to the protocol, or memory that is not there.
+/// A protocol violation by the device, or an invalid memory access.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RingError {
-    /// A place outside of guest memory.
+    /// An address outside guest memory.
     #[error("access guest memory")]
     Memory(#[from] GuestMemoryError),
     /// The device answered a request that was not sent.
@@ -192,7 +181,7 @@ pub(super) struct Ring {
     base: u64,
     /// The device's doorbell.
     pub(super) kick: EventFd,
-    /// The driver's.
+    /// The interrupt to the driver.
     pub(super) call: EventFd,
     avail_idx: u16,
     kicked_idx: u16,
@@ -201,10 +190,7 @@ pub(super) struct Ring {
 }
 
 impl Ring {
-    /// Queue `index` of several of the same shape in one memory.
-    ///
-    /// # Errors
-    /// No file descriptors.
+    /// Creates queue `index`. All queues in `memory` have the same shape.
     pub(super) fn new(
         memory: Arc<SharedMemory>,
         shape: QueueShape,
@@ -223,7 +209,7 @@ impl Ring {
         })
     }
 
-    /// Ring addresses as the front end tells them.
+    /// The ring addresses to announce to the back end.
     pub(super) fn config(&self) -> VringConfigData {
         let user = USER_BASE + self.base;
         VringConfigData {
@@ -247,7 +233,7 @@ impl Ring {
         self.shape.data_bytes
     }
 
-    /// The memory, and where in it the data of a slot lies.
+    /// The shared memory and the offset of a slot's data in it.
     pub(super) fn data(&self, slot: u16) -> (Arc<SharedMemory>, u64) {
         (Arc::clone(&self.memory), self.data_at(slot))
     }
@@ -265,13 +251,10 @@ impl Ring {
         !self.in_flight.contains(&true)
     }
 
-    /// Makes a request available to the device; it is not kicked.
-    ///
-    /// # Errors
-    /// [`RingError::Memory`].
+    /// Makes a request available to the device, without a kick.
     ///
     /// # Panics
-    /// The slot is in flight: the caller's mistake.
+    /// If the slot is already in flight.
     pub(super) fn submit(
         &mut self,
         slot: u16,
@@ -316,17 +299,14 @@ impl Ring {
         table
     }
 
-    /// Kicks the device if something was submitted since the last call and the device asked to be
-    /// told (virtio 1.2, 2.7.10.1).
-    ///
-    /// # Errors
-    /// [`RingError`].
+    /// Kicks the device if there are new requests and it asked for a notification (virtio 1.2,
+    /// 2.7.10.1).
     pub(super) fn kick_if_wanted(&mut self) -> Result<(), RingError> {
         if self.kicked_idx == self.avail_idx {
             return Ok(());
         }
-        // The device stores its event before it looks at our index; we stored the index before we
-        // look at its event.
+        // The device stores its event before it loads our index. We must store our index before we
+        // load its event.
         fence(Ordering::SeqCst);
         let event_at = self.base + self.shape.used() + 4 + u64::from(self.shape.entries()) * 8;
         let event = u16::from_le(self.memory.map.load(GuestAddress(event_at), Ordering::Relaxed)?);
@@ -336,10 +316,7 @@ impl Ring {
         if wanted { self.kick.write(1).map_err(RingError::Kick) } else { Ok(()) }
     }
 
-    /// The next answer: slot and status.
-    ///
-    /// # Errors
-    /// [`RingError`]; the queue is of no use any more.
+    /// Returns the slot and status of the next completion. After an error the queue is unusable.
     pub(super) fn next_used(&mut self) -> Result<Option<(u16, u8)>, RingError> {
         let used = self.base + self.shape.used();
         if u16::from_le(self.memory.map.load(GuestAddress(used + 2), Ordering::Acquire)?)
@@ -362,11 +339,8 @@ impl Ring {
         Ok(Some((slot, status[0])))
     }
 
-    /// Asks for an interrupt at the next answer. True if there is one already: then there may be no
-    /// interrupt for it.
-    ///
-    /// # Errors
-    /// [`RingError::Memory`].
+    /// Requests an interrupt for the next completion. Returns true if a completion is already
+    /// pending, because that one may raise no interrupt.
     pub(super) fn arm(&self) -> Result<bool, RingError> {
         let event_at = self.base + self.shape.avail() + 4 + u64::from(self.shape.entries()) * 2;
         self.memory.map.store(self.seen_used.to_le(), GuestAddress(event_at), Ordering::Relaxed)?;
@@ -376,7 +350,7 @@ impl Ring {
     }
 }
 
-/// A descriptor as it lies in memory (virtio 1.2, 2.7.5).
+/// Encodes a descriptor (virtio 1.2, 2.7.5).
 fn descriptor(at: u64, len: u32, flags: u16, next: u16) -> [u8; 16] {
     let mut out = [0; 16];
     out[..8].copy_from_slice(&at.to_le_bytes());
@@ -397,7 +371,7 @@ mod tests {
         Ring::new(memory, SHAPE, 1).expect("a ring")
     }
 
-    /// The device's side: answers a head.
+    /// Acts as the device and completes `head`.
     fn answer(ring: &Ring, nth: u16, head: u32) {
         let used = ring.base + SHAPE.used();
         ring.memory
@@ -473,7 +447,7 @@ mod tests {
         ring.kick_if_wanted().expect("kicked");
         assert_eq!(ring.kick.read().expect("kicked"), 1);
         ring.kick_if_wanted().expect("nothing new");
-        // The device has seen one request and asks for no more notice until it has seen the second.
+        // The device has seen one request and wants no kick until it has seen the second.
         ring.submit(1, Request::Flush, 0).expect("submitted");
         ring.memory.map.store(0_u16, event, Ordering::SeqCst).expect("inside");
         ring.kick_if_wanted().expect("not wanted");

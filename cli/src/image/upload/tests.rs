@@ -19,7 +19,7 @@ fn opened(path: &Path) -> Arc<ImageSource> {
     })
 }
 
-async fn copy(path: &Path, device_bytes: usize) -> (Copied, MemoryDevice) {
+async fn copy(path: &Path, device_bytes: usize) -> (UploadStats, MemoryDevice) {
     let source = opened(path);
     let device = MemoryDevice::new(device_bytes);
     let copied = upload(&source, &device, &Progress::new("test", 0, true)).await.expect("copied");

@@ -6,14 +6,14 @@ fn ip(text: &str) -> IpAddr {
     text.parse().expect("an address")
 }
 
-fn request(address: &str, disks: &[&str]) -> Request {
+fn request(address: &str, disks: &[&str]) -> SetupRequest {
     let disks = disks.iter().map(|dir| Disk::mounted(Path::new(dir)).expect(dir)).collect();
     let host = format!("node-{}", &address[address.len() - 1..]);
-    Request { address: ip(address), host, zone: None, one_host: false, join: vec![], disks }
+    SetupRequest { address: ip(address), host, zone: None, one_host: false, join: vec![], disks }
 }
 
 /// Does what the plan says; it must have nothing to do then.
-fn apply(request: &Request, files: &mut HostFiles) -> Plan {
+fn apply(request: &SetupRequest, files: &mut HostFiles) -> SetupPlan {
     let done = plan(request, files).expect("a plan");
     for (path, text) in &done.write {
         match path.strip_prefix("chunkserver/").and_then(|name| name.strip_suffix(".toml")) {
@@ -39,7 +39,7 @@ fn mds(files: &HostFiles) -> MdsConfig {
     read_mds(files.mds.as_deref().expect("a file")).expect("a configuration")
 }
 
-fn refusal(request: &Request, files: &HostFiles) -> String {
+fn refusal(request: &SetupRequest, files: &HostFiles) -> String {
     let error = plan(request, files).expect_err("refused").chain();
     assert!(!error.contains('\n'), "{error}");
     error
@@ -48,7 +48,7 @@ fn refusal(request: &Request, files: &HostFiles) -> String {
 #[test]
 fn one_host_has_three_zones() {
     let mut files = HostFiles::default();
-    let one = Request { one_host: true, ..request("10.0.0.1", &[]) };
+    let one = SetupRequest { one_host: true, ..request("10.0.0.1", &[]) };
     let done = apply(&one, &mut files);
     let units =
         ["ogee-mds", "ogee-chunkserver@disk1", "ogee-chunkserver@disk2", "ogee-chunkserver@disk3"];
@@ -61,7 +61,7 @@ fn one_host_has_three_zones() {
         (second.listen.to_string().as_str(), &second.mds[..]),
         ("10.0.0.1:7101", &[mds.listen][..])
     );
-    let two = Request { disks: request("10.0.0.1", &["/srv/a", "/srv/b"]).disks, ..one };
+    let two = SetupRequest { disks: request("10.0.0.1", &["/srv/a", "/srv/b"]).disks, ..one };
     assert!(refusal(&two, &HostFiles::default()).contains("name 3 disks"));
 }
 
@@ -69,7 +69,7 @@ fn one_host_has_three_zones() {
 fn one_host_becomes_three() {
     let (mut first, mut third) = (HostFiles::default(), HostFiles::default());
     apply(&request("10.0.0.1", &["/srv/disk1"]), &mut first);
-    let joins = Request {
+    let joins = SetupRequest {
         join: vec![ip("10.0.0.1"), ip("10.0.0.2")],
         ..request("10.0.0.3", &["/srv/disk1"])
     };
@@ -83,7 +83,8 @@ fn one_host_becomes_three() {
         (disk.data_dir, disk.zone.as_str(), &disk.mds[..]),
         ("/srv/disk1/ogee".into(), "node-3", &all[..])
     );
-    let hears = Request { join: vec![ip("10.0.0.2"), ip("10.0.0.3")], ..request("10.0.0.1", &[]) };
+    let hears =
+        SetupRequest { join: vec![ip("10.0.0.2"), ip("10.0.0.3")], ..request("10.0.0.1", &[]) };
     let done = apply(&hears, &mut first);
     assert_eq!((done.write.len(), done.folders.len(), done.new_units), (3, 0, false));
     assert_eq!(
@@ -98,7 +99,7 @@ fn one_host_becomes_three() {
 fn a_disk_is_added_in_the_zone_of_its_host() {
     let mut files = HostFiles::default();
     apply(
-        &Request { zone: Some("rack-7".to_owned()), ..request("10.0.0.1", &["/srv/disk1"]) },
+        &SetupRequest { zone: Some("rack-7".to_owned()), ..request("10.0.0.1", &["/srv/disk1"]) },
         &mut files,
     );
     apply(&request("10.0.0.1", &["/srv/disk2"]), &mut files);
@@ -123,13 +124,13 @@ fn what_a_person_wrote_stays() {
         .expect("a file")
         .replace("cluster = \"ogee\"", "# ours\ncluster = \"prod\"\ntrash_hours = 48");
     files.mds = Some(edited);
-    let hears = Request { join: vec![ip("10.0.0.2")], ..request("10.0.0.1", &[]) };
+    let hears = SetupRequest { join: vec![ip("10.0.0.2")], ..request("10.0.0.1", &[]) };
     apply(&hears, &mut files);
     assert!(files.mds.as_deref().is_some_and(|text| text.contains("# ours\n")));
     assert_eq!((mds(&files).trash_hours, mds(&files).peers.len()), (48, 1));
     let many_lines = files.mds.take().expect("a file").replace("peers = [", "peers = [\n");
     files.mds = Some(many_lines);
-    let more = Request { join: vec![ip("10.0.0.3")], ..hears };
+    let more = SetupRequest { join: vec![ip("10.0.0.3")], ..hears };
     assert!(refusal(&more, &files).contains("by hand: peers = [{ addr = \"10.0.0.2:7000\" }, "));
     assert!(refusal(&request("10.0.0.9", &[]), &files).contains("listen"));
 }

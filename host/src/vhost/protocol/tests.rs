@@ -49,7 +49,7 @@ fn lines_are_these() {
 
 #[test]
 fn answers_are_these() {
-    let error = Reply::Error(Refusal::new(ErrorKind::Conflict, "a \"b\"\n"));
+    let error = Reply::Error(ControlRefusal::new(ErrorKind::Conflict, "a \"b\"\n"));
     assert_eq!(
         reply_line(error.clone()),
         "{\"version\":1,\"reply\":{\"error\":{\"kind\":\"conflict\",\"message\":\"a \\\"b\\\"\\n\"}}}\n"

@@ -1,28 +1,25 @@
-//! Comparing what replicas say of their pages: bitmaps and checksums, row by row, while entries are
-//! applied.
+//! Compares the replicas' bitmaps and checksums row by row, while entries are being applied.
 //!
-//! A row is a function of the log, so two replicas that have applied the same entries to it must
-//! say the same. Which rows may be compared follows from indexes alone. Each side says what it had
-//! applied *before* it looked at its rows (they hold all of that) and *after* (they hold nothing
-//! later), and of each row an index at or above its last change:
+//! A row is a function of the log, so replicas that applied the same entries to it must agree. Log
+//! indexes decide which rows are comparable. Each side reports its applied index *before* and
+//! *after* reading its rows: they include all entries up to the first and none above the second.
+//! For each row it also reports an upper bound on the index of the last change.
 //!
-//! - Both have the row: each had applied, before it looked, at least the other's last change of it.
-//!   Then neither lacks an entry that the other's row holds, and they must be equal.
-//! - Only we have it: the other had applied our last change, and we had applied, before we looked,
-//!   everything it had when it was done: so a removal there would be one here too. Then it must
-//!   have it.
-//! - Only the other has it: left to the other's own comparison, because we look after it.
+//! - Both have the row. The rows must be equal if each side's *before* covers the other's last
+//!   change, because then neither lacks an entry.
+//! - Only we have the row. The peer must have it too if its *before* covers our last change and our
+//!   *before* covers its *after*, because then we would have applied any removal as well.
+//! - Only the peer has the row. We read after the peer, so its own comparison handles this case.
 //!
-//! Anything else is not judged now; the next round does. Rows with damaged pages are not judged:
-//! mending them is [`super::repair`]'s. A row without any page is as good as none.
+//! Other rows wait for the next round. Rows with damaged pages are left to [`super::repair`]. An
+//! empty row counts as missing.
 //!
-//! Who is wrong is for the majority to say: when others, more than half of the group and two at
-//! least, agree with each other and not with us, this replica's records are damaged, and it is to
-//! be rebuilt from them. A difference that no majority decides is reported and left alone.
+//! If at least two peers form a majority of the group and agree with each other but not with us,
+//! our records are damaged and this replica must be rebuilt. Other differences are only reported.
 
 use super::fetch::{DigestsAnswer, FetchRequest, RowDigest};
 use crate::store::CopysetStore;
-use crate::store::copyset_store::{Known, Loaded};
+use crate::store::copyset_store::{LoadedRows, RowLookup};
 use crate::store::error::ChunkStoreError;
 use crate::store::key::RowKey;
 use ogee_common::limits::{COMPARE_ROWS_MAX, READ_REPAIR_PAUSE, READ_REPAIR_ROUNDS};
@@ -30,22 +27,19 @@ use ogee_raft::api::SnapshotSource;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// What a comparison of some rows came to.
+/// The result of comparing a range of rows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Comparison {
-    /// Pairs of rows that were judged.
+    /// Pairs of rows that were compared.
     pub judged: u64,
     /// Rows in which this replica differs from another.
     pub different: Vec<RowKey>,
-    /// Of these, those in which the others agree with each other: this replica is wrong.
+    /// The differing rows on which the peers agree, so this replica is wrong.
     pub outvoted: Vec<RowKey>,
 }
 
 impl CopysetStore {
-    /// What the rows of a range hold.
-    ///
-    /// # Errors
-    /// When a metadata row cannot be read.
+    /// Computes the digests of a range of rows.
     pub(crate) async fn digests(
         self: &Arc<Self>,
         after: Option<RowKey>,
@@ -57,17 +51,17 @@ impl CopysetStore {
             keys.len() <= COMPARE_ROWS_MAX || to.is_some_and(|to| keys[COMPARE_ROWS_MAX] > to);
         keys.truncate(COMPARE_ROWS_MAX);
         keys.retain(|key| to.is_none_or(|to| *key <= to));
-        let mut loaded = Loaded::new();
+        let mut loaded = LoadedRows::new();
         loop {
             let (mut rows, mut missing) = (vec![], vec![]);
             {
                 let state = self.state();
                 for key in &keys {
                     match self.known_row(&state, &loaded, *key) {
-                        Known::Absent => {}
-                        Known::Unknown => missing.push(*key),
-                        Known::Row(row) if row.held().is_empty() => {}
-                        Known::Row(row) => rows.push(RowDigest {
+                        RowLookup::Absent => {}
+                        RowLookup::Unknown => missing.push(*key),
+                        RowLookup::Row(row) if row.held().is_empty() => {}
+                        RowLookup::Row(row) => rows.push(RowDigest {
                             key: *key,
                             last_index: row.last_index,
                             crc: row.digest(),
@@ -87,17 +81,13 @@ impl CopysetStore {
         }
     }
 
-    /// The other replicas agree with each other and not with this one: it ends, and is rebuilt from
-    /// them.
+    /// Fails this replica because its peers outvoted it. It is then rebuilt from them.
     pub fn give_up_outvoted(&self) {
         self.note(&ChunkStoreError::Record { what: "a record that the other replicas agree on" });
     }
 
-    /// Compares the rows of a range with those of the other replicas. The range holds at most
-    /// [`COMPARE_ROWS_MAX`] rows of ours.
-    ///
-    /// # Errors
-    /// When an own metadata row cannot be read.
+    /// Compares a range of at most [`COMPARE_ROWS_MAX`] local rows with the other replicas. Fails
+    /// only if a local row cannot be read.
     pub async fn compare(
         self: &Arc<Self>,
         after: Option<RowKey>,
@@ -130,14 +120,14 @@ impl CopysetStore {
     }
 }
 
-/// Judges our rows by those of others that answered, of a group of so many replicas.
+/// Checks our rows against the peers that replied. `replicas` is the size of the group.
 fn judge(own: &DigestsAnswer, others: &[DigestsAnswer], replicas: usize) -> Comparison {
     let rows: Vec<BTreeMap<RowKey, RowDigest>> =
         others.iter().map(|o| o.rows.iter().map(|r| (r.key, *r)).collect()).collect();
     let mut result = Comparison::default();
     for ours in &own.rows {
         let Some(crc) = ours.crc else { continue };
-        // What each other that may be judged says: `Some(None)` that there is no such row.
+        // The digest from each comparable peer; `Some(None)` if the peer lacks the row.
         let said = others.iter().zip(&rows).filter_map(|(other, rows)| match rows.get(&ours.key) {
             Some(theirs) if own.before >= theirs.last_index && other.before >= ours.last_index => {
                 theirs.crc.map(Some)

@@ -1,17 +1,17 @@
-//! What travels when a Raft snapshot is installed: the manifest, the requests for pages and their
-//! answers. Pure. The side that answers is [`super::serving`], the side that asks
-//! [`super::install`]. Byte tables: `docs/internals/formats/chunkserver.md`.
+//! The messages of a Raft snapshot install: the manifest, page requests and their replies. Pure.
+//! [`super::install`] sends the requests and [`super::serving`] answers them. Byte tables:
+//! `docs/internals/formats/chunkserver.md`.
 //!
-//! Invariants: every message ends with a CRC32C over all before it and starts with a format
-//! version; decoders are total and bounded; a decoded answer holds no page whose bytes do not match
-//! its checksum, except those it names as ahead.
+//! Invariants: every message starts with a format version and ends with a CRC32C over the rest.
+//! Decoders never panic and use bounded memory. Every page in a decoded reply matches its checksum,
+//! unless it is flagged as ahead.
 
 use crate::store::ChunkKey;
 use crate::store::error::ChunkStoreError;
 use crate::store::key::{RowKey, VersionKey};
 use crate::store::layers::{LayerInfo, LayerTable};
 use crate::store::pages::PageSet;
-use crate::store::record::{FORMAT, Fields, seal};
+use crate::store::record::{FORMAT, FieldReader, seal};
 use crate::store::row::Row;
 use bytes::Bytes;
 use ogee_common::checksum::{PAGE, crc32c};
@@ -24,7 +24,7 @@ const DIGEST_BYTES: usize = 20 + 1 + 8 + 1 + 4;
 
 /// In a [`RowsAnswer`]: the version does not exist any more.
 const FLAG_GONE: u8 = 1;
-/// In a [`RowsAnswer`]: it names pages that are ahead.
+/// In a [`RowsAnswer`]: some pages are flagged as ahead.
 const FLAG_AHEAD: u8 = 2;
 
 /// A request for a part of the sender's state.
@@ -46,7 +46,7 @@ pub enum FetchRequest {
         from_index: u64,
         /// First row.
         from_row: u8,
-        /// Whether pages whose file may be newer than their row are taken as they are
+        /// Whether the receiver accepts pages that may be newer than their row
         /// ([`FetchedRow::ahead`]).
         takes_ahead: bool,
     },
@@ -57,41 +57,40 @@ pub enum FetchRequest {
         /// The row.
         row: u8,
     },
-    /// What rows hold, in few bytes each, to compare replicas (see [`super::compare`]).
+    /// Row digests, to compare replicas (see [`super::compare`]).
     Digests {
-        /// Rows behind this one; `None`: from the first.
+        /// Exclusive lower bound; `None` starts at the first row.
         after: Option<RowKey>,
-        /// Up to this one, inclusive; `None`: to the last.
+        /// Inclusive upper bound; `None` ends at the last row.
         to: Option<RowKey>,
     },
 }
 
-/// What a row holds, in few bytes.
+/// A compact summary of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RowDigest {
     /// The row.
     pub key: RowKey,
     /// Index of the last entry that changed it, or a higher one.
     pub last_index: u64,
-    /// CRC32C over which pages are data and which zero, and their checksums; `None` while a page of
-    /// it is damaged.
+    /// CRC32C over the data and zero bitmaps and the page checksums; `None` if a page is damaged.
     pub crc: Option<u32>,
 }
 
 /// Answer to [`FetchRequest::Digests`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct DigestsAnswer {
-    /// Index applied before the rows were looked at: they hold all of its effects.
+    /// Applied index before reading the rows. They include all entries up to it.
     pub before: u64,
-    /// Index applied after: they hold none of later effects.
+    /// Applied index after reading the rows. They include no later entry.
     pub after: u64,
-    /// Whether these are all rows of the range; else there are more behind the last.
+    /// False if the range has more rows after the last one returned.
     pub complete: bool,
-    /// The rows that hold anything, in order.
+    /// The non-empty rows, in order.
     pub rows: Vec<RowDigest>,
 }
 
-/// All versions of all layers that share a chunk index: what is fetched as one.
+/// All versions of all layers that share a chunk index. A column is fetched as a unit.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Column {
     /// Version and the index of its last change, sorted.
@@ -118,16 +117,15 @@ pub struct FetchedRow {
     pub meta: Row,
     /// Data pages that are not damaged, in order.
     pub data: Bytes,
-    /// Of these, pages that do not match their checksums, because the sender has yet to replay its
-    /// log. With the log behind them they are what they are at the sender.
+    /// Pages in `data` that fail their checksums because the sender has not replayed its log yet.
+    /// After replay they are the same on both sides.
     pub ahead: PageSet,
 }
 
 /// Answer to [`FetchRequest::Rows`] and [`FetchRequest::Row`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RowsAnswer {
-    /// Index applied by the sender: after the rows were gathered for `Rows`, before the row was for
-    /// `Row`.
+    /// The sender's applied index, taken after reading for `Rows` and before reading for `Row`.
     pub applied: u64,
     /// Entries up to this index may have written the pages that are ahead; 0 when there are none.
     pub ahead_until: u64,
@@ -143,9 +141,9 @@ fn bad(what: &'static str) -> ChunkStoreError {
     ChunkStoreError::Fetch { what }
 }
 
-/// Opens a sealed message; damage is the sender's, not ours.
-fn open<'a>(what: &'static str, message: &'a [u8]) -> Result<Fields<'a>, ChunkStoreError> {
-    Fields::open(what, &[], message).map_err(|_| bad(what))
+/// Verifies a message's checksum. A mismatch is a fetch error, not local damage.
+fn open<'a>(what: &'static str, message: &'a [u8]) -> Result<FieldReader<'a>, ChunkStoreError> {
+    FieldReader::open(what, &[], message).map_err(|_| bad(what))
 }
 
 fn put_version(version: &VersionKey, out: &mut Vec<u8>) {
@@ -154,7 +152,7 @@ fn put_version(version: &VersionKey, out: &mut Vec<u8>) {
     out.extend_from_slice(&version.seq.0.to_le_bytes());
 }
 
-fn take_version(f: &mut Fields<'_>) -> Result<VersionKey, ChunkStoreError> {
+fn take_version(f: &mut FieldReader<'_>) -> Result<VersionKey, ChunkStoreError> {
     Ok(VersionKey::new(LayerId(f.u64()?), ChunkIndex(f.u32()?), VolumeSeq(f.u64()?)))
 }
 
@@ -163,7 +161,7 @@ fn put_row_key(key: &RowKey, out: &mut Vec<u8>) {
     out.push(key.row);
 }
 
-fn take_row_key(f: &mut Fields<'_>) -> Result<RowKey, ChunkStoreError> {
+fn take_row_key(f: &mut FieldReader<'_>) -> Result<RowKey, ChunkStoreError> {
     let version = take_version(f)?;
     let row = f.u8()?;
     if u32::from(row) < ROWS_PER_CHUNK { Ok(version.row(row)) } else { Err(f.error()) }
@@ -212,9 +210,6 @@ impl FetchRequest {
     }
 
     /// Decodes a request.
-    ///
-    /// # Errors
-    /// [`ChunkStoreError::Fetch`].
     pub fn decode(message: &[u8]) -> Result<Self, ChunkStoreError> {
         let mut f = open("fetch request", message)?;
         let mut take = || {
@@ -234,7 +229,7 @@ impl FetchRequest {
                     Self::Row { version: take_version(&mut f)?, row }
                 }
                 4 => {
-                    let bound = |f: &mut Fields<'_>| {
+                    let bound = |f: &mut FieldReader<'_>| {
                         Ok::<_, ChunkStoreError>((f.u8()? == 1, take_row_key(f)?))
                     };
                     let (after, to) = (bound(&mut f)?, bound(&mut f)?);
@@ -271,9 +266,6 @@ impl ListAnswer {
     }
 
     /// Decodes an answer.
-    ///
-    /// # Errors
-    /// [`ChunkStoreError::Fetch`].
     pub fn decode(message: &[u8]) -> Result<Self, ChunkStoreError> {
         let mut f = open("list of versions", message)?;
         Self::take(&mut f).map_err(|_| bad("list of versions")).and_then(|answer| {
@@ -282,7 +274,7 @@ impl ListAnswer {
         })
     }
 
-    fn take(f: &mut Fields<'_>) -> Result<Self, ChunkStoreError> {
+    fn take(f: &mut FieldReader<'_>) -> Result<Self, ChunkStoreError> {
         let has_next = f.u8()? == 1;
         let applied = f.u64()?;
         let next = ChunkIndex(f.u32()?);
@@ -290,7 +282,7 @@ impl ListAnswer {
         for _ in 0..f.count(8)? {
             let chunk = ChunkIndex(f.u32()?);
             let count = f.count(24)?;
-            let version = |f: &mut Fields<'_>| {
+            let version = |f: &mut FieldReader<'_>| {
                 let key = VersionKey::new(LayerId(f.u64()?), chunk, VolumeSeq(f.u64()?));
                 Ok((key, f.u64()?))
             };
@@ -329,9 +321,6 @@ impl RowsAnswer {
     }
 
     /// Decodes an answer and verifies every page in it that is not ahead.
-    ///
-    /// # Errors
-    /// [`ChunkStoreError::Fetch`].
     pub fn decode(message: &Bytes) -> Result<Self, ChunkStoreError> {
         let mut f = open("rows of a version", message)?;
         let answer = Self::take(&mut f, message).map_err(|_| bad("rows of a version"))?;
@@ -339,7 +328,7 @@ impl RowsAnswer {
         Ok(answer)
     }
 
-    fn take(f: &mut Fields<'_>, message: &Bytes) -> Result<Self, ChunkStoreError> {
+    fn take(f: &mut FieldReader<'_>, message: &Bytes) -> Result<Self, ChunkStoreError> {
         let [flags, next_row, count] = f.array::<3>()?;
         let applied = f.u64()?;
         let has_ahead = flags & FLAG_AHEAD != 0;
@@ -392,9 +381,6 @@ impl DigestsAnswer {
     }
 
     /// Decodes an answer.
-    ///
-    /// # Errors
-    /// [`ChunkStoreError::Fetch`].
     pub fn decode(message: &[u8]) -> Result<Self, ChunkStoreError> {
         let mut f = open("digests of rows", message)?;
         let mut take = || {
@@ -417,16 +403,15 @@ impl DigestsAnswer {
     }
 }
 
-/// Pages of a row whose data travels.
+/// The pages of a row whose data is sent.
 #[must_use]
 pub fn pages_sent(row: &Row) -> PageSet {
     row.data().minus(row.damaged())
 }
 
-/// Encodes the layers of a Raft snapshot. A layer of which seqs were merged away is listed several
-/// times: the last time as it is, and before with the spans of these seqs in the place of its
-/// ancestors. A build that does not know of them takes the last one, and nothing else is left of
-/// the others.
+/// Encodes the layers of a Raft snapshot. A layer with merged seqs is listed several times. The
+/// last entry is the real one; the earlier ones carry the merged spans in the ancestor field. Older
+/// builds keep only the last entry.
 #[must_use]
 pub fn encode_manifest(layers: &LayerTable) -> Bytes {
     let mut listed = vec![];
@@ -449,9 +434,6 @@ pub fn encode_manifest(layers: &LayerTable) -> Bytes {
 }
 
 /// Decodes the layers of a Raft snapshot.
-///
-/// # Errors
-/// [`ChunkStoreError::Fetch`].
 pub fn decode_manifest(manifest: &[u8]) -> Result<LayerTable, ChunkStoreError> {
     let mut f = open("manifest", manifest)?;
     let mut take = || {
@@ -473,7 +455,7 @@ pub fn decode_manifest(manifest: &[u8]) -> Result<LayerTable, ChunkStoreError> {
     Ok(layers)
 }
 
-/// The column of a chunk in a store, by layer, as the receiver compares it with the sender's.
+/// Groups a column's versions by layer, so that the receiver can compare them with the sender's.
 pub(crate) fn by_layer(
     versions: impl Iterator<Item = VersionKey>,
 ) -> BTreeMap<ChunkKey, Vec<VolumeSeq>> {

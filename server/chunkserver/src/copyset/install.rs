@@ -1,49 +1,47 @@
-//! Installing a Raft snapshot: the receiving side.
+//! The receiving side of a Raft snapshot install.
 //!
-//! A Raft snapshot at position S carries only the layers at S. The chunk data is fetched from the
-//! sender as it is *now*, column by column (a column: all versions of all layers with one chunk
-//! index), while the sender goes on applying. Rows that the receiver holds and that no entry above
-//! its own position changed are not fetched again.
+//! A Raft snapshot at position S carries only the layers at S. The receiver fetches the sender's
+//! *current* chunk data while the sender keeps applying entries. It fetches one column at a time:
+//! all versions of all layers with one chunk index. It skips rows that it already has and that no
+//! entry above its own position changed.
 //!
 //! # Why replay from S converges
 //!
-//! A column that was fetched when the sender had applied S' >= S holds the effects of entries up to
-//! S'. The log is then replayed from S. Refusals repeat exactly, because fences, minimum seqs and
-//! tombstones are those of S. For a page of a version, the argument of the module docs of `store`
-//! holds word for word: the fetched page is "a file that is newer". What remains is the version
-//! structure, which may be newer too:
-//! - A version that S' had merged away (`DropVersion` at d, S < d <= S') is made again by replayed
-//!   writes below d, with nothing right beneath it; but its taker already holds every page it ever
-//!   gave, and the replayed `DropVersion` at d gives only what the taker lacks: nothing. So what it
-//!   held is never seen at or above d.
-//! - A layer that S' had dropped is made again and dropped again at its entry.
-//! - A partial write of a child reads its parent, which may be gone at S'. Then the child is gone
-//!   too, or it holds all its pages. The child's column and the parent's are the *same* column, and
-//!   it is fetched as one: if a version of it went between the first and the last fetch, it is
-//!   fetched again. So "the child does not hold the page yet, but the parent is gone" cannot arise.
-//!   A version that came meanwhile is left to the log: all that it holds was written after the list
-//!   was made, hence above S, and what it reads through to is there.
+//! A column fetched when the sender had applied S' >= S holds the effects of entries up to S'. The
+//! receiver then replays the log from S. It refuses exactly the same entries, because fences,
+//! minimum seqs and tombstones are those of S. For pages, the argument in the module docs of
+//! `store` applies: a fetched page is just a newer file. The set of versions may be newer too:
+//! - Suppose a `DropVersion` at d, S < d <= S', merged a version away. Replayed writes below d
+//!   recreate it, without the correct data beneath it. But the taker already holds every page of
+//!   that version, so the replayed `DropVersion` copies nothing. The recreated content is never
+//!   visible at or above d.
+//! - A layer dropped by S' is recreated, and then dropped again by its entry.
+//! - A partial write to a child reads its parent, which may be gone at S'. Then the child is gone
+//!   too, or holds all its pages. Child and parent are in the *same* column, and a column is
+//!   refetched if one of its versions disappears during the fetch. So the child cannot lack a page
+//!   whose parent is gone. A version created during the fetch is left to replay: all its writes
+//!   came after the listing, hence above S, and the versions beneath it are present.
 //!
-//! Versions that the sender lacks are removed; if they were merged away, their pages came with the
-//! taker: if the receiver's versions of a layer are not a prefix of the sender's, everything of
-//! that layer in the column is fetched, whatever its last change.
+//! The receiver removes versions that the sender lacks. If they were merged away, their pages
+//! arrive with the taker: unless the receiver's versions of a layer are a prefix of the sender's,
+//! it fetches all of that layer's rows in the column, however old.
 //!
-//! A sender that was restarted and has no majority without the receiver cannot replay its log
-//! first. Its files are then newer than its rows. They come as they are, and with them how far that
-//! may go, which raises the receiver's recovery horizon: it replays the same log over the same
-//! files (module docs of `store`).
+//! A restarted sender that needs the receiver for a majority cannot replay its log first, so its
+//! files are newer than its rows. It sends the pages as they are, with the highest index that may
+//! have written them. The receiver raises its recovery horizon to that index and replays the same
+//! log over the same files (module docs of `store`).
 //!
 //! # Crashes
 //!
-//! Before the first byte the install is marked durably; before the data of an answer is written,
-//! the sender's position is written as `install_high`. The column's rows follow in one batch after
-//! its data was flushed. The applied position and the layers change only at the end. So after a
-//! crash the position is still the old one, A, and the log from A on is still there (openraft
-//! purges it only after the install). The state is then one in which some columns, or some files,
-//! are ahead of the rows, up to `install_high`: the log or the next install brings it forward, by
-//! the same argument. The replica votes and appends as before; it answers no read until its
-//! position reached `install_high`. Whoever leads has applied all that was committed, hence
-//! `install_high`, before its first lease read.
+//! The receiver marks the install durably before it writes anything. Before writing a reply's data,
+//! it persists the sender's position as `install_high`. It flushes a column's data and then writes
+//! its rows in one batch. The applied position and the layers change only at the end.
+//!
+//! So after a crash the position is still the old one, A, and the log from A on still exists
+//! (openraft purges it only after the install). Some columns or files are ahead, by entries up to
+//! `install_high`. Replay or the next install converges by the same argument. The replica votes and
+//! appends as before, but serves no reads until it reaches `install_high`. A leader applies all
+//! committed entries, hence `install_high`, before its first lease read.
 
 use super::fetch::{
     Column, FetchRequest, FetchedRow, ListAnswer, RowsAnswer, by_layer, decode_manifest,
@@ -61,7 +59,7 @@ use std::sync::Arc;
 /// Why an install ended early.
 #[derive(Debug, thiserror::Error)]
 pub enum InstallError {
-    /// The sender could not be asked, or refused.
+    /// The sender was unreachable or refused the request.
     #[error("fetch from the sender")]
     Source(#[source] StateMachineError),
     /// Our store failed, or what the sender sent cannot be used.
@@ -70,7 +68,7 @@ pub enum InstallError {
 }
 
 impl InstallError {
-    /// Whether this replica is out; otherwise the install can be tried again.
+    /// Whether this replica must stop. Otherwise the install can be retried.
     #[must_use]
     pub fn is_fatal(&self) -> bool {
         match self {
@@ -82,11 +80,8 @@ impl InstallError {
     }
 }
 
-/// Replaces the state of a copyset by a Raft snapshot's. The state before must be checkpointed.
-/// Durable on return.
-///
-/// # Errors
-/// [`InstallError`]. What was fetched stays and saves fetching it again.
+/// Durably replaces a copyset's state with a Raft snapshot. The caller must checkpoint first. On
+/// error, the data fetched so far is kept.
 pub(crate) async fn install(
     store: &Arc<CopysetStore>,
     snapshot: &RaftSnapshot,
@@ -134,13 +129,12 @@ impl<S: SnapshotSource> Install<'_, S> {
         Ok(ListAnswer::decode(&self.ask(FetchRequest::List { from, to }).await?)?)
     }
 
-    /// Fetches a column as one and makes it durable.
+    /// Fetches a column as a unit and makes it durable.
     async fn column(&self, chunk: ChunkIndex, mut column: Column) -> Result<(), InstallError> {
         for _ in 0..COLUMN_FETCH_ATTEMPTS {
             let draft = self.fetch_column(chunk, &column).await?;
             let now = self.list(chunk, chunk).await?;
-            // What the check saw may be newer than the rows that were fetched, but no row fetched
-            // is newer than it.
+            // This listing is at least as new as every fetched row.
             self.store.raise_install_high(now.applied).await?;
             let now = now.columns.get(&chunk).cloned().unwrap_or_default();
             let remains = |v: &VersionKey| now.versions.binary_search_by_key(v, |n| n.0).is_ok();
@@ -155,8 +149,7 @@ impl<S: SnapshotSource> Install<'_, S> {
         Err(ChunkStoreError::Fetch { what: "column (its versions keep going)" }.into())
     }
 
-    /// The column's rows, with their data written to the files; `None` when a version vanished
-    /// meanwhile.
+    /// Writes a column's data to the files and returns its rows; `None` if a version vanished.
     async fn fetch_column(
         &self,
         chunk: ChunkIndex,
@@ -193,7 +186,7 @@ impl<S: SnapshotSource> Install<'_, S> {
                 self.ask(FetchRequest::Rows { version, from_index, from_row, takes_ahead })
             };
             let answer = match rows(true).await {
-                // A sender of an older build does not know the request.
+                // Older builds do not support `takes_ahead`.
                 Err(InstallError::Source(_)) => rows(false).await?,
                 other => other?,
             };

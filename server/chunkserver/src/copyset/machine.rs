@@ -1,21 +1,19 @@
-//! [`CopysetMachine`]: the replicated state machine of a copyset. Driven by the Raft layer, one
+//! [`CopysetMachine`]: the replicated state machine of a copyset. The Raft layer drives it, one
 //! call at a time.
 //!
-//! It decodes a log entry, asks the rules ([`crate::store::LayerTable`]) and gives what they admit
-//! to the chunk store. Invariants: entries are applied one after the other and each is all or
-//! nothing for the rules; a refusal is a reply and the same on every replica; after the first disk
-//! failure, or an entry that this build does not know, nothing is attempted any more. The store's
-//! own checkpoint runs between two entries when too much is dirty, so memory is bounded whatever
-//! the Raft layer does.
+//! It decodes each entry, checks it against [`crate::store::LayerTable`] and applies it to the
+//! chunk store. Invariants: entries are applied sequentially, and each is admitted or refused as a
+//! whole. A refusal is a normal reply and the same on every replica. The machine stops at the first
+//! disk failure or unknown entry. It checkpoints between entries when too much is dirty, so memory
+//! is bounded whatever the Raft layer does.
 //!
-//! Reply of a command: status (u16, little-endian), then the head of the reply
-//! ([`Refusal::reply`]).
+//! A command's reply is the status (u16, little-endian), then the head ([`LayerRefusal::reply`]).
 
 use super::install::InstallError;
 use crate::store::error::{ChunkStoreError, blocking};
-use crate::store::place::{Claim, CopysetPlacer, Placement};
-use crate::store::record::Recovery;
-use crate::store::{CopysetStore, Refusal};
+use crate::store::place::{CopysetPlacer, Placement, PlacementClaim};
+use crate::store::record::RecoveryRecord;
+use crate::store::{CopysetStore, LayerRefusal};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::id::CopysetId;
@@ -33,15 +31,14 @@ use tokio::task::JoinHandle;
 #[derive(Debug)]
 pub struct CopysetMachine {
     store: Arc<CopysetStore>,
-    /// Write-back that was started last; joined before the next one, so at most one is under way,
-    /// and an entry waits for it only when it lags far behind.
+    /// The latest write-back, joined before the next one starts. An entry waits for it only when it
+    /// lags far behind.
     writeback: Option<JoinHandle<Result<(), ChunkStoreError>>>,
     failed: bool,
 }
 
 impl CopysetMachine {
-    /// The state machine over a copyset's store, which reads share. At most one may live per
-    /// copyset.
+    /// Creates the state machine, which shares `store` with readers. At most one per copyset.
     #[must_use]
     pub const fn new(store: Arc<CopysetStore>) -> Self {
         Self { store, writeback: None, failed: false }
@@ -56,8 +53,8 @@ impl CopysetMachine {
                 Bytes::new()
             }
             EntryKind::Command(command) => {
-                // Whoever proposed it could decode it. To skip what this build does not know would
-                // make this replica another one than the others.
+                // The proposer could decode this entry. Skipping it would make this replica
+                // diverge.
                 let unknown =
                     |source| ChunkStoreError::UnknownEntry { index: entry.pos.index, source };
                 let command = Command::decode(&command).map_err(unknown)?;
@@ -87,8 +84,7 @@ impl CopysetMachine {
         Ok(reply)
     }
 
-    /// `placed`: where the data of a Write lie already, and whether an earlier process put them
-    /// there.
+    /// `placed` is the Write's placement, and whether an earlier process made it.
     async fn apply_command(
         &mut self,
         pos: LogPos,
@@ -105,7 +101,7 @@ impl CopysetMachine {
         }
         if let Err(refusal) = self.admit(&command, pos) {
             if let Some((placement, _)) = placed {
-                let refused = Claim::Refused(Arc::new(placement.clone()));
+                let refused = PlacementClaim::Refused(Arc::new(placement.clone()));
                 self.store.state().claims.insert((pos.index, pos.term.0), refused);
             }
             return Ok(refusal.reply().into());
@@ -132,11 +128,11 @@ impl CopysetMachine {
         Ok(Bytes::copy_from_slice(&Status::Ok.code().to_le_bytes()))
     }
 
-    /// Asks the rules, which record what the command raises.
-    fn admit(&self, command: &Command, pos: LogPos) -> Result<(), Refusal> {
+    /// Checks a command against the layer table and updates the table.
+    fn admit(&self, command: &Command, pos: LogPos) -> Result<(), LayerRefusal> {
         let mut state = self.store.state();
         let own = |copyset: CopysetId| {
-            if copyset == self.store.id() { Ok(()) } else { Err(Refusal::BadRequest) }
+            if copyset == self.store.id() { Ok(()) } else { Err(LayerRefusal::BadRequest) }
         };
         match command {
             Command::Write(head, _) => {
@@ -157,7 +153,9 @@ impl CopysetMachine {
                 state.layers.drop_layer(*layer);
                 Ok(())
             }
-            Command::Reclaim(head) if state.layers.is_gone(head.layer) => Err(Refusal::LayerGone),
+            Command::Reclaim(head) if state.layers.is_gone(head.layer) => {
+                Err(LayerRefusal::LayerGone)
+            }
             Command::Reclaim(_) => Ok(()),
             Command::DropVersion(order) | Command::Merge(MergeHead { order, .. }) => {
                 if state.layers.merge(order)? {
@@ -175,7 +173,9 @@ impl CopysetMachine {
         }
         let ahead = index.saturating_add(self.store.process().tuning.horizon_entries);
         // A checkpoint may have raised it meanwhile.
-        self.store.change_recovery(|now| Recovery { horizon: ahead.max(now.horizon), ..now }).await
+        self.store
+            .change_recovery(|now| RecoveryRecord { horizon: ahead.max(now.horizon), ..now })
+            .await
     }
 
     async fn start_writeback(&mut self) -> Result<(), ChunkStoreError> {
@@ -202,7 +202,7 @@ impl CopysetMachine {
         }
     }
 
-    /// Runs nothing after a failure, and remembers one.
+    /// Converts an error and marks the machine as failed, so that later calls are refused.
     fn judge<T>(
         &mut self,
         verb: &'static str,
@@ -279,8 +279,8 @@ impl StateMachine for CopysetMachine {
         source: &(impl SnapshotSource + 'static),
     ) -> Result<(), StateMachineError> {
         let verb = "install a Raft snapshot";
-        // What was applied before becomes durable first: the fetch replaces checkpointed rows. From
-        // here on no repair makes anything dirty.
+        // Checkpoint first, because the fetch replaces checkpointed rows. The flag keeps repairs
+        // from dirtying anything afterwards.
         self.store.set_installing(true).await;
         let result = match self.checkpoint().await {
             Ok(_) => crate::copyset::install::install(&self.store, &snapshot, source).await,
@@ -288,7 +288,7 @@ impl StateMachine for CopysetMachine {
         };
         self.store.set_installing(false).await;
         match result {
-            // The source failed: what was fetched is marked, and the leader tries again.
+            // The source failed. The install mark stays set, and the leader retries.
             Err(e) if !e.is_fatal() => Err(StateMachineError { verb, source: Box::new(e) }),
             Err(e) => {
                 self.failed = true;

@@ -1,11 +1,9 @@
 //! A copyset replica: the Raft state machine over the chunk store ([`machine`]), client reads
-//! ([`reading`]) and page maps ([`page_map`]), and the Raft snapshot with its fetch of pages out of
-//! band ([`install`], [`serving`], [`fetch`]), which also mends damaged pages ([`repair`]), also
-//! before anybody reads them ([`scrub`]).
+//! ([`reading`]) and page maps ([`page_map`]). Raft snapshots fetch their pages out of band
+//! ([`install`], [`serving`], [`fetch`]). [`repair`] and [`scrub`] use the same protocol.
 //!
-//! Called by the daemon, which opens a Raft group with a [`CopysetMachine`] and reads through the
-//! shared [`crate::store::CopysetStore`]. Deliberately absent: the network, leases, and who the
-//! leader is.
+//! The daemon opens a Raft group with a [`CopysetMachine`] and reads through the shared
+//! [`crate::store::CopysetStore`]. This module knows nothing of the network, leases or leadership.
 
 pub mod compare;
 pub mod fetch;

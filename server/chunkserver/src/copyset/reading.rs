@@ -1,15 +1,15 @@
-//! Reads for clients.
+//! Client reads.
 //!
-//! INV: every page is verified against its checksum before it is returned; a mismatch is
-//! [`ReadError::Corrupt`], never data; [`super::repair`] then mends the page from another replica.
-//! Cost: nothing but memory copies and checksums when the pages are cached by the kernel and the
-//! rows by us; otherwise one hand-off to the blocking pool for rows and one for pages.
+//! INV: every page is verified against its checksum before it is returned. A mismatch yields
+//! [`ReadError::Corrupt`], and [`super::repair`] then fetches the page from another replica. With
+//! pages and rows cached, a read costs only copies and checksums. Otherwise it adds one hand-off to
+//! the blocking pool for rows and one for pages.
 
 use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind};
 use crate::store::key::{ChunkKey, VersionKey};
-use crate::store::lookup::View;
+use crate::store::lookup::ChunkView;
 use crate::store::page_io::PagesRead;
-use crate::store::{CopysetStore, PageSource, Refusal};
+use crate::store::{CopysetStore, LayerRefusal, PageSource};
 use bytes::Bytes;
 use ogee_common::checksum::{PAGE, ZERO_PAGE_CRC, crc32c};
 use ogee_common::geometry::page_fragments;
@@ -18,10 +18,10 @@ use ogee_common::limits::PAGE_BYTES;
 use ogee_proto::data::{Ancestor, LayerHead, ReadHead, Status};
 use std::sync::Arc;
 
-/// Where the parents to read through to come from.
+/// The source of a read's ancestry.
 #[derive(Debug, Clone)]
 pub enum ReadChain {
-    /// From OpenLayer, as the copyset knows them; none when the layer is unknown.
+    /// The chain stored by OpenLayer; empty if the layer is unknown.
     Known,
     /// From the request of a read-only client.
     Given(Arc<[Ancestor]>),
@@ -32,7 +32,7 @@ pub enum ReadChain {
 pub struct ReadRange {
     /// The chunk.
     pub at: ChunkKey,
-    /// Newest seq that is seen.
+    /// Newest visible seq.
     pub seq: VolumeSeq,
     /// Parents.
     pub chain: ReadChain,
@@ -43,16 +43,15 @@ pub struct ReadRange {
 }
 
 impl ReadChain {
-    /// That of a request: epoch 0 brings its own.
+    /// Picks the chain for a request. Read-only clients (epoch 0) supply their own.
     #[must_use]
     pub fn of(epoch: AttachEpoch, chain: &[Ancestor]) -> Self {
         if epoch.0 == 0 { Self::Given(chain.into()) } else { Self::Known }
     }
 }
 
-/// The newest seq that a request shall see. An attached client sees all of its layer: nobody else
-/// writes it, and a read that was under way while a snapshot came and went names a seq at which
-/// there is nothing left.
+/// The newest seq visible to a request. An attached client is the only writer and sees its whole
+/// layer. Its own seq may be merged away if a snapshot is taken and deleted during the read.
 pub(crate) const fn seq_seen(at: &LayerHead) -> VolumeSeq {
     if at.epoch.0 == 0 { at.seq } else { VolumeSeq(u64::MAX) }
 }
@@ -82,21 +81,21 @@ pub enum ReadOutcome {
     },
 }
 
-/// What is answered to a client's read.
+/// The reply to a client's read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadAnswer {
     /// What was read.
     pub outcome: ReadOutcome,
-    /// For each page touched, whether no version has it; empty if that was not asked.
+    /// For each page touched, whether no version holds it. Empty unless requested.
     pub missing: Vec<bool>,
 }
 
-/// Why nothing was read.
+/// Why a read failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// Fence or tombstone forbid it.
+    /// A fence or tombstone forbids the read.
     #[error("read refused")]
-    Refused(#[source] Refusal),
+    Refused(#[source] LayerRefusal),
     /// A page does not match its checksum, or its file is gone. Another replica may have it.
     #[error("page {page} of chunk {} does not match its checksum", .at.chunk)]
     Corrupt {
@@ -107,7 +106,7 @@ pub enum ReadError {
         /// The version that holds the page.
         version: VersionKey,
     },
-    /// The replica is starting, installing, or the pages are held up by a full disk; try later.
+    /// The replica is starting, installing, or stalled by a full disk. Retry later.
     #[error("the replica cannot be read now")]
     NotReady,
     /// The store failed.
@@ -116,7 +115,6 @@ pub enum ReadError {
 }
 
 impl ReadError {
-    /// A failure of the store.
     pub(crate) fn of_store(error: ChunkStoreError) -> Self {
         match error.kind() {
             ChunkStoreErrorKind::Busy => Self::NotReady,
@@ -146,17 +144,14 @@ impl ReadError {
 }
 
 impl CopysetStore {
-    /// Answers a client's read, verified. The caller has just taken a read barrier on this replica.
-    ///
-    /// # Errors
-    /// [`ReadError`].
+    /// Serves a verified client read. The caller has just taken a read barrier on this replica.
     pub async fn read(self: &Arc<Self>, head: &ReadHead) -> Result<ReadAnswer, ReadError> {
         self.process().guests.served();
         self.caught_up();
         self.admit_read(&head.at).map_err(ReadError::Refused)?;
         let range = ReadRange::of(head);
         let read = self.read_verified(&range).await;
-        // What was taken away meanwhile may be missing in it.
+        // Check again: a concurrent deletion may have left the result incomplete.
         self.admit_read(&head.at).map_err(ReadError::Refused)?;
         let read = read?;
         let missing = match head.tells_missing {
@@ -166,16 +161,13 @@ impl CopysetStore {
         Ok(ReadAnswer { outcome: outcome(&range, read), missing })
     }
 
-    /// What to look through.
-    ///
-    /// # Errors
-    /// [`ReadError::NotReady`].
+    /// Builds the view for a read, or returns [`ReadError::NotReady`].
     pub(crate) fn view(
         &self,
         at: ChunkKey,
         seq: VolumeSeq,
         chain: &ReadChain,
-    ) -> Result<View, ReadError> {
+    ) -> Result<ChunkView, ReadError> {
         let state = self.state();
         if !state.servable() {
             return Err(ReadError::NotReady);
@@ -186,14 +178,11 @@ impl CopysetStore {
                 state.layers.get(at.layer).map(|l| Arc::clone(&l.chain)).unwrap_or_default()
             }
         };
-        Ok(View::Layer { at, seq, chain })
+        Ok(ChunkView::Layer { at, seq, chain })
     }
 
-    /// Reads a range of a chunk, verified. Without a read barrier only immutable versions may be
-    /// read.
-    ///
-    /// # Errors
-    /// [`ReadError`], never `Refused`.
+    /// Reads and verifies a range of a chunk. Without a read barrier, use it only on immutable
+    /// versions. Never returns [`ReadError::Refused`].
     pub async fn read_range(self: &Arc<Self>, range: &ReadRange) -> Result<ReadOutcome, ReadError> {
         Ok(outcome(range, self.read_verified(range).await?))
     }

@@ -1,31 +1,28 @@
-//! Mending damaged pages from other replicas: what a read does when a page does not match its
-//! checksum.
+//! Repairs pages that fail their checksum, using other replicas.
 //!
-//! The replica asks each of the others for the *row* (256 pages of one version) that holds the
-//! page, and takes from the answer what it can prove to be its own content:
-//! - A page whose checksum is known here is taken if the other's page has the same checksum; the
-//!   decoder has verified the bytes against it.
-//! - A *damaged* page has no checksum here. It is taken if both rows are the effect of the same
-//!   entries: the other had applied everything up to our row's last change before it gathered its
-//!   row, and its row holds nothing later. Rows are a function of the log, so equal prefixes mean
-//!   equal pages.
+//! The replica asks each peer for the *row* (256 pages of one version) that holds the page. It
+//! accepts only pages that provably equal its own lost content:
+//! - If we know the page's checksum, the peer's must be the same. The decoder has verified the
+//!   bytes against it.
+//! - A *damaged* page has no checksum, so both rows must result from the same entries. The peer
+//!   must have applied our row's last change before reading its row, and its row must hold nothing
+//!   later. Rows are a function of the log, so equal prefixes mean equal pages.
 //!
-//! Otherwise (the other lags, is ahead, or its page is bad as well) nothing is taken, and the read
-//! stays `Corrupt`: the client tries again.
+//! If the peer lags, is ahead or also has a bad page, the read returns `Corrupt` and the client
+//! retries.
 //!
-//! Why it may change files and rows beside the task that applies: it holds the gate, writes bytes
-//! that the current row already stands for (so replay converges as before: module docs of `store`),
-//! and never changes which pages a row holds nor its last index. Nothing here is flushed: the file
-//! is dirty and the next checkpoint flushes it, whose failure ends the replica as always. After a
-//! crash before that, the page is found bad once more and repaired again.
+//! A repair can safely run alongside the apply task. It holds the gate and writes only bytes that
+//! the current row already describes, so replay still converges (module docs of `store`). It never
+//! changes which pages a row holds, or its last index. The next checkpoint flushes the file, and
+//! stops the replica if that fails. After a crash before then, the page is simply repaired again.
 
 use super::fetch::{FetchRequest, FetchedRow, RowsAnswer, pages_sent};
 use super::reading::{ReadAnswer, ReadError};
 use crate::store::CopysetStore;
-use crate::store::copyset_store::Known;
+use crate::store::copyset_store::RowLookup;
 use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind};
 use crate::store::key::{VersionKey, first_page, row_of};
-use crate::store::lookup::{PageSource, View};
+use crate::store::lookup::{ChunkView, PageSource};
 use crate::store::row::{PageState, Row};
 use crate::store::write::NewPage;
 use bytes::Bytes;
@@ -38,12 +35,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How often a row is looked at that is behind another replica's, and the pause between two looks.
+/// Poll count and interval while our row catches up with a peer's.
 const CATCH_UP_LOOKS: usize = 50;
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(1);
 
 /// A page to write back.
-struct Mended {
+struct RepairedPage {
     page: u32,
     crc: u32,
     bytes: Bytes,
@@ -52,11 +49,8 @@ struct Mended {
 }
 
 impl CopysetStore {
-    /// As [`CopysetStore::read`]; a page that does not match its checksum is mended from the other
-    /// replicas first.
-    ///
-    /// # Errors
-    /// [`ReadError`]; `Corrupt` when no other replica could prove what the page holds.
+    /// Like [`CopysetStore::read`], but repairs bad pages from other replicas. Returns
+    /// [`ReadError::Corrupt`] if no peer has a provably correct copy.
     pub async fn read_or_repair(
         self: &Arc<Self>,
         head: &ReadHead,
@@ -75,12 +69,9 @@ impl CopysetStore {
         self.read(head).await
     }
 
-    /// Mends the page, and whatever else is bad in its row, from the first of the others that can;
-    /// they are asked again for a while, because one that lags or is ahead may be neither a moment
-    /// later. One repair at a time per copyset. Returns whether the page matches its checksum now.
-    ///
-    /// # Errors
-    /// When the own disk failed.
+    /// Repairs the page, and other bad pages in its row, from the first peer that can help. Retries
+    /// for a while, because a peer that lags or is ahead may soon be in step. Runs one repair at a
+    /// time per copyset. Returns whether the page is good now. Errors are always local.
     pub(crate) async fn repair(
         self: &Arc<Self>,
         version: VersionKey,
@@ -116,8 +107,8 @@ impl CopysetStore {
         Ok(false)
     }
 
-    /// Waits until our row is the effect of the entries that theirs is, if it is about to be. A row
-    /// under constant writes is the same on both sides for moments only.
+    /// Waits briefly until our row reflects the same entries as theirs. Under constant writes, the
+    /// two rows match only for short moments.
     async fn gets_to(
         self: &Arc<Self>,
         version: VersionKey,
@@ -135,7 +126,7 @@ impl CopysetStore {
         Ok(false)
     }
 
-    /// Another replica's row, and the index it had applied before it looked.
+    /// Fetches a peer's row, and its applied index from before it read the row.
     async fn ask(
         &self,
         other: &impl SnapshotSource,
@@ -177,7 +168,8 @@ impl CopysetStore {
             return Ok(None);
         }
         let first = first_page(row);
-        let read = self.read_pages(&View::Version(version), first..first + PAGES_PER_ROW).await?;
+        let read =
+            self.read_pages(&ChunkView::Version(version), first..first + PAGES_PER_ROW).await?;
         Ok(Some(
             read.bad
                 .into_iter()
@@ -186,7 +178,7 @@ impl CopysetStore {
         ))
     }
 
-    /// Writes back what another replica's row proves.
+    /// Rewrites the bad pages for which the peer's row has a provably correct copy.
     async fn mend(
         self: &Arc<Self>,
         version: VersionKey,
@@ -198,10 +190,10 @@ impl CopysetStore {
         let pages = first..first + PAGES_PER_ROW;
         let loaded = self.rows_to_change(version, pages.clone()).await?;
         let ours = match self.known_row(&self.state(), &loaded, version.row(theirs.row)) {
-            Known::Row(row) => row,
-            Known::Absent | Known::Unknown => return Ok(()),
+            RowLookup::Row(row) => row,
+            RowLookup::Absent | RowLookup::Unknown => return Ok(()),
         };
-        let read = self.read_pages_gated(&View::Version(version), pages).await?;
+        let read = self.read_pages_gated(&ChunkView::Version(version), pages).await?;
         let mended = provable(&ours, theirs, applied, &read.sources, &read.bad);
         drop(ours);
         {
@@ -213,8 +205,8 @@ impl CopysetStore {
         let pieces: Vec<(u32, &[u8])> =
             mended.iter().map(|m| (first + m.page, m.bytes.as_ref())).collect();
         let pieces = self.at_places(version, &loaded, &pieces);
-        // Not `write_file`: it waits for space, and with the gate held the copyset would wait as
-        // well. A lost file is made again when there is space.
+        // Avoid `write_file`: it would wait for space under the gate and stall the copyset. A lost
+        // file is recreated once there is space.
         let file = self.file_to_write(version);
         match file.and_then(|file| {
             pieces.iter().try_for_each(|(offset, bytes)| Ok(file.write_at(bytes, *offset)?))
@@ -222,7 +214,7 @@ impl CopysetStore {
             Ok(()) => {}
             Err(e) if e.kind() == ChunkStoreErrorKind::NoSpace => return Ok(()),
             Err(e) => {
-                // As a failed write of an entry: the replica ends.
+                // Like a failed write of an entry, this stops the replica.
                 self.note(&e);
                 return Err(e);
             }
@@ -247,17 +239,14 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// Whether pages were found damaged that are not known to be mended.
+    /// Whether any damaged pages await repair.
     #[must_use]
     pub fn has_found_damage(&self) -> bool {
         self.state().has_found()
     }
 
-    /// Mends some of the rows in which pages were found damaged; what cannot be mended now stays
-    /// for the next call. The caller has called [`CopysetStore::caught_up`] with reason.
-    ///
-    /// # Errors
-    /// When a metadata row cannot be read or the own disk failed; the replica is out.
+    /// Repairs some of the queued rows, and requeues those that are still bad. The replica must
+    /// have caught up ([`CopysetStore::caught_up`]). Local disk and metadata errors are fatal.
     pub async fn mend_found(
         self: &Arc<Self>,
         others: &[impl SnapshotSource],
@@ -289,21 +278,21 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// Says that a Raft snapshot is being installed. While it is, no repair changes anything.
+    /// Sets whether a Raft snapshot is being installed. Repairs change nothing during an install.
     pub(crate) async fn set_installing(&self, installing: bool) {
         let _gate = self.gate.lock().await;
         self.state().installing = installing;
     }
 }
 
-/// The bad pages of our row whose content the other's row proves.
+/// The bad pages of our row for which the peer has a provably correct copy.
 fn provable(
     ours: &Row,
     theirs: &FetchedRow,
     applied: u64,
     sources: &[PageSource],
     bad: &[usize],
-) -> Vec<Mended> {
+) -> Vec<RepairedPage> {
     let same_entries = applied >= ours.last_index && theirs.meta.last_index <= ours.last_index;
     let mut mended = vec![];
     for (nth, page) in pages_sent(&theirs.meta).iter().enumerate() {
@@ -320,7 +309,7 @@ fn provable(
         };
         if is_proven && bad.contains(&index) {
             let was_damaged = matches!(sources[index], PageSource::Damaged { .. });
-            mended.push(Mended {
+            mended.push(RepairedPage {
                 page,
                 crc,
                 bytes: theirs.data.slice(nth * PAGE..(nth + 1) * PAGE),

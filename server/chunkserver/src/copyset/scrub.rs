@@ -1,54 +1,49 @@
-//! Scrubbing: reading what nobody asks for, so that rot is found while another replica can still
-//! mend it.
+//! Scrubbing reads all data, to find corruption while another replica can still repair it.
 //!
-//! Called by the daemon's scrub, row after row, on leaders and followers alike. Invariants: a page
-//! is called bad only if it does not match its checksum while nothing changes it *and* the replica
-//! has applied all that an earlier process of it may have applied (else its file may rightly be
-//! newer than its row); it is mended by [`super::repair`] alone, with its proofs. Deliberately
-//! absent: pace and order, which are the caller's; pages that lie in the kernel's cache are read
-//! from there, so what rots below a cached page is found by the next scrub after it has left the
-//! cache.
+//! The daemon calls this row by row, on leaders and followers, and chooses the pace and order.
+//! Invariants: a page counts as bad only if it fails its checksum while nothing changes it *and*
+//! the replica has replayed all that an earlier process may have applied. Until then the file may
+//! legitimately be newer than the row. Only [`super::repair`] rewrites pages.
+//!
+//! Reads go through the page cache, so corruption under a cached page is found only after eviction.
 
 use crate::store::CopysetStore;
 use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind};
 use crate::store::key::{RowKey, first_page};
-use crate::store::lookup::{PageSource, View};
+use crate::store::lookup::{ChunkView, PageSource};
 use ogee_common::id::LayerId;
 use ogee_common::limits::PAGES_PER_ROW;
 use ogee_raft::api::SnapshotSource;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// What scrubbing a row came to.
+/// The result of scrubbing a row.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RowScrubbed {
     /// Pages with data that were read.
     pub pages: u32,
-    /// Of these, those that did not match their checksum.
+    /// Pages that failed their checksum.
     pub bad: u32,
-    /// Of these, those that match it now.
+    /// Bad pages that were repaired.
     pub mended: u32,
 }
 
 impl CopysetStore {
-    /// The first `limit` metadata rows behind `after`, in order.
+    /// The first `limit` metadata rows after `after`, in order.
     #[must_use]
     pub fn rows_after(&self, after: Option<RowKey>, limit: usize) -> Vec<RowKey> {
         self.state().rows_after(after, limit)
     }
 
-    /// How many metadata rows of such layers there are. Costs a look at every version.
+    /// Counts the metadata rows of the layers that `meant` selects. Visits every version.
     #[must_use]
     pub fn row_count(&self, meant: impl Fn(LayerId) -> bool) -> u64 {
         self.state().row_count(meant)
     }
 
-    /// Reads and verifies the pages of a row and mends what is bad from `others`. The caller has
-    /// called [`CopysetStore::caught_up`] with reason. `None` when this replica is not in order
-    /// now; ask again later.
-    ///
-    /// # Errors
-    /// When a metadata row cannot be read or the own disk failed; the replica is out.
+    /// Verifies the pages of a row and repairs bad ones from `others`. The replica must have caught
+    /// up ([`CopysetStore::caught_up`]). Returns `None` if it is not ready; retry later. Local disk
+    /// and metadata errors are fatal.
     pub async fn scrub_row(
         self: &Arc<Self>,
         key: RowKey,
@@ -63,7 +58,7 @@ impl CopysetStore {
         }
         let first = first_page(key.row);
         let read = match self
-            .read_pages(&View::Version(key.version), first..first + PAGES_PER_ROW)
+            .read_pages(&ChunkView::Version(key.version), first..first + PAGES_PER_ROW)
             .await
         {
             Err(e) if e.kind() == ChunkStoreErrorKind::Busy => return Ok(None),
@@ -93,7 +88,7 @@ impl CopysetStore {
                 "a page did not match its checksum"
             );
         }
-        // A restart forgets which planes it was to free.
+        // The list of planes to free is lost on restart, so free them here too.
         if self.state().may_place() {
             self.free_plane_of(key.version, key.row).await?;
         }

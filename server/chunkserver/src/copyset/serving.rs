@@ -1,25 +1,23 @@
-//! The side that answers a replica which installs a Raft snapshot of ours.
+//! The sending side of a Raft snapshot install.
 //!
-//! It works while entries are applied. Invariants: a page whose bytes do not match its checksum is
-//! told as damaged or named as ahead; an answer tells the index that was applied *after* it was
-//! gathered: nothing in it is newer, except what is ahead.
+//! It runs while entries are applied. Invariants: a page that fails its checksum is flagged as
+//! damaged or ahead. A reply carries the applied index from *after* it was gathered, and only pages
+//! flagged as ahead can be newer than that.
 //!
-//! After a restart files are newer than rows until the log is replayed, and that needs a majority.
-//! If the majority needs a snapshot from here, waiting for the log would be a deadlock. So such
-//! pages travel as they are, *ahead* of their rows, and with them up to where that may be so: the
-//! receiver replays the same log over the same files, by the same rules. Told as damaged, a page
-//! would stay so until a write covers it as a whole, and with the sender's disk its last copy could
-//! go.
+//! After a restart, files are newer than rows until the log is replayed, which needs a majority. If
+//! that majority needs a Raft snapshot from us, waiting for replay would deadlock. So we send such
+//! pages as they are, *ahead* of their rows, with the highest index that may have written them. The
+//! receiver replays the same log over the same files. A page sent as damaged would stay damaged
+//! until fully overwritten, and the sender's disk might hold its last copy.
 //!
-//! A receiver of an older build cannot take them. It is refused, after [`PUT_OFF_MAX`] told of
-//! damage.
+//! Older builds cannot accept such pages. We refuse them for [`PUT_OFF_MAX`], then report damage.
 
 use super::fetch::{Column, FetchRequest, FetchedRow, ListAnswer, RowsAnswer, encode_manifest};
 use crate::store::CopysetStore;
-use crate::store::copyset_store::Known;
+use crate::store::copyset_store::RowLookup;
 use crate::store::error::ChunkStoreError;
 use crate::store::key::{VersionKey, first_page};
-use crate::store::lookup::{PageSource, View};
+use crate::store::lookup::{ChunkView, PageSource};
 use crate::store::pages::PageSet;
 use crate::store::row::Row;
 use bytes::Bytes;
@@ -36,29 +34,29 @@ use std::time::Duration;
 /// Bytes that one row may add to an answer.
 const ROW_ANSWER_BYTES_MAX: usize = PAGES_PER_ROW as usize * (PAGE + 4) + 128;
 
-/// Receivers that take nothing ahead are refused for so long until the log is replayed; with a
-/// majority that takes a moment.
+/// How long we refuse receivers that cannot accept pages that are ahead. With a majority, replay
+/// finishes much sooner.
 const PUT_OFF_MAX: Duration = Duration::from_secs(5);
 
-/// What a page is told as while the file may be newer than its row.
+/// How to send a page that may be newer than its row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Ahead {
-    /// The request is refused.
+enum AheadPolicy {
+    /// Refuse the request.
     Refused,
-    /// As damaged.
+    /// Report the page as damaged.
     Damaged,
-    /// As it is.
+    /// Send the page as it is.
     Sent,
 }
 
-/// Answers other replicas for a copyset's store.
+/// Serves other replicas' fetch requests from a copyset's store.
 #[derive(Debug)]
 pub struct CopysetFetch {
     store: Arc<CopysetStore>,
 }
 
 impl CopysetFetch {
-    /// Answers for a store.
+    /// Creates the handler.
     #[must_use]
     pub const fn new(store: Arc<CopysetStore>) -> Self {
         Self { store }
@@ -88,12 +86,12 @@ impl CopysetStore {
         Ok(RaftSnapshot { applied: state.checkpointed.clone(), manifest })
     }
 
-    /// The log has been applied up to everything that was ever committed before this process
-    /// started: say so after a successful read barrier. It ends the leniency of the recovery
-    /// horizon. Costs a lock and a comparison.
+    /// Records that every entry committed before this process started has been applied, which ends
+    /// the recovery horizon's lenient checks. Call it after a successful read barrier. Costs a lock
+    /// and a comparison.
     pub fn caught_up(&self) {
         let mut state = self.state();
-        // What an install brings is ahead of the position of now.
+        // Data from an install is still ahead of the applied position.
         if state.recovery.installing {
             return;
         }
@@ -101,12 +99,11 @@ impl CopysetStore {
         state.put_off = None;
     }
 
-    /// Answers a request of a replica that installs a Raft snapshot of ours. May be called while
-    /// entries are applied.
+    /// Serves another replica's fetch request. May run while entries are applied.
     ///
     /// # Errors
     /// [`ChunkStoreError::Fetch`] for a malformed request; [`ChunkStoreError::Busy`] while this
-    /// replica is itself not in order; otherwise the disk failed.
+    /// replica is not ready; otherwise the disk failed.
     pub async fn serve_fetch(self: &Arc<Self>, request: &[u8]) -> Result<Bytes, ChunkStoreError> {
         let request = FetchRequest::decode(request)?;
         if !self.servable() {
@@ -144,7 +141,7 @@ impl CopysetStore {
         let mut bytes = 0;
         for (chunk, column) in &columns {
             bytes += 8 + column.versions.len() * 24;
-            // The first column always travels; it is far below the limit of a frame.
+            // Always send the first column. It is far below the frame size limit.
             if bytes > FETCH_BYTES_MAX && Some(chunk) != columns.keys().next() {
                 next = Some(*chunk);
                 break;
@@ -156,13 +153,12 @@ impl CopysetStore {
         ListAnswer { applied: state.applied_index(), next, columns }
     }
 
-    /// How to tell of pages that are ahead.
-    fn ahead(&self, takes_ahead: bool) -> Ahead {
+    fn ahead(&self, takes_ahead: bool) -> AheadPolicy {
         let is_stuck = self.state().put_off.is_some_and(|since| since.elapsed() > PUT_OFF_MAX);
         match (takes_ahead, is_stuck) {
-            (true, _) => Ahead::Sent,
-            (false, true) => Ahead::Damaged,
-            (false, false) => Ahead::Refused,
+            (true, _) => AheadPolicy::Sent,
+            (false, true) => AheadPolicy::Damaged,
+            (false, false) => AheadPolicy::Refused,
         }
     }
 
@@ -170,11 +166,11 @@ impl CopysetStore {
         self: &Arc<Self>,
         version: VersionKey,
         from_row: u8,
-        wanted: (u64, Ahead),
+        wanted: (u64, AheadPolicy),
     ) -> Result<RowsAnswer, ChunkStoreError> {
         let last = u8::try_from(ROWS_PER_CHUNK).expect("a chunk has few rows");
         let mut answer = RowsAnswer { next_row: last, ..RowsAnswer::default() };
-        // Before the rows are looked at: it only falls.
+        // Read this before the rows, because it only decreases.
         let ahead_until = self.state().lenient_until;
         let mut bytes = 0;
         for row in from_row..last {
@@ -207,28 +203,27 @@ impl CopysetStore {
             return Err(ChunkStoreError::Fetch { what: "request for a row" });
         }
         let applied = self.state().applied_index();
-        let rows = self.fetched_row(version, row, (0, Ahead::Refused)).await?.into_iter().collect();
+        let rows =
+            self.fetched_row(version, row, (0, AheadPolicy::Refused)).await?.into_iter().collect();
         let gone = self.state().version(version).is_none();
         Ok(RowsAnswer { applied, gone, next_row: row + 1, rows, ..RowsAnswer::default() })
     }
 
-    /// A row as it is at one moment, with its verified pages; `None` when it does not exist or is
-    /// older.
+    /// Reads a row atomically, with verified pages; `None` if missing or older than `from_index`.
     async fn fetched_row(
         self: &Arc<Self>,
         version: VersionKey,
         row: u8,
-        (from_index, ahead): (u64, Ahead),
+        (from_index, ahead): (u64, AheadPolicy),
     ) -> Result<Option<FetchedRow>, ChunkStoreError> {
         let pages = first_page(row)..first_page(row) + PAGES_PER_ROW;
         let Some(before) = self.last_index(version, row).await? else { return Ok(None) };
         if before < from_index {
             return Ok(None);
         }
-        let read = self.read_pages(&View::Version(version), pages).await?;
+        let read = self.read_pages(&ChunkView::Version(version), pages).await?;
         let mut meta = Row::default();
-        // The row may have been changed between the two looks; an index that is too high does no
-        // harm.
+        // The row may have changed during the read. An index that is too high is harmless.
         meta.changed_by(before.max(self.last_index(version, row).await?.unwrap_or(0)));
         let mut data = Vec::with_capacity(read.bytes.len());
         let mut sent_ahead = PageSet::EMPTY;
@@ -245,15 +240,15 @@ impl CopysetStore {
                 }
                 PageSource::Data { touched: false, crc, .. } if self.may_be_ahead() => {
                     match ahead {
-                        // What the disk did not give is nobody's.
-                        Ahead::Sent if !read.unread.contains(&i) => {
+                        // An unreadable page is damaged, not ahead.
+                        AheadPolicy::Sent if !read.unread.contains(&i) => {
                             meta.set_data(page, *crc);
                             data.extend_from_slice(bytes);
                             sent_ahead.insert(page);
                         }
-                        Ahead::Sent => meta.set_damaged(page),
-                        Ahead::Damaged => meta.set_damaged(page),
-                        Ahead::Refused => {
+                        AheadPolicy::Sent => meta.set_damaged(page),
+                        AheadPolicy::Damaged => meta.set_damaged(page),
+                        AheadPolicy::Refused => {
                             self.state().put_off.get_or_insert_with(clock::now);
                             return Err(ChunkStoreError::Busy);
                         }
@@ -284,7 +279,7 @@ impl CopysetStore {
         let loaded = self.rows_to_change(version, first..first + 1).await?;
         let state = self.state();
         match self.known_row(&state, &loaded, version.row(row)) {
-            Known::Row(row) => Ok(Some(row.last_index)),
+            RowLookup::Row(row) => Ok(Some(row.last_index)),
             _ => Ok(None),
         }
     }

@@ -1,16 +1,16 @@
-//! The catalog: names, sizes, snapshots and places of all volumes, in the store that has the layers.
+//! The catalog: names, sizes, snapshots and placement of all volumes, kept in the metadata store.
 //!
-//! The file `metadata-copy` can be deleted or rot while the disk serves on. The catalog holds the
-//! same bytes beside the layer records, so a disk that can serve a layer can also say whose it is.
-//! Checkpoints share this store, so it must stay quiet: the bytes are cut into pieces by their
-//! content, and only new pieces are written.
+//! The file `metadata-copy` can be deleted or corrupted while the disk keeps serving. The catalog
+//! holds the same bytes next to the layer records, so a disk that can serve a layer also knows its
+//! volume. Checkpoints share this store, so updates must be small: the bytes are split into
+//! content-defined pieces, and only new pieces are written.
 //!
 //! | key in table 42 | value |
 //! | --- | --- |
 //! | empty | the keys of all pieces, in order |
 //! | 8 bytes: a hash of the piece | the piece |
 //!
-//! Invariants: one batch changes it. Its bytes count only if their own CRC is right.
+//! Invariants: each update is one batch. The content is used only if its own CRC matches.
 
 use bytes::Bytes;
 use ogee_disk::meta::{Batch, Durability, MetaStore, StoreError, Table};
@@ -22,13 +22,12 @@ use std::sync::Arc;
 const TABLE_CATALOG: Table = Table::new(42, "catalog");
 const PIECE_BYTES_MIN: usize = 2 << 10;
 const PIECE_BYTES_MAX: usize = 64 << 10;
-/// A piece ends where so many bits of the rolling hash are zero: after 8 KiB on average.
+/// A piece ends where this many bits of the rolling hash are zero: after 8 KiB on average.
 const CUT_BITS: u32 = 13;
 
-/// See the module.
 pub(super) struct Catalog {
     meta: Arc<dyn MetaStore>,
-    /// Keys of the pieces that are known to be there and whole.
+    /// Keys of the pieces known to be stored and intact.
     pieces: BTreeSet<[u8; 8]>,
 }
 
@@ -52,7 +51,7 @@ impl Catalog {
         Some(bytes)
     }
 
-    /// Replaces them. They are durable with the next checkpoint at the latest. Blocks.
+    /// Replaces the content, which is durable by the next checkpoint at the latest. Blocks.
     pub(super) fn write(&mut self, mut bytes: &[u8]) -> Result<(), StoreError> {
         let (old, mut keys, mut batch) = (std::mem::take(&mut self.pieces), vec![], Batch::new());
         if old.is_empty() {

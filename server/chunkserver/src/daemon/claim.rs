@@ -1,15 +1,15 @@
-//! Which process speaks for this disk: how a start asks the MDS for its identity, and how a running
-//! process learns that it has lost it.
+//! Decides which process owns this disk's identity. A starting process claims it from the MDS, and
+//! a running process may lose it. [`super::older_copy`] detects restored disks.
 //!
-//! Invariants: a disk that comes from another address than before opens no replica until the MDS
-//! has said that nobody else has its identity, so a copy that is started while the MDS is away does
-//! nothing; a disk at its old address goes on without the MDS, since nobody else can listen there;
-//! an empty folder is not touched before the MDS has agreed to a new chunkserver at this address; a
-//! process that is told that another one has the identity ends. What makes a disk an older copy:
-//! [`super::older_copy`].
+//! Invariants:
+//! - A disk at a new address opens no replica until the MDS confirms that no other process has its
+//!   identity. So a cloned disk does nothing while the MDS is unreachable.
+//! - A disk at its old address starts without the MDS, since no other process can listen there.
+//! - An empty folder stays untouched until the MDS accepts a new chunkserver at this address.
+//! - A process exits when it learns that another one has its identity.
 
 use super::config::ChunkserverConfig;
-use super::error::{DaemonError, DaemonErrorKind, Reason};
+use super::error::{DaemonError, DaemonErrorKind, DaemonErrorReason};
 use super::mds_channel::MdsChannel;
 use super::older_copy::Promises;
 use super::superblock::Superblock;
@@ -26,21 +26,21 @@ use tokio::sync::Notify;
 
 /// Pause between two attempts to register.
 const PAUSE: Duration = Duration::from_millis(300);
-/// A process that opens its replicas says that it lives this often.
+/// Interval of keepalives to the MDS while the replicas are being opened.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(1);
 
-/// What the operator says for one start, on the command line.
+/// Command-line options that apply to a single start.
 #[derive(Debug, Clone, Default)]
 pub struct StartOptions {
-    /// An empty folder is a new disk, also where another chunkserver served before.
+    /// Treat an empty folder as a new disk, even if another chunkserver served at this address.
     pub new_disk: bool,
-    /// The disk is an older copy and is used all the same, where nobody has anything newer.
+    /// Use a disk restored from an older copy, for copysets that have nothing newer.
     pub accept_older_copy: bool,
-    /// How this chunkserver is started, to be shown in advice.
+    /// The command that starts this chunkserver, for advice in messages.
     pub command: String,
 }
 
-/// Why the MDS does not let this process speak for the disk.
+/// Why the MDS denies this process the disk's identity.
 #[derive(Debug, thiserror::Error)]
 enum ClaimRefusal {
     #[error(
@@ -64,25 +64,25 @@ enum ClaimRefusal {
     OlderCopy,
 }
 
-/// What the MDS says to a claim.
-enum Answer {
-    Granted(Grant),
+/// The MDS's reply to a claim.
+enum ClaimReply {
+    Granted(IdentityGrant),
     Held(mds::Holder),
     Wait,
 }
 
-/// The identity is this process's.
-struct Grant {
+/// A granted claim.
+struct IdentityGrant {
     id: ChunkserverId,
     cluster: [u8; 16],
-    /// Not 0: the disk had promised so much before.
+    /// Nonzero if the disk is an older copy: the promise count that the MDS remembers.
     older_than: u64,
     /// Copysets whose replicas may be used although the disk is older.
     accepted: Vec<u32>,
 }
 
 /// The claim of one process on the identity of one disk.
-pub(super) struct Claim {
+pub(super) struct IdentityClaim {
     request: mds::RegisterChunkserverRequest,
     config: ChunkserverConfig,
     options: StartOptions,
@@ -97,7 +97,7 @@ fn refuses(status: &tonic::Status) -> bool {
     )
 }
 
-impl Claim {
+impl IdentityClaim {
     /// A claim on the identity of `superblock`.
     pub(super) fn new(
         config: &ChunkserverConfig,
@@ -130,12 +130,11 @@ impl Claim {
         Self { request, config: config.clone(), options, mds }
     }
 
-    /// The number of this incarnation.
     pub(super) const fn incarnation(&self) -> u64 {
         self.request.incarnation
     }
 
-    /// The disk is there now, and what it has seen of the metadata.
+    /// Adds the opened disk's capacity and metadata mark to the request.
     pub(super) fn measure(&mut self, dir: &DataDir, seen: Option<mds::MetadataMark>) {
         self.request.seen = seen;
         if self.config.capacity_bytes.is_none() {
@@ -160,7 +159,7 @@ impl Claim {
         self.fail("register data directory", status.message().to_owned().into())
     }
 
-    /// The line for a process whose identity another one has.
+    /// The error to report when another process holds the identity.
     fn held(&self, holder: mds::Holder) -> DaemonError {
         let mds::Holder { chunkserver, addr, host } = holder;
         let id = ChunkserverId(chunkserver);
@@ -179,59 +178,56 @@ impl Claim {
         self.fail("use data directory", why.into())
     }
 
-    async fn ask(&self, request: mds::RegisterChunkserverRequest) -> Result<Answer, tonic::Status> {
+    async fn ask(
+        &self,
+        request: mds::RegisterChunkserverRequest,
+    ) -> Result<ClaimReply, tonic::Status> {
         let call = |mut client: ogee_proto::mds::mds_client::MdsClient<_>| {
             let request = request.clone();
             async move { client.register_chunkserver(request).await }
         };
         let reply = self.mds.call(call).await?;
         if let Some(holder) = reply.holder {
-            return Ok(Answer::Held(holder));
+            return Ok(ClaimReply::Held(holder));
         }
         if reply.wait {
-            return Ok(Answer::Wait);
+            return Ok(ClaimReply::Wait);
         }
         let cluster = reply.cluster[..].try_into().unwrap_or_default();
         let (id, older_than, accepted) = (ChunkserverId(reply.id), reply.promised, reply.accepted);
-        Ok(Answer::Granted(Grant { id, cluster, older_than, accepted }))
+        Ok(ClaimReply::Granted(IdentityGrant { id, cluster, older_than, accepted }))
     }
 
     async fn ask_until_known(
         &self,
         request: &mds::RegisterChunkserverRequest,
-    ) -> Result<Grant, DaemonError> {
+    ) -> Result<IdentityGrant, DaemonError> {
         let mut said = false;
         loop {
             match self.ask(request.clone()).await {
-                Ok(Answer::Granted(grant)) => return Ok(grant),
-                Ok(Answer::Held(holder)) => return Err(self.held(holder)),
-                Ok(Answer::Wait) if !said => tracing::info!(
+                Ok(ClaimReply::Granted(grant)) => return Ok(grant),
+                Ok(ClaimReply::Held(holder)) => return Err(self.held(holder)),
+                Ok(ClaimReply::Wait) if !said => tracing::info!(
                     "the MDS finds out whether another process has the identity of this disk"
                 ),
                 Err(status) if refuses(&status) => return Err(self.refused(&status)),
                 Err(status) if !said => {
                     tracing::info!(%status, "waiting for the MDS to register this disk")
                 }
-                Ok(Answer::Wait) | Err(_) => {}
+                Ok(ClaimReply::Wait) | Err(_) => {}
             }
             said = true;
             tokio::time::sleep(rng::jitter(PAUSE)).await;
         }
     }
 
-    /// Asks whether an empty folder may become a new chunkserver; changes nothing.
-    ///
-    /// # Errors
-    /// [`DaemonErrorKind::Identity`]: the MDS refuses.
+    /// Asks the MDS whether an empty folder may become a new chunkserver. Changes nothing.
     pub(super) async fn ask_for_new(&self) -> Result<(), DaemonError> {
         let request = mds::RegisterChunkserverRequest { ask_only: true, ..self.request.clone() };
         self.ask_until_known(&request).await.map(drop)
     }
 
-    /// Registers a new disk, waiting for the MDS, and stores what it is told.
-    ///
-    /// # Errors
-    /// [`DaemonErrorKind::Identity`], [`DaemonErrorKind::DataDir`].
+    /// Registers a new disk, waiting for the MDS, and stores the assigned id and cluster.
     pub(super) async fn register_new(
         &mut self,
         dir: &DataDir,
@@ -246,27 +242,24 @@ impl Claim {
     }
 }
 
-/// The identity of a running process, as far as the MDS agrees.
+/// The identity of a running process, and whether the MDS has confirmed it.
 pub(super) struct Identity {
-    claim: Claim,
+    claim: IdentityClaim,
     promises: Promises,
-    /// What the disk had promised when this process started.
+    /// The disk's promise count when this process started.
     started: u64,
-    /// The MDS has found the disk to be as it should be, since this process started.
+    /// The MDS has validated the disk since this process started.
     is_seen: AtomicBool,
-    /// Why this process must end.
+    /// Why this process must exit.
     lost: Mutex<Option<DaemonError>>,
     ended: Notify,
 }
 
 impl Identity {
-    /// Has the MDS agree that this process speaks for a known disk. `home` is where the disk served
-    /// last.
-    ///
-    /// # Errors
-    /// [`DaemonErrorKind::Identity`]: another process has the identity; [`DaemonErrorKind::Disk`].
+    /// Claims a known disk's identity from the MDS. `home` is the address where it last served.
+    /// Fails with [`DaemonErrorKind::Identity`] if another process holds the identity.
     pub(super) async fn establish(
-        claim: Claim,
+        claim: IdentityClaim,
         promises: Promises,
         home: Option<SocketAddr>,
     ) -> Result<Self, DaemonError> {
@@ -283,24 +276,26 @@ impl Identity {
         let may_go_on = home == Some(claim.config.listen) && !claim.options.accept_older_copy;
         let request = identity.request();
         let grant = match claim.ask(request.clone()).await {
-            Ok(Answer::Granted(grant)) => grant,
-            Ok(Answer::Held(holder)) => return Err(claim.held(holder)),
+            Ok(ClaimReply::Granted(grant)) => grant,
+            Ok(ClaimReply::Held(holder)) => return Err(claim.held(holder)),
             Err(status) if refuses(&status) => return Err(claim.refused(&status)),
             Err(status) if may_go_on => {
                 tracing::warn!(%status, "not registered with the MDS now; starting with the known identity");
                 identity.promises.note_unseen(started).map_err(|e| disk(claim, e))?;
                 return Ok(identity);
             }
-            Ok(Answer::Wait) | Err(_) => claim.ask_until_known(&request).await?,
+            Ok(ClaimReply::Wait) | Err(_) => claim.ask_until_known(&request).await?,
         };
         if grant.id.0 != request.id || grant.cluster[..] != request.cluster[..] {
-            return Err(claim.fail("register data directory", Reason::IdentityMismatch.into()));
+            return Err(
+                claim.fail("register data directory", DaemonErrorReason::IdentityMismatch.into())
+            );
         }
         identity.settle(&grant).map_err(|e| disk(claim, e))?;
         Ok(identity)
     }
 
-    /// What this process registers with.
+    /// This process's registration request.
     pub(super) fn request(&self) -> mds::RegisterChunkserverRequest {
         let accept_older = self.claim.request.accept_older && !self.is_seen.load(Ordering::Relaxed);
         mds::RegisterChunkserverRequest {
@@ -310,8 +305,8 @@ impl Identity {
         }
     }
 
-    /// Takes note of what the MDS found, before any replica opens.
-    fn settle(&self, grant: &Grant) -> Result<(), StoreError> {
+    /// Persists the MDS's verdict on the disk. Must run before any replica opens.
+    fn settle(&self, grant: &IdentityGrant) -> Result<(), StoreError> {
         let command = &self.claim.options.command;
         let used = grant.accepted.len();
         if grant.older_than > 0 {
@@ -336,30 +331,28 @@ impl Identity {
         Ok(())
     }
 
-    /// Tells the MDS that this process lives, until dropped: to open many replicas takes a while.
+    /// Sends keepalives to the MDS until dropped, because opening many replicas takes a while.
     pub(super) async fn show_life(&self) -> std::convert::Infallible {
         loop {
             tokio::time::sleep(SIGN_OF_LIFE).await;
             if self.is_seen.load(Ordering::Relaxed) {
-                // What comes of it, the heartbeats will tell.
+                // Ignore the reply: the heartbeats will report any problem.
                 let _ = self.claim.ask(self.request()).await;
             }
         }
     }
 
-    /// The number of this incarnation.
     pub(super) const fn incarnation(&self) -> u64 {
         self.claim.incarnation()
     }
 
-    /// What the MDS is told that the disk has promised. Until it has judged the disk, that is what
-    /// it will judge: if it remembered more, it would take the same disk for an older copy.
+    /// The promise count to report. It stays at the startup value until the MDS has validated that
+    /// value. If the MDS remembered a higher one, it would mistake the disk for an older copy.
     pub(super) fn promised(&self) -> u64 {
         if self.is_seen.load(Ordering::Relaxed) { self.promises.now() } else { self.started }
     }
 
-    /// The MDS knows this process, but perhaps its judgement of the disk was lost on the way. Then
-    /// it is asked once more.
+    /// Called when the MDS knows this process. Registers again if its verdict never arrived.
     pub(super) async fn is_known(&self) {
         if !self.is_seen.load(Ordering::Relaxed) {
             self.register_again().await;
@@ -376,11 +369,11 @@ impl Identity {
         self.ended.notify_one();
     }
 
-    /// The MDS does not know this process: it started, or moved, while the MDS was away.
+    /// Repeats the registration, for a process that started or moved while the MDS was unreachable.
     pub(super) async fn register_again(&self) {
         match self.claim.ask(self.request()).await {
-            Ok(Answer::Granted(grant)) if grant.older_than > 0 => {
-                // Its replicas have answered already. From now on they are aside.
+            Ok(ClaimReply::Granted(grant)) if grant.older_than > 0 => {
+                // The stale replicas are already serving. Put them aside and exit.
                 let why = match self.promises.put_aside(grant.older_than, &[]) {
                     Ok(_) => {
                         self.claim.fail("go on with data directory", ClaimRefusal::OlderCopy.into())
@@ -389,17 +382,17 @@ impl Identity {
                 };
                 self.end(why);
             }
-            Ok(Answer::Granted(_)) => match self.promises.note_seen() {
+            Ok(ClaimReply::Granted(_)) => match self.promises.note_seen() {
                 Ok(()) => self.is_seen.store(true, Ordering::Relaxed),
                 Err(error) => self.end(disk(&self.claim, error)),
             },
-            Ok(Answer::Held(holder)) => self.lose(holder),
-            Ok(Answer::Wait) => {}
+            Ok(ClaimReply::Held(holder)) => self.lose(holder),
+            Ok(ClaimReply::Wait) => {}
             Err(status) => tracing::warn!(%status, "register again with the MDS"),
         }
     }
 
-    /// Waits until this process must end because it is not who it says. For one caller.
+    /// Waits until this process loses its identity and must exit. Supports only one caller.
     pub(super) async fn lost(&self) -> DaemonError {
         loop {
             if let Some(why) = self.lost.lock().unwrap_or_else(PoisonError::into_inner).take() {
@@ -410,7 +403,7 @@ impl Identity {
     }
 }
 
-fn disk(claim: &Claim, error: StoreError) -> DaemonError {
+fn disk(claim: &IdentityClaim, error: StoreError) -> DaemonError {
     let path = claim.config.data_dir.clone();
     DaemonError {
         kind: DaemonErrorKind::Disk,
@@ -427,8 +420,8 @@ mod tests {
     use ogee_proto::net::Network;
     use ogee_raft::{Wal, WalOptions};
 
-    /// If the answer to a registration is lost, the MDS knows the process and hears its heartbeats.
-    /// What it is told there it remembers, and holds against the disk when it is asked again.
+    /// If a registration reply is lost, the MDS still accepts the process's heartbeats. It
+    /// remembers their promise counts and checks the next registration against them.
     #[tokio::test]
     async fn the_mds_hears_of_no_promise_before_it_has_judged_the_disk() {
         let tmp = tempfile::tempdir().expect("a temporary directory");
@@ -444,7 +437,7 @@ mod tests {
         let superblock = Superblock { id: ChunkserverId(3), cluster: [7; 16], uuid: [9; 16] };
         let mds =
             Arc::new(MdsChannel::new(config.mds.clone(), Network::new(None).expect("without TLS")));
-        let claim = Claim::new(&config, StartOptions::default(), &superblock, mds);
+        let claim = IdentityClaim::new(&config, StartOptions::default(), &superblock, mds);
         let identity = Identity::establish(claim, promises, Some(config.listen))
             .await
             .expect("the MDS is away");

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// One chunkserver: one process, one data directory, best one disk.
+/// The settings of one chunkserver: one process, one data directory, ideally one disk.
 ///
 /// ```toml
 /// data_dir = "/var/lib/ogee/cs-1"
@@ -21,8 +21,7 @@ use std::path::{Path, PathBuf};
 pub struct ChunkserverConfig {
     /// Where everything is kept. Empty at the first start.
     pub data_dir: PathBuf,
-    /// Address of the data protocol, for clients and other chunkservers. Not a wildcard: it is what
-    /// others connect to.
+    /// Address that clients and other chunkservers connect to for data. Must not be a wildcard.
     pub listen: SocketAddr,
     /// gRPC addresses of the MDS nodes.
     pub mds: Vec<SocketAddr>,
@@ -31,44 +30,42 @@ pub struct ChunkserverConfig {
     pub pool: String,
     /// Fault domain: no two replicas of a copyset share a zone.
     pub zone: String,
-    /// Host name, for people.
+    /// Host name, for display.
     pub host: String,
-    /// Bytes of the disk to use; default: what the file system has.
+    /// Bytes of the disk to use (default: the size of the file system).
     #[serde(default)]
     pub capacity_bytes: Option<u64>,
-    /// Bytes that stay free: below them writes that need new space are refused (default 1 GiB, or 5
-    /// % if less).
+    /// Writes that need new space are refused when fewer bytes than this are free (default: the
+    /// smaller of 1 GiB and 5 %).
     #[serde(default)]
     pub reserve_bytes: Option<u64>,
-    /// Megabytes of page metadata kept in memory (default 256; a written TiB has 1 GiB of it).
+    /// MiB of page metadata kept in memory (default 256). Each written TiB has 1 GiB of metadata.
     #[serde(default = "default_metadata_cache_mib")]
     pub metadata_cache_mib: u32,
-    /// Kilobytes of a write from which its data go straight to their place and the log only names
-    /// them, so that the disk writes them once (default 256, docs/adr/0017-large-writes-once.md);
-    /// 0: everything goes through the log.
+    /// Writes of at least this many KiB go straight to the data file and the log keeps only a
+    /// reference, so the data is written once (default 256, docs/adr/0017-large-writes-once.md).
+    /// With 0, everything goes through the log.
     #[serde(default = "default_large_write_kib")]
     pub large_write_kib: u32,
-    /// Where `GET /metrics` is answered, for Prometheus: `ip:port`; by default nowhere. It shows no
-    /// names of volumes and asks for no password.
+    /// The `ip:port` that serves `GET /metrics` for Prometheus (default: off). The endpoint has no
+    /// authentication and shows no volume names.
     #[serde(default)]
     pub metrics: Option<SocketAddr>,
-    /// Megabytes per second that replicas on this disk fetch from others while they are rebuilt
-    /// (default 128); 0: no limit.
+    /// MiB per second that replicas on this disk fetch during a rebuild (default 128); 0: no limit.
     #[serde(default = "default_rebuild_mib_per_second")]
     pub rebuild_mib_per_second: u32,
-    /// Hours from the begin of one scrub of all data on this disk to the next (default 168, a
-    /// week); 0: only when ordered.
+    /// Hours between the starts of two full scrubs (default 168, a week); 0: only on request.
     #[serde(default = "default_scrub_interval_hours")]
     pub scrub_interval_hours: u32,
-    /// Hours from the begin of one comparison of this disk's records with those of the other
-    /// replicas to the next (default 24); 0: only with a scrub.
+    /// Hours between the starts of two comparisons of this disk's records with the other replicas
+    /// (default 24); 0: only as part of a scrub.
     #[serde(default = "default_compare_interval_hours")]
     pub compare_interval_hours: u32,
-    /// Megabytes per second that a scrub reads (default 32); 0: no limit.
+    /// MiB per second that a scrub reads (default 32); 0: no limit.
     #[serde(default = "default_scrub_mib_per_second")]
     pub scrub_mib_per_second: u32,
-    /// Megabytes per second that the copysets led here copy from parents into clones that are
-    /// flattened (default 32); 0: no limit.
+    /// MiB per second that the copysets led here copy to flatten clones or merge versions (default
+    /// 32); 0: no limit.
     #[serde(default = "default_flatten_mib_per_second")]
     pub flatten_mib_per_second: u32,
     /// TLS with other hosts, for both planes; by default none. See [`TlsConfig`].
@@ -111,14 +108,14 @@ fn default_metadata_cache_mib() -> u32 {
     256
 }
 
-/// What is wrong with a configuration, all at once.
+/// Why a configuration was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConfigError {
     /// The file cannot be read.
     Read(std::io::ErrorKind),
     /// Not TOML, or unknown or missing keys; the text names line and key.
     Syntax(Box<toml::de::Error>),
-    /// Keys with values that cannot be.
+    /// Some keys have invalid values.
     Invalid(Vec<ConfigProblem>),
 }
 
@@ -147,7 +144,7 @@ pub enum ConfigProblem {
     /// A relative path.
     #[error("tls.dir = {0:?}: give an absolute path")]
     RelativeTlsDir(PathBuf),
-    /// Less than the cache can work with.
+    /// The metadata cache is below its minimum size.
     #[error("metadata_cache_mib = {0}: at least 8")]
     CacheTooSmall(u32),
 }
@@ -168,10 +165,7 @@ impl std::fmt::Display for ConfigError {
 impl std::error::Error for ConfigError {}
 
 impl ChunkserverConfig {
-    /// Reads and checks a file.
-    ///
-    /// # Errors
-    /// [`ConfigError`] with everything that is wrong.
+    /// Reads and validates a file.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let text = std::fs::read_to_string(path).map_err(|e| ConfigError::Read(e.kind()))?;
         let config: Self = toml::from_str(&text).map_err(|e| ConfigError::Syntax(Box::new(e)))?;
@@ -179,10 +173,7 @@ impl ChunkserverConfig {
         Ok(config)
     }
 
-    /// Checks every value.
-    ///
-    /// # Errors
-    /// [`ConfigError::Invalid`] with all problems.
+    /// Checks every value and reports all problems at once.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let mut problems = vec![];
         if self.listen.ip().is_unspecified() || self.listen.port() == 0 {

@@ -1,12 +1,12 @@
-//! What this process tells the MDS and what it is told: registration, heartbeats, layer tasks.
+//! The exchange with the MDS: registration, heartbeats and layer tasks.
 //!
-//! Invariants: a heartbeat goes out every [`HEARTBEAT_INTERVAL`], and at once when a layer task was
-//! done; a task is reported as done only after its command was applied by a leader here; a report
-//! that got lost is repeated, because the MDS hands the task out again.
+//! Invariants: a heartbeat goes out every [`HEARTBEAT_INTERVAL`], and immediately when a layer task
+//! finishes. A task is reported as done only after a leader in this process applied its command. A
+//! lost report is repeated, because the MDS reissues the task.
 
 use super::claim::Identity;
-use super::copying::{Copying, Ended, drop_version, merge_of, order_of};
-use super::copysets::{Copysets, Hosted};
+use super::copying::{CopyOutcome, Copying, drop_version, merge_of, order_of};
+use super::copysets::{Copysets, HostedReplica};
 use super::mds_channel::MdsChannel;
 use super::metadata_keeper::MetadataKeeper;
 use super::moves::Moves;
@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use tokio::sync::Notify;
 
-/// Addresses of the other chunkservers, as the MDS told last.
+/// Addresses of the other chunkservers, as last reported by the MDS.
 #[derive(Debug, Default)]
 pub(super) struct PeerBook(RwLock<HashMap<u32, SocketAddr>>);
 
@@ -43,7 +43,7 @@ impl PeerBook {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = known;
     }
 
-    /// Addresses as a map, to be kept over a restart without MDS.
+    /// All addresses, sorted. They are saved so that a restart works without the MDS.
     pub(super) fn all(&self) -> Vec<(u32, SocketAddr)> {
         let mut all: Vec<_> = self
             .0
@@ -56,15 +56,15 @@ impl PeerBook {
         all
     }
 
-    /// Takes over what was kept.
+    /// Restores saved addresses.
     pub(super) fn restore(&self, peers: Vec<(u32, SocketAddr)>) {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = peers.into_iter().collect();
     }
 }
 
 #[derive(Debug, Default)]
-struct Tasks {
-    /// Under way or done but not yet acknowledged by a heartbeat.
+struct LayerTasks {
+    /// Tasks that are running, or done but not yet acknowledged by the MDS.
     known: HashSet<(u64, u32)>,
     done: Vec<mds::TaskDone>,
 }
@@ -89,10 +89,10 @@ pub(super) struct Control {
     pub(super) copying: Arc<Copying>,
     pub(super) space: Arc<Space>,
     moves: Arc<Moves>,
-    tasks: Mutex<Tasks>,
+    tasks: Mutex<LayerTasks>,
 }
 
-/// What a [`Control`] is made of.
+/// Arguments of [`Control::new`].
 pub(super) struct ControlParts {
     pub(super) own: u32,
     pub(super) uuid: [u8; 16],
@@ -155,22 +155,20 @@ impl Control {
         })
     }
 
-    /// What this chunkserver registered with.
     pub(super) fn registration(&self) -> mds::RegisterChunkserverRequest {
         self.identity.request()
     }
 
-    /// Whether a report to a recovery is under way; from now on one is.
+    /// Marks a recovery report as running. Returns `true` if one already was.
     pub(super) fn begin_report(&self) -> bool {
         self.reporting.swap(true, Ordering::AcqRel)
     }
 
-    /// The report has ended.
     pub(super) fn end_report(&self) {
         self.reporting.store(false, Ordering::Release);
     }
 
-    fn tasks(&self) -> std::sync::MutexGuard<'_, Tasks> {
+    fn tasks(&self) -> std::sync::MutexGuard<'_, LayerTasks> {
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -267,8 +265,8 @@ impl Control {
         Ok(())
     }
 
-    /// Takes an answer of the MDS, unless its metadata is older than what this disk has seen. How
-    /// new it is is remembered before anything of the answer is done.
+    /// Accepts an MDS reply unless its metadata is older than what this disk has seen. Persists the
+    /// reply's mark before the caller acts on it.
     async fn believe(
         self: &Arc<Self>,
         reply: Result<mds::HeartbeatReply, tonic::Status>,
@@ -359,8 +357,8 @@ impl Control {
         }
     }
 
-    /// The copysets of a task that are led here and do not work on it yet; from now on they do.
-    fn to_start(&self, task: &mds::LayerTask) -> Vec<(Hosted, mds::TaskDone)> {
+    /// Returns the task's copysets that are led here and not yet started, and marks them started.
+    fn to_start(&self, task: &mds::LayerTask) -> Vec<(HostedReplica, mds::TaskDone)> {
         let mut found = vec![];
         for copyset in &task.copysets {
             let Some(hosted) = self.copysets.get(CopysetId(*copyset)) else { continue };
@@ -371,20 +369,20 @@ impl Control {
         found
     }
 
-    /// Takes note of how the copying for a task ended.
-    fn copied(&self, ended: Ended, done: mds::TaskDone) {
+    /// Records the outcome of a flatten or merge.
+    fn copied(&self, ended: CopyOutcome, done: mds::TaskDone) {
         match ended {
-            Ended::Done => {
+            CopyOutcome::Done => {
                 self.tasks().done.push(done);
                 self.wake.notify_one();
             }
-            Ended::Broken => drop(self.tasks().known.remove(&(done.task, done.copyset))),
+            CopyOutcome::Broken => drop(self.tasks().known.remove(&(done.task, done.copyset))),
         }
     }
 
     async fn carry_out(
         self: Arc<Self>,
-        hosted: Hosted,
+        hosted: HostedReplica,
         command: bytes::Bytes,
         done: mds::TaskDone,
     ) {
@@ -400,7 +398,7 @@ impl Control {
         }
     }
 
-    /// Bytes that are free, for the space watch.
+    /// Rechecks free space. Keeps the previous state on error.
     pub(super) fn refresh_space(&self) -> SpaceState {
         self.store.refresh_space().unwrap_or_else(|error| {
             tracing::warn!(error = &error as &dyn std::error::Error, "read free space");
@@ -415,7 +413,7 @@ fn command_of(task: &mds::LayerTask) -> Option<Command> {
         Kind::Seal(seq) => Command::Seal(SealHead { layer, seq: VolumeSeq(*seq) }),
         Kind::DropLayer(_) => Command::DropLayer(layer),
         Kind::DropVersion(order) => Command::DropVersion(drop_version(task.layer, order)),
-        // One without sense; the others have no single command.
+        // Only invalid flattens get here. Valid ones take many commands and are handled earlier.
         Kind::Flatten(_) => return None,
     })
 }

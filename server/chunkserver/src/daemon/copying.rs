@@ -1,14 +1,14 @@
-//! Layer tasks that copy pages: flattens (`crate::store::flatten`) and merges of versions that no
-//! snapshot needs any more (`crate::store::merge`). What the leader of a copyset does for them.
+//! The leader's side of layer tasks that copy pages: flattens (`crate::store::flatten`) and merges
+//! of versions that no snapshot needs (`crate::store::merge`).
 //!
-//! Invariants: of each kind one copyset has its turn at a time in this process, all at one
-//! configured pace; it goes on only while heartbeats repeat the order and this replica leads; it is
-//! reported done only when nothing was left to copy after everything from before the order was
-//! applied here. It keeps no state: whoever leads next looks at what is there and goes on behind
-//! it. While the disk is full nothing is flattened; merges go on slowly, because they give space.
+//! Invariants: the process runs one flatten and one merge at a time, under one shared rate limit. A
+//! task continues only while heartbeats repeat the order and this replica leads. It is done only if
+//! nothing is left to copy after all entries from before the order were applied here. Tasks keep no
+//! state: the next leader resumes from the data that it finds. On a full disk, flattens pause, but
+//! merges continue slowly because they free space.
 
 use super::config::ChunkserverConfig;
-use super::copysets::Hosted;
+use super::copysets::HostedReplica;
 use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind};
 use crate::store::pace::Pace;
 use crate::store::pages::PageSet;
@@ -22,10 +22,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// Pause before a replica that is not in order, or has no space, is asked again.
+/// Delay before retrying on a replica that is busy or out of space.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The copying of this process.
+/// Schedules the flattens and merges of this process.
 #[derive(Debug)]
 pub(super) struct Copying {
     pub(super) pace: Pace,
@@ -33,22 +33,22 @@ pub(super) struct Copying {
     flattens: tokio::sync::Mutex<()>,
     /// One merge at a time.
     pub(super) merges: tokio::sync::Mutex<()>,
-    /// Every replica knows Reclaim entries.
+    /// Every replica supports Reclaim entries.
     reclaims: AtomicBool,
-    /// (task, copyset) of the last heartbeat.
+    /// The (task, copyset) pairs in the last heartbeat reply.
     ordered: Mutex<HashSet<(u64, u32)>>,
 }
 
 /// How the copying for a copyset ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ended {
+pub(super) enum CopyOutcome {
     /// Nothing is left to copy.
     Done,
-    /// It is to be tried again if it is still ordered.
+    /// Interrupted. The task is retried if the MDS still orders it.
     Broken,
 }
 
-/// What is to be flattened, from the wire; `None` when it makes no sense.
+/// Decodes a flatten task; `None` if it is invalid or of another kind.
 pub(super) fn order_of(task: &mds::LayerTask) -> Option<FlattenOrder> {
     let Some(mds::layer_task::Kind::Flatten(order)) = &task.kind else { return None };
     let ancestor = |a: &mds::Ancestor| Ancestor { layer: LayerId(a.layer), seq: VolumeSeq(a.seq) };
@@ -63,13 +63,13 @@ pub(super) fn order_of(task: &mds::LayerTask) -> Option<FlattenOrder> {
     })
 }
 
-/// What is to be merged step by step, from the wire; `None` for every other task.
+/// Decodes a stepwise merge task; `None` for any other task.
 pub(super) fn merge_of(task: &mds::LayerTask) -> Option<DropVersionHead> {
     let Some(mds::layer_task::Kind::DropVersion(order)) = &task.kind else { return None };
     order.steps.then(|| drop_version(task.layer, order))
 }
 
-/// The order as the log has it.
+/// Converts an MDS order to its log format.
 pub(super) const fn drop_version(layer: u64, order: &mds::DropVersion) -> DropVersionHead {
     DropVersionHead {
         layer: LayerId(layer),
@@ -95,7 +95,7 @@ impl Copying {
         self.reclaims.load(Ordering::Relaxed)
     }
 
-    /// What the MDS wants now; everything else stops.
+    /// Records the tasks that the MDS currently orders. All others stop.
     pub(super) fn follow(&self, tasks: &[mds::LayerTask], reclaims: bool) {
         self.reclaims.store(reclaims, Ordering::Relaxed);
         let wanted =
@@ -111,20 +111,24 @@ impl Copying {
     }
 
     /// Flattens a layer in a copyset that is led here.
-    pub(super) async fn flatten(&self, hosted: &Hosted, task: u64, order: &FlattenOrder) -> Ended {
+    pub(super) async fn flatten(
+        &self,
+        hosted: &HostedReplica,
+        task: u64,
+        order: &FlattenOrder,
+    ) -> CopyOutcome {
         let _turn = self.flattens.lock().await;
         let goes_on = || self.is_ordered(task, hosted.copyset.0) && hosted.group.is_leader();
-        // Everything below it in the log is applied here when this has been, and the ancestors
-        // change no more.
+        // Once this empty entry is applied, all earlier ones are too, and the ancestors are sealed.
         if !goes_on() || !propose(hosted, order, (ChunkIndex(0), 0), PageSet::EMPTY).await {
-            return Ended::Broken;
+            return CopyOutcome::Broken;
         }
         for at in hosted.store.flatten_rows(order) {
             while !hosted.store.may_flatten() && goes_on() {
                 tokio::time::sleep(PAUSE).await;
             }
             let Some(pages) = self.pages(hosted, order, at, &goes_on).await else {
-                return Ended::Broken;
+                return CopyOutcome::Broken;
             };
             if pages.is_empty() {
                 tokio::task::yield_now().await;
@@ -132,33 +136,37 @@ impl Copying {
             }
             let portion = self.pace.work(&hosted.store.process().guests);
             if !goes_on() || !propose(hosted, order, at, pages).await {
-                return Ended::Broken;
+                return CopyOutcome::Broken;
             }
             drop(portion);
             self.pace.pass(pages.len() * PAGE_BYTES as usize).await;
         }
         tracing::info!(copyset = %hosted.copyset, layer = order.layer.0, "layer flattened");
-        Ended::Done
+        CopyOutcome::Done
     }
 
     /// Merges versions of a layer in a copyset that is led here.
-    pub(super) async fn merge(&self, hosted: &Hosted, task: u64, order: &DropVersionHead) -> Ended {
+    pub(super) async fn merge(
+        &self,
+        hosted: &HostedReplica,
+        task: u64,
+        order: &DropVersionHead,
+    ) -> CopyOutcome {
         let _turn = self.merges.lock().await;
         let goes_on = || self.is_ordered(task, hosted.copyset.0) && hosted.group.is_leader();
-        // Whoever leads surely has applied everything from before the order.
+        // The barrier ensures that all entries from before the order are applied.
         if !goes_on() || hosted.group.read_barrier().await.is_err() {
-            return Ended::Broken;
+            return CopyOutcome::Broken;
         }
         if order.next == NOBODY_READS && !self.may_reclaim() {
-            // As soon as every replica knows the entries.
-            return Ended::Broken;
+            // Retry once every replica supports Reclaim entries.
+            return CopyOutcome::Broken;
         }
-        // First of all, and also where nothing is to be merged: nobody reads the deleted snapshot
-        // any more.
+        // First make the deleted snapshot unreadable, even if there is nothing to merge.
         if !hosted.store.is_merged(order)
             && !proposed(hosted, Command::Merge(announcement(order))).await
         {
-            return Ended::Broken;
+            return CopyOutcome::Broken;
         }
         if order.next == NOBODY_READS {
             return self.free_behind(hosted, order, &goes_on).await;
@@ -169,7 +177,7 @@ impl Copying {
                 Ok(None) => continue,
                 Err(error) => {
                     tracing::error!(copyset = %hosted.copyset, error = &error as &dyn std::error::Error, "look for pages to merge");
-                    return Ended::Broken;
+                    return CopyOutcome::Broken;
                 }
             };
             if pages == 0 && head.row.is_some() {
@@ -177,38 +185,38 @@ impl Copying {
             }
             let portion = self.pace.work(&hosted.store.process().guests);
             if !goes_on() || !proposed(hosted, Command::Merge(head)).await {
-                return Ended::Broken;
+                return CopyOutcome::Broken;
             }
             drop(portion);
             self.pace.pass(pages * PAGE_BYTES as usize).await;
             if head.row.is_none() && hosted.store.space_state() == SpaceState::Full {
-                // What went gives its space back with the next checkpoint. Until then each chunk
-                // takes some of what the disks have left.
+                // Removed versions free their space only at the next checkpoint. Until then, each
+                // merged chunk uses up more of the reserve.
                 tokio::time::sleep(PAUSE).await;
             }
         }
-        Ended::Done
+        CopyOutcome::Done
     }
 
-    /// Frees everything behind the last snapshot of a layer that is no head.
+    /// Frees all versions after the last snapshot of a layer that is no longer a head.
     async fn free_behind(
         &self,
-        hosted: &Hosted,
+        hosted: &HostedReplica,
         order: &DropVersionHead,
         goes_on: &impl Fn() -> bool,
-    ) -> Ended {
+    ) -> CopyOutcome {
         for head in hosted.store.unread_behind(order) {
             if !goes_on() || !proposed(hosted, Command::Reclaim(head)).await {
-                return Ended::Broken;
+                return CopyOutcome::Broken;
             }
             tokio::task::yield_now().await;
         }
-        Ended::Done
+        CopyOutcome::Done
     }
 
     async fn pages(
         &self,
-        hosted: &Hosted,
+        hosted: &HostedReplica,
         order: &FlattenOrder,
         at: (ChunkIndex, u8),
         goes_on: &impl Fn() -> bool,
@@ -228,8 +236,7 @@ impl Copying {
     }
 }
 
-/// A step that merges nothing, because there is no such chunk, and makes an order known to the
-/// copyset.
+/// A Merge of a nonexistent chunk. It copies nothing and only records the order in the copyset.
 const fn announcement(order: &DropVersionHead) -> MergeHead {
     MergeHead { order: *order, chunk: ChunkIndex(u32::MAX), row: None }
 }
@@ -238,10 +245,10 @@ fn is_passing(error: &ChunkStoreError) -> bool {
     error.kind() == ChunkStoreErrorKind::Busy
 }
 
-/// Whether the entry was applied. A layer that is gone has nothing to copy: the MDS takes the order
-/// back.
+/// Proposes a Flatten and returns whether it succeeded. It fails for a deleted layer, and the MDS
+/// then withdraws the order.
 async fn propose(
-    hosted: &Hosted,
+    hosted: &HostedReplica,
     order: &FlattenOrder,
     (chunk, row): (ChunkIndex, u8),
     pages: PageSet,
@@ -249,7 +256,7 @@ async fn propose(
     proposed(hosted, Command::Flatten(order.head(chunk, row, pages))).await
 }
 
-pub(super) async fn proposed(hosted: &Hosted, command: Command) -> bool {
+pub(super) async fn proposed(hosted: &HostedReplica, command: Command) -> bool {
     match hosted.group.propose(command.encode(), None).await {
         Ok(done) => done
             .reply

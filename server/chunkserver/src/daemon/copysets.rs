@@ -1,18 +1,19 @@
 //! The copyset replicas that this process hosts.
 //!
-//! Invariants: a replica is made from nothing only when the MDS lists it as to be created, and its
-//! row in the table `replica` is durable before its Raft group opens; a replica that the MDS
-//! believes to exist but that is not in the table is **not** made again: it was lost with its disk,
-//! and is reported as an error (INV: a replica id is never reused). A replica is reported to the
-//! MDS only once its group has been initialised, because the report takes away the permission to
-//! create it. A replica whose own records are damaged, or that is missing, is *failed*: it takes
-//! part no more, everything else of the disk goes on, and the MDS has it deleted and rebuilt under
-//! a new id.
+//! Invariants:
+//! - An empty replica is created only when the MDS orders it. Its row in the `replica` table is
+//!   durable before its Raft group opens.
+//! - A replica that the MDS expects but the table lacks was lost with its disk. It is reported and
+//!   **not** recreated (INV: a replica id is never reused).
+//! - A replica is reported only once its group is initialised, because the report revokes the
+//!   permission to create it.
+//! - A damaged or missing replica is *failed*. It stops while the disk's other replicas continue,
+//!   and the MDS has it deleted and rebuilt under a new id.
 
 use super::error::{DaemonError, DaemonErrorKind};
 use super::older_copy::{self, TABLE_ASIDE};
 use crate::copyset::{CopysetFetch, CopysetMachine};
-use crate::store::{ChunkStore, ChunkStoreError, ChunkStoreErrorKind, CopysetStore, Fault};
+use crate::store::{ChunkStore, ChunkStoreError, ChunkStoreErrorKind, CopysetStore, ReplicaFault};
 use ogee_common::id::{CopysetId, ReplicaId};
 use ogee_common::{clock, sim};
 use ogee_disk::{Batch, Durability, MetaStore, Table};
@@ -25,37 +26,35 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 /// Replicas of this process: key copyset id (4 bytes, big endian), value format version (1 byte)
 /// and replica id (8 bytes, little endian).
 pub(super) const TABLE_REPLICA: Table = Table::new(32, "replica");
-/// Replicas that are being deleted, rows as in [`TABLE_REPLICA`]: what a crash leaves is deleted at
-/// the next start.
+/// Replicas being deleted, in the format of [`TABLE_REPLICA`]. A restart finishes the deletion.
 const TABLE_DROPPING: Table = Table::new(34, "dropping");
 /// Format version of a row.
 const ROW_VERSION: u8 = 1;
-/// How often a closing replica is looked at.
+/// Poll interval while a replica closes.
 const CLOSE_POLL: std::time::Duration = std::time::Duration::from_millis(20);
-/// Replicas are made one after the other, with several flushes each, and no heartbeat goes out
-/// meanwhile. After this long the others wait for the next one: the MDS must not take a slow disk
-/// for a dead one.
+/// Time budget per heartbeat for creating replicas. Each takes several flushes and delays the next
+/// heartbeat, and the MDS must not mistake a slow disk for a dead one.
 const MAKING: std::time::Duration = std::time::Duration::from_secs(1);
 /// More rows than a chunkserver may ever have.
 const ROWS_MAX: usize = 65_536;
 
 /// One hosted replica.
 #[derive(Clone)]
-pub(super) struct Hosted {
+pub(super) struct HostedReplica {
     pub(super) copyset: CopysetId,
     pub(super) replica: ReplicaId,
     pub(super) group: RaftGroup,
     pub(super) store: Arc<CopysetStore>,
 }
 
-impl Hosted {
+impl HostedReplica {
     /// Whether the replica's log or state machine failed.
     pub(super) fn has_failed(&self) -> bool {
         self.store.fault().is_some()
             || matches!(self.group.state().borrow().status, GroupStatus::Failed(_))
     }
 
-    /// Ends a replica that has failed in a way that Raft does not know of.
+    /// Shuts down a replica whose store has failed without Raft noticing.
     pub(super) async fn end_if_failed(&self) {
         let running = self.group.state().borrow().status == GroupStatus::Running;
         if running && self.store.fault().is_some() {
@@ -65,20 +64,19 @@ impl Hosted {
     }
 }
 
-/// A replica that could not be opened because its records are damaged, or must not be because they
-/// are older than what it promised.
-struct Broken {
+/// A replica that stays closed because its records are damaged or come from an older copy.
+struct BrokenReplica {
     replica: ReplicaId,
     why: String,
 }
 
 #[derive(Default)]
 struct Replicas {
-    open: BTreeMap<CopysetId, Hosted>,
-    /// Initialised since the start or before it: may be reported.
+    open: BTreeMap<CopysetId, HostedReplica>,
+    /// Initialised replicas, which may be reported.
     ready: HashSet<CopysetId>,
-    /// Here, but they could not be opened.
-    broken: BTreeMap<CopysetId, Broken>,
+    /// On the disk, but could not be opened.
+    broken: BTreeMap<CopysetId, BrokenReplica>,
     /// Listed by the MDS as existing, but not here.
     lost: HashMap<CopysetId, ReplicaId>,
     /// Being deleted.
@@ -117,17 +115,17 @@ impl Copysets {
     }
 
     /// The replica of a copyset, if it is hosted and open.
-    pub(super) fn get(&self, copyset: CopysetId) -> Option<Hosted> {
+    pub(super) fn get(&self, copyset: CopysetId) -> Option<HostedReplica> {
         self.table().open.get(&copyset).cloned()
     }
 
     /// Every open replica, in order.
-    pub(super) fn all(&self) -> Vec<Hosted> {
+    pub(super) fn all(&self) -> Vec<HostedReplica> {
         self.table().open.values().cloned().collect()
     }
 
-    /// Replicas that stopped for another reason than damage; when it is the disk, the process is
-    /// about to end.
+    /// Counts replicas that stopped for a reason other than damage. If the disk has failed, the
+    /// process is about to exit.
     pub(super) fn stopped(&self) -> usize {
         self.table().open.values().filter(|h| h.has_failed() && !self.is_damaged(h)).count()
     }
@@ -150,7 +148,7 @@ impl Copysets {
         let broken = table.broken.iter().map(|(id, b)| failed(id, b.replica, &b.why));
         let lost =
             table.lost.iter().map(|(id, replica)| failed(id, *replica, "missing from the disk"));
-        // A leader speaks for followers that cannot know it.
+        // The leader reports followers that lost entries, since they cannot tell themselves.
         let short = table.open.values().flat_map(|h| {
             let short = h.group.short_logs().into_iter();
             short.map(|replica| {
@@ -160,17 +158,14 @@ impl Copysets {
         open.chain(broken).chain(lost).chain(short).collect()
     }
 
-    fn is_damaged(&self, hosted: &Hosted) -> bool {
+    fn is_damaged(&self, hosted: &HostedReplica) -> bool {
         let log = self.process.wal().group(u64::from(hosted.copyset.0));
-        hosted.store.fault() == Some(Fault::Damaged)
+        hosted.store.fault() == Some(ReplicaFault::Damaged)
             || log.damaged
             || hosted.group.taken_back().is_some()
     }
 
-    /// Opens every replica that the table names.
-    ///
-    /// # Errors
-    /// [`DaemonErrorKind::Disk`].
+    /// Opens every replica in the table.
     pub(super) async fn open_all(&self) -> Result<(), DaemonError> {
         let left = self.meta.scan_prefix(TABLE_DROPPING, &[], ROWS_MAX);
         for (key, value) in left.map_err(|e| self.fail("list deleted replicas in", e.into()))? {
@@ -189,7 +184,7 @@ impl Copysets {
                 .ok_or_else(|| self.fail("decode replica row in", BadRow.into()))?;
             if aside.get(&copyset) == Some(&value) {
                 let why = "the disk was restored from an older copy".to_owned();
-                self.table().broken.insert(copyset, Broken { replica, why });
+                self.table().broken.insert(copyset, BrokenReplica { replica, why });
             } else if let Err(error) = self.open(copyset, replica).await {
                 self.set_aside(copyset, replica, error)?;
             }
@@ -197,8 +192,7 @@ impl Copysets {
         Ok(())
     }
 
-    /// Goes on without a replica whose records are damaged. A disk that fails, or a damaged
-    /// metadata store, is the end of all.
+    /// Skips a replica with damaged records. A failed disk or damaged metadata store is fatal.
     fn set_aside(
         &self,
         copyset: CopysetId,
@@ -210,11 +204,15 @@ impl Copysets {
         }
         let why = chain(&error);
         tracing::error!(%copyset, %replica, why, "a replica cannot be opened; the others go on");
-        self.table().broken.insert(copyset, Broken { replica, why });
+        self.table().broken.insert(copyset, BrokenReplica { replica, why });
         Ok(())
     }
 
-    async fn open(&self, copyset: CopysetId, replica: ReplicaId) -> Result<Hosted, DaemonError> {
+    async fn open(
+        &self,
+        copyset: CopysetId,
+        replica: ReplicaId,
+    ) -> Result<HostedReplica, DaemonError> {
         let store = self.store.copyset(copyset);
         let machine = CopysetMachine::new(store.clone());
         let fetch = Arc::new(CopysetFetch::new(store.clone()));
@@ -223,22 +221,18 @@ impl Copysets {
             .open_group(u64::from(copyset.0), replica, machine, fetch)
             .await
             .map_err(|e| self.fail("open copyset replica in", e.into()))?;
-        let hosted = Hosted { copyset, replica, group, store };
+        let hosted = HostedReplica { copyset, replica, group, store };
         self.table().open.insert(copyset, hosted.clone());
         Ok(hosted)
     }
 
-    /// Makes what the MDS wants here and is not yet; what takes longer than [`MAKING`] is left for
-    /// the next heartbeat.
-    ///
-    /// # Errors
-    /// [`DaemonErrorKind::Disk`].
+    /// Creates the replicas that the MDS orders. After [`MAKING`], the rest wait one heartbeat.
     pub(super) async fn follow(
         &self,
         own: u32,
         reply: &mds::HeartbeatReply,
     ) -> Result<(), DaemonError> {
-        // A replica that is rebuilt in its place: the row still names the old one.
+        // Skip replicas that are rebuilt on the same disk: the row still lists the old one.
         let joining: HashSet<u32> = reply.join.iter().map(|j| j.copyset).collect();
         let wanted: Vec<&mds::Copyset> =
             reply.host.iter().filter(|c| !joining.contains(&c.id)).collect();
@@ -284,7 +278,7 @@ impl Copysets {
         Ok(())
     }
 
-    /// The MDS says which copysets have a replica on a full disk, this one's or another's.
+    /// Records which copysets have a replica on a full disk, local or remote.
     pub(super) fn note_full(&self, full: &[u32]) {
         let table = self.table();
         let changed = table
@@ -301,16 +295,13 @@ impl Copysets {
         }
     }
 
-    /// Whether a replica is being deleted, or waits for that.
+    /// Whether a replica is being deleted or awaits deletion.
     fn is_going(&self, copyset: CopysetId) -> bool {
         let table = self.table();
         table.dropping.contains(&copyset) || table.broken.contains_key(&copyset)
     }
 
-    /// As [`Copysets::follow`], for replicas that join groups which exist.
-    ///
-    /// # Errors
-    /// [`DaemonErrorKind::Disk`].
+    /// Like [`Copysets::follow`], for replicas that join existing groups.
     pub(super) async fn join(&self, wanted: &[mds::Join]) -> Result<(), DaemonError> {
         let began = clock::now();
         for join in wanted {
@@ -338,7 +329,7 @@ impl Copysets {
         Ok(())
     }
 
-    /// Everything on the disk: copysets and replicas.
+    /// All replicas on the disk, open or broken.
     pub(super) fn held(&self) -> Vec<mds::HeldReplica> {
         let held = |copyset: CopysetId, replica: ReplicaId| mds::HeldReplica {
             copyset: copyset.0,
@@ -349,8 +340,8 @@ impl Copysets {
         open.chain(table.broken.iter().map(|(copyset, b)| held(*copyset, b.replica))).collect()
     }
 
-    /// Deletes a replica that is nobody's any more. Until its data is gone, no other replica of its
-    /// copyset is made here.
+    /// Deletes a replica that no longer belongs to its group. No other replica of the copyset is
+    /// created here until its data is gone.
     pub(super) async fn drop_replica(self: Arc<Self>, copyset: CopysetId, replica: ReplicaId) {
         let damaged = self.damaged().iter().any(|failed| failed.replica == replica.0);
         let hosted = {
@@ -378,7 +369,7 @@ impl Copysets {
         &self,
         copyset: CopysetId,
         replica: ReplicaId,
-        hosted: Option<Hosted>,
+        hosted: Option<HostedReplica>,
     ) -> Result<(), DaemonError> {
         // From here on a restart deletes it instead of opening it.
         let (key, value) = encode_row(copyset, replica);
@@ -392,7 +383,7 @@ impl Copysets {
         if let Some(hosted) = hosted {
             let store = Arc::downgrade(&hosted.store);
             drop(hosted);
-            // Requests that are under way hold the store; they end by themselves.
+            // Wait for in-flight requests to release the store.
             while store.strong_count() > 0 {
                 tokio::time::sleep(CLOSE_POLL).await;
             }
@@ -400,7 +391,7 @@ impl Copysets {
         self.delete(copyset, replica).await
     }
 
-    /// Deletes what a replica left, log and data. Its group is not open.
+    /// Deletes a replica's log and data. Its group must be closed.
     async fn delete(&self, copyset: CopysetId, replica: ReplicaId) -> Result<(), DaemonError> {
         let removed = self.process.wal().remove_group(u64::from(copyset.0)).await;
         removed.map_err(|e| self.fail("delete the log of a replica in", e.into()))?;
@@ -418,7 +409,11 @@ impl Copysets {
             .map_err(|e| self.fail("record deleted replica in", e.into()))
     }
 
-    async fn create(&self, copyset: CopysetId, replica: ReplicaId) -> Result<Hosted, DaemonError> {
+    async fn create(
+        &self,
+        copyset: CopysetId,
+        replica: ReplicaId,
+    ) -> Result<HostedReplica, DaemonError> {
         let mut batch = Batch::new();
         let (key, value) = encode_row(copyset, replica);
         batch.put(TABLE_REPLICA, &key, &value);
@@ -429,7 +424,7 @@ impl Copysets {
         self.open(copyset, replica).await
     }
 
-    /// What a heartbeat says of the replicas.
+    /// The replica reports for a heartbeat.
     pub(super) fn reports(&self) -> Vec<mds::CopysetReport> {
         let table = self.table();
         let ready = table.open.values().filter(|h| table.ready.contains(&h.copyset));
@@ -454,7 +449,7 @@ impl Copysets {
     }
 }
 
-/// Whether the records of the replica are what is wrong.
+/// Whether the error was caused by damage to the replica's own records.
 fn is_damage(error: &DaemonError) -> bool {
     let sources = std::iter::successors(std::error::Error::source(error), |e| e.source());
     sources.into_iter().any(|e| {

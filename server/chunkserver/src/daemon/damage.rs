@@ -1,11 +1,11 @@
-//! The mark on a disk whose metadata store was found damaged: the file `damaged`, text for people.
+//! The text file `damaged` marks a disk whose metadata store is corrupt.
 //!
-//! Every replica on the disk depends on the metadata store, and damage in it may be met again at
-//! any time, or hidden by what is written later. So the process ends when it is found, and the mark
-//! keeps it from starting again: the disk can only come back empty, as a new one, and the MDS
-//! rebuilds its replicas from the others. Invariant: a mark is never removed by this program.
+//! Every replica on the disk depends on that store. The damage may resurface at any time, or later
+//! writes may hide it. So the process exits, and the file prevents a restart. The disk can only
+//! return empty, as a new one, and the MDS rebuilds its replicas from the others. Invariant: this
+//! program never removes the file.
 
-use super::error::{DaemonError, DaemonErrorKind, Reason};
+use super::error::{DaemonError, DaemonErrorKind, DaemonErrorReason};
 use ogee_disk::DataDir;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,13 +14,10 @@ use tokio::sync::watch;
 /// File name in the data directory.
 const FILE: &str = "damaged";
 
-/// Refuses a disk that carries the mark.
-///
-/// # Errors
-/// [`DaemonErrorKind::DataDir`].
+/// Refuses a disk that is marked as damaged.
 pub(super) fn refuse_damaged(dir: &DataDir, path: &Path) -> Result<(), DaemonError> {
     if dir.holds(FILE) {
-        let source = Reason::Condemned.into();
+        let source = DaemonErrorReason::Condemned.into();
         return Err(DaemonError {
             kind: DaemonErrorKind::DataDir,
             verb: "use data directory with",
@@ -31,18 +28,18 @@ pub(super) fn refuse_damaged(dir: &DataDir, path: &Path) -> Result<(), DaemonErr
     Ok(())
 }
 
-/// Waits until the metadata store is found damaged, or the disk has failed, and says how.
+/// Waits until the store reports metadata damage or a disk failure, and returns the message.
 pub(super) async fn found(damaged: &mut watch::Receiver<Option<Arc<str>>>) -> Arc<str> {
-    // The guard of the channel goes before anything else is waited for.
+    // Drop the channel's guard before the next await.
     let why = damaged.wait_for(Option::is_some).await.map(|why| why.clone().unwrap_or_default());
     match why {
         Ok(why) => why,
-        // The store is gone, and with it everybody who could find anything.
+        // The store was dropped, so no report can arrive.
         Err(_) => std::future::pending().await,
     }
 }
 
-/// Marks the disk and gives the reason for the process to end with.
+/// Marks the disk as damaged and returns the error to exit with.
 pub(super) fn condemn(dir: &DataDir, path: PathBuf, why: &str) -> DaemonError {
     if let Err(error) = dir.write_small(FILE, format!("{why}\n").as_bytes()) {
         tracing::error!(error = &error as &dyn std::error::Error, "mark the damaged disk");

@@ -1,12 +1,11 @@
-//! The data protocol served: one handler per connection.
+//! Serves the data protocol, with one handler per connection.
 //!
-//! Invariants: a client's writes are proposed in the order in which they arrived on their
-//! connection (the proposal is queued inside [`Handler::handle`], before the next frame is looked
-//! at); a payload that does not match its checksums is refused before it reaches the log; nothing
-//! is read for a client before the lease barrier.
+//! Invariants: a connection's writes are proposed in arrival order, because [`Handler::handle`]
+//! queues the proposal before the next frame is handled. A payload that fails its checksums never
+//! reaches the log. Every client read passes the lease barrier first.
 
-use super::copysets::{Copysets, Hosted};
-use super::sessions::{Session, Sessions};
+use super::copysets::{Copysets, HostedReplica};
+use super::sessions::{SessionGuard, Sessions};
 use crate::copyset::{ReadAnswer, ReadError, ReadOutcome};
 use crate::store::SpaceState;
 use bytes::Bytes;
@@ -30,7 +29,7 @@ pub(super) struct DataServer {
 }
 
 impl DataServer {
-    /// Looks at a hello; the handler for the connection, or why not.
+    /// Validates a hello and returns the connection's handler.
     pub(super) fn accept(self: &Arc<Self>, hello: &HelloHead) -> Result<Connection, Status> {
         let wrong_target = hello.target != 0 && hello.target != self.own;
         if hello.cluster != self.cluster || wrong_target {
@@ -52,7 +51,7 @@ impl DataServer {
 pub(super) struct Connection {
     server: Arc<DataServer>,
     /// `None` for another chunkserver.
-    session: Option<Session>,
+    session: Option<SessionGuard>,
 }
 
 impl Handler for Connection {
@@ -99,7 +98,11 @@ fn answer_error(error: RaftError, hint: LeaderHint, responder: Responder) {
 }
 
 impl Connection {
-    fn hosted(&self, copyset: CopysetId, responder: Responder) -> Option<(Hosted, Responder)> {
+    fn hosted(
+        &self,
+        copyset: CopysetId,
+        responder: Responder,
+    ) -> Option<(HostedReplica, Responder)> {
         match self.server.copysets.get(copyset) {
             Some(hosted) => Some((hosted, responder)),
             None => {
@@ -161,7 +164,7 @@ impl Connection {
     }
 
     /// Queues the proposal now and answers when it is applied.
-    fn propose(hosted: &Hosted, command: Bytes, term: Option<Term>, responder: Responder) {
+    fn propose(hosted: &HostedReplica, command: Bytes, term: Option<Term>, responder: Responder) {
         let proposal = hosted.group.propose(command, term);
         let group = hosted.group.clone();
         tokio::spawn(async move {
@@ -190,7 +193,7 @@ impl Connection {
         tokio::spawn(page_map(hosted, head, responder));
     }
 
-    /// No term: a paste may land whenever it likes.
+    /// Proposes without a term, because a late paste is harmless.
     fn paste(&self, frame: &Frame, responder: Responder) {
         let Some((command, responder)) = Self::decoded(Command::decode(&frame.body), responder)
         else {
@@ -232,12 +235,12 @@ fn answer_applied(reply: &Bytes, responder: Responder) {
     }
 }
 
-async fn read(hosted: Hosted, head: ReadHead, responder: Responder) {
+async fn read(hosted: HostedReplica, head: ReadHead, responder: Responder) {
     if let Err(error) = hosted.group.read_barrier().await {
         return answer_error(error, hosted.group.leader(), responder);
     }
     let outcome = match hosted.store.read(&head).await {
-        // Boxed: rare, and it would make every read's task larger.
+        // Box this rare path to keep the future of a normal read small.
         Err(ReadError::Corrupt { .. }) => {
             Box::pin(hosted.store.read_or_repair(&head, &hosted.group.others())).await
         }
@@ -261,13 +264,13 @@ async fn read(hosted: Hosted, head: ReadHead, responder: Responder) {
     }
 }
 
-fn refuse(hosted: &Hosted, error: &ReadError, responder: Responder) {
+fn refuse(hosted: &HostedReplica, error: &ReadError, responder: Responder) {
     let what = error as &dyn std::error::Error;
     tracing::debug!(target: "datapath", copyset = %hosted.copyset, error = what, "read refused");
     answer_applied(&Bytes::from(error.reply()), responder);
 }
 
-async fn page_map(hosted: Hosted, head: PageMapHead, responder: Responder) {
+async fn page_map(hosted: HostedReplica, head: PageMapHead, responder: Responder) {
     if let Err(error) = hosted.group.read_barrier().await {
         return answer_error(error, hosted.group.leader(), responder);
     }

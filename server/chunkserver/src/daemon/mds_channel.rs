@@ -1,9 +1,7 @@
-//! Calls to the MDS leader: tries the known addresses in turn and follows the leader named by a
-//! refusal.
+//! Calls the MDS leader. Tries the known addresses in turn and follows redirects.
 //!
-//! Invariant: where the MDS said that its nodes listen is kept in the file `mds-nodes` (one address
-//! a line), so that all nodes of the configuration may be replaced, also while this process is
-//! away.
+//! Invariant: the node addresses that the MDS reports are saved in the file `mds-nodes`, one per
+//! line. So all configured nodes can be replaced, even while this process is down.
 
 use ogee_common::rng;
 use ogee_disk::DataDir;
@@ -17,10 +15,9 @@ use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
-/// Where the addresses are kept, and its longest length.
+/// Name and maximum size of the address file.
 const FILE: &str = "mds-nodes";
 const FILE_BYTES_MAX: u64 = 4096;
-/// One call may take this long.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before the next address.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -29,9 +26,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub(super) struct MdsChannel {
     configured: Vec<SocketAddr>,
-    /// As the MDS said last.
+    /// The addresses that the MDS last reported.
     told: Mutex<Vec<SocketAddr>>,
-    /// Where they are kept, once it is open.
+    /// The data directory, once it is open.
     dir: OnceLock<DataDir>,
     network: Network,
     /// The client that worked last, with its address.
@@ -39,7 +36,6 @@ pub(super) struct MdsChannel {
 }
 
 impl MdsChannel {
-    /// Knows the configured addresses.
     pub(super) fn new(configured: Vec<SocketAddr>, network: Network) -> Self {
         Self {
             configured,
@@ -50,10 +46,9 @@ impl MdsChannel {
         }
     }
 
-    /// The data directory is open: from now on it also knows what the MDS told an earlier process,
-    /// and keeps what it is told.
+    /// Loads the addresses that an earlier process saved in `dir`, and saves future ones there.
     pub(super) fn keep_in(&self, dir: DataDir) {
-        // Without the file, or with a damaged one, the configuration has to do.
+        // Fall back to the configuration if the file is missing or damaged.
         let kept = dir.read_small(FILE, FILE_BYTES_MAX).ok().flatten().unwrap_or_default();
         let told =
             String::from_utf8_lossy(&kept).lines().filter_map(|line| line.parse().ok()).collect();
@@ -62,7 +57,7 @@ impl MdsChannel {
         let _ = self.dir.set(dir);
     }
 
-    /// Takes over where the MDS says that its nodes listen, and keeps it.
+    /// Saves and adopts the node addresses that the MDS reports.
     pub(super) async fn learn(&self, addrs: &[String]) {
         let new: Vec<SocketAddr> = addrs.iter().filter_map(|addr| addr.parse().ok()).collect();
         if new.is_empty() || *self.told.lock().unwrap_or_else(PoisonError::into_inner) == new {
@@ -80,7 +75,7 @@ impl MdsChannel {
         }
     }
 
-    /// Every address that is known, each once.
+    /// All known addresses, without duplicates.
     fn addresses(&self) -> Vec<SocketAddr> {
         let mut all = self.told.lock().unwrap_or_else(PoisonError::into_inner).clone();
         all.extend(
@@ -104,11 +99,8 @@ impl MdsChannel {
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = current;
     }
 
-    /// Calls the leader; goes once through every address and every leader named on the way.
-    ///
-    /// # Errors
-    /// The last status, when no node could answer as the leader; any other status of the leader at
-    /// once.
+    /// Calls the leader, trying each address once and following redirects. Returns the leader's
+    /// error immediately, or the last error if no leader was reached.
     pub(super) async fn call<T, F>(&self, op: impl Fn(MdsClient<Channel>) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,

@@ -1,17 +1,15 @@
-//! Mends in the background what was found damaged while entries were applied: a page that could not
-//! be read for a partial write is marked damaged, and nobody may read it for a long time, least of
-//! all on a follower.
+//! Repairs pages in the background that were found damaged while applying entries, such as partial
+//! writes. No read may touch such a page for a long time, especially on a follower.
 //!
-//! Invariants: pages are mended by [`crate::copyset::repair`] alone, with its proofs, and only on a
-//! replica that has caught up; what cannot be mended now (the others lag, or do not answer) stays
-//! in the bounded list of its copyset and is tried again. The list is in memory: what a restart
-//! forgets, the next reader or scrub finds.
+//! Invariants: only [`crate::copyset::repair`] rewrites pages, and only on a replica that has
+//! caught up. If the peers lag or do not reply, the row stays in the copyset's bounded list for a
+//! retry. A restart loses the list, but the next read or scrub finds the pages again.
 
 use super::copysets::Copysets;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The pause between two looks.
+/// Poll interval.
 const LOOK: Duration = Duration::from_secs(1);
 
 /// Runs until dropped.

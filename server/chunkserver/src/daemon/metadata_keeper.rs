@@ -1,14 +1,14 @@
-//! What this disk remembers of the cluster's metadata: how new it was, and a copy of it.
+//! Keeps the newest metadata mark and a copy of the cluster's metadata on this disk.
 //!
-//! | file | content | changed |
+//! | file | content | written |
 //! | --- | --- | --- |
-//! | `metadata-mark` | the newest mark that the MDS told ([`encode_mark`]) | before an answer that brings a newer one is obeyed |
-//! | `metadata-copy` | the whole metadata ([`ogee_proto::metadata_copy`]) | when the MDS asks for it, at most every two seconds |
+//! | `metadata-mark` | the MDS's newest mark ([`encode_mark`]) | before acting on a newer reply |
+//! | `metadata-copy` | [`ogee_proto::metadata_copy`] | when the MDS asks, at most every 2 s |
 //!
-//! An MDS whose metadata went back in time is recognised by the mark, and mended with the copy.
-//! Invariants: the mark is durable before anything that came with it is done; a mark of an outdated
-//! MDS is never remembered (the MDS says so); a copy is replaced whole. If the file is lost, the
-//! [`Catalog`] takes its place.
+//! The mark detects an MDS whose metadata was rolled back, and the copy restores it. Invariants: a
+//! mark is durable before the process acts on its reply, unless the disk is full. The mark of an
+//! MDS that reports itself outdated is never stored. The copy is replaced atomically. If its file
+//! is lost, the [`Catalog`] is used instead.
 
 use super::catalog::Catalog;
 use super::mds_channel::MdsChannel;
@@ -26,7 +26,7 @@ const MARK_FILE: &str = "metadata-mark";
 const COPY_FILE: &str = "metadata-copy";
 const MAGIC: [u8; 8] = *b"OGEEMRK\x01";
 const MARK_BYTES: usize = 8 + 8 + 16 + 8 + 4;
-/// Bytes of a copy at most: more than any cluster has.
+/// Maximum size of a copy, more than any cluster needs.
 const COPY_BYTES_MAX: u64 = 16 << 30;
 
 /// Magic, lead, tag, version, CRC32C; integers little-endian.
@@ -57,26 +57,21 @@ fn decode_mark(bytes: &[u8]) -> Option<mds::MetadataMark> {
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct MetadataMarks {
     seen: Option<mds::MetadataMark>,
     copy: Option<mds::MetadataMark>,
 }
 
-/// See the module's documentation.
 pub(super) struct MetadataKeeper {
     dir: DataDir,
-    known: Mutex<Known>,
+    known: Mutex<MetadataMarks>,
     fetching: AtomicBool,
     /// `None` until the store is open.
     catalog: Arc<Mutex<Option<Catalog>>>,
 }
 
 impl MetadataKeeper {
-    /// Reads what the disk remembers. A damaged file counts as none: the next answer of the MDS
-    /// replaces it.
-    ///
-    /// # Errors
-    /// [`DiskError`]: the disk cannot be read.
+    /// Loads both files. A damaged file counts as missing, and the next MDS reply replaces it.
     pub(super) fn open(dir: DataDir) -> Result<Arc<Self>, DiskError> {
         let read = |file, bytes| match dir.read_small(file, bytes) {
             Err(error) if error.kind() == DiskErrorKind::Corrupt => Ok(None),
@@ -93,11 +88,11 @@ impl MetadataKeeper {
         let copy = read(COPY_FILE, COPY_BYTES_MAX)?;
         let copy =
             copy.and_then(|bytes| MetadataCopy::decode(&bytes.into()).ok()).map(|copy| copy.mark);
-        let known = Mutex::new(Known { seen, copy });
+        let known = Mutex::new(MetadataMarks { seen, copy });
         Ok(Arc::new(Self { dir, known, fetching: AtomicBool::new(false), catalog: Arc::default() }))
     }
 
-    /// The store is open. If its catalog is not as new as the copy, a copy is fetched again.
+    /// Opens the catalog in `meta`. If it does not match the copy, the copy is fetched again.
     pub(super) fn keep_catalog_in(&self, meta: Arc<dyn MetaStore>) {
         let mut catalog = Catalog::new(meta);
         let mark =
@@ -106,31 +101,28 @@ impl MetadataKeeper {
         *self.catalog.lock().unwrap_or_else(PoisonError::into_inner) = Some(catalog);
     }
 
-    fn lock(&self) -> MutexGuard<'_, Known> {
+    fn lock(&self) -> MutexGuard<'_, MetadataMarks> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The newest metadata that this disk was told of.
+    /// The newest mark that this disk has seen.
     pub(super) fn seen(&self) -> Option<mds::MetadataMark> {
         self.lock().seen.clone()
     }
 
-    /// Whether the upgrade of the cluster to this build was finalised, as far as this disk was
-    /// told: before that, the metadata has no mark.
+    /// Whether this disk knows that the cluster's upgrade to this build is finalised. Until then,
+    /// the metadata has no mark.
     pub(super) fn is_finalised(&self) -> bool {
         self.lock().seen.as_ref().is_some_and(|mark| mark.lead > 0)
     }
 
-    /// How new the copy is that this disk keeps.
+    /// The mark of this disk's copy.
     pub(super) fn copy(&self) -> Option<mds::MetadataMark> {
         self.lock().copy.clone()
     }
 
-    /// Remembers a mark, durably.
-    ///
-    /// # Errors
-    /// `Unavailable` when it cannot be written, but for want of room: nothing that came with it may
-    /// be done.
+    /// Persists a mark. Any write error except a full disk returns `Unavailable`, and the caller
+    /// must then ignore the MDS reply.
     pub(super) async fn remember(&self, mark: &mds::MetadataMark) -> Result<(), Status> {
         if self.lock().seen.as_ref() == Some(mark) {
             return Ok(());
@@ -140,7 +132,7 @@ impl MetadataKeeper {
             ogee_common::sim::spawn_blocking(move || dir.write_small(MARK_FILE, &bytes)).await;
         match written.map_err(|e| Status::unavailable(e.to_string()))? {
             Ok(()) => self.lock().seen = Some(mark.clone()),
-            // The answer may bring what makes room. Other chunkservers remember the mark.
+            // The reply may carry orders that free space. Other chunkservers keep the mark.
             Err(error) if error.kind() == DiskErrorKind::NoSpace => {
                 tracing::warn!(%error, "the disk has no room to remember how new the metadata is; tried again with the next heartbeat");
             }
@@ -153,8 +145,8 @@ impl MetadataKeeper {
         Ok(())
     }
 
-    /// Fetches a copy of the metadata and keeps it instead of the old one. One at a time; a failure
-    /// is tried again when the MDS asks again.
+    /// Fetches a new copy of the metadata, unless a fetch is already running. After a failure, the
+    /// MDS's next request triggers a retry.
     pub(super) async fn fetch(self: Arc<Self>, mds: Arc<MdsChannel>) {
         if self.fetching.swap(true, Ordering::AcqRel) {
             return;
@@ -186,7 +178,7 @@ impl MetadataKeeper {
         let (dir, catalog) = (self.dir.clone(), self.catalog.clone());
         let write = move || -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
             let bytes = copy.encode();
-            // The file first: on a full disk that fails, and the store is left alone.
+            // Write the file first, so that a full disk fails before the store is touched.
             dir.write_small(COPY_FILE, &bytes)?;
             let mut catalog = catalog.lock().unwrap_or_else(PoisonError::into_inner);
             Ok(catalog.as_mut().map_or(Ok(()), |catalog| catalog.write(&bytes))?)
@@ -197,7 +189,7 @@ impl MetadataKeeper {
         Ok(first.mark)
     }
 
-    /// The bytes of the copy, or else of the catalog, if they are not damaged.
+    /// Reads the copy, falling back to the catalog; `None` if neither is intact.
     pub(super) async fn copy_bytes(&self) -> Option<Bytes> {
         let (dir, catalog) = (self.dir.clone(), self.catalog.clone());
         let file = move || {

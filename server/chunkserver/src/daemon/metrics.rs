@@ -1,8 +1,7 @@
-//! What a chunkserver shows at `/metrics`. The counters are kept by those who count; here they get
-//! their names.
+//! The chunkserver's `/metrics` page. Other modules own the counters; this one names them.
 //!
-//! Invariant: a scrape takes no lock for longer than it takes to copy a list of replicas or to sum
-//! up sessions, so it does not hold up the daemon's loop.
+//! Invariant: a scrape holds locks only to copy the replica list or count sessions, so it does not
+//! stall the daemon's event loop.
 
 use super::copysets::Copysets;
 use super::scrub::Scrub;
@@ -17,7 +16,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-/// Where the figures come from.
+/// The sources of the metrics.
 pub(super) struct Metrics {
     pub(super) own: u32,
     pub(super) wal: Wal,
@@ -30,7 +29,7 @@ pub(super) struct Metrics {
     pub(super) compare: Arc<Scrub>,
 }
 
-/// Serves the figures. An address that cannot be had is told and is no reason not to serve data.
+/// Starts the endpoint. A failure is only logged, and the chunkserver still serves data.
 pub(super) fn serve(addr: SocketAddr, metrics: Metrics) -> Option<MetricsServer> {
     match MetricsServer::start(addr, Arc::new(metrics)) {
         Ok(server) => Some(server),

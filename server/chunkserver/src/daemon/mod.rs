@@ -1,11 +1,10 @@
-//! The chunkserver process around the copysets: identity, configuration, data server, heartbeats,
-//! upkeep.
+//! The chunkserver process: identity, configuration, data server, heartbeats and background work.
 //!
-//! Called by the `ogee chunkserver` command through [`run`]. Everything runs on one current-thread
-//! runtime: a request stays on the thread that received it (ADR 0003). Invariants: a data directory
-//! has one identity for life ([`superblock`]); a replica is made from nothing only when the MDS
-//! says that it never existed ([`copysets`]); a request of an older connection is dropped once a
-//! newer connection of its session said hello ([`sessions`]).
+//! `ogee chunkserver` calls [`run`]. Everything runs on one current-thread runtime, so a request
+//! stays on the thread that received it (ADR 0003). Invariants: a data directory keeps one identity
+//! for life ([`superblock`]). An empty replica is created only when the MDS says that it never
+//! existed ([`copysets`]). Once a session opens a newer connection, requests on its older ones are
+//! refused ([`sessions`]).
 
 mod catalog;
 mod claim;

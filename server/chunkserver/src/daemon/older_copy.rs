@@ -1,14 +1,14 @@
-//! What a disk remembers of its own promises, so that one restored from an older copy is known.
+//! Detects a disk that was restored from an older copy.
 //!
-//! The log counts its batches, and that count grows with every entry and vote that was promised.
-//! The MDS remembers the highest count it heard. A disk that starts with less is an older copy: its
-//! replicas may have forgotten what they acknowledged, so they must neither answer nor vote. They
-//! are put *aside*, reported as failed, and rebuilt as new ones; what they hold is kept until then.
+//! The log's batch count, the *promise count*, grows with every acknowledged entry and vote. The
+//! MDS remembers the highest count that it has seen. A disk that starts with less is an older copy.
+//! Its replicas may have forgotten what they acknowledged, so they must neither reply nor vote.
+//! They are put *aside*, reported as failed and rebuilt as new ones. Their data is kept until then.
 //!
-//! Invariants: before any replica of such a disk opens, the rows that keep it aside are durable;
-//! from that batch on the disk counts from above everything it had promised, so the MDS need not
-//! forget anything; a disk that starts without the MDS notes durably at which count, and is judged
-//! by that count whenever the MDS is back, however much it has written since.
+//! Invariants: the aside rows are durable before any replica of such a disk opens. The same batch
+//! raises the count above all earlier ones, so the MDS never has to lower its value. A disk that
+//! starts without the MDS persists its starting count. The MDS later checks that count, however
+//! much the disk has written since.
 
 use super::copysets::TABLE_REPLICA;
 use ogee_common::id::CopysetId;
@@ -22,17 +22,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(super) const TABLE_ASIDE: Table = Table::new(40, "aside");
 /// Numbers of 8 bytes, little endian, by name.
 const TABLE_PROMISES: Table = Table::new(41, "promises");
-/// What is added to the count of the log.
+/// Offset added to the log's batch count.
 const RAISED: &[u8] = b"raised";
-/// The count at which the disk started unseen by the MDS.
+/// The count at which the disk started without the MDS.
 const UNSEEN: &[u8] = b"unseen";
-/// An older copy goes on this far above what the disk had promised: the lost disk may have promised
-/// more after it was last heard of, and should it come back, it is the older one.
+/// An older copy continues this far above the known count. The original disk may have counted
+/// further after its last heartbeat, and must look older if it returns.
 const LEAP: u64 = 1 << 32;
 /// More rows than a chunkserver may ever have.
 const ROWS_MAX: usize = 65_536;
 
-/// How much the disk has promised.
+/// The disk's promise count.
 pub(super) struct Promises {
     meta: Arc<dyn MetaStore>,
     wal: Wal,
@@ -45,42 +45,29 @@ fn number(meta: &dyn MetaStore, key: &[u8]) -> Result<Option<u64>, StoreError> {
 }
 
 impl Promises {
-    /// Reads what was noted.
-    ///
-    /// # Errors
-    /// The store fails.
     pub(super) fn load(meta: Arc<dyn MetaStore>, wal: Wal) -> Result<Self, StoreError> {
         let raised = AtomicU64::new(number(&*meta, RAISED)?.unwrap_or(0));
         Ok(Self { meta, wal, raised })
     }
 
-    /// By now. Only grows.
+    /// The current count, which never decreases.
     pub(super) fn now(&self) -> u64 {
         self.raised.load(Ordering::Relaxed) + self.wal.durable_batches()
     }
 
-    /// By the last moment at which the MDS could judge it; to be called before a replica opens.
-    ///
-    /// # Errors
-    /// The store fails.
+    /// The count at the first start that the MDS has not validated. Call before any replica opens.
     pub(super) fn at_start(&self) -> Result<u64, StoreError> {
         Ok(number(&*self.meta, UNSEEN)?.unwrap_or(u64::MAX).min(self.now()))
     }
 
-    /// The disk goes on although the MDS has not seen it, from `started` on.
-    ///
-    /// # Errors
-    /// The store fails.
+    /// Records that the disk starts at count `started` without validation by the MDS.
     pub(super) fn note_unseen(&self, started: u64) -> Result<(), StoreError> {
         let mut batch = Batch::new();
         batch.put(TABLE_PROMISES, UNSEEN, &started.to_le_bytes());
         self.meta.write(batch, Durability::Synced)
     }
 
-    /// The MDS has found the disk to be as it should be.
-    ///
-    /// # Errors
-    /// The store fails.
+    /// Records that the MDS has validated the disk.
     pub(super) fn note_seen(&self) -> Result<(), StoreError> {
         if number(&*self.meta, UNSEEN)?.is_none() {
             return Ok(());
@@ -90,11 +77,8 @@ impl Promises {
         self.meta.write(batch, Durability::Synced)
     }
 
-    /// The disk had promised `known` before, so it is an older copy. Its replicas stay aside, but
-    /// for those of `accepted` copysets. Returns how many.
-    ///
-    /// # Errors
-    /// The store fails.
+    /// Handles an older copy of a disk whose count had reached `known`. Puts all replicas aside
+    /// except those of `accepted` copysets, and returns how many are aside.
     pub(super) fn put_aside(&self, known: u64, accepted: &[u32]) -> Result<usize, StoreError> {
         let mut batch = Batch::new();
         let mut aside = 0;
@@ -114,10 +98,7 @@ impl Promises {
         Ok(aside)
     }
 
-    /// Replicas that were put aside earlier are used again. Returns how many stay aside.
-    ///
-    /// # Errors
-    /// The store fails.
+    /// Returns the replicas of `accepted` copysets to service. Returns how many stay aside.
     pub(super) fn accept(&self, accepted: &[u32]) -> Result<usize, StoreError> {
         let mut batch = Batch::new();
         accepted.iter().for_each(|copyset| batch.delete(TABLE_ASIDE, &copyset.to_be_bytes()));
@@ -127,9 +108,6 @@ impl Promises {
 }
 
 /// The rows of replicas that are aside, by copyset.
-///
-/// # Errors
-/// The store fails.
 pub(super) fn aside(meta: &dyn MetaStore) -> Result<HashMap<CopysetId, Vec<u8>>, StoreError> {
     let rows = meta.scan_prefix(TABLE_ASIDE, &[], ROWS_MAX)?;
     let copyset = |key: &[u8]| key.try_into().ok().map(|key| CopysetId(u32::from_be_bytes(key)));

@@ -1,23 +1,21 @@
-//! Gives back the space of what nobody can read any more (`crate::store::reclaim`), in every
-//! copyset that is led here.
+//! Frees hidden pages (`crate::store::reclaim`) in every copyset that is led here.
 //!
-//! Invariants: only while the MDS says that all chunkservers know the entries; one copyset at a
-//! time, at the pace of everything that copies, so guests come first; never while a merge is under
-//! way in this process, which could move pages into what is being looked at. A chunk whose turn
-//! ends early is looked at again.
+//! Invariants: this runs only while the MDS says that all chunkservers support Reclaim entries. It
+//! sweeps one copyset at a time and shares the copying rate limit, so guests come first. It never
+//! overlaps with a merge in this process, which could move pages into the versions being examined.
+//! An interrupted chunk is queued again.
 
 use super::copying::Copying;
-use super::copysets::{Copysets, Hosted};
+use super::copysets::{Copysets, HostedReplica};
 use crate::store::ChunkKey;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Pause between two looks at all copysets. A guest that writes all the time makes new work all the
-/// time, so this bounds what it costs.
+/// Interval between sweeps. Bounds the cost for a guest that keeps hiding pages by writing.
 const LOOK: Duration = Duration::from_secs(20);
-/// An entry that is not applied by then is left alone; it does no harm later.
+/// Timeout of a proposal. The entry is harmless if it is applied later.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// What a chunk counts for the pace: its metadata rows, read and written.
+/// Bytes charged to the throttle per chunk, for reading and writing its rows.
 const CHUNK_COST_BYTES: usize = 64 << 10;
 
 /// Runs until dropped.
@@ -32,8 +30,8 @@ pub(super) async fn run(copysets: Arc<Copysets>, copying: Arc<Copying>) {
     }
 }
 
-/// Frees what it can, as long as the copyset is in order.
-async fn sweep(hosted: &Hosted, copying: &Copying) {
+/// Sweeps a copyset's chunks. After the first failure, requeues the rest.
+async fn sweep(hosted: &HostedReplica, copying: &Copying) {
     let mut goes_on = true;
     for at in hosted.store.take_unswept() {
         goes_on = goes_on && free(hosted, copying, at).await;
@@ -43,10 +41,10 @@ async fn sweep(hosted: &Hosted, copying: &Copying) {
     }
 }
 
-/// Frees what it can of a chunk; false if the copyset is not in order now.
-async fn free(hosted: &Hosted, copying: &Copying, at: ChunkKey) -> bool {
+/// Frees a chunk's hidden pages. Returns `false` if the caller should retry later.
+async fn free(hosted: &HostedReplica, copying: &Copying, at: ChunkKey) -> bool {
     let _turn = copying.merges.lock().await;
-    // Whoever leads surely has applied what leaders before it merged.
+    // The barrier ensures that the merges of earlier leaders are applied.
     if hosted.group.read_barrier().await.is_err() {
         return false;
     }
@@ -61,7 +59,7 @@ async fn free(hosted: &Hosted, copying: &Copying, at: ChunkKey) -> bool {
     };
     let is_busy = !entries.is_empty();
     for entry in entries {
-        // Without a majority it would keep the merges of all other copysets waiting.
+        // Time out, or a copyset without a majority would block the merges of all others.
         if !matches!(
             tokio::time::timeout(PATIENCE, super::copying::proposed(hosted, entry)).await,
             Ok(true)

@@ -1,21 +1,20 @@
-//! What this chunkserver tells a recovery of the metadata: who it is, its replicas, its layers, and
-//! its copy.
+//! Reports this chunkserver's identity, replicas, layers and metadata copy to a metadata recovery.
 //!
-//! Reads only. A report that breaks off is sent again when the next heartbeat asks for it.
+//! This changes nothing locally. An interrupted report is resent when a heartbeat reply asks again.
 
 use super::control::Control;
-use super::copysets::Hosted;
+use super::copysets::HostedReplica;
 use ogee_proto::mds;
 use std::sync::Arc;
 use tonic::Status;
 
-/// Bytes of one message, about: gRPC takes four times as many.
+/// Approximate size of one message, a quarter of gRPC's limit.
 const MESSAGE_BYTES: usize = 1 << 20;
-/// Bytes of a layer's numbers, about.
+/// Approximate size of a layer's fixed fields.
 const LAYER_BYTES: usize = 64;
 
 impl Control {
-    /// Reports to a recovery, unless that is under way already.
+    /// Starts a report, unless one is already running.
     pub(super) fn report_to(self: &Arc<Self>, recovery: u64) {
         if recovery == 0 || self.begin_report() {
             return;
@@ -44,7 +43,7 @@ impl Control {
                 bytes += LAYER_BYTES + 4 * layer.chunks.len();
                 parts.last_mut().expect("there is one").layers.push(layer);
                 if bytes >= MESSAGE_BYTES {
-                    // Parts behind the first name their chunkserver only.
+                    // Later parts carry only the chunkserver id as their identity.
                     let identity =
                         mds::RegisterChunkserverRequest { id: self.own, ..Default::default() };
                     parts.push(mds::RecoveryFacts {
@@ -91,7 +90,7 @@ impl Control {
     }
 }
 
-fn replica(hosted: &Hosted) -> mds::ReplicaFacts {
+fn replica(hosted: &HostedReplica) -> mds::ReplicaFacts {
     let voters = hosted.group.settled_members().map(|(voters, _)| voters).unwrap_or_default();
     mds::ReplicaFacts {
         copyset: hosted.copyset.0,
@@ -106,7 +105,7 @@ fn replica(hosted: &Hosted) -> mds::ReplicaFacts {
     }
 }
 
-fn layers_of(hosted: &Hosted) -> Vec<mds::LayerFacts> {
+fn layers_of(hosted: &HostedReplica) -> Vec<mds::LayerFacts> {
     let layer =
         |(id, layer): (ogee_common::id::LayerId, crate::store::LayerInventory)| mds::LayerFacts {
             copyset: hosted.copyset.0,

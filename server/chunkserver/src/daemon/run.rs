@@ -1,18 +1,18 @@
-//! Start, life and end of a chunkserver process.
+//! Startup, main loop and shutdown of a chunkserver process.
 //!
-//! Order of the start: lock the directory, read the superblock, listen, open log and metadata,
-//! claim the identity of the disk from the MDS ([`super::claim`]), open every replica, send
-//! heartbeats. Order of the end: stop listening, checkpoint every replica, shut the groups down. A
-//! crash at any point is a normal restart.
+//! Startup order: lock the directory, read the superblock, listen, open the log and metadata, claim
+//! the disk's identity from the MDS ([`super::claim`]), open every replica, send heartbeats.
+//! Shutdown order: stop listening, checkpoint every replica, shut the groups down. A crash at any
+//! point needs only a normal restart.
 
-use super::claim::{Claim, Identity as DiskIdentity, StartOptions};
+use super::claim::{Identity as DiskIdentity, IdentityClaim, StartOptions};
 use super::config::ChunkserverConfig;
 use super::control::{Control, ControlParts, PeerBook};
 use super::copying::Copying;
 use super::copysets::Copysets;
 use super::damage;
 use super::data_server::DataServer;
-use super::error::{DaemonError, DaemonErrorKind, Reason};
+use super::error::{DaemonError, DaemonErrorKind, DaemonErrorReason};
 use super::mds_channel::MdsChannel;
 use super::mender;
 use super::metadata_keeper::MetadataKeeper;
@@ -39,17 +39,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// The data directory is looked for this often.
+/// How often to check that the data directory still exists.
 const DIRECTORY_LOOK: Duration = Duration::from_secs(1);
 /// Pause after a connection that could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(300);
 
-/// Runs a chunkserver until `shutdown` completes. Must be called on a current-thread runtime, which
-/// it has for itself. It is boxed, so that the chunkserver is compiled here and not in every
-/// caller.
-///
-/// # Errors
-/// [`DaemonErrorKind`] says what an operator can act on.
+/// Runs a chunkserver until `shutdown` completes. Needs a dedicated current-thread runtime. The
+/// future is boxed so that it is compiled once here, not in every caller.
 pub fn run<'a>(
     config: ChunkserverConfig,
     shutdown: impl Future<Output = ()> + Send + 'a,
@@ -57,10 +53,7 @@ pub fn run<'a>(
     run_process(config, StartOptions::default(), Box::pin(shutdown))
 }
 
-/// As [`run`], with what the operator says for this start.
-///
-/// # Errors
-/// As [`run`].
+/// Like [`run`], with command-line options for this start.
 pub fn run_with<'a>(
     config: ChunkserverConfig,
     options: StartOptions,
@@ -77,8 +70,7 @@ fn run_process(
     Box::pin(async move {
         let process = tokio::select! {
             process = Process::start(&config, options) => process?,
-            // It may have waited for the MDS for long. To stop here is as good as a crash, which is
-            // a normal restart.
+            // Startup may wait long for the MDS. Cancelling it is as safe as a crash.
             () = &mut shutdown => return Ok(()),
         };
         process.serve(shutdown).await
@@ -100,9 +92,9 @@ struct Process {
     verify: Arc<Scrub>,
     wal: Wal,
     identity: Arc<DiskIdentity>,
-    /// The store's word that its metadata is damaged.
+    /// Set when the metadata store is damaged.
     damaged: watch::Receiver<Option<Arc<str>>>,
-    /// The store's word that the disk has failed.
+    /// Set when the disk has failed.
     failed: watch::Receiver<Option<Arc<str>>>,
     _metrics: Option<MetricsServer>,
 }
@@ -231,7 +223,7 @@ impl Process {
                 kind: DaemonErrorKind::Disk,
                 verb: "go on in",
                 path: self.path,
-                source: Reason::DirectoryGone.into(),
+                source: DaemonErrorReason::DirectoryGone.into(),
             }),
             why = self.identity.lost() => Err(why),
             why = damage::found(&mut damaged) => Err(damage::condemn(&self.dir, self.path, &why)),
@@ -262,7 +254,7 @@ impl Process {
     }
 }
 
-/// Opens every replica. A metadata store that is found damaged condemns the disk.
+/// Opens every replica. Marks the disk as damaged if the metadata store is corrupt.
 async fn open_replicas(
     copysets: &Copysets,
     damaged: &watch::Receiver<Option<Arc<str>>>,
@@ -305,13 +297,13 @@ fn store_tuning(config: &ChunkserverConfig, dir: &DataDir) -> StoreTuning {
     }
 }
 
-/// The data directory with its superblock, the address, and the claim on the identity. A new disk
-/// has its identity when this returns.
+/// Opens the data directory, reads the superblock, binds the address and prepares the identity
+/// claim. Also registers a new disk.
 async fn take_place(
     config: &ChunkserverConfig,
     options: StartOptions,
     mds: Arc<MdsChannel>,
-) -> Result<(DataDir, Superblock, net::Listener, Claim, Arc<MetadataKeeper>), DaemonError> {
+) -> Result<(DataDir, Superblock, net::Listener, IdentityClaim, Arc<MetadataKeeper>), DaemonError> {
     let path = config.data_dir.clone();
     let listen = || async {
         let source = |e: std::io::Error| format!("{}: {e}", config.listen).into();
@@ -329,7 +321,7 @@ async fn take_place(
     if is_vacant {
         // The folder is not touched before the MDS agrees: a disk may have to be mounted there.
         listener = Some(listen().await?);
-        Claim::new(config, options.clone(), &fresh, mds.clone()).ask_for_new().await?;
+        IdentityClaim::new(config, options.clone(), &fresh, mds.clone()).ask_for_new().await?;
     }
     let fail = |verb, source| DaemonError {
         kind: DaemonErrorKind::DataDir,
@@ -345,7 +337,7 @@ async fn take_place(
         Some(listener) => listener,
         None => listen().await?,
     };
-    let mut claim = Claim::new(config, options, &superblock, mds);
+    let mut claim = IdentityClaim::new(config, options, &superblock, mds);
     let keeper = MetadataKeeper::open(dir.clone())
         .map_err(|e| fail("read what is known of the metadata in", e.into()))?;
     claim.measure(&dir, keeper.seen());
@@ -362,20 +354,20 @@ async fn take_place(
     Ok((dir, superblock, listener, claim, keeper))
 }
 
-/// Waits until somebody has deleted the data directory, or its disk was taken out.
+/// Waits until the data directory is deleted or its disk is removed.
 async fn directory_gone(dir: &DataDir) {
     while Superblock::is_in_place(dir) {
         tokio::time::sleep(DIRECTORY_LOOK).await;
     }
 }
 
-/// Waits until the log has ended and says why.
+/// Waits until the log stops and returns the cause.
 async fn log_end(
     ended: &mut watch::Receiver<Option<WalError>>,
 ) -> Box<dyn std::error::Error + Send + Sync> {
     match ended.wait_for(Option::is_some).await {
-        Ok(why) => why.clone().map_or_else(|| Reason::LogPoisoned.into(), Into::into),
-        Err(_) => Reason::LogPoisoned.into(),
+        Ok(why) => why.clone().map_or_else(|| DaemonErrorReason::LogPoisoned.into(), Into::into),
+        Err(_) => DaemonErrorReason::LogPoisoned.into(),
     }
 }
 

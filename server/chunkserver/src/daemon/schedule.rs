@@ -1,13 +1,13 @@
-//! When which copyset is checkpointed. Pure; driven by [`super::upkeep`].
+//! Decides when each copyset is checkpointed. Pure; driven by [`super::upkeep`].
 //!
-//! What bounds what:
-//! - Replay after a crash: no copyset has entries without a checkpoint that lie more than
-//!   [`UNCHECKPOINTED_BYTES_MAX`] back in the log. Under load copysets come due at half of that,
-//!   one in each turn, so that flushes are spread evenly instead of meeting in one burst.
-//! - The log: what is older than the newest [`LOG_BYTES_MAX`] is purged; up to there it is kept for
-//!   followers that were away. A copyset whose last checkpoint is older than that gets a new one.
+//! The schedule bounds two things:
+//! - Replay after a crash. No uncheckpointed entry is more than [`UNCHECKPOINTED_BYTES_MAX`] back
+//!   in the log. Under load, copysets become due at half of that, one per turn, which spreads the
+//!   flushes evenly.
+//! - Log size. The newest [`LOG_BYTES_MAX`] are kept for lagging followers, and the rest is purged.
+//!   A copyset whose last checkpoint is older than that gets a new one.
 //!
-//! Invariant: a copyset without new entries is never checkpointed for its age.
+//! Invariant: age alone never triggers a checkpoint of a copyset without new entries.
 
 use ogee_common::clock::Instant;
 use ogee_common::id::CopysetId;
@@ -16,17 +16,17 @@ use ogee_common::sim;
 use std::collections::HashMap;
 use std::time::Duration;
 
-/// Entries applied since the last checkpoint that make one due.
+/// A checkpoint is due after this many applied entries.
 const CHECKPOINT_ENTRIES: u64 = 16_384;
 /// A copyset with anything applied is checkpointed after this time.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
-/// The same in a simulation, whose whole life is some seconds.
+/// The interval in simulations, which last only seconds.
 const CHECKPOINT_INTERVAL_SIMULATED: Duration = Duration::from_secs(1);
-/// Bytes of log behind a copyset's last checkpoint that make one due at once.
+/// A checkpoint is due immediately once the log has grown this much since the last one.
 const UNCHECKPOINTED_BYTES_MAX: u64 = 512 << 20;
-/// The same that makes it due when its turn comes.
+/// After this much log growth, a copyset is checkpointed when its turn comes.
 const UNCHECKPOINTED_BYTES: u64 = UNCHECKPOINTED_BYTES_MAX / 2;
-/// Log bytes that are kept, at most.
+/// Maximum size of the retained log.
 const LOG_BYTES_MAX: u64 = 1 << 30;
 /// The same in a simulation.
 const LOG_BYTES_MAX_SIMULATED: u64 = 4 << 20;
@@ -40,45 +40,45 @@ pub(super) fn log_bytes_max(disk_bytes: u64) -> u64 {
     }
 }
 
-/// A copyset as it is now.
+/// A copyset's current status.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Now {
+pub(super) struct CheckpointCandidate {
     pub(super) copyset: CopysetId,
     /// Index applied.
     pub(super) applied: u64,
     /// Its store asks for a checkpoint: memory for dirty metadata runs short, or large writes wait
     /// to be settled.
     pub(super) asks: bool,
-    /// Its last checkpoint keeps a log from being purged that is too long.
+    /// Its last checkpoint prevents an oversized log from being purged.
     pub(super) holds: bool,
 }
 
-struct Last {
+struct LastCheckpoint {
     applied: u64,
     /// Bytes that the process had written to its log.
     log_bytes: u64,
     at: Instant,
 }
 
-/// What is known of the last checkpoints.
+/// Tracks each copyset's last checkpoint.
 #[derive(Default)]
 pub(super) struct Schedule {
-    last: HashMap<CopysetId, Last>,
+    last: HashMap<CopysetId, LastCheckpoint>,
 }
 
 impl Schedule {
-    /// Decides which are due. `log_bytes`: written to the log since the process started. What it
-    /// returns counts as done.
+    /// Returns the copysets that are due, and records them as checkpointed. `log_bytes` is the
+    /// total written to the log since the process started.
     pub(super) fn turn(
         &mut self,
         now: Instant,
         log_bytes: u64,
-        copysets: &[Now],
+        copysets: &[CheckpointCandidate],
     ) -> Vec<CopysetId> {
         let mut due = vec![];
-        let mut oldest: Option<(u64, Now)> = None;
+        let mut oldest: Option<(u64, CheckpointCandidate)> = None;
         for c in copysets {
-            let fresh = Last { applied: c.applied, log_bytes, at: now };
+            let fresh = LastCheckpoint { applied: c.applied, log_bytes, at: now };
             let last = self.last.entry(c.copyset).or_insert(fresh);
             let entries = c.applied.saturating_sub(last.applied);
             let behind = log_bytes - last.log_bytes;
@@ -88,7 +88,7 @@ impl Schedule {
                 || behind >= UNCHECKPOINTED_BYTES_MAX;
             if c.asks || c.holds || entries >= CHECKPOINT_ENTRIES || (entries > 0 && aged) {
                 due.push(c.copyset);
-                *last = Last { applied: c.applied, log_bytes, at: now };
+                *last = LastCheckpoint { applied: c.applied, log_bytes, at: now };
                 continue;
             }
             if entries > 0
@@ -100,7 +100,7 @@ impl Schedule {
         }
         if let Some((_, c)) = oldest {
             due.push(c.copyset);
-            self.last.insert(c.copyset, Last { applied: c.applied, log_bytes, at: now });
+            self.last.insert(c.copyset, LastCheckpoint { applied: c.applied, log_bytes, at: now });
         }
         due
     }
@@ -113,8 +113,8 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn copyset(id: u32, applied: u64) -> Now {
-        Now { copyset: CopysetId(id), applied, asks: false, holds: false }
+    fn copyset(id: u32, applied: u64) -> CheckpointCandidate {
+        CheckpointCandidate { copyset: CopysetId(id), applied, asks: false, holds: false }
     }
 
     #[test]
@@ -131,15 +131,15 @@ mod tests {
         assert_eq!(turn(1002, 101, 100 + CHECKPOINT_ENTRIES), []);
     }
 
-    /// 24 copysets under an even load that writes 10 MiB of log per turn: after a while one is
-    /// checkpointed in each turn or none, and none falls far behind.
+    /// 24 evenly loaded copysets write 10 MiB of log per turn. At most one is checkpointed per
+    /// turn, and none falls far behind.
     #[test]
     fn under_load_checkpoints_are_spread_evenly() {
         let (mut schedule, start) = (Schedule::default(), clock::now());
         let mut checkpointed = HashMap::from([(0, 0); 0]);
         let mut most = 0;
         for turn in 0..1000u64 {
-            let all: Vec<Now> = (0..24).map(|id| copyset(id, turn * 10)).collect();
+            let all: Vec<CheckpointCandidate> = (0..24).map(|id| copyset(id, turn * 10)).collect();
             let due =
                 schedule.turn(start + Duration::from_millis(250 * turn), turn * 10 * MIB, &all);
             most = most.max(due.len());
@@ -164,7 +164,7 @@ mod tests {
     #[test]
     fn what_holds_a_long_log_is_checkpointed() {
         let (mut schedule, now) = (Schedule::default(), clock::now());
-        let holding = Now { holds: true, ..copyset(1, 5) };
+        let holding = CheckpointCandidate { holds: true, ..copyset(1, 5) };
         assert_eq!(schedule.turn(now, 0, &[holding, copyset(2, 5)]), [CopysetId(1)]);
         assert_eq!(schedule.turn(now, 0, &[copyset(1, 5)]), []);
     }

@@ -1,22 +1,21 @@
-//! The scrubs of this disk, on leaders and followers alike. Both compare the records of all pages
-//! with those of the other replicas ([`crate::copyset::compare`]); a replica that two others
-//! outvote is given up, so that the MDS rebuilds it. The deep one also reads every page of every
-//! data file, verifies it and, if need be, mends it from another replica; once a week by itself, or
-//! when the MDS orders it. The light one runs once a day and reads no data. The one of a volume is
-//! as deep, runs when the MDS orders it, and looks only at the layers of the order.
+//! Scrubs this disk's replicas, both leaders and followers. Every scrub compares page records with
+//! the other replicas ([`crate::copyset::compare`]). A replica that two others outvote fails, and
+//! the MDS rebuilds it.
+//! - A light scrub runs daily and reads no data.
+//! - A deep scrub also verifies every page and repairs bad ones. It runs weekly or on an MDS order.
+//! - A volume scrub is a deep scrub of only the layers in an MDS order.
 //!
 //! ```text
 //!  idle ── interval over, or order ──> running ── last row ──> idle (finished)
 //!                                         └── order to cancel ──> idle
 //! ```
-//! Invariants: it goes in the order of copyset and row, and keeps where it is in the metadata
-//! store, so that a restart goes on there; no more than the configured bytes per second are read;
-//! it waits for a replica that is not in order, but not for ever: the copyset is then skipped and
-//! counted. Times are those of the wall clock: when it jumps, a scrub comes early or late, nothing
-//! else.
+//! Invariants: a scrub proceeds by copyset and row, and saves its position in the metadata store to
+//! resume after a restart. It never exceeds the configured read rate. If a replica is not ready in
+//! time, the scrub skips and counts it. Scheduling uses the wall clock, so a clock jump only makes
+//! a scrub start early or late.
 
 use super::config::ChunkserverConfig;
-use super::copysets::{Copysets, Hosted};
+use super::copysets::{Copysets, HostedReplica};
 use crate::store::pace::Pace;
 use crate::store::row::ROW_MEMORY_BYTES;
 use crate::store::{RowKey, VersionKey};
@@ -30,35 +29,34 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Key: the scrub's [`Depth::key`]; value: format version, then [`Progress`] as postcard. It is
-/// read again only by this program's restart; one that cannot be read is as good as none.
+/// Key: [`Depth::key`]. Value: format version, then [`ScrubProgress`] as postcard. Read only at
+/// startup; an unreadable record is ignored.
 const TABLE_SCRUB: Table = Table::new(35, "scrub");
 const FORMAT: u8 = 2;
-/// Records that the light scrub compares in a second, bytes: about 6,000 rows, 6 GiB of data.
+/// Rate limit of the light scrub: about 6,000 rows per second, which describe 6 GiB of data.
 const COMPARE_BYTES_PER_SECOND: u64 = 8 << 20;
 /// Rows taken at a time.
 const ROWS_AT_ONCE: usize = 64;
-/// How often an idle scrub looks at the time, and a running one at a replica that is not in order.
+/// Poll interval while idle or waiting for a replica.
 const LOOK: Duration = Duration::from_millis(500);
-/// A replica that is not in order is waited for this long.
+/// How long to wait for a replica that is not ready.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Progress is kept at least this often.
+/// How often progress is saved.
 const KEEP: Duration = Duration::from_secs(2);
 
-/// A row, as it is kept.
-type Place = (u64, u32, u64, u8);
+/// A stored row position: (layer, chunk, seq, row).
+type ScrubPosition = (u64, u32, u64, u8);
 
-/// How far it is.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Progress {
+struct ScrubProgress {
     order: u64,
     running: bool,
     started_unix_ms: u64,
     finished_unix_ms: u64,
     /// The copyset that is being read.
     copyset: u32,
-    /// The last row of it that is done.
-    after: Option<Place>,
+    /// The last finished row of that copyset.
+    after: Option<ScrubPosition>,
     done_rows: u64,
     total_rows: u64,
     pages: u64,
@@ -67,14 +65,14 @@ struct Progress {
     skipped: u64,
     compared: u64,
     different: u64,
-    /// Of a volume: what it looks at, ascending.
+    /// The layers of a volume scrub, ascending.
     layers: Vec<u64>,
 }
 
 /// What a scrub looks at.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Depth {
-    /// Records alone.
+    /// Only records.
     Light,
     /// Records and data.
     Deep,
@@ -92,8 +90,8 @@ impl Depth {
     }
 }
 
-/// What one step came to.
-enum Step {
+/// The result of one step.
+enum ScrubStep {
     Done,
     Wait,
     End,
@@ -107,12 +105,12 @@ pub(super) struct Scrub {
     pace: Pace,
     /// Zero: only when ordered.
     interval: Duration,
-    progress: Mutex<Progress>,
+    progress: Mutex<ScrubProgress>,
     wake: Notify,
 }
 
 impl Scrub {
-    /// A scrub as it was left, at the pace and interval of a configuration.
+    /// Creates a scrub with the configured rate and interval, and restores its saved progress.
     pub(super) fn of_config(
         depth: Depth,
         config: &ChunkserverConfig,
@@ -129,10 +127,10 @@ impl Scrub {
         let interval = Duration::from_secs(u64::from(hours) * 3600);
         let kept = meta.get(TABLE_SCRUB, depth.key()).ok().flatten();
         let known = kept.and_then(|bytes| decode(&bytes));
-        // A new disk has nothing to be scrubbed: its first scrub is due after one interval.
-        let progress = known.unwrap_or_else(|| Progress {
+        // A new disk is empty, so its first scrub is due after one interval.
+        let progress = known.unwrap_or_else(|| ScrubProgress {
             started_unix_ms: clock::unix_ms(),
-            ..Progress::default()
+            ..ScrubProgress::default()
         });
         let pace = Pace::new(bytes_per_second);
         Arc::new(Self {
@@ -146,11 +144,11 @@ impl Scrub {
         })
     }
 
-    fn progress(&self) -> MutexGuard<'_, Progress> {
+    fn progress(&self) -> MutexGuard<'_, ScrubProgress> {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What a heartbeat says of it.
+    /// The progress report for a heartbeat.
     pub(super) fn report(&self) -> mds::ScrubReport {
         let p = self.progress();
         mds::ScrubReport {
@@ -169,7 +167,7 @@ impl Scrub {
         }
     }
 
-    /// Obeys an order of the MDS, once.
+    /// Carries out an MDS order. Ignores repeats.
     pub(super) fn obey(&self, order: &mds::ScrubOrder) {
         let known = self.progress().order;
         if order.id <= known {
@@ -195,14 +193,14 @@ impl Scrub {
         let mut p = self.progress();
         let finished_unix_ms = p.finished_unix_ms;
         let started_unix_ms = clock::unix_ms();
-        *p = Progress {
+        *p = ScrubProgress {
             order,
             running: true,
             started_unix_ms,
             finished_unix_ms,
             total_rows,
             layers,
-            ..Progress::default()
+            ..ScrubProgress::default()
         };
         tracing::info!(target: "scrub", depth = ?self.depth, order, total_rows, "scrub begins");
     }
@@ -244,15 +242,15 @@ impl Scrub {
                 }
             }
             match self.step().await {
-                Step::Done => waiting = None,
-                Step::Wait if waiting.get_or_insert_with(clock::now).elapsed() < PATIENCE => {
+                ScrubStep::Done => waiting = None,
+                ScrubStep::Wait if waiting.get_or_insert_with(clock::now).elapsed() < PATIENCE => {
                     tokio::time::sleep(LOOK).await
                 }
-                Step::Wait => {
+                ScrubStep::Wait => {
                     waiting = None;
                     self.skip();
                 }
-                Step::End => {
+                ScrubStep::End => {
                     self.finish();
                     self.keep();
                 }
@@ -264,8 +262,8 @@ impl Scrub {
         }
     }
 
-    /// The replica whose turn it is, and the last row of it that is done.
-    fn turn(&self) -> Option<(Hosted, Option<RowKey>)> {
+    /// The replica to scrub next, and its last finished row.
+    fn turn(&self) -> Option<(HostedReplica, Option<RowKey>)> {
         let (copyset, after) = {
             let p = self.progress();
             (p.copyset, p.after)
@@ -275,9 +273,13 @@ impl Scrub {
         Some((hosted, after.filter(|_| same).map(row_at)))
     }
 
-    /// The next rows of a replica that this scrub looks at, and the place behind which they are all
-    /// that there are: of one layer at most, if it looks at layers.
-    fn rows_after(&self, hosted: &Hosted, after: Option<RowKey>) -> (Option<RowKey>, Vec<RowKey>) {
+    /// Returns an exclusive lower bound and the next rows to scrub, which follow it without gaps.
+    /// For a volume scrub, the rows all belong to one layer.
+    fn rows_after(
+        &self,
+        hosted: &HostedReplica,
+        after: Option<RowKey>,
+    ) -> (Option<RowKey>, Vec<RowKey>) {
         if self.depth != Depth::Volume {
             return (after, hosted.store.rows_after(after, ROWS_AT_ONCE));
         }
@@ -305,45 +307,45 @@ impl Scrub {
     }
 
     /// Scrubs a few rows of one replica.
-    async fn step(&self) -> Step {
-        let Some((hosted, after)) = self.turn() else { return Step::End };
+    async fn step(&self) -> ScrubStep {
+        let Some((hosted, after)) = self.turn() else { return ScrubStep::End };
         if hosted.has_failed() {
             let mut p = self.progress();
             p.skipped += 1;
             (p.copyset, p.after) = (next(hosted.copyset), None);
-            return Step::Done;
+            return ScrubStep::Done;
         }
         if !hosted.group.has_caught_up().await {
-            return Step::Wait;
+            return ScrubStep::Wait;
         }
         hosted.store.caught_up();
         let (after, rows) = self.rows_after(&hosted, after);
         if rows.is_empty() {
             let mut p = self.progress();
             (p.copyset, p.after) = (next(hosted.copyset), None);
-            return if p.copyset == u32::MAX { Step::End } else { Step::Done };
+            return if p.copyset == u32::MAX { ScrubStep::End } else { ScrubStep::Done };
         }
         if !self.compare(&hosted, after, rows.last().copied()).await {
-            return Step::Done;
+            return ScrubStep::Done;
         }
         if self.depth == Depth::Light {
             self.pace.pass(rows.len() * ROW_MEMORY_BYTES).await;
             let mut p = self.progress();
             (p.copyset, p.after) = (hosted.copyset.0, rows.last().copied().map(place_of));
             p.done_rows += rows.len() as u64;
-            return Step::Done;
+            return ScrubStep::Done;
         }
         for row in rows {
             if !self.progress().running {
-                return Step::Done;
+                return ScrubStep::Done;
             }
             let portion = self.pace.work(&hosted.store.process().guests);
             let done = match hosted.store.scrub_row(row, &hosted.group.others()).await {
                 Ok(Some(done)) => done,
-                Ok(None) => return Step::Wait,
+                Ok(None) => return ScrubStep::Wait,
                 Err(error) => {
                     tracing::error!(target: "scrub", copyset = %hosted.copyset, error = &error as &dyn std::error::Error, "scrub a replica");
-                    return Step::Wait;
+                    return ScrubStep::Wait;
                 }
             };
             drop(portion);
@@ -357,12 +359,17 @@ impl Scrub {
             }
             self.pace.pass((done.pages * PAGE_BYTES) as usize).await;
         }
-        Step::Done
+        ScrubStep::Done
     }
 
-    /// Compares the records of some rows with those of the other replicas. False if this replica
-    /// was outvoted, and is now given up.
-    async fn compare(&self, hosted: &Hosted, after: Option<RowKey>, to: Option<RowKey>) -> bool {
+    /// Compares a range of rows with the other replicas. If this replica is outvoted, fails it and
+    /// returns `false`.
+    async fn compare(
+        &self,
+        hosted: &HostedReplica,
+        after: Option<RowKey>,
+        to: Option<RowKey>,
+    ) -> bool {
         let found = match hosted.store.compare(after, to, &hosted.group.others()).await {
             Ok(found) => found,
             Err(error) => {
@@ -409,15 +416,15 @@ fn next(copyset: CopysetId) -> u32 {
     copyset.0.saturating_add(1)
 }
 
-fn place_of(row: RowKey) -> Place {
+fn place_of(row: RowKey) -> ScrubPosition {
     (row.version.at.layer.0, row.version.at.chunk.0, row.version.seq.0, row.row)
 }
 
-fn row_at((layer, chunk, seq, row): Place) -> RowKey {
+fn row_at((layer, chunk, seq, row): ScrubPosition) -> RowKey {
     VersionKey::new(LayerId(layer), ChunkIndex(chunk), VolumeSeq(seq)).row(row)
 }
 
-fn decode(bytes: &[u8]) -> Option<Progress> {
+fn decode(bytes: &[u8]) -> Option<ScrubProgress> {
     let (format, body) = bytes.split_first()?;
     (*format == FORMAT).then(|| postcard::from_bytes(body).ok()).flatten()
 }
@@ -428,13 +435,13 @@ mod tests {
 
     #[test]
     fn progress_survives_and_garbage_is_none() {
-        let progress = Progress {
+        let progress = ScrubProgress {
             order: 7,
             running: true,
             copyset: 3,
             after: Some((1, 2, 3, 4)),
             done_rows: 9,
-            ..Progress::default()
+            ..ScrubProgress::default()
         };
         let mut bytes = vec![FORMAT];
         bytes.extend(postcard::to_stdvec(&progress).expect("encodes"));

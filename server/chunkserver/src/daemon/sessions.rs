@@ -1,8 +1,8 @@
 //! Connection generations: a newer connection of a session retires the older ones.
 //!
-//! Invariant: once `hello` returned for generation `g`, [`Session::is_current`] is false for every
-//! lower generation, as long as any connection of the session lives. Together with the term in each
-//! write this is why a retried write is never applied after a later write of the same session
+//! Invariant: once `hello` returns for generation `g`, [`SessionGuard::is_current`] is false for
+//! every lower generation while the session has any connection. With the term in each write, this
+//! ensures that a retried write is never applied after a later write of the same session
 //! (`docs/internals/invariants.md`).
 
 use ogee_common::id::{ConnectionGeneration, SessionId};
@@ -10,40 +10,42 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 #[derive(Debug, Default)]
-struct Entry {
+struct SessionGenerations {
     newest: u64,
     connections: usize,
 }
 
 /// All sessions of the process.
 #[derive(Debug, Default)]
-pub(super) struct Sessions(Mutex<HashMap<SessionId, Entry>>);
+pub(super) struct Sessions(Mutex<HashMap<SessionId, SessionGenerations>>);
 
-fn lock(m: &Mutex<HashMap<SessionId, Entry>>) -> MutexGuard<'_, HashMap<SessionId, Entry>> {
+fn lock(
+    m: &Mutex<HashMap<SessionId, SessionGenerations>>,
+) -> MutexGuard<'_, HashMap<SessionId, SessionGenerations>> {
     m.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// One connection of a session; leaving is by drop.
+/// One connection of a session. Dropping it unregisters the connection.
 #[derive(Debug)]
-pub(super) struct Session {
+pub(super) struct SessionGuard {
     all: Arc<Sessions>,
     id: SessionId,
     generation: u64,
 }
 
 impl Sessions {
-    /// Sessions and their connections that live now.
+    /// Counts the live sessions and their connections.
     pub(super) fn count(&self) -> (usize, usize) {
         let all = lock(&self.0);
         (all.len(), all.values().map(|entry| entry.connections).sum())
     }
 
-    /// A connection says hello. `None`: a newer one exists already.
+    /// Registers a connection. Returns `None` unless its generation is above all known ones.
     pub(super) fn hello(
         self: &Arc<Self>,
         id: SessionId,
         generation: ConnectionGeneration,
-    ) -> Option<Session> {
+    ) -> Option<SessionGuard> {
         let mut all = lock(&self.0);
         let entry = all.entry(id).or_default();
         if generation.0 == 0 || generation.0 <= entry.newest {
@@ -54,18 +56,18 @@ impl Sessions {
         }
         entry.newest = generation.0;
         entry.connections += 1;
-        Some(Session { all: self.clone(), id, generation: generation.0 })
+        Some(SessionGuard { all: self.clone(), id, generation: generation.0 })
     }
 }
 
-impl Session {
-    /// Whether no newer connection of the session said hello.
+impl SessionGuard {
+    /// Whether this is the session's newest connection.
     pub(super) fn is_current(&self) -> bool {
         lock(&self.all.0).get(&self.id).is_some_and(|e| e.newest == self.generation)
     }
 }
 
-impl Drop for Session {
+impl Drop for SessionGuard {
     fn drop(&mut self) {
         let mut all = lock(&self.all.0);
         if let Some(entry) = all.get_mut(&self.id) {

@@ -1,8 +1,7 @@
-//! Counts what everything takes on the disk, again and again, and has it for the heartbeat.
+//! Measures disk usage periodically, for the heartbeat.
 //!
-//! Invariants: counting takes at most a small share of the time, however large the disk; a count
-//! that fails leaves the one before, which says how old it is. Deliberately absent: whose the
-//! layers are, which only the MDS knows.
+//! Invariants: measuring takes a small, bounded share of the time, however large the disk. After a
+//! failure, the previous report stays, with its timestamp. Only the MDS maps layers to volumes.
 
 use super::copying::Copying;
 use super::copysets::Copysets;
@@ -18,17 +17,16 @@ use std::time::Duration;
 
 /// Pause between two counts.
 const PAUSE: Duration = Duration::from_secs(10);
-/// Counting may take this part of the time.
+/// The pause is at least this many times as long as the count took.
 const SHARE: u32 = 50;
-/// After so many counts everything is read anew: a discard may change what is read and the size of
-/// no file.
+/// Clear the cache after this many counts: a discard can hide data without changing any file size.
 const COUNTS_FROM_BOOK: u32 = 100;
-/// A heartbeat in so many brings the count, so that a new leader of the MDS has it soon ...
+/// One in this many heartbeats carries the report, so that a new MDS leader gets it soon.
 const BEATS: u64 = 5;
-/// ... and in more where there are many layers.
+/// Large reports are sent less often, averaging about this many layers per heartbeat.
 const LAYERS_PER_BEAT: u64 = 100;
 
-/// The last count.
+/// The latest disk usage report.
 #[derive(Debug, Default)]
 pub(super) struct Space {
     last: Mutex<Option<mds::SpaceReport>>,
@@ -36,7 +34,7 @@ pub(super) struct Space {
 }
 
 impl Space {
-    /// For a heartbeat; `None`: not with this one.
+    /// Returns the report if this heartbeat should carry it.
     pub(super) fn report(&self) -> Option<mds::SpaceReport> {
         let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let layers = last.as_ref()?.layers.len() as u64;
@@ -88,8 +86,7 @@ async fn count(
             Ok(counted) => counted
                 .into_iter()
                 .for_each(|(layer, space)| *layers.entry(layer).or_default() += space),
-            // A damaged replica is told of elsewhere and rebuilt; the others are counted all the
-            // same.
+            // A damaged replica is reported elsewhere and rebuilt. Keep counting the others.
             Err(error) => {
                 tracing::debug!(copyset = %hosted.copyset, error = &error as &dyn std::error::Error, "space not counted")
             }

@@ -10,12 +10,11 @@
 //! | 48 | 12 | zeros |
 //! | 60 | 4 | CRC32C of bytes 0 to 59 |
 //!
-//! Invariants: the uuid is written before the MDS is asked for an id, so that a crash in between
-//! gets the same id again; a directory with files but without a superblock is refused, so that a
-//! disk whose superblock was lost can only come back empty and thereby as a new chunkserver (INV: a
-//! replica id is never reused).
+//! Invariants: the uuid is written before asking the MDS for an id, so a retry after a crash gets
+//! the same id. A directory with files but no superblock is refused. Such a disk can only return
+//! empty, as a new chunkserver (INV: a replica id is never reused).
 
-use super::error::{DaemonError, DaemonErrorKind, Reason};
+use super::error::{DaemonError, DaemonErrorKind, DaemonErrorReason};
 use ogee_common::checksum::crc32c;
 use ogee_common::id::ChunkserverId;
 use ogee_common::rng;
@@ -33,13 +32,13 @@ const BYTES: usize = 64;
 pub(super) struct Superblock {
     /// Given by the MDS; 0 until then.
     pub(super) id: ChunkserverId,
-    /// Drawn at the first start.
+    /// Generated randomly at the first start.
     pub(super) uuid: [u8; 16],
     /// The cluster; zeros until known.
     pub(super) cluster: [u8; 16],
 }
 
-/// For the fuzz target: any bytes are decoded or refused, and what decodes encodes to itself.
+/// Fuzz target: decoding never panics, and a decoded superblock round-trips.
 pub(crate) fn superblock_fuzz(data: &[u8]) {
     let mut sealed = data.get(..BYTES - 4).unwrap_or_default().to_vec();
     let crc = crc32c(&sealed);
@@ -52,7 +51,7 @@ pub(crate) fn superblock_fuzz(data: &[u8]) {
 }
 
 impl Superblock {
-    /// Whether the superblock is still where it was read.
+    /// Whether the superblock file still exists.
     pub(super) fn is_in_place(dir: &DataDir) -> bool {
         dir.holds(FILE)
     }
@@ -69,15 +68,16 @@ impl Superblock {
         out
     }
 
-    fn decode(bytes: &[u8]) -> Result<Self, Reason> {
-        let bytes: &[u8; BYTES] = bytes.try_into().map_err(|_| Reason::DamagedSuperblock)?;
+    fn decode(bytes: &[u8]) -> Result<Self, DaemonErrorReason> {
+        let bytes: &[u8; BYTES] =
+            bytes.try_into().map_err(|_| DaemonErrorReason::DamagedSuperblock)?;
         let u32_at =
             |i: usize| u32::from_le_bytes([bytes[i], bytes[i + 1], bytes[i + 2], bytes[i + 3]]);
         if bytes[..8] != MAGIC || crc32c(&bytes[..60]) != u32_at(60) {
-            return Err(Reason::DamagedSuperblock);
+            return Err(DaemonErrorReason::DamagedSuperblock);
         }
         if u32_at(8) != VERSION {
-            return Err(Reason::NewerSuperblock);
+            return Err(DaemonErrorReason::NewerSuperblock);
         }
         let mut v = Self { id: ChunkserverId(u32_at(12)), uuid: [0; 16], cluster: [0; 16] };
         v.uuid.copy_from_slice(&bytes[16..32]);
@@ -117,13 +117,13 @@ impl Superblock {
         // A crash while the very first superblock was written leaves its temporary file and nothing
         // else.
         if names.iter().any(|n| n != "superblock.new") {
-            return Err(fail("use data directory without", Reason::NotEmpty.into()));
+            return Err(fail("use data directory without", DaemonErrorReason::NotEmpty.into()));
         }
         fresh.store(dir, path)?;
         Ok(fresh)
     }
 
-    /// Takes back a superblock that [`Superblock::load_or_create`] has just made.
+    /// Removes a superblock that [`Superblock::load_or_create`] has just created.
     pub(super) fn take_back(dir: &DataDir) {
         if let Err(error) = dir.unlink(FILE).and_then(|()| dir.sync_dir_of(FILE)) {
             tracing::warn!(
@@ -134,9 +134,6 @@ impl Superblock {
     }
 
     /// Writes the superblock durably.
-    ///
-    /// # Errors
-    /// [`DaemonErrorKind::DataDir`].
     pub(super) fn store(&self, dir: &DataDir, path: &Path) -> Result<(), DaemonError> {
         dir.write_small(FILE, &self.encode()).map_err(|e| DaemonError {
             kind: DaemonErrorKind::DataDir,
@@ -179,7 +176,7 @@ mod tests {
             bytes[i] ^= 1;
             assert!(Superblock::decode(&bytes).is_err(), "byte {i}");
         }
-        assert_eq!(Superblock::decode(&[0; 10]), Err(Reason::DamagedSuperblock));
+        assert_eq!(Superblock::decode(&[0; 10]), Err(DaemonErrorReason::DamagedSuperblock));
     }
 
     #[test]

@@ -1,12 +1,12 @@
-//! Work that nobody waits for: checkpoints, so that the log can be purged; the watch over free
-//! space; the address book kept over restarts.
+//! Background work: checkpoints so that the log can be purged, free space checks, and saving the
+//! address book.
 //!
-//! Invariant: one copyset is checkpointed at a time, so that flushes stay smooth. When which is
-//! due: [`super::schedule`].
+//! Invariant: one copyset is checkpointed at a time, to avoid bursts of flushes.
+//! [`super::schedule`] decides which are due.
 
 use super::control::{Control, PeerBook};
-use super::copysets::{Copysets, Hosted};
-use super::schedule::{Now, Schedule, log_bytes_max};
+use super::copysets::{Copysets, HostedReplica};
+use super::schedule::{CheckpointCandidate, Schedule, log_bytes_max};
 use crate::store::SpaceState;
 use ogee_common::clock;
 use ogee_common::id::CopysetId;
@@ -16,21 +16,20 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The loop looks at everything this often.
+/// Interval of the upkeep loop.
 const TURN: Duration = Duration::from_millis(250);
-/// When nothing was written to the log in so many turns, copysets are looked at only once in as
-/// many: to look at a thousand that do nothing costs half a per cent of a core.
+/// After this many turns without log writes, copysets are checked only once per this many turns.
+/// Checking a thousand idle copysets costs 0.5 % of a core.
 const QUIET_TURNS: u32 = 8;
-/// Of the planes that are due one in so many is freed in a turn.
+/// Each turn frees one in this many of the planes that are due.
 const PLANES_SPREAD: usize = 32;
-/// No more than so many, also on a full disk: checkpoints and the look at free space wait for it.
+/// Maximum planes freed per turn, even on a full disk: freeing delays checkpoints and space checks.
 const PLANES_AT_ONCE: usize = 64;
-/// Key and table of the address book: for each chunkserver 4 bytes id, then the address as text,
-/// postcard.
+/// Table and key of the address book, a postcard list of (chunkserver id, address).
 const TABLE_BOOK: Table = Table::new(33, "address_book");
 const BOOK_KEY: &[u8] = b"book";
 
-/// The loop of upkeep; its owner drops it.
+/// The upkeep loop.
 pub(super) struct Upkeep {
     pub(super) copysets: Arc<Copysets>,
     pub(super) control: Arc<Control>,
@@ -79,8 +78,8 @@ impl Upkeep {
         }
     }
 
-    /// Gives back the n-th part of what no page needs: a file system that tells the disk of it
-    /// holds up everybody's flushes meanwhile.
+    /// Frees 1/`n` of the spare planes that are due. A file system that sends discards to the disk
+    /// stalls all flushes meanwhile.
     async fn free_planes(&self, n: usize) {
         let all = self.copysets.all();
         let mut most = all
@@ -92,7 +91,6 @@ impl Upkeep {
         for hosted in all {
             match hosted.store.free_planes(most).await {
                 Ok(freed) => most -= freed,
-                // It has noted what the replica must not survive.
                 Err(error) => {
                     tracing::warn!(copyset = %hosted.copyset, error = &error as &dyn std::error::Error, "free what no page needs");
                 }
@@ -103,10 +101,10 @@ impl Upkeep {
     /// The copysets that need a checkpoint now; the log is trimmed to `log_bytes`.
     async fn due(&self, schedule: &mut Schedule, log_bytes: u64) -> Vec<CopysetId> {
         let pressure = self.wal.pressure();
-        // A full disk wants the oldest segment back, however short the log is.
+        // On a full disk, free the oldest segment however short the log is.
         let keep = if pressure.no_space { pressure.bytes.saturating_sub(1) } else { u64::MAX };
         let held = self.raft.trim_log(keep.min(log_bytes)).await;
-        let now = |hosted: &Hosted| Now {
+        let now = |hosted: &HostedReplica| CheckpointCandidate {
             copyset: hosted.copyset,
             applied: hosted.group.applied_index(),
             asks: hosted.store.checkpoint_due()
@@ -114,16 +112,15 @@ impl Upkeep {
                 || hosted.store.should_unlink(),
             holds: held.contains(&u64::from(hosted.copyset.0)),
         };
-        let copysets: Vec<Now> = self.copysets.all().iter().map(now).collect();
+        let copysets: Vec<CheckpointCandidate> = self.copysets.all().iter().map(now).collect();
         let log = self.wal.stats();
-        // A place is free again only after a checkpoint, so what was placed counts as if it were in
-        // the log.
+        // Placed bytes count as log bytes, because only a checkpoint makes their slots reusable.
         schedule.turn(clock::now(), log.bytes + log.placed_bytes, &copysets)
     }
 }
 
-/// Checkpoints a replica; a failure is the replica's own end and is reported by its state.
-pub(super) async fn checkpoint(hosted: &Hosted) {
+/// Checkpoints a replica. A failure stops only that replica and shows in its state.
+pub(super) async fn checkpoint(hosted: &HostedReplica) {
     if let Err(error) = hosted.group.checkpoint().await {
         tracing::warn!(copyset = %hosted.copyset, %error, "checkpoint");
     }
@@ -138,7 +135,7 @@ fn save_book(meta: &dyn MetaStore, peers: &[(u32, SocketAddr)]) {
     }
 }
 
-/// What was kept; nothing when there is none or it is unreadable, since the MDS tells it anyway.
+/// Loads the saved address book. Empty if missing or unreadable, since the MDS resends it anyway.
 pub(super) fn load_book(meta: &dyn MetaStore) -> Vec<(u32, SocketAddr)> {
     let row = meta.get(TABLE_BOOK, BOOK_KEY).ok().flatten();
     row.and_then(|bytes| postcard::from_bytes(&bytes).ok()).unwrap_or_default()

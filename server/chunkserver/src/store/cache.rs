@@ -1,15 +1,14 @@
-//! [`ClockCache`]: a bounded map that evicts what was not used for one round of its hand (second
-//! chance). Holds clean metadata rows and open data files; what is dirty lives elsewhere and is
-//! never evicted.
+//! [`ClockCache`]: a bounded map with CLOCK (second chance) eviction. It holds clean metadata rows
+//! and open data files. Dirty ones are kept elsewhere and never evicted.
 //!
-//! Invariant: never more than `capacity` entries, and an entry is found until it is evicted,
+//! Invariant: the cache holds at most `capacity` entries, and an entry stays until it is evicted,
 //! replaced or removed.
 
 use std::collections::HashMap;
 use std::hash::Hash;
 
 #[derive(Debug)]
-struct Entry<K, V> {
+struct CacheEntry<K, V> {
     key: K,
     value: V,
     used: bool,
@@ -20,7 +19,7 @@ struct Entry<K, V> {
 pub(crate) struct ClockCache<K, V> {
     capacity: usize,
     places: HashMap<K, usize>,
-    entries: Vec<Option<Entry<K, V>>>,
+    entries: Vec<Option<CacheEntry<K, V>>>,
     free: Vec<usize>,
     hand: usize,
 }
@@ -42,7 +41,7 @@ impl<K: Hash + Eq + Copy, V: Clone> ClockCache<K, V> {
     }
 
     pub(crate) fn insert(&mut self, key: K, value: V) {
-        let entry = Some(Entry { key, value, used: true });
+        let entry = Some(CacheEntry { key, value, used: true });
         if let Some(place) = self.places.get(&key) {
             self.entries[*place] = entry;
             return;
@@ -66,7 +65,6 @@ impl<K: Hash + Eq + Copy, V: Clone> ClockCache<K, V> {
         }
     }
 
-    /// Removes every entry whose key does not hold.
     pub(crate) fn retain(&mut self, keep: impl Fn(&K) -> bool) {
         let gone: Vec<K> = self.places.keys().filter(|key| !keep(key)).copied().collect();
         for key in gone {
@@ -74,8 +72,7 @@ impl<K: Hash + Eq + Copy, V: Clone> ClockCache<K, V> {
         }
     }
 
-    /// Frees the first place whose entry was not used since the hand last passed; ends within two
-    /// rounds.
+    /// Frees the first slot that was not used since the hand last passed. Takes at most two rounds.
     fn evict(&mut self) -> usize {
         loop {
             let place = self.hand;

@@ -1,15 +1,15 @@
-//! Checkpoints: making everything applied durable. Order and reasons are in the module docs of
-//! `store`.
+//! Checkpoints make all applied entries durable. The module docs of `store` explain the order.
 //!
 //! ```text
 //!  between two entries          while entries are applied
 //!  gather: what is dirty ──> flush files ──> write rows, position ──> what was not changed since is clean ──> unlink
 //! ```
-//! What is written is the copyset as it was when it was gathered, at position P. Files may hold
-//! newer pages by then: that is what a crash a little later would have left as well, and the log
-//! repeats everything above P. Invariants: one checkpoint at a time; it begins with nothing half
-//! applied and no repair half done; a checkpoint that fails or is given up is the last one, because
-//! the kernel tells of a failed flush only once (INV), and what was gathered is gone.
+//! A checkpoint writes the state that it gathered at position P. The files may hold newer pages by
+//! then. That is safe: a later crash would leave the same, and replay repeats everything above P.
+//!
+//! Invariants: only one checkpoint runs at a time. It never starts in the middle of an entry or a
+//! repair. After a failed or abandoned checkpoint no other may succeed, because the kernel reports
+//! a failed flush only once (INV) and the gathered state is lost.
 
 use super::copyset_store::CopysetStore;
 use super::error::{ChunkStoreError, blocking};
@@ -19,9 +19,9 @@ use super::key::{
 };
 use super::layers::LayerInfo;
 use super::process::count;
-use super::record::{Recovery, VersionRecord, encode_applied};
+use super::record::{RecoveryRecord, VersionRecord, encode_applied};
 use super::row::Row;
-use super::state::{State, rows_of};
+use super::state::{CopysetState, rows_of};
 use ogee_common::id::LayerId;
 use ogee_common::sim::{self, Canary};
 use ogee_disk::{Batch, DataFile, DiskError};
@@ -30,13 +30,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::OwnedMutexGuard;
 
-/// Files that are unlinked while an entry may wait for it.
+/// Files unlinked per acquisition of the gate. Bounds how long an entry waits.
 const UNLINK_TOGETHER: usize = 16;
 
 /// What one checkpoint writes.
-struct Work {
+struct CheckpointWork {
     applied: Applied,
-    /// With the moment of the last write that it covers for certain.
+    /// Each file with the stamp of the last write that the flush is sure to cover.
     files: Vec<(VersionKey, u64, Arc<DataFile>)>,
     created: bool,
     rows: Vec<(RowKey, Arc<Row>)>,
@@ -45,21 +45,18 @@ struct Work {
     removed: Vec<(VersionKey, u16)>,
 }
 
-/// A checkpoint whose content is settled. It becomes durable by [`Begun::finish`]; dropped before,
-/// it fails the copyset.
-pub(crate) struct Begun {
+/// A checkpoint whose content is fixed. [`PendingCheckpoint::finish`] makes it durable. Dropping it
+/// unfinished fails the copyset.
+pub(crate) struct PendingCheckpoint {
     store: Arc<CopysetStore>,
     applied: Applied,
-    /// `None` when there is nothing to write (any more).
-    work: Option<Arc<Work>>,
+    /// `None` when nothing is left to write.
+    work: Option<Arc<CheckpointWork>>,
     _turn: OwnedMutexGuard<()>,
 }
 
-impl Begun {
-    /// Makes it durable and returns its position.
-    ///
-    /// # Errors
-    /// When the disk failed. A full disk is waited for.
+impl PendingCheckpoint {
+    /// Makes the checkpoint durable and returns its position. Waits if the disk is full.
     pub(crate) async fn finish(mut self) -> Result<Applied, ChunkStoreError> {
         if let Some(work) = &self.work {
             self.store.carry_out(work).await?;
@@ -69,7 +66,7 @@ impl Begun {
     }
 }
 
-impl Drop for Begun {
+impl Drop for PendingCheckpoint {
     fn drop(&mut self) {
         if self.work.is_some() {
             self.store.checkpoint_failed.store(true, Ordering::SeqCst);
@@ -78,11 +75,8 @@ impl Drop for Begun {
 }
 
 impl CopysetStore {
-    /// Makes everything applied durable and returns its position. The caller applies nothing
-    /// meanwhile.
-    ///
-    /// # Errors
-    /// When the disk failed. A full disk is waited for.
+    /// Makes all applied entries durable and returns the position. Waits if the disk is full. The
+    /// caller must not apply entries meanwhile.
     pub(crate) async fn checkpoint(self: &Arc<Self>) -> Result<Applied, ChunkStoreError> {
         let turn = Arc::clone(&self.checkpointing).lock_owned().await;
         let gate = self.gate.lock().await;
@@ -91,21 +85,29 @@ impl CopysetStore {
         begun.finish().await
     }
 
-    /// Begins a checkpoint; entries may be applied while it is finished. The caller applies none
-    /// during this call. `None` when another one is under way, or a repair.
-    pub(crate) fn begin_checkpoint(self: &Arc<Self>) -> Option<Begun> {
+    /// Starts a checkpoint. The caller must not apply entries during this call, but may while the
+    /// checkpoint finishes. Returns `None` if another checkpoint or a repair is in progress.
+    pub(crate) fn begin_checkpoint(self: &Arc<Self>) -> Option<PendingCheckpoint> {
         let turn = Arc::clone(&self.checkpointing).try_lock_owned().ok()?;
         let _gate = self.gate.try_lock().ok()?;
         Some(self.gather(turn))
     }
 
-    fn gather(self: &Arc<Self>, turn: OwnedMutexGuard<()>) -> Begun {
+    fn gather(self: &Arc<Self>, turn: OwnedMutexGuard<()>) -> PendingCheckpoint {
         let mut state = self.state();
-        let work = state.is_dirty().then(|| Arc::new(Work::take(&mut state)));
-        Begun { store: Arc::clone(self), applied: state.applied.clone(), work, _turn: turn }
+        let work = state.is_dirty().then(|| Arc::new(CheckpointWork::take(&mut state)));
+        PendingCheckpoint {
+            store: Arc::clone(self),
+            applied: state.applied.clone(),
+            work,
+            _turn: turn,
+        }
     }
 
-    async fn carry_out(self: &Arc<Self>, work: &Arc<Work>) -> Result<(), ChunkStoreError> {
+    async fn carry_out(
+        self: &Arc<Self>,
+        work: &Arc<CheckpointWork>,
+    ) -> Result<(), ChunkStoreError> {
         let (store, flush) = (Arc::clone(self), Arc::clone(work));
         blocking(move || store.flush(&flush)).await?;
         let (store, write) = (Arc::clone(self), Arc::clone(work));
@@ -119,12 +121,12 @@ impl CopysetStore {
         }
         count(&self.process.counters.checkpoints);
         {
-            // Who holds the gate may have seen that a row is dirty and count on it.
+            // The holder of the gate may rely on a dirty row staying dirty.
             let _gate = self.gate.lock().await;
             self.clean(&mut self.state(), work);
         }
         for some in work.removed.chunks(UNLINK_TOGETHER) {
-            // A version of the same name may have come since, with the same file.
+            // The version may have been recreated since, reusing the file.
             let _gate = self.gate.lock().await;
             let gone = some
                 .iter()
@@ -136,28 +138,28 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// The recovery record that goes with a position: the horizon ahead of it, never below what
-    /// this or an earlier process may have applied; an install that the log has overtaken is over.
-    fn next_recovery(&self, applied: &Applied) -> Recovery {
+    /// Builds the recovery record for a position. The horizon stays ahead of it and of anything an
+    /// earlier process may have applied. An install is over once the log has overtaken it.
+    fn next_recovery(&self, applied: &Applied) -> RecoveryRecord {
         let state = self.state();
         let index = applied.pos.map_or(0, |p| p.index);
         let ahead = index.saturating_add(self.process.tuning.horizon_entries);
         let over = index >= state.recovery.install_high;
-        Recovery {
+        RecoveryRecord {
             horizon: ahead.max(state.lenient_until).max(state.recovery.horizon),
             install_high: if over { 0 } else { state.recovery.install_high },
             installing: state.recovery.installing && !over,
         }
     }
 
-    fn flush(&self, work: &Work) -> Result<(), ChunkStoreError> {
+    fn flush(&self, work: &CheckpointWork) -> Result<(), ChunkStoreError> {
         if self.checkpoint_failed.load(Ordering::SeqCst) {
             return Err(ChunkStoreError::CheckpointFailed);
         }
         for (_, _, file) in &work.files {
             file.sync_data()?;
         }
-        // Whoever placed data in one of these files meanwhile may have met a failed write-back.
+        // A concurrent placement in one of these files may have seen a write-back error.
         if self.checkpoint_failed.load(Ordering::SeqCst) {
             return Err(ChunkStoreError::CheckpointFailed);
         }
@@ -167,7 +169,7 @@ impl CopysetStore {
         Ok(())
     }
 
-    fn checkpoint_batch(&self, work: &Work) -> Batch {
+    fn checkpoint_batch(&self, work: &CheckpointWork) -> Batch {
         let mut batch = Batch::new();
         for (key, rows) in &work.removed {
             batch.delete(TABLE_VERSION, &key.encode(self.id));
@@ -190,21 +192,26 @@ impl CopysetStore {
     }
 
     /// Adds position and recovery record to a batch.
-    pub(crate) fn put_position(&self, batch: &mut Batch, applied: &Applied, recovery: Recovery) {
+    pub(crate) fn put_position(
+        &self,
+        batch: &mut Batch,
+        applied: &Applied,
+        recovery: RecoveryRecord,
+    ) {
         let key = copyset_key(self.id, KIND_APPLIED);
         batch.put(TABLE_COPYSET, &key, &encode_applied(&key, applied));
         let key = copyset_key(self.id, KIND_RECOVERY);
         batch.put(TABLE_COPYSET, &key, &recovery.encode(&key));
     }
 
-    /// What was written and not changed since is clean now.
-    fn clean(&self, state: &mut State, work: &Work) {
+    /// Marks checkpointed rows and files as clean, unless they have changed since.
+    fn clean(&self, state: &mut CopysetState, work: &CheckpointWork) {
         state.checkpointed = work.applied.clone();
         state.cleaned += 1;
         self.process.with_rows(|cache| {
             for (key, row) in &work.rows {
                 let Some(now) = state.dirty_rows.get_mut(key) else { continue };
-                // Whoever changes a row that is held here changes a copy.
+                // Rows are copy-on-write, so a changed row has a new pointer.
                 let is_same = Arc::ptr_eq(now, row);
                 if !row.turned().is_empty() {
                     *now = Arc::new(now.settled(row));
@@ -214,8 +221,8 @@ impl CopysetStore {
                 }
             }
         });
-        // Records name these files now, and their own names are durable. One whose version went
-        // meanwhile is still to be removed.
+        // These files now have records and durable names, so they are no longer orphans. A file
+        // whose version was removed meanwhile must still be unlinked.
         let mut orphans = std::mem::take(&mut state.orphans);
         orphans.retain(|orphan| {
             state.version(*orphan).is_none() || !work.files.iter().any(|(key, ..)| key == orphan)
@@ -243,8 +250,8 @@ impl CopysetStore {
         self.process.dir.sync_dir_of(&format!("{}/x", directory(self.id)))
     }
 
-    /// Unlinks the files of removed versions. What a crash leaves behind goes at the next load, and
-    /// what the log may be asked for when it no more is.
+    /// Unlinks the files of removed versions. Files that the log still refers to become orphans and
+    /// are unlinked later. After a crash, the next load removes leftovers.
     pub(crate) async fn unlink(
         self: &Arc<Self>,
         mut versions: Vec<VersionKey>,
@@ -269,9 +276,9 @@ impl CopysetStore {
     }
 }
 
-impl Work {
-    /// What is dirty now. What of it cannot be told from later changes is taken out of the state.
-    fn take(state: &mut State) -> Self {
+impl CheckpointWork {
+    /// Collects everything dirty. Sets that could not be told apart from later changes are drained.
+    fn take(state: &mut CopysetState) -> Self {
         let (versions, layers) =
             (std::mem::take(&mut state.dirty_versions), state.layers.take_dirty());
         (state.unsubmitted, state.turned_since) = (0, None);

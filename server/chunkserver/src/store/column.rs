@@ -1,12 +1,12 @@
-//! The store's part of installing a Raft snapshot: marks, fetched data, and columns that change as
-//! one. Why this is right, and what a crash leaves, is in `crate::copyset::install`.
+//! The store's part of installing a Raft snapshot: it marks the install, writes fetched data and
+//! replaces columns atomically. `crate::copyset::install` explains correctness and crash safety.
 
 use super::copyset_store::CopysetStore;
 use super::error::{ChunkStoreError, blocking};
 use super::key::{RowKey, TABLE_LAYER, TABLE_ROW, TABLE_VERSION, VersionKey, first_page};
 use super::layers::LayerTable;
 use super::pages::PageSet;
-use super::record::{Recovery, VersionRecord};
+use super::record::{RecoveryRecord, VersionRecord};
 use super::row::Row;
 use super::state::rows_of;
 use crate::copyset::fetch::{FetchedRow, pages_sent};
@@ -25,18 +25,18 @@ pub(crate) struct ColumnDraft {
     chunk: ChunkIndex,
     /// Every version that the column has afterwards.
     versions: BTreeSet<VersionKey>,
-    /// Versions with fetched rows; `true`: rows that were not fetched do not exist.
+    /// Versions with fetched rows. `true` means that the version has no other rows.
     fetched: BTreeMap<VersionKey, bool>,
     rows: Vec<(RowKey, Row)>,
     /// Rows with pages that are damaged, or ahead and perhaps damaged.
     doubtful: Vec<RowKey>,
 }
 
-/// What committing a column changes, worked out before anything is written.
+/// The changes that commit a column, computed before anything is written.
 struct ColumnChange {
     records: Vec<(VersionKey, VersionRecord)>,
     removed: Vec<(VersionKey, u16)>,
-    /// Rows to delete of versions that stay.
+    /// Rows to delete from versions that remain.
     dropped_rows: Vec<RowKey>,
     files: Vec<Arc<DataFile>>,
     created: bool,
@@ -47,12 +47,12 @@ impl ColumnDraft {
         Self { chunk, versions, fetched: BTreeMap::new(), rows: vec![], doubtful: vec![] }
     }
 
-    /// Rows of a version follow; `whole`: all that it has.
+    /// Starts a version. `whole` means that all its rows will be added.
     pub(crate) fn begin(&mut self, version: VersionKey, whole: bool) {
         self.fetched.insert(version, whole);
     }
 
-    /// A row whose pages were written; `second`: what [`CopysetStore::write_fetched`] returned.
+    /// Adds a row whose pages were written. `second` comes from [`CopysetStore::write_fetched`].
     pub(crate) fn add(&mut self, key: RowKey, row: FetchedRow, second: PageSet) {
         if !row.meta.damaged().is_empty() || !row.ahead.is_empty() {
             self.doubtful.push(key);
@@ -87,9 +87,8 @@ impl CopysetStore {
 
     /// Marks the copyset as being installed, durably. Nothing may be dirty.
     pub(crate) async fn begin_install(self: &Arc<Self>) -> Result<(), ChunkStoreError> {
-        self.change_recovery(|now| Recovery { installing: true, ..now }).await?;
-        // From here on files may get ahead of rows: forget which pages this process knows to be
-        // equal.
+        self.change_recovery(|now| RecoveryRecord { installing: true, ..now }).await?;
+        // Files may now get ahead of rows. Evict the cached rows to clear their `touched` bits.
         let mut state = self.state();
         assert!(!state.is_dirty(), "an install begins from a checkpoint");
         let keys: Vec<_> = state.all_versions().map(|(key, v)| (key, v.record.rows)).collect();
@@ -102,7 +101,7 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// Records durably that data up to an index of the sender may be written from now on.
+    /// Records durably that the files may hold the sender's data up to `index`.
     pub(crate) async fn raise_install_high(
         self: &Arc<Self>,
         index: u64,
@@ -110,7 +109,7 @@ impl CopysetStore {
         if index <= self.state().recovery.install_high {
             return Ok(());
         }
-        self.change_recovery(|now| Recovery {
+        self.change_recovery(|now| RecoveryRecord {
             install_high: index,
             horizon: now.horizon.max(index),
             ..now
@@ -121,8 +120,7 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// Records durably that data may be written which entries up to an index have changed at the
-    /// sender, but not in its rows.
+    /// Records durably that fetched pages may be ahead of their rows, by entries up to `index`.
     pub(crate) async fn raise_horizon(self: &Arc<Self>, index: u64) -> Result<(), ChunkStoreError> {
         let known = {
             let state = self.state();
@@ -131,14 +129,15 @@ impl CopysetStore {
         if index <= known {
             return Ok(());
         }
-        self.change_recovery(|now| Recovery { horizon: now.horizon.max(index), ..now }).await?;
+        self.change_recovery(|now| RecoveryRecord { horizon: now.horizon.max(index), ..now })
+            .await?;
         let mut state = self.state();
         state.lenient_until = state.lenient_until.max(index);
         Ok(())
     }
 
-    /// Writes the pages of a fetched row into the version's file. The row itself follows with the
-    /// column. Returns the pages of the row whose place is in the second plane here.
+    /// Writes the pages of a fetched row to the version's file. The row itself is written with the
+    /// column. Returns the pages that live in the second plane on this replica.
     pub(crate) async fn write_fetched(
         self: &Arc<Self>,
         version: VersionKey,
@@ -161,8 +160,8 @@ impl CopysetStore {
         Ok(second)
     }
 
-    /// Replaces a column by a fetched one: flushes its files, writes its rows in one batch, then
-    /// removes what is no more.
+    /// Replaces a column with a fetched one: flushes its files, writes its rows in one batch, then
+    /// frees obsolete files and blocks.
     pub(crate) async fn commit_column(
         self: &Arc<Self>,
         draft: ColumnDraft,
@@ -240,15 +239,14 @@ impl CopysetStore {
         batch
     }
 
-    /// Makes memory equal to what was written.
+    /// Updates the in-memory state to match the written batch.
     fn replace_column(&self, change: &ColumnChange, draft: &ColumnDraft) {
         let mut state = self.state();
         for (key, _) in &change.removed {
             self.forget_version(&mut state, *key);
             state.removed.remove(key);
         }
-        // The sender may lose its disk next: what it could not send whole is not left to the next
-        // reader.
+        // Queue damaged pages for repair now: the sender may lose its disk before the next read.
         draft.doubtful.iter().for_each(|key| state.find(*key));
         for (key, record) in &change.records {
             state.set_record(*key, *record);
@@ -270,14 +268,14 @@ impl CopysetStore {
         self.recount(&mut state);
     }
 
-    /// Frees blocks of pages that fetched rows do not hold. A crash before it leaks the blocks
-    /// until they are written.
+    /// Frees the blocks of pages without data in the fetched rows. A crash before this step leaks
+    /// the blocks until they are overwritten.
     async fn punch_unused(self: &Arc<Self>, draft: &ColumnDraft) -> Result<(), ChunkStoreError> {
         for (key, row) in &draft.rows {
             if row.data().is_empty() {
                 continue;
             }
-            // In the plane that counts: the other one may hold what the log refers to.
+            // Punch only the active plane: the log may refer to data in the other one.
             let unused = PageSet::range(0..PAGES_PER_ROW).minus(row.data());
             for (plane, second) in
                 [(unused.minus(row.second()), false), (unused.intersection(row.second()), true)]
@@ -299,19 +297,23 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// Ends an install: position and layers of the Raft snapshot, durably, in one batch.
+    /// Finishes an install by writing the Raft snapshot's position and layers in one synced batch.
     pub(crate) async fn finish_install(
         self: &Arc<Self>,
         applied: &Applied,
         mut layers: LayerTable,
     ) -> Result<(), ChunkStoreError> {
         let index = applied.pos.map_or(0, |p| p.index);
-        // A sender of an older build does not tell.
+        // Older builds do not send merged seqs.
         layers.learn_merged(&self.state().layers);
         let recovery = {
             let state = self.state();
             let ahead = index.saturating_add(self.process.tuning.horizon_entries);
-            Recovery { horizon: ahead.max(state.lenient_until), install_high: 0, installing: false }
+            RecoveryRecord {
+                horizon: ahead.max(state.lenient_until),
+                install_high: 0,
+                installing: false,
+            }
         };
         let mut batch = Batch::new();
         batch.delete_prefix(TABLE_LAYER, &self.id.0.to_be_bytes());

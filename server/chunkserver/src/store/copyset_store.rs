@@ -1,22 +1,21 @@
-//! [`CopysetStore`]: the chunks of one copyset. One task changes it (the state machine);
-//! connections read it meanwhile.
+//! [`CopysetStore`]: the chunks of one copyset. One task (the state machine) changes it while
+//! connections read it.
 //!
-//! Concurrency. `state` is a short, uncontended lock that is never held over an await or a disk
-//! operation. `gate` is an async lock around every change of data files together with the rows that
-//! describe them; a reader takes it only to decide whether a failed checksum was a race with a
-//! change or damage. So a read never waits for a write, and damage is never reported because of a
-//! race.
+//! `state` is a short, uncontended lock that is never held across an await or disk IO. `gate` is an
+//! async lock around every change to data files and the rows that describe them. A reader takes the
+//! gate only to tell whether a checksum mismatch was a race or real damage. So a normal read never
+//! waits for a write, and a race is never reported as damage.
 
 use super::error::{ChunkStoreError, ChunkStoreErrorKind, blocking};
 use super::key::{
     KIND_APPLIED, KIND_RECOVERY, RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_ROW, TABLE_VERSION,
     VersionKey, copyset_key, directory, layer_key,
 };
-use super::layers::{LayerInfo, Refusal};
+use super::layers::{LayerInfo, LayerRefusal};
 use super::process::{ChunkStore, SpaceState, count};
-use super::record::{Recovery, VersionRecord, decode_applied};
+use super::record::{RecoveryRecord, VersionRecord, decode_applied};
 use super::row::Row;
-use super::state::{RowStamp, State};
+use super::state::{CopysetState, RowStamp};
 use ogee_common::id::{CopysetId, LayerId};
 use ogee_common::limits::CHUNK_BYTES;
 use ogee_disk::meta::KeyValue;
@@ -28,7 +27,7 @@ use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-/// Rows of the metadata store that are read at a time while loading.
+/// Metadata store rows per scan while loading.
 const SCAN_ROWS: usize = 4096;
 
 /// The chunks of one copyset.
@@ -36,50 +35,47 @@ const SCAN_ROWS: usize = 4096;
 pub struct CopysetStore {
     pub(crate) process: Arc<ChunkStore>,
     pub(crate) id: CopysetId,
-    state: Mutex<State>,
+    state: Mutex<CopysetState>,
     pub(crate) gate: tokio::sync::Mutex<()>,
-    /// Says that data were placed, or will not be.
+    /// Notified when a placement completes or is abandoned.
     pub(crate) placed: tokio::sync::Notify,
     /// Held while a page is repaired from another replica.
     pub(crate) repairing: tokio::sync::Mutex<()>,
-    /// Held by the checkpoint that is under way.
+    /// Held by the running checkpoint.
     pub(crate) checkpointing: Arc<tokio::sync::Mutex<()>>,
-    /// Held from the look at the recovery record until its successor is durable.
+    /// Held from reading the recovery record until the updated record is durable.
     pub(crate) recovering: tokio::sync::Mutex<()>,
-    /// A checkpoint failed or was given up: none may succeed any more.
+    /// A checkpoint failed or was abandoned, so no later one may succeed.
     pub(crate) checkpoint_failed: AtomicBool,
-    /// The first [`Fault`] that was noted.
-    fault: OnceLock<Fault>,
-    /// Another replica's disk is full, as far as is known.
+    /// The first [`ReplicaFault`] that was noted.
+    fault: OnceLock<ReplicaFault>,
+    /// Another replica's disk was last reported full.
     full_replica: AtomicBool,
 }
 
-/// Why a replica must take part no more, whoever found it: the state machine, a read, a repair or
-/// the scrub.
+/// Why a replica must stop. The state machine, a read, a repair or a scrub can raise it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fault {
-    /// The disk failed under it.
+pub enum ReplicaFault {
+    /// The disk failed.
     Disk,
-    /// Its own records are damaged while the disk works: it is to be rebuilt from the others.
+    /// The disk works, but the replica's records are damaged. It must be rebuilt from the others.
     Damaged,
 }
 
-/// Rows that an operation has loaded, with their stamp then; so that a small cache cannot starve
-/// it.
-pub(crate) type Loaded = HashMap<RowKey, (RowStamp, Arc<Row>)>;
+/// Rows pinned by an operation, with their stamps, so that cache eviction cannot starve it.
+pub(crate) type LoadedRows = HashMap<RowKey, (RowStamp, Arc<Row>)>;
 
-/// What is known of a row without reading.
-pub(crate) enum Known {
+/// The result of looking up a row in memory.
+pub(crate) enum RowLookup {
     /// The version has no such row.
     Absent,
-    /// The row.
     Row(Arc<Row>),
-    /// It must be read.
+    /// The row must be read from the metadata store.
     Unknown,
 }
 
-/// The last one out takes along what the process keeps for it: whoever opens the copyset next may
-/// be another replica, whose rows and files have the same names.
+/// Purges the copyset from the process-wide counters and caches. The next replica of this copyset
+/// may be a different one whose rows and files have the same names.
 impl Drop for CopysetStore {
     fn drop(&mut self) {
         let (rows, files) = self.state.get_mut().unwrap_or_else(PoisonError::into_inner).counted;
@@ -116,14 +112,13 @@ impl CopysetStore {
         self.id
     }
 
-    /// The store it is a part of.
+    /// The process-wide store.
     #[must_use]
     pub const fn process(&self) -> &Arc<ChunkStore> {
         &self.process
     }
 
-    /// Whether new data may be proposed: a committed entry must find room on every replica's disk,
-    /// not on the leader's alone.
+    /// Whether new data may be proposed. A committed entry needs room on every replica's disk.
     #[must_use]
     pub fn space_state(&self) -> SpaceState {
         if self.full_replica.load(Ordering::Relaxed) {
@@ -133,36 +128,35 @@ impl CopysetStore {
         }
     }
 
-    /// Says whether a replica of the copyset lies on a full disk; returns whether that is news.
+    /// Records whether any replica's disk is full. Returns whether the value changed.
     pub fn note_full_replica(&self, is_full: bool) -> bool {
         self.full_replica.swap(is_full, Ordering::Relaxed) != is_full
     }
 
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, CopysetState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Why the replica must end, if it must. The owner looks at it and ends it.
+    /// Why the replica must stop, if it must. The owner polls this and shuts the replica down.
     #[must_use]
-    pub fn fault(&self) -> Option<Fault> {
+    pub fn fault(&self) -> Option<ReplicaFault> {
         self.fault.get().copied()
     }
 
-    /// Remembers a failure that the replica must not survive; one of the disk or of its metadata
-    /// store ends the process.
+    /// Records an error if it is fatal for the replica. A failed disk or metadata store also stops
+    /// the process.
     pub(crate) fn note(&self, error: &ChunkStoreError) {
         let fault = match error.kind() {
-            ChunkStoreErrorKind::Corrupt => Fault::Damaged,
+            ChunkStoreErrorKind::Corrupt => ReplicaFault::Damaged,
             ChunkStoreErrorKind::Disk => {
                 self.process.note_failure(error);
-                Fault::Disk
+                ReplicaFault::Disk
             }
             ChunkStoreErrorKind::MetaCorrupt => {
                 self.process.note_damage(error);
-                Fault::Disk
+                ReplicaFault::Disk
             }
-            // Neither the data nor the disk: it is not rebuilt, and the heartbeat says that a
-            // replica stopped.
+            // Data and disk are fine, so no rebuild is needed. The heartbeat reports the stop.
             ChunkStoreErrorKind::UnknownEntry => {
                 tracing::error!(
                     copyset = self.id.0,
@@ -186,30 +180,25 @@ impl CopysetStore {
         }
     }
 
-    /// What was applied last.
+    /// The last applied position and membership.
     #[must_use]
     pub fn applied(&self) -> Applied {
         self.state().applied.clone()
     }
 
-    /// Whether the data may be read at all; the caller still needs a read barrier. False until
-    /// loaded, and after a crash in the middle of an install until the log has caught up with what
-    /// was fetched.
+    /// Whether the replica can serve reads. The caller still needs a read barrier. False until
+    /// loaded, and after an interrupted install until the log catches up with the fetched data.
     #[must_use]
     pub fn servable(&self) -> bool {
         self.state().servable()
     }
 
-    /// Whether a read is allowed by fence and tombstone.
-    ///
-    /// # Errors
-    /// The refusal to answer with.
-    pub fn admit_read(&self, at: &LayerHead) -> Result<(), Refusal> {
+    /// Checks a read against the layer's fence and tombstone.
+    pub fn admit_read(&self, at: &LayerHead) -> Result<(), LayerRefusal> {
         self.state().layers.admit_read(at)
     }
 
-    /// Whether the copyset refuses reads at the seqs that an order merges away. Of a layer that is
-    /// gone it refuses all.
+    /// Whether reads at the seqs that `order` merges away are refused. True for a deleted layer.
     #[must_use]
     pub fn is_merged(&self, order: &DropVersionHead) -> bool {
         self.state()
@@ -218,7 +207,7 @@ impl CopysetStore {
             .is_some_and(|info| info.gone || info.merged.covers(order))
     }
 
-    /// What is known of a layer here.
+    /// This copyset's record of a layer.
     #[must_use]
     pub fn layer(&self, layer: LayerId) -> Option<LayerInfo> {
         self.state().layers.get(layer).cloned()
@@ -230,11 +219,7 @@ impl CopysetStore {
         self.state().all_versions().map(|(key, _)| key).collect()
     }
 
-    /// Reads the last checkpoint, removes files that it does not know, and returns its position.
-    /// Called once.
-    ///
-    /// # Errors
-    /// [`ChunkStoreError`] when a record is damaged or the disk fails.
+    /// Loads the last checkpoint, removes files unknown to it, and returns its position. Call once.
     pub async fn load(self: &Arc<Self>) -> Result<Applied, ChunkStoreError> {
         let store = Arc::clone(self);
         let mut state = blocking(move || {
@@ -250,9 +235,9 @@ impl CopysetStore {
         Ok(applied)
     }
 
-    fn read_checkpoint(&self) -> Result<State, ChunkStoreError> {
+    fn read_checkpoint(&self) -> Result<CopysetState, ChunkStoreError> {
         let meta = &self.process.meta;
-        let mut state = State::default();
+        let mut state = CopysetState::default();
         let key = copyset_key(self.id, KIND_APPLIED);
         if let Some(record) = meta.get(TABLE_COPYSET, &key)? {
             state.applied = decode_applied(&key, &record)?;
@@ -260,7 +245,7 @@ impl CopysetStore {
         state.checkpointed = state.applied.clone();
         let key = copyset_key(self.id, KIND_RECOVERY);
         if let Some(record) = meta.get(TABLE_COPYSET, &key)? {
-            state.recovery = Recovery::decode(&key, &record)?;
+            state.recovery = RecoveryRecord::decode(&key, &record)?;
         }
         state.lenient_until = state.recovery.horizon.max(state.recovery.install_high);
         self.scan(TABLE_LAYER, |(key, record)| {
@@ -302,10 +287,10 @@ impl CopysetStore {
         }
     }
 
-    /// Removes files of versions that the checkpoint does not hold: they were removed by it (and
-    /// the process ended before the unlink), or created after it, and then replay makes them anew.
-    /// Those in which data were placed stay: the log may refer to them.
-    fn sweep(&self, state: &State) -> Result<Vec<VersionKey>, ChunkStoreError> {
+    /// Removes files of versions that are not in the checkpoint. Either the process died before
+    /// unlinking them, or they are newer and replay recreates them. Keeps and returns files with
+    /// placed data, because the log may refer to them.
+    fn sweep(&self, state: &CopysetState) -> Result<Vec<VersionKey>, ChunkStoreError> {
         let mut orphans = vec![];
         let dir = &self.process.dir;
         let directory = directory(self.id);
@@ -331,29 +316,36 @@ impl CopysetStore {
         Ok(orphans)
     }
 
-    /// What is known of a row without reading.
-    pub(crate) fn known_row(&self, state: &State, loaded: &Loaded, key: RowKey) -> Known {
-        let Some(version) = state.version(key.version) else { return Known::Absent };
+    /// Looks up a row in memory, without IO.
+    pub(crate) fn known_row(
+        &self,
+        state: &CopysetState,
+        loaded: &LoadedRows,
+        key: RowKey,
+    ) -> RowLookup {
+        let Some(version) = state.version(key.version) else { return RowLookup::Absent };
         if version.record.rows >> key.row & 1 == 0 {
-            return Known::Absent;
+            return RowLookup::Absent;
         }
         if let Some(row) = state.dirty_rows.get(&key) {
-            return Known::Row(Arc::clone(row));
+            return RowLookup::Row(Arc::clone(row));
         }
         if let Some((stamp, row)) = loaded.get(&key)
             && Some(*stamp) == state.stamp(key.version)
         {
-            return Known::Row(Arc::clone(row));
+            return RowLookup::Row(Arc::clone(row));
         }
-        self.process.with_rows(|rows| rows.get(&(self.id, key))).map_or(Known::Unknown, Known::Row)
+        self.process
+            .with_rows(|rows| rows.get(&(self.id, key)))
+            .map_or(RowLookup::Unknown, RowLookup::Row)
     }
 
-    /// Reads rows into the cache and into `loaded`. A row that may have changed meanwhile is left
-    /// out: what the metadata store gave may then be older than what is in memory.
+    /// Reads rows into the cache and into `loaded`. Skips rows that may have changed meanwhile,
+    /// because the stored copy may be stale.
     pub(crate) async fn load_rows(
         self: &Arc<Self>,
         wanted: Vec<RowKey>,
-        loaded: &mut Loaded,
+        loaded: &mut LoadedRows,
     ) -> Result<(), ChunkStoreError> {
         let stamps: Vec<(RowKey, RowStamp)> = {
             let state = self.state();
@@ -391,8 +383,8 @@ impl CopysetStore {
             .transpose()
     }
 
-    /// Removes a version from memory; its rows and file go with the next checkpoint.
-    pub(crate) fn forget_version(&self, state: &mut State, key: VersionKey) {
+    /// Removes a version from memory. The next checkpoint deletes its rows and file.
+    pub(crate) fn forget_version(&self, state: &mut CopysetState, key: VersionKey) {
         let rows = state.version(key).map_or(0, |v| v.record.rows);
         state.remove_version(key);
         self.process.with_rows(|cache| {
@@ -403,8 +395,8 @@ impl CopysetStore {
         self.process.with_files(|files| files.remove(&(self.id, key)));
     }
 
-    /// Brings the process's count of dirty rows and files up to date after a change.
-    pub(crate) fn recount(&self, state: &mut State) {
+    /// Updates the process-wide counts of dirty rows and files.
+    pub(crate) fn recount(&self, state: &mut CopysetState) {
         let now = (state.dirty_rows.len(), state.dirty_files.len());
         let before = std::mem::replace(&mut state.counted, now);
         for (counter, now, before) in [
@@ -419,8 +411,8 @@ impl CopysetStore {
         }
     }
 
-    /// Whether the copyset should checkpoint now, because the process holds too much that is dirty
-    /// and this copyset has a fair share of it. Of any number of copysets one has: the fullest.
+    /// Whether the process has too much dirty state and this copyset holds more than its share.
+    /// When the process is over the limit, at least the dirtiest copyset qualifies.
     #[must_use]
     pub fn checkpoint_due(&self) -> bool {
         let (rows, files) = self.state().counted;
@@ -444,7 +436,7 @@ impl CopysetStore {
     /// Changes the recovery record, durably.
     pub(crate) async fn change_recovery(
         self: &Arc<Self>,
-        change: impl FnOnce(Recovery) -> Recovery,
+        change: impl FnOnce(RecoveryRecord) -> RecoveryRecord,
     ) -> Result<(), ChunkStoreError> {
         let _alone = self.recovering.lock().await;
         let recovery = change(self.state().recovery);
@@ -470,7 +462,6 @@ impl CopysetStore {
         }
     }
 
-    /// Key of a layer's record.
     pub(crate) fn layer_key(&self, layer: LayerId) -> Vec<u8> {
         layer_key(self.id, layer)
     }

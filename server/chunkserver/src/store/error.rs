@@ -1,43 +1,40 @@
-//! [`ChunkStoreError`]: why the chunk store cannot go on, and how blocking work is handed to other
-//! threads.
+//! [`ChunkStoreError`], and a helper that runs blocking work on other threads.
 //!
-//! Every kind but [`ChunkStoreErrorKind::Busy`] and [`ChunkStoreErrorKind::Fetch`] ends the
-//! replica: nothing that failed on the disk is retried (a full disk is, by the caller that knows
-//! the operation). Damaged *pages* are not errors of this type: they are answers of a read.
+//! Every kind but [`ChunkStoreErrorKind::Busy`] and [`ChunkStoreErrorKind::Fetch`] stops the
+//! replica. Failed disk operations are never retried, except that callers retry on a full disk.
+//! Damaged *pages* are not errors of this type; reads report them in their result.
 
 use ogee_disk::{DiskError, DiskErrorKind, StoreError, StoreErrorKind};
 use ogee_proto::data::DecodeError;
 
-/// What a caller can act on.
+/// The category of a [`ChunkStoreError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ChunkStoreErrorKind {
-    /// A data file or the metadata store failed; the replica is out.
+    /// A data file or the metadata store failed. The replica stops.
     Disk,
     /// The disk is full; the same operation may succeed later.
     NoSpace,
-    /// A metadata record or a log entry is damaged; the replica is out, and is rebuilt from the
-    /// others.
+    /// A metadata record or a log entry is damaged. The replica stops and is rebuilt.
     Corrupt,
-    /// The metadata store itself is damaged: the whole disk is out.
+    /// The metadata store itself is damaged. The whole disk is unusable.
     MetaCorrupt,
-    /// The pages are being written by an entry that cannot finish now; try later.
+    /// A stalled entry is writing the pages. Retry later.
     Busy,
-    /// What another replica sent cannot be used; the install fails and is tried again.
+    /// Another replica sent unusable data. The install fails and is retried.
     Fetch,
-    /// A log entry is of a kind that this build does not know; the replica stops, and goes on where
-    /// it was under a newer one.
+    /// This build cannot decode a log entry. The replica stops and resumes after an upgrade.
     UnknownEntry,
-    /// The process is ending.
+    /// The process is shutting down.
     Stopped,
 }
 
 /// A failure of the chunk store.
 #[derive(Debug, thiserror::Error)]
 pub enum ChunkStoreError {
-    /// A data file.
+    /// IO on a data file failed.
     #[error("use data file")]
     Disk(#[from] DiskError),
-    /// The metadata store.
+    /// The metadata store failed.
     #[error("use metadata store")]
     Meta(#[from] StoreError),
     /// A record of the metadata store is damaged or missing.
@@ -52,24 +49,24 @@ pub enum ChunkStoreError {
         /// Raft index.
         index: u64,
     },
-    /// A committed entry cannot be decoded: the leader is of a newer build.
+    /// A committed entry cannot be decoded because the leader runs a newer build.
     #[error(
         "log entry {index} is of a kind that this build does not know; the replica stops until the chunkserver is upgraded"
     )]
     UnknownEntry {
         /// Raft index.
         index: u64,
-        /// What is not known.
+        /// The decoding error.
         #[source]
         source: DecodeError,
     },
-    /// A checkpoint failed before; nothing may be called durable any more.
+    /// An earlier checkpoint failed, so nothing can be made durable any more.
     #[error("an earlier checkpoint failed")]
     CheckpointFailed,
     /// The pages are being written.
     #[error("pages are being written and the disk is full")]
     Busy,
-    /// An answer of another replica is malformed or does not match what was asked.
+    /// Another replica's reply is malformed or does not match the request.
     #[error("fetched {what} cannot be used")]
     Fetch {
         /// Which part.
@@ -81,7 +78,7 @@ pub enum ChunkStoreError {
 }
 
 impl ChunkStoreError {
-    /// What a caller can act on.
+    /// The category of this error.
     #[must_use]
     pub fn kind(&self) -> ChunkStoreErrorKind {
         match self {

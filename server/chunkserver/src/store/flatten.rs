@@ -1,46 +1,43 @@
-//! The effect of Flatten entries, and what the leader that makes them must know.
+//! Plans Flatten entries on the leader and applies them.
 //!
-//! Flattening makes a layer independent of its ancestors. What an ancestor shows to the layer is
-//! copied, page by page with its checksum, into the layer's *base version*: the version with seq
-//! [`BASE_SEQ`], 0. No write has that seq, so nothing but Flatten entries ever changes it, and it
-//! lies below everything that the layer has or will have:
+//! Flattening makes a layer independent of its ancestors. It copies each inherited page with its
+//! checksum into the layer's *base version*, which has seq [`BASE_SEQ`] (0). No write has that seq,
+//! so guests never change the base version, and it lies below all other versions of the layer.
 //!
-//! - **Every seq of the layer reads the same before, between and after any two entries.** A page of
-//!   the base version is seen exactly where the ancestors were seen before: where no version of the
-//!   layer up to that seq holds the page. It is what the ancestors show, zero marks included. So a
-//!   racing write, zero or discard of a guest wins, and snapshots need no care.
-//! - **Left out is what nobody can see**: a page that a version up to `needed`, the lowest seq that
-//!   is still read, holds already. Versions never lose a page but by `DropVersion`, which gives it
-//!   to a version that every needed seq above reads, so a page that was left out rightly stays so.
-//!   Only the leader looks at this, when it makes the entry: the entry names the pages.
-//! - **Reading on with the old ancestry is right for ever**, also after the parent's snapshot is
-//!   gone and its versions merged: pages that an ancestor held, as data or zero, never get that far
-//!   any more; those that none held stay absent, because versions up to the ancestor's seq are
-//!   written no more and merging only takes pages from them. So clients, read-only readers and
-//!   children may learn the shorter ancestry whenever they attach the next time. For the same
-//!   reason a late entry of an old leader, applied when the ancestors have changed, does no harm:
-//!   it fills only pages that the base version lacks, and those are absent in the ancestors or
-//!   masked for every seq that is read.
+//! - **No entry changes what any seq of the layer reads.** A base version page is visible exactly
+//!   where the ancestors were: where no version of the layer up to that seq holds the page. It has
+//!   the ancestors' content, zero marks included. So a racing guest write, zero or discard wins,
+//!   and snapshots need no special handling.
+//! - **Invisible pages are skipped**: those already held by a version up to `needed`, the lowest
+//!   seq that is still read. They stay invisible, because only `DropVersion` takes a page from a
+//!   version, and it moves the page to a version that every higher needed seq reads. Only the
+//!   leader checks this; the entry lists the pages.
+//! - **Reading with the old ancestry stays correct forever**, even after the parent's snapshot is
+//!   deleted and its versions are merged. Lookups of pages that an ancestor held, as data or zero,
+//!   no longer reach it. Other pages stay absent, because versions up to the ancestor's seq take no
+//!   more writes and merging only removes pages from them. So clients, read-only readers and
+//!   children can learn the shorter ancestry at their next attach. Likewise, a late entry from an
+//!   old leader is harmless even if the ancestors have changed. It fills only pages that the base
+//!   version lacks, and those are absent in the ancestors or masked at every seq that is read.
 //!
 //! # Replay and replicas
 //!
-//! An entry reads ancestors at or below the seqs that its chain names. They are immutable, because
-//! the entry (as OpenLayer does) first raises the ancestors' minimum seqs; a merge in the log
-//! behind it takes effect behind it in each replay too, and removed files are unlinked only after
-//! the checkpoint that contains the removal. It fills only what the base version lacks, and writes
-//! there what any earlier run of it wrote. So replay from a checkpoint converges. After the
-//! installation of a Raft snapshot rows may be ahead of the log: then a column without the
-//! ancestor's versions holds the base version's pages already (`crate::copyset::install`), and the
-//! entry does nothing.
+//! An entry reads ancestors at or below the seqs in its chain. Those versions are immutable because
+//! the entry, like OpenLayer, first raises the ancestors' minimum seqs. A later merge also comes
+//! later in every replay, and removed files are unlinked only after a checkpoint covers the
+//! removal. The entry fills only pages that the base version lacks, always with the same bytes. So
+//! replay from a checkpoint converges. After a Raft snapshot install, rows may be ahead of the log.
+//! A column without the ancestor's versions then already has the base version's pages
+//! (`crate::copyset::install`), and the entry does nothing.
 //!
-//! A page whose bytes do not match its checksum *here* gets the checksum that all replicas have for
-//! it nevertheless: the replicas' rows stay equal, and the copy is found bad and mended from
-//! another replica as its source would have been. The leader mends its own source first.
+//! If a source page is corrupt on *this* replica, its copy still gets the checksum that all
+//! replicas have. Their rows stay equal, and the bad copy is later detected and repaired, as the
+//! source would have been. The leader repairs its own source first.
 
-use super::copyset_store::{CopysetStore, Known};
+use super::copyset_store::{CopysetStore, RowLookup};
 use super::error::ChunkStoreError;
 use super::key::{ChunkKey, VersionKey, first_page};
-use super::lookup::{PageSource, View};
+use super::lookup::{ChunkView, PageSource};
 use super::page_io::PagesRead;
 use super::pages::PageSet;
 use super::process::SpaceState;
@@ -59,19 +56,19 @@ use std::sync::atomic::Ordering;
 /// The seq of a layer's base version; no write has it.
 pub const BASE_SEQ: VolumeSeq = VolumeSeq(0);
 
-/// What is to be flattened in a copyset.
+/// An order to flatten a layer in one copyset.
 #[derive(Debug, Clone)]
 pub struct FlattenOrder {
     /// The layer.
     pub layer: LayerId,
-    /// The lowest seq of it that is still read.
+    /// The layer's lowest seq that is still read.
     pub needed: VolumeSeq,
     /// Its ancestors, nearest first; at least one.
     pub chain: Arc<[Ancestor]>,
 }
 
 impl FlattenOrder {
-    /// The entry for some pages of a row; none: it only seals the ancestors.
+    /// Builds the entry for some pages of a row. An entry without pages only seals the ancestors.
     #[must_use]
     pub fn head(&self, chunk: ChunkIndex, row: u8, pages: PageSet) -> FlattenHead {
         FlattenHead {
@@ -84,10 +81,10 @@ impl FlattenOrder {
     }
 }
 
-/// What the ancestors alone show; `None` when there are none.
-fn ancestors_view(chain: &[Ancestor], chunk: ChunkIndex) -> Option<View> {
+/// A view of only the ancestors; `None` if there are none.
+fn ancestors_view(chain: &[Ancestor], chunk: ChunkIndex) -> Option<ChunkView> {
     let (parent, rest) = chain.split_first()?;
-    Some(View::Layer {
+    Some(ChunkView::Layer {
         at: ChunkKey { layer: parent.layer, chunk },
         seq: parent.seq,
         chain: rest.into(),
@@ -99,8 +96,8 @@ fn pages_of_row(row: u8) -> Range<u32> {
 }
 
 impl CopysetStore {
-    /// Rows of chunks in which an ancestor has anything that it shows, in order. Complete once an
-    /// entry of the order without pages was applied here.
+    /// The rows that the layer inherits from its ancestors, in order. The list is complete once
+    /// this replica has applied the order's entry without pages.
     #[must_use]
     pub fn flatten_rows(&self, order: &FlattenOrder) -> Vec<(ChunkIndex, u8)> {
         let state = self.state();
@@ -116,11 +113,8 @@ impl CopysetStore {
             .collect()
     }
 
-    /// The pages of a row that are still to be copied. What is bad of them here is mended from
-    /// `others` first, if any has it.
-    ///
-    /// # Errors
-    /// When a metadata row cannot be read or the disk fails; [`ChunkStoreError::Busy`].
+    /// The pages of a row that still need copying. Tries to repair bad ones from `others` first.
+    /// The caller can retry after [`ChunkStoreError::Busy`].
     pub async fn flatten_pages(
         self: &Arc<Self>,
         order: &FlattenOrder,
@@ -129,7 +123,7 @@ impl CopysetStore {
     ) -> Result<PageSet, ChunkStoreError> {
         let Some(above) = ancestors_view(&order.chain, chunk) else { return Ok(PageSet::EMPTY) };
         let at = ChunkKey { layer: order.layer, chunk };
-        let own = View::Layer { at, seq: order.needed, chain: Arc::new([]) };
+        let own = ChunkView::Layer { at, seq: order.needed, chain: Arc::new([]) };
         let own = self.sources_of(&own, pages_of_row(row)).await?;
         let shown = self.sources_of(&above, pages_of_row(row)).await?;
         let mut wanted = PageSet::EMPTY;
@@ -158,10 +152,7 @@ impl CopysetStore {
         self.space_state() == SpaceState::Roomy
     }
 
-    /// Carries out a Flatten entry that the rules admitted.
-    ///
-    /// # Errors
-    /// When the disk failed.
+    /// Applies an admitted Flatten entry.
     pub(crate) async fn flatten(
         self: &Arc<Self>,
         index: u64,
@@ -173,8 +164,8 @@ impl CopysetStore {
             VersionKey { at: ChunkKey { layer: head.layer, chunk: head.chunk }, seq: BASE_SEQ };
         let loaded = self.rows_to_change(target, pages_of_row(head.row)).await?;
         let held = match self.known_row(&self.state(), &loaded, target.row(head.row)) {
-            Known::Row(row) => row.held(),
-            Known::Absent | Known::Unknown => PageSet::EMPTY,
+            RowLookup::Row(row) => row.held(),
+            RowLookup::Absent | RowLookup::Unknown => PageSet::EMPTY,
         };
         let mut pages = vec![];
         for run in PageSet::decode(&head.pages).minus(held).runs() {
@@ -205,7 +196,7 @@ impl CopysetStore {
     }
 }
 
-/// What the copy of a page is; `None`: there is nothing to copy.
+/// The state of a page's copy; `None` if there is nothing to copy.
 const fn copy_of(source: &PageSource) -> Option<NewPage> {
     match source {
         PageSource::Absent => None,
@@ -215,7 +206,7 @@ const fn copy_of(source: &PageSource) -> Option<NewPage> {
     }
 }
 
-/// The bytes to write, in as few pieces as they lie.
+/// The bytes to write, grouped into contiguous runs.
 fn data_pieces(read: &PagesRead, first: u32) -> Vec<(u32, &[u8])> {
     let mut pieces = vec![];
     let mut at = 0;

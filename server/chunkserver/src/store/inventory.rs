@@ -1,18 +1,16 @@
-//! What a copyset holds, layer by layer: for a recovery of the metadata, which has nobody else to
-//! ask.
+//! Lists a copyset's contents by layer. Metadata recovery has no other source for this.
 
 use super::copyset_store::CopysetStore;
 use super::layers::LayerInfo;
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use std::collections::BTreeMap;
 
-/// A layer as one copyset has it.
+/// One copyset's part of a layer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LayerInventory {
     /// Fence, minimum seq, parents; the default if nobody has opened the layer here.
     pub info: LayerInfo,
-    /// The newest seq that the layer is known to have had here: that of data, or the one behind a
-    /// deleted snapshot. 0: none.
+    /// The newest seq seen here, either in data or just after a deleted snapshot; 0 if none.
     pub newest_seq: VolumeSeq,
     /// Chunks with data, in order.
     pub chunks: Vec<ChunkIndex>,

@@ -1,10 +1,9 @@
-//! Names of things in the chunk store: chunk, chunk version, metadata row; their keys in the
-//! metadata store and their file names. Pure. Byte tables: `docs/internals/formats/chunkserver.md`.
+//! Metadata store keys and file names of chunks, chunk versions and rows. Pure. Byte tables:
+//! `docs/internals/formats/chunkserver.md`.
 //!
-//! Invariant: keys are big-endian, so that the order of keys is the order (copyset, layer, chunk,
-//! seq, row), and all rows of a copyset, a layer or a version share a prefix. A key or file name is
-//! never reused for other content: layer ids are never reused and a version's seq is below the
-//! minimum seq for ever once the version was merged away.
+//! Invariant: keys are big-endian, so they sort by (copyset, layer, chunk, seq, row), and all rows
+//! of a copyset, layer or version share a prefix. A key or file name is never reused for other
+//! content: layer ids are unique, and a merged version's seq stays below the minimum seq forever.
 
 use ogee_common::id::{ChunkIndex, CopysetId, LayerId, VolumeSeq};
 use ogee_common::limits::{PAGES_PER_ROW, ROWS_PER_CHUNK};
@@ -58,13 +57,13 @@ impl VersionKey {
         Self { at: ChunkKey { layer, chunk }, seq }
     }
 
-    /// A row of it.
+    /// The key of one of this version's rows.
     #[must_use]
     pub const fn row(self, row: u8) -> RowKey {
         RowKey { version: self, row }
     }
 
-    /// Its data file below the data directory.
+    /// The path of the data file, relative to the data directory.
     #[must_use]
     pub fn file_name(&self, copyset: CopysetId) -> String {
         format!(
@@ -76,7 +75,7 @@ impl VersionKey {
         )
     }
 
-    /// The version that a name in the copyset's directory belongs to; `None` for a foreign name.
+    /// Parses a file name in the copyset's directory; `None` if it is not a data file name.
     #[must_use]
     pub fn parse_name(name: &str) -> Option<Self> {
         let mut parts = name.split('.');
@@ -100,7 +99,7 @@ impl VersionKey {
         key
     }
 
-    /// The version of a key in [`TABLE_VERSION`]; `None` when it is none.
+    /// Decodes a [`TABLE_VERSION`] key; `None` if it is malformed.
     #[must_use]
     pub fn decode(key: &[u8]) -> Option<Self> {
         let key: &[u8; 24] = key.try_into().ok()?;
@@ -156,7 +155,7 @@ pub fn row_of(page: u32) -> (u8, u32) {
     (row, page % PAGES_PER_ROW)
 }
 
-/// First page of a row, counted in the chunk.
+/// The first page of a row, relative to the chunk.
 #[must_use]
 pub fn first_page(row: u8) -> u32 {
     u32::from(row) * PAGES_PER_ROW

@@ -1,5 +1,5 @@
-//! [`LayerTable`]: the layers a copyset knows and the rules by which it refuses requests. Pure: the
-//! state machine calls it in log order, so every replica decides alike.
+//! [`LayerTable`]: a copyset's layers and the rules for admitting requests. Pure. The state machine
+//! calls it in log order, so all replicas make the same decisions.
 //!
 //! ```text
 //!             OpenLayer, Seal, or being an ancestor            DropLayer
@@ -7,31 +7,29 @@
 //!      └───────────────────────────── DropLayer ─────────────────────────────^
 //! ```
 //!
-//! Invariants: fence and minimum seq never fall. A layer's versions with a seq below its minimum
-//! never change again except by merging, which keeps what every needed seq reads. Opening a layer
-//! with ancestor `(P, s)` raises P's minimum seq above s: from then on what the child reads through
-//! to is immutable *in this copyset*, whatever a late writer of P does, and replaying the child's
-//! partial-page writes reads the same bytes again.
+//! Invariants: the fence and the minimum seq never decrease. Versions below a layer's minimum seq
+//! change only by merging, which preserves what every needed seq reads. Opening a layer with
+//! ancestor `(P, s)` raises P's minimum seq above s. The child's inherited data is then immutable
+//! *in this copyset*, even for a late writer of P, so replaying the child's partial writes reads
+//! the same bytes again.
 //!
-//! # Reading what is no more
+//! # Reading deleted data
 //!
-//! **INV: a read-only client gets what it asked for, or a refusal.** It names a layer and a seq.
-//! Refused are: a layer that is gone; a seq that was merged away ([`MergedSeqs`]: the snapshot was
-//! deleted); and the live content ([`LIVE_READ_SEQ`]) of a layer that its volume has left behind (a
-//! rollback). The entry that takes something away records that first. So whoever looks here *after*
-//! it has read knows that nothing was missing while it read.
+//! **INV: a read-only client gets the layer and seq that it asked for, or a refusal.** The table
+//! refuses a deleted layer, the seq of a deleted snapshot ([`MergedSeqs`]), and the live content
+//! ([`LIVE_READ_SEQ`]) of a layer abandoned by a rollback. An entry records a removal here before
+//! it removes data. So a reader that checks again *after* reading knows that nothing was missing.
 //!
-//! Parents in the ancestry that a reader brings along are not looked at, and must not be: after a
-//! flatten a reader may go on with the old ancestry, whose layers may be merged or gone by then
-//! (`super::flatten`). In every other case the layer that stands on them goes first: the MDS hands
-//! out the deletions in this order (`ogee_mds::machine::tasks`).
+//! The table must not check the ancestry that a reader supplies. After a flatten, a reader may keep
+//! using the old ancestry, whose layers may be merged or deleted by then (`super::flatten`). In all
+//! other cases the MDS deletes a child before its parents (`ogee_mds::machine::tasks`).
 //!
-//! An attached client is the only writer of its layer and always means the newest content,
-//! whichever seq it names.
+//! An attached client is its layer's only writer and always reads the newest content, whichever seq
+//! it sends.
 
 use super::error::ChunkStoreError;
 use super::merged::MergedSeqs;
-use super::record::{FORMAT, Fields, seal};
+use super::record::{FORMAT, FieldReader, seal};
 use ogee_common::id::{AttachEpoch, LayerId, Term, VolumeSeq};
 use ogee_common::limits::ANCESTRY_DEPTH_MAX;
 use ogee_common::sim::{self, Canary};
@@ -42,7 +40,7 @@ use ogee_proto::data::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// What a copyset knows of a layer.
+/// A copyset's record of a layer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LayerInfo {
     /// Lowest attach epoch that may write; 0 when nobody has opened it here.
@@ -53,11 +51,11 @@ pub struct LayerInfo {
     pub chain: Arc<[Ancestor]>,
     /// Deleted; only the tombstone is left.
     pub gone: bool,
-    /// Seqs at which nobody may read any more.
+    /// Seqs that are no longer readable.
     pub merged: MergedSeqs,
 }
 
-/// The fence of a layer that was sealed for good.
+/// The fence of a permanently sealed layer.
 const FENCED_FOR_GOOD: AttachEpoch = AttachEpoch(u64::MAX);
 
 impl Default for LayerInfo {
@@ -75,7 +73,7 @@ impl Default for LayerInfo {
 
 /// Why a request is refused; the status and head of the reply follow from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum LayerRefusal {
     /// The request was meant for the leader of another term.
     #[error("the entry's term is {0}, the request names another")]
     NotLeader(Term),
@@ -85,7 +83,7 @@ pub enum Refusal {
     /// The layer is not open with this epoch.
     #[error("layer not open")]
     LayerNotOpen,
-    /// The seq is below the minimum, which is told.
+    /// The seq is below the given minimum.
     #[error("stale seq, the minimum is {0}")]
     StaleSeq(VolumeSeq),
     /// The layer was deleted.
@@ -94,15 +92,15 @@ pub enum Refusal {
     /// The snapshot that was read is deleted, and its versions were merged into newer ones.
     #[error("nobody may read at {0} any more: its snapshot was deleted")]
     SeqGone(VolumeSeq),
-    /// The live content of a layer that is a head no more.
+    /// The read asks for the live content of a layer that is no longer its volume's head.
     #[error("the volume was rolled back and has left this layer behind")]
     LeftBehind,
-    /// The request makes no sense.
+    /// The request is invalid.
     #[error("bad request")]
     BadRequest,
 }
 
-impl Refusal {
+impl LayerRefusal {
     /// The status of the reply.
     #[must_use]
     pub const fn status(self) -> Status {
@@ -111,7 +109,7 @@ impl Refusal {
             Self::Fenced => Status::Fenced,
             Self::LayerNotOpen => Status::LayerNotOpen,
             Self::StaleSeq(_) => Status::StaleSeq,
-            // One status for all: clients of every build know that it is final.
+            // These share one status because clients of every build treat it as final.
             Self::LayerGone | Self::SeqGone(_) | Self::LeftBehind => Status::LayerGone,
             Self::BadRequest => Status::BadRequest,
         }
@@ -139,7 +137,7 @@ pub struct LayerTable {
 }
 
 impl LayerTable {
-    /// What is known of a layer.
+    /// Looks up a layer.
     #[must_use]
     pub fn get(&self, layer: LayerId) -> Option<&LayerInfo> {
         self.layers.get(&layer)
@@ -162,7 +160,7 @@ impl LayerTable {
         self.layers.is_empty()
     }
 
-    /// Puts a layer that was loaded or fetched.
+    /// Inserts a loaded or fetched layer.
     pub fn restore(&mut self, layer: LayerId, info: LayerInfo) {
         self.layers.insert(layer, info);
     }
@@ -173,7 +171,7 @@ impl LayerTable {
         !self.dirty.is_empty()
     }
 
-    /// Layers changed since the last call, for the checkpoint that will hold them.
+    /// Takes the layers changed since the last call, for a checkpoint.
     pub fn take_dirty(&mut self) -> BTreeSet<LayerId> {
         std::mem::take(&mut self.dirty)
     }
@@ -188,36 +186,32 @@ impl LayerTable {
         self.layers.get(&layer).is_some_and(|l| l.gone)
     }
 
-    fn check_epoch(&self, layer: LayerId, epoch: AttachEpoch) -> Result<&LayerInfo, Refusal> {
+    fn check_epoch(&self, layer: LayerId, epoch: AttachEpoch) -> Result<&LayerInfo, LayerRefusal> {
         let Some(info) = self.layers.get(&layer) else {
-            return Err(Refusal::LayerNotOpen);
+            return Err(LayerRefusal::LayerNotOpen);
         };
         if info.gone {
-            Err(Refusal::LayerGone)
+            Err(LayerRefusal::LayerGone)
         } else if epoch < info.fence && !sim::planted(Canary::SkipFence) {
-            Err(Refusal::Fenced)
+            Err(LayerRefusal::Fenced)
         } else if epoch > info.fence {
-            Err(Refusal::LayerNotOpen)
+            Err(LayerRefusal::LayerNotOpen)
         } else {
             Ok(info)
         }
     }
 
-    /// Whether a Write or Zero in an entry of `term` may be applied; raises the minimum seq to the
-    /// request's.
-    ///
-    /// # Errors
-    /// The refusal to answer with.
-    pub fn admit_write(&mut self, at: &LayerHead, term: Term) -> Result<(), Refusal> {
+    /// Checks a Write or Zero in an entry of `term`, and raises the minimum seq to the request's.
+    pub fn admit_write(&mut self, at: &LayerHead, term: Term) -> Result<(), LayerRefusal> {
         if at.epoch.0 == 0 {
-            return Err(Refusal::BadRequest);
+            return Err(LayerRefusal::BadRequest);
         }
         if at.term != term {
-            return Err(Refusal::NotLeader(term));
+            return Err(LayerRefusal::NotLeader(term));
         }
         let min_seq = self.check_epoch(at.layer, at.epoch)?.min_seq;
         if at.seq < min_seq {
-            return Err(Refusal::StaleSeq(min_seq));
+            return Err(LayerRefusal::StaleSeq(min_seq));
         }
         if at.seq > min_seq {
             self.change(at.layer).min_seq = at.seq;
@@ -225,33 +219,27 @@ impl LayerTable {
         Ok(())
     }
 
-    /// Whether a read may be answered. A read-only one (epoch 0) may name a layer that nobody
-    /// opened here. To be asked before a read, and again after it: see the module's documentation.
-    ///
-    /// # Errors
-    /// The refusal to answer with.
-    pub fn admit_read(&self, at: &LayerHead) -> Result<(), Refusal> {
+    /// Checks a read. A read-only client (epoch 0) may read a layer that was never opened here.
+    /// Call this both before and after reading; see the module docs.
+    pub fn admit_read(&self, at: &LayerHead) -> Result<(), LayerRefusal> {
         if at.epoch.0 != 0 {
             return self.check_epoch(at.layer, at.epoch).map(|_| ());
         }
         match self.layers.get(&at.layer) {
-            Some(info) if info.gone => Err(Refusal::LayerGone),
-            Some(info) if info.merged.contains(at.seq) => Err(Refusal::SeqGone(at.seq)),
+            Some(info) if info.gone => Err(LayerRefusal::LayerGone),
+            Some(info) if info.merged.contains(at.seq) => Err(LayerRefusal::SeqGone(at.seq)),
             Some(info) if info.fence == FENCED_FOR_GOOD && at.seq >= LIVE_READ_SEQ => {
-                Err(Refusal::LeftBehind)
+                Err(LayerRefusal::LeftBehind)
             }
             _ => Ok(()),
         }
     }
 
-    /// From now on nobody reads the layer at a seq that an order merges away, whether it finds
-    /// anything to merge or not. Returns whether that is news.
-    ///
-    /// # Errors
-    /// [`Refusal::BadRequest`] for an order without sense.
-    pub fn merge(&mut self, order: &DropVersionHead) -> Result<bool, Refusal> {
+    /// Makes the seqs that `order` merges away unreadable, even if there is no data to merge.
+    /// Returns whether anything changed, or [`LayerRefusal::BadRequest`] for an invalid order.
+    pub fn merge(&mut self, order: &DropVersionHead) -> Result<bool, LayerRefusal> {
         if order.after >= order.seq || order.seq >= order.next {
-            return Err(Refusal::BadRequest);
+            return Err(LayerRefusal::BadRequest);
         }
         if self.is_gone(order.layer) {
             return Ok(false);
@@ -263,8 +251,7 @@ impl LayerTable {
         Ok(is_news)
     }
 
-    /// Takes over which seqs were merged away, from a table that holds less of the log. What was
-    /// merged away once always is.
+    /// Copies the merged seqs from a table at an earlier log position. Merged seqs stay merged.
     pub(crate) fn learn_merged(&mut self, older: &Self) {
         for (layer, info) in older.iter().filter(|(_, info)| !info.merged.is_empty()) {
             if let Some(known) = self.layers.get_mut(&layer).filter(|known| !known.gone) {
@@ -273,19 +260,16 @@ impl LayerTable {
         }
     }
 
-    /// Raises the fence.
-    ///
-    /// # Errors
-    /// The refusal to answer with.
-    pub fn open(&mut self, head: &OpenLayerHead, term: Term) -> Result<(), Refusal> {
+    /// Opens a layer and raises its fence.
+    pub fn open(&mut self, head: &OpenLayerHead, term: Term) -> Result<(), LayerRefusal> {
         if head.term != term {
-            return Err(Refusal::NotLeader(term));
+            return Err(LayerRefusal::NotLeader(term));
         }
         if self.is_gone(head.layer) {
-            return Err(Refusal::LayerGone);
+            return Err(LayerRefusal::LayerGone);
         }
         if self.layers.get(&head.layer).is_some_and(|l| head.epoch < l.fence) {
-            return Err(Refusal::Fenced);
+            return Err(LayerRefusal::Fenced);
         }
         let info = self.change(head.layer);
         info.fence = head.epoch;
@@ -295,28 +279,21 @@ impl LayerTable {
         Ok(())
     }
 
-    /// Whether pages of the ancestors may be copied into a layer; makes what the layer sees of them
-    /// immutable.
-    ///
-    /// # Errors
-    /// [`Refusal::LayerGone`].
-    pub fn flatten(&mut self, layer: LayerId, chain: &[Ancestor]) -> Result<(), Refusal> {
+    /// Admits a flatten unless the layer is deleted, and makes its inherited data immutable.
+    pub fn flatten(&mut self, layer: LayerId, chain: &[Ancestor]) -> Result<(), LayerRefusal> {
         if self.is_gone(layer) {
-            return Err(Refusal::LayerGone);
+            return Err(LayerRefusal::LayerGone);
         }
         self.protect(chain);
         Ok(())
     }
 
-    /// Whether pages of a backup may be pasted into a layer, whoever has it open.
-    ///
-    /// # Errors
-    /// [`Refusal::LayerGone`].
-    pub fn admit_paste(&self, layer: LayerId) -> Result<(), Refusal> {
-        if self.is_gone(layer) { Err(Refusal::LayerGone) } else { Ok(()) }
+    /// Admits a paste unless the layer is deleted. The fence does not apply.
+    pub fn admit_paste(&self, layer: LayerId) -> Result<(), LayerRefusal> {
+        if self.is_gone(layer) { Err(LayerRefusal::LayerGone) } else { Ok(()) }
     }
 
-    /// Raises the minimum seqs of ancestors above what is seen of them.
+    /// Raises each ancestor's minimum seq above the seq that the child sees.
     fn protect(&mut self, chain: &[Ancestor]) {
         for ancestor in chain {
             let above = VolumeSeq(ancestor.seq.0.saturating_add(1));
@@ -327,15 +304,11 @@ impl LayerTable {
         }
     }
 
-    /// Refuses lower seqs from now on. With [`SEALED_FOR_GOOD`] every attach, with whatever epoch:
-    /// the volume has left this layer behind (a rollback took it from its client), and only
-    /// snapshots are read from it.
-    ///
-    /// # Errors
-    /// [`Refusal::LayerGone`].
-    pub fn seal(&mut self, head: &SealHead) -> Result<(), Refusal> {
+    /// Refuses lower seqs from now on. [`SEALED_FOR_GOOD`] fences every attach epoch: a rollback
+    /// has taken the layer from its client, and only its snapshots stay readable.
+    pub fn seal(&mut self, head: &SealHead) -> Result<(), LayerRefusal> {
         if self.is_gone(head.layer) {
-            return Err(Refusal::LayerGone);
+            return Err(LayerRefusal::LayerGone);
         }
         if head.seq == SEALED_FOR_GOOD {
             self.change(head.layer).fence = FENCED_FOR_GOOD;
@@ -355,7 +328,7 @@ impl LayerTable {
 }
 
 impl LayerInfo {
-    /// Everything but the merged seqs.
+    /// Encodes everything except the merged seqs.
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         let depth =
             u16::try_from(self.chain.len()).expect("a chain is bounded by ANCESTRY_DEPTH_MAX");
@@ -369,7 +342,7 @@ impl LayerInfo {
         }
     }
 
-    pub(crate) fn take(fields: &mut Fields<'_>) -> Result<Self, ChunkStoreError> {
+    pub(crate) fn take(fields: &mut FieldReader<'_>) -> Result<Self, ChunkStoreError> {
         let gone = fields.u8()? == 1;
         let depth = usize::from(fields.u16()?);
         let (fence, min_seq) = (AttachEpoch(fields.u64()?), VolumeSeq(fields.u64()?));
@@ -392,13 +365,10 @@ impl LayerInfo {
     }
 
     /// Decodes a stored record.
-    ///
-    /// # Errors
-    /// [`ChunkStoreError::Record`] when it is damaged.
     pub fn decode(key: &[u8], record: &[u8]) -> Result<Self, ChunkStoreError> {
-        let mut fields = Fields::open("layer record", key, record)?;
+        let mut fields = FieldReader::open("layer record", key, record)?;
         let info = Self::take(&mut fields)?;
-        // Nothing behind the ancestors: nothing was merged away, or an older build wrote it.
+        // The record ends here if nothing was merged away or an older build wrote it.
         let merged = MergedSeqs::take(&mut fields)?;
         fields.finish()?;
         Ok(Self { merged, ..info })
@@ -446,9 +416,9 @@ mod tests {
         let good = SealHead { layer: LayerId(7), seq: SEALED_FOR_GOOD };
         for _ in 0..2 {
             t.seal(&good).expect("sealed, also twice");
-            assert_eq!(t.admit_write(&at(5, 2, 1), term), Err(Refusal::Fenced));
-            assert_eq!(t.admit_read(&at(5, 2, 1)), Err(Refusal::Fenced));
-            assert_eq!(t.open(&open(9, 9, &[]), term), Err(Refusal::Fenced));
+            assert_eq!(t.admit_write(&at(5, 2, 1), term), Err(LayerRefusal::Fenced));
+            assert_eq!(t.admit_read(&at(5, 2, 1)), Err(LayerRefusal::Fenced));
+            assert_eq!(t.open(&open(9, 9, &[]), term), Err(LayerRefusal::Fenced));
             assert_eq!(t.admit_read(&at(0, 1, 0)), Ok(()), "a snapshot of it");
         }
         let child = OpenLayerHead { layer: LayerId(8), ..open(6, 3, &[(7, 1)]) };
@@ -456,43 +426,43 @@ mod tests {
         // A copyset that never heard of the layer refuses it as well.
         let mut empty = LayerTable::default();
         empty.seal(&good).expect("sealed");
-        assert_eq!(empty.open(&open(5, 2, &[]), term), Err(Refusal::Fenced));
+        assert_eq!(empty.open(&open(5, 2, &[]), term), Err(LayerRefusal::Fenced));
     }
 
     #[test]
     fn every_refusal() {
         let mut t = LayerTable::default();
         let term = Term(1);
-        assert_eq!(t.admit_write(&at(1, 1, 1), term), Err(Refusal::LayerNotOpen));
+        assert_eq!(t.admit_write(&at(1, 1, 1), term), Err(LayerRefusal::LayerNotOpen));
         t.open(&open(5, 2, &[]), term).expect("open");
-        assert_eq!(t.admit_write(&at(0, 9, 1), term), Err(Refusal::BadRequest));
-        assert_eq!(t.admit_write(&at(5, 2, 2), term), Err(Refusal::NotLeader(term)));
-        assert_eq!(t.admit_write(&at(4, 2, 1), term), Err(Refusal::Fenced));
-        assert_eq!(t.admit_write(&at(6, 2, 1), term), Err(Refusal::LayerNotOpen));
-        assert_eq!(t.admit_write(&at(5, 1, 1), term), Err(Refusal::StaleSeq(VolumeSeq(2))));
+        assert_eq!(t.admit_write(&at(0, 9, 1), term), Err(LayerRefusal::BadRequest));
+        assert_eq!(t.admit_write(&at(5, 2, 2), term), Err(LayerRefusal::NotLeader(term)));
+        assert_eq!(t.admit_write(&at(4, 2, 1), term), Err(LayerRefusal::Fenced));
+        assert_eq!(t.admit_write(&at(6, 2, 1), term), Err(LayerRefusal::LayerNotOpen));
+        assert_eq!(t.admit_write(&at(5, 1, 1), term), Err(LayerRefusal::StaleSeq(VolumeSeq(2))));
         assert_eq!(t.admit_write(&at(5, 2, 1), term), Ok(()));
         assert_eq!(t.admit_write(&at(5, 4, 1), term), Ok(()));
         assert_eq!(
             t.admit_write(&at(5, 3, 1), term),
-            Err(Refusal::StaleSeq(VolumeSeq(4))),
+            Err(LayerRefusal::StaleSeq(VolumeSeq(4))),
             "a write raises the minimum"
         );
-        assert_eq!(t.open(&open(4, 9, &[]), term), Err(Refusal::Fenced));
+        assert_eq!(t.open(&open(4, 9, &[]), term), Err(LayerRefusal::Fenced));
         assert_eq!(
             t.get(LayerId(7)).expect("known").min_seq,
             VolumeSeq(4),
             "a refused open changes nothing"
         );
-        assert_eq!(t.open(&open(6, 9, &[]), Term(2)), Err(Refusal::NotLeader(Term(2))));
+        assert_eq!(t.open(&open(6, 9, &[]), Term(2)), Err(LayerRefusal::NotLeader(Term(2))));
         t.drop_layer(LayerId(7));
-        assert_eq!(t.admit_write(&at(5, 9, 1), term), Err(Refusal::LayerGone));
-        assert_eq!(t.admit_read(&at(0, 9, 1)), Err(Refusal::LayerGone));
-        assert_eq!(t.open(&open(9, 9, &[]), term), Err(Refusal::LayerGone));
+        assert_eq!(t.admit_write(&at(5, 9, 1), term), Err(LayerRefusal::LayerGone));
+        assert_eq!(t.admit_read(&at(0, 9, 1)), Err(LayerRefusal::LayerGone));
+        assert_eq!(t.open(&open(9, 9, &[]), term), Err(LayerRefusal::LayerGone));
         assert_eq!(
             t.seal(&SealHead { layer: LayerId(7), seq: VolumeSeq(1) }),
-            Err(Refusal::LayerGone)
+            Err(LayerRefusal::LayerGone)
         );
-        assert_eq!(t.admit_paste(LayerId(7)), Err(Refusal::LayerGone));
+        assert_eq!(t.admit_paste(LayerId(7)), Err(LayerRefusal::LayerGone));
         assert_eq!(t.admit_paste(LayerId(8)), Ok(()), "nobody has opened it here");
     }
 
@@ -510,16 +480,19 @@ mod tests {
     fn reads_are_fenced_too() {
         let mut t = LayerTable::default();
         assert_eq!(t.admit_read(&at(0, 1, 0)), Ok(()));
-        assert_eq!(t.admit_read(&at(1, 1, 0)), Err(Refusal::LayerNotOpen));
+        assert_eq!(t.admit_read(&at(1, 1, 0)), Err(LayerRefusal::LayerNotOpen));
         t.open(&open(2, 1, &[]), Term(1)).expect("open");
-        assert_eq!(t.admit_read(&at(1, 1, 0)), Err(Refusal::Fenced));
+        assert_eq!(t.admit_read(&at(1, 1, 0)), Err(LayerRefusal::Fenced));
         assert_eq!(t.admit_read(&at(2, 1, 0)), Ok(()));
     }
 
     #[test]
     fn replies_are_pinned() {
-        assert_eq!(Refusal::Fenced.reply(), [3, 0]);
-        assert_eq!(Refusal::StaleSeq(VolumeSeq(258)).reply(), [4, 0, 2, 1, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(Refusal::NotLeader(Term(5)).reply(), [1, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(LayerRefusal::Fenced.reply(), [3, 0]);
+        assert_eq!(LayerRefusal::StaleSeq(VolumeSeq(258)).reply(), [4, 0, 2, 1, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(
+            LayerRefusal::NotLeader(Term(5)).reply(),
+            [1, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0]
+        );
     }
 }

@@ -1,7 +1,7 @@
-//! Version lookup: which version a page is read from. Pure; property-tested against an oracle.
+//! Finds the version to read a page from. Pure; property-tested against an oracle.
 //!
-//! Reading page p of a layer at seq s: the newest version with a seq up to s that holds p (as data
-//! or as zero); else the same in the parent `(layer', s')`, and so on along the chain; else zeros.
+//! A read at seq s uses the layer's newest version up to s that holds the page, as data or zero. If
+//! there is none, it tries the parent `(layer', s')` and so on up the chain, then returns zeros.
 
 use super::key::{ChunkKey, VersionKey};
 use super::pages::PageSet;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 pub enum PageSource {
     /// No version holds it: zeros.
     Absent,
-    /// A version says zeros.
+    /// A version marks the page as zero.
     Zero,
     /// Data in the file of a version.
     Data {
@@ -25,14 +25,14 @@ pub enum PageSource {
         crc: u32,
         /// Whether it was written since the process started.
         touched: bool,
-        /// Whether its place is in the second plane of the file.
+        /// Whether the page is in the file's second plane.
         second: bool,
     },
     /// A version holds it, but its data is known to be wrong.
     Damaged {
         /// The version.
         version: VersionKey,
-        /// Whether its place is in the second plane of the file.
+        /// Whether the page is in the file's second plane.
         second: bool,
     },
 }
@@ -47,7 +47,7 @@ impl PageSource {
         }
     }
 
-    /// The version whose file holds the page, if any does, and whether in its second plane.
+    /// The version whose file holds the page, if any, and whether the page is in the second plane.
     #[must_use]
     pub const fn place(&self) -> Option<(VersionKey, bool)> {
         match self {
@@ -65,23 +65,23 @@ impl PageSource {
     }
 }
 
-/// What is read.
+/// The versions that a read sees.
 #[derive(Debug, Clone)]
-pub enum View {
+pub enum ChunkView {
     /// A layer as seen at a seq, through its chain.
     Layer {
         /// The chunk of the layer.
         at: ChunkKey,
-        /// Newest seq that is seen.
+        /// Newest visible seq.
         seq: VolumeSeq,
         /// Parents, nearest first.
         chain: Arc<[Ancestor]>,
     },
-    /// One version alone.
+    /// A single version.
     Version(VersionKey),
 }
 
-impl View {
+impl ChunkView {
     /// The (layer, newest seq) pairs to look through, in order, with the chunk they share.
     pub fn levels(&self) -> (ChunkIndex, impl Iterator<Item = (LayerId, VolumeSeq)>) {
         let (at, seq, chain): (_, _, &[Ancestor]) = match self {
@@ -93,8 +93,8 @@ impl View {
     }
 }
 
-/// Takes from one version what it holds of the wanted pages of a row; returns the pages to look for
-/// in the next. `out` has a place for each page from `first` on.
+/// Resolves the `wanted` pages that this version's row holds, and returns the rest. `out[0]`
+/// corresponds to page `first`.
 pub fn resolve(
     wanted: PageSet,
     version: VersionKey,
@@ -122,19 +122,19 @@ mod tests {
     use proptest::prelude::*;
 
     #[derive(Debug, Clone, Copy)]
-    enum Op {
+    enum PageOp {
         Data(u32, u32),
         Zero(u32),
         Damage(u32),
     }
 
-    fn ops() -> impl Strategy<Value = Vec<Op>> {
+    fn ops() -> impl Strategy<Value = Vec<PageOp>> {
         let page = 0u32..16;
         prop::collection::vec(
             prop_oneof![
-                (page.clone(), 1u32..1000).prop_map(|(p, c)| Op::Data(p, c)),
-                page.clone().prop_map(Op::Zero),
-                page.prop_map(Op::Damage)
+                (page.clone(), 1u32..1000).prop_map(|(p, c)| PageOp::Data(p, c)),
+                page.clone().prop_map(PageOp::Zero),
+                page.prop_map(PageOp::Damage)
             ],
             0..12,
         )
@@ -151,9 +151,9 @@ mod tests {
                 let mut row = Row::default();
                 for op in ops {
                     match *op {
-                        Op::Data(p, crc) => { row.set_data(p, crc); oracle[i][p as usize] = Some(PageSource::Data { version: key(i), crc, touched: true, second: false }); }
-                        Op::Zero(p) => { row.set_zero(p); oracle[i][p as usize] = Some(PageSource::Zero); }
-                        Op::Damage(p) => { row.set_damaged(p); oracle[i][p as usize] = Some(PageSource::Damaged { version: key(i), second: false }); }
+                        PageOp::Data(p, crc) => { row.set_data(p, crc); oracle[i][p as usize] = Some(PageSource::Data { version: key(i), crc, touched: true, second: false }); }
+                        PageOp::Zero(p) => { row.set_zero(p); oracle[i][p as usize] = Some(PageSource::Zero); }
+                        PageOp::Damage(p) => { row.set_damaged(p); oracle[i][p as usize] = Some(PageSource::Damaged { version: key(i), second: false }); }
                     }
                 }
                 rows.push(row);
@@ -179,7 +179,7 @@ mod tests {
             Ancestor { layer: LayerId(1), seq: VolumeSeq(3) },
         ]);
         let at = ChunkKey { layer: LayerId(3), chunk: ChunkIndex(9) };
-        let view = View::Layer { at, seq: VolumeSeq(8), chain };
+        let view = ChunkView::Layer { at, seq: VolumeSeq(8), chain };
         let (chunk, levels) = view.levels();
         assert_eq!(chunk, ChunkIndex(9));
         assert_eq!(levels.map(|(l, s)| (l.0, s.0)).collect::<Vec<_>>(), [(3, 8), (2, 5), (1, 3)]);

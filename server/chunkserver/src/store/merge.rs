@@ -1,28 +1,25 @@
-//! The effects of DropVersion, Merge and DropLayer entries, and what the leader that cuts a
-//! DropVersion into Merges must know.
+//! Applies DropVersion, Merge and DropLayer entries, and splits a DropVersion into Merges.
 //!
-//! Merging: every version with a seq in `(after, seq]` gives the pages that the oldest version in
-//! `(seq, next]` lacks to that version, newest giver first, and is removed. A chunk without a
-//! version in `(seq, next]` keeps what it has: the older version is then what `next` reads.
-//! Invariant: every seq up to `after` and from `next` on reads the same before, after and between
-//! any two steps, because a page is copied before the giver is removed. Repeating an order that was
-//! carried out finds no giver and does nothing.
+//! The *givers* are the versions in `(after, seq]`; the *taker* is the oldest in `(seq, next]`.
+//! Newest first, each giver copies the pages that the taker lacks and is then removed. A chunk
+//! without a taker stays unchanged, and `next` reads the older version. Invariant: no step changes
+//! what seqs up to `after` and from `next` on read, because pages are copied before their giver is
+//! removed. Merging is idempotent: a repeated order finds no giver.
 //!
-//! A DropVersion does all of that in one entry, and nothing else is applied meanwhile: of a volume
-//! of 3 GiB it held up a guest's write for 21 seconds. So a leader cuts the order into entries for
-//! single rows, at a pace that leaves the disk to the guests, with one at the end of each chunk
-//! that removes its givers. Copying ahead is seen by nobody, by the same invariant; so entries of
-//! an old leader, repeated ones and ones of an order that is done do no harm. An entry names
-//! nothing but positions: what it does depends only on the entries before it, and is the same on
-//! every replica.
+//! A DropVersion does all this in one entry and blocks other entries: on a 3 GiB volume it delayed
+//! a guest write by 21 seconds. So the leader splits the order into one entry per row, throttled in
+//! favour of guest IO. A final entry per chunk removes the givers. By the same invariant the early
+//! copies are invisible, so repeated entries, entries from an old leader and entries of a finished
+//! order are harmless. An entry contains only positions. Its effect depends only on earlier entries
+//! and is the same on every replica.
 
-use super::copyset_store::{CopysetStore, Known, Loaded};
+use super::copyset_store::{CopysetStore, LoadedRows, RowLookup};
 use super::error::ChunkStoreError;
 use super::key::{ChunkKey, VersionKey, first_page, row_of};
-use super::lookup::{PageSource, View};
+use super::lookup::{ChunkView, PageSource};
 use super::pages::PageSet;
 use super::row::Row;
-use super::state::{State, rows_of};
+use super::state::{CopysetState, rows_of};
 use super::write::NewPage;
 use ogee_common::checksum::PAGE;
 use ogee_common::id::LayerId;
@@ -31,10 +28,9 @@ use ogee_proto::data::{DropVersionHead, MergeHead};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// What an order merges in a chunk: the versions that give, newest first, and the one that takes.
-/// `None`: nothing gives, or nobody takes.
+/// Returns a chunk's givers, newest first, and its taker; `None` if either is missing.
 fn merging(
-    state: &State,
+    state: &CopysetState,
     at: ChunkKey,
     order: &DropVersionHead,
 ) -> Option<(Vec<VersionKey>, VersionKey)> {
@@ -65,10 +61,7 @@ impl CopysetStore {
         self.recount(&mut state);
     }
 
-    /// Carries out a DropVersion.
-    ///
-    /// # Errors
-    /// When the disk failed.
+    /// Applies a DropVersion entry.
     pub(crate) async fn drop_version(
         self: &Arc<Self>,
         index: u64,
@@ -82,10 +75,7 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// Carries out a Merge.
-    ///
-    /// # Errors
-    /// When the disk failed.
+    /// Applies a Merge entry.
     pub(crate) async fn merge_part(
         self: &Arc<Self>,
         index: u64,
@@ -103,8 +93,8 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// The Merges that an order comes to, in their order. Complete once everything that was
-    /// admitted before the order is applied here.
+    /// Splits an order into a sequence of Merges. The list is complete once this replica has
+    /// applied everything admitted before the order.
     #[must_use]
     pub fn merges(&self, order: &DropVersionHead) -> Vec<MergeHead> {
         let state = self.state();
@@ -121,11 +111,7 @@ impl CopysetStore {
         heads
     }
 
-    /// How many pages a Merge of one row would copy now; `None`: there is nothing to merge in the
-    /// chunk any more.
-    ///
-    /// # Errors
-    /// When a metadata row cannot be read.
+    /// How many pages a Merge of one row would copy now; `None` if the chunk has nothing to merge.
     pub async fn merge_pages(
         self: &Arc<Self>,
         head: &MergeHead,
@@ -136,14 +122,14 @@ impl CopysetStore {
         let Some(row) = head.row else { return Ok(Some(0)) };
         let pages = first_page(row)..first_page(row) + PAGES_PER_ROW;
         let mut lacking: Vec<bool> = self
-            .sources_of(&View::Version(taker), pages.clone())
+            .sources_of(&ChunkView::Version(taker), pages.clone())
             .await?
             .iter()
             .map(|s| *s == PageSource::Absent)
             .collect();
         let mut copied = 0;
         for giver in givers {
-            let given = self.sources_of(&View::Version(giver), pages.clone()).await?;
+            let given = self.sources_of(&ChunkView::Version(giver), pages.clone()).await?;
             for (lacking, source) in lacking.iter_mut().zip(&given) {
                 copied += usize::from(*lacking && *source != PageSource::Absent);
                 *lacking &= *source == PageSource::Absent;
@@ -185,7 +171,7 @@ impl CopysetStore {
         let (zero, data) = {
             let state = self.state();
             let get = |loaded, key: VersionKey| match self.known_row(&state, loaded, key.row(row)) {
-                Known::Row(row) => row,
+                RowLookup::Row(row) => row,
                 _ => Arc::new(Row::default()),
             };
             let (from, to) = (get(&from, giver), get(&loaded, taker));
@@ -204,21 +190,21 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// Copies pages that lie in `giver` into the file of `taker`, together with their checksums.
+    /// Copies pages and their checksums from `giver` to `taker`.
     async fn copy_run(
         self: &Arc<Self>,
         (giver, taker): (VersionKey, VersionKey),
-        loaded: &Loaded,
+        loaded: &LoadedRows,
         run: Range<u32>,
         pages: &mut Vec<(u32, NewPage)>,
     ) -> Result<(), ChunkStoreError> {
         debug_assert_eq!(row_of(run.start).0, row_of(run.end - 1).0);
-        let read = self.read_pages_gated(&View::Version(giver), run.clone()).await?;
+        let read = self.read_pages_gated(&ChunkView::Version(giver), run.clone()).await?;
         self.write_file(taker, &self.at_places(taker, loaded, &[(run.start, &read.bytes)])).await?;
         debug_assert_eq!(read.bytes.len(), run.len() * PAGE);
         for (i, page) in run.enumerate() {
             let new = match read.sources[i] {
-                // Damage is passed on as damage: a fresh checksum over it would hide it.
+                // Mark the copy as damaged: a fresh checksum would hide the corruption.
                 PageSource::Data { .. } if read.bad.contains(&i) => {
                     self.report_damage(&read.sources[i], giver.at.chunk.0, page);
                     NewPage::Damaged

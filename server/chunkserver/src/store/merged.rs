@@ -1,19 +1,17 @@
-//! [`MergedSeqs`]: the seqs of a layer that were merged away, so that nobody may read the layer at
-//! them any more. Pure.
+//! [`MergedSeqs`]: the seqs of a layer that were merged away and are no longer readable. Pure.
 //!
-//! A merge order (`after`, `seq`, `next`) says that no seq between `after` and `next` is needed. A
-//! seq is given out once and a snapshot is only ever made at the newest one, so such a seq is never
-//! needed again. Invariants: the set only grows; `after` and `next` themselves are never in it by
-//! that order, because somebody may read at them; the spans are sorted and do not touch each other,
-//! so there are at most as many as the layer has snapshots, and one more.
+//! A merge order (`after`, `seq`, `next`) says that no seq between `after` and `next` is needed.
+//! That is permanent: seqs are never reused, and snapshots are taken only at the newest seq.
+//! Invariants: the set only grows. An order never adds `after` or `next`, which may still be read.
+//! Spans are sorted and never adjacent, so there is at most one more span than snapshots.
 
 use super::error::ChunkStoreError;
-use super::record::Fields;
+use super::record::FieldReader;
 use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_proto::data::{Ancestor, DropVersionHead, NOBODY_READS};
 use std::ops::RangeInclusive;
 
-/// See the module's documentation.
+/// A layer's merged seqs, as sorted spans.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MergedSeqs(Vec<RangeInclusive<u64>>);
 
@@ -25,13 +23,13 @@ impl MergedSeqs {
         self.0.get(at).is_some_and(|span| span.contains(&seq.0))
     }
 
-    /// Whether no seq was.
+    /// Whether the set is empty.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The first seq from this one on at which somebody may read.
+    /// The first readable seq at or above `seq`.
     #[must_use]
     pub fn readable_from(&self, seq: VolumeSeq) -> VolumeSeq {
         // Nobody ever reads at the seq of the base version.
@@ -41,13 +39,13 @@ impl MergedSeqs {
         span.map_or(seq, |span| VolumeSeq(span.end().saturating_add(1)))
     }
 
-    /// The seq behind the last one that was merged away: the layer has had it. 0: none was.
+    /// The seq after the last merged one, which the layer must have reached; 0 if the set is empty.
     #[must_use]
     pub fn next(&self) -> VolumeSeq {
         VolumeSeq(self.0.last().map_or(0, |span| span.end().saturating_add(1)))
     }
 
-    /// Adds what an order makes unreadable; returns whether that is news.
+    /// Adds the seqs that `order` makes unreadable. Returns whether the set changed.
     pub fn note(&mut self, order: &DropVersionHead) -> bool {
         let is_news = !self.covers(order);
         if is_news {
@@ -56,7 +54,7 @@ impl MergedSeqs {
         is_news
     }
 
-    /// Whether everything that an order makes unreadable is known.
+    /// Whether the set contains every seq that `order` makes unreadable.
     #[must_use]
     pub fn covers(&self, order: &DropVersionHead) -> bool {
         let span = between(order);
@@ -64,7 +62,7 @@ impl MergedSeqs {
             || self.0.iter().any(|known| known.contains(span.start()) && known.contains(span.end()))
     }
 
-    /// Adds what another replica knows of the layer.
+    /// Adds all seqs of `other`.
     pub fn learn(&mut self, other: &Self) {
         for span in &other.0 {
             self.add(span.clone());
@@ -73,7 +71,7 @@ impl MergedSeqs {
 
     fn add(&mut self, span: RangeInclusive<u64>) {
         let (first, last) = (*span.start(), *span.end());
-        // Those that overlap the new span or lie right beside it become one with it.
+        // Coalesce overlapping and adjacent spans.
         let from = self.0.partition_point(|known| known.end().saturating_add(1) < first);
         let to = self.0.partition_point(|known| *known.start() <= last.saturating_add(1));
         let start = self.0[from..to].first().map_or(first, |known| first.min(*known.start()));
@@ -81,7 +79,7 @@ impl MergedSeqs {
         self.0.splice(from..to, [start..=end]);
     }
 
-    /// The spans as pairs of first and last seq, as they stand behind a layer's record.
+    /// Appends the spans to a layer record, as pairs of first and last seq.
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         for span in &self.0 {
             out.extend_from_slice(&span.start().to_le_bytes());
@@ -89,8 +87,8 @@ impl MergedSeqs {
         }
     }
 
-    /// Everything that is left of a record.
-    pub(crate) fn take(fields: &mut Fields<'_>) -> Result<Self, ChunkStoreError> {
+    /// Decodes spans from the rest of a record.
+    pub(crate) fn take(fields: &mut FieldReader<'_>) -> Result<Self, ChunkStoreError> {
         let mut merged = Self::default();
         while !fields.rest().is_empty() {
             let (first, last) = (fields.u64()?, fields.u64()?);
@@ -108,7 +106,7 @@ impl MergedSeqs {
         &self.0
     }
 
-    /// The spans in the form of ancestors `(first, last)`, as a manifest has them.
+    /// Encodes the spans as ancestors `(first, last)`, for a manifest.
     pub(crate) fn as_ancestors(&self) -> Vec<Ancestor> {
         self.0
             .iter()
@@ -116,7 +114,7 @@ impl MergedSeqs {
             .collect()
     }
 
-    /// Adds spans that [`MergedSeqs::as_ancestors`] gave.
+    /// Adds spans encoded by [`MergedSeqs::as_ancestors`].
     pub(crate) fn add_ancestors(&mut self, spans: &[Ancestor]) {
         for span in spans.iter().filter(|span| span.layer.0 <= span.seq.0) {
             self.add(span.layer.0..=span.seq.0);
@@ -124,8 +122,7 @@ impl MergedSeqs {
     }
 }
 
-/// The seqs that an order makes unreadable. Where nobody reads behind them either, the layer has
-/// none behind the order's own.
+/// The seqs that `order` makes unreadable. With [`NOBODY_READS`], `order.seq` is the layer's last.
 const fn between(order: &DropVersionHead) -> RangeInclusive<u64> {
     let last =
         if order.next.0 == NOBODY_READS.0 { order.seq.0 } else { order.next.0.saturating_sub(1) };
@@ -166,7 +163,7 @@ mod tests {
             prop_assert_eq!(&other, &merged);
             let mut record = vec![];
             merged.put(&mut record);
-            prop_assert_eq!(MergedSeqs::take(&mut Fields::bare("test", &record)).expect("decode"), merged);
+            prop_assert_eq!(MergedSeqs::take(&mut FieldReader::bare("test", &record)).expect("decode"), merged);
         }
     }
 

@@ -1,6 +1,6 @@
-//! The chunk store: chunk versions as sparse files, their bitmaps and checksums, checkpoints.
-//! Called by the copyset state machine (`crate::copyset`), which gives it committed log entries in
-//! order, and by reads.
+//! The chunk store: chunk versions as sparse files, their bitmaps and checksums, and checkpoints.
+//! The copyset state machine (`crate::copyset`) feeds it committed log entries in order. Reads call
+//! it directly.
 //!
 //! | file | what |
 //! | --- | --- |
@@ -17,61 +17,61 @@
 //!
 //! # What is durable when
 //!
-//! An entry's effect is first in data files (page cache) and in dirty rows (memory); the log
-//! repeats it after a crash. A checkpoint flushes the dirty files, then writes dirty rows,
-//! versions, layers and the applied position in one synced batch, then unlinks files of removed
-//! versions. So after a crash, *the files may be newer than the rows, never older*, and what the
-//! rows lack is in the log.
+//! Applying an entry changes data files (page cache) and dirty rows (memory). A checkpoint flushes
+//! the dirty files. It then writes dirty rows, versions, layers and the applied position in one
+//! synced batch. Last, it unlinks the files of removed versions. So after a crash, *the files may
+//! be newer than the rows, never older*, and the log holds every change that the rows lack.
 //!
 //! **INV (replay converges).** Replaying the log from the checkpoint over such files gives the same
 //! bytes, bitmaps and checksums. For each kind of operation:
 //! - A whole-page write or zero depends on nothing.
-//! - A partial-page write onto a page that its own version holds reads the page from the file,
-//!   which may be newer. It converges: a sector that no entry after the checkpoint writes is the
-//!   same in every state of the page; one that is written has its last writer replayed.
-//! - A partial-page write that creates the page in its version reads an *older* version or a
-//!   parent. Those are immutable: a version is written only while no request with a higher seq was
-//!   admitted (`min_seq`), and a parent's `min_seq` is above the seq that a child sees from the
-//!   moment the child was opened ([`LayerTable::open`]). All their writers come earlier in the log
-//!   and are replayed first. Punched holes and in-place writes hit the newest version only; removed
-//!   versions keep their files until the checkpoint that contains the removal.
+//! - A partial write to a page that its own version holds reads the page from the file, which may
+//!   be newer. If no entry after the checkpoint writes a sector, that sector is the same in every
+//!   state of the page. Otherwise the last write to the sector is replayed.
+//! - A partial write that creates the page in its version reads an *older* version or a parent.
+//!   Those are immutable: a version accepts writes only until a request with a higher seq is
+//!   admitted (`min_seq`), and opening a child raises the parent's `min_seq` above the seq that the
+//!   child sees ([`LayerTable::open`]). All writes to them come earlier in the log and are replayed
+//!   first. Hole punches and in-place writes touch only the newest version. A removed version keeps
+//!   its file until a checkpoint covers the removal.
 //! - A merge (`DropVersion`) reads the older version, immutable as above, and fills only pages that
-//!   the newer one lacks at that point of the log.
-//! - A reclaim makes pages that it names zero pages, and their places are freed only after a
-//!   checkpoint that holds it (`reclaim`).
-//! - A flatten reads ancestors, immutable as above, and fills only what its own base version lacks
-//!   (`flatten`).
-//! - A paste carries its data and fills only what the base version lacks; its pages are in no way
-//!   different from what partial writes before it could have read (`paste`).
-//! - A write whose data were placed before it was committed (`place`) writes nothing: no entry
-//!   before it touches their place, and those behind it are replayed over them.
-//! - `min_seq`, fences and tombstones are rows of the same batch as the applied position, so
-//!   refusals repeat exactly.
+//!   the newer one lacks at that point in the log.
+//! - A reclaim marks the listed pages as zero. Their blocks are freed only after a checkpoint
+//!   covers the entry (`reclaim`).
+//! - A flatten reads ancestors, immutable as above, and fills only pages that the layer's base
+//!   version lacks (`flatten`).
+//! - A paste carries its data and fills only pages that the base version lacks. Earlier partial
+//!   writes read the same content with or without it (`paste`).
+//! - A write whose data was placed before commit (`place`) writes nothing. No earlier entry touches
+//!   the placed data, and later entries are replayed over it.
+//! - `min_seq`, fences and tombstones are written in the same batch as the applied position, so
+//!   replay refuses exactly the same entries.
 //!
 //! # ADR: verification of read-modify-write during replay
 //!
-//! *Context.* Replay may meet a page whose file content is newer than its checksum; that must not
-//! fail. But a page that rotted must not be given a fresh, good checksum either. *Choice.* A
-//! recovery horizon H is durable: no entry above H is applied before a larger H was written (H is
-//! written with each checkpoint, [`ogee_common::limits::HORIZON_ENTRIES`] ahead, so it costs
-//! nothing on the steady path). After a start, H as found bounds what the earlier process can have
-//! applied; the end of the local log does not, because a leader may apply what only its followers
-//! have flushed. A checksum mismatch of the page under a partial write is accepted only if the
-//! entry is at or below that H, the page lies in the version being written, this process has not
-//! changed it, and the disk gave its bytes. In every other case the page becomes *damaged*: the
-//! write is kept, no checksum is stored, and reads say `Corrupt` until the page is written whole,
-//! zeroed or repaired from another replica. Pages of older versions and parents are always verified
-//! strictly. *Price.* A page that rots between two runs and is partly written by one of the first
-//! entries after the restart is not noticed; counted in [`StoreCounters::unverified_pages`].
-//! *Status.* Accepted.
+//! *Context.* Replay must not fail on a page whose file content is newer than its checksum. But it
+//! must not give a corrupt page a fresh, valid checksum either.
+//!
+//! *Choice.* The store persists a recovery horizon H, and raises it before applying an entry above
+//! H. Each checkpoint sets H [`ogee_common::limits::HORIZON_ENTRIES`] ahead, so this normally costs
+//! nothing. After a restart, the stored H bounds what the previous process can have applied. The
+//! end of the local log does not: a leader may apply entries that only its followers have flushed.
+//!
+//! A partial write accepts a checksum mismatch only if the entry is at or below that H, the page is
+//! in the version being written, this process has not changed it, and the disk read succeeded.
+//! Otherwise the page becomes *damaged*: the write is kept without a checksum, and reads return
+//! `Corrupt` until the page is fully overwritten, zeroed or repaired from another replica. Pages of
+//! older versions and parents are always verified strictly.
+//!
+//! *Price.* Corruption between two runs goes unnoticed if one of the first entries after the
+//! restart partly writes that page. See [`StoreCounters::unverified_pages`]. *Status.* Accepted.
 //!
 //! # ADR: committed entries and a full disk
 //!
-//! A committed entry cannot be refused. So writes that would allocate are refused before they are
-//! proposed while [`CopysetStore::space_state`] is `Full`, a reserve before the real end of the
-//! fullest disk among the replicas (the leader hears of the others' with its heartbeats). If a
-//! write meets ENOSPC nevertheless, it is tried again with a pause until it succeeds: the copyset
-//! stalls, keeps serving reads, and resumes by itself.
+//! A committed entry cannot be refused. So the leader does not propose writes that would allocate
+//! while [`CopysetStore::space_state`] is `Full`, that is, while any replica's disk is down to its
+//! reserve. Heartbeats tell the leader about the other disks. If a write still hits ENOSPC, the
+//! store retries until it succeeds: the copyset stalls, keeps serving reads, and resumes by itself.
 
 pub(crate) mod cache;
 pub(crate) mod checkpoint;
@@ -99,13 +99,13 @@ pub(crate) mod state;
 pub(crate) mod write;
 
 pub use crate::copyset::reading::{ReadAnswer, ReadChain, ReadError, ReadOutcome, ReadRange};
-pub use copyset_store::{CopysetStore, Fault};
+pub use copyset_store::{CopysetStore, ReplicaFault};
 pub use error::{ChunkStoreError, ChunkStoreErrorKind};
 pub use flatten::{BASE_SEQ, FlattenOrder};
 pub use inventory::LayerInventory;
 pub use key::{ChunkKey, RowKey, VersionKey};
-pub use layers::{LayerInfo, LayerTable, Refusal};
-pub use lookup::{PageSource, View};
+pub use layers::{LayerInfo, LayerRefusal, LayerTable};
+pub use lookup::{ChunkView, PageSource};
 pub use merged::MergedSeqs;
 pub use pace::Pace;
 pub use place::CopysetPlacer;

@@ -1,12 +1,10 @@
-//! [`Pace`]: how fast work in the background may go, so that it leaves processor, disk and network
-//! to the guests.
+//! [`Pace`] throttles background work, to leave CPU, disk and network to the guests.
 //!
-//! One for each kind of work in a process, shared by all that do it. Two rules: no more bytes a
-//! second than are allowed, and after a [`Portion`] during which guests were served a rest of
-//! [`BACKGROUND_REST`] times as long. So the share that the work takes is bounded on any machine,
-//! and falls when it meets with a busy one; alone it goes as fast as it may. Invariant: nothing is
-//! dropped and nobody starves: portions go in the order in which they were asked for, and rests,
-//! also those of many at once, end within [`BACKGROUND_REST_MAX`].
+//! All tasks that do one kind of work share one `Pace`. It limits their bytes per second. If guests
+//! were served during a [`Portion`], it also rests [`BACKGROUND_REST`] times as long as the portion
+//! took. So the work's share is bounded on any machine and shrinks under load, while an idle
+//! machine runs it at the full rate. Invariant: no work is dropped or starved. Portions run in FIFO
+//! order, and even many simultaneous rests end within [`BACKGROUND_REST_MAX`].
 
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{BACKGROUND_REST, BACKGROUND_REST_MAX};
@@ -14,11 +12,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// Counts what guests asked for and this process has done: reads, and writes of all replicas.
+/// Counts the guest requests that this process served: reads, and writes on all its replicas.
 #[derive(Debug, Default)]
-pub(crate) struct Guests(AtomicU64);
+pub(crate) struct GuestActivity(AtomicU64);
 
-impl Guests {
+impl GuestActivity {
     pub(crate) fn served(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
@@ -28,19 +26,19 @@ impl Guests {
     }
 }
 
-/// Lets work pass at a rate.
+/// A rate limiter for background work.
 #[derive(Debug)]
 pub struct Pace {
     bytes_per_second: u64,
-    /// When everything that was let through has had its time.
+    /// When the next caller may proceed.
     free_at: Mutex<Option<Instant>>,
 }
 
-/// Work that is being done. When it ends the rest begins.
+/// Guard for a unit of background work. Dropping it starts the rest period.
 #[derive(Debug)]
 pub(crate) struct Portion<'a> {
     pace: &'a Pace,
-    guests: &'a Guests,
+    guests: &'a GuestActivity,
     served: u64,
     since: Instant,
 }
@@ -56,13 +54,13 @@ impl Drop for Portion<'_> {
 }
 
 impl Pace {
-    /// A pace of so many bytes per second; 0: no limit but the rests.
+    /// Creates a limiter. A rate of 0 is unlimited, but rests still apply.
     #[must_use]
     pub const fn new(bytes_per_second: u64) -> Self {
         Self { bytes_per_second, free_at: Mutex::new(None) }
     }
 
-    /// Accounts for `bytes`, and waits until those before them have had their time.
+    /// Charges `bytes` and waits for the caller's turn.
     pub(crate) async fn pass(&self, bytes: usize) {
         let micros = (bytes as u64).saturating_mul(1_000_000).checked_div(self.bytes_per_second);
         let turn = self.reserve(Duration::from_micros(micros.unwrap_or(0)));
@@ -72,12 +70,12 @@ impl Pace {
     }
 
     /// Begins work that competes with the guests.
-    pub(crate) fn work<'a>(&'a self, guests: &'a Guests) -> Portion<'a> {
+    pub(crate) fn work<'a>(&'a self, guests: &'a GuestActivity) -> Portion<'a> {
         Portion { pace: self, guests, served: guests.count(), since: clock::now() }
     }
 
-    /// Lets nobody pass for `time` more, but not beyond [`BACKGROUND_REST_MAX`] from now: rests of
-    /// many portions must not add up to a timeout.
+    /// Delays callers by another `time`, but not beyond [`BACKGROUND_REST_MAX`] from now. The rests
+    /// of many portions must not add up to a timeout.
     fn rest(&self, time: Duration) {
         let now = clock::now();
         let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
@@ -85,7 +83,7 @@ impl Pace {
         *free_at = Some(taken.max((taken + time).min(now + BACKGROUND_REST_MAX)));
     }
 
-    /// Takes the next `time`; gives its begin.
+    /// Reserves the next slot of length `time` and returns its start.
     fn reserve(&self, time: Duration) -> Instant {
         let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
         let turn = free_at.unwrap_or_else(clock::now).max(clock::now());
@@ -108,7 +106,7 @@ mod tests {
             }
         };
         tokio::join!(take(), take());
-        // 20 portions of 1/16 s, of which the last is not waited for.
+        // 20 portions of 1/16 s; nothing waits for the last one.
         let took = start.elapsed();
         assert!(
             took >= Duration::from_millis(1180) && took <= Duration::from_millis(1200),
@@ -128,7 +126,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn work_beside_guests_is_followed_by_a_rest() {
-        let (pace, guests) = (Pace::new(0), Guests::default());
+        let (pace, guests) = (Pace::new(0), GuestActivity::default());
         let work = async |served: bool, time: Duration| {
             let portion = pace.work(&guests);
             if served {

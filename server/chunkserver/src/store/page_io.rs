@@ -1,16 +1,15 @@
-//! Verified page reads and writes that wait for space.
+//! Verified page reads, and writes that wait for space.
 //!
-//! Invariant: [`CopysetStore::read_pages`] says of every page whether its bytes match the checksum
-//! that belonged to them at one moment during the call; bytes that do not match are listed in
-//! [`PagesRead::bad`] and are never data.
+//! Invariant: [`CopysetStore::read_pages`] checks every page against a checksum that was current at
+//! some point during the call. Mismatches are listed in [`PagesRead::bad`] and never used as data.
 
-use super::copyset_store::{CopysetStore, Known, Loaded};
+use super::copyset_store::{CopysetStore, LoadedRows, RowLookup};
 use super::error::{ChunkStoreError, ChunkStoreErrorKind, blocking};
 use super::key::{RowKey, VersionKey, first_page, row_of};
-use super::lookup::{PageSource, View, resolve};
+use super::lookup::{ChunkView, PageSource, resolve};
 use super::pages::PageSet;
 use super::process::count;
-use super::state::State;
+use super::state::CopysetState;
 use bytes::BytesMut;
 use ogee_common::checksum::{PAGE, crc32c};
 use ogee_common::limits::{BUSY_READ_WAIT, CHUNK_BYTES, PAGE_BYTES, PAGES_PER_ROW};
@@ -21,7 +20,7 @@ use std::sync::Arc;
 /// Holes up to this many bytes are punched on the caller's thread; larger ones on the blocking
 /// pool.
 const PUNCH_INLINE_BYTES: u64 = 256 << 10;
-/// Every so many pauses for space one line is logged.
+/// Log one line per this many pauses for space.
 const NO_SPACE_LOG_EVERY: u64 = 60;
 
 /// Pages as they were at one moment.
@@ -31,9 +30,9 @@ pub(crate) struct PagesRead {
     pub(crate) sources: Vec<PageSource>,
     /// The pages; zeros where the source says so.
     pub(crate) bytes: BytesMut,
-    /// Indexes of pages whose bytes are not what was written.
+    /// Indexes of pages that failed verification.
     pub(crate) bad: Vec<usize>,
-    /// Of these, those that the disk did not give: what stands in `bytes` is nobody's.
+    /// The bad pages that could not be read at all. Their content in `bytes` is meaningless.
     pub(crate) unread: Vec<usize>,
 }
 
@@ -43,14 +42,11 @@ pub(crate) fn offset_of(page: u32, second: bool) -> u64 {
 }
 
 impl CopysetStore {
-    /// Reads and verifies pages of a chunk. Warm pages cost no thread switch; cold ones are waited
-    /// for.
-    ///
-    /// # Errors
-    /// [`ChunkStoreError::Busy`], or when a metadata row cannot be read.
+    /// Reads and verifies pages of a chunk. Cached pages need no thread switch. Returns
+    /// [`ChunkStoreError::Busy`] if it times out waiting for the gate.
     pub(crate) async fn read_pages(
         self: &Arc<Self>,
-        view: &View,
+        view: &ChunkView,
         pages: Range<u32>,
     ) -> Result<PagesRead, ChunkStoreError> {
         let sources = self.sources_of(view, pages.clone()).await?;
@@ -58,8 +54,7 @@ impl CopysetStore {
         if read.is_settled() {
             return Ok(read);
         }
-        // A race with a change, or damage. With the gate held nothing changes, so the second look
-        // decides.
+        // Either we raced with a write, or the page is damaged. Reread under the gate to find out.
         let gate = tokio::time::timeout(BUSY_READ_WAIT, self.gate.lock())
             .await
             .map_err(|_| ChunkStoreError::Busy)?;
@@ -71,7 +66,7 @@ impl CopysetStore {
     /// As [`CopysetStore::read_pages`] for a caller that holds the gate.
     pub(crate) async fn read_pages_gated(
         self: &Arc<Self>,
-        view: &View,
+        view: &ChunkView,
         pages: Range<u32>,
     ) -> Result<PagesRead, ChunkStoreError> {
         let sources = self.sources_of(view, pages.clone()).await?;
@@ -81,10 +76,10 @@ impl CopysetStore {
     /// Where each page is read from now.
     pub(crate) async fn sources_of(
         self: &Arc<Self>,
-        view: &View,
+        view: &ChunkView,
         pages: Range<u32>,
     ) -> Result<Vec<PageSource>, ChunkStoreError> {
-        let mut loaded = Loaded::new();
+        let mut loaded = LoadedRows::new();
         loop {
             let missing = match self.plan(&self.state(), &loaded, view, pages.clone()) {
                 Ok(sources) => return Ok(sources),
@@ -97,9 +92,9 @@ impl CopysetStore {
     /// The sources, or the rows to load first.
     fn plan(
         &self,
-        state: &State,
-        loaded: &Loaded,
-        view: &View,
+        state: &CopysetState,
+        loaded: &LoadedRows,
+        view: &ChunkView,
         pages: Range<u32>,
     ) -> Result<Vec<PageSource>, Vec<RowKey>> {
         let versions = state.sources(view);
@@ -114,9 +109,9 @@ impl CopysetStore {
             out.resize(found + (end - at) as usize, PageSource::Absent);
             for version in &versions {
                 match self.known_row(state, loaded, version.row(row)) {
-                    Known::Absent => {}
-                    Known::Unknown => missing.push(version.row(row)),
-                    Known::Row(known) => {
+                    RowLookup::Absent => {}
+                    RowLookup::Unknown => missing.push(version.row(row)),
+                    RowLookup::Row(known) => {
                         wanted = resolve(wanted, *version, &known, first, &mut out[found..])
                     }
                 }
@@ -135,7 +130,7 @@ impl CopysetStore {
         sources: Vec<PageSource>,
         first: u32,
     ) -> Result<PagesRead, ChunkStoreError> {
-        // Zeros are written where nothing is read alone.
+        // Zero-fill only the gaps between reads.
         let mut bytes = BytesMut::with_capacity(sources.len() * PAGE);
         let (mut cold, mut failed) = (vec![], vec![]);
         for run in self.runs(&sources, first, &mut failed) {
@@ -171,8 +166,7 @@ impl CopysetStore {
                 failed.push(range);
             }
         }
-        // A page that could not be read holds something else than its data and most often fails
-        // here; zeros may match by chance, and are not its data all the same.
+        // An unreadable page is bad even if the zeros in the buffer happen to match its checksum.
         let is_unread = |i: &usize| failed.iter().any(|range| range.contains(&(i * PAGE)));
         let is_bad = |i: &usize| match sources[*i] {
             PageSource::Data { crc, .. } => {
@@ -186,7 +180,7 @@ impl CopysetStore {
         Ok(PagesRead { sources, bytes, bad, unread })
     }
 
-    /// What to read; to `failed` come the bytes for which there is no file.
+    /// Groups pages into contiguous reads. Adds byte ranges without a file to `failed`.
     fn runs(
         &self,
         sources: &[PageSource],
@@ -232,8 +226,7 @@ impl CopysetStore {
         match self.process.dir.open_data(&version.file_name(self.id)) {
             Ok(file) => {
                 let file = Arc::new(file);
-                // Only while the version is still the same: a handle of a removed file must not be
-                // found again.
+                // Cache the handle only if the version was not removed or recreated meanwhile.
                 let state = self.state();
                 if state.version(version).is_some_and(|v| v.born == born) {
                     self.process
@@ -270,8 +263,8 @@ impl CopysetStore {
             }
         };
         let mut state = self.state();
-        // Whoever is placing data there may have made it, or a process that was killed over it: its
-        // name is not durable yet.
+        // A running placement, or one in a killed process, may have created the file without making
+        // its name durable.
         let created = created || state.is_placing(version) || state.orphans.contains(&version);
         state.add_dirty_file(version, Arc::clone(&file), created);
         self.process.with_files(|files| files.remove(&(self.id, version)));
@@ -289,8 +282,8 @@ impl CopysetStore {
             Err(e) if e.kind() == DiskErrorKind::NotFound => dir.create_data(&name)?,
             other => other?,
         };
-        // The size is set once, so that a hole at the end reads as zeros; a creation cut short is
-        // finished here. The second plane comes when it is needed.
+        // Set the size once, so that a trailing hole reads as zeros. This also completes an
+        // interrupted creation. The second plane is added on demand.
         let created = file.size()? < u64::from(CHUNK_BYTES);
         if created {
             file.set_size(u64::from(CHUNK_BYTES))?;
@@ -298,12 +291,12 @@ impl CopysetStore {
         Ok((file, created))
     }
 
-    /// Pieces of pages, each from the start of a page on, as pieces of the version's file: where
-    /// the pages have their places. The rows were loaded.
+    /// Maps page-aligned pieces to file offsets in each page's active plane. The caller must have
+    /// loaded the rows.
     pub(crate) fn at_places<'a>(
         &self,
         version: VersionKey,
-        loaded: &Loaded,
+        loaded: &LoadedRows,
         pieces: &[(u32, &'a [u8])],
     ) -> Vec<(u64, &'a [u8])> {
         let mut placed = Vec::with_capacity(pieces.len());
@@ -326,24 +319,22 @@ impl CopysetStore {
         placed
     }
 
-    /// Pages of a row whose place is in the second plane. The row was loaded.
+    /// The pages of a row that are in the second plane. The caller must have loaded the row.
     pub(crate) fn second_plane(
         &self,
-        state: &State,
-        loaded: &Loaded,
+        state: &CopysetState,
+        loaded: &LoadedRows,
         version: VersionKey,
         row: u8,
     ) -> PageSet {
         match self.known_row(state, loaded, version.row(row)) {
-            Known::Row(row) => row.second(),
-            Known::Absent | Known::Unknown => PageSet::EMPTY,
+            RowLookup::Row(row) => row.second(),
+            RowLookup::Absent | RowLookup::Unknown => PageSet::EMPTY,
         }
     }
 
-    /// Writes pieces of a version's file, waiting for space if need be. Called with the gate held.
-    ///
-    /// # Errors
-    /// Any failure but a full disk; the replica is then out.
+    /// Writes pieces of a version's file, waiting if the disk is full. Any other error is fatal for
+    /// the replica. Called with the gate held.
     pub(crate) async fn write_file(
         &self,
         version: VersionKey,
@@ -401,7 +392,7 @@ impl CopysetStore {
         }
     }
 
-    /// Waits before the same disk operation is tried again on a full disk.
+    /// Sleeps before a retry on a full disk.
     pub(crate) async fn pause_for_space(&self, pauses: &mut u64, error: &ChunkStoreError) {
         if pauses.is_multiple_of(NO_SPACE_LOG_EVERY) {
             let error = error as &dyn std::error::Error;
@@ -417,8 +408,8 @@ impl CopysetStore {
         tokio::time::sleep(self.process.tuning.no_space_pause).await;
     }
 
-    /// Starts write-back of what was written since the last call, if it is enough. The result is
-    /// the work to run on the blocking pool; it makes nothing durable.
+    /// Returns the files due for write-back, once enough was written since the last time. The
+    /// caller starts write-back on the blocking pool. This makes nothing durable.
     pub(crate) fn writeback(&self) -> Option<Vec<Arc<DataFile>>> {
         let mut state = self.state();
         if state.unsubmitted < self.process.tuning.writeback_bytes {
@@ -431,7 +422,7 @@ impl CopysetStore {
 }
 
 impl PagesRead {
-    /// Whether a second look could find anything else.
+    /// Whether the result is final, so that rereading under the gate would not help.
     fn is_settled(&self) -> bool {
         self.bad.iter().all(|i| matches!(self.sources[*i], PageSource::Damaged { .. }))
     }

@@ -1,8 +1,6 @@
-//! [`PageSet`]: a bitmap over the 256 pages of one metadata row. Pure; used by rows, lookups and
-//! the fetch of rows.
+//! [`PageSet`]: a bitmap over the 256 pages of one metadata row. Pure.
 //!
-//! Invariant: page numbers are relative to the row, 0 to 255; a number outside is a bug of the
-//! caller and panics.
+//! Invariant: page numbers are relative to the row, 0 to 255. Any other number is a bug and panics.
 
 use ogee_common::limits::PAGES_PER_ROW;
 use std::ops::Range;
@@ -14,9 +12,9 @@ const WORDS: usize = PAGES_PER_ROW as usize / 64;
 pub struct PageSet([u64; WORDS]);
 
 impl PageSet {
-    /// No page.
+    /// The empty set.
     pub const EMPTY: Self = Self([0; WORDS]);
-    /// Bytes of the encoded set.
+    /// Encoded size in bytes.
     pub const BYTES: usize = WORDS * 8;
 
     /// The pages of a range.
@@ -49,25 +47,25 @@ impl PageSet {
         Self(std::array::from_fn(|i| f(self.0[i], other.0[i])))
     }
 
-    /// Pages of either.
+    /// Pages in either set.
     #[must_use]
     pub fn union(self, other: Self) -> Self {
         self.zip(other, |a, b| a | b)
     }
 
-    /// Pages of both.
+    /// Pages in both sets.
     #[must_use]
     pub fn intersection(self, other: Self) -> Self {
         self.zip(other, |a, b| a & b)
     }
 
-    /// Pages of this one that the other lacks.
+    /// Pages in `self` but not in `other`.
     #[must_use]
     pub fn minus(self, other: Self) -> Self {
         self.zip(other, |a, b| a & !b)
     }
 
-    /// Whether it holds nothing.
+    /// Whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0 == [0; WORDS]

@@ -1,34 +1,31 @@
-//! The effect of Paste entries: pages of the backup that a layer stands on (ADR 0016).
+//! Applies Paste entries, which carry pages of the backup that a layer is based on (ADR 0016).
 //!
-//! They go into the layer's *base version* (seq [`BASE_SEQ`], see [`super::flatten`]), which no
-//! write has and no merge takes, and only where that lacks them. The backup is immutable and was
-//! proved by whoever pastes, so there is one content that a page can get. Hence:
+//! A paste fills only missing pages of the layer's *base version* (seq [`BASE_SEQ`], see
+//! [`super::flatten`]), which writes and merges never touch. The backup is immutable and the sender
+//! has verified it, so each page has only one possible content. Therefore:
 //!
-//! - **No reader sees a difference.** A page of the base version is seen exactly where no version
-//!   of the layer up to the reader's seq, and nothing nearer, holds the page: there a reader that
-//!   asks for missing pages was told "missing", and took the page from the backup. A write, a zero
-//!   or a discard, before or after, lies above it and wins; a snapshot sees it as if it had always
-//!   been there.
-//! - **It needs no fence, no seq and no term.** Whoever sends it, however late and how often, its
-//!   effect is none or the same one. A retry fills what is there already: nothing. Two hydrators
-//!   and a guest's client may paste side by side.
-//! - **Nothing comes back.** A layer that was deleted has a tombstone in each of its copysets, and
-//!   layer ids are never reused: a late paste is refused ([`super::Refusal::LayerGone`]).
-//! - **A page that is present stays present** for every seq that is read: no version loses a page
-//!   but by `DropVersion`, which gives it to a version that every needed seq above reads. That is
-//!   what a client rests on which makes sure of a page and then writes a part of it.
+//! - **Readers see no difference.** A base version page is visible exactly where no nearer layer
+//!   and no version up to the reader's seq holds the page. Before the paste, the reader was told
+//!   "missing" there and read the backup. An earlier or later write, zero or discard lies above the
+//!   pasted page and wins. A snapshot sees the page as if it had always been there.
+//! - **A paste needs no fence, seq or term.** It is idempotent, whoever sends it and however late.
+//!   Two hydrators and a guest's client may paste concurrently.
+//! - **Deleted layers stay deleted.** Each copyset keeps a tombstone and layer ids are never
+//!   reused, so a late paste is refused ([`super::LayerRefusal::LayerGone`]).
+//! - **A present page stays present** at every seq that is read. Only `DropVersion` takes a page
+//!   from a version, and it moves the page to a version that every higher needed seq reads. A
+//!   client relies on this when it makes a page present and then writes part of it.
 //!
 //! # Replay and replicas
 //!
-//! The entry carries the data. It fills what the base version's rows lack at that point of the log,
-//! with what an earlier run of it wrote. After the installation of a Raft snapshot rows may be
-//! ahead of the log; then the base version has the page already, from this entry or one with the
-//! same content. A *partial* write before this entry in the log reads the page as absent or, with
-//! rows ahead, as what is pasted: its client has made sure that these are the same, for it writes a
-//! part of a page only after that page was present (then this entry changes nothing) or if the
-//! backup has zeros there.
+//! The entry carries its data. It fills the pages that the base version's rows lack at that point
+//! in the log, always with the same bytes. After a Raft snapshot install, rows may be ahead of the
+//! log. The base version then already has the page, from this entry or an equivalent one. An
+//! earlier *partial* write sees the page as absent or, with rows ahead, as pasted. Both give the
+//! same result: a client writes part of a page only if the page is already present (then this entry
+//! changes nothing) or the backup has zeros there.
 
-use super::copyset_store::{CopysetStore, Known};
+use super::copyset_store::{CopysetStore, RowLookup};
 use super::error::ChunkStoreError;
 use super::flatten::BASE_SEQ;
 use super::key::{VersionKey, first_page};
@@ -42,10 +39,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 impl CopysetStore {
-    /// Carries out a Paste entry that the rules admitted.
-    ///
-    /// # Errors
-    /// [`ChunkStoreError::Entry`] when data and checksums differ; otherwise the disk failed.
+    /// Applies an admitted Paste entry. Returns [`ChunkStoreError::Entry`] on a checksum mismatch.
     pub(crate) async fn paste(
         self: &Arc<Self>,
         index: u64,
@@ -60,8 +54,8 @@ impl CopysetStore {
         let (row, first) = (head.pages.row, first_page(head.pages.row));
         let loaded = self.rows_to_change(target, first..first + PAGES_PER_ROW).await?;
         let held = match self.known_row(&self.state(), &loaded, target.row(row)) {
-            Known::Row(row) => row.held(),
-            Known::Absent | Known::Unknown => PageSet::EMPTY,
+            RowLookup::Row(row) => row.held(),
+            RowLookup::Absent | RowLookup::Unknown => PageSet::EMPTY,
         };
         let carried = PageSet::decode(&head.pages.data)
             .iter()

@@ -1,43 +1,41 @@
-//! Large writes are written once: to their place in the data file while the entry is still on its
-//! way to being committed. The log of this replica keeps a reference to them. ADR 0017 says why.
+//! Large writes hit the disk only once. Their data is *placed* in the data file before the entry is
+//! committed, and the local log keeps only a reference. ADR 0017 says why.
 //!
 //! ```text
-//!  plane that counts ──────────── in-place writes of entries ──────────────> (turned away from) ──> free after a checkpoint, then freed
-//!  the other one     ── data of an entry, flushed ── the entry is applied: the row's bit turns ──> counts
+//!  active plane   ── in-place writes ──────────────────────> inactive ── checkpoint ──> freed
+//!  inactive plane ── data placed, flushed ── entry applied ──> active
 //! ```
-//! A page has a place in each of two planes of its file ([`super::row`]); what is placed goes where
-//! the page does *not* live. Whether the entry is committed, truncated or refused, nobody has lost
-//! anything.
+//! Each page has a slot in both planes of its file ([`super::row`]). Placed data goes to the
+//! *inactive* plane, so nothing is lost if the entry is truncated or refused. Applying the entry
+//! *turns* the page: it makes that plane the active one.
 //!
-//! **INV (a place is nobody else's).** A page is placed only if no entry of the log, from the last
-//! durable checkpoint on, has it live in that plane or placed there: it was not turned since
-//! ([`super::row::Row::turned`]), no claim names it, and everything that the log held when this
-//! process opened it was applied. So neither an in-place write nor a replay of one touches placed
-//! data before their entry is applied, and replaying that entry needs the bit alone. Claims end
-//! when an entry at or above their index is applied.
+//! **INV (a placement owns its slots).** A page is placed only if no log entry since the last
+//! durable checkpoint uses that slot. That means: the page was not turned since then
+//! ([`super::row::Row::turned`]), no claim covers it, and every entry that was in the log at
+//! startup has been applied. So no in-place write, live or replayed, touches placed data before its
+//! entry is applied, and replaying that entry only sets the plane bit. A claim ends when an entry
+//! at or above its index is applied.
 //!
-//! **INV (the log can be sent).** Until a checkpoint holds an entry durably, another replica may
-//! need it from this log: after a power cut, a majority may have nothing else. So before an entry
-//! writes in place, or zeroes, a page that was turned since the last checkpoint, a new one is made
-//! ([`CopysetStore::must_settle`]). Then the page is like any other, and once it is written over
-//! the log's reference leads nowhere, which the checksums tell; a follower that lacks the entry
-//! gets a Raft snapshot. The data of an entry that was refused stay claimed until then, and with
-//! them the file.
+//! **INV (the log can be sent).** Until a durable checkpoint covers an entry, another replica may
+//! need it from this log: after a power cut, a majority may have no other copy. So the store
+//! checkpoints before an entry overwrites or zeroes a page that was turned since the last
+//! checkpoint ([`CopysetStore::must_settle`]). Overwriting the page then makes the log's reference
+//! stale. The checksums detect that, and a follower that lacks the entry gets a Raft snapshot. The
+//! data and file of a refused entry also stay claimed until a checkpoint covers it.
 //!
-//! Entries whose data cannot be placed (no space, a page turned a moment ago, a replica that
-//! catches up) stay in the log as they are. Applying an entry waits until its data are placed here,
-//! also when a majority of others has it already. The plane that is free is given back to the file
-//! system when nothing was placed in the version for [`ogee_common::limits::PLANE_KEPT`]: a load
-//! that goes round in a file writes to blocks that are there.
+//! If data cannot be placed (no space, a recently turned page, a replica that is catching up), the
+//! whole entry goes into the log. Applying an entry waits for the local placement, even if a
+//! majority already has the entry. The inactive plane's blocks are freed once nothing was placed in
+//! the version for [`ogee_common::limits::PLANE_KEPT`], so repeated overwrites reuse them.
 
-use super::copyset_store::{CopysetStore, Known, Loaded};
+use super::copyset_store::{CopysetStore, LoadedRows, RowLookup};
 use super::error::{ChunkStoreError, blocking};
 use super::key::{VersionKey, directory, first_page, row_of};
 use super::page_io::offset_of;
 use super::pages::PageSet;
 use super::process::SpaceState;
-use super::record::{FORMAT, Fields, VersionRecord};
-use super::state::{State, rows_of};
+use super::record::{FORMAT, FieldReader, VersionRecord};
+use super::state::{CopysetState, rows_of};
 use super::write::{NewPage, pages_of};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
@@ -53,50 +51,50 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Pages that were turned are held by a checkpoint after about this time.
+/// A checkpoint becomes due this long after a page is turned.
 const SETTLE_AFTER: Duration = Duration::from_secs(1);
 
-/// A write and where its data are.
+/// A write and the location of its data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Placement {
     pub(crate) head: WriteHead,
-    /// For each row that it touches, the pages whose data are in the second plane.
+    /// For each row that the write touches, the pages placed in the second plane.
     second: SmallVec<[PageSet; 2]>,
 }
 
-/// What is known of an entry whose data may be placed.
+/// The progress of an entry's placement.
 #[derive(Debug, Clone)]
-pub(crate) enum Claim {
-    /// Its turn will come.
+pub(crate) enum PlacementClaim {
+    /// Placement has not started yet.
     Expected,
-    /// Its data are being written.
+    /// The data is being written.
     Writing(Arc<Placement>),
-    /// Its data are durable.
+    /// The data is durable.
     Written(Arc<Placement>),
-    /// The rules did not admit it. No page is its, but until a checkpoint holds it the log can be
-    /// asked for it.
+    /// The entry was refused. No page uses its data, but a follower may need the entry until a
+    /// checkpoint covers it.
     Refused(Arc<Placement>),
 }
 
-/// Data on their way to their place.
-struct Job {
-    /// Of the commands that were handed in.
+/// Data that is about to be placed.
+struct PlacementJob {
+    /// Index in the batch of commands.
     nth: usize,
     pos: LogPos,
     placement: Arc<Placement>,
     data: Bytes,
 }
 
-/// Files that are written by one call of the placer. Their handles are nobody else's: the kernel
-/// tells each handle once of a failed write-back, and a checkpoint must hear of it by its own.
+/// The files that one call of the placer writes. These handles are private: the kernel reports a
+/// write-back error once per handle, and the checkpoint's handle must still see it.
 #[derive(Default)]
-struct Files {
+struct PlacementFiles {
     open: Vec<(VersionKey, DataFile)>,
-    /// The name of one of them may not be durable.
+    /// At least one file's name may not be durable.
     is_new: bool,
 }
 
-impl Claim {
+impl PlacementClaim {
     const fn placement(&self) -> Option<&Arc<Placement>> {
         match self {
             Self::Expected => None,
@@ -117,7 +115,7 @@ impl Placement {
         pages_in_row(&self.head.at, row)
     }
 
-    /// Runs of pages that lie behind each other in one plane.
+    /// Runs of consecutive pages in the same plane.
     fn runs(&self) -> Vec<(Range<u32>, bool)> {
         let mut runs = vec![];
         for (row, second) in rows_touched(&self.head.at).zip(&self.second) {
@@ -131,7 +129,7 @@ impl Placement {
         runs
     }
 
-    /// What the log keeps. Byte table: `docs/internals/formats/chunkserver.md`.
+    /// Encodes the log's reference. Byte table: `docs/internals/formats/chunkserver.md`.
     pub(crate) fn encode(&self) -> Bytes {
         let head = self.head.encode();
         let mut out = BytesMut::with_capacity(2 + self.second.len() * PageSet::BYTES + head.len());
@@ -142,12 +140,8 @@ impl Placement {
         out.freeze()
     }
 
-    /// Decodes what [`Placement::encode`] gave.
-    ///
-    /// # Errors
-    /// [`ChunkStoreError::Record`].
     pub(crate) fn decode(reference: &[u8]) -> Result<Self, ChunkStoreError> {
-        let mut fields = Fields::bare("reference of the log to placed data", reference);
+        let mut fields = FieldReader::bare("reference of the log to placed data", reference);
         let [format, rows] = fields.array::<2>()?;
         let second: SmallVec<[PageSet; 2]> = (0..rows)
             .map(|_| Ok::<_, ChunkStoreError>(PageSet::decode(&fields.array()?)))
@@ -183,42 +177,44 @@ const fn is_aligned(at: &LayerHead) -> bool {
     at.offset.is_multiple_of(PAGE_BYTES) && at.len.is_multiple_of(PAGE_BYTES)
 }
 
-impl State {
-    /// Pages of a row that entries which are not applied yet have placed.
+impl CopysetState {
+    /// The pages of a row that any claim covers.
     fn claimed(&self, version: VersionKey, row: u8) -> PageSet {
-        let placements =
-            self.claims.values().filter_map(Claim::placement).filter(|p| p.version() == version);
+        let placements = self
+            .claims
+            .values()
+            .filter_map(PlacementClaim::placement)
+            .filter(|p| p.version() == version);
         placements.fold(PageSet::EMPTY, |all, placement| all.union(placement.pages(row)))
     }
 
-    /// Whether data are being placed in a version right now.
+    /// Whether data is being placed in a version right now.
     pub(crate) fn is_placing(&self, version: VersionKey) -> bool {
         self.claims.values().any(
-            |claim| matches!(claim, Claim::Writing(placement) if placement.version() == version),
+            |claim| matches!(claim, PlacementClaim::Writing(placement) if placement.version() == version),
         )
     }
 
-    /// Whether the data of an entry that is not applied, or that the log may be asked for, lie in
-    /// the file of a version.
+    /// Whether a version's file holds data of an entry that is unapplied or may still be sent.
     pub(crate) fn is_claimed(&self, version: VersionKey) -> bool {
         self.claims
             .values()
-            .filter_map(Claim::placement)
+            .filter_map(PlacementClaim::placement)
             .any(|placement| placement.version() == version)
     }
 
-    /// The log has gone by an index: what was claimed for an entry there or before was applied, or
-    /// is in no log any more.
+    /// Releases claims up to `index`, whose entries were applied or truncated. A refused entry
+    /// keeps its claim until a checkpoint covers it.
     pub(crate) fn end_claims(&mut self, index: u64) {
         if !self.claims.is_empty() {
             let held = self.checkpointed.pos.map_or(0, |pos| pos.index);
             self.claims.retain(|(claimed, _), claim| {
-                *claimed > index || (matches!(claim, Claim::Refused(_)) && *claimed > held)
+                *claimed > index || (matches!(claim, PlacementClaim::Refused(_)) && *claimed > held)
             });
         }
     }
 
-    /// Whether nothing is known to speak against placing.
+    /// Whether the replica's state allows placing data.
     pub(crate) fn may_place(&self) -> bool {
         self.servable()
             && !self.installing
@@ -233,7 +229,7 @@ pub struct CopysetPlacer {
 }
 
 impl CopysetPlacer {
-    /// For the store that the replica's state machine works on.
+    /// Creates a placer. `store` must be the one that the replica's state machine uses.
     #[must_use]
     pub const fn new(store: Arc<CopysetStore>) -> Self {
         Self { store }
@@ -257,12 +253,12 @@ impl Placer for CopysetPlacer {
         }
         let Ok(Command::Write(head, _)) = Command::decode(command) else { return false };
         let mut state = self.store.state();
-        // Of any epoch: who may write is known when the entry is applied.
+        // The attach epoch is not checked until the entry is applied.
         let is_gone = state.layers.is_gone(head.at.layer);
         if !is_aligned(&head.at) || is_gone || !state.may_place() {
             return false;
         }
-        state.claims.entry((pos.index, pos.term.0)).or_insert(Claim::Expected);
+        state.claims.entry((pos.index, pos.term.0)).or_insert(PlacementClaim::Expected);
         true
     }
 
@@ -283,18 +279,18 @@ impl CopysetStore {
     /// See [`Placer::place`].
     async fn place(self: &Arc<Self>, commands: Vec<(LogPos, Bytes)>) -> Vec<Option<Bytes>> {
         let mut references = vec![None; commands.len()];
-        let (mut jobs, mut files) = (vec![], Files::default());
+        let (mut jobs, mut files) = (vec![], PlacementFiles::default());
         {
-            // An entry that waits for space holds the gate; the log, which other copysets share,
-            // must not wait for it.
+            // An entry holds the gate while it waits for space. That must not block the shared log.
             let Ok(_gate) = tokio::time::timeout(BUSY_READ_WAIT, self.gate.lock()).await else {
                 let mut state = self.state();
                 for (reference, (pos, _)) in references.iter_mut().zip(&commands) {
                     let key = (pos.index, pos.term.0);
-                    // What is at its place stays claimed: the log may hold a reference to it from
-                    // before.
+                    // Keep the claim on written data: the log may already refer to it.
                     match state.claims.get(&key) {
-                        Some(Claim::Written(placement)) => *reference = Some(placement.encode()),
+                        Some(PlacementClaim::Written(placement)) => {
+                            *reference = Some(placement.encode())
+                        }
                         _ => drop(state.claims.remove(&key)),
                     }
                 }
@@ -304,8 +300,8 @@ impl CopysetStore {
             };
             for (nth, (pos, command)) in commands.into_iter().enumerate() {
                 let key = (pos.index, pos.term.0);
-                // The same entry again, after another one that took its place had to go.
-                if let Some(Claim::Written(placement)) = self.state().claims.get(&key) {
+                // The same entry is appended again, after its replacement was truncated.
+                if let Some(PlacementClaim::Written(placement)) = self.state().claims.get(&key) {
                     references[nth] = Some(placement.encode());
                     continue;
                 }
@@ -334,7 +330,7 @@ impl CopysetStore {
                 }
                 references[job.nth] = Some(job.placement.encode());
                 if let Some(claim) = state.claims.get_mut(&key) {
-                    *claim = Claim::Written(Arc::clone(&job.placement));
+                    *claim = PlacementClaim::Written(Arc::clone(&job.placement));
                 }
             }
         }
@@ -342,15 +338,15 @@ impl CopysetStore {
         references
     }
 
-    /// Claims the places of an entry's pages; `None` when one of them is taken, or the data are not
-    /// what they should be, which applying the entry will say. Called with the gate held.
+    /// Claims the slots for an entry's pages. Returns `None` if a slot is taken or the data is
+    /// corrupt; applying the entry reports the latter. Called with the gate held.
     async fn claim(
         self: &Arc<Self>,
         nth: usize,
         pos: LogPos,
         command: &Bytes,
-        files: &mut Files,
-    ) -> Result<Option<Job>, ChunkStoreError> {
+        files: &mut PlacementFiles,
+    ) -> Result<Option<PlacementJob>, ChunkStoreError> {
         let Ok(Command::Write(head, data)) = Command::decode(command) else { return Ok(None) };
         if data.len() != head.crcs.len() * PAGE
             || data.chunks_exact(PAGE).zip(&head.crcs).any(|(page, crc)| crc32c(page) != *crc)
@@ -360,8 +356,8 @@ impl CopysetStore {
         let version = Self::target(&head.at);
         let loaded = self.rows_to_change(version, pages_of(&head.at)).await?;
         {
-            // What is certain to be refused may mean a version that is gone here, but not for a
-            // replay: nothing is known of its planes any more.
+            // A write that is sure to be refused may target a removed version. Replay may still
+            // need that version, and we no longer know which of its planes are active.
             let state = self.state();
             let is_late = state
                 .layers
@@ -382,8 +378,8 @@ impl CopysetStore {
             let pages = pages_in_row(&head.at, row);
             let (turned, lives_in_second) = match self.known_row(&state, &loaded, version.row(row))
             {
-                Known::Row(row) => (row.turned(), row.second()),
-                Known::Absent | Known::Unknown => (PageSet::EMPTY, PageSet::EMPTY),
+                RowLookup::Row(row) => (row.turned(), row.second()),
+                RowLookup::Absent | RowLookup::Unknown => (PageSet::EMPTY, PageSet::EMPTY),
             };
             if !pages.intersection(turned.union(state.claimed(version, row))).is_empty() {
                 return Ok(None);
@@ -391,14 +387,20 @@ impl CopysetStore {
             second.push(pages.minus(lives_in_second));
         }
         let placement = Arc::new(Placement { head, second });
-        state.claims.insert((pos.index, pos.term.0), Claim::Writing(Arc::clone(&placement)));
+        state
+            .claims
+            .insert((pos.index, pos.term.0), PlacementClaim::Writing(Arc::clone(&placement)));
         state.spare_planes.insert(version, clock::now());
-        Ok(Some(Job { nth, pos, placement, data }))
+        Ok(Some(PlacementJob { nth, pos, placement, data }))
     }
 
-    /// Opens the file of a version with both of its planes. Called with the gate held: nobody else
-    /// makes files.
-    fn open_to_place(&self, version: VersionKey, files: &mut Files) -> Result<(), ChunkStoreError> {
+    /// Opens a version's file and extends it to both planes. The caller holds the gate, so no other
+    /// task creates files.
+    fn open_to_place(
+        &self,
+        version: VersionKey,
+        files: &mut PlacementFiles,
+    ) -> Result<(), ChunkStoreError> {
         if files.open.iter().any(|(known, _)| *known == version) {
             return Ok(());
         }
@@ -415,8 +417,12 @@ impl CopysetStore {
     }
 
     /// Writes the data of claims to their files and flushes those. Blocks.
-    fn write_placed(&self, jobs: &[Job], files: &Files) -> Result<(), ChunkStoreError> {
-        // First, so that the name is durable whatever becomes of the data.
+    fn write_placed(
+        &self,
+        jobs: &[PlacementJob],
+        files: &PlacementFiles,
+    ) -> Result<(), ChunkStoreError> {
+        // Flush names first, so that they are durable even if a write fails.
         if files.is_new {
             self.flush_names()?;
         }
@@ -435,8 +441,8 @@ impl CopysetStore {
         }
         for (_, file) in &files.open {
             if let Err(error) = file.sync_data() {
-                // Of whatever kind: what is durable in this file is unknown from now on, and it is
-                // not only ours.
+                // After any flush error we no longer know what is durable in this file, including
+                // the data of other entries.
                 self.checkpoint_failed.store(true, Ordering::SeqCst);
                 tracing::error!(
                     copyset = self.id.0,
@@ -454,8 +460,7 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// Where the data of an entry that is about to be applied lie, if they were placed. Waits while
-    /// they are being placed.
+    /// Returns the placement, if any, of the entry about to be applied. Waits for it to complete.
     pub(crate) async fn placement(&self, pos: LogPos) -> Option<Arc<Placement>> {
         if self.state().claims.is_empty() {
             return None;
@@ -466,17 +471,16 @@ impl CopysetStore {
             news.as_mut().enable();
             match self.state().claims.get(&(pos.index, pos.term.0)) {
                 None => return None,
-                Some(Claim::Written(placement) | Claim::Refused(placement)) => {
+                Some(PlacementClaim::Written(placement) | PlacementClaim::Refused(placement)) => {
                     return Some(Arc::clone(placement));
                 }
-                Some(Claim::Expected | Claim::Writing(_)) => {}
+                Some(PlacementClaim::Expected | PlacementClaim::Writing(_)) => {}
             }
             news.await;
         }
     }
 
-    /// Whether a write or zeroing in place would destroy data that the log refers to and no
-    /// checkpoint holds.
+    /// Whether an in-place write or zero would destroy placed data that no checkpoint covers yet.
     #[must_use]
     pub fn must_settle(&self, at: &LayerHead) -> bool {
         let (version, state) = (Self::target(at), self.state());
@@ -487,11 +491,7 @@ impl CopysetStore {
             .any(|(row, known)| !known.turned().intersection(pages_in_row(at, row)).is_empty())
     }
 
-    /// Applies a Write whose rules were checked and whose data are at their place. `replayed`: an
-    /// earlier process placed them.
-    ///
-    /// # Errors
-    /// When the disk failed.
+    /// Applies an admitted Write whose data is placed. `replayed`: an earlier process placed it.
     pub(crate) async fn turn(
         self: &Arc<Self>,
         index: u64,
@@ -520,9 +520,8 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// Whether pages were turned a while ago and no checkpoint holds them: one is due, beside the
-    /// applying of entries, before a write in place has to wait for one, and so that these pages
-    /// can be placed again.
+    /// Whether a background checkpoint is due for turned pages. It saves later in-place writes from
+    /// waiting for one, and lets those pages be placed again.
     #[must_use]
     pub fn should_settle(&self) -> bool {
         let since = self.state().turned_since;
@@ -562,9 +561,8 @@ impl CopysetStore {
         })
     }
 
-    /// Versions with a plane that does not count and was not written for a while, or at all when
-    /// the disk is full.
-    fn spare_planes(&self, state: &State) -> Vec<(VersionKey, Instant)> {
+    /// Versions whose inactive plane has been idle long enough to free; all of them on a full disk.
+    fn spare_planes(&self, state: &CopysetState) -> Vec<(VersionKey, Instant)> {
         let kept = match self.process.space_state() {
             SpaceState::Full => Duration::ZERO,
             SpaceState::Roomy => self.process.tuning.plane_kept,
@@ -577,18 +575,14 @@ impl CopysetStore {
         due.map(|(version, since)| (*version, *since)).collect()
     }
 
-    /// How many versions [`CopysetStore::free_planes`] has something to do for.
+    /// The number of versions that are due for [`CopysetStore::free_planes`].
     #[must_use]
     pub fn planes_due(&self) -> usize {
         self.spare_planes(&self.state()).len()
     }
 
-    /// Gives spare planes of up to `most` versions back, and removes files that no entry of the log
-    /// needed in the end. To be called every now and then; costs a lock when there is nothing to
-    /// do. Returns for how many versions it did.
-    ///
-    /// # Errors
-    /// When the disk failed.
+    /// Frees the inactive planes of up to `most` versions and removes orphan files that the log did
+    /// not need. Call it periodically; it costs one lock when idle. Returns the number of versions.
     pub async fn free_planes(self: &Arc<Self>, most: usize) -> Result<usize, ChunkStoreError> {
         let has_work = {
             let (state, is_full) = (self.state(), self.process.space_state() == SpaceState::Full);
@@ -604,8 +598,8 @@ impl CopysetStore {
     }
 
     async fn free_planes_now(self: &Arc<Self>, most: usize) -> Result<usize, ChunkStoreError> {
-        // A checkpoint under way may be about to remove what it found here. And an entry that waits
-        // for space holds the gate for long.
+        // Skip this round if a checkpoint is running, as it may remove the same files. Also skip if
+        // the gate is busy: an entry that waits for space holds it for a long time.
         let Ok(turn) = self.checkpointing.try_lock() else { return Ok(0) };
         if self.gate.try_lock().is_err() {
             return Ok(0);
@@ -628,14 +622,13 @@ impl CopysetStore {
                 state.version(version).is_some() || state.removed.contains_key(&version)
             };
             if is_needed {
-                // Whoever writes to the file finds it there, and does not know that its name may
-                // not be durable.
+                // A later writer finds the file and assumes that its name is durable.
                 let store = Arc::clone(self);
                 blocking(move || Ok(store.flush_names()?)).await?;
             }
             self.state().orphans.retain(|orphan| *orphan != version);
             if !is_needed {
-                // One that is claimed comes back to the list.
+                // `unlink` puts a claimed file back on the orphan list.
                 self.unlink(vec![version]).await?;
             }
         }
@@ -655,8 +648,7 @@ impl CopysetStore {
         Ok(freed)
     }
 
-    /// Notes all versions that have a second plane: what an earlier process had placed is not known
-    /// to this one. Once is enough.
+    /// Scans once for versions with a second plane, to find placements made by earlier processes.
     async fn find_planes(self: &Arc<Self>) -> Result<(), ChunkStoreError> {
         if std::mem::replace(&mut self.state().planes_found, true) {
             return Ok(());
@@ -667,7 +659,7 @@ impl CopysetStore {
             let mut found = vec![];
             for name in dir.list(&own)? {
                 let Some(version) = VersionKey::parse_name(&name) else { continue };
-                // One may be removed meanwhile.
+                // The file may have been removed meanwhile.
                 if dir
                     .open_data(&format!("{own}/{name}"))
                     .and_then(|file| file.size())
@@ -688,11 +680,8 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// Frees the places of a row's pages that do not count, and both places of pages without data;
-    /// `false` when some of them are still needed.
-    ///
-    /// # Errors
-    /// When the disk failed.
+    /// Frees the inactive slots of a row's pages, and both slots of pages without data. Returns
+    /// `false` if some are still needed.
     pub(crate) async fn free_plane_of(
         self: &Arc<Self>,
         version: VersionKey,
@@ -711,10 +700,10 @@ impl CopysetStore {
             return Ok(false);
         };
         let first = first_page(row);
-        let loaded: Loaded = self.rows_to_change(version, first..first + PAGES_PER_ROW).await?;
+        let loaded: LoadedRows = self.rows_to_change(version, first..first + PAGES_PER_ROW).await?;
         let (data, second, needed) = {
             let state = self.state();
-            let Known::Row(known) = self.known_row(&state, &loaded, version.row(row)) else {
+            let RowLookup::Row(known) = self.known_row(&state, &loaded, version.row(row)) else {
                 return Ok(true);
             };
             (known.data(), known.second(), known.turned().union(state.claimed(version, row)))
@@ -749,9 +738,8 @@ impl CopysetStore {
     }
 }
 
-/// Goes on when the caller is given up, as tasks are at a shutdown: holes are punched and files
-/// removed under the gate, and whoever is let in before that is over could have its data punched
-/// away.
+/// Runs `work` to completion even if the caller is cancelled, as at shutdown. The work punches
+/// holes and removes files under the gate. Releasing the gate early could destroy a new write.
 async fn to_the_end<T: Send + 'static>(
     work: impl Future<Output = Result<T, ChunkStoreError>> + Send + 'static,
 ) -> Result<T, ChunkStoreError> {

@@ -1,9 +1,8 @@
-//! [`ChunkStore`]: what all copysets of one chunkserver process share: the data directory, the
-//! metadata store, the caches of clean rows and open files, the count of what is dirty, and the
-//! watch over free space.
+//! [`ChunkStore`]: the state shared by all copysets of a process. It has the data directory, the
+//! metadata store, the caches of clean rows and open files, dirty counts and the free space check.
 //!
-//! Invariants: the caches hold only what can be had again from disk; their sizes never exceed the
-//! tuning. A copyset's rows and files are reached only through its [`CopysetStore`].
+//! Invariants: the caches hold only what can be reloaded from disk, and never exceed their limits.
+//! A copyset's rows and files are accessed only through its [`CopysetStore`].
 
 use super::cache::ClockCache;
 use super::copyset_store::CopysetStore;
@@ -13,7 +12,7 @@ use super::key::{
 };
 use super::layers::LayerInfo;
 use super::merged::MergedSeqs;
-use super::pace::{Guests, Pace};
+use super::pace::{GuestActivity, Pace};
 use super::row::Row;
 use ogee_common::id::CopysetId;
 use ogee_common::{limits, sim};
@@ -23,37 +22,36 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// [`limits::PLANE_KEPT`] in a simulation, whose whole life is some seconds.
+/// Replaces [`limits::PLANE_KEPT`] in simulations, which last only seconds.
 const PLANE_KEPT_SIMULATED: Duration = Duration::from_secs(1);
 
-/// A simulation places data, from this size on.
+/// Minimum size of a placed write in simulations.
 const PLACED_BYTES_MIN_SIMULATED: u32 = 8 << 10;
 
-/// Sizes that a chunkserver may be given; the default is [`ogee_common::limits`]. Tests make them
-/// small.
+/// Tunable limits. The defaults come from [`ogee_common::limits`]; tests use small values.
 #[derive(Debug, Clone)]
 pub struct StoreTuning {
     /// Clean metadata rows kept in memory.
     pub row_cache_rows: usize,
     /// Clean data files kept open.
     pub open_files: usize,
-    /// Dirty metadata rows in all, above which a copyset checkpoints by itself.
+    /// Process-wide number of dirty metadata rows that triggers a checkpoint.
     pub dirty_rows: usize,
-    /// Dirty data files in all, above which a copyset checkpoints by itself.
+    /// Process-wide number of dirty data files that triggers a checkpoint.
     pub dirty_files: usize,
-    /// Bytes written between two starts of write-back of a copyset.
+    /// A copyset starts write-back after writing this many bytes.
     pub writeback_bytes: u64,
     /// Free bytes below which nothing new is allocated.
     pub space_reserve_bytes: u64,
     /// Entries by which the recovery horizon runs ahead.
     pub horizon_entries: u64,
-    /// Pause before a committed entry that met a full disk is tried again.
+    /// Delay before retrying a committed entry on a full disk.
     pub no_space_pause: Duration,
-    /// Bytes of a write from which its data are placed before the log names them; `None`: never.
+    /// Minimum size of a write whose data is placed instead of logged; `None` disables placing.
     pub placed_bytes_min: Option<u32>,
-    /// How long after the last placed write a plane that does not count keeps its blocks.
+    /// How long an inactive plane keeps its blocks after the last placed write.
     pub plane_kept: Duration,
-    /// A version of which no more pages are needed than this gives them to the next one and goes.
+    /// A version with at most this many needed pages is merged into the next one.
     pub fold_pages: usize,
     /// Bytes per second that all installs together fetch from other replicas; 0: no limit.
     pub install_bytes_per_second: u64,
@@ -78,17 +76,17 @@ impl Default for StoreTuning {
     }
 }
 
-/// What has happened since the process started.
+/// Event counts since the process started.
 #[derive(Debug, Default)]
 pub struct StoreCounters {
     /// Pages that failed their checksum when read.
     pub corrupt_pages: AtomicU64,
-    /// Damaged pages mended from another replica.
+    /// Damaged pages repaired from another replica.
     pub repaired_pages: AtomicU64,
-    /// Partial writes below the recovery horizon onto pages that failed their checksum, taken for
-    /// newer than the checkpoint.
+    /// Checksum mismatches that partial writes below the recovery horizon accepted, assuming that
+    /// the page was newer than the checkpoint.
     pub unverified_pages: AtomicU64,
-    /// Pauses because a committed entry met a full disk.
+    /// Pauses because a committed entry hit a full disk.
     pub no_space_pauses: AtomicU64,
     /// Checkpoints that wrote something.
     pub checkpoints: AtomicU64,
@@ -98,22 +96,22 @@ pub struct StoreCounters {
     pub flattened_pages: AtomicU64,
     /// Pages that were pasted from backups.
     pub pasted_pages: AtomicU64,
-    /// Pages that were written to their place before their entry was committed, and not to the log.
+    /// Pages placed before commit instead of written to the log.
     pub placed_pages: AtomicU64,
     /// Pages that a scrub has read and verified.
     pub scrubbed_pages: AtomicU64,
     /// Bad pages that a scrub found.
     pub scrub_bad_pages: AtomicU64,
-    /// Of these, those that it mended.
+    /// Bad pages that a scrub repaired.
     pub scrub_mended_pages: AtomicU64,
 }
 
 /// Whether new data may be allocated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SpaceState {
-    /// Yes.
+    /// There is enough free space.
     Roomy,
-    /// Only what needs no new block: overwrites, zeros, reads, deletes.
+    /// Only operations that allocate nothing are allowed: overwrites, zeros, reads, deletes.
     Full,
 }
 
@@ -130,19 +128,19 @@ pub struct ChunkStore {
     /// Copysets that are open.
     pub(crate) copysets: AtomicUsize,
     full: AtomicBool,
-    /// An older build may still have to read what is written.
+    /// Records must stay readable by an older build.
     for_older: AtomicBool,
-    /// Of what installs fetch.
+    /// Throttles fetches for our installs.
     pub(crate) pace: Pace,
-    /// Of what is sent to installs of others.
+    /// Throttles replies to other replicas' installs.
     pub(crate) serving: Pace,
-    /// Whom both give way to.
-    pub(crate) guests: Guests,
+    /// The guest activity that both throttles yield to.
+    pub(crate) guests: GuestActivity,
     /// Set once the metadata store itself was found damaged.
     damage: watch::Sender<Option<Arc<str>>>,
-    /// Set once the disk has failed an operation that it may not fail.
+    /// Set on the first fatal disk error.
     failure: watch::Sender<Option<Arc<str>>>,
-    /// What has happened.
+    /// Event counts, for metrics.
     pub counters: StoreCounters,
 }
 
@@ -173,21 +171,21 @@ impl ChunkStore {
             for_older: AtomicBool::new(false),
             pace,
             serving: Pace::new(0),
-            guests: Guests::default(),
+            guests: GuestActivity::default(),
             damage: watch::Sender::new(None),
             failure: watch::Sender::new(None),
             counters: StoreCounters::default(),
         })
     }
 
-    /// Whether an older build may still have to read what is written: until an upgrade is
-    /// finalised, the disk can go back to it.
+    /// Sets whether records must stay readable by an older build. A downgrade is possible until the
+    /// upgrade is finalised.
     pub fn write_for_older(&self, older: bool) {
         self.for_older.store(older, Ordering::Relaxed);
     }
 
-    /// Encodes a layer's record. Older builds refuse one that names merged seqs, and without them a
-    /// read of a deleted snapshot is answered as older builds do.
+    /// Encodes a layer record. Omits merged seqs for older builds, which reject them. Without them,
+    /// reads of a deleted snapshot behave as in those builds.
     pub(crate) fn encode_layer(&self, key: &[u8], info: &LayerInfo) -> Vec<u8> {
         match self.for_older.load(Ordering::Relaxed) {
             true => LayerInfo { merged: MergedSeqs::default(), ..info.clone() }.encode(key),
@@ -201,12 +199,8 @@ impl ChunkStore {
         CopysetStore::new(Arc::clone(self), copyset)
     }
 
-    /// Deletes everything of a copyset whose replica was removed from this chunkserver: first the
-    /// rows, durably, then the files. Blocks for several flushes. May be called again after a
-    /// crash.
-    ///
-    /// # Errors
-    /// [`ChunkStoreError::Disk`], [`ChunkStoreError::Meta`].
+    /// Deletes a removed replica: first its rows, durably, then its files. Blocks for several
+    /// flushes. Safe to repeat after a crash.
     pub fn remove_copyset(&self, copyset: CopysetId) -> Result<(), ChunkStoreError> {
         let prefix = copyset.0.to_be_bytes();
         let mut batch = Batch::new();
@@ -224,36 +218,30 @@ impl ChunkStore {
         Ok(())
     }
 
-    /// Becomes `Some`, with what was found, when the metadata store is damaged: the whole disk must
-    /// end (its owner does).
+    /// Receives the error if the metadata store is damaged. The owner must then retire the disk.
     #[must_use]
     pub fn damage(&self) -> watch::Receiver<Option<Arc<str>>> {
         self.damage.subscribe()
     }
 
-    /// Becomes `Some`, with what it failed at, when the disk has failed: the process must end (its
-    /// owner does).
+    /// Receives the error if the disk fails. The owner must then stop the process.
     #[must_use]
     pub fn failure(&self) -> watch::Receiver<Option<Arc<str>>> {
         self.failure.subscribe()
     }
 
-    /// Says that the metadata store is damaged. The first finding counts.
+    /// Reports a damaged metadata store. Only the first error is kept.
     pub(crate) fn note_damage(&self, error: &ChunkStoreError) {
         note_first(&self.damage, error);
     }
 
-    /// Says that the disk has failed. The first failure counts.
+    /// Reports a failed disk. Only the first error is kept.
     pub(crate) fn note_failure(&self, error: &ChunkStoreError) {
         note_first(&self.failure, error);
     }
 
-    /// Looks at the free space of the file system and decides whether new data may be allocated,
-    /// with a quarter of the reserve as hysteresis. Call it every second or so; costs one system
-    /// call.
-    ///
-    /// # Errors
-    /// [`ChunkStoreError::Disk`].
+    /// Checks free space and decides whether new data may be allocated, with a quarter of the
+    /// reserve as hysteresis. Call it about once a second; it costs one system call.
     pub fn refresh_space(&self) -> Result<SpaceState, ChunkStoreError> {
         let free = self.dir.usage()?.free_bytes;
         let reserve = self.tuning.space_reserve_bytes;
@@ -311,7 +299,6 @@ fn note_first(place: &watch::Sender<Option<Arc<str>>>, error: &ChunkStoreError) 
     });
 }
 
-/// Adds one to a counter.
 pub(crate) fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }

@@ -1,42 +1,39 @@
-//! Freeing what nobody can read any more: finding it, and the effect of Reclaim entries.
+//! Finds data that no reader can see, and applies the Reclaim entries that free it.
 //!
-//! A page of a chunk version is *hidden* if every seq at which somebody may read finds the page in
-//! a newer version. That happens when a snapshot is deleted before the guest writes the chunk
-//! again: at the deletion no newer version is there to take the older one's pages
-//! ([`super::merge`]). The base version of a layer gets hidden pages whenever the guest writes over
-//! them.
+//! A page of a chunk version is *hidden* if every readable seq finds the page in a newer version.
+//! This happens when a snapshot is deleted before the guest writes the chunk again, so that there
+//! is no newer version to merge into yet ([`super::merge`]). Pages of a base version become hidden
+//! whenever the guest overwrites them.
 //!
 //! ```text
 //!   seqs        0      1      2      3          read at 3 only: the snapshots at 1 and 2 are deleted
 //!   versions  [A B]  [A . C] . . . [. B .]      hidden: A and B of 0, A of 1 is what 3 reads, as is C
 //! ```
 //!
-//! The leader looks at the chunks in [`State::unswept`] and proposes one of two entries:
+//! The leader scans the chunks in [`CopysetState::unswept`] and proposes one of two entries:
 //!
-//! - **A merge** where little of a version is still needed: the next version gets that, and the
-//!   file goes.
-//! - **A reclaim** of the hidden data otherwise, and always for the base version, which no merge
-//!   takes. It names version and pages, so it is a function of the log. The pages become *zero
-//!   pages*: they are held as before. So no merge, flatten or paste ever writes where their data
-//!   were, no hydrator finds a layer incomplete, and a replay over a state that is ahead of the log
-//!   ends where others are.
+//! - **A merge** if few pages are still needed. They move to the next version, and the file is
+//!   deleted.
+//! - **A reclaim** otherwise, and always for the base version, which is never merged. The entry
+//!   lists the version and pages, so its effect depends only on the log. The pages become *zero
+//!   pages*, which the version still holds. So no merge, flatten or paste refills them, no hydrator
+//!   finds the layer incomplete, and replay over a state that is ahead of the log converges.
 //!
-//! **INV: what is hidden stays hidden**, so an entry may come late, twice or from an old leader:
-//! seqs that were merged away are never read again, and a version loses a page only to a newer one
-//! that the same readers see.
+//! **INV: hidden pages stay hidden**, so an entry may arrive late, twice or from an old leader.
+//! Merged seqs are never read again, and a version loses a page only to a newer version that the
+//! same readers see.
 //!
-//! **INV: places are freed only after a checkpoint that holds the entry.** Until then a replay may
-//! begin before it, and entries there read what was not hidden yet: a flatten, a write of a part of
-//! a page. Released pages therefore count as *turned* in their row, and
-//! [`CopysetStore::free_planes`] comes for them later.
+//! **INV: blocks are freed only after a checkpoint covers the entry.** Until then, replay may run
+//! an earlier flatten or partial write that reads the page. Released pages therefore count as
+//! *turned* in their row, and [`CopysetStore::free_planes`] frees them later.
 
-use super::copyset_store::{CopysetStore, Known, Loaded};
+use super::copyset_store::{CopysetStore, LoadedRows, RowLookup};
 use super::error::ChunkStoreError;
 use super::flatten::BASE_SEQ;
 use super::key::{ChunkKey, VersionKey, first_page};
 use super::pages::PageSet;
 use super::row::Row;
-use super::state::{State, rows_of};
+use super::state::{CopysetState, rows_of};
 use super::write::NewPage;
 use ogee_common::clock;
 use ogee_common::id::VolumeSeq;
@@ -48,15 +45,15 @@ use std::sync::Arc;
 /// Pages of a chunk, row by row.
 type ChunkSet = Vec<PageSet>;
 
-/// A version that nobody reads by itself.
-struct Covered {
+/// A version that every reader sees beneath a newer one.
+struct CoveredVersion {
     version: VersionKey,
-    /// Those above it that may hide its pages from everybody, oldest first.
+    /// The newer versions that may hide its pages from all readers, oldest first.
     above: Vec<VersionKey>,
 }
 
 /// The versions of a chunk that other versions may hide, newest first.
-fn covered(state: &State, at: ChunkKey) -> Vec<Covered> {
+fn covered(state: &CopysetState, at: ChunkKey) -> Vec<CoveredVersion> {
     let merged = state.layers.get(at.layer).map(|info| info.merged.clone()).unwrap_or_default();
     let versions: Vec<VolumeSeq> = state.versions(at).iter().map(|v| v.seq).collect();
     let key = |seq: &VolumeSeq| VersionKey { at, seq: *seq };
@@ -64,7 +61,7 @@ fn covered(state: &State, at: ChunkKey) -> Vec<Covered> {
         let read_at = merged.readable_from(*seq);
         let above: Vec<_> =
             versions.iter().filter(|v| *v > seq && **v <= read_at).map(key).collect();
-        (!above.is_empty()).then(|| Covered { version: key(seq), above })
+        (!above.is_empty()).then(|| CoveredVersion { version: key(seq), above })
     };
     versions.iter().rev().filter_map(look).collect()
 }
@@ -94,34 +91,30 @@ fn reclaim_entry(version: VersionKey, pages: &[PageSet]) -> Option<Command> {
 }
 
 impl CopysetStore {
-    /// Chunks that may hold what nobody can read; they are not named again until something changes
-    /// in them.
+    /// Takes the chunks that may hold hidden pages. A chunk is listed again only after it changes.
     #[must_use]
     pub fn take_unswept(&self) -> BTreeSet<ChunkKey> {
         std::mem::take(&mut self.state().unswept)
     }
 
-    /// Has a chunk looked at again.
+    /// Queues a chunk for another sweep.
     pub fn sweep_again(&self, at: ChunkKey) {
         self.state().unswept.insert(at);
     }
 
-    /// The entries that free what nobody can read of a chunk, to be proposed in this order. No
-    /// merge may be under way in the copyset.
-    ///
-    /// # Errors
-    /// When a metadata row cannot be read.
+    /// The entries that free a chunk's hidden pages, in the order to propose them. No merge may be
+    /// in progress in the copyset.
     pub async fn hidden(self: &Arc<Self>, at: ChunkKey) -> Result<Vec<Command>, ChunkStoreError> {
         let covered = covered(&self.state(), at);
-        // The version that takes what is merged, and what it holds by then.
+        // The merge target, and the pages that it will hold by then.
         let mut taker: Option<(VersionKey, ChunkSet)> = None;
         let mut entries = vec![];
-        for Covered { version, above } in covered {
+        for CoveredVersion { version, above } in covered {
             let own = self.pages_now(&[version], Row::held).await?;
             let data = self.pages_now(&[version], Row::data).await?;
             let over = self.pages_now(&above, Row::held).await?;
             let (next, held) = match taker.take() {
-                // It lies between two versions that stay.
+                // This version lies between two that remain.
                 Some((next, held)) if above.contains(&next) => (next, held),
                 _ => (above[0], self.pages_now(&above[..1], Row::held).await?),
             };
@@ -130,7 +123,8 @@ impl CopysetStore {
             if version.seq != BASE_SEQ && count(&copied) <= self.process.tuning.fold_pages {
                 let [after, seq] = [version.seq.0 - 1, next.seq.0 - 1].map(VolumeSeq);
                 let order = DropVersionHead { layer: at.layer, after, seq, next: next.seq };
-                // Hidden by another one than the taker: it would be copied there for nobody.
+                // First reclaim pages that only other versions hide, so the merge does not copy
+                // them.
                 entries.extend(reclaim_entry(version, &each(&hidden, &held, PageSet::minus)));
                 entries.push(Command::Merge(MergeHead { order, chunk: at.chunk, row: None }));
                 taker = Some((next, each(&held, &own, PageSet::union)));
@@ -142,13 +136,13 @@ impl CopysetStore {
         Ok(entries)
     }
 
-    /// What rows of versions say of their pages, all together and as of one moment.
+    /// The union of `of(row)` over the given versions, taken at a single point in time.
     pub(super) async fn pages_now(
         self: &Arc<Self>,
         versions: &[VersionKey],
         of: impl Fn(&Row) -> PageSet,
     ) -> Result<ChunkSet, ChunkStoreError> {
-        let mut loaded = Loaded::new();
+        let mut loaded = LoadedRows::new();
         loop {
             let (mut found, mut missing) = (vec![PageSet::EMPTY; ROWS_PER_CHUNK as usize], vec![]);
             {
@@ -157,9 +151,9 @@ impl CopysetStore {
                     for row in rows_of(state.version(*key).map_or(0, |v| v.record.rows)) {
                         let all = &mut found[usize::from(row)];
                         match self.known_row(&state, &loaded, key.row(row)) {
-                            Known::Row(row) => *all = all.union(of(&row)),
-                            Known::Absent => {}
-                            Known::Unknown => missing.push(key.row(row)),
+                            RowLookup::Row(row) => *all = all.union(of(&row)),
+                            RowLookup::Absent => {}
+                            RowLookup::Unknown => missing.push(key.row(row)),
                         }
                     }
                 }
@@ -171,7 +165,7 @@ impl CopysetStore {
         }
     }
 
-    /// The entries that free everything behind the last seq that somebody reads.
+    /// The entries that free all versions above the last seq that is still read.
     #[must_use]
     pub fn unread_behind(&self, order: &DropVersionHead) -> Vec<ReclaimHead> {
         let state = self.state();
@@ -187,10 +181,7 @@ impl CopysetStore {
         versions.filter(|(_, seq)| *seq > order.after).map(head).collect()
     }
 
-    /// Carries out a Reclaim entry.
-    ///
-    /// # Errors
-    /// When a metadata row cannot be read.
+    /// Applies a Reclaim entry.
     pub(crate) async fn reclaim(
         self: &Arc<Self>,
         index: u64,
@@ -217,7 +208,7 @@ impl CopysetStore {
                 self.state().spare_planes.insert(version, clock::now());
             }
         }
-        // A checkpoint is due soon: it is what gives the space back.
+        // Request a checkpoint soon: the space can be freed only after one.
         self.state().turned_since.get_or_insert_with(clock::now);
         Ok(())
     }

@@ -1,8 +1,7 @@
-//! Encodings of everything the chunk store keeps in the metadata store, except rows
-//! ([`super::row`]). Pure.
+//! Encodings of the chunk store's metadata records, except rows ([`super::row`]). Pure.
 //!
-//! Invariant: a record starts with a format version and ends with a CRC32C over its *key* and its
-//! body, so that a damaged or misplaced record is never believed; decoders are total. Byte tables:
+//! Invariant: a record starts with a format version and ends with a CRC32C over its *key* and body,
+//! so damaged or misplaced records are rejected. Decoders never panic. Byte tables:
 //! `docs/internals/formats/chunkserver.md`.
 
 use super::error::ChunkStoreError;
@@ -23,12 +22,12 @@ pub(crate) fn seal(key: &[u8], mut body: Vec<u8>) -> Vec<u8> {
 
 /// A cursor over a record whose checksum and version were checked.
 #[derive(Debug)]
-pub(crate) struct Fields<'a> {
+pub(crate) struct FieldReader<'a> {
     what: &'static str,
     rest: &'a [u8],
 }
 
-impl<'a> Fields<'a> {
+impl<'a> FieldReader<'a> {
     /// Checks a stored record.
     pub(crate) fn open(
         what: &'static str,
@@ -83,8 +82,8 @@ impl<'a> Fields<'a> {
         Ok(u64::from_le_bytes(self.array()?))
     }
 
-    /// A list length that the remaining bytes can hold, `item` bytes each: never an allocation by
-    /// an unchecked length.
+    /// Reads a list length and checks that this many `item`-byte elements fit in the remaining
+    /// input. This bounds allocations.
     pub(crate) fn count(&mut self, item: usize) -> Result<usize, ChunkStoreError> {
         let n = self.u32()? as usize;
         if n.checked_mul(item).is_none_or(|bytes| bytes > self.rest.len()) {
@@ -93,7 +92,7 @@ impl<'a> Fields<'a> {
         Ok(n)
     }
 
-    /// What was not read yet.
+    /// The unread bytes.
     pub(crate) const fn rest(&self) -> &'a [u8] {
         self.rest
     }
@@ -103,7 +102,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Encodes position and membership, without checksum (it also travels in manifests).
+/// Encodes position and membership without a checksum, because manifests use this too.
 pub(crate) fn put_applied(applied: &Applied, out: &mut Vec<u8>) {
     let pos = applied.pos.unwrap_or(LogPos { term: Term(0), index: 0 });
     out.extend_from_slice(&[u8::from(applied.pos.is_some()), 0, 0]);
@@ -114,7 +113,7 @@ pub(crate) fn put_applied(applied: &Applied, out: &mut Vec<u8>) {
     out.extend_from_slice(&applied.membership);
 }
 
-pub(crate) fn take_applied(fields: &mut Fields<'_>) -> Result<Applied, ChunkStoreError> {
+pub(crate) fn take_applied(fields: &mut FieldReader<'_>) -> Result<Applied, ChunkStoreError> {
     let [has_pos, _, _] = fields.array::<3>()?;
     let pos = LogPos { term: Term(fields.u64()?), index: fields.u64()? };
     let len = fields.count(1)?;
@@ -135,11 +134,8 @@ pub fn encode_applied(key: &[u8], applied: &Applied) -> Vec<u8> {
 }
 
 /// Decodes the record of [`super::key::KIND_APPLIED`].
-///
-/// # Errors
-/// [`ChunkStoreError::Record`] when it is damaged.
 pub fn decode_applied(key: &[u8], record: &[u8]) -> Result<Applied, ChunkStoreError> {
-    let mut fields = Fields::open("applied position", key, record)?;
+    let mut fields = FieldReader::open("applied position", key, record)?;
     let applied = take_applied(&mut fields)?;
     fields.finish()?;
     Ok(applied)
@@ -147,18 +143,17 @@ pub fn decode_applied(key: &[u8], record: &[u8]) -> Result<Applied, ChunkStoreEr
 
 /// What recovery must know beyond the checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Recovery {
+pub struct RecoveryRecord {
     /// No entry above this index was applied before the process ended; see the module docs of
     /// `store`.
     pub horizon: u64,
-    /// A Raft snapshot is being installed: chunk data may be as new as this index of the sender. 0:
-    /// none.
+    /// During a Raft snapshot install, chunk data may be as new as this index; otherwise 0.
     pub install_high: u64,
     /// Whether an install has begun and not ended.
     pub installing: bool,
 }
 
-impl Recovery {
+impl RecoveryRecord {
     /// Encodes the record of [`super::key::KIND_RECOVERY`].
     #[must_use]
     pub fn encode(&self, key: &[u8]) -> Vec<u8> {
@@ -169,11 +164,8 @@ impl Recovery {
     }
 
     /// Decodes the record of [`super::key::KIND_RECOVERY`].
-    ///
-    /// # Errors
-    /// [`ChunkStoreError::Record`] when it is damaged.
     pub fn decode(key: &[u8], record: &[u8]) -> Result<Self, ChunkStoreError> {
-        let mut fields = Fields::open("recovery record", key, record)?;
+        let mut fields = FieldReader::open("recovery record", key, record)?;
         let [installing, _, _] = fields.array::<3>()?;
         let v = Self {
             horizon: fields.u64()?,
@@ -185,7 +177,7 @@ impl Recovery {
     }
 }
 
-/// Summary of a chunk version; its rows are apart.
+/// Summary of a chunk version. Its rows are stored separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct VersionRecord {
     /// Bit r: row r exists.
@@ -205,11 +197,8 @@ impl VersionRecord {
     }
 
     /// Decodes the record.
-    ///
-    /// # Errors
-    /// [`ChunkStoreError::Record`] when it is damaged.
     pub fn decode(key: &[u8], record: &[u8]) -> Result<Self, ChunkStoreError> {
-        let mut fields = Fields::open("version record", key, record)?;
+        let mut fields = FieldReader::open("version record", key, record)?;
         fields.u8()?;
         let v = Self { rows: fields.u16()?, last_index: fields.u64()? };
         fields.finish()?;

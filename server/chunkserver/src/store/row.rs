@@ -1,7 +1,6 @@
-//! [`Row`]: what is known of 256 pages of a chunk version. Pure.
+//! [`Row`]: the metadata of 256 pages of a chunk version. Pure.
 //!
-//! A page is in exactly one of four states, and only rows say which; the data file alone means
-//! nothing:
+//! A page is in exactly one of four states. Only the row determines which, not the data file:
 //!
 //! ```text
 //! absent ── write ──> data(crc) ── zero ──> zero        damaged: the page was lost to silent corruption and then partly
@@ -9,16 +8,16 @@
 //!    └────── zero ──────┼───┼──> zero ── write ──┘ └──> data; a whole overwrite, a zero or a repair ends it.
 //! ```
 //!
-//! A data file has two *planes*, each with a place for every page, and a bit here says which one a
-//! page has; a page that was never placed has it in the first. Only a write whose data were placed
-//! before it was committed turns the bit ([`super::place`]); all others write where it points.
+//! A data file has two *planes*, each with a slot for every page. One bit per page selects the
+//! *active* plane, initially the first. Only a placed write flips, or *turns*, that bit
+//! ([`super::place`]). All other writes go to the active plane.
 //!
-//! Invariants: the sets of data and zero pages are disjoint; damaged pages are a part of the data
-//! pages; `last_index` never falls.
+//! Invariants: data and zero pages are disjoint, damaged pages are a subset of data pages, and
+//! `last_index` never decreases.
 
 use super::error::ChunkStoreError;
 use super::pages::PageSet;
-use super::record::{FORMAT, Fields, seal};
+use super::record::{FORMAT, FieldReader, seal};
 use ogee_common::checksum::crc32c;
 use ogee_common::limits::PAGES_PER_ROW;
 
@@ -27,8 +26,8 @@ pub const ROW_MEMORY_BYTES: usize = std::mem::size_of::<Row>() + 64;
 
 /// Flag in the encoded row: a set of damaged pages follows.
 const FLAG_DAMAGED: u8 = 1;
-/// Flag in the stored row: the set of pages in the second plane follows. Rows of other replicas
-/// have none: each has planes of its own.
+/// Flag in the stored row: the set of pages in the second plane follows. Never sent to other
+/// replicas, because each replica chooses its own planes.
 const FLAG_PLANES: u8 = 2;
 
 /// Bitmaps and checksums of 256 pages.
@@ -41,18 +40,18 @@ pub struct Row {
     damaged: PageSet,
     /// Pages changed since the process started; in memory only, see the recovery horizon.
     touched: PageSet,
-    /// Pages whose place is in the second plane, whether or not they hold anything now.
+    /// Pages whose active plane is the second, whether or not they hold data.
     second: PageSet,
-    /// Pages whose plane was turned, or whose data were released, since the last durable
-    /// checkpoint: a replay would begin with what lies there. In memory only.
+    /// Pages turned or released since the last durable checkpoint. Replay would still need their
+    /// old slots. In memory only.
     turned: PageSet,
     crcs: [u32; PAGES_PER_ROW as usize],
 }
 
-/// What a row says of one page.
+/// The state of one page in a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PageState {
-    /// This version holds nothing: look at older ones.
+    /// This version does not hold the page; check older ones.
     Absent,
     /// Reads as zeros, whatever older versions hold.
     Zero,
@@ -83,7 +82,7 @@ impl Default for Row {
 }
 
 impl Row {
-    /// What is known of a page.
+    /// The state of a page.
     #[must_use]
     pub fn page(&self, page: u32) -> PageState {
         if self.zero.contains(page) {
@@ -115,25 +114,25 @@ impl Row {
         self.zero
     }
 
-    /// Pages whose place is in the second plane of the file.
+    /// Pages whose active plane is the second.
     #[must_use]
     pub const fn second(&self) -> PageSet {
         self.second
     }
 
-    /// Pages of which the last durable checkpoint says another plane.
+    /// Pages turned or released since the last durable checkpoint.
     #[must_use]
     pub const fn turned(&self) -> PageSet {
         self.turned
     }
 
-    /// The row with places in these planes: those of another replica mean nothing here.
+    /// Replaces the plane bits of a fetched row with this replica's.
     #[must_use]
     pub fn in_planes(self, second: PageSet) -> Self {
         Self { second, ..self }
     }
 
-    /// The row after a checkpoint that held `before` of it became durable.
+    /// Clears the `turned` bits of `before`, the copy of this row that a checkpoint made durable.
     #[must_use]
     pub fn settled(&self, before: &Self) -> Self {
         Self { turned: self.turned.minus(before.turned), ..self.clone() }
@@ -145,9 +144,8 @@ impl Row {
         self.damaged
     }
 
-    /// CRC32C over what the row says of its pages; `None` while one of them is damaged, which no
-    /// two replicas have in common. The index of the last change takes no part: a row that was
-    /// fetched may carry a higher one.
+    /// CRC32C over the page states and checksums; `None` if a page is damaged, since damage is
+    /// local to a replica. Excludes `last_index`, which may be higher in a fetched row.
     #[must_use]
     pub fn digest(&self) -> Option<u32> {
         if !self.damaged.is_empty() {
@@ -158,7 +156,7 @@ impl Row {
         Some(crc32c(&[&self.data.encode()[..], &self.zero.encode()[..], &crcs].concat()))
     }
 
-    /// The row as one that this process has not changed.
+    /// Marks all pages as unchanged by this process.
     #[must_use]
     pub fn untouched(self) -> Self {
         Self { touched: PageSet::EMPTY, ..self }
@@ -169,7 +167,7 @@ impl Row {
         self.last_index = self.last_index.max(index);
     }
 
-    /// The page was written whole.
+    /// Marks a page as holding data with this checksum.
     pub fn set_data(&mut self, page: u32, crc: u32) {
         self.zero.remove(page);
         self.damaged.remove(page);
@@ -178,9 +176,9 @@ impl Row {
         self.crcs[page as usize] = crc;
     }
 
-    /// The page was written whole to its place in a plane. `replayed`: by an earlier process. If
-    /// the page had another place at the last checkpoint, its bytes are those of this entry all the
-    /// same: a write over them would have had to wait for a checkpoint that holds it.
+    /// Records a placed page. `replayed` means that an earlier process placed it. Even then, a page
+    /// that changed planes since the last checkpoint holds this entry's bytes: an overwrite would
+    /// have had to wait for a checkpoint that covers the entry.
     pub fn set_placed(&mut self, page: u32, crc: u32, second: bool, replayed: bool) {
         self.set_data(page, crc);
         if self.second.contains(page) != second {
@@ -195,7 +193,7 @@ impl Row {
         }
     }
 
-    /// The page reads as zeros.
+    /// Marks a page as zero.
     pub fn set_zero(&mut self, page: u32) {
         self.data.remove(page);
         self.damaged.remove(page);
@@ -203,7 +201,7 @@ impl Row {
         self.touched.insert(page);
     }
 
-    /// The page holds data that is wrong.
+    /// Marks a page as damaged.
     pub fn set_damaged(&mut self, page: u32) {
         self.zero.remove(page);
         self.data.insert(page);
@@ -212,8 +210,8 @@ impl Row {
         self.crcs[page as usize] = 0;
     }
 
-    /// The data of the page are of no use: nobody can read them. What is left is a zero mark, so
-    /// that nothing fills the page again. Its place is free once a checkpoint says so.
+    /// Releases a hidden page's data. A zero mark remains, so that nothing refills the page. Its
+    /// blocks can be freed after the next checkpoint.
     pub fn release(&mut self, page: u32) {
         if self.data.contains(page) {
             self.set_zero(page);
@@ -221,7 +219,7 @@ impl Row {
         }
     }
 
-    /// Appends the fields as they travel to other replicas, without version and checksum.
+    /// Appends the fields that are sent to other replicas, without format version and checksum.
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         self.put_with(PageSet::EMPTY, out);
     }
@@ -244,7 +242,7 @@ impl Row {
         }
     }
 
-    pub(crate) fn take(fields: &mut Fields<'_>) -> Result<Self, ChunkStoreError> {
+    pub(crate) fn take(fields: &mut FieldReader<'_>) -> Result<Self, ChunkStoreError> {
         let [flags, _, _] = fields.array::<3>()?;
         let mut row = Self { last_index: fields.u64()?, ..Self::default() };
         row.data = PageSet::decode(&fields.array()?);
@@ -274,12 +272,9 @@ impl Row {
         seal(key, body)
     }
 
-    /// Decodes a stored row.
-    ///
-    /// # Errors
-    /// [`ChunkStoreError::Record`] when it is damaged or belongs to another key.
+    /// Decodes a stored row. Fails if it is damaged or belongs to another key.
     pub fn decode(key: &[u8], record: &[u8]) -> Result<Self, ChunkStoreError> {
-        let mut fields = Fields::open("metadata row", key, record)?;
+        let mut fields = FieldReader::open("metadata row", key, record)?;
         let row = Self::take(&mut fields)?;
         fields.finish()?;
         Ok(row)

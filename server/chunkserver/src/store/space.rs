@@ -1,15 +1,13 @@
-//! What the layers of a copyset take on this disk: counted from the files, so that every byte has a
-//! name.
+//! Disk usage of a copyset by layer. It is measured from the files, so every byte is accounted for.
 //!
-//! | | |
+//! | category | content |
 //! | --- | --- |
-//! | newest | what is read at the newest seq |
-//! | older | what only older seqs read: snapshots, and layers that stand on them |
-//! | unread | what nobody can read any more and is freed soon ([`super::reclaim`]), and what files have beyond their pages |
+//! | newest | data visible at the newest seq |
+//! | older | data visible only at older seqs: to snapshots and the layers based on them |
+//! | unread | hidden data that is freed soon ([`super::reclaim`]), and blocks that hold no page |
 //!
-//! Invariant: the three are the blocks of the files, neither more nor less. A chunk with one
-//! version costs one look at its file; the rows of the others are read again only when a file has
-//! grown or shrunk.
+//! Invariant: the three add up to exactly the files' allocated size. A chunk with one version costs
+//! one stat. The rows of other chunks are reread only when a file has grown or shrunk.
 
 use super::copyset_store::CopysetStore;
 use super::error::{ChunkStoreError, blocking};
@@ -23,19 +21,19 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::AddAssign;
 use std::sync::Arc;
 
-/// Files that are looked at in one go.
+/// Files to stat per batch.
 const FILES: usize = 256;
-/// What a chunk with several versions counts for the pace: its metadata rows.
+/// Bytes charged to the throttle for reading the rows of a chunk with several versions.
 const CHUNK_COST_BYTES: usize = 32 << 10;
 
 /// Bytes on the disk of one replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LayerSpace {
-    /// Read at the newest seq.
+    /// Visible at the newest seq.
     pub newest_bytes: u64,
-    /// Read at older seqs only.
+    /// Visible only at older seqs.
     pub older_bytes: u64,
-    /// Read by nobody.
+    /// Visible to no reader.
     pub unread_bytes: u64,
 }
 
@@ -48,21 +46,18 @@ impl AddAssign for LayerSpace {
 }
 
 /// The versions of a chunk, and the bytes of their files, oldest first.
-type Files = Vec<(VolumeSeq, u64)>;
+type VersionSizes = Vec<(VolumeSeq, u64)>;
 
-/// What was counted of chunks with several versions.
+/// Cached usage of chunks with several versions.
 #[derive(Debug, Default)]
-pub struct SpaceBook(HashMap<ChunkKey, (Files, LayerSpace)>);
+pub struct SpaceBook(HashMap<ChunkKey, (VersionSizes, LayerSpace)>);
 
 fn pages(set: &[PageSet]) -> u64 {
     set.iter().map(PageSet::len).sum::<usize>() as u64 * u64::from(PAGE_BYTES)
 }
 
 impl CopysetStore {
-    /// What each layer takes on the disk.
-    ///
-    /// # Errors
-    /// When files or metadata rows cannot be read.
+    /// Measures the disk usage of each layer.
     pub async fn space(
         self: &Arc<Self>,
         book: &mut SpaceBook,
@@ -85,7 +80,8 @@ impl CopysetStore {
                 part.iter().zip(sizes).collect::<Vec<_>>().chunk_by(|(a, _), (b, _)| a.at == b.at)
             {
                 let at = versions[0].0.at;
-                let files: Files = versions.iter().map(|(key, bytes)| (key.seq, *bytes)).collect();
+                let files: VersionSizes =
+                    versions.iter().map(|(key, bytes)| (key.seq, *bytes)).collect();
                 let space = match (&files[..], book.0.remove(&at)) {
                     ([(_, bytes)], _) => {
                         LayerSpace { newest_bytes: *bytes, ..LayerSpace::default() }
@@ -109,7 +105,7 @@ impl CopysetStore {
         Ok(layers)
     }
 
-    /// Bytes that the files of these versions take; 0 for one that is gone.
+    /// The allocated size of each version's file; 0 if the file is gone.
     async fn file_sizes(
         self: &Arc<Self>,
         versions: Vec<VersionKey>,
@@ -134,7 +130,7 @@ impl CopysetStore {
         let mut held = vec![];
         for file in files {
             held.push(self.pages_now(&[key(file)], Row::held).await?);
-            // Rows that are in memory are read without a pause, and guests wait meanwhile.
+            // Reading cached rows never yields, so let guest IO run.
             tokio::task::yield_now().await;
         }
         let with = |a: &[PageSet],
@@ -154,7 +150,7 @@ impl CopysetStore {
                 pages(&with(&data, &over, PageSet::intersection)),
                 pages(&with(&data, &hidden, PageSet::intersection)),
             );
-            // A file system that compresses gives fewer blocks than there are pages.
+            // A compressing file system may use fewer blocks than there are pages.
             let newest = (pages(&data) - newer).min(file.1);
             let older = (newer - unread).min(file.1 - newest);
             space += LayerSpace {

@@ -1,19 +1,20 @@
-//! [`State`]: what a copyset keeps in memory of its chunks. Changed only by the one task that
-//! applies, and by repairs of damaged pages under the gate; read by many.
+//! [`CopysetState`]: a copyset's in-memory state. Only the apply task changes it, apart from
+//! page repairs under the gate. Many tasks read it.
 //!
-//! Invariants: the versions of a chunk are sorted by seq and unique; a row that differs from the
-//! metadata store is in `dirty_rows`, and its version in `dirty_versions`; a file that was written
-//! since the last checkpoint is in `dirty_files`, which keeps it open so that a write-back error
-//! cannot be missed; what a checkpoint must delete is in `removed`. A checkpoint under way has
-//! taken `dirty_versions`, `removed` and the changed layers along: they hold what came since. A row
-//! is unchanged between two moments when it is dirty at neither and its [`RowStamp`] is the same at
-//! both.
+//! Invariants:
+//! - The versions of a chunk are unique and sorted by seq.
+//! - A row that differs from the stored one is in `dirty_rows`, and its version in
+//!   `dirty_versions`.
+//! - `dirty_files` keeps each file written since the last checkpoint open, so that no write-back
+//!   error is missed.
+//! - A checkpoint drains `dirty_versions`, `removed` and the changed layers when it starts.
+//! - A row that is clean at two moments with the same [`RowStamp`] did not change in between.
 
 use super::key::{ChunkKey, RowKey, VersionKey};
 use super::layers::LayerTable;
-use super::lookup::View;
-use super::place::Claim;
-use super::record::{Recovery, VersionRecord};
+use super::lookup::ChunkView;
+use super::place::PlacementClaim;
+use super::record::{RecoveryRecord, VersionRecord};
 use super::row::Row;
 use ogee_common::clock::Instant;
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
@@ -30,11 +31,11 @@ use std::sync::Arc;
 pub(crate) struct Version {
     pub(crate) seq: VolumeSeq,
     pub(crate) record: VersionRecord,
-    /// When it appeared in this process; tells a version from a later one of the same name.
+    /// Logical creation time. Distinguishes this version from a later one with the same key.
     pub(crate) born: u64,
 }
 
-/// Tells whether a row that is not dirty may have been dirty in between.
+/// Detects whether a clean row may have changed since it was read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RowStamp {
     born: u64,
@@ -49,28 +50,26 @@ pub(crate) struct DirtyFile {
     pub(crate) created: bool,
     /// Bytes written since write-back was last started.
     pub(crate) unsubmitted: u64,
-    /// When it was last handed out for writing; no two files and no two moments have the same.
+    /// Logical time of the last access for writing, unique across all files.
     pub(crate) written: u64,
 }
 
-/// What a copyset keeps in memory.
 #[derive(Debug, Default)]
-pub(crate) struct State {
+pub(crate) struct CopysetState {
     pub(crate) loaded: bool,
     /// A Raft snapshot is being installed: nothing is repaired meanwhile.
     pub(crate) installing: bool,
-    /// Rows with pages that were found damaged and are to be mended, at most [`FOUND_ROWS_MAX`].
+    /// Rows with damaged pages that await repair, at most [`FOUND_ROWS_MAX`].
     found: BTreeSet<RowKey>,
-    /// The last of them that was taken, so that rows which cannot be mended do not keep the others
-    /// waiting.
+    /// Round-robin cursor into `found`, so that unrepairable rows do not starve the others.
     taken: Option<RowKey>,
     pub(crate) applied: Applied,
     /// The position in the metadata store.
     pub(crate) checkpointed: Applied,
-    pub(crate) recovery: Recovery,
+    pub(crate) recovery: RecoveryRecord,
     /// Entries up to this index may have been applied by an earlier process.
     pub(crate) lenient_until: u64,
-    /// Since when replicas that are being rebuilt are refused because of that.
+    /// When a fetch was first refused because those entries were not replayed yet.
     pub(crate) put_off: Option<Instant>,
     pub(crate) layers: LayerTable,
     chunks: BTreeMap<ChunkKey, SmallVec<[Version; 1]>>,
@@ -81,16 +80,15 @@ pub(crate) struct State {
     pub(crate) removed: BTreeMap<VersionKey, u16>,
     /// Bytes written since write-back was last started.
     pub(crate) unsubmitted: u64,
-    /// By index and term: entries whose data are or will be placed, until the log has gone by them.
-    pub(crate) claims: BTreeMap<(u64, u64), Claim>,
+    /// Pending and completed placements, by index and term, until the applied index passes them.
+    pub(crate) claims: BTreeMap<(u64, u64), PlacementClaim>,
     /// Where the log ended when the replica was opened; `None` before.
     pub(crate) log_end: Option<u64>,
-    /// When a page was first turned that no checkpoint has begun to hold.
+    /// When the first page was turned since the last checkpoint started.
     pub(crate) turned_since: Option<Instant>,
-    /// Versions of which a plane may hold blocks that do not count, and when data were last placed
-    /// there.
+    /// Versions whose inactive plane may hold blocks, with the time of the last placement.
     pub(crate) spare_planes: BTreeMap<VersionKey, Instant>,
-    /// Those of earlier processes were looked for.
+    /// The scan for spare planes left by earlier processes has run.
     pub(crate) planes_found: bool,
     /// Chunks in which a version may hold pages that nobody can read ([`super::reclaim`]).
     pub(crate) unswept: BTreeSet<ChunkKey>,
@@ -99,11 +97,11 @@ pub(crate) struct State {
     clock: u64,
     /// Raised whenever dirty rows become clean or clean rows are replaced.
     pub(crate) cleaned: u64,
-    /// What was last added to the counts of the process: rows, files.
+    /// This copyset's share of the process-wide dirty counts: (rows, files).
     pub(crate) counted: (usize, usize),
 }
 
-impl State {
+impl CopysetState {
     pub(crate) fn versions(&self, at: ChunkKey) -> &[Version] {
         self.chunks.get(&at).map_or(&[], |v| v.as_slice())
     }
@@ -137,7 +135,7 @@ impl State {
         }
     }
 
-    /// Has the chunks of a layer looked at again: fewer of its seqs are read.
+    /// Queues a layer's chunks for a sweep after some of its seqs became unreadable.
     pub(crate) fn sweep_layer(&mut self, layer: LayerId) {
         let chunks = self.chunks_of(layer);
         self.unswept.extend(
@@ -161,7 +159,7 @@ impl State {
         *self.removed.entry(key).or_default() |= version.record.rows;
     }
 
-    /// Replaces the summary of a version that a fetch brought, without marking it dirty.
+    /// Replaces the record of a fetched version without marking it dirty.
     pub(crate) fn set_record(&mut self, key: VersionKey, record: VersionRecord) {
         self.ensure_version(key, record);
         if let Some(version) = self.version_mut(key) {
@@ -184,7 +182,7 @@ impl State {
             .insert(key, DirtyFile { file, created, unsubmitted: 0, written: self.clock });
     }
 
-    /// A row for change by the entry at `index`: the dirty one, or `clean` made dirty.
+    /// Returns the dirty row for the entry at `index` to change, starting from `clean` if needed.
     pub(crate) fn row_mut(
         &mut self,
         key: RowKey,
@@ -214,7 +212,7 @@ impl State {
         })
     }
 
-    /// The first `limit` rows behind `after`, in order of layer, chunk, seq, row.
+    /// The first `limit` rows after `after`, in order of layer, chunk, seq, row.
     pub(crate) fn rows_after(&self, after: Option<RowKey>, limit: usize) -> Vec<RowKey> {
         let from = after
             .map_or(ChunkKey { layer: LayerId(0), chunk: ChunkIndex(0) }, |key| key.version.at);
@@ -226,7 +224,7 @@ impl State {
         rows.filter(|key| after.is_none_or(|after| *key > after)).take(limit).collect()
     }
 
-    /// How many rows of such layers there are.
+    /// Counts the rows of the layers that `meant` selects.
     pub(crate) fn row_count(&self, meant: impl Fn(LayerId) -> bool) -> u64 {
         self.all_versions()
             .filter(|(key, _)| meant(key.at.layer))
@@ -235,8 +233,8 @@ impl State {
     }
 
     /// Versions to look through for a view, in order.
-    pub(crate) fn sources(&self, view: &View) -> SmallVec<[VersionKey; 8]> {
-        if let View::Version(key) = view {
+    pub(crate) fn sources(&self, view: &ChunkView) -> SmallVec<[VersionKey; 8]> {
+        if let ChunkView::Version(key) = view {
             return SmallVec::from_slice(&[*key]);
         }
         let (chunk, levels) = view.levels();
@@ -250,20 +248,19 @@ impl State {
         out
     }
 
-    /// Notes that a page of this row is damaged.
+    /// Queues a row with a damaged page for repair.
     pub(crate) fn find(&mut self, key: RowKey) {
         if self.found.len() < FOUND_ROWS_MAX {
             self.found.insert(key);
         }
     }
 
-    /// Whether damage was noted that nobody took.
+    /// Whether any row awaits repair.
     pub(crate) fn has_found(&self) -> bool {
         !self.found.is_empty()
     }
 
-    /// The next rows with damage, at most [`MEND_ROWS`], which are then forgotten; after the last
-    /// comes the first.
+    /// Takes up to [`MEND_ROWS`] damaged rows, round-robin.
     pub(crate) fn take_found(&mut self) -> Vec<RowKey> {
         let behind = self.taken.map_or(Bound::Unbounded, Bound::Excluded);
         let mut rows: Vec<RowKey> =

@@ -1,13 +1,12 @@
-//! The effects of Write and Zero entries. Called by the state machine, one entry at a time, after
-//! the rules admitted it.
+//! Applies Write and Zero entries. The state machine calls this for one admitted entry at a time.
 //!
-//! Invariant: data reaches the file before the row says so in memory, both under the gate; after
-//! any crash the pair is repaired by replay (module docs of `store`).
+//! Invariant: the file is written before the in-memory row is updated, both under the gate. After a
+//! crash, replay makes them consistent again (module docs of `store`).
 
-use super::copyset_store::{CopysetStore, Known, Loaded};
+use super::copyset_store::{CopysetStore, LoadedRows, RowLookup};
 use super::error::ChunkStoreError;
 use super::key::{ChunkKey, VersionKey, first_page, row_of};
-use super::lookup::{PageSource, View};
+use super::lookup::{ChunkView, PageSource};
 use super::pages::PageSet;
 use super::process::count;
 use super::record::VersionRecord;
@@ -20,22 +19,22 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// A page to be written whole, made from an old page and new bytes.
-struct Patched {
+struct PatchedPage {
     page: u32,
     bytes: Vec<u8>,
-    /// `None`: the old page was damaged, so no checksum is right.
+    /// `None` if the old page was damaged, so that no valid checksum exists.
     crc: Option<u32>,
 }
 
-/// What a page becomes.
+/// The new state of a page.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum NewPage {
     Data(u32),
     Zero,
     Damaged,
-    /// Nobody can read its data any more.
+    /// The data is hidden from all readers.
     Released,
-    /// Data that lie in a plane already, since an earlier process or not.
+    /// The data is already placed; by an earlier process if `replayed`.
     Placed {
         crc: u32,
         second: bool,
@@ -53,17 +52,14 @@ impl CopysetStore {
         VersionKey::new(at.layer, at.chunk, at.seq)
     }
 
-    /// What a write at `at` reads where it covers a page in part.
-    fn write_view(&self, at: &LayerHead) -> View {
+    /// The view from which a partial write at `at` reads the old page.
+    fn write_view(&self, at: &LayerHead) -> ChunkView {
         let chain =
             self.state().layers.get(at.layer).map(|l| Arc::clone(&l.chain)).unwrap_or_default();
-        View::Layer { at: ChunkKey { layer: at.layer, chunk: at.chunk }, seq: at.seq, chain }
+        ChunkView::Layer { at: ChunkKey { layer: at.layer, chunk: at.chunk }, seq: at.seq, chain }
     }
 
-    /// Applies a Write whose rules were checked.
-    ///
-    /// # Errors
-    /// [`ChunkStoreError::Entry`] when data and checksums differ; otherwise the disk failed.
+    /// Applies an admitted Write. Returns [`ChunkStoreError::Entry`] on a checksum mismatch.
     pub(crate) async fn write(
         self: &Arc<Self>,
         index: u64,
@@ -104,11 +100,8 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// Applies a Zero whose rules were checked. Whole pages become zero pages; a part of a page is
-    /// written like data, unless the page reads as zeros already.
-    ///
-    /// # Errors
-    /// When the disk failed.
+    /// Applies an admitted Zero. Whole pages become zero pages. A partial page is written like
+    /// data, unless it already reads as zeros.
     pub(crate) async fn zero(
         self: &Arc<Self>,
         index: u64,
@@ -153,7 +146,7 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// Whether zero pages must be recorded: something may lie below, or the version itself exists.
+    /// Whether zero marks are needed because this version, an older one or a parent may hold data.
     fn must_mask(&self, at: &LayerHead, target: VersionKey) -> bool {
         let state = self.state();
         let has_chain = state.layers.get(at.layer).is_some_and(|l| !l.chain.is_empty());
@@ -165,14 +158,14 @@ impl CopysetStore {
         &self,
         target: VersionKey,
         pages: Range<u32>,
-        loaded: &Loaded,
+        loaded: &LoadedRows,
     ) -> Result<(), ChunkStoreError> {
         let mut at = pages.start;
         let mut holes: Vec<(Range<u32>, bool)> = vec![];
         while at < pages.end {
             let (row, first) = row_of(at);
             let end = (first_page(row) + PAGES_PER_ROW).min(pages.end);
-            if let Known::Row(known) = self.known_row(&self.state(), loaded, target.row(row)) {
+            if let RowLookup::Row(known) = self.known_row(&self.state(), loaded, target.row(row)) {
                 let data = known.data().intersection(PageSet::range(first..first + (end - at)));
                 for (plane, second) in
                     [(data.minus(known.second()), false), (data.intersection(known.second()), true)]
@@ -196,19 +189,19 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// The page that a partial write changes, verified by the rule of the recovery horizon.
+    /// Reads the page that a partial write changes, and verifies it by the recovery horizon rule.
     async fn old_page(
         self: &Arc<Self>,
         index: u64,
         at: &LayerHead,
         page: u32,
-    ) -> Result<(PageSource, Patched), ChunkStoreError> {
+    ) -> Result<(PageSource, PatchedPage), ChunkStoreError> {
         let read = self.read_pages_gated(&self.write_view(at), page..page + 1).await?;
         let source = read.sources[0];
         let mut crc = Some(0);
         if !read.bad.is_empty() {
             let own = matches!(source, PageSource::Data { version, touched: false, .. } if version == Self::target(at));
-            // What the disk did not give is no newer content either.
+            // A read error is damage, not newer content.
             if own && read.unread.is_empty() && index <= self.state().lenient_until {
                 count(&self.process.counters.unverified_pages);
             } else {
@@ -216,10 +209,10 @@ impl CopysetStore {
                 crc = None;
             }
         }
-        Ok((source, Patched { page, bytes: read.bytes.to_vec(), crc }))
+        Ok((source, PatchedPage { page, bytes: read.bytes.to_vec(), crc }))
     }
 
-    /// Counts and logs a page that failed its checksum, and notes it to be mended.
+    /// Counts and logs a page that failed its checksum, and queues it for repair.
     pub(crate) fn report_damage(&self, source: &PageSource, chunk: u32, page: u32) {
         if let Some(version) = source.version() {
             self.state().find(version.row(row_of(page).0));
@@ -234,14 +227,13 @@ impl CopysetStore {
         );
     }
 
-    /// Loads the existing rows of a version that cover pages, so that they can be changed without
-    /// waiting.
+    /// Loads the existing rows that cover `pages`, so that they can be changed without waiting.
     pub(crate) async fn rows_to_change(
         self: &Arc<Self>,
         target: VersionKey,
         pages: Range<u32>,
-    ) -> Result<Loaded, ChunkStoreError> {
-        let mut loaded = Loaded::new();
+    ) -> Result<LoadedRows, ChunkStoreError> {
+        let mut loaded = LoadedRows::new();
         let rows = row_of(pages.start).0..=row_of(pages.end - 1).0;
         loop {
             let mut missing = vec![];
@@ -249,11 +241,11 @@ impl CopysetStore {
                 let state = self.state();
                 for row in rows.clone() {
                     match self.known_row(&state, &loaded, target.row(row)) {
-                        Known::Unknown => missing.push(target.row(row)),
-                        Known::Absent => {}
-                        // Held here, because the cache may evict it before it is changed. Not a
-                        // dirty one: it stays, and a second owner would make the change copy it.
-                        Known::Row(known) => {
+                        RowLookup::Unknown => missing.push(target.row(row)),
+                        RowLookup::Absent => {}
+                        // Pin a clean row against eviction. Dirty rows are never evicted, and a
+                        // second reference would force a copy on write.
+                        RowLookup::Row(known) => {
                             if let Some(stamp) = state.stamp(target)
                                 && !state.dirty_rows.contains_key(&target.row(row))
                             {
@@ -270,13 +262,13 @@ impl CopysetStore {
         }
     }
 
-    /// Records what pages have become. Only the applying task changes rows, so `loaded` is current.
+    /// Records the new page states. Only the apply task changes rows, so `loaded` is current.
     pub(crate) fn set_pages(
         &self,
         index: u64,
         target: VersionKey,
         pages: &[(u32, NewPage)],
-        loaded: &Loaded,
+        loaded: &LoadedRows,
     ) {
         let mut state = self.state();
         for (page, new) in pages {
@@ -307,22 +299,21 @@ impl CopysetStore {
         self.recount(&mut state);
     }
 
-    /// Whether a Write would allocate blocks: some page of it has no data in the version it goes
-    /// to. Ask only when [`CopysetStore::space_state`] is `Full`, and then do not propose it; it
-    /// may block for a metadata row.
+    /// Whether a Write would allocate blocks because the target version lacks data for some page.
+    /// If so, do not propose it. This may block on a metadata read, so call it only when
+    /// [`CopysetStore::space_state`] is `Full`.
     #[must_use]
     pub fn needs_space(&self, at: &LayerHead) -> bool {
         let target = Self::target(at);
         let pages = pages_of(at);
         let (first_row, last_row) = (row_of(pages.start).0, row_of(pages.end - 1).0);
         (first_row..=last_row).any(|row| {
-            let known = self.known_row(&self.state(), &Loaded::new(), target.row(row));
+            let known = self.known_row(&self.state(), &LoadedRows::new(), target.row(row));
             let data = match known {
-                Known::Absent => PageSet::EMPTY,
-                Known::Row(row) => row.data(),
-                // An unreadable row is found by whoever needs it; here it only means that we cannot
-                // know.
-                Known::Unknown => match self.read_row(target.row(row)) {
+                RowLookup::Absent => PageSet::EMPTY,
+                RowLookup::Row(row) => row.data(),
+                // Treat an unreadable row as empty. The next user of the row reports the error.
+                RowLookup::Unknown => match self.read_row(target.row(row)) {
                     Ok(Some(row)) => row.data(),
                     _ => PageSet::EMPTY,
                 },
@@ -335,8 +326,8 @@ impl CopysetStore {
     }
 }
 
-impl Patched {
-    /// Computes the checksum of the finished page, unless there can be none.
+impl PatchedPage {
+    /// Computes the checksum of the finished page, unless it is damaged.
     fn seal(mut self) -> Self {
         self.crc = self.crc.map(|_| crc32c(&self.bytes));
         self

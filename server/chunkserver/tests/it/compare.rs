@@ -123,7 +123,10 @@ fn a_false_record_is_found_and_outvoted() {
         );
         assert!(replicas[1].store().fault().is_none());
         replicas[1].store().give_up_outvoted();
-        assert_eq!(replicas[1].store().fault(), Some(ogee_chunkserver::store::Fault::Damaged));
+        assert_eq!(
+            replicas[1].store().fault(),
+            Some(ogee_chunkserver::store::ReplicaFault::Damaged)
+        );
     });
 }
 

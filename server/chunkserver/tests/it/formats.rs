@@ -9,7 +9,9 @@ use ogee_chunkserver::copyset::fetch::{
 };
 use ogee_chunkserver::store::key::{KIND_APPLIED, KIND_RECOVERY, copyset_key, layer_key};
 use ogee_chunkserver::store::pages::PageSet;
-use ogee_chunkserver::store::record::{Recovery, VersionRecord, decode_applied, encode_applied};
+use ogee_chunkserver::store::record::{
+    RecoveryRecord, VersionRecord, decode_applied, encode_applied,
+};
 use ogee_chunkserver::store::row::Row;
 use ogee_chunkserver::store::{LayerInfo, LayerTable, MergedSeqs, VersionKey};
 use ogee_common::checksum::{ZERO_PAGE_CRC, crc32c};
@@ -70,11 +72,11 @@ fn applied() {
 #[test]
 fn recovery() {
     let key = copyset_key(COPYSET, KIND_RECOVERY);
-    let recovery = Recovery { horizon: 0x0506, install_high: 0x0708, installing: true };
+    let recovery = RecoveryRecord { horizon: 0x0506, install_high: 0x0708, installing: true };
     let record = recovery.encode(&key);
     golden(&key, &record, "01 01 0000 0605000000000000 0807000000000000");
-    assert_eq!(Recovery::decode(&key, &record).expect("decode"), recovery);
-    is_guarded(&key, &record, Recovery::decode);
+    assert_eq!(RecoveryRecord::decode(&key, &record).expect("decode"), recovery);
+    is_guarded(&key, &record, RecoveryRecord::decode);
 }
 
 fn layer() -> LayerInfo {

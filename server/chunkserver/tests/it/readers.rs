@@ -3,7 +3,7 @@
 
 use crate::support;
 use futures_util::FutureExt;
-use ogee_chunkserver::store::{ReadError, ReadOutcome, Refusal};
+use ogee_chunkserver::store::{LayerRefusal, ReadError, ReadOutcome};
 use ogee_common::id::{AttachEpoch, LayerId, VolumeSeq};
 use ogee_common::limits::CHUNK_BYTES;
 use ogee_proto::data::{
@@ -25,7 +25,7 @@ fn read_head(at: LayerHead) -> ReadHead {
 }
 
 /// The byte that the first page is full of, or the refusal.
-async fn first_page(replica: &Replica, at: LayerHead) -> Result<u8, Refusal> {
+async fn first_page(replica: &Replica, at: LayerHead) -> Result<u8, LayerRefusal> {
     match replica.store().read(&read_head(at)).await {
         Ok(answer) => match answer.outcome {
             ReadOutcome::AllZero => Ok(0),
@@ -52,7 +52,7 @@ fn a_deleted_snapshot_is_refused_also_after_a_restart() {
         let layer = LAYER.0;
         assert_eq!(first_page(&replica, reader(layer, 1)).await, Ok(1));
         replica.apply(&delete()).await;
-        let gone = Refusal::SeqGone(VolumeSeq(1));
+        let gone = LayerRefusal::SeqGone(VolumeSeq(1));
         assert_eq!(
             gone.status(),
             Status::LayerGone,
@@ -94,7 +94,7 @@ fn a_deleted_snapshot_is_refused_where_nothing_was_merged() {
         replica.apply(&delete()).await;
         assert_eq!(
             first_page(&replica, reader(LAYER.0, 1)).await,
-            Err(Refusal::SeqGone(VolumeSeq(1)))
+            Err(LayerRefusal::SeqGone(VolumeSeq(1)))
         );
         replica.apply(&open()).await;
         replica.apply(&write(2, 0, vec![2; 4096])).await;
@@ -107,8 +107,8 @@ fn a_deleted_snapshot_is_refused_where_nothing_was_merged() {
 fn a_read_that_is_overtaken_by_a_deletion_is_refused() {
     run(async {
         for (deletion, refusal) in [
-            (delete(), Refusal::SeqGone(VolumeSeq(1))),
-            (Command::DropLayer(LAYER), Refusal::LayerGone),
+            (delete(), LayerRefusal::SeqGone(VolumeSeq(1))),
+            (Command::DropLayer(LAYER), LayerRefusal::LayerGone),
         ] {
             let read = loop {
                 let mut replica = with_snapshot().await;
@@ -150,7 +150,7 @@ fn the_live_content_of_a_layer_that_was_left_behind_is_refused_and_its_snapshots
         replica.apply(&Command::Seal(SealHead { layer: LAYER, seq: SEALED_FOR_GOOD })).await;
         assert_eq!(
             first_page(&replica, reader(LAYER.0, LIVE_READ_SEQ.0)).await,
-            Err(Refusal::LeftBehind)
+            Err(LayerRefusal::LeftBehind)
         );
         assert_eq!(first_page(&replica, reader(LAYER.0, 1)).await, Ok(1));
         assert_eq!(

@@ -2,7 +2,7 @@
 //! `model.rs` check that nothing else goes.
 
 use crate::support;
-use ogee_chunkserver::store::{BASE_SEQ, VersionKey, View};
+use ogee_chunkserver::store::{BASE_SEQ, ChunkView, VersionKey};
 use ogee_common::id::{ChunkIndex, VolumeSeq};
 use ogee_proto::data::{Command, DropVersionHead, NOBODY_READS, PasteHead, PastePages};
 use std::os::unix::fs::MetadataExt;
@@ -134,13 +134,15 @@ fn a_page_that_was_pasted_stays_present() {
         replica.apply(&write(1, 0, vec![1; 4096])).await;
         sweep(&mut replica).await;
         let base = VersionKey::new(LAYER, ChunkIndex(0), BASE_SEQ);
-        let map = replica.store().page_map_of(&View::Version(base), None).await.expect("a map");
+        let map =
+            replica.store().page_map_of(&ChunkView::Version(base), None).await.expect("a map");
         assert!(
             map.zero.contains(0) && map.data.contains(1),
             "its data are freed, and it is there"
         );
         replica.apply(&Command::Paste(head, data)).await;
-        let again = replica.store().page_map_of(&View::Version(base), None).await.expect("a map");
+        let again =
+            replica.store().page_map_of(&ChunkView::Version(base), None).await.expect("a map");
         assert!(again.zero.contains(0), "nothing fills it again");
     });
 }

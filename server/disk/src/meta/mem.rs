@@ -1,8 +1,7 @@
-//! [`MemStore`]: the metadata store in memory, for tests and simulation. It can lose what a power
-//! cut would lose.
+//! [`MemStore`]: an in-memory metadata store for tests and simulation.
 //!
 //! Invariant: after [`MemStore::power_cut`] it holds every synced batch and a prefix of the
-//! deferred ones, each whole.
+//! deferred ones, and no partial batch.
 
 use super::{Batch, Change, Durability, KeyValue, MetaStore, RowSink, StoreError, Table};
 use std::collections::BTreeMap;
@@ -12,7 +11,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
 #[derive(Debug, Default)]
-struct State {
+struct MemStoreState {
     current: Map,
     durable: Map,
     deferred: Vec<Batch>,
@@ -21,7 +20,7 @@ struct State {
 /// An ordered map in memory with the durability rules of [`MetaStore`].
 #[derive(Debug, Default)]
 pub struct MemStore {
-    state: Mutex<State>,
+    state: Mutex<MemStoreState>,
 }
 
 impl MemStore {
@@ -31,16 +30,15 @@ impl MemStore {
         Self::default()
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, MemStoreState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Another store with the rows of this moment, all of them durable: what a copy of a disk
-    /// holds.
+    /// Copies the current rows into a new store, all durable. Simulates a copy of the disk.
     #[must_use]
     pub fn copy(&self) -> Self {
         let current = self.lock().current.clone();
-        let state = State { durable: current.clone(), current, deferred: vec![] };
+        let state = MemStoreState { durable: current.clone(), current, deferred: vec![] };
         Self { state: Mutex::new(state) }
     }
 
@@ -50,7 +48,7 @@ impl MemStore {
         self.lock().deferred.len()
     }
 
-    /// Loses the deferred batches behind the first `keep`.
+    /// Discards all deferred batches except the first `keep`.
     pub fn power_cut(&self, keep: usize) {
         let mut state = self.lock();
         let kept: Vec<Batch> = state.deferred.drain(..).take(keep).collect();
@@ -78,7 +76,7 @@ fn apply(map: &mut Map, batch: &Batch) {
     }
 }
 
-fn sync(state: &mut State) {
+fn sync(state: &mut MemStoreState) {
     for batch in std::mem::take(&mut state.deferred) {
         apply(&mut state.durable, &batch);
     }

@@ -1,11 +1,11 @@
-//! The metadata-store seam: an ordered map of bytes with atomic batches. Used by the MDS and for
-//! chunk checkpoints.
+//! The metadata store: an ordered map of bytes with atomic write batches, used by the MDS and for
+//! chunk checkpoints. It has no read-write transactions. A property test checks that [`RocksStore`]
+//! agrees with [`MemStore`], which can simulate a power cut.
 //!
-//! Two implementations agree by a property test: [`RocksStore`], the only place that names RocksDB,
-//! and [`MemStore`], which can simulate a power cut. Invariants: a [`Batch`] is applied whole or
-//! not at all, also by a crash; batches become durable in the order they were written, so a crash
-//! keeps a prefix of them; what was written with [`Durability::Synced`], or before a
-//! [`MetaStore::sync`], survives. Deliberately absent: transactions that read.
+//! Invariants:
+//! - A [`Batch`] is atomic, even across a crash.
+//! - Batches become durable in write order, so a crash keeps a prefix of them.
+//! - A batch survives if it was written with [`Durability::Synced`] or before [`MetaStore::sync`].
 
 mod mem;
 mod rocks;
@@ -18,13 +18,12 @@ pub use rocks::{MetaCounters, RocksStore};
 use std::error::Error;
 use std::ops::Bound;
 
-/// A key space of its own. The number is part of every key on disk and is never reused for another
-/// meaning.
+/// A separate key space. Its number prefixes every key on disk and must never be reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Table {
     /// First byte of every key.
     pub number: u8,
-    /// For people.
+    /// Human-readable name.
     pub name: &'static str,
 }
 
@@ -42,7 +41,7 @@ impl Table {
         full
     }
 
-    /// The first key behind the table, `None` when it is the last possible one.
+    /// The first key after this table, or `None` for table 255.
     fn end(self) -> Option<Vec<u8>> {
         self.number.checked_add(1).map(|n| vec![n])
     }
@@ -85,7 +84,7 @@ impl Batch {
         self.changes.push(Change::Put(table.key(key), value.to_vec()));
     }
 
-    /// Removes a key; a missing one is no error.
+    /// Removes a key if it exists.
     pub fn delete(&mut self, table: Table, key: &[u8]) {
         self.changes.push(Change::Delete(table.key(key)));
     }
@@ -136,7 +135,7 @@ pub enum Durability {
     Deferred,
 }
 
-/// What a caller can act on.
+/// The category of a [`StoreError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum StoreErrorKind {
     /// The disk is full; nothing of the batch was applied.
@@ -145,11 +144,11 @@ pub enum StoreErrorKind {
     Corrupt,
     /// Another process has it open.
     Locked,
-    /// The device or the store failed; what is durable is unknown and the owner stops.
+    /// The device or the store failed. Durability is unknown, so the owner must stop.
     Io,
 }
 
-/// A failed operation of a metadata store. `Display` says the operation; the source says why.
+/// A failed metadata store operation. `Display` shows the operation; the source is the cause.
 #[derive(Debug, thiserror::Error)]
 #[error("{op} in metadata store: {kind:?}")]
 pub struct StoreError {
@@ -170,7 +169,7 @@ impl StoreError {
         Self { kind, op, source }
     }
 
-    /// What a caller can act on.
+    /// The category of the error.
     #[must_use]
     pub const fn kind(&self) -> StoreErrorKind {
         self.kind
@@ -192,8 +191,8 @@ pub trait MetaStore: Send + Sync + 'static {
     /// `Corrupt`, `Io`.
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError>;
 
-    /// Up to `limit` rows from `from` inclusive to `to`, in order. To go on, call again with
-    /// `Bound::Excluded` of the last key.
+    /// Returns up to `limit` rows in order, starting at `from` and ending before `to`. To continue,
+    /// call again with `Bound::Excluded` of the last key.
     ///
     /// # Errors
     /// `Corrupt`, `Io`.
@@ -224,7 +223,7 @@ pub trait MetaStore: Send + Sync + 'static {
     /// `NoSpace`, `Io`, `Corrupt`.
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError>;
 
-    /// What was asked of it, for metrics, if it counts.
+    /// The store's counters for metrics, if it has any.
     fn counters(&self) -> Option<&MetaCounters> {
         None
     }
@@ -235,18 +234,18 @@ pub trait MetaStore: Send + Sync + 'static {
     /// `NoSpace`, `Io`.
     fn sync(&self) -> Result<(), StoreError>;
 
-    /// Gives every row of the tables, in order of table and key, as they were at one moment;
-    /// batches written meanwhile do not show. Stops at the first `false`.
+    /// Calls `row` for every row of `tables`, ordered by table and key, until it returns `false`.
+    /// Reads a consistent view that excludes concurrent batches.
     ///
     /// # Errors
     /// `Corrupt`, `Io`.
     fn dump(&self, tables: &[Table], row: &mut RowSink<'_>) -> Result<(), StoreError>;
 
-    /// Replaces the whole content of the tables by `rows` in one durable batch; rows of other
-    /// tables are refused by a panic, because the caller has filtered them.
+    /// Replaces the content of `tables` with `rows` in one durable batch. Panics if a row belongs
+    /// to another table.
     ///
     /// # Errors
-    /// `NoSpace`, `Io`. The old content is then still there.
+    /// `NoSpace`, `Io`. The old content remains.
     fn replace_all(&self, tables: &[Table], rows: Vec<Row>) -> Result<(), StoreError> {
         let mut batch = Batch::new();
         for table in tables {

@@ -1,11 +1,11 @@
-//! [`RocksStore`]: the metadata store on RocksDB; the only file that names it.
+//! [`RocksStore`]: the metadata store on RocksDB. No other file uses RocksDB directly.
 //!
-//! All tables share one column family; the table number is the first byte of the key, so that
-//! batches over tables share one log and memory has one bound. Invariants: RocksDB's own log is
-//! written for every batch and its recovery tolerates a torn tail only, so a crash keeps a prefix
-//! of the batches and damage elsewhere is an error, not a loss. Memory is bounded by the constants
-//! below. Deliberately absent: tuning for throughput; checkpoints write about 1 KiB per MiB of
-//! data.
+//! All tables share one column family, and so one log and one memory limit (see the constants
+//! below). The table number is the first byte of the key. The store is not tuned for throughput:
+//! checkpoints write about 1 KiB per MiB of data.
+//!
+//! Invariant: every batch goes to RocksDB's own log, and recovery tolerates only a torn tail. A
+//! crash therefore keeps a prefix of the batches, and other damage is an error, not silent loss.
 
 use super::{
     Batch, Change, Durability, KeyValue, MetaStore, RowSink, StoreError, StoreErrorKind, Table,
@@ -20,23 +20,22 @@ use std::ops::Bound;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Blocks of table files kept in memory, bytes (32 MiB).
 const BLOCK_CACHE_BYTES: usize = 32 << 20;
 /// One write buffer, bytes (16 MiB); two exist while one is flushed.
 const WRITE_BUFFER_BYTES: usize = 16 << 20;
-/// RocksDB's own log is cut at this size, bytes (64 MiB), which bounds the time of recovery.
+/// Size limit of RocksDB's own log. It bounds the recovery time.
 const LOG_BYTES_MAX: u64 = 64 << 20;
 /// Open table files.
 const OPEN_FILES_MAX: i32 = 256;
 
-/// What was asked of a store since it was opened. The counters only grow.
+/// Monotonic counters of a store since it was opened.
 #[derive(Debug, Default)]
 pub struct MetaCounters {
     /// Batches applied.
     pub batches: AtomicU64,
     /// Bytes of their changes; RocksDB writes them to its log and later to its tables.
     pub batch_bytes: AtomicU64,
-    /// Batches and calls that waited until they were durable.
+    /// Synced batches and calls to `sync`.
     pub syncs: AtomicU64,
 }
 
@@ -63,7 +62,7 @@ impl RocksStore {
         Ok(Self { db, counters: MetaCounters::default(), faults: crate::simulated::faults() })
     }
 
-    /// Asks the plan of failures, for tests.
+    /// Consults the fault plan.
     fn check(&self, op: DiskOp, what: &'static str) -> Result<(), StoreError> {
         fault::check(&self.faults, op, what, self.db.path()).map_err(|e| {
             let kind = if e.kind() == DiskErrorKind::NoSpace {
@@ -90,7 +89,7 @@ fn options() -> Options {
     options.set_max_open_files(OPEN_FILES_MAX);
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_paranoid_checks(true);
-    // A log that the list of files knows to be complete must be there, and whole.
+    // Fail if a log that the manifest records as complete is missing or truncated.
     options.set_track_and_verify_wals_in_manifest(true);
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     options.set_max_background_jobs(2);
@@ -161,7 +160,7 @@ impl MetaStore for RocksStore {
             match change {
                 Change::Put(key, value) => out.put(key, value),
                 Change::Delete(key) => out.delete(key),
-                // Keys start with a table number; none has more than 255 bytes of 0xff behind it.
+                // No key has more than 255 bytes of 0xff after its table number.
                 Change::DeleteRange(from, to) => {
                     let to = to.unwrap_or_else(|| vec![0xff; 256]);
                     if from < to {

@@ -1,10 +1,10 @@
-//! How new the metadata is, and how it notices that it is older than the cluster.
+//! Tracks the version of the metadata and detects when it is older than the cluster.
 //!
 //! Metadata can go back in time: an operator restores yesterday's copy, or an MDS node that lost
-//! its disk helps to elect one that missed changes. Such metadata would give out numbers a second
-//! time and call replicas that it does not know garbage. So the chunkservers remember the newest
-//! [`Mark`] that they were told, durably, and repeat it in every heartbeat. Here it is compared
-//! with the history.
+//! its disk helps to elect one that missed changes. The MDS would then reuse ids and treat unknown
+//! replicas as garbage. So each chunkserver durably stores the newest [`Mark`] that it received and
+//! sends it in every heartbeat. This module checks marks against the history of *leads* (periods in
+//! which one node led).
 //!
 //! ```text
 //!   lead 1 (tag a)          lead 2 (tag b)         lead 3 (tag c)
@@ -12,39 +12,38 @@
 //!                                                                       (2, b, 41), (2, x, 20) and (4, d, 50) are not
 //! ```
 //!
-//! Invariants: a mark is given out only after its lead's row was committed; a mark of this history
-//! is never taken for a newer one; once [`OutdatedRow`] is there, only a recovery removes it.
+//! Invariants: the MDS issues a mark only after its lead's row is committed; it never mistakes a
+//! mark from its own history for a newer one; only a recovery removes an [`OutdatedRow`].
 
-use super::command::{Command, Outcome};
+use super::command::{Command, CommandOutcome};
 use super::row::{LeadRow, Mark, OutdatedRow, VersionRow};
 use super::tx::{RowError, Tx};
 use super::{Step, level};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::ChunkserverId;
 
-/// Leads that are remembered. A mark of an older one counts as known: it cannot be checked any
-/// more.
+/// Number of leads kept. A mark from an older lead cannot be checked and is accepted.
 const LEADS_KEPT: u64 = 10_000;
 
-/// A node came to lead. Metadata that is known to be outdated stays as it is: a recovery compares
-/// its age with others.
-pub(crate) fn begin_lead(tx: &mut Tx<'_>, tag: [u8; 16]) -> Step<Outcome> {
+/// Records a new lead. Leaves outdated metadata unchanged, because a recovery compares its age with
+/// that of other copies.
+pub(crate) fn begin_lead(tx: &mut Tx<'_>, tag: [u8; 16]) -> Step<CommandOutcome> {
     if tx.get::<OutdatedRow>(&())?.is_some() {
-        return Ok(Outcome::Done);
+        return Ok(CommandOutcome::Done);
     }
     let now: VersionRow = tx.get(&())?.unwrap_or_default();
     let lead = now.lead + 1;
-    // The command itself counts, see `advance`.
+    // This command also raises the version; see `advance`.
     tx.put(&lead, &LeadRow { tag, version: now.version + 1 });
     tx.put(&(), &VersionRow { lead, ..now });
     if let Some(old) = lead.checked_sub(LEADS_KEPT) {
         tx.clear::<LeadRow>(&old)?;
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }
 
-/// A command has changed something. Nodes of older builds do not count, and could not go on with
-/// rows that do.
+/// Raises the version after a command changed rows. Skipped at level 0: older builds keep no
+/// version and cannot handle the row.
 pub(crate) fn advance(tx: &mut Tx<'_>) -> Result<(), RowError> {
     if level::of(tx)? == 0 {
         return Ok(());
@@ -54,15 +53,15 @@ pub(crate) fn advance(tx: &mut Tx<'_>) -> Result<(), RowError> {
     Ok(())
 }
 
-/// What chunkservers are told to remember now.
+/// The current mark, for chunkservers to store.
 pub(crate) fn mark(tx: &Tx<'_>) -> Step<Mark> {
     let VersionRow { lead, version } = tx.get(&())?.unwrap_or_default();
     let tag = tx.get::<LeadRow>(&lead)?.map_or([0; 16], |row| row.tag);
     Ok(Mark { lead, tag, version })
 }
 
-/// Whether a mark is of this metadata's own history. If not, its chunkserver has seen newer
-/// metadata, or another branch.
+/// Whether a mark is part of this metadata's history. If not, the chunkserver has seen newer or
+/// diverged metadata.
 pub(crate) fn knows(tx: &Tx<'_>, seen: &Mark) -> Step<bool> {
     let now: VersionRow = tx.get(&())?.unwrap_or_default();
     if seen.lead == 0 {
@@ -78,30 +77,27 @@ pub(crate) fn knows(tx: &Tx<'_>, seen: &Mark) -> Step<bool> {
     Ok(lead.tag == seen.tag && ended.is_none_or(|next| seen.version < next.version))
 }
 
-/// Notes that a chunkserver has seen newer metadata. The first one to say so is kept.
+/// Records that a chunkserver has seen newer metadata. Only the first report is kept.
 pub(crate) fn note_outdated(
     tx: &mut Tx<'_>,
     chunkserver: ChunkserverId,
     seen: Mark,
     now_unix_ms: u64,
-) -> Step<Outcome> {
+) -> Step<CommandOutcome> {
     if !knows(tx, &seen)? && tx.get::<OutdatedRow>(&())?.is_none() {
         tx.put(&(), &OutdatedRow { chunkserver, seen, since_unix_ms: now_unix_ms });
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }
 
-/// Refuses what metadata from the past must not do: give out numbers, delete, attach.
-///
-/// # Errors
-/// `Unavailable`.
+/// Refuses commands that are unsafe on outdated metadata: allocating ids, deleting, attaching.
 pub(crate) fn admit(tx: &Tx<'_>, command: &Command) -> Step<()> {
     let ends_attach =
         matches!(command, Command::DetachVolume { .. } | Command::DetachUnclean { .. });
     if ends_attach || is_about_mds(command) { Ok(()) } else { refuse_outdated(tx) }
 }
 
-/// Commands about the MDS itself: they work whatever the metadata says of the cluster.
+/// Whether a command concerns only the MDS itself. These are allowed on outdated metadata.
 fn is_about_mds(command: &Command) -> bool {
     use Command as C;
     matches!(
@@ -115,9 +111,8 @@ fn is_about_mds(command: &Command) -> bool {
     )
 }
 
-/// Whether a command may only be proposed once the metadata is known to be current. The others
-/// follow from the heartbeat of a chunkserver, which has just proved that it has seen nothing
-/// newer.
+/// Whether a command must wait until the metadata is known to be current. Commands caused by a
+/// heartbeat need not: that chunkserver has just shown that it has seen nothing newer.
 pub(crate) fn is_of_client(command: &Command) -> bool {
     use Command as C;
     let of_chunkserver = matches!(
@@ -132,13 +127,10 @@ pub(crate) fn is_of_client(command: &Command) -> bool {
     !of_chunkserver && !is_about_mds(command)
 }
 
-/// Refuses if the metadata is known to be older than the cluster.
-///
-/// # Errors
-/// `Unavailable`.
+/// Fails with `Outdated` if the metadata is known to be older than the cluster.
 pub(crate) fn refuse_outdated(tx: &Tx<'_>) -> Step<()> {
     match tx.get::<OutdatedRow>(&())? {
-        Some(row) => Err(Refusal::Outdated { chunkserver: row.chunkserver }.into()),
+        Some(row) => Err(CommandRefusal::Outdated { chunkserver: row.chunkserver }.into()),
         None => Ok(()),
     }
 }

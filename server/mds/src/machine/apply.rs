@@ -1,13 +1,13 @@
-//! One command: looked up among repeated requests, carried out, its answer kept.
+//! Applies one command and deduplicates retried requests.
 //!
-//! Invariants: applying is a function of the rows and the command only; a refused command changes
-//! no row; a repeated request (same id) gets the answer of the first and does nothing, as long as
-//! it is among the last [`REQUESTS_KEPT_MAX`]. Refusals are not kept: the request may be tried
-//! again.
+//! Invariants: the result depends only on the rows and the command. A refused command changes no
+//! row. A retry (same request id) gets the original answer and has no effect, as long as the
+//! original is among the last [`REQUESTS_KEPT_MAX`] requests. Refusals are not cached, so a retry
+//! may succeed.
 
 use super::attach::WantedSegment;
 use super::clones::NewClone;
-use super::command::{Answer, Command, Envelope, Outcome, decode_answer, encode_answer};
+use super::command::{Answer, Command, CommandOutcome, Envelope, decode_answer, encode_answer};
 use super::moves::NewMove;
 use super::namespace::NewVolume;
 use super::row::{Counter, RequestOrderRow, RequestRow, VolumeOptionsRow};
@@ -19,14 +19,11 @@ use super::{
 };
 use ogee_common::id::PoolId;
 
-/// Answers kept for repeated requests.
+/// Number of answers cached for retries.
 pub(crate) const REQUESTS_KEPT_MAX: u64 = 4096;
 
-/// Carries out a command on `tx`. After a refusal `tx` holds half of the command and must be thrown
-/// away.
-///
-/// # Errors
-/// [`RowError`] when the replica cannot go on.
+/// Applies a command to `tx`. After a refusal the caller must discard `tx`, which may hold partial
+/// changes. A [`RowError`] is fatal for this replica.
 pub(crate) fn apply(tx: &mut Tx<'_>, envelope: &Envelope) -> Result<Answer, RowError> {
     if let Some(request) = envelope.request
         && let Some(kept) = tx.get::<RequestRow>(&request)?
@@ -63,7 +60,7 @@ fn keep(tx: &mut Tx<'_>, request: [u8; 16], answer: &Answer) -> Result<(), RowEr
 }
 
 #[expect(clippy::too_many_lines, reason = "one arm for each command")]
-fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step<Outcome> {
+fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step<CommandOutcome> {
     age::admit(tx, command)?;
     match command {
         Command::FormCluster { cluster } => topology::form(tx, *cluster, now_unix_ms),
@@ -141,7 +138,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step<Outcome> {
             for (task, copyset) in done {
                 tasks::done(tx, *task, *copyset)?;
             }
-            Ok(Outcome::Done)
+            Ok(CommandOutcome::Done)
         }
         Command::CreatePool { name, replicas, copysets } => {
             topology::create_pool(tx, name, *replicas, copysets)
@@ -185,7 +182,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step<Outcome> {
     }
 }
 
-/// A volume that stands on nothing, with the default options.
+/// A volume with no parent and default options.
 fn empty_volume<'a>(
     path: &'a str,
     size_bytes: u64,

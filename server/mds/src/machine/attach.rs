@@ -1,5 +1,5 @@
-//! Attaching for writing: the epochs that fence older writers off, and the placement of segments on
-//! first write.
+//! Attaching for writing: the epochs that fence older writers, and segment placement on first
+//! write.
 //!
 //! ```text
 //!              AttachVolume(takes_over: none)           DetachVolume(epoch)
@@ -8,63 +8,61 @@
 //!                                               └────┘ AttachVolume(takes_over: epoch): epoch + 1, unclean
 //! ```
 //!
-//! Invariants: an epoch is given out once and is higher than every one before (INV); only the
-//! current epoch places segments; an attach that did not end by a detach, or by one that gave up
-//! writes, leaves its layer unclean: some of its writes may still land, see [`super::snapshots`].
+//! Invariants: each epoch is issued once and is higher than all earlier ones (INV). Only the
+//! current epoch may place segments. If an attach ends without a detach, or its client abandoned
+//! writes, the layer is *unclean*: some writes may still land. See [`super::snapshots`].
 
-use super::command::{Expected, Grant, Outcome};
+use super::command::{CommandOutcome, ExpectedHead, Grant};
 use super::row::{
     AttachRow, BackupRow, ClusterRow, CopysetRow, LayerRow, SegmentRow, SnapshotRow, SnapshotState,
     TaskEffect, TaskKind, VolumeRow,
 };
 use super::tx::Tx;
 use super::{Step, info, layers, namespace, snapshots, tasks};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::{AttachEpoch, CopysetId, LayerId, SegmentIndex, VolumeId, VolumeSeq};
 use ogee_common::limits::{CHUNKS_PER_SEGMENT, SEGMENT_BYTES};
 use std::collections::BTreeSet;
 
-/// Attaches a volume for writing. `takes_over` names the attach that the leader found dead or
-/// allowed to steal.
+/// Attaches a volume for writing. `takes_over` names the attach that is dead or being stolen.
 ///
 /// # Errors
-/// `NotFound`; `Attached` when another attach than `takes_over` holds the volume; `Unavailable`
-/// while copysets fence the client that a rollback took it from.
+/// `NotFound`; `Attached` if an attach other than `takes_over` holds the volume; `Unavailable`
+/// while copysets are still fencing a client that a rollback detached.
 pub(crate) fn attach(
     tx: &mut Tx<'_>,
     path: &str,
     client: u64,
     description: &str,
     takes_over: Option<AttachEpoch>,
-) -> Step<Outcome> {
+) -> Step<CommandOutcome> {
     let found = namespace::volume(tx, path)?;
     grant_to(tx, found, client, description, takes_over)
 }
 
-/// As [`attach`], of a volume that was found.
-///
-/// # Errors
-/// The same.
+/// Like [`attach`], for a volume that the caller has looked up.
 pub(crate) fn grant_to(
     tx: &mut Tx<'_>,
     (id, mut volume): (VolumeId, VolumeRow),
     client: u64,
     description: &str,
     takes_over: Option<AttachEpoch>,
-) -> Step<Outcome> {
-    // Also after the death of the MDS leader that waited for it: what the old client is told was
-    // written must not follow ours.
+) -> Step<CommandOutcome> {
+    // The old client must not get a write acknowledged after one of the new client. Checked here
+    // because the MDS leader that waited for the fence may have died.
     if !layers::is_fenced(tx, id)? {
-        return Err(Refusal::MaybeAttached {
+        return Err(CommandRefusal::MaybeAttached {
             by: "the client that a rollback took it from".to_owned(),
         }
         .into());
     }
     if let Some(attached) = volume.attached.take() {
         if takes_over != Some(attached.epoch) {
-            return Err(
-                Refusal::Attached { by: attached.description, epoch: attached.epoch }.into()
-            );
+            return Err(CommandRefusal::Attached {
+                by: attached.description,
+                epoch: attached.epoch,
+            }
+            .into());
         }
         mark_unclean(tx, volume.layer)?;
     }
@@ -74,10 +72,10 @@ pub(crate) fn grant_to(
     tx.put(&id, &volume);
     let seq = namespace::head_seq(tx, &volume)?;
     let grant = grant(tx, id, &volume, (volume.layer, seq), volume.size_bytes)?;
-    Ok(Outcome::Attached(Box::new(Grant { epoch: volume.epoch, ..grant })))
+    Ok(CommandOutcome::Attached(Box::new(Grant { epoch: volume.epoch, ..grant })))
 }
 
-/// Writes with a seq of the layer may still be on their way to its copysets.
+/// Notes that writes to the layer may still be in flight.
 pub(crate) fn mark_unclean(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     let mut layer: LayerRow = tx.expect(&id)?;
     layer.unclean = true;
@@ -85,8 +83,7 @@ pub(crate) fn mark_unclean(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     Ok(())
 }
 
-/// What a read-only attach of the volume, or of one of its snapshots, may read. Nothing is
-/// recorded.
+/// The grant for a read-only attach of a volume or one of its snapshots. Records nothing.
 ///
 /// # Errors
 /// `NotFound`; `Unavailable` while the snapshot is not ready.
@@ -94,10 +91,7 @@ pub(crate) fn read_only(tx: &Tx<'_>, path: &str, snapshot: Option<&str>) -> Step
     read_found(tx, namespace::volume(tx, path)?, snapshot)
 }
 
-/// As [`read_only`], of a volume that was found.
-///
-/// # Errors
-/// The same.
+/// Like [`read_only`], for a volume that the caller has looked up.
 pub(crate) fn read_found(
     tx: &Tx<'_>,
     (id, volume): (VolumeId, VolumeRow),
@@ -110,13 +104,12 @@ pub(crate) fn read_found(
     let path = namespace::path_of(tx, volume.directory, &volume.name)?;
     let (_, row): (_, SnapshotRow) = snapshots::named(tx, id, &path, name)?;
     if row.state != SnapshotState::Ready {
-        return Err(Refusal::NotReady { name: row.name }.into());
+        return Err(CommandRefusal::NotReady { name: row.name }.into());
     }
     grant(tx, id, &volume, (row.layer, row.seq), row.size_bytes)
 }
 
-/// Ancestry and backup are of one state: a grant with the one and without the other would let zeros
-/// be read.
+/// Reads ancestry and backup in one transaction. If they disagreed, the client could read zeros.
 fn grant(
     tx: &Tx<'_>,
     id: VolumeId,
@@ -126,7 +119,7 @@ fn grant(
 ) -> Step<Grant> {
     let chain = layers::ancestry(tx, &tx.expect(&layer)?)?;
     let bottom = chain.last().map_or(layer, |parent| parent.layer);
-    let cluster: ClusterRow = tx.get(&())?.ok_or(Refusal::NotFormed)?;
+    let cluster: ClusterRow = tx.get(&())?.ok_or(CommandRefusal::NotFormed)?;
     Ok(Grant {
         volume: info::volume(tx, id, volume)?,
         layer,
@@ -139,8 +132,8 @@ fn grant(
     })
 }
 
-/// Ends an attach whose client has drained its writes; `unclean` when it gave some up without
-/// knowing their outcome. Repeating it changes nothing.
+/// Ends an attach whose client has drained its writes. `unclean` means that it abandoned writes
+/// with an unknown outcome. Idempotent.
 ///
 /// # Errors
 /// `NotFound`; `Fenced` when it is not the last attach.
@@ -149,11 +142,11 @@ pub(crate) fn detach(
     id: VolumeId,
     epoch: AttachEpoch,
     unclean: bool,
-) -> Step<Outcome> {
-    let mut volume: VolumeRow = tx.get(&id)?.ok_or(Refusal::VolumeGone)?;
-    // After a recovery of the metadata the last epoch given out is above that of the attach.
+) -> Step<CommandOutcome> {
+    let mut volume: VolumeRow = tx.get(&id)?.ok_or(CommandRefusal::VolumeGone)?;
+    // After a metadata recovery, `volume.epoch` is higher than the epoch of the current attach.
     if epoch != volume.attached.as_ref().map_or(volume.epoch, |a| a.epoch) {
-        return Err(Refusal::Fenced { given: epoch, current: volume.epoch }.into());
+        return Err(CommandRefusal::Fenced { given: epoch, current: volume.epoch }.into());
     }
     if volume.attached.take().is_some() {
         tx.put(&id, &volume);
@@ -161,7 +154,7 @@ pub(crate) fn detach(
             mark_unclean(tx, volume.layer)?;
         }
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }
 
 /// Checks that an epoch is the volume's current attach.
@@ -169,14 +162,14 @@ pub(crate) fn detach(
 /// # Errors
 /// `NotFound`, `Fenced`.
 pub(crate) fn current(tx: &Tx<'_>, id: VolumeId, epoch: AttachEpoch) -> Step<VolumeRow> {
-    let volume: VolumeRow = tx.get(&id)?.ok_or(Refusal::VolumeGone)?;
+    let volume: VolumeRow = tx.get(&id)?.ok_or(CommandRefusal::VolumeGone)?;
     match &volume.attached {
         Some(attached) if attached.epoch == epoch => Ok(volume),
-        _ => Err(Refusal::Fenced { given: epoch, current: volume.epoch }.into()),
+        _ => Err(CommandRefusal::Fenced { given: epoch, current: volume.epoch }.into()),
     }
 }
 
-/// Checks that an epoch is the volume's current attach, and that what it writes to is `layer`.
+/// Checks that an epoch is the volume's current attach and that `layer` is its head.
 ///
 /// # Errors
 /// `NotFound`, `Fenced`.
@@ -190,14 +183,18 @@ pub(crate) fn writes_to(
     if volume.layer == layer {
         Ok(volume)
     } else {
-        Err(Refusal::Fenced { given: epoch, current: volume.epoch }.into())
+        Err(CommandRefusal::Fenced { given: epoch, current: volume.epoch }.into())
     }
 }
 
-/// What a snapshot of the volume would have to assume now.
-pub(crate) fn expected(tx: &Tx<'_>, volume: &VolumeRow) -> Step<Expected> {
+/// The preconditions for a snapshot of the volume taken now.
+pub(crate) fn expected(tx: &Tx<'_>, volume: &VolumeRow) -> Step<ExpectedHead> {
     let seq = namespace::head_seq(tx, volume)?;
-    Ok(Expected { layer: volume.layer, seq, attached: volume.attached.as_ref().map(|a| a.epoch) })
+    Ok(ExpectedHead {
+        layer: volume.layer,
+        seq,
+        attached: volume.attached.as_ref().map(|a| a.epoch),
+    })
 }
 
 /// Which segment a writer wants placed.
@@ -209,47 +206,47 @@ pub(crate) struct WantedSegment {
     pub(crate) index: SegmentIndex,
 }
 
-/// The placement that a writer may use for a segment, if there is one yet. Read before anything is
-/// proposed.
+/// The existing placement of a segment, if any. The leader checks this before it proposes one.
 ///
 /// # Errors
 /// `NotFound`, `Fenced`, `InvalidArgument`; `Unavailable` while a snapshot is being made.
 pub(crate) fn placed(tx: &Tx<'_>, wanted: WantedSegment) -> Step<Option<SegmentRow>> {
     let volume = writes_to(tx, wanted.volume, wanted.epoch, wanted.layer)?;
     if u64::from(wanted.index.0) * SEGMENT_BYTES >= volume.size_bytes {
-        return Err(Refusal::BehindEnd(wanted.index).into());
+        return Err(CommandRefusal::BehindEnd(wanted.index).into());
     }
     let layer: LayerRow = tx.expect(&wanted.layer)?;
     let mut rows = layers::placement(tx, wanted.layer, &layer, wanted.index, 1)?;
     match rows.remove(&wanted.index) {
         Some(row) => Ok(Some(row)),
-        None if layer.confirming > 0 => Err(Refusal::SnapshotUnderWay.into()),
+        None if layer.confirming > 0 => Err(CommandRefusal::SnapshotUnderWay.into()),
         None => Ok(None),
     }
 }
 
-/// Places a segment in the copysets that the leader chose, unless it is placed already.
+/// Places a segment in the copysets that the leader chose, unless it is already placed.
 ///
 /// # Errors
-/// As [`placed`], and `InvalidArgument` for copysets that are not 64 of the volume's pool.
+/// As for [`placed`]; `InvalidArgument` for a copyset outside the volume's pool; `Unavailable`
+/// unless there are 64 copysets.
 pub(crate) fn allocate(
     tx: &mut Tx<'_>,
     wanted: WantedSegment,
     copysets: &[CopysetId],
-) -> Step<Outcome> {
+) -> Step<CommandOutcome> {
     if let Some(row) = placed(tx, wanted)? {
-        return Ok(Outcome::Segment { copysets: row.copysets, sealing: row.sealing });
+        return Ok(CommandOutcome::Segment { copysets: row.copysets, sealing: row.sealing });
     }
     let mut layer: LayerRow = tx.expect(&wanted.layer)?;
     let distinct: BTreeSet<CopysetId> = copysets.iter().copied().collect();
     for id in &distinct {
         let row: Option<CopysetRow> = tx.get(id)?;
         if row.is_none_or(|row| row.pool != layer.pool) {
-            return Err(Refusal::ForeignCopyset(*id).into());
+            return Err(CommandRefusal::ForeignCopyset(*id).into());
         }
     }
     if copysets.len() != CHUNKS_PER_SEGMENT as usize {
-        return Err(Refusal::PlanOutdated.into());
+        return Err(CommandRefusal::PlanOutdated.into());
     }
     layer.segments += 1;
     tx.put(&wanted.layer, &layer);
@@ -261,5 +258,5 @@ pub(crate) fn allocate(
     };
     let row = SegmentRow { copysets: copysets.to_vec(), seq: layer.seq, sealing };
     tx.put(&(wanted.layer, wanted.index), &row);
-    Ok(Outcome::Segment { copysets: row.copysets, sealing })
+    Ok(CommandOutcome::Segment { copysets: row.copysets, sealing })
 }

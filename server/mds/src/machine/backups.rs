@@ -1,4 +1,4 @@
-//! Volumes that stand on a backup: lazy restores (ADR 0016).
+//! Volumes based on a backup: lazy restores (ADR 0016).
 //!
 //! ```text
 //!            CreateLazyVolume                CompleteBackup
@@ -6,57 +6,54 @@
 //!                                  └── the layer goes: so does the row
 //! ```
 //!
-//! The row belongs to the volume's first layer; snapshots, clones and rollbacks have it at the
-//! bottom of their ancestry and stand on the backup as well. Invariants:
-//! - **Every segment that the backup reaches into is placed when the volume is made**, with seq 0.
-//!   So all that ever stands on the layer has these copysets, what is pasted into the layer lies
-//!   where its children look, and no seal, fence or deletion misses a copyset: none is added later
-//!   (see [`super::layers`] on both).
-//! - Only who says that it can read backups attaches, and nothing on such a layer is flattened: a
-//!   page that nobody has pasted would read as zeros.
-//! - The row goes once every page with data is in the layer; the command is its hydrator's, and
-//!   repeating it is no error.
+//! The backup row belongs to the volume's first layer. Snapshots, clones and rollbacks have that
+//! layer at the bottom of their ancestry, so they depend on the backup too. Invariants:
+//! - **Every segment that the backup covers is placed when the volume is created**, with seq 0. So
+//!   all descendants use the same copysets and find the pasted pages. No copyset is added later, so
+//!   no seal, fence or deletion misses one (see [`super::layers`]).
+//! - Only clients that can read backups may attach, and no descendant is flattened. Otherwise a
+//!   page that has not been pasted would read as zeros.
+//! - The hydrator removes the row, idempotently, once the layer has every page with data.
 
-use super::command::Outcome;
+use super::command::CommandOutcome;
 use super::namespace::{self, NewVolume};
 use super::row::{BackupRow, CopysetRow, LayerRow, SegmentRow, VolumeRow};
 use super::tx::Tx;
 use super::{Step, info, layers};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::{CopysetId, LayerId, SegmentIndex, VolumeSeq};
 use ogee_common::limits::{CHUNKS_PER_SEGMENT, SEGMENT_BYTES};
 use std::collections::BTreeSet;
 
-/// Placements that a volume's segments take in turn: the command stays small, whatever the volume's
-/// size.
+/// Segments cycle through at most this many placements, which bounds the size of the command.
 pub(crate) const PLACEMENTS_MAX: usize = 64;
 
-/// Makes a volume that stands on a backup.
+/// Creates a volume based on a backup.
 ///
 /// # Errors
-/// As [`namespace::create`]; `InvalidArgument` for copysets that are not 64 of its pool for each
-/// placement, or a backup that is larger.
+/// As for [`namespace::create`]; `InvalidArgument` for a copyset outside the pool or a backup
+/// larger than the volume; `Unavailable` unless each placement has 64 copysets.
 pub(crate) fn create(
     tx: &mut Tx<'_>,
     mut new: NewVolume<'_>,
     pool_name: &str,
     backup: &BackupRow,
     placements: &[Vec<CopysetId>],
-) -> Step<Outcome> {
+) -> Step<CommandOutcome> {
     namespace::check_size(new.size_bytes)?;
     new.pool = namespace::pool(tx, pool_name)?;
     let pool = new.pool;
     if backup.size_bytes > new.size_bytes {
-        return Err(Refusal::BadSize { size_bytes: new.size_bytes }.into());
+        return Err(CommandRefusal::BadSize { size_bytes: new.size_bytes }.into());
     }
     let distinct: BTreeSet<CopysetId> = placements.iter().flatten().copied().collect();
     for id in &distinct {
         if tx.get::<CopysetRow>(id)?.is_none_or(|row| row.pool != pool) {
-            return Err(Refusal::ForeignCopyset(*id).into());
+            return Err(CommandRefusal::ForeignCopyset(*id).into());
         }
     }
     if placements.is_empty() || placements.iter().any(|p| p.len() != CHUNKS_PER_SEGMENT as usize) {
-        return Err(Refusal::PlanOutdated.into());
+        return Err(CommandRefusal::PlanOutdated.into());
     }
     let segments =
         u32::try_from(backup.size_bytes.div_ceil(SEGMENT_BYTES)).expect("volumes are bounded");
@@ -69,70 +66,49 @@ pub(crate) fn create(
         );
     }
     tx.put(&layer, backup);
-    Ok(Outcome::Volume(Box::new(info::volume(tx, volume, &tx.expect(&volume)?)?)))
+    Ok(CommandOutcome::Volume(Box::new(info::volume(tx, volume, &tx.expect(&volume)?)?)))
 }
 
-/// The backup that a layer stands on, itself or by the last of its ancestors, and that one. None
-/// for a layer that is gone.
-///
-/// # Errors
-/// Those of the rows only.
+/// The bottom layer of `layer`'s chain and its backup. `None` without a backup or if it is gone.
 pub(crate) fn below(tx: &Tx<'_>, layer: LayerId) -> Step<Option<(LayerId, BackupRow)>> {
     let Some(bottom) = bottom(tx, layer)? else { return Ok(None) };
     Ok(tx.get::<BackupRow>(&bottom)?.map(|row| (bottom, row)))
 }
 
-/// The last of a layer's ancestors, or the layer without one. None for a layer that is gone.
-///
-/// # Errors
-/// Those of the rows only.
+/// A layer's oldest ancestor, or the layer itself if it has no parent. `None` if it is gone.
 pub(crate) fn bottom(tx: &Tx<'_>, layer: LayerId) -> Step<Option<LayerId>> {
     let Some(row) = tx.get::<LayerRow>(&layer)? else { return Ok(None) };
     Ok(Some(layers::ancestry(tx, &row)?.last().map_or(layer, |parent| parent.layer)))
 }
 
-/// Refuses what would make missing pages read as zeros.
-///
-/// # Errors
-/// `InUse`.
+/// Fails with `InUse` if the layer depends on a backup, so that missing pages never read as zeros.
 pub(crate) fn refuse_hydrating(tx: &Tx<'_>, layer: LayerId) -> Step<()> {
     match below(tx, layer)? {
         Some((_, row)) => {
-            Err(Refusal::Hydrating { repository: row.repository, backup: row.backup }.into())
+            Err(CommandRefusal::Hydrating { repository: row.repository, backup: row.backup }.into())
         }
         None => Ok(()),
     }
 }
 
-/// Whether any layer stands on a backup.
-///
-/// # Errors
-/// Those of the rows only.
+/// Whether any layer depends on a backup.
 pub(crate) fn is_any(tx: &Tx<'_>) -> Step<bool> {
     Ok(!tx.scan::<BackupRow>(&(), None, 1)?.is_empty())
 }
 
-/// The layer needs its backup no more. Of a layer that stands on none, or is gone, nothing is
-/// asked.
-///
-/// # Errors
-/// Those of the rows only.
-pub(crate) fn complete(tx: &mut Tx<'_>, layer: LayerId) -> Step<Outcome> {
+/// Records that a layer no longer needs its backup. A no-op if it has none or is gone.
+pub(crate) fn complete(tx: &mut Tx<'_>, layer: LayerId) -> Step<CommandOutcome> {
     tx.delete::<BackupRow>(&layer);
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }
 
-/// A layer that stands on a backup, and the path of the volume that it was made for, if that is
-/// still there.
-pub(crate) type Listed = (LayerId, BackupRow, Option<String>);
+/// A layer, its backup, and the path of its volume if that still exists.
+pub(crate) type ListedBackup = (LayerId, BackupRow, Option<String>);
 
-/// The first layers behind `after` that stand on backups, in the order of their numbers.
-///
-/// # Errors
-/// Those of the rows only.
-pub(crate) fn list(tx: &Tx<'_>, after: LayerId, limit: usize) -> Step<Vec<Listed>> {
+/// Lists layers that have a backup in id order, starting after `after`.
+pub(crate) fn list(tx: &Tx<'_>, after: LayerId, limit: usize) -> Step<Vec<ListedBackup>> {
     let rows = tx.scan::<BackupRow>(&(), Some(&after), limit)?;
-    let described = |(layer, row): (LayerId, BackupRow)| -> Step<Listed> {
+    let described = |(layer, row): (LayerId, BackupRow)| -> Step<ListedBackup> {
         let volume = tx.expect::<LayerRow>(&layer)?.volume;
         let path = match tx.get::<VolumeRow>(&volume)? {
             Some(volume) => Some(namespace::path_of(tx, volume.directory, &volume.name)?),

@@ -1,31 +1,31 @@
-//! Clones and rollbacks: a new layer on a snapshot. The rows written do not depend on the size of
-//! the volume, because a layer refers to its parent's placement (see [`super::layers`]).
+//! Clones and rollbacks, which both create a layer on a snapshot. The cost does not depend on the
+//! volume's size, because a layer refers to its parent's placement (see [`super::layers`]).
 //!
 //! Invariants: a parent is a ready snapshot, so it never changes under its children; a rollback
-//! keeps every visible snapshot of the volume and only moves its head; no layer has more than
-//! [`ANCESTRY_DEPTH_MAX`] layers below it.
+//! keeps every visible snapshot and only moves the volume's head; no layer has more than
+//! [`ANCESTRY_DEPTH_MAX`] ancestors.
 
-use super::command::Outcome;
+use super::command::CommandOutcome;
 use super::namespace::{self, NewVolume};
 use super::row::{
     Counter, LayerRow, ParentRef, SnapshotRow, SnapshotState, VolumeOptionsRow, VolumeRow,
 };
 use super::tx::Tx;
 use super::{Step, info, layers, options, snapshots};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSnapshotId};
 use ogee_common::limits::ANCESTRY_DEPTH_MAX;
 
-/// A layer on a snapshot.
+/// Builds the row of a new layer whose parent is `snapshot`.
 fn layer_on(tx: &Tx<'_>, volume: VolumeId, snapshot: &SnapshotRow) -> Step<LayerRow> {
     if snapshot.state != SnapshotState::Ready {
-        return Err(Refusal::NotReady { name: snapshot.name.clone() }.into());
+        return Err(CommandRefusal::NotReady { name: snapshot.name.clone() }.into());
     }
     let below: LayerRow = tx.expect(&snapshot.layer)?;
-    // Counted, not taken from the row: an ancestor may have let go of its parent since.
+    // The depth in the row is stale if an ancestor has been flattened, so count it.
     let depth = layers::depth(tx, &below)? + 1;
     if depth as usize > ANCESTRY_DEPTH_MAX {
-        return Err(Refusal::TooDeep { depth }.into());
+        return Err(CommandRefusal::TooDeep { depth }.into());
     }
     let parent = Some(ParentRef { layer: snapshot.layer, seq: snapshot.seq });
     Ok(LayerRow {
@@ -36,16 +36,16 @@ fn layer_on(tx: &Tx<'_>, volume: VolumeId, snapshot: &SnapshotRow) -> Step<Layer
     })
 }
 
-/// Where the clone shall stand in the namespace.
+/// Path and owner of a new clone.
 pub(crate) struct NewClone<'a> {
     pub(crate) path: &'a str,
-    /// Empty: the source's.
+    /// Empty to inherit the source's owner.
     pub(crate) owner: &'a str,
     pub(crate) create_parents: bool,
     pub(crate) now_unix_ms: u64,
 }
 
-/// Makes a volume on a snapshot.
+/// Creates a volume from a snapshot.
 ///
 /// # Errors
 /// `NotFound`, `AlreadyExists`, `Limit`, `Unavailable` while the snapshot is not ready.
@@ -53,8 +53,8 @@ pub(crate) fn clone_volume(
     tx: &mut Tx<'_>,
     id: VolumeSnapshotId,
     new: &NewClone<'_>,
-) -> Step<Outcome> {
-    let snapshot: SnapshotRow = tx.get(&id)?.ok_or(Refusal::SnapshotGone)?;
+) -> Step<CommandOutcome> {
+    let snapshot: SnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::SnapshotGone)?;
     let source: VolumeRow = tx.expect(&snapshot.volume)?;
     let source_path = namespace::path_of(tx, source.directory, &source.name)?;
     let parent =
@@ -74,22 +74,18 @@ pub(crate) fn clone_volume(
     };
     let (volume, child) = namespace::insert(tx, volume, |volume| LayerRow { volume, ..layer })?;
     layers::join_parent(tx, child, volume, ParentRef { layer: snapshot.layer, seq: snapshot.seq })?;
-    Ok(Outcome::Volume(Box::new(info::volume(tx, volume, &tx.expect(&volume)?)?)))
+    Ok(CommandOutcome::Volume(Box::new(info::volume(tx, volume, &tx.expect(&volume)?)?)))
 }
 
-/// As [`rollback`]; whoever reads what the volume leaves behind is refused, and what nobody needs
-/// of it is freed.
-///
-/// # Errors
-/// The same.
+/// Like [`rollback`], but also refuses readers of the old head and frees its unreachable data.
 pub(crate) fn rollback_for_readers(
     tx: &mut Tx<'_>,
     path: &str,
     name: &str,
     ends: Option<AttachEpoch>,
-) -> Step<Outcome> {
+) -> Step<CommandOutcome> {
     let (done, left) = rollback(tx, path, name, ends)?;
-    // With an attach that ends, the fence refuses them as well.
+    // If an attach ends, its fence already refuses the readers.
     if ends.is_none() {
         layers::refuse_readers(tx, left)?;
     }
@@ -97,8 +93,8 @@ pub(crate) fn rollback_for_readers(
     Ok(done)
 }
 
-/// Puts a volume back to one of its snapshots; the volume as it is now, and the layer that it has
-/// left behind. `ends` names the attach that the caller agreed to end.
+/// Rolls a volume back to one of its snapshots. Returns the updated volume and its old head. `ends`
+/// names the attach that the caller agreed to end.
 ///
 /// # Errors
 /// `NotFound`, `Attached`, `Limit`, `Unavailable` while the snapshot is not ready.
@@ -107,14 +103,16 @@ pub(crate) fn rollback(
     path: &str,
     name: &str,
     ends: Option<AttachEpoch>,
-) -> Step<(Outcome, LayerId)> {
+) -> Step<(CommandOutcome, LayerId)> {
     let (volume_id, mut volume) = namespace::volume(tx, path)?;
     let (_, snapshot) = snapshots::named(tx, volume_id, path, name)?;
     if let Some(attached) = volume.attached.take() {
         if ends != Some(attached.epoch) {
-            return Err(
-                Refusal::Attached { by: attached.description, epoch: attached.epoch }.into()
-            );
+            return Err(CommandRefusal::Attached {
+                by: attached.description,
+                epoch: attached.epoch,
+            }
+            .into());
         }
         volume.epoch = AttachEpoch(volume.epoch.0 + 1);
     }
@@ -123,11 +121,14 @@ pub(crate) fn rollback(
         layers::fence_head(tx, old)?;
     }
     layers::retire_head(tx, old)?;
-    Ok((Outcome::Volume(Box::new(info::volume(tx, volume_id, &tx.expect(&volume_id)?)?)), old))
+    Ok((
+        CommandOutcome::Volume(Box::new(info::volume(tx, volume_id, &tx.expect(&volume_id)?)?)),
+        old,
+    ))
 }
 
-/// Gives a volume that nobody has attached a new head on one of its snapshots; the old head, which
-/// is still to be retired.
+/// Gives a detached volume a new head on one of its snapshots. Returns the old head, which the
+/// caller must retire.
 ///
 /// # Errors
 /// `Limit`, `Unavailable`.
@@ -142,8 +143,8 @@ pub(crate) fn stand_on(
     let old = std::mem::replace(&mut volume.layer, child);
     volume.size_bytes = snapshot.size_bytes;
     tx.put(&id, &volume);
-    // First the new child, then the old head, which may stand on the same snapshot and would take
-    // it along.
+    // Add the new child first. The old head may have the same parent snapshot, and retiring the
+    // last child could delete it.
     layers::join_parent(tx, child, id, ParentRef { layer: snapshot.layer, seq: snapshot.seq })?;
     Ok(old)
 }

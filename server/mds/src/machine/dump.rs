@@ -1,11 +1,10 @@
-//! The whole state as a Raft snapshot: every row of every table at one moment.
+//! Raft snapshots: a point-in-time dump of every table. Format: a version byte, then postcard.
 //!
-//! A dump is cut into pages. One page travels in the manifest itself; of more, the manifest says
-//! how many, the sender keeps the last dump in memory, and the receiver fetches them one by one.
-//! Invariants: all pages are of one moment, the one that the applied row among them names; nothing
-//! is written at the receiver before every page has arrived and was decoded; a page of an older
-//! dump is refused, and the install is tried again with a new manifest. Byte format: version byte,
-//! then postcard.
+//! A dump is split into pages. A single page is embedded in the manifest. Otherwise the manifest
+//! holds the page count, the sender keeps its last dump in memory, and the receiver fetches each
+//! page. Invariants: all pages reflect the log position in the dump's applied row. The receiver
+//! writes nothing until it has decoded every page. The sender refuses requests for an older dump,
+//! and the install is retried with a new manifest.
 
 use super::failed;
 use super::row::{AppliedRow, Row as _, TABLES};
@@ -18,18 +17,17 @@ use serde::{Deserialize, Serialize};
 
 /// Version of manifests, pages and requests for them.
 const VERSION: u8 = 1;
-/// Row bytes after which a page is full; a row (a 4 MiB reply at most) and its head still fit into
-/// a manifest.
+/// A page is full at this size. That leaves room in a manifest for one more row (a reply of at most
+/// 4 MiB) and its header.
 const PAGE_BYTES: usize = MANIFEST_BYTES_MAX / 4;
-/// Pages of one dump that a receiver accepts: 64 GiB of metadata, more than any cluster has.
+/// Maximum pages that a receiver accepts: 64 GiB of metadata, more than any cluster has.
 const PAGES_MAX: u32 = 1 << 16;
 
-/// What a snapshot's manifest says.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Manifest {
-    /// Everything is here.
+    /// All rows, inline.
     Whole(Vec<DumpRow>),
-    /// So many pages are to be fetched.
+    /// The receiver must fetch the pages.
     Paged { dump: u64, pages: u32 },
 }
 
@@ -46,7 +44,7 @@ struct PageRequest {
     page: u32,
 }
 
-/// Why a manifest or a page is of no use.
+/// Why a manifest or page was rejected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DumpError {
     #[error("malformed")]
@@ -63,7 +61,7 @@ pub(crate) enum DumpError {
     NoPosition,
 }
 
-/// The rows of one moment.
+/// A point-in-time copy of all rows.
 pub(super) struct Dump {
     id: u64,
     pages: Vec<Bytes>,
@@ -81,8 +79,7 @@ fn decode<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, DumpError> {
 }
 
 impl Dump {
-    /// Copies the rows, and says how far the log was applied at their moment. Blocks for as long as
-    /// reading them takes.
+    /// Copies the rows and returns them with their log position. Blocks while it reads.
     pub(super) fn take(store: &dyn MetaStore) -> Result<(Self, AppliedRow), RowError> {
         let mut applied = None;
         let pages = pages(store, TABLES, &mut |table, value| {
@@ -90,7 +87,7 @@ impl Dump {
                 applied = Some(value.to_vec());
             }
         })?;
-        // Before the first entry there is nothing that a replica could be sent.
+        // There is no applied row before the first entry, and nothing to send to a replica.
         let applied = applied
             .map_or(Ok(AppliedRow { pos: None, membership: vec![] }), |row| decode_row(&row))?;
         Ok((Self { id: rng::nonzero_u64(), pages }, applied))
@@ -108,13 +105,13 @@ impl Dump {
         encode(&manifest).into()
     }
 
-    /// The dump, if its pages will be asked for.
+    /// Returns the dump if a receiver will need to fetch its pages.
     pub(super) fn keep(self) -> Option<Self> {
         (self.pages.len() > 1).then_some(self)
     }
 }
 
-/// All rows of these tables at one moment, in pages; `look` sees each on the way.
+/// Dumps a consistent view of `tables` into pages. Calls `look` for each row.
 pub(crate) fn pages(
     store: &dyn MetaStore,
     tables: &[Table],
@@ -135,10 +132,7 @@ pub(crate) fn pages(
     Ok(pages)
 }
 
-/// The rows of a page.
-///
-/// # Errors
-/// [`DumpError`]: it is damaged, or of another build.
+/// Decodes a page. Fails if it is corrupt or comes from an incompatible build.
 pub(crate) fn read_page(page: &[u8]) -> Result<Vec<Row>, DumpError> {
     let rows: Vec<DumpRow> = decode(page)?;
     known(&rows)?;
@@ -152,7 +146,7 @@ pub(super) fn page(dump: Option<&Dump>, request: &[u8]) -> Result<Bytes, DumpErr
     dump.pages.get(request.page as usize).cloned().ok_or(DumpError::Gone)
 }
 
-/// Gathers the rows that a manifest promises.
+/// Fetches all rows that a manifest describes.
 pub(super) async fn receive(
     manifest: Bytes,
     source: &(impl SnapshotSource + 'static),

@@ -1,6 +1,6 @@
-//! Flattening: a layer gets everything that it reads from its ancestors as its own, and stands on
-//! nothing then. People ask for it for the head of a volume; the cluster itself does it wherever a
-//! chain gets long ([`is_due`]), also to layers that only snapshots keep.
+//! Flattening copies everything that a layer reads from its ancestors into the layer, and then
+//! drops its parent. Users request it for a volume's head. The MDS also flattens long chains on its
+//! own ([`is_due`]), including layers that only snapshots keep alive.
 //!
 //! ```text
 //!              FlattenVolume                      last copyset is done
@@ -9,40 +9,39 @@
 //!      └──── CancelFlatten, or the layer is head no more, or goes (what was copied stays, and is used by the next one)
 //! ```
 //!
-//! A layer task of kind Flatten has every copyset in which the layer or an ancestor may have chunks
-//! copy what is missing (`ogee_chunkserver::store::flatten` has the argument why every seq of the
-//! layer reads the same all the time). Invariants: such a task holds up no other task of its layer,
-//! nor is it held up, because it may take hours; the parent is held until the last copyset has
-//! reported, in the same transaction in which the layer takes over the placement of its ancestors'
-//! segments as its own; copysets of a segment are never others than before; a layer has at most one
-//! flatten; at most [`FLATTENS_MAX`] are under way. Asking again for what is under way or done is
-//! no error.
+//! A Flatten layer task runs in every copyset that may hold chunks of the layer or its ancestors.
+//! `ogee_chunkserver::store::flatten` explains why reads at every seq stay the same. Invariants:
+//! - The task may take hours, so it neither blocks nor waits for the layer's other tasks.
+//! - The layer keeps its parent until the last copyset reports. One transaction then drops the
+//!   parent and copies the inherited placements. No segment changes copysets.
+//! - A layer has at most one flatten, and the cluster at most [`FLATTENS_MAX`].
+//! - Requesting a flatten that is running or done succeeds.
 
-use super::command::Outcome;
+use super::command::CommandOutcome;
 use super::row::{
     FlattenRow, LayerRow, LayerSnapshotRow, SegmentRow, TaskEffect, TaskKind, TaskRow, TaskTodoRow,
     VolumeRow,
 };
 use super::tx::Tx;
 use super::{Step, backups, info, layers, namespace, tasks};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::{LayerId, SegmentIndex, VolumeId, VolumeSeq};
 use ogee_common::limits::FLATTEN_DEPTH;
 
-/// Flattens under way at once: a heartbeat looks at a bounded number of a copyset's tasks, and
-/// other tasks must not starve.
+/// Maximum concurrent flattens. A heartbeat scans a bounded number of tasks per copyset, and other
+/// tasks must not starve.
 pub(crate) const FLATTENS_MAX: usize = 16;
 
-/// Starts to flatten the head of a volume, or stops it.
+/// Starts or cancels flattening a volume's head.
 ///
 /// # Errors
-/// `NotFound`; `Limit` when too many are under way; `InUse` while it stands on a backup.
+/// `NotFound`; `Limit` if too many are running; `InUse` while the volume depends on a backup.
 pub(crate) fn volume(
     tx: &mut Tx<'_>,
     path: &str,
     cancels: bool,
     now_unix_ms: u64,
-) -> Step<Outcome> {
+) -> Step<CommandOutcome> {
     let (id, row) = namespace::volume(tx, path)?;
     if cancels {
         cancel(tx, row.layer)?;
@@ -50,16 +49,13 @@ pub(crate) fn volume(
         start(tx, row.layer, now_unix_ms)?;
     }
     let row: VolumeRow = tx.expect(&id)?;
-    Ok(Outcome::Volume(Box::new(info::volume(tx, id, &row)?)))
+    Ok(CommandOutcome::Volume(Box::new(info::volume(tx, id, &row)?)))
 }
 
-/// Whether a chain is so long that it is to be cut at this layer. Of each chain this is true for
-/// one layer at a time: once that stands on nothing, those above it are not deep any more.
-///
-/// # Errors
-/// Those of the rows only.
+/// Whether to flatten this layer because its chain is too long. True for one layer per chain at a
+/// time: flattening it also reduces the depth of its descendants.
 pub(crate) fn is_due(tx: &Tx<'_>, id: LayerId) -> Step<bool> {
-    // The row says how deep it was when it was made.
+    // `layer.depth` is the depth at creation, so it is only an upper bound.
     let Some(layer) =
         tx.get::<LayerRow>(&id)?.filter(|layer| layer.depth >= FLATTEN_DEPTH && !layer.dropping)
     else {
@@ -68,19 +64,16 @@ pub(crate) fn is_due(tx: &Tx<'_>, id: LayerId) -> Step<bool> {
     Ok(layers::depth(tx, &layer)? == FLATTEN_DEPTH
         && tx.get::<FlattenRow>(&id)?.is_none()
         && backups::below(tx, id)?.is_none()
-        // Room is left for what people ask for.
+        // Leave room for flattens that users request.
         && tx.scan::<FlattenRow>(&(), None, FLATTENS_MAX)?.len() < FLATTENS_MAX / 2)
 }
 
-/// Starts to flatten a layer if that is due.
-///
-/// # Errors
-/// Those of the rows only.
-pub(crate) fn layer(tx: &mut Tx<'_>, id: LayerId, now_unix_ms: u64) -> Step<Outcome> {
+/// Starts to flatten a layer if [`is_due`].
+pub(crate) fn layer(tx: &mut Tx<'_>, id: LayerId, now_unix_ms: u64) -> Step<CommandOutcome> {
     if is_due(tx, id)? {
         start(tx, id, now_unix_ms)?;
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }
 
 fn start(tx: &mut Tx<'_>, id: LayerId, now_unix_ms: u64) -> Step<()> {
@@ -90,7 +83,7 @@ fn start(tx: &mut Tx<'_>, id: LayerId, now_unix_ms: u64) -> Step<()> {
     }
     backups::refuse_hydrating(tx, id)?;
     if tx.scan::<FlattenRow>(&(), None, FLATTENS_MAX)?.len() >= FLATTENS_MAX {
-        return Err(Refusal::TooManyFlattens.into());
+        return Err(CommandRefusal::TooManyFlattens.into());
     }
     let copysets = layers::copysets(tx, id, &layer)?;
     let total = u32::try_from(copysets.len()).expect("copyset ids have 32 bits");
@@ -104,13 +97,10 @@ fn start(tx: &mut Tx<'_>, id: LayerId, now_unix_ms: u64) -> Step<()> {
     Ok(())
 }
 
-/// Gives the flatten of a layer up, if there is one.
-///
-/// # Errors
-/// Those of the rows only.
+/// Cancels the layer's flatten, if any.
 pub(crate) fn cancel(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     let Some(row) = tx.get::<FlattenRow>(&id)? else { return Ok(()) };
-    // Placements only grow: those of the start are among them.
+    // Placements only grow, so this includes every copyset that the task started with.
     for copyset in layers::copysets(tx, id, &tx.expect(&id)?)? {
         tx.delete::<TaskTodoRow>(&(copyset, row.task));
     }
@@ -119,17 +109,14 @@ pub(crate) fn cancel(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     Ok(())
 }
 
-/// Every copyset has copied what the layer needs: it lets go of its parent.
-///
-/// # Errors
-/// Those of the rows only.
+/// Drops the layer's parent, after every copyset has finished copying.
 pub(crate) fn finish(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     tx.delete::<FlattenRow>(&id);
     let mut layer: LayerRow = tx.expect(&id)?;
     let Some(parent) = layer.parent else { return Ok(()) };
     for (index, row) in layers::placement(tx, id, &layer, SegmentIndex(0), u32::MAX)? {
         if tx.get::<SegmentRow>(&(id, index))?.is_none() {
-            // Seq 0: it is seen by whoever stands on any seq of the layer, as before.
+            // Seq 0 keeps the placement visible to children at any seq.
             tx.put(
                 &(id, index),
                 &SegmentRow { copysets: row.copysets, seq: VolumeSeq(0), sealing: None },
@@ -148,22 +135,23 @@ pub(crate) fn finish(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     layers::leave_parent(tx, id, layer.volume, parent)
 }
 
-/// How far the flatten of a volume's head is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Progress {
-    /// Copysets that have done it.
+pub(crate) struct FlattenProgress {
+    /// Copysets that have finished.
     pub(crate) done: u32,
-    /// Copysets in all; 0: none is under way.
+    /// Total copysets; 0 if no flatten is running.
     pub(crate) total: u32,
 }
 
-/// How far the flatten of a volume's head is.
+/// The progress of flattening a volume's head.
 ///
 /// # Errors
 /// `NotFound`.
-pub(crate) fn progress(tx: &Tx<'_>, id: VolumeId) -> Step<Progress> {
-    let volume: VolumeRow = tx.get(&id)?.ok_or(Refusal::VolumeGone)?;
-    let Some(row) = tx.get::<FlattenRow>(&volume.layer)? else { return Ok(Progress::default()) };
+pub(crate) fn progress(tx: &Tx<'_>, id: VolumeId) -> Step<FlattenProgress> {
+    let volume: VolumeRow = tx.get(&id)?.ok_or(CommandRefusal::VolumeGone)?;
+    let Some(row) = tx.get::<FlattenRow>(&volume.layer)? else {
+        return Ok(FlattenProgress::default());
+    };
     let remaining = tx.get::<TaskRow>(&row.task)?.map_or(0, |t| t.remaining);
-    Ok(Progress { done: row.total.saturating_sub(remaining), total: row.total })
+    Ok(FlattenProgress { done: row.total.saturating_sub(remaining), total: row.total })
 }

@@ -1,4 +1,4 @@
-//! Group snapshots: snapshots of several volumes that are one cut.
+//! Group snapshots: snapshots of several volumes that form one cut.
 //!
 //! ```text
 //!            CreateGroup               ConfirmGroup
@@ -7,37 +7,40 @@
 //!                               DropGroup
 //! ```
 //!
-//! **Exactness (INV).** A cut that holds a write holds every write that was acknowledged before it
-//! began, on whichever of the volumes. The commit alone is such a cut if every attached client held
-//! its writes while it was applied. If one client was bypassed, its writes with the old seq are
-//! accepted until its layer is sealed, so the **others must hold until then**: let go earlier, they
-//! could write what the cut lacks, and the bypassed client, seeing that, could write what the cut
-//! still has. With two bypassed clients nobody can stop one while the other is being sealed: there
-//! is no such group. For the same reason a volume that nobody had attached must not have been
-//! attached before that seal was done; its `AttachEpoch` tells. Whether the clients held is what
-//! the leader knows (`service::groups`); seals and epochs are checked here. Writers whose attach
-//! was taken over, and writes that were given up, promise no order even within one volume: their
-//! seals are waited for by the single snapshots only.
+//! **Exactness (INV).** If a cut contains a write, it also contains every write, on any of the
+//! volumes, that was acknowledged before that write began. The commit alone is such a cut if every
+//! attached client held its writes while it was applied.
 //!
-//! Until the group is confirmed its snapshots are in state `Confirming`: not listed, not readable,
-//! no segment is placed.
+//! Copysets accept old-seq writes from a bypassed client until its layer is sealed, so the **other
+//! clients must hold until then**. Otherwise one of them could write outside the cut, and the
+//! bypassed client could see that write and then write inside the cut. Two bypassed clients are
+//! refused, because nothing stops one while the other is being sealed. For the same reason a
+//! detached volume must stay detached until the seal is done; its `AttachEpoch` shows whether it
+//! did. The leader checks the holds (`service::groups`); this module checks seals and epochs.
+//!
+//! Abandoned writes, and writes from an attach that was taken over, are unordered even within one
+//! volume. So only the individual snapshots wait for those seals.
+//!
+//! Until the group is confirmed, its snapshots are `Confirming`: they are neither listed nor
+//! readable, and no segment can be placed.
 
-use super::command::{GroupPart, Outcome, SnapshotInfo};
+use super::command::{CommandOutcome, GroupPart, SnapshotInfo};
 use super::row::{
     Counter, GroupMember, GroupedRow, Hold, SnapshotGroupRow, SnapshotRow, SnapshotState, TaskRow,
     VolumeRow,
 };
-use super::snapshots::{self, Begun, NewSnapshot};
+use super::snapshots::{self, NewSnapshot, PendingSnapshot};
 use super::tx::Tx;
 use super::{Step, info, namespace};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::{SnapshotGroupId, VolumeSnapshotId};
 
-/// Commits the snapshots of a group, all or none.
-///
-/// # Errors
-/// As for one snapshot, of the first volume that refuses.
-pub(crate) fn create(tx: &mut Tx<'_>, parts: &[GroupPart], now_unix_ms: u64) -> Step<Outcome> {
+/// Atomically commits the snapshots of a group. Fails with the first refusal of any volume.
+pub(crate) fn create(
+    tx: &mut Tx<'_>,
+    parts: &[GroupPart],
+    now_unix_ms: u64,
+) -> Step<CommandOutcome> {
     let group = SnapshotGroupId(tx.next_id(Counter::SnapshotGroup)?);
     let mut members = vec![];
     for part in parts {
@@ -47,14 +50,14 @@ pub(crate) fn create(tx: &mut Tx<'_>, parts: &[GroupPart], now_unix_ms: u64) -> 
     }
     let snapshots = infos(tx, &members)?;
     tx.put(&group, &SnapshotGroupRow { members });
-    Ok(Outcome::Group { group, snapshots })
+    Ok(CommandOutcome::Group { group, snapshots })
 }
 
 fn commit(tx: &mut Tx<'_>, part: &GroupPart, now_unix_ms: u64) -> Step<GroupMember> {
     let GroupPart { volume, name, expected, hold } = part;
     let (volume, expected, hold) = (*volume, *expected, *hold);
     let new = NewSnapshot { volume, name: Some(name), expected, hold, now_unix_ms };
-    let Begun { id, mut row, mut layer } = snapshots::begin(tx, &new)?;
+    let PendingSnapshot { id, mut row, mut layer } = snapshots::begin(tx, &new)?;
     if snapshots::needs_seal(hold, &layer) {
         snapshots::seal_layer(tx, &mut layer, id, &mut row)?;
     }
@@ -80,20 +83,13 @@ fn infos(tx: &Tx<'_>, members: &[GroupMember]) -> Step<Vec<SnapshotInfo>> {
     members.iter().map(|m| info::snapshot(tx, m.snapshot, &tx.expect(&m.snapshot)?)).collect()
 }
 
-/// The group of a snapshot that is neither confirmed nor dropped.
-///
-/// # Errors
-/// Those of the rows only.
+/// The snapshot's group, if that group is neither confirmed nor dropped.
 pub(crate) fn under_way(tx: &Tx<'_>, snapshot: VolumeSnapshotId) -> Step<Option<SnapshotGroupId>> {
     let Some(GroupedRow(group)) = tx.get(&snapshot)? else { return Ok(None) };
     Ok(tx.get::<SnapshotGroupRow>(&group)?.map(|_| group))
 }
 
-/// Whether the layers of a group's bypassed clients are sealed. A group that is gone has nothing to
-/// wait for.
-///
-/// # Errors
-/// Those of the rows only.
+/// Whether the layers of a group's bypassed clients are sealed. True if the group is gone.
 pub(crate) fn bypassed_are_sealed(tx: &Tx<'_>, group: SnapshotGroupId) -> Step<bool> {
     let Some(row) = tx.get::<SnapshotGroupRow>(&group)? else { return Ok(true) };
     for member in row.members.iter().filter(|m| m.hold == Hold::Bypassed) {
@@ -106,25 +102,25 @@ pub(crate) fn bypassed_are_sealed(tx: &Tx<'_>, group: SnapshotGroupId) -> Step<b
     Ok(true)
 }
 
-/// The cut is exact: the snapshots are ready, except where the seal of an older attach is still
-/// under way.
+/// Confirms that the cut is exact. The snapshots become ready, unless they still wait for a seal
+/// against an older attach.
 ///
 /// # Errors
-/// `NotFound` when the group or one of its snapshots is gone; `Unavailable` when a bypassed client
-/// is not sealed off, or a volume was attached meanwhile. Then it is for the caller to drop the
-/// group.
-pub(crate) fn confirm(tx: &mut Tx<'_>, group: SnapshotGroupId) -> Step<Outcome> {
-    let row: SnapshotGroupRow = tx.get(&group)?.ok_or(Refusal::SnapshotGone)?;
+/// `NotFound` if the group or one of its snapshots is gone; `Unavailable` if a bypassed client is
+/// not sealed off or a volume was attached meanwhile. The caller must then drop the group.
+pub(crate) fn confirm(tx: &mut Tx<'_>, group: SnapshotGroupId) -> Step<CommandOutcome> {
+    let row: SnapshotGroupRow = tx.get(&group)?.ok_or(CommandRefusal::SnapshotGone)?;
     if !bypassed_are_sealed(tx, group)? {
-        return Err(Refusal::SnapshotUnderWay.into());
+        return Err(CommandRefusal::SnapshotUnderWay.into());
     }
     let bypasses = row.members.iter().any(|m| m.hold == Hold::Bypassed);
     for member in &row.members {
-        let mut snapshot: SnapshotRow = tx.get(&member.snapshot)?.ok_or(Refusal::SnapshotGone)?;
-        let volume: VolumeRow = tx.get(&snapshot.volume)?.ok_or(Refusal::VolumeGone)?;
+        let mut snapshot: SnapshotRow =
+            tx.get(&member.snapshot)?.ok_or(CommandRefusal::SnapshotGone)?;
+        let volume: VolumeRow = tx.get(&snapshot.volume)?.ok_or(CommandRefusal::VolumeGone)?;
         if bypasses && member.hold == Hold::Detached && volume.epoch != member.epoch {
             let seq = namespace::head_seq(tx, &volume)?;
-            return Err(Refusal::Moved { layer: volume.layer, seq }.into());
+            return Err(CommandRefusal::Moved { layer: volume.layer, seq }.into());
         }
         snapshots::end_confirming(tx, snapshot.layer)?;
         snapshot.state = match member.sealing {
@@ -135,21 +131,18 @@ pub(crate) fn confirm(tx: &mut Tx<'_>, group: SnapshotGroupId) -> Step<Outcome> 
     }
     tx.delete::<SnapshotGroupRow>(&group);
     let snapshots = infos(tx, &row.members)?;
-    Ok(Outcome::Group { group, snapshots })
+    Ok(CommandOutcome::Group { group, snapshots })
 }
 
-/// Removes a group that is under way, with its snapshots; layers whose clients may not know the new
-/// seq are sealed. Anything else is left as it is.
-///
-/// # Errors
-/// Those of the rows only.
-pub(crate) fn drop_group(tx: &mut Tx<'_>, group: SnapshotGroupId) -> Step<Outcome> {
-    let Some(row) = tx.get::<SnapshotGroupRow>(&group)? else { return Ok(Outcome::Done) };
+/// Removes an unconfirmed group and its snapshots, and seals layers whose clients may not know the
+/// new seq. A no-op for any other group.
+pub(crate) fn drop_group(tx: &mut Tx<'_>, group: SnapshotGroupId) -> Step<CommandOutcome> {
+    let Some(row) = tx.get::<SnapshotGroupRow>(&group)? else { return Ok(CommandOutcome::Done) };
     tx.delete::<SnapshotGroupRow>(&group);
     for member in &row.members {
         if let Some(snapshot) = tx.get::<SnapshotRow>(&member.snapshot)? {
             snapshots::remove(tx, member.snapshot, &snapshot)?;
         }
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }

@@ -1,44 +1,41 @@
-//! Which process speaks for a chunkserver, and how much its disk has promised.
+//! Which process holds a chunkserver's identity, and how much its disk has promised.
 //!
-//! Each start of a chunkserver process draws a number, its *incarnation*. The one that registered
-//! last has the identity. Its log counts batches, and that count, here *promised*, only grows with
-//! what it acknowledged or voted. Invariants: the number kept here never falls, so a disk that was
-//! restored from an older copy is known by a lower one; an empty folder at the address of a known
-//! chunkserver becomes a new one only if the operator said so; a claim that was judged against
-//! another holder than the present one changes nothing. Who may claim at all (does the holder
-//! live?) is decided by [`crate::claims`].
+//! A chunkserver process picks a random *incarnation* at each start. The last one to register holds
+//! the identity. *Promised* counts its log batches, and grows with every acknowledgement or vote.
+//! [`crate::claims`] decides whether a process may claim at all. Invariants:
+//! - The stored count never decreases, so a lower one reveals a disk restored from an older copy.
+//! - An empty folder at a known address becomes a new chunkserver only if the operator says so.
+//! - A claim has no effect if the holder changed after the leader checked it.
 
-use super::command::{Outcome, Registration};
+use super::command::{CommandOutcome, Registration};
 use super::row::{ChunkserverRow, ChunkserverUuidRow, IdentityRow};
 use super::tx::Tx;
 use super::{Step, topology};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::ChunkserverId;
 use serde::{Deserialize, Serialize};
 
-/// A process that wants to speak for a chunkserver.
+/// A process's request for a chunkserver identity.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Claim {
-    /// Who it says it is.
     pub(crate) registration: Registration,
-    /// Its incarnation.
     pub(crate) incarnation: u64,
     /// What its disk had promised when it started.
     pub(crate) promised: u64,
-    /// What the leader remembers that the disk has promised.
+    /// The highest `promised` value that the leader has in memory for this disk.
     pub(crate) remembered: u64,
-    /// The incarnation that had the identity when this was decided; 0: none.
+    /// The incarnation that held the identity when the leader checked the claim; 0 if none.
     pub(crate) instead_of: u64,
     /// The operator says that the folder is empty because the disk is new.
     pub(crate) new_disk: bool,
 }
 
-/// What can be asked about identities. New ones are added at the end.
+/// Commands on chunkserver identities. Add new variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum IdentityCommand {
     /// A process takes an identity.
     Claim(Claim),
-    /// These disks have promised so much.
+    /// Saves what these disks have promised.
     Promised { promised: Vec<(ChunkserverId, u64)> },
 }
 
@@ -47,7 +44,11 @@ pub(crate) enum IdentityCommand {
 /// # Errors
 /// Those of [`topology::register`]; `AddressTaken`; `PlanOutdated` when another incarnation has the
 /// identity.
-pub(crate) fn run(tx: &mut Tx<'_>, command: &IdentityCommand, now_unix_ms: u64) -> Step<Outcome> {
+pub(crate) fn run(
+    tx: &mut Tx<'_>,
+    command: &IdentityCommand,
+    now_unix_ms: u64,
+) -> Step<CommandOutcome> {
     match command {
         IdentityCommand::Claim(claim) => take(tx, claim, now_unix_ms),
         IdentityCommand::Promised { promised } => {
@@ -57,25 +58,25 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &IdentityCommand, now_unix_ms: u64) 
                     tx.put(id, &IdentityRow { promised: *promised, ..row });
                 }
             }
-            Ok(Outcome::Done)
+            Ok(CommandOutcome::Done)
         }
     }
 }
 
-/// What is known of a chunkserver's identity; of one that never said anything, nothing.
+/// A chunkserver's identity row, or the default if it has none.
 pub(crate) fn of(tx: &Tx<'_>, id: ChunkserverId) -> Step<IdentityRow> {
     Ok(tx.get::<IdentityRow>(&id)?.unwrap_or_default())
 }
 
-fn take(tx: &mut Tx<'_>, claim: &Claim, now_unix_ms: u64) -> Step<Outcome> {
+fn take(tx: &mut Tx<'_>, claim: &Claim, now_unix_ms: u64) -> Step<CommandOutcome> {
     if !claim.new_disk {
         refuse_taken_address(tx, &claim.registration)?;
     }
     let outcome = topology::register(tx, &claim.registration, now_unix_ms)?;
-    let Outcome::Registered { id, cluster } = outcome else { return Ok(outcome) };
+    let CommandOutcome::Registered { id, cluster } = outcome else { return Ok(outcome) };
     let row = of(tx, id)?;
     if row.incarnation != claim.instead_of && row.incarnation != claim.incarnation {
-        return Err(Refusal::PlanOutdated.into());
+        return Err(CommandRefusal::PlanOutdated.into());
     }
     let known = row.promised.max(claim.remembered);
     let is_older = claim.promised < known;
@@ -83,20 +84,19 @@ fn take(tx: &mut Tx<'_>, claim: &Claim, now_unix_ms: u64) -> Step<Outcome> {
         &id,
         &IdentityRow { incarnation: claim.incarnation, promised: known.max(claim.promised) },
     );
-    Ok(Outcome::Claimed { id, cluster, older_than: if is_older { known } else { 0 } })
+    Ok(CommandOutcome::Claimed { id, cluster, older_than: if is_older { known } else { 0 } })
 }
 
-/// An empty folder where a chunkserver served before may be a disk that is not mounted.
-///
-/// # Errors
-/// `AddressTaken`.
+/// Refuses an empty folder at a known address with `AddressTaken`: the disk may not be mounted.
 pub(crate) fn refuse_taken_address(tx: &Tx<'_>, new: &Registration) -> Step<()> {
     if new.id.0 != 0 || tx.get::<ChunkserverUuidRow>(&new.uuid)?.is_some() {
         return Ok(());
     }
     let rows = tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?;
     match rows.into_iter().rfind(|(_, row)| row.addr == new.addr) {
-        Some((id, row)) => Err(Refusal::AddressTaken { id, addr: row.addr, host: row.host }.into()),
+        Some((id, row)) => {
+            Err(CommandRefusal::AddressTaken { id, addr: row.addr, host: row.host }.into())
+        }
         None => Ok(()),
     }
 }

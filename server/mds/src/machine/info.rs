@@ -1,7 +1,7 @@
-//! What callers see of volumes and snapshots, and listings of the namespace. Reads only.
+//! Read-only views of volumes and snapshots, and namespace listings.
 //!
-//! Invariant: a listing is in path order with a folder before its content, so the last path of a
-//! page is where the next page begins, whatever was created or deleted meanwhile.
+//! Invariant: listings are in path order, with a folder before its contents. So the last path of a
+//! page is a valid cursor even if entries are created or deleted between pages.
 
 use super::command::{SnapshotInfo, VolumeInfo};
 use super::row::{
@@ -14,11 +14,10 @@ use crate::refusal::USERS_SHOWN_MAX;
 use ogee_common::id::{DirectoryId, LayerId, VolumeId, VolumeSnapshotId};
 use std::collections::HashMap;
 
-/// How many layers lie below each layer that a listing came by: clones of one image have their
-/// ancestors in common.
+/// Caches layer depths during a listing, because clones of one image share their ancestors.
 type Depths = HashMap<LayerId, u32>;
 
-/// How many layers lie below a layer now.
+/// The layer's current number of ancestors.
 fn depth(tx: &Tx<'_>, layer: &LayerRow, known: &mut Depths) -> Step<u32> {
     let (mut chain, mut depth, mut next) = (vec![], 0, layer.parent);
     while let Some(parent) = next {
@@ -94,8 +93,7 @@ fn snapshot_of(
     })
 }
 
-/// The visible snapshots of a volume, oldest first; none of a group that is not confirmed, for it
-/// may yet go.
+/// A volume's visible snapshots, oldest first. Omits unconfirmed groups, which may yet be dropped.
 pub(crate) fn snapshots(tx: &Tx<'_>, path: &str) -> Step<Vec<SnapshotInfo>> {
     let (volume, of) = namespace::volume(tx, path)?;
     let path = namespace::path_of(tx, of.directory, &of.name)?;
@@ -111,7 +109,7 @@ pub(crate) fn snapshots(tx: &Tx<'_>, path: &str) -> Step<Vec<SnapshotInfo>> {
     Ok(list)
 }
 
-/// The first volumes of others that stand on a snapshot, and whether there are more.
+/// The paths of a snapshot's first few clones, and whether there are more.
 pub(crate) fn users(tx: &Tx<'_>, row: &SnapshotRow) -> Step<(Vec<String>, bool)> {
     let mut names = vec![];
     for ((_, _, child), ChildRow) in
@@ -132,7 +130,7 @@ pub(crate) fn users(tx: &Tx<'_>, row: &SnapshotRow) -> Step<(Vec<String>, bool)>
 
 /// An entry of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Listed {
+pub(crate) enum ListingEntry {
     /// A folder, by path.
     Folder(String),
     /// A volume, and its options.
@@ -145,9 +143,8 @@ pub(crate) struct Listing<'a> {
     pub(crate) directory: &'a str,
     /// Whether to go into folders.
     pub(crate) recursive: bool,
-    /// Path of the last entry of the page before; empty: from the start.
+    /// Path of the previous page's last entry; empty for the first page.
     pub(crate) start_after: &'a str,
-    /// Most entries.
     pub(crate) limit: usize,
 }
 
@@ -155,7 +152,7 @@ pub(crate) struct Listing<'a> {
 ///
 /// # Errors
 /// `NotFound`, `InvalidArgument` when the folder is a volume.
-pub(crate) fn list(tx: &Tx<'_>, listing: &Listing<'_>) -> Step<(Vec<Listed>, bool)> {
+pub(crate) fn list(tx: &Tx<'_>, listing: &Listing<'_>) -> Step<(Vec<ListingEntry>, bool)> {
     let parts: Vec<&str> = listing.directory.split('/').filter(|p| !p.is_empty()).collect();
     let directory = namespace::folder(tx, &parts)?;
     let prefix = if parts.is_empty() { String::new() } else { format!("{}/", parts.join("/")) };
@@ -181,13 +178,13 @@ struct Walk<'a, 'tx> {
     tx: &'a Tx<'tx>,
     recursive: bool,
     limit: usize,
-    found: Vec<Listed>,
+    found: Vec<ListingEntry>,
     depths: Depths,
 }
 
 impl Walk<'_, '_> {
-    /// Lists what lies behind `after`, which is relative to the folder. Recursion ends at the depth
-    /// of a path.
+    /// Lists the entries after `after`, a path relative to the folder. The maximum path depth
+    /// bounds the recursion.
     fn folder(&mut self, id: DirectoryId, prefix: &str, after: &[&str]) -> Step<()> {
         if let [name, rest @ ..] = after
             && self.recursive
@@ -218,11 +215,11 @@ impl Walk<'_, '_> {
             EntryRow::Volume(id) => {
                 let row: VolumeRow = self.tx.expect(&id)?;
                 let info = volume_at(self.tx, (id, &row), path.to_owned(), &mut self.depths)?;
-                self.found.push(Listed::Volume(Box::new(info), options::of(self.tx, id)?));
+                self.found.push(ListingEntry::Volume(Box::new(info), options::of(self.tx, id)?));
                 Ok(())
             }
             EntryRow::Directory(id) => {
-                self.found.push(Listed::Folder(path.to_owned()));
+                self.found.push(ListingEntry::Folder(path.to_owned()));
                 if self.recursive { self.folder(id, &format!("{path}/"), &[]) } else { Ok(()) }
             }
         }

@@ -1,6 +1,6 @@
-//! How keys of rows are encoded: integers big-endian, so that rows lie in the order of their ids; a
-//! name takes the rest of the key. Invariants: encoding keeps order and is reversed exactly; a key
-//! of the wrong length is refused, never cut.
+//! Row key encoding. Integers are big-endian, so rows sort by id; a name takes up the rest of the
+//! key. Invariants: the encoding preserves order and round-trips; a key of the wrong length is
+//! rejected, never truncated.
 
 use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PoolId, ReplicaId, SegmentIndex,
@@ -22,7 +22,7 @@ pub(crate) trait KeyPart: Sized {
         out
     }
 
-    /// Reads a whole key; `None` when it is malformed or longer.
+    /// Decodes a whole key; `None` if it is malformed or has trailing bytes.
     fn from_key(mut key: &[u8]) -> Option<Self> {
         let part = Self::take(&mut key)?;
         key.is_empty().then_some(part)
@@ -96,7 +96,7 @@ impl KeyPart for [u8; 16] {
     }
 }
 
-/// The rest of a key; only as its last part.
+/// Consumes the rest of the key, so it must be the last part.
 impl KeyPart for String {
     fn put(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(self.as_bytes());

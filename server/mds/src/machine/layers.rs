@@ -1,20 +1,17 @@
-//! Layers: ancestry, where their chunks lie, and how they end.
+//! Layers: ancestry, chunk placement and deletion.
 //!
-//! **Placement by reference.** A segment row carries the seq at which its layer placed it. The
-//! placement of segment `i` of a layer is its own row, else the row that its parent shows at the
-//! parent seq: the parent's own row if that was placed at or before the parent seq, else the
-//! grandparent's, and so on. So a clone copies no row, and wherever an ancestor can have data that
-//! the layer reads, the layer's chunk lies in the same copysets. An ancestor that places the
-//! segment *later* has only data of later seqs there, which the layer never reads; the layer then
-//! places the segment by itself. Rows are never changed, so a placement once seen stays. An own row
-//! exists only where no ancestor shows one; when a layer lets go of its parent
-//! ([`super::flatten`]), it gets rows of its own with seq 0 and the same copysets for what it saw
-//! of others'.
+//! **Placement by reference.** A segment row records the seq at which its layer placed it. To find
+//! segment `i`, a layer uses its own row, else its parent's row if that was placed at or before the
+//! parent seq, else its grandparent's, and so on. So a clone copies no rows, and its chunks share
+//! copysets with any ancestor data that it can read. An ancestor that places the segment *later*
+//! holds only newer seqs there, which the layer never reads, so the layer places that segment
+//! itself. Placements never change. A layer has its own row only where it inherits none. A flatten
+//! ([`super::flatten`]) turns inherited placements into own rows with seq 0.
 //!
-//! **Life.** A layer lives while it is a head or has a snapshot row; every child stands on a
-//! snapshot row (hidden if people may not see it). When the last of them goes, a task deletes its
-//! chunks in every copyset it may have some in, its hold on its parent ends at once, and its rows
-//! go when the task is done. **INV** no rows of a layer remain after its task.
+//! **Lifetime.** A layer lives while it is a head or has a snapshot row. Every child refers to a
+//! snapshot row, which may be hidden. An unused layer releases its parent at once. A task deletes
+//! its chunks in every copyset that may hold some, and then its rows. **INV** no rows of a layer
+//! remain after that task.
 
 use super::Step;
 use super::row::{
@@ -61,12 +58,12 @@ pub(crate) fn ancestry(tx: &Tx<'_>, layer: &LayerRow) -> Step<Vec<ParentRef>> {
     Ok(chain)
 }
 
-/// How many layers lie below a layer now.
+/// The layer's current number of ancestors.
 pub(crate) fn depth(tx: &Tx<'_>, layer: &LayerRow) -> Step<u32> {
     Ok(u32::try_from(ancestry(tx, layer)?.len()).expect("a depth is bounded"))
 }
 
-/// The layer itself, where every row counts, and its parents.
+/// Where to look up placements: the layer itself at any seq, then its ancestors.
 fn sources(tx: &Tx<'_>, id: LayerId, layer: &LayerRow) -> Step<Vec<ParentRef>> {
     let mut sources = vec![ParentRef { layer: id, seq: VolumeSeq(u64::MAX) }];
     sources.extend(ancestry(tx, layer)?);
@@ -87,8 +84,7 @@ pub(crate) fn placement(
         let (from, to) = ((source.layer, first), (source.layer, end));
         for ((_, index), row) in tx.scan_range::<SegmentRow>(&from, &to, count as usize)? {
             if row.seq <= source.seq {
-                // What an ancestor still seals is open for the child, which is another layer to the
-                // copysets.
+                // Seals are per layer, so an ancestor's pending seal does not block the child.
                 let sealing = row.sealing.filter(|_| source.layer == id);
                 found.entry(index).or_insert(SegmentRow { sealing, ..row });
             }
@@ -126,17 +122,17 @@ pub(crate) fn copysets(tx: &Tx<'_>, id: LayerId, layer: &LayerRow) -> Step<BTree
     Ok(found)
 }
 
-/// Takes a head from its client in every copyset: the client may hear of no MDS and go on writing,
-/// and what it is told was written must not be lost with the head. The operation that does this
-/// waits for [`is_fenced`].
+/// Fences a head's client in every copyset. The client may be cut off from the MDS and keep
+/// writing, and acknowledged writes must not be lost with the head. The caller waits for
+/// [`is_fenced`].
 pub(crate) fn fence_head(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     let copysets = copysets(tx, id, &tx.expect(&id)?)?;
     tasks::create(tx, id, TaskKind::Seal(SEALED_FOR_GOOD), TaskEffect::None, &copysets)?;
     Ok(())
 }
 
-/// Has every copyset refuse those who read the live content of a former head. Nobody may attach it
-/// any more, so the seal that fences its writers for good does it.
+/// Makes every copyset refuse live reads of a former head. The layer can never be attached again,
+/// so the permanent seal that fences writers works for this too.
 pub(crate) fn refuse_readers(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     let Some(layer) = tx.get::<LayerRow>(&id)?.filter(|layer| !layer.head && !layer.dropping)
     else {
@@ -147,9 +143,8 @@ pub(crate) fn refuse_readers(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     Ok(())
 }
 
-/// Has every copyset free what lies behind the newest snapshot of a layer that its volume has left:
-/// nobody can read it any more. To be called after the seal that refuses its last writer and
-/// readers.
+/// Frees a former head's data after its newest snapshot, which is unreachable. Call this after
+/// creating the seal that refuses its last writer and readers.
 pub(crate) fn free_unread(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     if level::of(tx)? == 0 {
         return Ok(());
@@ -166,8 +161,7 @@ pub(crate) fn free_unread(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     Ok(())
 }
 
-/// Whether every copyset has done what [`fence_head`] asked for with former heads of the volume.
-/// Until then nobody may attach it.
+/// Whether every [`fence_head`] task of the volume is done. Until then it cannot be attached.
 pub(crate) fn is_fenced(tx: &Tx<'_>, volume: VolumeId) -> Step<bool> {
     let mut after = None;
     loop {
@@ -187,7 +181,7 @@ pub(crate) fn is_fenced(tx: &Tx<'_>, volume: VolumeId) -> Step<bool> {
     }
 }
 
-/// Ends a layer's time as head of its volume.
+/// Marks a layer as no longer its volume's head, and deletes it if it is unused.
 pub(crate) fn retire_head(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     flatten::cancel(tx, id)?;
     let mut layer: LayerRow = tx.expect(&id)?;
@@ -214,7 +208,7 @@ pub(crate) fn drop_unused(tx: &mut Tx<'_>, id: LayerId, mut layer: LayerRow) -> 
     }
 }
 
-/// Makes `child` stand on a snapshot.
+/// Registers `child` with its parent snapshot.
 pub(crate) fn join_parent(
     tx: &mut Tx<'_>,
     child: LayerId,
@@ -234,8 +228,8 @@ pub(crate) fn join_parent(
     Ok(())
 }
 
-/// Ends a child's hold on its parent; a hidden snapshot goes with the last one. Recursion ends at
-/// the depth of the ancestry, which is bounded.
+/// Releases a child's reference to its parent snapshot. The last reference deletes a hidden
+/// snapshot. The maximum ancestry depth bounds the recursion.
 pub(crate) fn leave_parent(
     tx: &mut Tx<'_>,
     child: LayerId,

@@ -1,18 +1,18 @@
-//! The level of the cluster: which commands and rows every node of the MDS can read.
+//! The cluster's feature level: which commands and rows every MDS node can read.
 //!
 //! | level | build | what it adds |
 //! | --- | --- | --- |
 //! | 0 | 2026-12-23 | |
 //! | 1 | 2026-12-24 | age and recovery of the metadata, MDS nodes that join, identities of chunkservers, the trash |
 //!
-//! A new cluster begins with the level of its build. An older one keeps its level until the
-//! operator finalises the upgrade ([`crate::service`], `upgrades`). Invariants: a command is
-//! proposed only when the level says that every node can read it ([`needed`]); a command that older
-//! builds know changes the same rows as there, as long as the level is theirs. So nodes of both
-//! builds work side by side, and each can go back. See `docs/internals/upgrades.md`.
+//! A new cluster starts at the level of its build. An existing one keeps its level until the
+//! operator finalises the upgrade ([`crate::service`], `upgrades`). Invariants: the leader proposes
+//! only commands that the level allows ([`needed`]). At an older level, a command changes the same
+//! rows as in the older build. So both builds can run side by side, and any node can be downgraded.
+//! See `docs/internals/upgrades.md`.
 
 use super::Step;
-use super::command::{Command, Outcome};
+use super::command::{Command, CommandOutcome};
 use super::row::LevelRow;
 use super::tx::{RowError, Tx};
 use ogee_proto::FEATURE_LEVEL;
@@ -22,28 +22,25 @@ pub(crate) fn of(tx: &Tx<'_>) -> Result<u32, RowError> {
     Ok(tx.get::<LevelRow>(&())?.map_or(0, |LevelRow(level)| level))
 }
 
-/// Refuses to go on with rows that a newer build may have written.
-///
-/// # Errors
-/// `TooOld`: the replica stops.
+/// Fails with `TooOld`, which stops the replica, if a newer build may have written the rows.
 pub(crate) fn check(level: u32) -> Result<(), RowError> {
     if level > FEATURE_LEVEL { Err(RowError::TooOld { level }) } else { Ok(()) }
 }
 
-/// Raises the level. Repeating it changes nothing.
+/// Raises the level. Idempotent.
 ///
 /// # Errors
 /// `TooOld`: the replica stops.
-pub(crate) fn raise(tx: &mut Tx<'_>, to: u32) -> Step<Outcome> {
+pub(crate) fn raise(tx: &mut Tx<'_>, to: u32) -> Step<CommandOutcome> {
     check(to)?;
     if to > of(tx)? {
         tx.put(&(), &LevelRow(to));
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }
 
-/// The level from which on every node can read a command. A new command needs a new level, unless
-/// no release has had the present one.
+/// The lowest level at which every node can decode a command. A new command needs a new level,
+/// unless the current level is unreleased.
 pub(crate) const fn needed(command: &Command) -> u32 {
     use Command as C;
     match command {
@@ -83,9 +80,9 @@ pub(crate) const fn needed(command: &Command) -> u32 {
         | C::Schedule(_)
         | C::CreateLazyVolume { .. }
         | C::CompleteBackup { .. }
-        // Who proposes this has made sure that every node can read it.
+        // The proposer has checked that every node can decode this.
         | C::RaiseLevel { .. }
-        // Rows that are older than the cluster may also be older than its level.
+        // Outdated metadata may also hold an outdated level.
         | C::NoteOutdated { .. }
         | C::Recovery(_) => 0,
         C::BeginLead { .. }

@@ -1,30 +1,30 @@
-//! The replicated state machine of the MDS: rows in a metadata store, changed by commands of the
-//! Raft log.
+//! The MDS's replicated state machine: rows in a metadata store, changed by Raft log commands.
 //!
-//! [`MdsMachine`] is given to the Raft layer; [`Shared`] is how the service reads what it applied.
-//! Invariants: one batch per log entry holds the entry's changes and its position, so a crash
-//! leaves the state after some prefix of the log; batches are not synced one by one,
-//! [`MdsMachine::checkpoint`] syncs, and what a crash loses is applied again from the log; a reader
-//! never sees half a command. Deliberately absent: time, randomness, liveness (leader's memory),
-//! gRPC.
+//! The Raft layer drives [`MdsMachine`]; the service reads the rows through [`SharedRows`]. Time,
+//! randomness, liveness and gRPC stay outside this module. Invariants:
+//! - One batch holds an entry's changes and its log position, so after a crash the rows reflect a
+//!   prefix of the log.
+//! - Batches are not synced individually. [`MdsMachine::checkpoint`] syncs, and the log replays
+//!   whatever a crash loses.
+//! - A reader never sees a partially applied command.
 //!
-//! | file | what it keeps |
+//! | file | subject |
 //! | --- | --- |
 //! | `namespace` | folders, names, volumes |
-//! | `layers` | ancestry, placement by reference, collection |
-//! | `snapshots`, `groups`, `clones` | exactness, cuts through several volumes, parents, rollback |
-//! | `flatten` | layers that let go of their parents |
+//! | `layers` | ancestry, placement by reference, garbage collection |
+//! | `snapshots`, `groups`, `clones` | exactness, cuts across volumes, parents, rollback |
+//! | `flatten` | making layers independent of their parents |
 //! | `options` | sector sizes and limits |
-//! | `backups` | layers that stand on a backup |
+//! | `backups` | layers based on a backup |
 //! | `attach` | epochs, segments |
-//! | `taking` | what takes a volume from its client |
-//! | `tasks` | what copysets must do |
-//! | `service_tasks`, `schedules` | what daemons such as snapclone do: backups, restores; every so often |
+//! | `taking` | commands that take a volume from its client |
+//! | `tasks` | work for copysets |
+//! | `service_tasks`, `schedules` | one-off and periodic work for daemons such as snapclone |
 //! | `topology` | chunkservers, pools, copysets, replica ids |
-//! | `level` | what nodes of older builds can read |
-//! | `age`, `recovery` | how new the metadata is; new rows in the place of all |
-//! | `identity` | which process speaks for a chunkserver, and what its disk has promised |
-//! | `nodes` | the nodes of the MDS itself |
+//! | `level` | compatibility with older builds |
+//! | `age`, `recovery` | detecting and replacing outdated metadata |
+//! | `identity` | which process holds a chunkserver identity, and what its disk has promised |
+//! | `nodes` | MDS membership |
 
 pub(crate) mod age;
 pub(crate) mod apply;
@@ -61,7 +61,7 @@ use self::command::{Envelope, encode_answer};
 use self::dump::Dump;
 use self::row::{AppliedRow, ClusterRow, CounterRow, LeadRow, Mark, Row, VersionRow};
 use self::tx::{RowError, Tx, decode_row};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -73,18 +73,18 @@ use ogee_raft::{
 };
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
-/// Why a step of a command ended.
+/// Why a command stopped early.
 #[derive(Debug)]
 pub(crate) enum Halt {
-    /// The command is refused; nothing of it happens.
-    Refused(Box<Refusal>),
-    /// The replica cannot go on.
+    /// The command is refused and has no effect.
+    Refused(Box<CommandRefusal>),
+    /// Fatal for this replica.
     Rows(RowError),
 }
 
 impl Halt {
-    /// Puts another reason in the place of a refusal.
-    fn replace_refusal(self, refusal: Refusal) -> Self {
+    /// Replaces a refusal with `refusal`. Row errors pass through.
+    fn replace_refusal(self, refusal: CommandRefusal) -> Self {
         match self {
             Self::Refused(_) => refusal.into(),
             rows @ Self::Rows(_) => rows,
@@ -92,8 +92,8 @@ impl Halt {
     }
 }
 
-impl From<Refusal> for Halt {
-    fn from(refusal: Refusal) -> Self {
+impl From<CommandRefusal> for Halt {
+    fn from(refusal: CommandRefusal) -> Self {
         Self::Refused(Box::new(refusal))
     }
 }
@@ -108,7 +108,7 @@ impl From<RowError> for Halt {
 pub(crate) type Step<T> = Result<T, Halt>;
 
 /// The rows, shared by the machine, which writes, and the service, which reads.
-pub(crate) struct Shared {
+pub(crate) struct SharedRows {
     store: Arc<dyn MetaStore>,
     /// Held for writing while a command changes the store.
     gate: RwLock<()>,
@@ -116,8 +116,7 @@ pub(crate) struct Shared {
     dump: Mutex<Option<Dump>>,
 }
 
-impl Shared {
-    /// Shares a store.
+impl SharedRows {
     pub(crate) fn new(store: Arc<dyn MetaStore>) -> Arc<Self> {
         Arc::new(Self { store, gate: RwLock::new(()), dump: Mutex::new(None) })
     }
@@ -128,8 +127,7 @@ impl Shared {
         read(&Tx::new(&*self.store))
     }
 
-    /// The whole state as it is at one moment. With many volumes that takes a second, in which
-    /// commands go on being applied.
+    /// Takes a Raft snapshot. With many volumes this takes a second, but does not block commands.
     async fn describe(self: Arc<Self>) -> Result<RaftSnapshot, StateMachineError> {
         let shared = self.clone();
         let (dump, applied) = blocking("dump metadata", move || Dump::take(&*shared.store)).await?;
@@ -138,8 +136,8 @@ impl Shared {
         Ok(RaftSnapshot { applied: applied.told(), manifest })
     }
 
-    /// A copy of the metadata as it is at one moment: the cluster, how new it is, and the rows in
-    /// pages. Rows that are about this node's log or about repeated requests are left out.
+    /// A point-in-time copy of the metadata: cluster id, mark, and pages of rows. Omits this node's
+    /// log position and the cached answers.
     pub(crate) async fn copy(
         self: Arc<Self>,
     ) -> Result<([u8; 16], Mark, Vec<Bytes>), StateMachineError> {
@@ -153,7 +151,7 @@ impl Shared {
             let pages = dump::pages(&*self.store, &tables, &mut |table, value| {
                 let last = match table {
                     t if t == ClusterRow::TABLE.number => &mut cluster,
-                    // In order of their numbers, so the last one is the present one.
+                    // Leads are sorted by number, so the last one is current.
                     t if t == LeadRow::TABLE.number => &mut lead,
                     t if t == VersionRow::TABLE.number => &mut version,
                     _ => return,
@@ -175,7 +173,7 @@ impl Shared {
         .await
     }
 
-    /// Rows of one kind, as they were at one moment. Reads them all, but holds no command up.
+    /// Counts the rows of a table. Scans a consistent view without blocking commands.
     pub(crate) fn count<R: Row>(&self) -> Result<u64, StoreError> {
         let mut rows = 0;
         self.store.dump(&[R::TABLE], &mut |_, _, _| {
@@ -186,7 +184,7 @@ impl Shared {
     }
 }
 
-impl FetchHandler for Shared {
+impl FetchHandler for SharedRows {
     fn fetch(&self, request: Bytes) -> BoxFuture<'_, Result<Bytes, StateMachineError>> {
         let dump = self.dump.lock().unwrap_or_else(PoisonError::into_inner);
         let page = dump::page(dump.as_ref(), &request)
@@ -196,7 +194,7 @@ impl FetchHandler for Shared {
 }
 
 impl AppliedRow {
-    /// As the Raft layer is told.
+    /// Converts to the Raft layer's type.
     fn told(&self) -> Applied {
         let pos = self.pos.map(|(term, index)| LogPos { term: Term(term), index });
         Applied { pos, membership: Bytes::from(self.membership.clone()) }
@@ -212,20 +210,20 @@ fn failed(
 
 /// The state machine.
 pub(crate) struct MdsMachine {
-    shared: Arc<Shared>,
+    shared: Arc<SharedRows>,
     applied: AppliedRow,
 }
 
 impl MdsMachine {
-    /// A machine on the rows of a store; [`StateMachine::load`] is still to be called.
-    pub(crate) fn new(shared: Arc<Shared>) -> Self {
+    /// The caller must call [`StateMachine::load`] next.
+    pub(crate) fn new(shared: Arc<SharedRows>) -> Self {
         Self { shared, applied: AppliedRow { pos: None, membership: vec![] } }
     }
 
     /// Applies one entry and returns its encoded answer.
     fn apply_entry(&mut self, entry: &ApplyEntry) -> Result<Bytes, RowError> {
         if self.applied.pos.is_some_and(|(_, index)| entry.pos.index <= index) {
-            return Ok(Bytes::new()); // Its effect is in the rows; nobody waits for the answer of a replay.
+            return Ok(Bytes::new()); // Already applied; no caller waits for a replayed entry.
         }
         let mut applied = self.applied.clone();
         applied.pos = Some((entry.pos.term.0, entry.pos.index));
@@ -272,7 +270,7 @@ impl StateMachine for MdsMachine {
     async fn load(&mut self) -> Result<Applied, StateMachineError> {
         let shared = self.shared.clone();
         let row = blocking("load metadata", move || {
-            // What survived a crash of the process only is made durable before it counts as a
+            // After a process crash the rows may not be durable. Sync before they count as a
             // checkpoint.
             shared.store.sync()?;
             let tx = Tx::new(&*shared.store);

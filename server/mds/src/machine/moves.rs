@@ -1,5 +1,4 @@
-//! Replicas that move: chunkservers that are given up, and copysets that get a replica elsewhere
-//! instead.
+//! Replica moves, and marking chunkservers out. [`crate::rebuild`] decides what moves where.
 //!
 //! ```text
 //!              StartMove                       the leader reports the new members
@@ -7,26 +6,26 @@
 //!                             │ CancelMove
 //!                             └──────────> Cancelling ── the leader reports the old members ──> EndMove: (no move)
 //! ```
-//! Invariants: a copyset has at most one move; the new replica has an id of its own that was never
-//! used (INV), and is made from nothing once; the row of a copyset changes only after its Raft
-//! group has committed the new members, so a chunkserver that is not in the row and not in the move
-//! holds nothing that anybody needs; a replica that leaves is noted as retired, and nothing else
-//! may be deleted (INV: unknown is not garbage); replicas stay in distinct zones. Every command
-//! names what it was decided on and changes nothing if that does not hold any more. Who moves where
-//! is decided by [`crate::rebuild`].
+//! Invariants:
+//! - A copyset has at most one move, and its replicas stay in distinct zones.
+//! - The new replica gets a fresh id (INV) and is created empty only once.
+//! - A copyset's row changes only after its Raft group commits the new membership. So a chunkserver
+//!   that is in neither the row nor the move holds no needed data.
+//! - A replica that leaves is marked retired. No other may be deleted (INV: unknown is not
+//!   garbage).
+//! - Every command carries its preconditions and has no effect if they no longer hold.
 
-use super::command::Outcome;
+use super::command::CommandOutcome;
 use super::row::{
     ChunkserverRow, CopysetRow, Counter, HostedRow, MoveRow, MoveState, OutReason, OutRow,
     RebalancePausedRow, ReplicaRow, RetiredRow,
 };
 use super::tx::Tx;
 use super::{Step, level};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 
-/// Gives a chunkserver up, or takes it back. A reason given by a person is not overwritten by a
-/// machine.
+/// Marks a chunkserver out, or back in. `Silent` never overwrites an operator's reason.
 ///
 /// # Errors
 /// `NotFound`.
@@ -35,8 +34,8 @@ pub(crate) fn set_out(
     id: ChunkserverId,
     reason: Option<OutReason>,
     now_unix_ms: u64,
-) -> Step<Outcome> {
-    tx.get::<ChunkserverRow>(&id)?.ok_or(Refusal::NoSuchChunkserver(id))?;
+) -> Step<CommandOutcome> {
+    tx.get::<ChunkserverRow>(&id)?.ok_or(CommandRefusal::NoSuchChunkserver(id))?;
     let known: Option<OutRow> = tx.get(&id)?;
     match (reason, known) {
         (None, _) => tx.delete::<OutRow>(&id),
@@ -44,50 +43,49 @@ pub(crate) fn set_out(
         (Some(reason), Some(known)) if known.reason == reason => {}
         (Some(reason), _) => tx.put(&id, &OutRow { reason, since_unix_ms: now_unix_ms }),
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }
 
-/// Has replicas move only for rebuilds, or for balance again.
-///
-/// # Errors
-/// Those of the rows only.
-pub(crate) fn pause_rebalance(tx: &mut Tx<'_>, paused: bool, now_unix_ms: u64) -> Step<Outcome> {
+/// Pauses or resumes rebalancing. Rebuilds continue.
+pub(crate) fn pause_rebalance(
+    tx: &mut Tx<'_>,
+    paused: bool,
+    now_unix_ms: u64,
+) -> Step<CommandOutcome> {
     match (paused, tx.get::<RebalancePausedRow>(&())?) {
         (true, None) => tx.put(&(), &RebalancePausedRow { since_unix_ms: now_unix_ms }),
         (false, _) => tx.delete::<RebalancePausedRow>(&()),
         (true, Some(_)) => {}
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }
 
-/// Forgets a chunkserver. Its disk keeps its id: should it come back, it is the same chunkserver.
+/// Forgets a chunkserver. If its disk returns, it gets the same id.
 ///
 /// # Errors
-/// `NotFound`; `InUse` when it is not out, or has or gets replicas.
-pub(crate) fn remove_chunkserver(tx: &mut Tx<'_>, id: ChunkserverId) -> Step<Outcome> {
-    tx.get::<ChunkserverRow>(&id)?.ok_or(Refusal::NoSuchChunkserver(id))?;
+/// `NotFound`; `InUse` if it is not out, has replicas, or is the target of a move.
+pub(crate) fn remove_chunkserver(tx: &mut Tx<'_>, id: ChunkserverId) -> Step<CommandOutcome> {
+    tx.get::<ChunkserverRow>(&id)?.ok_or(CommandRefusal::NoSuchChunkserver(id))?;
     let copysets = tx.scan::<HostedRow>(&id, None, usize::MAX)?.len();
     if tx.get::<OutRow>(&id)?.is_none() || copysets > 0 {
         let copysets = u32::try_from(copysets).unwrap_or(u32::MAX);
-        return Err(Refusal::ChunkserverInUse { id, copysets }.into());
+        return Err(CommandRefusal::ChunkserverInUse { id, copysets }.into());
     }
     tx.delete::<OutRow>(&id);
     tx.delete::<ChunkserverRow>(&id);
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }
 
-/// What a move was decided on.
+/// A planned move.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct NewMove {
-    /// The copyset.
     pub(crate) copyset: CopysetId,
-    /// Its `conf_epoch` then.
+    /// The copyset's `conf_epoch` when the move was planned.
     pub(crate) conf_epoch: u64,
-    /// The replica that goes.
+    /// The replica to replace.
     pub(crate) removed: ReplicaId,
-    /// Who gets a new one.
+    /// Host of the new replica.
     pub(crate) to: ChunkserverId,
-    /// For people.
     pub(crate) now_unix_ms: u64,
 }
 
@@ -95,9 +93,10 @@ pub(crate) struct NewMove {
 ///
 /// # Errors
 /// `Unavailable` when the copyset or the chunkservers changed meanwhile.
-pub(crate) fn start(tx: &mut Tx<'_>, new: &NewMove) -> Step<Outcome> {
-    let row: CopysetRow = tx.get(&new.copyset)?.ok_or(Refusal::PlanOutdated)?;
-    let target: ChunkserverRow = tx.get(&new.to)?.ok_or(Refusal::NoSuchChunkserver(new.to))?;
+pub(crate) fn start(tx: &mut Tx<'_>, new: &NewMove) -> Step<CommandOutcome> {
+    let row: CopysetRow = tx.get(&new.copyset)?.ok_or(CommandRefusal::PlanOutdated)?;
+    let target: ChunkserverRow =
+        tx.get(&new.to)?.ok_or(CommandRefusal::NoSuchChunkserver(new.to))?;
     let busy = tx.get::<MoveRow>(&new.copyset)?.is_some() || tx.get::<OutRow>(&new.to)?.is_some();
     let outdated =
         row.conf_epoch != new.conf_epoch || row.replicas.iter().all(|r| r.replica != new.removed);
@@ -107,18 +106,18 @@ pub(crate) fn start(tx: &mut Tx<'_>, new: &NewMove) -> Step<Outcome> {
     }
     zones.sort_unstable();
     let together = zones.windows(2).any(|pair| pair[0] == pair[1]);
-    // In its own place a replica may be rebuilt.
+    // Rebuilding a replica in place is allowed.
     let hosts_already =
         row.replicas.iter().any(|r| r.chunkserver == new.to && r.replica != new.removed);
     if busy || outdated || together || hosts_already {
-        return Err(Refusal::PlanOutdated.into());
+        return Err(CommandRefusal::PlanOutdated.into());
     }
     let replica = ReplicaId(tx.next_id(Counter::Replica)?);
     let added = ReplicaRow { replica, chunkserver: new.to, created: false };
     let (removed, started_unix_ms) = (new.removed, new.now_unix_ms);
     tx.put(&new.copyset, &MoveRow { removed, added, state: MoveState::Adding, started_unix_ms });
     tx.put(&(new.to, new.copyset), &HostedRow);
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }
 
 /// The new replica exists on its disk.
@@ -132,39 +131,45 @@ pub(crate) fn created(tx: &mut Tx<'_>, copyset: CopysetId, replica: ReplicaId) -
     Ok(())
 }
 
-/// Gives a move up. Nothing if it has ended.
-pub(crate) fn cancel(tx: &mut Tx<'_>, copyset: CopysetId, added: ReplicaId) -> Step<Outcome> {
+/// Starts to cancel a move. A no-op if the move has ended.
+pub(crate) fn cancel(
+    tx: &mut Tx<'_>,
+    copyset: CopysetId,
+    added: ReplicaId,
+) -> Step<CommandOutcome> {
     if let Some(row) = of(tx, copyset, added)? {
         tx.put(&copyset, &MoveRow { state: MoveState::Cancelling, ..row });
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }
 
-/// The group has the new members: the old replica is nobody's any more. Nothing if the move has
-/// ended.
-pub(crate) fn finish(tx: &mut Tx<'_>, copyset: CopysetId, added: ReplicaId) -> Step<Outcome> {
-    let Some(ended) = of(tx, copyset, added)? else { return Ok(Outcome::Done) };
+/// Retires the old replica once the group has its new membership. A no-op if the move has ended.
+pub(crate) fn finish(
+    tx: &mut Tx<'_>,
+    copyset: CopysetId,
+    added: ReplicaId,
+) -> Step<CommandOutcome> {
+    let Some(ended) = of(tx, copyset, added)? else { return Ok(CommandOutcome::Done) };
     let mut row: CopysetRow = tx.expect(&copyset)?;
     for replica in row.replicas.iter_mut().filter(|r| r.replica == ended.removed) {
         tx.delete::<HostedRow>(&(replica.chunkserver, copyset));
         retire(tx, (copyset, replica.replica), replica.chunkserver)?;
-        // It is in the group, so it was made.
+        // The replica is a member, so it exists.
         *replica = ReplicaRow { created: true, ..ended.added };
     }
     tx.put(&(ended.added.chunkserver, copyset), &HostedRow);
     row.conf_epoch += 1;
     tx.put(&copyset, &row);
     tx.delete::<MoveRow>(&copyset);
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }
 
-/// The group has the old members alone: the new replica is nobody's any more. Nothing if the move
-/// has ended.
+/// Retires the new replica once the group has dropped it again. A no-op if the move has ended.
 pub(crate) fn end_cancelled(
     tx: &mut Tx<'_>,
     copyset: CopysetId,
     added: ReplicaId,
-) -> Step<Outcome> {
+) -> Step<CommandOutcome> {
     if let Some(ended) = of(tx, copyset, added)?
         && ended.state == MoveState::Cancelling
     {
@@ -175,11 +180,11 @@ pub(crate) fn end_cancelled(
         retire(tx, (copyset, added), ended.added.chunkserver)?;
         tx.delete::<MoveRow>(&copyset);
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }
 
-/// Notes that a replica was replaced. Nodes of older builds do not know such rows: while there may
-/// be some, the replica is kept, and listed as an orphan later.
+/// Records that a replica was replaced. Older builds do not know this table, so at level 0 the
+/// replica is kept and later shows up as an orphan.
 fn retire(
     tx: &mut Tx<'_>,
     replica: (CopysetId, ReplicaId),
@@ -191,46 +196,43 @@ fn retire(
     Ok(())
 }
 
-/// What the metadata knows of a replica that lies on a chunkserver.
+/// The status in the metadata of a replica that a chunkserver holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum ReplicaStatus {
     /// Its group needs it, or may need it.
     Needed,
-    /// It was replaced, or an operator gave it up.
+    /// It was replaced, or an operator allowed its deletion.
     Retired,
-    /// Nothing is known of it. That proves nothing: it is kept.
+    /// Not in the metadata. That does not prove it is garbage, so it is kept.
     Unknown,
 }
 
-/// Whether a replica may be deleted. Only what was seen to be replaced may.
-pub(crate) fn standing(tx: &Tx<'_>, copyset: CopysetId, replica: ReplicaId) -> Step<Standing> {
+/// Looks up a replica's status. Only a retired replica may be deleted.
+pub(crate) fn standing(tx: &Tx<'_>, copyset: CopysetId, replica: ReplicaId) -> Step<ReplicaStatus> {
     let in_group = tx
         .get::<CopysetRow>(&copyset)?
         .is_some_and(|row| row.replicas.iter().any(|r| r.replica == replica));
     let joins = tx.get::<MoveRow>(&copyset)?.is_some_and(|row| row.added.replica == replica);
     Ok(match tx.get::<RetiredRow>(&(copyset, replica))? {
-        _ if in_group || joins => Standing::Needed,
-        Some(_) => Standing::Retired,
-        None => Standing::Unknown,
+        _ if in_group || joins => ReplicaStatus::Needed,
+        Some(_) => ReplicaStatus::Retired,
+        None => ReplicaStatus::Unknown,
     })
 }
 
-/// An operator gives up a replica that the metadata does not know.
-///
-/// # Errors
-/// `InUse` when its group has it.
+/// Retires an orphan at the operator's request. Fails with `InUse` if its group needs it.
 pub(crate) fn delete_orphan(
     tx: &mut Tx<'_>,
     chunkserver: ChunkserverId,
     copyset: CopysetId,
     replica: ReplicaId,
-) -> Step<Outcome> {
+) -> Step<CommandOutcome> {
     match standing(tx, copyset, replica)? {
-        Standing::Needed => Err(Refusal::ReplicaNeeded { copyset, replica }.into()),
-        Standing::Retired => Ok(Outcome::Done),
-        Standing::Unknown => {
+        ReplicaStatus::Needed => Err(CommandRefusal::ReplicaNeeded { copyset, replica }.into()),
+        ReplicaStatus::Retired => Ok(CommandOutcome::Done),
+        ReplicaStatus::Unknown => {
             tx.put(&(copyset, replica), &RetiredRow { chunkserver });
-            Ok(Outcome::Done)
+            Ok(CommandOutcome::Done)
         }
     }
 }
@@ -239,7 +241,7 @@ fn of(tx: &Tx<'_>, copyset: CopysetId, added: ReplicaId) -> Step<Option<MoveRow>
     Ok(tx.get::<MoveRow>(&copyset)?.filter(|row| row.added.replica == added))
 }
 
-/// Replicas of a copyset when its move is through.
+/// The replicas of a copyset after its move completes.
 pub(crate) fn members_after(row: &CopysetRow, moving: &MoveRow) -> Vec<ReplicaId> {
     let after =
         |r: &ReplicaRow| if r.replica == moving.removed { moving.added.replica } else { r.replica };

@@ -1,10 +1,10 @@
-//! Folders and names: looking up, creating, deleting, renaming, growing volumes.
+//! Folders and names: looking up, creating, deleting, renaming and growing volumes.
 //!
-//! Invariants: a name in a folder is either one folder or one volume; a volume's row knows its
-//! folder and name, so its path is found from its id; a folder is only removed when it is empty.
-//! Paths were parsed where they entered.
+//! Invariants: a name in a folder refers to one folder or one volume; a volume's row stores its
+//! folder and name, so its id leads to its path; only empty folders are removed. The service has
+//! validated all paths.
 
-use super::command::{Outcome, VolumeInfo};
+use super::command::{CommandOutcome, VolumeInfo};
 use super::info;
 use super::row::{
     AttachRow, Counter, DeletedSnapshotRow, DirectoryRow, EntryRow, LayerRow, PoolNameRow, PoolRow,
@@ -12,16 +12,16 @@ use super::row::{
 };
 use super::tx::Tx;
 use super::{Step, layers, snapshots, trash};
-use crate::refusal::{Refusal, USERS_SHOWN_MAX};
+use crate::refusal::{CommandRefusal, USERS_SHOWN_MAX};
 use ogee_common::id::{
     AttachEpoch, DirectoryId, LayerId, PoolId, VolumeId, VolumeSeq, VolumeSnapshotId,
 };
 use ogee_common::limits::{PAGE_BYTES, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 
-/// The folder that holds everything; it has no row.
+/// The root folder. It has no row.
 pub(crate) const ROOT: DirectoryId = DirectoryId(1);
 
-/// What is known of a volume before it exists.
+/// Parameters of a new volume.
 pub(crate) struct NewVolume<'a> {
     pub(crate) path: &'a str,
     pub(crate) create_parents: bool,
@@ -53,8 +53,10 @@ pub(crate) fn folder(tx: &Tx<'_>, parts: &[&str]) -> Step<DirectoryId> {
         let path = || parts[..=depth].join("/");
         at = match entry(tx, at, name)? {
             Some(EntryRow::Directory(id)) => id,
-            Some(EntryRow::Volume(_)) => return Err(Refusal::NotAFolder { path: path() }.into()),
-            None => return Err(Refusal::NoSuchFolder { path: path() }.into()),
+            Some(EntryRow::Volume(_)) => {
+                return Err(CommandRefusal::NotAFolder { path: path() }.into());
+            }
+            None => return Err(CommandRefusal::NoSuchFolder { path: path() }.into()),
         };
     }
     Ok(at)
@@ -64,7 +66,7 @@ fn folder_or_make(tx: &mut Tx<'_>, parts: &[&str], create_parents: bool) -> Step
     let mut at = ROOT;
     for (depth, name) in parts.iter().enumerate() {
         if create_parents && entry(tx, at, name)?.is_none() {
-            // The first number a counter gives is 1, which is the root's.
+            // Counters start at 1, which is the root's id.
             let id = DirectoryId(tx.next_id(Counter::Directory)? + 1);
             tx.put(&(at, (*name).to_owned()), &EntryRow::Directory(id));
             tx.put(&id, &DirectoryRow { parent: at, name: (*name).to_owned() });
@@ -73,10 +75,14 @@ fn folder_or_make(tx: &mut Tx<'_>, parts: &[&str], create_parents: bool) -> Step
             at = match entry(tx, at, name)? {
                 Some(EntryRow::Directory(id)) => id,
                 Some(EntryRow::Volume(_)) => {
-                    return Err(Refusal::NotAFolder { path: parts[..=depth].join("/") }.into());
+                    return Err(
+                        CommandRefusal::NotAFolder { path: parts[..=depth].join("/") }.into()
+                    );
                 }
                 None => {
-                    return Err(Refusal::NoSuchFolder { path: parts[..=depth].join("/") }.into());
+                    return Err(
+                        CommandRefusal::NoSuchFolder { path: parts[..=depth].join("/") }.into()
+                    );
                 }
             };
         }
@@ -90,26 +96,26 @@ fn folder_or_make(tx: &mut Tx<'_>, parts: &[&str], create_parents: bool) -> Step
 /// `NotFound`; `InvalidArgument` for a folder.
 pub(crate) fn volume(tx: &Tx<'_>, path: &str) -> Step<(VolumeId, VolumeRow)> {
     let (parents, name) = split(path);
-    let missing = || Refusal::NoSuchVolume { path: path.to_owned() };
+    let missing = || CommandRefusal::NoSuchVolume { path: path.to_owned() };
     let directory = folder(tx, &parents).map_err(|e| e.replace_refusal(missing()))?;
     match entry(tx, directory, name)? {
         Some(EntryRow::Volume(id)) => Ok((id, tx.expect(&id)?)),
-        Some(EntryRow::Directory(_)) => Err(Refusal::NotAVolume { path: path.to_owned() }.into()),
+        Some(EntryRow::Directory(_)) => {
+            Err(CommandRefusal::NotAVolume { path: path.to_owned() }.into())
+        }
         None => Err(missing().into()),
     }
 }
 
-/// How a caller says which volume is meant.
+/// Selects a volume by path or by id.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Which {
-    /// The one that is called so now.
+pub(crate) enum VolumeSelector {
     Path(String),
-    /// The one with this number, whatever it is called.
     Number(VolumeId),
 }
 
-impl Which {
-    /// The volume that is meant.
+impl VolumeSelector {
+    /// Looks up the volume.
     ///
     /// # Errors
     /// `NotFound`; `InvalidArgument` for a folder.
@@ -117,9 +123,9 @@ impl Which {
         match self {
             Self::Path(path) => volume(tx, path),
             Self::Number(id) => {
-                let row = tx.get(id)?.ok_or(Refusal::VolumeGone)?;
+                let row = tx.get(id)?.ok_or(CommandRefusal::VolumeGone)?;
                 if trash::has_volume(tx, *id)? {
-                    Err(Refusal::VolumeGone.into())
+                    Err(CommandRefusal::VolumeGone.into())
                 } else {
                     Ok((*id, row))
                 }
@@ -148,29 +154,26 @@ pub(crate) fn path_of(tx: &Tx<'_>, directory: DirectoryId, name: &str) -> Step<S
 pub(crate) fn pool(tx: &Tx<'_>, name: &str) -> Step<PoolId> {
     if !name.is_empty() {
         let row: Option<PoolNameRow> = tx.get(&name.to_owned())?;
-        return Ok(row.ok_or(Refusal::NoSuchPool { name: name.to_owned() })?.0);
+        return Ok(row.ok_or(CommandRefusal::NoSuchPool { name: name.to_owned() })?.0);
     }
     match &tx.scan::<PoolRow>(&(), None, 2)?[..] {
-        [] => Err(Refusal::NoPool.into()),
+        [] => Err(CommandRefusal::NoPool.into()),
         [(id, _)] => Ok(*id),
-        _ => Err(Refusal::PoolNotNamed.into()),
+        _ => Err(CommandRefusal::PoolNotNamed.into()),
     }
 }
 
-/// Whether a volume may have this size.
-///
-/// # Errors
-/// `InvalidArgument`.
+/// Fails with `InvalidArgument` unless this is a valid volume size.
 pub(crate) fn check_size(size_bytes: u64) -> Step<()> {
     let allowed = (VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(&size_bytes);
     if allowed && size_bytes.is_multiple_of(u64::from(PAGE_BYTES)) {
         Ok(())
     } else {
-        Err(Refusal::BadSize { size_bytes }.into())
+        Err(CommandRefusal::BadSize { size_bytes }.into())
     }
 }
 
-/// Puts a name, a volume and its first layer in place; `layer` says what the layer stands on.
+/// Inserts a name, a volume and its first layer, whose row `layer` builds.
 pub(crate) fn insert(
     tx: &mut Tx<'_>,
     new: NewVolume<'_>,
@@ -179,7 +182,7 @@ pub(crate) fn insert(
     let (parents, name) = split(new.path);
     let directory = folder_or_make(tx, &parents, new.create_parents)?;
     if entry(tx, directory, name)?.is_some() {
-        return Err(Refusal::PathTaken { path: new.path.to_owned() }.into());
+        return Err(CommandRefusal::PathTaken { path: new.path.to_owned() }.into());
     }
     let id = VolumeId(tx.next_id(Counter::Volume)?);
     let layer_id = LayerId(tx.next_id(Counter::Layer)?);
@@ -205,11 +208,15 @@ pub(crate) fn insert(
     Ok((id, layer_id))
 }
 
-/// Makes an empty volume. `pool_name` may be empty when there is one pool.
+/// Creates an empty volume. `pool_name` may be empty if there is only one pool.
 ///
 /// # Errors
 /// `AlreadyExists`, `NotFound`, `InvalidArgument`.
-pub(crate) fn create(tx: &mut Tx<'_>, mut new: NewVolume<'_>, pool_name: &str) -> Step<Outcome> {
+pub(crate) fn create(
+    tx: &mut Tx<'_>,
+    mut new: NewVolume<'_>,
+    pool_name: &str,
+) -> Step<CommandOutcome> {
     check_size(new.size_bytes)?;
     new.pool = pool(tx, pool_name)?;
     let pool = new.pool;
@@ -217,36 +224,36 @@ pub(crate) fn create(tx: &mut Tx<'_>, mut new: NewVolume<'_>, pool_name: &str) -
     done(tx, id)
 }
 
-fn done(tx: &Tx<'_>, id: VolumeId) -> Step<Outcome> {
+fn done(tx: &Tx<'_>, id: VolumeId) -> Step<CommandOutcome> {
     let info: VolumeInfo = info::volume(tx, id, &tx.expect(&id)?)?;
-    Ok(Outcome::Volume(Box::new(info)))
+    Ok(CommandOutcome::Volume(Box::new(info)))
 }
 
-/// Deletes a volume that nothing uses, or an empty folder. Its layers go in the background.
+/// Deletes an unused volume or an empty folder. Layers are deleted in the background.
 ///
 /// # Errors
 /// `NotFound`, `WrongOwner`, `Attached`, `InUse`.
-pub(crate) fn delete(tx: &mut Tx<'_>, path: &str, owner: &str) -> Step<Outcome> {
+pub(crate) fn delete(tx: &mut Tx<'_>, path: &str, owner: &str) -> Step<CommandOutcome> {
     let (parents, name) = split(path);
     if let Ok(directory) = folder(tx, &parents)
         && let Some(EntryRow::Directory(id)) = entry(tx, directory, name)?
     {
         if !tx.scan::<EntryRow>(&id, None, 1)?.is_empty() {
-            return Err(Refusal::FolderNotEmpty { path: path.to_owned() }.into());
+            return Err(CommandRefusal::FolderNotEmpty { path: path.to_owned() }.into());
         }
         tx.delete::<EntryRow>(&(directory, name.to_owned()));
         tx.delete::<DirectoryRow>(&id);
-        return Ok(Outcome::Done);
+        return Ok(CommandOutcome::Done);
     }
     let (id, row) = volume(tx, path)?;
     refuse_deletion(tx, id, &row, owner, false)?;
     remove(tx, id, row.layer)?;
     forget_name(tx, &row);
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }
 
-/// Why a volume cannot be deleted now. Clones that are in the trash are no reason; `takes`: nor is
-/// its client.
+/// Checks that a volume can be deleted. Ignores clones in the trash and, if `takes` is set, an
+/// attached client.
 ///
 /// # Errors
 /// `WrongOwner`, `Attached`, `InUse`.
@@ -258,21 +265,21 @@ pub(crate) fn refuse_deletion(
     takes: bool,
 ) -> Step<()> {
     if !row.owner.is_empty() && row.owner != owner {
-        return Err(Refusal::WrongOwner.into());
+        return Err(CommandRefusal::WrongOwner.into());
     }
     if let Some(AttachRow { epoch, description, .. }) = row.attached.clone().filter(|_| !takes) {
-        return Err(Refusal::Attached { by: description, epoch }.into());
+        return Err(CommandRefusal::Attached { by: description, epoch }.into());
     }
     unused_snapshots(tx, id, false).map(drop)
 }
 
-/// Deletes a volume, but not its name. Its layers go in the background.
+/// Deletes a volume, but not its name. Layers are deleted in the background.
 ///
 /// # Errors
 /// `InUse`.
 pub(crate) fn remove(tx: &mut Tx<'_>, id: VolumeId, head: LayerId) -> Step<()> {
     let unused = unused_snapshots(tx, id, true)?;
-    // Nothing of it is brought back any more: what still stands on a snapshot alone keeps that.
+    // The volume's snapshots leave the trash. From now on only child layers keep them alive.
     for (_, SnapshotNameRow(snapshot)) in tx.scan::<SnapshotNameRow>(&id, None, usize::MAX)? {
         tx.clear::<DeletedSnapshotRow>(&snapshot)?;
     }
@@ -285,12 +292,12 @@ pub(crate) fn remove(tx: &mut Tx<'_>, id: VolumeId, head: LayerId) -> Step<()> {
     layers::retire_head(tx, head)
 }
 
-/// Nobody finds the volume by its name any more.
+/// Removes the volume's entry from its folder.
 pub(crate) fn forget_name(tx: &mut Tx<'_>, row: &VolumeRow) {
     tx.delete::<EntryRow>(&(row.directory, row.name.clone()));
 }
 
-/// Gives a volume without a name a path; folders are made.
+/// Gives an unnamed volume a path, creating folders as needed.
 ///
 /// # Errors
 /// `AlreadyExists`, `InvalidArgument`.
@@ -303,7 +310,7 @@ pub(crate) fn name_again(
     let (parents, name) = split(path);
     let directory = folder_or_make(tx, &parents, true)?;
     if entry(tx, directory, name)?.is_some() {
-        return Err(Refusal::PathTaken { path: path.to_owned() }.into());
+        return Err(CommandRefusal::PathTaken { path: path.to_owned() }.into());
     }
     tx.put(&(directory, name.to_owned()), &EntryRow::Volume(id));
     (row.directory, row.name) = (directory, name.to_owned());
@@ -311,8 +318,8 @@ pub(crate) fn name_again(
     Ok(row)
 }
 
-/// The hidden snapshots of a volume on which nothing stands. Those that only its own layers stand
-/// on go with these.
+/// A volume's hidden snapshots that have no children. Those with children in the same volume are
+/// deleted together with these children.
 ///
 /// # Errors
 /// `InUse` when a visible snapshot exists, or a hidden one with a clone.
@@ -344,17 +351,16 @@ fn unused_snapshots(
     };
     if !names.is_empty() {
         let (names, more) = shown(names);
-        return Err(Refusal::HasSnapshots { names, more }.into());
+        return Err(CommandRefusal::HasSnapshots { names, more }.into());
     }
     if cloned {
         let (volumes, more) = shown(clones);
-        return Err(Refusal::HasClones { volumes, more }.into());
+        return Err(CommandRefusal::HasClones { volumes, more }.into());
     }
     Ok(unused)
 }
 
-/// Gives a volume another path. Attached or not makes no difference: everything else refers to its
-/// id.
+/// Renames a volume. This is safe while it is attached, because everything else uses its id.
 ///
 /// # Errors
 /// `NotFound`, `AlreadyExists`, `InvalidArgument`.
@@ -363,12 +369,12 @@ pub(crate) fn rename(
     path: &str,
     new_path: &str,
     create_parents: bool,
-) -> Step<Outcome> {
+) -> Step<CommandOutcome> {
     let (id, mut row) = volume(tx, path)?;
     let (parents, name) = split(new_path);
     let directory = folder_or_make(tx, &parents, create_parents)?;
     if entry(tx, directory, name)?.is_some() {
-        return Err(Refusal::PathTaken { path: new_path.to_owned() }.into());
+        return Err(CommandRefusal::PathTaken { path: new_path.to_owned() }.into());
     }
     tx.delete::<EntryRow>(&(row.directory, row.name));
     tx.put(&(directory, name.to_owned()), &EntryRow::Volume(id));
@@ -377,15 +383,17 @@ pub(crate) fn rename(
     done(tx, id)
 }
 
-/// Grows a volume. The same size again is no error, so that a repeated request succeeds.
+/// Grows a volume. Accepts the current size, so that a retry succeeds.
 ///
 /// # Errors
 /// `NotFound`, `InvalidArgument`.
-pub(crate) fn extend(tx: &mut Tx<'_>, path: &str, size_bytes: u64) -> Step<Outcome> {
+pub(crate) fn extend(tx: &mut Tx<'_>, path: &str, size_bytes: u64) -> Step<CommandOutcome> {
     let (id, mut row) = volume(tx, path)?;
     check_size(size_bytes)?;
     if size_bytes < row.size_bytes {
-        return Err(Refusal::Shrink { from_bytes: row.size_bytes, to_bytes: size_bytes }.into());
+        return Err(
+            CommandRefusal::Shrink { from_bytes: row.size_bytes, to_bytes: size_bytes }.into()
+        );
     }
     row.size_bytes = size_bytes;
     tx.put(&id, &row);

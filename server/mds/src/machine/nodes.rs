@@ -1,29 +1,29 @@
-//! The nodes of the MDS itself: their numbers, where they listen, which were taken out.
+//! The MDS roster: node numbers, addresses, and which nodes were removed.
 //!
-//! Invariants: a number is given to one data folder and never again, so rows of removed nodes stay;
-//! a folder gets the same number however often it asks. Absent: who votes. That is the membership
-//! of the Raft group, which [`crate::nodes`] derives from these rows.
+//! Invariants: a number is assigned to one data directory and never reused, so rows of removed
+//! nodes stay. A directory gets the same number on every retry. The rows do not say which nodes
+//! vote; [`crate::nodes`] derives the Raft membership from them.
 
 use super::Step;
-use super::command::Outcome;
+use super::command::CommandOutcome;
 use super::row::{Counter, CounterRow, MdsNodeRow};
 use super::tx::{RowError, Tx};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::limits::MDS_NODES_MAX;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// All nodes there ever were, by number.
+/// All nodes by number, including removed ones.
 pub(crate) type Roster = BTreeMap<u32, MdsNodeRow>;
 
-/// A change of the nodes.
+/// A change to the roster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum NodeCommand {
-    /// The nodes from before there were rows of them. Changes nothing once there are.
+    /// Writes the initial roster. A no-op if one exists.
     Seed { nodes: Vec<(u32, MdsNodeRow)> },
-    /// A data folder without a number (0) asks for one, or one with a number says where it listens.
+    /// Assigns a number if `node` is 0; otherwise updates that node's address.
     Join { node: u32, instance: [u8; 16], addr: String },
-    /// Takes a node out.
+    /// Removes a node permanently.
     Remove { node: u32 },
 }
 
@@ -32,7 +32,7 @@ pub(crate) enum NodeCommand {
 /// # Errors
 /// `MdsNodeRemoved`, `NoSuchMdsNode`, `LastMdsNode`, `TooManyMdsNodes`; `NotFormed` before there
 /// are rows.
-pub(crate) fn run(tx: &mut Tx<'_>, command: &NodeCommand) -> Step<Outcome> {
+pub(crate) fn run(tx: &mut Tx<'_>, command: &NodeCommand) -> Step<CommandOutcome> {
     match command {
         NodeCommand::Seed { nodes } => seed(tx, nodes),
         NodeCommand::Join { node, instance, addr } => join(tx, *node, *instance, addr),
@@ -40,60 +40,64 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &NodeCommand) -> Step<Outcome> {
     }
 }
 
-/// The rows; empty in a cluster that an older build leads.
+/// The roster. Empty while an older build leads the cluster.
 pub(crate) fn roster(tx: &Tx<'_>) -> Result<Roster, RowError> {
     Ok(tx.scan::<MdsNodeRow>(&(), None, usize::MAX)?.into_iter().collect())
 }
 
-fn seed(tx: &mut Tx<'_>, nodes: &[(u32, MdsNodeRow)]) -> Step<Outcome> {
+fn seed(tx: &mut Tx<'_>, nodes: &[(u32, MdsNodeRow)]) -> Step<CommandOutcome> {
     if roster(tx)?.is_empty() {
-        // Metadata that was recovered may have lost the rows, not the counter.
+        // Recovered metadata may lack the rows but still has the counter.
         let known = tx.get::<CounterRow>(&(Counter::MdsNode as u8))?.map_or(0, |row| row.last);
         let last = nodes.iter().map(|(node, _)| u64::from(*node)).fold(known, u64::max);
         tx.put(&(Counter::MdsNode as u8), &CounterRow { last });
         nodes.iter().for_each(|(node, row)| tx.put(node, row));
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }
 
-fn join(tx: &mut Tx<'_>, node: u32, instance: [u8; 16], addr: &str) -> Step<Outcome> {
+fn join(tx: &mut Tx<'_>, node: u32, instance: [u8; 16], addr: &str) -> Step<CommandOutcome> {
     let known = roster(tx)?;
     if known.is_empty() {
-        return Err(Refusal::NotFormed.into());
+        return Err(CommandRefusal::NotFormed.into());
     }
     let (number, row) = match known
         .iter()
         .find(|(n, row)| row.instance == instance && (node == 0 || **n == node))
     {
-        Some((number, row)) if row.removed => return Err(Refusal::MdsNodeRemoved(*number).into()),
+        Some((number, row)) if row.removed => {
+            return Err(CommandRefusal::MdsNodeRemoved(*number).into());
+        }
         Some((number, row)) => (*number, row.clone()),
-        // Its number is that of another folder: it was given away while this one was lost.
-        None if known.contains_key(&node) => return Err(Refusal::MdsNodeRemoved(node).into()),
-        None if node != 0 => return Err(Refusal::NoSuchMdsNode(node).into()),
+        // The number was assigned to another directory while this one was lost.
+        None if known.contains_key(&node) => {
+            return Err(CommandRefusal::MdsNodeRemoved(node).into());
+        }
+        None if node != 0 => return Err(CommandRefusal::NoSuchMdsNode(node).into()),
         None if known.values().filter(|row| !row.removed).count() >= MDS_NODES_MAX => {
-            return Err(Refusal::TooManyMdsNodes.into());
+            return Err(CommandRefusal::TooManyMdsNodes.into());
         }
         None => {
             let last = tx.next_id(Counter::MdsNode)?;
-            let number = u32::try_from(last).map_err(|_| Refusal::TooManyMdsNodes)?;
+            let number = u32::try_from(last).map_err(|_| CommandRefusal::TooManyMdsNodes)?;
             (number, MdsNodeRow { addr: String::new(), instance, removed: false })
         }
     };
     if row.addr != addr {
         tx.put(&number, &MdsNodeRow { addr: addr.to_owned(), ..row });
     }
-    Ok(Outcome::MdsNode(number))
+    Ok(CommandOutcome::MdsNode(number))
 }
 
-fn remove(tx: &mut Tx<'_>, node: u32) -> Step<Outcome> {
+fn remove(tx: &mut Tx<'_>, node: u32) -> Step<CommandOutcome> {
     let known = roster(tx)?;
-    let row = known.get(&node).ok_or(Refusal::NoSuchMdsNode(node))?;
+    let row = known.get(&node).ok_or(CommandRefusal::NoSuchMdsNode(node))?;
     if row.removed {
-        return Ok(Outcome::Done);
+        return Ok(CommandOutcome::Done);
     }
     if known.values().filter(|row| !row.removed).count() == 1 {
-        return Err(Refusal::LastMdsNode(node).into());
+        return Err(CommandRefusal::LastMdsNode(node).into());
     }
     tx.put(&node, &MdsNodeRow { removed: true, ..row.clone() });
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }

@@ -1,13 +1,11 @@
-//! Options of volumes: the size of their logical sectors, and the limits that their clients apply
-//! to themselves.
+//! Volume options: the logical sector size, and the rate limits that clients enforce.
 //!
-//! Kept in a table of their own, so that rows of older builds need no new version: no row means the
-//! default options, and a volume that has these again has no row. Invariants: the sector size is
-//! chosen when the volume is made and never changes; a clone has its source's, because the data on
-//! it was laid out for it; limits belong to whoever uses a volume, so a clone begins without any,
-//! and a rollback keeps them. Ranges were checked where they entered.
+//! Options have their own table, so the volume row needed no new version. A volume with default
+//! options has no row. Invariants: the sector size is fixed at creation, and a clone inherits it
+//! because the data was laid out for it. Limits belong to the volume's user, so a clone starts
+//! without any and a rollback keeps them. The service has validated all ranges.
 
-use super::command::Outcome;
+use super::command::CommandOutcome;
 use super::row::{VolumeOptionsRow, VolumeRow};
 use super::tx::Tx;
 use super::{Step, info, namespace};
@@ -15,9 +13,6 @@ use ogee_common::id::VolumeId;
 use ogee_common::qos::LimitChanges;
 
 /// The options of a volume.
-///
-/// # Errors
-/// Those of the rows only.
 pub(crate) fn of(tx: &Tx<'_>, id: VolumeId) -> Step<VolumeOptionsRow> {
     Ok(tx.get(&id)?.unwrap_or_default())
 }
@@ -31,14 +26,18 @@ pub(crate) fn put(tx: &mut Tx<'_>, id: VolumeId, options: VolumeOptionsRow) {
     }
 }
 
-/// Sets some limits of a volume. Attached or not makes no difference: the leader tells the client.
+/// Changes some of a volume's limits. If it is attached, the leader notifies the client.
 ///
 /// # Errors
 /// `NotFound`, `InvalidArgument` for a folder.
-pub(crate) fn set_limits(tx: &mut Tx<'_>, path: &str, changes: &LimitChanges) -> Step<Outcome> {
+pub(crate) fn set_limits(
+    tx: &mut Tx<'_>,
+    path: &str,
+    changes: &LimitChanges,
+) -> Step<CommandOutcome> {
     let (id, row): (VolumeId, VolumeRow) = namespace::volume(tx, path)?;
     let mut options = of(tx, id)?;
     options.limits = changes.apply(options.limits);
     put(tx, id, options);
-    Ok(Outcome::Volume(Box::new(info::volume(tx, id, &row)?)))
+    Ok(CommandOutcome::Volume(Box::new(info::volume(tx, id, &row)?)))
 }

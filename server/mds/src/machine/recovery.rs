@@ -1,21 +1,20 @@
-//! New metadata in the place of all rows: the last step of `ogee mds recover`.
+//! Replaces the metadata with recovered rows: the last step of `ogee mds recover`.
 //!
-//! The leader has put the new rows together ([`crate::recover`]). They are too many for one
-//! command, so they are staged page by page, and one last command puts them in place on every node
-//! at once.
+//! The leader builds the new rows ([`crate::recover`]). They do not fit into one command, so it
+//! stages them page by page, and a final command installs them atomically on every node.
 //!
-//! Invariants: until [`RecoveryCommand::Install`] nothing has changed, so a recovery that is
-//! interrupted can begin again; numbers are never given out twice: counters only grow; the version
-//! and the lead are above everything that was ever told to a chunkserver.
+//! Invariants: nothing changes before [`RecoveryCommand::Install`], so an interrupted recovery can
+//! start over. Counters only grow, so ids are never reused. The new version and lead are higher
+//! than any that a chunkserver has seen.
 
-use super::command::Outcome;
+use super::command::CommandOutcome;
 use super::row::{
     AppliedRow, Counter, CounterRow, LeadRow, LevelRow, MdsNodeRow, OutdatedRow, RequestOrderRow,
     RequestRow, Row as _, StagedRow, TABLES, VersionRow,
 };
 use super::tx::{Tx, decode_row};
 use super::{Step, dump};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_disk::meta::Table;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -23,8 +22,7 @@ use std::collections::BTreeMap;
 /// A step of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RecoveryCommand {
-    /// Forgets what was staged for other recoveries and keeps the first page, or keeps another
-    /// page.
+    /// Stages a page. Page 0 first discards everything staged before.
     Stage {
         /// Number of the recovery.
         recovery: u64,
@@ -33,26 +31,25 @@ pub(crate) enum RecoveryCommand {
         /// Rows as [`dump`] writes them.
         page: Vec<u8>,
     },
-    /// Puts the staged rows in the place of all.
+    /// Replaces the metadata with the staged rows.
     Install {
         /// Number of the recovery.
         recovery: u64,
         /// Pages that were staged.
         parts: u32,
-        /// The lead that begins with it.
+        /// Number of the new lead.
         lead: u64,
         /// The tag of that lead.
         tag: [u8; 16],
-        /// The version that begins with it.
+        /// The new metadata version.
         version: u64,
     },
 }
 
-/// Tables whose rows a recovery leaves alone: they are about this node's log, the nodes of the MDS,
-/// what these can read, and this recovery.
+/// Tables that a recovery does not clear: log position, roster, level, staged pages and counters.
 const KEPT: &[Table] =
     &[AppliedRow::TABLE, MdsNodeRow::TABLE, LevelRow::TABLE, StagedRow::TABLE, CounterRow::TABLE];
-/// Tables whose rows of before nobody needs.
+/// Tables that a recovery clears and does not restore.
 const FORGOTTEN: &[Table] = &[
     LeadRow::TABLE,
     VersionRow::TABLE,
@@ -61,7 +58,7 @@ const FORGOTTEN: &[Table] = &[
     RequestOrderRow::TABLE,
 ];
 
-/// Whether rows of a table are taken from a copy of the metadata.
+/// Whether a recovery restores this table from the metadata copy.
 pub(crate) fn is_taken(table: u8) -> bool {
     !KEPT.iter().chain(FORGOTTEN).any(|t| t.number == table)
 }
@@ -70,7 +67,7 @@ pub(crate) fn is_taken(table: u8) -> bool {
 ///
 /// # Errors
 /// `InvalidArgument` when pages are missing.
-pub(crate) fn run(tx: &mut Tx<'_>, command: &RecoveryCommand) -> Step<Outcome> {
+pub(crate) fn run(tx: &mut Tx<'_>, command: &RecoveryCommand) -> Step<CommandOutcome> {
     match command {
         RecoveryCommand::Stage { recovery, part, page } => {
             if *part == 0 {
@@ -81,8 +78,11 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &RecoveryCommand) -> Step<Outcome> {
         RecoveryCommand::Install { recovery, parts, lead, tag, version } => {
             let mut rows = vec![];
             for part in 0..*parts {
-                let staged: StagedRow = tx.get(&(*recovery, part))?.ok_or(Refusal::RecoveryGone)?;
-                rows.extend(dump::read_page(&staged.page).map_err(|_| Refusal::RecoveryGone)?);
+                let staged: StagedRow =
+                    tx.get(&(*recovery, part))?.ok_or(CommandRefusal::RecoveryGone)?;
+                rows.extend(
+                    dump::read_page(&staged.page).map_err(|_| CommandRefusal::RecoveryGone)?,
+                );
             }
             install(tx, rows)?;
             tx.put(lead, &LeadRow { tag: *tag, version: *version });
@@ -90,7 +90,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &RecoveryCommand) -> Step<Outcome> {
             forget_staged(tx)?;
         }
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }
 
 fn forget_staged(tx: &mut Tx<'_>) -> Step<()> {
@@ -110,7 +110,7 @@ fn install(tx: &mut Tx<'_>, rows: Vec<ogee_disk::meta::Row>) -> Step<()> {
     }
     for row in rows {
         if row.table == CounterRow::TABLE.number {
-            let [kind] = row.key[..] else { return Err(Refusal::RecoveryGone.into()) };
+            let [kind] = row.key[..] else { return Err(CommandRefusal::RecoveryGone.into()) };
             let last = decode_row::<CounterRow>(&row.value)?.last;
             let known = counters.entry(kind).or_default();
             *known = last.max(*known);

@@ -1,10 +1,10 @@
-//! The rows of the metadata store: one type per table. The byte formats are in
-//! `docs/internals/formats/mds.md`.
+//! The rows of the metadata store, one type per table. `docs/internals/formats/mds.md` has the byte
+//! formats.
 //!
-//! Used by every file of the state machine through [`super::tx::Tx`]. Invariants: a value is one
-//! version byte and then postcard; a field is only ever added together with a new version; table
-//! numbers are never reused; golden bytes in `tests/golden/rows.txt` pin every row. Deliberately
-//! absent: what the rows mean together, which is said where they change.
+//! The state machine accesses rows through [`super::tx::Tx`]. Invariants: a value is one version
+//! byte followed by postcard; a new field needs a new version; table numbers are never reused;
+//! golden bytes in `tests/golden/rows.txt` pin every row. Invariants that span rows are documented
+//! in the modules that change them.
 
 use super::key::KeyPart;
 use ogee_common::id::{
@@ -41,9 +41,7 @@ pub(crate) use trash::{DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, TrashTi
 
 /// A row of a table.
 pub(crate) trait Row: Serialize + DeserializeOwned {
-    /// The key of the row.
     type Key: KeyPart;
-    /// Where rows of this type lie.
     const TABLE: Table;
     /// First byte of the value.
     const VERSION: u8 = 1;
@@ -125,7 +123,6 @@ pub(crate) struct AppliedRow {
 pub(crate) struct ClusterRow {
     /// Random.
     pub(crate) cluster: [u8; 16],
-    /// When it was formed, for people.
     pub(crate) created_unix_ms: u64,
 }
 
@@ -170,32 +167,26 @@ pub(crate) struct CounterRow {
     pub(crate) last: u64,
 }
 
-/// What a name in a folder stands for.
+/// The target of a name in a folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum EntryRow {
-    /// A folder.
     Directory(DirectoryId),
-    /// A volume.
     Volume(VolumeId),
 }
 
 /// A folder; the root has no row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DirectoryRow {
-    /// Where it lies.
     pub(crate) parent: DirectoryId,
-    /// Its name there.
     pub(crate) name: String,
 }
 
 /// A volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VolumeRow {
-    /// The folder it lies in.
     pub(crate) directory: DirectoryId,
-    /// Its name there.
     pub(crate) name: String,
-    /// Who may delete it; empty: anyone.
+    /// Only the owner may delete the volume. If empty, anyone may.
     pub(crate) owner: String,
     /// Bytes, a multiple of 4,096.
     pub(crate) size_bytes: u64,
@@ -203,26 +194,24 @@ pub(crate) struct VolumeRow {
     pub(crate) pool: PoolId,
     /// The head layer.
     pub(crate) layer: LayerId,
-    /// For people.
     pub(crate) created_unix_ms: u64,
-    /// `path@snapshot` it was cloned from, as named then; empty if none.
+    /// The `path@snapshot` of its source at the time of the clone; empty if none.
     pub(crate) parent: String,
     /// Snapshots with a visible name.
     pub(crate) snapshots: u32,
     /// The last attach epoch given out; raised, never lowered.
     pub(crate) epoch: AttachEpoch,
-    /// The attach for writing that has not ended.
+    /// The current attach for writing.
     pub(crate) attached: Option<AttachRow>,
 }
 
 /// An attach for writing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AttachRow {
-    /// Its epoch.
     pub(crate) epoch: AttachEpoch,
     /// The SDK process.
     pub(crate) client: u64,
-    /// What it calls itself, for people.
+    /// The client's description of itself, for display.
     pub(crate) description: String,
 }
 
@@ -244,9 +233,8 @@ pub(crate) struct LayerRow {
     pub(crate) pool: PoolId,
     /// The seq that writes carry now.
     pub(crate) seq: VolumeSeq,
-    /// What it stands on.
     pub(crate) parent: Option<ParentRef>,
-    /// Layers below it when it was made.
+    /// Number of ancestors at creation.
     pub(crate) depth: u32,
     /// Whether it is a volume's head.
     pub(crate) head: bool,
@@ -260,11 +248,11 @@ pub(crate) struct LayerRow {
     pub(crate) unclean: bool,
     /// Lower seqs are refused, or are being sealed, in every copyset of the layer; 0: never sealed.
     pub(crate) min_seq: VolumeSeq,
-    /// Seal tasks of snapshots that are not done.
+    /// Number of pending seal tasks for snapshots.
     pub(crate) seals: u32,
     /// Snapshots in state [`SnapshotState::Confirming`].
     pub(crate) confirming: u32,
-    /// Being deleted: only the task that does so refers to it.
+    /// The layer is being deleted. Only the deletion task refers to it.
     pub(crate) dropping: bool,
 }
 
@@ -273,18 +261,18 @@ pub(crate) struct LayerRow {
 pub(crate) struct SegmentRow {
     /// A copyset per chunk, in chunk order.
     pub(crate) copysets: Vec<CopysetId>,
-    /// The layer's seq when it was placed: a child sees it if it stands on this seq or a later one.
+    /// The layer's seq at placement. Children at this seq or later inherit the placement.
     pub(crate) seq: VolumeSeq,
-    /// The seal that must be done before a writer of the layer may see it.
+    /// A seal task that must finish before the layer's writer may see this placement.
     pub(crate) sealing: Option<u64>,
 }
 
-/// How a snapshot's exactness was got.
+/// How a snapshot was made exact.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Hold {
     /// The client held its writes.
     Held,
-    /// Nobody was attached.
+    /// No client was attached.
     Detached,
     /// Older writes are refused by every copyset.
     Bypassed,
@@ -301,8 +289,7 @@ pub(crate) enum Hold {
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum SnapshotState {
-    /// Committed under a hold; that the hold lasted is not confirmed yet. Or of a group that is not
-    /// confirmed yet.
+    /// Committed, but the leader has not yet confirmed the hold or the group.
     Confirming,
     /// This seal task must be done first.
     Sealing(u64),
@@ -313,29 +300,24 @@ pub(crate) enum SnapshotState {
 /// A volume snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotRow {
-    /// Whose it is.
     pub(crate) volume: VolumeId,
     /// Its name in the volume; hidden ones begin with a dot.
     pub(crate) name: String,
-    /// Where its data lies.
     pub(crate) layer: LayerId,
     /// The seq to read at.
     pub(crate) seq: VolumeSeq,
-    /// Size of the volume then, bytes.
+    /// Size of the volume when the snapshot was taken.
     pub(crate) size_bytes: u64,
-    /// Segments placed then, those of ancestors included.
+    /// Segments placed when the snapshot was taken, including inherited ones.
     pub(crate) segments: u32,
-    /// For people.
     pub(crate) created_unix_ms: u64,
-    /// Whether it may be read.
     pub(crate) state: SnapshotState,
-    /// How exactness was got.
     pub(crate) hold: Hold,
     /// Not listed; removed when nothing refers to it.
     pub(crate) hidden: bool,
-    /// Layers of other volumes on it.
+    /// Number of child layers in other volumes.
     pub(crate) clones: u32,
-    /// Layers of its own volume on it.
+    /// Number of child layers in the same volume.
     pub(crate) rollbacks: u32,
 }
 
@@ -347,11 +329,11 @@ pub(crate) struct SnapshotNameRow(pub(crate) VolumeSnapshotId);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LayerSnapshotRow(pub(crate) VolumeSnapshotId);
 
-/// A layer stands on `(layer, seq)` of the key.
+/// Links a parent to a child. The key is `(parent layer, parent seq, child layer)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ChildRow;
 
-/// A snapshot that the leader must look after: confirming, or hidden without a child.
+/// A snapshot that the leader must settle: it is confirming, or hidden without a child.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct UnsettledRow;
 
@@ -381,55 +363,49 @@ pub(crate) enum TaskKind {
 /// What happens when a task is done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum TaskEffect {
-    /// Nothing.
     None,
     /// The snapshot is ready.
     SnapshotReady(VolumeSnapshotId),
     /// The segment may be used.
     SegmentOpen(SegmentIndex),
-    /// The layer's rows go.
+    /// The layer's rows are deleted.
     LayerGone,
-    /// The layer lets go of its parent.
+    /// The layer drops its parent.
     Flattened,
-    /// Nobody reads the live content of a former head any more. Nobody waits for it.
+    /// Live reads of a former head are now refused. Nothing waits for this.
     ReadersRefused,
 }
 
 /// A layer task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TaskRow {
-    /// The layer.
     pub(crate) layer: LayerId,
-    /// What to do.
     pub(crate) kind: TaskKind,
-    /// What then.
     pub(crate) effect: TaskEffect,
-    /// Copysets that have not done it.
+    /// Number of copysets that have not finished.
     pub(crate) remaining: u32,
 }
 
-/// The task of the key is still to be done by the copyset of the key.
+/// Marks a task as pending in one copyset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TaskTodoRow;
 
-/// A flatten of the layer of the key that is under way. See [`super::flatten`].
+/// A layer's running flatten. See [`super::flatten`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FlattenRow {
-    /// The task that does it.
     pub(crate) task: u64,
-    /// Copysets that it began with.
+    /// Number of copysets that the task started with.
     pub(crate) total: u32,
-    /// For people.
     pub(crate) started_unix_ms: u64,
 }
 
-/// The answer that a request got, given again when it is repeated.
+/// The cached answer to a request, returned on a retry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RequestRow {
     /// The encoded answer.
     pub(crate) reply: Vec<u8>,
 }
 
-/// The request at a position of the order; the oldest are forgotten.
+/// Request ids in arrival order, used to evict the oldest answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RequestOrderRow(pub(crate) [u8; 16]);

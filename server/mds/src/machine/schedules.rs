@@ -1,31 +1,32 @@
-//! Schedules: service tasks that are made every so often.
+//! Schedules: service tasks that are created periodically.
 //!
-//! Due times are the multiples of the interval since 1970, so all leaders mean the same ones. The
-//! leader proposes what is due by its clock; the machine makes the task and moves the last due time
-//! in one step. Invariants: for each due time one task at most is made, whoever proposes it how
-//! often; a due time is left out while the last task of the schedule has not ended, and of several
-//! that passed (no leader, no snapclone) one is made up for. A last due time that lies further
-//! ahead than one interval comes of a clock that was ahead, and counts for nothing.
+//! Due times are the multiples of the interval since 1970, so all leaders agree on them. The leader
+//! proposes a run by its own clock. The state machine creates the task and advances the last due
+//! time atomically. Invariants:
+//! - Each due time gets at most one task, however often it is proposed.
+//! - No task is created while the schedule's previous task is open.
+//! - Several missed due times (no leader, no snapclone) result in one task.
+//! - A last due time more than one interval ahead came from a fast clock and is ignored.
 
 use super::Step;
-use super::command::Outcome;
+use super::command::CommandOutcome;
 use super::row::{ScheduleRow, ServiceTaskRow, ServiceTaskState};
 use super::service_tasks;
 use super::tx::Tx;
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::ServiceTaskId;
 use ogee_common::limits::SCHEDULES_MAX;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// What can be asked of schedules. New ones are added at the end.
+/// Commands on schedules. Add new variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ScheduleCommand {
-    /// Makes or changes one; the first due time is the next one.
+    /// Creates or updates a schedule. It first runs at the next due time.
     Set { name: String, kind: String, repository: String, arguments: String, every_ms: u64 },
-    /// Forgets one; its tasks stay.
+    /// Deletes a schedule but keeps its tasks.
     Delete { name: String },
-    /// A due time has come.
+    /// Creates the task for a due time.
     Run { name: String, due_unix_ms: u64 },
 }
 
@@ -33,14 +34,18 @@ pub(crate) enum ScheduleCommand {
 ///
 /// # Errors
 /// `NotFound`, `Limit`.
-pub(crate) fn run(tx: &mut Tx<'_>, command: &ScheduleCommand, now_unix_ms: u64) -> Step<Outcome> {
+pub(crate) fn run(
+    tx: &mut Tx<'_>,
+    command: &ScheduleCommand,
+    now_unix_ms: u64,
+) -> Step<CommandOutcome> {
     match command {
         ScheduleCommand::Set { name, kind, repository, arguments, every_ms } => {
             set(tx, name, (kind, repository, arguments), (*every_ms, now_unix_ms))?;
         }
         ScheduleCommand::Delete { name } => {
             tx.get::<ScheduleRow>(name)?
-                .ok_or_else(|| Refusal::NoSuchSchedule { name: name.clone() })?;
+                .ok_or_else(|| CommandRefusal::NoSuchSchedule { name: name.clone() })?;
             tx.delete::<ScheduleRow>(name);
         }
         ScheduleCommand::Run { name, due_unix_ms } => {
@@ -53,14 +58,11 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &ScheduleCommand, now_unix_ms: u64) 
             }
         }
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }
 
-/// Has the schedules of a volume mean it under its new name. What they do is JSON of the services
-/// that do it (`ogee_snapclone::service`): the member `volume` is a path, `volumes` a list of them.
-///
-/// # Errors
-/// Those of the rows only.
+/// Updates a volume's schedules after a rename. Their arguments are JSON defined by
+/// `ogee_snapclone::service`: `volume` is a path, and `volumes` is a list of paths.
 pub(crate) fn follow(tx: &mut Tx<'_>, path: &str, new_path: &str) -> Step<()> {
     for (name, row) in tx.scan::<ScheduleRow>(&(), None, SCHEDULES_MAX)? {
         let Ok(mut arguments) = serde_json::from_str::<Value>(&row.arguments) else { continue };
@@ -76,8 +78,8 @@ pub(crate) fn follow(tx: &mut Tx<'_>, path: &str, new_path: &str) -> Step<()> {
             }
         }
         if is_changed {
-            // That of a single volume has its name, unless another one has that already: a group,
-            // for example.
+            // A single volume's schedule is named after the volume. Rename it too, unless another
+            // schedule, such as a group's, has the new name.
             let is_free = tx.get::<ScheduleRow>(&new_path.to_owned())?.is_none();
             let new_name = if name == path && is_free { new_path.to_owned() } else { name.clone() };
             tx.delete::<ScheduleRow>(&name);
@@ -87,10 +89,7 @@ pub(crate) fn follow(tx: &mut Tx<'_>, path: &str, new_path: &str) -> Step<()> {
     Ok(())
 }
 
-/// The due time for which a task is to be made now, if there is one.
-///
-/// # Errors
-/// Those of the rows only.
+/// The due time that needs a task now, if any.
 pub(crate) fn due(tx: &Tx<'_>, row: &ScheduleRow, now_unix_ms: u64) -> Step<Option<u64>> {
     let due = before(row.every_ms, now_unix_ms);
     let was_ahead = row.last_due_unix_ms > now_unix_ms.saturating_add(row.every_ms);
@@ -101,8 +100,8 @@ pub(crate) fn due(tx: &Tx<'_>, row: &ScheduleRow, now_unix_ms: u64) -> Step<Opti
     Ok(last.is_none_or(|task| !task.state.is_open()).then_some(due))
 }
 
-/// Whether somebody must look after it: its last task failed, or nobody took that before the next
-/// one was due, as when no snapclone knows the repository.
+/// Whether a schedule needs attention: its last task failed, or no daemon took it before the next
+/// due time. That happens if no snapclone knows the repository.
 pub(crate) fn is_failing(
     row: &ScheduleRow,
     last: Option<&ServiceTaskRow>,
@@ -133,7 +132,7 @@ fn set(
 ) -> Step<()> {
     let known = tx.get::<ScheduleRow>(name)?;
     if known.is_none() && tx.scan::<ScheduleRow>(&(), None, SCHEDULES_MAX)?.len() >= SCHEDULES_MAX {
-        return Err(Refusal::TooManySchedules.into());
+        return Err(CommandRefusal::TooManySchedules.into());
     }
     let last_due_unix_ms = before(every_ms, now_unix_ms);
     let row = ScheduleRow {

@@ -1,32 +1,32 @@
-//! Service tasks: work outside the cluster's own processes (backups, restores, ...) that survives
-//! whoever does it.
+//! Service tasks: durable work items (backups, restores, ...) that outlive the daemon running them.
 //!
-//! The states are drawn at [`super::row::ServiceTaskState`]. A daemon takes a task, which raises
-//! its fence; each of the owner's commands names owner and fence, and is refused once another has
-//! taken the task. Invariants: of two instances that believe to own a task at most one can change
-//! it (the fence is the safety); an owner that gave a task back, or ended it, cannot change it any
-//! more; only a task that was to be cancelled ends as cancelled; a task is made once for each key
-//! that is still known; at most [`SERVICE_TASKS_OPEN_MAX`] have not ended and
-//! [`SERVICE_TASKS_KEPT_MAX`] of those that have are kept. Deliberately absent: time. Whether an
-//! owner still lives is the leader's judgement ([`crate::service::leases`]), and a wrong one costs
-//! work, never safety. What tasks are about is the daemons' business.
+//! [`super::row::ServiceTaskState`] has the state diagram. A daemon takes a task, which raises the
+//! task's fence. Each later command carries owner and fence, and fails once another daemon has
+//! taken the task. Invariants:
+//! - If two instances believe that they own a task, the fence lets at most one change it.
+//! - An owner cannot change a task after it has released or ended it.
+//! - A task ends as cancelled only if cancellation was requested.
+//! - An idempotency key creates one task, as long as that task is kept.
+//! - At most [`SERVICE_TASKS_OPEN_MAX`] open and [`SERVICE_TASKS_KEPT_MAX`] ended tasks are kept.
+//!
+//! This module has no timeouts and does not interpret tasks. The leader decides whether an owner is
+//! alive ([`crate::service::leases`]). A wrong decision wastes work but is safe.
 
 use super::Step;
-use super::command::Outcome;
+use super::command::CommandOutcome;
 use super::row::{
     Counter, EndedServiceTaskRow, OpenServiceTaskRow, ServiceTaskKeyRow, ServiceTaskRow,
     ServiceTaskState as State,
 };
 use super::tx::Tx;
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::ServiceTaskId;
 use ogee_common::limits::{SERVICE_TASKS_KEPT_MAX, SERVICE_TASKS_OPEN_MAX};
 use serde::{Deserialize, Serialize};
 
-/// Who believes to own a task.
+/// A daemon's claim to own a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Holder {
-    /// The task.
+pub(crate) struct ServiceTaskHolder {
     pub(crate) task: ServiceTaskId,
     /// The instance, never 0.
     pub(crate) owner: u64,
@@ -34,32 +34,49 @@ pub(crate) struct Holder {
     pub(crate) fence: u64,
 }
 
-/// How an owner parts with a task.
+/// How an owner finishes with a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum TaskEnd {
-    /// It came to its end.
     Done,
-    /// It cannot come to its end.
     Failed,
-    /// What was begun is undone, as was wished.
+    /// The owner has undone its work after a cancellation.
     Cancelled,
-    /// Somebody else may go on with it.
+    /// Another daemon may resume the task.
     Released,
 }
 
-/// What can be asked of service tasks. New ones are added at the end.
+/// Commands on service tasks. Add new variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ServiceTaskCommand {
-    /// Makes one.
-    Create { kind: String, repository: String, arguments: String, key: Option<[u8; 16]> },
-    /// Wishes that it be given up.
-    Cancel { task: ServiceTaskId },
-    /// Takes one whose fence is still this.
-    Take { task: ServiceTaskId, owner: u64, fence: u64 },
-    /// Notes what the next owner must know, and how far it is.
-    Note { holder: Holder, note: String, done: u64, total: u64 },
-    /// Parts with it.
-    End { holder: Holder, end: TaskEnd, result: String },
+    Create {
+        kind: String,
+        repository: String,
+        arguments: String,
+        key: Option<[u8; 16]>,
+    },
+    /// Requests cancellation.
+    Cancel {
+        task: ServiceTaskId,
+    },
+    /// Takes a task if its fence still equals `fence`.
+    Take {
+        task: ServiceTaskId,
+        owner: u64,
+        fence: u64,
+    },
+    /// Saves the progress and the state that the next owner needs.
+    Note {
+        holder: ServiceTaskHolder,
+        note: String,
+        done: u64,
+        total: u64,
+    },
+    /// Ends or releases a task.
+    End {
+        holder: ServiceTaskHolder,
+        end: TaskEnd,
+        result: String,
+    },
 }
 
 /// Carries out a command.
@@ -71,7 +88,7 @@ pub(crate) fn run(
     tx: &mut Tx<'_>,
     command: &ServiceTaskCommand,
     now_unix_ms: u64,
-) -> Step<Outcome> {
+) -> Step<CommandOutcome> {
     let task = match command {
         ServiceTaskCommand::Create { kind, repository, arguments, key } => {
             create(tx, (kind, repository, arguments), *key, now_unix_ms)?
@@ -92,42 +109,35 @@ pub(crate) fn run(
             end_by(tx, *holder, (*end, result), now_unix_ms)?
         }
     };
-    // A task that ended may have been forgotten at once only if none is kept, which the limit rules
-    // out.
+    // A task that just ended still has its row, because the most recently ended tasks are kept.
     let row = tx.expect(&task)?;
-    Ok(Outcome::ServiceTask(Box::new((task, row))))
+    Ok(CommandOutcome::ServiceTask(Box::new((task, row))))
 }
 
-/// The task of this id.
-///
-/// # Errors
-/// `NotFound`.
+/// Looks up a task, or fails with `NotFound`.
 pub(crate) fn find(tx: &Tx<'_>, task: ServiceTaskId) -> Step<ServiceTaskRow> {
-    Ok(tx.get(&task)?.ok_or(Refusal::NoSuchServiceTask(task))?)
+    Ok(tx.get(&task)?.ok_or(CommandRefusal::NoSuchServiceTask(task))?)
 }
 
 /// The task, if `holder` owns it and it has not ended.
 ///
 /// # Errors
 /// `NotFound`, `Fenced`.
-pub(crate) fn held(tx: &Tx<'_>, holder: Holder) -> Step<ServiceTaskRow> {
+pub(crate) fn held(tx: &Tx<'_>, holder: ServiceTaskHolder) -> Step<ServiceTaskRow> {
     let row = find(tx, holder.task)?;
     if row.owner == holder.owner && row.fence == holder.fence && row.state.is_open() {
         return Ok(row);
     }
-    Err(Refusal::ServiceTaskFenced { task: holder.task, fence: row.fence }.into())
+    Err(CommandRefusal::ServiceTaskFenced { task: holder.task, fence: row.fence }.into())
 }
 
 /// Tasks that have not ended, oldest first.
-///
-/// # Errors
-/// Those of the rows only.
 pub(crate) fn open(tx: &Tx<'_>) -> Step<Vec<(ServiceTaskId, ServiceTaskRow)>> {
     let ids = tx.scan::<OpenServiceTaskRow>(&(), None, SERVICE_TASKS_OPEN_MAX)?;
     ids.into_iter().map(|(id, OpenServiceTaskRow)| Ok((id, tx.expect(&id)?))).collect()
 }
 
-/// Makes a task; with a key that is known, it is the one of the key.
+/// Creates a task, or returns the existing one if `key` is known.
 ///
 /// # Errors
 /// `AlreadyExists` (the key of another task), `Limit`.
@@ -143,12 +153,16 @@ pub(crate) fn create(
         let row: ServiceTaskRow = tx.expect(&task)?;
         let is_same = (row.kind.as_str(), row.repository.as_str(), row.arguments.as_str())
             == (kind, repository, arguments);
-        return if is_same { Ok(task) } else { Err(Refusal::ServiceTaskKeyTaken(task).into()) };
+        return if is_same {
+            Ok(task)
+        } else {
+            Err(CommandRefusal::ServiceTaskKeyTaken(task).into())
+        };
     }
     if tx.scan::<OpenServiceTaskRow>(&(), None, SERVICE_TASKS_OPEN_MAX)?.len()
         >= SERVICE_TASKS_OPEN_MAX
     {
-        return Err(Refusal::TooManyServiceTasks.into());
+        return Err(CommandRefusal::TooManyServiceTasks.into());
     }
     let task = ServiceTaskId(tx.next_id(Counter::ServiceTask)?);
     let row = ServiceTaskRow {
@@ -175,7 +189,7 @@ pub(crate) fn create(
     Ok(task)
 }
 
-/// What has ended stays as it is; that is no error.
+/// Cancelling a task that has ended is a no-op.
 fn cancel(tx: &mut Tx<'_>, task: ServiceTaskId, now_unix_ms: u64) -> Step<ServiceTaskId> {
     let mut row = find(tx, task)?;
     match row.state {
@@ -192,7 +206,7 @@ fn cancel(tx: &mut Tx<'_>, task: ServiceTaskId, now_unix_ms: u64) -> Step<Servic
     Ok(task)
 }
 
-/// A repetition by who has it already is no error: its first answer may have been lost.
+/// A retry by the current owner succeeds, because the first answer may have been lost.
 fn take(
     tx: &mut Tx<'_>,
     task: ServiceTaskId,
@@ -204,7 +218,7 @@ fn take(
         return Ok(task);
     }
     if row.fence != fence || !row.state.is_open() {
-        return Err(Refusal::ServiceTaskTaken(task).into());
+        return Err(CommandRefusal::ServiceTaskTaken(task).into());
     }
     (row.owner, row.fence) = (owner, fence + 1);
     if row.state == State::Queued {
@@ -219,7 +233,7 @@ fn take(
 
 fn end_by(
     tx: &mut Tx<'_>,
-    holder: Holder,
+    holder: ServiceTaskHolder,
     (end, result): (TaskEnd, &str),
     now_unix_ms: u64,
 ) -> Step<ServiceTaskId> {
@@ -235,7 +249,7 @@ fn end_by(
     }
     let mut row = held(tx, holder)?;
     if end == TaskEnd::Cancelled && row.state != State::Cancelling {
-        return Err(Refusal::ServiceTaskNotCancelled(holder.task).into());
+        return Err(CommandRefusal::ServiceTaskNotCancelled(holder.task).into());
     }
     result.clone_into(&mut row.result);
     match wanted {
@@ -251,7 +265,7 @@ fn end_by(
     Ok(holder.task)
 }
 
-/// Writes down that a task has ended, and forgets the one that ended first if too many are kept.
+/// Records that a task has ended, and evicts the oldest ended task if there are too many.
 fn ended(
     tx: &mut Tx<'_>,
     task: ServiceTaskId,

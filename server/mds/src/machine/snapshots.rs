@@ -1,46 +1,47 @@
-//! Volume snapshots: a seq of a layer that is kept.
+//! Volume snapshots: each preserves one seq of a layer.
 //!
-//! **Exactness (INV).** After the snapshot at seq `s` is ready, no write with a seq up to `s` is
-//! accepted in any copyset of the layer. Who could still send one: the attached client, unless it
-//! held its writes until the commit; and every client whose attach of this head ended without a
-//! detach, with any seq (it may learn newer ones from refusals), or whose detach said that it gave
-//! writes up. If there is none, the snapshot is ready at once (nobody attached) or when the leader
-//! confirms that the hold lasted. Else every copyset of the layer is sealed at `s + 1` first, which
-//! cuts each client's writes at a point between its own earlier and later ones. **A layer that was
-//! sealed at `m` stays sealed at `m`**: segments placed later are sealed before a writer may see
-//! them (`attach::allocate`). While a snapshot waits for its confirmation no segment is placed: its
-//! data could belong to either side.
+//! **Exactness (INV).** Once the snapshot at seq `s` is ready, no copyset of the layer accepts a
+//! write with a seq up to `s`. These clients could still send one:
+//! - The attached client, unless it held its writes until the commit.
+//! - An earlier client of this head that never detached or that abandoned writes. It may use any
+//!   seq, because it can learn newer ones from refusals.
 //!
-//! **Deletion.** A snapshot on which clones stand is refused. One that only its own volume stands
-//! on (it was rolled back) becomes hidden and goes with the last such layer. Else its versions are
-//! merged into the next seq that is needed: the next snapshot's or the layer's own. Behind the last
-//! snapshot of a layer that is no head nothing is needed: it is freed.
+//! Without such a client, the snapshot is ready at once (volume detached) or when the leader
+//! confirms that the hold lasted. Otherwise every copyset is first sealed at `s + 1`, which cuts
+//! each client's writes consistently with their order. **A layer sealed at `m` stays sealed at
+//! `m`**: new segments are sealed before a writer sees them (`attach::allocate`). No segment is
+//! placed while a snapshot awaits confirmation, because its data could belong to either side.
+//!
+//! **Deletion.** A snapshot with clones cannot be deleted. If its only children come from
+//! rollbacks, it is hidden and deleted with the last of them. Otherwise its versions merge into the
+//! next needed seq: the next snapshot's or the layer's own. In a former head, data after the last
+//! snapshot is freed.
 
-use super::command::{Expected, Outcome};
+use super::command::{CommandOutcome, ExpectedHead};
 use super::row::{
     Counter, DeletedSnapshotRow, GroupedRow, Hold, LayerRow, LayerSnapshotRow, SnapshotNameRow,
     SnapshotRow, SnapshotState, TaskEffect, TaskKind, UnsettledRow, VolumeRow,
 };
 use super::tx::Tx;
 use super::{Step, groups, info, layers, level, namespace, tasks, trash};
-use crate::refusal::{Refusal, SNAPSHOTS_PER_VOLUME_MAX};
+use crate::refusal::{CommandRefusal, SNAPSHOTS_PER_VOLUME_MAX};
 use ogee_common::id::{LayerId, VolumeId, VolumeSeq, VolumeSnapshotId};
 
-/// What a new snapshot shall be.
+/// Parameters of a new snapshot.
 pub(crate) struct NewSnapshot<'a> {
     pub(crate) volume: VolumeId,
     /// `None`: hidden.
     pub(crate) name: Option<&'a str>,
-    pub(crate) expected: Expected,
+    pub(crate) expected: ExpectedHead,
     pub(crate) hold: Hold,
     pub(crate) now_unix_ms: u64,
 }
 
 /// A snapshot whose row is not written yet.
-pub(crate) struct Begun {
+pub(crate) struct PendingSnapshot {
     pub(crate) id: VolumeSnapshotId,
     pub(crate) row: SnapshotRow,
-    /// Of the row; to be written after it is settled how exactness is got.
+    /// The snapshot's layer. The caller writes it after deciding whether to seal.
     pub(crate) layer: LayerRow,
 }
 
@@ -49,8 +50,8 @@ pub(crate) struct Begun {
 /// # Errors
 /// `NotFound`, `AlreadyExists`, `Limit`; `Unavailable` when the volume is not as the leader
 /// expected.
-pub(crate) fn create(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<Outcome> {
-    let Begun { id, mut row, mut layer } = begin(tx, new)?;
+pub(crate) fn create(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<CommandOutcome> {
+    let PendingSnapshot { id, mut row, mut layer } = begin(tx, new)?;
     if needs_seal(new.hold, &layer) {
         seal_layer(tx, &mut layer, id, &mut row)?;
     } else if new.hold == Hold::Held {
@@ -61,7 +62,7 @@ pub(crate) fn create(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<Outcome> {
     finish(tx, id, &row)
 }
 
-/// Whether somebody may still send writes with the seq of a snapshot.
+/// Whether a client may still send writes with the snapshot's seq.
 pub(crate) const fn needs_seal(hold: Hold, layer: &LayerRow) -> bool {
     matches!(hold, Hold::Bypassed) || layer.unclean || layer.seals > 0
 }
@@ -70,22 +71,24 @@ pub(crate) const fn needs_seal(hold: Hold, layer: &LayerRow) -> bool {
 ///
 /// # Errors
 /// As [`create`].
-pub(crate) fn begin(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<Begun> {
-    let mut volume: VolumeRow = tx.get(&new.volume)?.ok_or(Refusal::VolumeGone)?;
+pub(crate) fn begin(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<PendingSnapshot> {
+    let mut volume: VolumeRow = tx.get(&new.volume)?.ok_or(CommandRefusal::VolumeGone)?;
     let mut layer: LayerRow = tx.expect(&volume.layer)?;
     let attached = volume.attached.as_ref().map(|a| a.epoch);
     let hold_fits = (new.hold == Hold::Detached) == attached.is_none();
-    if new.expected != (Expected { layer: volume.layer, seq: layer.seq, attached }) || !hold_fits {
-        return Err(Refusal::Moved { layer: volume.layer, seq: layer.seq }.into());
+    if new.expected != (ExpectedHead { layer: volume.layer, seq: layer.seq, attached })
+        || !hold_fits
+    {
+        return Err(CommandRefusal::Moved { layer: volume.layer, seq: layer.seq }.into());
     }
     if layer.snapshots >= SNAPSHOTS_PER_VOLUME_MAX || volume.snapshots >= SNAPSHOTS_PER_VOLUME_MAX {
-        return Err(Refusal::TooManySnapshots.into());
+        return Err(CommandRefusal::TooManySnapshots.into());
     }
     let id = VolumeSnapshotId(tx.next_id(Counter::Snapshot)?);
     let name = new.name.map_or_else(|| format!(".clone-{}", id.0), str::to_owned);
     if tx.get::<SnapshotNameRow>(&(new.volume, name.clone()))?.is_some() {
         let path = namespace::path_of(tx, volume.directory, &volume.name)?;
-        return Err(Refusal::SnapshotTaken { path, name }.into());
+        return Err(CommandRefusal::SnapshotTaken { path, name }.into());
     }
     let seq = layer.seq;
     layer.seq = VolumeSeq(seq.0 + 1);
@@ -110,13 +113,10 @@ pub(crate) fn begin(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<Begun> {
     };
     tx.put(&(new.volume, name), &SnapshotNameRow(id));
     tx.put(&(volume.layer, seq), &LayerSnapshotRow(id));
-    Ok(Begun { id, row, layer })
+    Ok(PendingSnapshot { id, row, layer })
 }
 
-/// Starts to seal every copyset of the snapshot's layer behind the snapshot.
-///
-/// # Errors
-/// Those of the rows only.
+/// Starts to seal every copyset of the layer at the seq after the snapshot.
 pub(crate) fn seal_layer(
     tx: &mut Tx<'_>,
     layer: &mut LayerRow,
@@ -138,16 +138,13 @@ pub(crate) fn seal_layer(
     Ok(())
 }
 
-fn finish(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<Outcome> {
+fn finish(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<CommandOutcome> {
     settle(tx, id, row)?;
     tx.put(&id, row);
-    Ok(Outcome::Snapshot(Box::new(info::snapshot(tx, id, row)?)))
+    Ok(CommandOutcome::Snapshot(Box::new(info::snapshot(tx, id, row)?)))
 }
 
-/// Keeps the list of snapshots that the leader must look after.
-///
-/// # Errors
-/// Those of the rows only.
+/// Adds the snapshot to the leader's list of unsettled snapshots, or removes it.
 pub(crate) fn settle(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<()> {
     let childless = row.hidden && row.clones + row.rollbacks == 0 && !trash::has_snapshot(tx, id)?;
     if childless || row.state == SnapshotState::Confirming {
@@ -158,10 +155,7 @@ pub(crate) fn settle(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -
     Ok(())
 }
 
-/// The snapshot of a row does not wait for its confirmation any more.
-///
-/// # Errors
-/// Those of the rows only.
+/// Decrements the layer's count of snapshots that await confirmation.
 pub(crate) fn end_confirming(tx: &mut Tx<'_>, layer: LayerId) -> Step<LayerRow> {
     let mut row: LayerRow = tx.expect(&layer)?;
     row.confirming -= 1;
@@ -169,13 +163,12 @@ pub(crate) fn end_confirming(tx: &mut Tx<'_>, layer: LayerId) -> Step<LayerRow> 
     Ok(row)
 }
 
-/// The hold lasted: the snapshot is ready. Repeating it changes nothing, nor does it concern a
-/// group's snapshots.
+/// Marks a snapshot ready because the hold lasted. Idempotent; a no-op for group members.
 ///
 /// # Errors
 /// `NotFound`.
-pub(crate) fn confirm(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<Outcome> {
-    let mut row: SnapshotRow = tx.get(&id)?.ok_or(Refusal::SnapshotGone)?;
+pub(crate) fn confirm(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<CommandOutcome> {
+    let mut row: SnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::SnapshotGone)?;
     if row.state == SnapshotState::Confirming && groups::under_way(tx, id)?.is_none() {
         end_confirming(tx, row.layer)?;
         row.state = SnapshotState::Ready;
@@ -183,13 +176,12 @@ pub(crate) fn confirm(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<Outcome> {
     finish(tx, id, &row)
 }
 
-/// The hold may not have lasted: the layer is sealed. Repeating it changes nothing, nor does it
-/// concern a group's.
+/// Seals the layer because the hold may have broken. Idempotent; a no-op for group members.
 ///
 /// # Errors
 /// `NotFound`.
-pub(crate) fn seal(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<Outcome> {
-    let mut row: SnapshotRow = tx.get(&id)?.ok_or(Refusal::SnapshotGone)?;
+pub(crate) fn seal(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<CommandOutcome> {
+    let mut row: SnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::SnapshotGone)?;
     if row.state == SnapshotState::Confirming && groups::under_way(tx, id)?.is_none() {
         let mut layer = end_confirming(tx, row.layer)?;
         seal_layer(tx, &mut layer, id, &mut row)?;
@@ -208,7 +200,8 @@ pub(crate) fn named(
     path: &str,
     name: &str,
 ) -> Step<(VolumeSnapshotId, SnapshotRow)> {
-    let missing = || Refusal::NoSuchSnapshot { path: path.to_owned(), name: name.to_owned() };
+    let missing =
+        || CommandRefusal::NoSuchSnapshot { path: path.to_owned(), name: name.to_owned() };
     let SnapshotNameRow(id) = tx.get(&(volume, name.to_owned()))?.ok_or_else(missing)?;
     let row: SnapshotRow = tx.expect(&id)?;
     if row.hidden { Err(missing().into()) } else { Ok((id, row)) }
@@ -217,26 +210,23 @@ pub(crate) fn named(
 /// Deletes a snapshot.
 ///
 /// # Errors
-/// `NotFound`; `InUse` with the clones that stand on it.
-pub(crate) fn delete(tx: &mut Tx<'_>, path: &str, name: &str) -> Step<Outcome> {
+/// `NotFound`; `InUse` if it has clones.
+pub(crate) fn delete(tx: &mut Tx<'_>, path: &str, name: &str) -> Step<CommandOutcome> {
     let (volume_id, _) = namespace::volume(tx, path)?;
     let (id, row) = named(tx, volume_id, path, name)?;
     if row.clones > 0 {
         let (volumes, more) = info::users(tx, &row)?;
-        return Err(Refusal::HasClones { volumes, more }.into());
+        return Err(CommandRefusal::HasClones { volumes, more }.into());
     }
     if row.rollbacks == 0 {
         remove(tx, id, &row)?;
     } else {
         hide(tx, id, row)?;
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }
 
-/// Takes the name of a snapshot that something still needs.
-///
-/// # Errors
-/// Those of the rows only.
+/// Hides a snapshot that is still needed and frees its name.
 pub(crate) fn hide(tx: &mut Tx<'_>, id: VolumeSnapshotId, mut row: SnapshotRow) -> Step<()> {
     let mut volume: VolumeRow = tx.expect(&row.volume)?;
     volume.snapshots -= 1;
@@ -250,8 +240,8 @@ pub(crate) fn hide(tx: &mut Tx<'_>, id: VolumeSnapshotId, mut row: SnapshotRow) 
     Ok(())
 }
 
-/// Removes a hidden snapshot that nothing stands on; anything else is left as it is.
-pub(crate) fn reap(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<Outcome> {
+/// Removes a snapshot if it is hidden, has no children and is not in the trash.
+pub(crate) fn reap(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<CommandOutcome> {
     if let Some(row) = tx.get::<SnapshotRow>(&id)?
         && row.hidden
         && row.clones + row.rollbacks == 0
@@ -259,10 +249,10 @@ pub(crate) fn reap(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<Outcome> {
     {
         remove(tx, id, &row)?;
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }
 
-/// Takes a snapshot out of the rows, and nothing out of any copyset; its layer, to be written.
+/// Deletes a snapshot's rows but not its data. Returns the updated layer for the caller to write.
 pub(crate) fn forget(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<LayerRow> {
     tx.delete::<SnapshotRow>(&id);
     tx.delete::<SnapshotNameRow>(&(row.volume, row.name.clone()));
@@ -284,12 +274,12 @@ pub(crate) fn forget(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -
     Ok(layer)
 }
 
-/// Removes a snapshot on which nothing stands, and whatever only it kept.
+/// Removes a childless snapshot and everything that only it kept alive.
 pub(crate) fn remove(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<()> {
     let mut layer = forget(tx, id, row)?;
     if row.state == SnapshotState::Confirming && row.hold == Hold::Held {
-        // Whether the client heard the new seq is not known. What it writes with the old one after
-        // its versions were merged into newer ones would be hidden by those.
+        // The client may not know the new seq. After the merge, newer versions would shadow
+        // anything that it writes with the old one.
         seal_layer(tx, &mut layer, id, &mut row.clone())?;
     }
     tx.put(&row.layer, &layer);
@@ -307,8 +297,8 @@ pub(crate) fn remove(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -
     Ok(())
 }
 
-/// The seqs still needed around one that is not: the snapshot before (0: none), and the snapshot
-/// behind or the layer's own seq.
+/// The needed seqs around `seq`: the previous snapshot's (0 if none), and the next snapshot's or
+/// the layer's own.
 fn neighbours(
     tx: &Tx<'_>,
     id: LayerId,

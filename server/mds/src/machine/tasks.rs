@@ -1,18 +1,17 @@
-//! Layer tasks: what every copyset of a layer must do once, in its own state machine.
+//! Layer tasks: work that every copyset of a layer must do once, in its own state machine.
 //!
-//! A task is handed to the leaders of its copysets in heartbeat replies until they report it done;
-//! what they report may be repeated or late. Invariants: a task's effect happens when its last
-//! copyset is done, exactly once; in one copyset the tasks of one layer are handed out one after
-//! the other, in order of their ids, so a layer is sealed before its versions merge or it is
-//! deleted; but seals, which guests wait for, and deletions do not wait for merges, which take
-//! long, and a flatten, which takes longer and gives way to all of them, is handed out beside them;
-//! a task over no copyset takes effect at once.
+//! Heartbeat replies send a task to the copyset leaders until they report it done. Reports may be
+//! duplicated or late. Invariants:
+//! - A task takes effect exactly once: when its last copyset finishes, or at once if it has none.
+//! - A copyset gets the tasks of one layer in id order, so a seal precedes a merge or deletion.
+//! - But seals, which guests wait for, and deletions do not wait for slow merges. A flatten takes
+//!   even longer; it runs alongside the other tasks and yields to them.
 //!
-//! **INV: in each copyset a layer goes before anything that it reads through.** A deletion ends the
-//! hold on the parent at once, whose versions may then be merged or deleted as well. Who still
-//! reads the layer gets a refusal only once it is gone itself; before that it would find zeros
-//! where the parent was. A parent is older than its children, so a merge and a deletion wait for
-//! earlier deletions of younger layers.
+//! **INV: each copyset deletes a layer before anything that the layer reads through.** A deletion
+//! releases the parent at once, so the parent's versions may be merged or deleted too. Readers of
+//! the layer are refused only once it is gone; until then they would read zeros in place of the
+//! parent's data. A parent is older than its children, so merges and deletions wait for earlier
+//! deletions of younger layers.
 
 use super::row::{
     Counter, LayerRow, SegmentRow, SnapshotRow, SnapshotState, TaskEffect, TaskKind, TaskRow,
@@ -23,10 +22,10 @@ use super::{Step, flatten, layers, snapshots};
 use ogee_common::id::{CopysetId, LayerId};
 use std::collections::BTreeSet;
 
-/// Tasks of one copyset that are looked at for one heartbeat.
+/// Maximum tasks scanned per copyset and heartbeat.
 const TASKS_PER_COPYSET_MAX: usize = 512;
 
-/// Makes a task; `None` when there is no copyset to do it and its effect has happened already.
+/// Creates a task. Without copysets it takes effect immediately, and this returns `None`.
 pub(crate) fn create(
     tx: &mut Tx<'_>,
     layer: LayerId,
@@ -48,7 +47,7 @@ pub(crate) fn create(
     Ok(Some(id))
 }
 
-/// A copyset reports a task done; unknown pairs are old news.
+/// Records that a copyset finished a task. Ignores stale reports.
 pub(crate) fn done(tx: &mut Tx<'_>, id: u64, copyset: CopysetId) -> Step<()> {
     if tx.get::<TaskTodoRow>(&(copyset, id))?.is_none() {
         return Ok(());
@@ -93,11 +92,11 @@ fn finish(tx: &mut Tx<'_>, id: Option<u64>, task: &TaskRow) -> Step<()> {
     }
 }
 
-/// What a copyset may do now: every seal and flatten; of each layer, once nothing before it is left
-/// to seal, its oldest merge, and its deletion.
+/// The tasks that a copyset may run now: all seals and flattens, and each layer's oldest merge and
+/// its deletion once no earlier seal of that layer is pending.
 pub(crate) fn of_copyset(tx: &Tx<'_>, copyset: CopysetId) -> Step<Vec<(u64, TaskRow)>> {
     let (mut sealed, mut merged) = (BTreeSet::new(), BTreeSet::new());
-    // Of the layers that are to be deleted and come before.
+    // The youngest layer with a deletion earlier in the queue.
     let mut youngest = LayerId(0);
     let mut tasks = vec![];
     for ((_, id), TaskTodoRow) in tx.scan::<TaskTodoRow>(&copyset, None, TASKS_PER_COPYSET_MAX)? {

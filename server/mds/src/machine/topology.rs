@@ -1,28 +1,28 @@
 //! Chunkservers, pools and copysets.
 //!
-//! Invariants: a disk's uuid has one chunkserver id for ever, and an id one uuid; replica ids come
-//! from one counter and are never reused (INV); a replica that was seen once is never made from
-//! nothing again (INV: a wiped disk can only join as a new learner); the replicas of a copyset lie
-//! in distinct zones, also if zones changed while it was planned.
+//! Invariants: disk uuids and chunkserver ids map one to one, permanently. Replica ids come from
+//! one counter and are never reused (INV). A replica that was reported once is never created empty
+//! again (INV: a wiped disk can only join as a new learner). A copyset's replicas are in distinct
+//! zones, even if zones changed during planning.
 
 use super::Step;
-use super::command::{Outcome, Registration};
+use super::command::{CommandOutcome, Registration};
 use super::moves;
 use super::row::{
     ChunkserverRow, ChunkserverUuidRow, ClusterRow, CopysetRow, Counter, HostedRow, PoolNameRow,
     PoolRow, ReplicaRow,
 };
 use super::tx::Tx;
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::{ChunkserverId, CopysetId, PoolId, ReplicaId};
 use std::collections::BTreeSet;
 
-/// Gives the cluster its identity; a second time changes nothing.
-pub(crate) fn form(tx: &mut Tx<'_>, cluster: [u8; 16], now_unix_ms: u64) -> Step<Outcome> {
+/// Sets the cluster id, unless it is already set.
+pub(crate) fn form(tx: &mut Tx<'_>, cluster: [u8; 16], now_unix_ms: u64) -> Step<CommandOutcome> {
     if tx.get::<ClusterRow>(&())?.is_none() {
         tx.put(&(), &ClusterRow { cluster, created_unix_ms: now_unix_ms });
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }
 
 /// Registers a disk or brings its row up to date.
@@ -30,24 +30,28 @@ pub(crate) fn form(tx: &mut Tx<'_>, cluster: [u8; 16], now_unix_ms: u64) -> Step
 /// # Errors
 /// `WrongCluster` when the identities do not fit; `InvalidArgument` when a disk in use changes its
 /// zone or pool.
-pub(crate) fn register(tx: &mut Tx<'_>, new: &Registration, now_unix_ms: u64) -> Step<Outcome> {
-    let cluster: ClusterRow = tx.get(&())?.ok_or(Refusal::NotFormed)?;
+pub(crate) fn register(
+    tx: &mut Tx<'_>,
+    new: &Registration,
+    now_unix_ms: u64,
+) -> Step<CommandOutcome> {
+    let cluster: ClusterRow = tx.get(&())?.ok_or(CommandRefusal::NotFormed)?;
     if new.cluster.is_some_and(|c| c != cluster.cluster) {
-        return Err(Refusal::WrongCluster.into());
+        return Err(CommandRefusal::WrongCluster.into());
     }
     let known: Option<ChunkserverUuidRow> = tx.get(&new.uuid)?;
     let id = match known {
         // Id 0: the disk was registered and crashed before it wrote its superblock.
         Some(ChunkserverUuidRow(id)) if new.id == id || new.id.0 == 0 => id,
         None if new.id.0 == 0 => ChunkserverId(tx.next_id32(Counter::Chunkserver)?),
-        _ => return Err(Refusal::WrongIdentity(new.id).into()),
+        _ => return Err(CommandRefusal::WrongIdentity(new.id).into()),
     };
     let old: Option<ChunkserverRow> = tx.get(&id)?;
     if let Some(old) = &old
         && (old.zone != new.zone || old.pool != new.pool)
         && !tx.scan::<HostedRow>(&id, None, 1)?.is_empty()
     {
-        return Err(Refusal::PlaceFixed(id).into());
+        return Err(CommandRefusal::PlaceFixed(id).into());
     }
     let row = ChunkserverRow {
         uuid: new.uuid,
@@ -60,16 +64,16 @@ pub(crate) fn register(tx: &mut Tx<'_>, new: &Registration, now_unix_ms: u64) ->
     };
     tx.put(&new.uuid, &ChunkserverUuidRow(id));
     tx.put(&id, &row);
-    Ok(Outcome::Registered { id, cluster: cluster.cluster })
+    Ok(CommandOutcome::Registered { id, cluster: cluster.cluster })
 }
 
-/// The row of a chunkserver, if the uuid is its own.
+/// The row of a chunkserver, if `uuid` matches.
 ///
 /// # Errors
 /// `NotFound`, `WrongCluster`.
 pub(crate) fn identified(tx: &Tx<'_>, id: ChunkserverId, uuid: [u8; 16]) -> Step<ChunkserverRow> {
-    let row: ChunkserverRow = tx.get(&id)?.ok_or(Refusal::NoSuchChunkserver(id))?;
-    if row.uuid == uuid { Ok(row) } else { Err(Refusal::WrongIdentity(id).into()) }
+    let row: ChunkserverRow = tx.get(&id)?.ok_or(CommandRefusal::NoSuchChunkserver(id))?;
+    if row.uuid == uuid { Ok(row) } else { Err(CommandRefusal::WrongIdentity(id).into()) }
 }
 
 /// The chunkservers that registered for a pool.
@@ -82,8 +86,8 @@ pub(crate) fn chunkservers_of(
     Ok(rows)
 }
 
-/// Makes a pool with planned copysets; the plan is checked again, because it was made before the
-/// command was ordered.
+/// Creates a pool with the planned copysets. Rechecks the plan, because earlier log entries may
+/// have invalidated it.
 ///
 /// # Errors
 /// `AlreadyExists`; `Unavailable` when the plan does not fit the chunkservers any more.
@@ -92,24 +96,24 @@ pub(crate) fn create_pool(
     name: &str,
     replicas: u32,
     copysets: &[Vec<ChunkserverId>],
-) -> Step<Outcome> {
+) -> Step<CommandOutcome> {
     if tx.get::<PoolNameRow>(&name.to_owned())?.is_some() {
-        return Err(Refusal::PoolTaken { name: name.to_owned() }.into());
+        return Err(CommandRefusal::PoolTaken { name: name.to_owned() }.into());
     }
     let pool = PoolId(tx.next_id32(Counter::Pool)?);
     for hosts in copysets {
         let mut zones = BTreeSet::new();
         let mut rows = vec![];
         for host in hosts {
-            let row: ChunkserverRow = tx.get(host)?.ok_or(Refusal::PlanOutdated)?;
+            let row: ChunkserverRow = tx.get(host)?.ok_or(CommandRefusal::PlanOutdated)?;
             if row.pool != name || !zones.insert(row.zone) {
-                return Err(Refusal::PlanOutdated.into());
+                return Err(CommandRefusal::PlanOutdated.into());
             }
             let replica = ReplicaId(tx.next_id(Counter::Replica)?);
             rows.push(ReplicaRow { replica, chunkserver: *host, created: false });
         }
         if rows.len() != replicas as usize {
-            return Err(Refusal::PlanOutdated.into());
+            return Err(CommandRefusal::PlanOutdated.into());
         }
         let id = CopysetId(tx.next_id32(Counter::Copyset)?);
         for host in hosts {
@@ -120,11 +124,14 @@ pub(crate) fn create_pool(
     let copysets = u32::try_from(copysets.len()).expect("copyset ids have 32 bits");
     tx.put(&pool, &PoolRow { name: name.to_owned(), replicas, copysets });
     tx.put(&name.to_owned(), &PoolNameRow(pool));
-    Ok(Outcome::Pool(pool))
+    Ok(CommandOutcome::Pool(pool))
 }
 
 /// Records that replicas exist.
-pub(crate) fn created(tx: &mut Tx<'_>, replicas: &[(CopysetId, ReplicaId)]) -> Step<Outcome> {
+pub(crate) fn created(
+    tx: &mut Tx<'_>,
+    replicas: &[(CopysetId, ReplicaId)],
+) -> Step<CommandOutcome> {
     for (copyset, replica) in replicas {
         let Some(mut row) = tx.get::<CopysetRow>(copyset)? else { continue };
         for known in row.replicas.iter_mut().filter(|r| r.replica == *replica) {
@@ -133,10 +140,10 @@ pub(crate) fn created(tx: &mut Tx<'_>, replicas: &[(CopysetId, ReplicaId)]) -> S
         tx.put(copyset, &row);
         moves::created(tx, *copyset, *replica)?;
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }
 
-/// The copysets that a chunkserver has a replica of, or is to get one of.
+/// The copysets that have a replica on a chunkserver or are moving one there.
 pub(crate) fn hosted(tx: &Tx<'_>, id: ChunkserverId) -> Step<Vec<(CopysetId, CopysetRow)>> {
     let mut rows = vec![];
     for ((_, copyset), HostedRow) in tx.scan::<HostedRow>(&id, None, usize::MAX)? {

@@ -1,5 +1,5 @@
-//! The trash: volumes and snapshots that were deleted stay for a time and can be brought back, and
-//! so does what a volume held before a rollback.
+//! The trash keeps deleted volumes and snapshots recoverable for a while. It also keeps a volume's
+//! contents from before a rollback.
 //!
 //! ```text
 //!              Discard*                       Purge*, when their time is over
@@ -8,13 +8,12 @@
 //!      └────── Recover* ────────┘
 //! ```
 //!
-//! A volume in the trash has no name: nobody finds, reads or attaches it. A snapshot in the trash
-//! is hidden, as one is on which only rollbacks stand. Invariants: what cannot be deleted is
-//! refused here in the same words; a clone in the trash keeps nobody from deleting what it stands
-//! on, which then goes after it; everything that keeps data for the trash has a row here, so that
-//! it goes one day.
+//! A volume in the trash has no name, so it cannot be looked up, read or attached. A snapshot in
+//! the trash is hidden. Invariants: discarding fails with the same errors as deleting. A clone in
+//! the trash does not block discarding its parent, which is then purged after the clone. Everything
+//! that keeps data for the trash has a row here, so it is eventually purged.
 
-use super::command::{Expected, Outcome};
+use super::command::{CommandOutcome, ExpectedHead};
 use super::row::{
     ChildRow, DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, DirectoryRow, Hold, LayerRow,
     SnapshotNameRow, SnapshotRow, TrashTimeRow, VolumeRow,
@@ -22,33 +21,33 @@ use super::row::{
 use super::snapshots::NewSnapshot;
 use super::tx::Tx;
 use super::{Step, attach, clones, info, namespace, snapshots};
-use crate::refusal::{Refusal, SNAPSHOTS_PER_VOLUME_MAX};
+use crate::refusal::{CommandRefusal, SNAPSHOTS_PER_VOLUME_MAX};
 use ogee_common::id::{AttachEpoch, DirectoryId, VolumeId, VolumeSnapshotId};
 use serde::{Deserialize, Serialize};
 
-/// Where volumes in the trash lie: no path leads there.
+/// The folder of volumes in the trash. No path resolves to it.
 const TRASH: DirectoryId = DirectoryId(0);
-/// What it is called where somebody must be told of them.
+/// That folder's name in messages.
 const TRASH_NAME: &str = "(in the trash)";
 
-/// What can be done with the trash. New ones are added at the end.
+/// Commands on the trash. Add new variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum TrashCommand {
-    /// Deletes a volume for now; `takes`: whoever has it attached. An empty folder goes for good.
+    /// Moves a volume to the trash; with `takes`, even if attached. Deletes an empty folder.
     DiscardVolume { path: String, owner: String, takes: bool, until_unix_ms: u64 },
-    /// Deletes a snapshot for now.
+    /// Moves a snapshot to the trash.
     DiscardSnapshot { path: String, name: String, until_unix_ms: u64 },
-    /// As `RollbackForReaders`; what the volume held before stays for a time.
+    /// Like `RollbackForReaders`, but keeps the volume's previous contents in the trash.
     Rollback { path: String, snapshot: String, ends: Option<AttachEpoch>, until_unix_ms: u64 },
-    /// Gives a volume a path again; empty: the one that it had.
+    /// Recovers a volume to `path`, or to its old path if that is empty.
     RecoverVolume { volume: VolumeId, path: String },
-    /// Gives a snapshot a name again; empty: the one that it had.
+    /// Recovers a snapshot as `name`, or under its old name if that is empty.
     RecoverSnapshot { snapshot: VolumeSnapshotId, name: String },
     /// Deletes a volume for good.
     PurgeVolume { volume: VolumeId },
     /// Deletes a snapshot for good.
     PurgeSnapshot { snapshot: VolumeSnapshotId },
-    /// Sets how long later deletions of this volume are kept; `None`: the cluster's time.
+    /// Sets this volume's retention for future deletions; `None` for the cluster's default.
     SetTime { path: String, hours: Option<u32> },
 }
 
@@ -57,7 +56,11 @@ pub(crate) enum TrashCommand {
 /// # Errors
 /// Those of the commands that delete at once, and of [`clones::rollback`]; `NotFound`,
 /// `AlreadyExists`.
-pub(crate) fn run(tx: &mut Tx<'_>, command: &TrashCommand, now_unix_ms: u64) -> Step<Outcome> {
+pub(crate) fn run(
+    tx: &mut Tx<'_>,
+    command: &TrashCommand,
+    now_unix_ms: u64,
+) -> Step<CommandOutcome> {
     match command {
         TrashCommand::DiscardVolume { path, owner, takes, until_unix_ms } => {
             let time = time_in_trash(tx, path, now_unix_ms, *until_unix_ms)?;
@@ -71,12 +74,12 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &TrashCommand, now_unix_ms: u64) -> 
             let time = time_in_trash(tx, path, now_unix_ms, *until_unix_ms)?;
             keep_head(tx, (path, snapshot), time)?;
             clones::rollback_for_readers(tx, path, snapshot, *ends)?;
-            // Nobody may have it attached now, and a guest still wait for its daemon with a page
-            // cache of what the volume was. By the epoch the daemon sees that.
+            // Even if the volume is detached, a guest with a stale page cache may be waiting for
+            // its daemon. The daemon detects the rollback by the new epoch.
             let (id, mut row) = namespace::volume(tx, path)?;
             row.epoch = AttachEpoch(row.epoch.0 + 1);
             tx.put(&id, &row);
-            Ok(Outcome::Volume(Box::new(info::volume(tx, id, &row)?)))
+            Ok(CommandOutcome::Volume(Box::new(info::volume(tx, id, &row)?)))
         }
         TrashCommand::RecoverVolume { volume, path } => recover_volume(tx, *volume, path),
         TrashCommand::RecoverSnapshot { snapshot, name } => recover_snapshot(tx, *snapshot, name),
@@ -88,15 +91,15 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &TrashCommand, now_unix_ms: u64) -> 
                 Some(hours) => tx.put(&id, &TrashTimeRow { hours }),
                 None => tx.delete::<TrashTimeRow>(&id),
             }
-            Ok(Outcome::Volume(Box::new(info::volume(tx, id, &row)?)))
+            Ok(CommandOutcome::Volume(Box::new(info::volume(tx, id, &row)?)))
         }
     }
 }
 
-/// From when until when something of the volume at `path` stays. The volume's own time goes before
-/// the one in the command: the path may have meant another volume when that was proposed.
+/// Start and end of the retention for the volume at `path`. The volume's own setting overrides the
+/// command's, because the path may have named another volume when the command was proposed.
 fn time_in_trash(tx: &Tx<'_>, path: &str, now_ms: u64, until_ms: u64) -> Step<(u64, u64)> {
-    // The command itself says what is wrong with the path.
+    // The command itself reports a bad path.
     let Ok((id, _)) = namespace::volume(tx, path) else { return Ok((now_ms, until_ms)) };
     Ok((now_ms, hours_of(tx, id)?.map_or(until_ms, |hours| now_ms + u64::from(hours) * 3_600_000)))
 }
@@ -116,7 +119,7 @@ pub(crate) fn has_snapshot(tx: &Tx<'_>, snapshot: VolumeSnapshotId) -> Step<bool
     Ok(tx.get::<DeletedSnapshotRow>(&snapshot)?.is_some())
 }
 
-/// Whether a volume that is not in the trash stands on a snapshot of another one.
+/// Whether a snapshot has a clone that is not in the trash.
 pub(crate) fn has_clones(tx: &Tx<'_>, row: &SnapshotRow) -> Step<bool> {
     if row.clones == 0 {
         return Ok(false);
@@ -130,12 +133,12 @@ pub(crate) fn has_clones(tx: &Tx<'_>, row: &SnapshotRow) -> Step<bool> {
     Ok(false)
 }
 
-/// Answers with the volume as it was; with `Done` for a folder, which is gone.
+/// Returns the volume's previous state, or `Done` after deleting a folder.
 fn discard_volume(
     tx: &mut Tx<'_>,
     (path, owner, takes): (&str, &str, bool),
     (deleted_unix_ms, until_unix_ms): (u64, u64),
-) -> Step<Outcome> {
+) -> Step<CommandOutcome> {
     let Ok((id, mut row)) = namespace::volume(tx, path) else {
         return namespace::delete(tx, path, owner);
     };
@@ -149,19 +152,19 @@ fn discard_volume(
     (row.directory, row.name) = (TRASH, path.to_owned());
     tx.put(&id, &row);
     tx.put(&id, &DeletedVolumeRow { path: path.to_owned(), deleted_unix_ms, until_unix_ms });
-    Ok(Outcome::Volume(Box::new(before)))
+    Ok(CommandOutcome::Volume(Box::new(before)))
 }
 
 fn discard_snapshot(
     tx: &mut Tx<'_>,
     (path, name): (&str, &str),
     (deleted_unix_ms, until_unix_ms): (u64, u64),
-) -> Step<Outcome> {
+) -> Step<CommandOutcome> {
     let (volume, _) = namespace::volume(tx, path)?;
     let (id, row) = snapshots::named(tx, volume, path, name)?;
     if has_clones(tx, &row)? {
         let (volumes, more) = info::users(tx, &row)?;
-        return Err(Refusal::HasClones { volumes, more }.into());
+        return Err(CommandRefusal::HasClones { volumes, more }.into());
     }
     tx.put(
         &id,
@@ -173,10 +176,10 @@ fn discard_snapshot(
         },
     );
     snapshots::hide(tx, id, row)?;
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }
 
-/// Keeps what a volume holds, unless it has too many snapshots: a rollback is not refused for that.
+/// Snapshots the head into the trash. Skipped at the snapshot limit, so the rollback still works.
 fn keep_head(
     tx: &mut Tx<'_>,
     (path, to): (&str, &str),
@@ -188,12 +191,12 @@ fn keep_head(
         return Ok(());
     }
     let attached = row.attached.as_ref().map(|a| a.epoch);
-    // A client that is about to lose the volume may write on until every copyset refuses it.
+    // An attached client may keep writing until every copyset refuses it.
     let hold = if attached.is_some() { Hold::Bypassed } else { Hold::Detached };
-    let expected = Expected { layer: row.layer, seq: layer.seq, attached };
+    let expected = ExpectedHead { layer: row.layer, seq: layer.seq, attached };
     let made =
         snapshots::create(tx, &NewSnapshot { volume, name: None, expected, hold, now_unix_ms })?;
-    let Outcome::Snapshot(kept) = made else { return Ok(()) };
+    let CommandOutcome::Snapshot(kept) = made else { return Ok(()) };
     let (name, why) = (
         format!("before-{to}-{}", now_unix_ms / 1000),
         DeletedWhy::RolledBack { to: to.to_owned() },
@@ -205,28 +208,28 @@ fn keep_head(
     snapshots::settle(tx, kept.id, &tx.expect(&kept.id)?)
 }
 
-fn recover_volume(tx: &mut Tx<'_>, id: VolumeId, path: &str) -> Step<Outcome> {
-    let deleted: DeletedVolumeRow = tx.get(&id)?.ok_or(Refusal::NotInTrash)?;
+fn recover_volume(tx: &mut Tx<'_>, id: VolumeId, path: &str) -> Step<CommandOutcome> {
+    let deleted: DeletedVolumeRow = tx.get(&id)?.ok_or(CommandRefusal::NotInTrash)?;
     let path = if path.is_empty() { &deleted.path } else { path };
     let row = namespace::name_again(tx, id, tx.expect(&id)?, path)?;
     tx.delete::<DeletedVolumeRow>(&id);
-    Ok(Outcome::Volume(Box::new(info::volume(tx, id, &row)?)))
+    Ok(CommandOutcome::Volume(Box::new(info::volume(tx, id, &row)?)))
 }
 
-fn recover_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId, name: &str) -> Step<Outcome> {
-    let deleted: DeletedSnapshotRow = tx.get(&id)?.ok_or(Refusal::NotInTrash)?;
+fn recover_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId, name: &str) -> Step<CommandOutcome> {
+    let deleted: DeletedSnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::NotInTrash)?;
     let mut row: SnapshotRow = tx.expect(&id)?;
     let mut volume: VolumeRow = tx.expect(&row.volume)?;
     let path = namespace::path_of(tx, volume.directory, &volume.name)?;
     if has_volume(tx, row.volume)? {
-        return Err(Refusal::NoSuchVolume { path }.into());
+        return Err(CommandRefusal::NoSuchVolume { path }.into());
     }
     let name = if name.is_empty() { deleted.name } else { name.to_owned() };
     if tx.get::<SnapshotNameRow>(&(row.volume, name.clone()))?.is_some() {
-        return Err(Refusal::SnapshotTaken { path, name }.into());
+        return Err(CommandRefusal::SnapshotTaken { path, name }.into());
     }
     if volume.snapshots >= SNAPSHOTS_PER_VOLUME_MAX {
-        return Err(Refusal::TooManySnapshots.into());
+        return Err(CommandRefusal::TooManySnapshots.into());
     }
     volume.snapshots += 1;
     tx.put(&row.volume, &volume);
@@ -236,22 +239,21 @@ fn recover_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId, name: &str) -> Step<O
     tx.delete::<DeletedSnapshotRow>(&id);
     snapshots::settle(tx, id, &row)?;
     tx.put(&id, &row);
-    Ok(Outcome::Snapshot(Box::new(info::snapshot(tx, id, &row)?)))
+    Ok(CommandOutcome::Snapshot(Box::new(info::snapshot(tx, id, &row)?)))
 }
 
-/// Repeating it changes nothing.
-fn purge_volume(tx: &mut Tx<'_>, id: VolumeId) -> Step<Outcome> {
+/// Idempotent.
+fn purge_volume(tx: &mut Tx<'_>, id: VolumeId) -> Step<CommandOutcome> {
     if tx.get::<DeletedVolumeRow>(&id)?.is_some() {
         let row: VolumeRow = tx.expect(&id)?;
         namespace::remove(tx, id, row.layer)?;
         tx.delete::<DeletedVolumeRow>(&id);
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }
 
-/// Repeating it changes nothing. What stands on the snapshot keeps it, as after a deletion without
-/// a trash.
-fn purge_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<Outcome> {
+/// Idempotent. Child layers keep the snapshot alive, as after an immediate deletion.
+fn purge_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<CommandOutcome> {
     if tx.get::<DeletedSnapshotRow>(&id)?.is_some() {
         tx.delete::<DeletedSnapshotRow>(&id);
         let row: SnapshotRow = tx.expect(&id)?;
@@ -259,5 +261,5 @@ fn purge_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<Outcome> {
             snapshots::remove(tx, id, &row)?;
         }
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Done)
 }

@@ -1,10 +1,10 @@
-//! [`Tx`]: typed access to the rows, with the changes of one command on top of the store. Also
-//! used, unchanged, to read.
+//! [`Tx`]: typed access to the rows, with one command's changes on top of the store. Readers use it
+//! too.
 //!
-//! Invariants: reads see the command's own changes; nothing reaches the store before
-//! [`Tx::into_batch`], so a refused command leaves no trace; iteration order is key order. A row
-//! that cannot be decoded is an error of the store, never skipped. Not thread-safe by itself:
-//! [`super::Shared`] keeps commands and reads apart.
+//! Invariants: reads see the command's own changes. Nothing reaches the store before
+//! [`Tx::into_batch`], so a refused command leaves no trace. Scans are in key order. An undecodable
+//! row is an error and is never skipped. `Tx` takes no locks; [`super::SharedRows`] isolates
+//! readers from commands.
 
 use super::key::KeyPart;
 use super::row::{Counter, CounterRow, Row};
@@ -13,46 +13,31 @@ use ogee_proto::FEATURE_LEVEL;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// Why rows could not be read. The replica cannot go on.
+/// Why rows could not be read. Fatal for this replica.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RowError {
     /// The store failed.
     #[error("access metadata rows")]
     Store(#[from] StoreError),
-    /// The log refers to data elsewhere, which the MDS never does: it is another process's log.
+    /// An entry refers to data outside the log. The MDS writes none, so this is not its log.
     #[error("the log refers to data of a chunkserver")]
     Placed,
-    /// A row holds something else than its table says.
+    /// A value does not match its table's row type.
     #[error("decode row of table {table:?}")]
     Decode {
-        /// Where.
         table: &'static str,
-        /// Why.
         #[source]
         source: postcard::Error,
     },
     /// A row was written by a newer build.
     #[error("row of table {table:?} has version {found}, this build knows {known}")]
-    Version {
-        /// Where.
-        table: &'static str,
-        /// The version byte.
-        found: u8,
-        /// The newest one known.
-        known: u8,
-    },
+    Version { table: &'static str, found: u8, known: u8 },
     /// A key or an empty value that no build writes.
     #[error("malformed row of table {table:?}")]
-    Malformed {
-        /// Where.
-        table: &'static str,
-    },
+    Malformed { table: &'static str },
     /// A row that others refer to is missing.
     #[error("row of table {table:?} is missing though it is referred to")]
-    Missing {
-        /// Where.
-        table: &'static str,
-    },
+    Missing { table: &'static str },
     /// The operator has finalised an upgrade to a newer build.
     #[error(
         "the cluster was upgraded to level {level}, and this build knows {FEATURE_LEVEL}: start a newer ogee"
@@ -73,16 +58,11 @@ pub(crate) struct Tx<'a> {
     changes: BTreeMap<(u8, Vec<u8>), Option<Vec<u8>>>,
 }
 
-/// The value bytes of a row.
 pub(crate) fn encode_row<R: Row>(row: &R) -> Vec<u8> {
     let value = vec![R::VERSION];
     postcard::to_extend(row, value).expect("rows are plain data, which always encodes")
 }
 
-/// Reads the value bytes of a row.
-///
-/// # Errors
-/// [`RowError`] when the bytes are not such a row.
 pub(crate) fn decode_row<R: Row>(value: &[u8]) -> Result<R, RowError> {
     let table = R::TABLE.name;
     let (version, body) = value.split_first().ok_or(RowError::Malformed { table })?;
@@ -114,7 +94,7 @@ impl<'a> Tx<'a> {
         value.map(decode_row).transpose()
     }
 
-    /// The row with a key that another row refers to.
+    /// Gets a row that must exist because another row refers to it.
     pub(crate) fn expect<R: Row>(&self, key: &R::Key) -> Result<R, RowError> {
         self.get(key)?.ok_or(RowError::Missing { table: R::TABLE.name })
     }
@@ -131,8 +111,8 @@ impl<'a> Tx<'a> {
         self.changes.insert((R::TABLE.number, key.to_key()), None);
     }
 
-    /// Removes a row if there is one. For tables that are looked through: until the store tidies
-    /// up, a scan comes by every removal, also of nothing.
+    /// Removes a row only if it exists. Use this for tables that are scanned: every delete leaves a
+    /// tombstone, which slows scans until the store compacts.
     pub(crate) fn clear<R: Row>(&mut self, key: &R::Key) -> Result<(), RowError> {
         if self.get::<R>(key)?.is_some() {
             self.delete::<R>(key);
@@ -140,7 +120,7 @@ impl<'a> Tx<'a> {
         Ok(())
     }
 
-    /// Sets a row that is encoded already, as a copy of the metadata has it.
+    /// Sets an already encoded row, from a metadata copy.
     pub(crate) fn put_bytes(&mut self, table: Table, key: Vec<u8>, value: Vec<u8>) {
         self.tables.insert(table.number, table);
         self.changes.insert((table.number, key), Some(value));
@@ -155,7 +135,7 @@ impl<'a> Tx<'a> {
         Ok(())
     }
 
-    /// Up to `limit` rows whose key begins with `prefix`, in key order, behind `after` if given.
+    /// Up to `limit` rows whose key begins with `prefix`, in key order, starting after `after`.
     pub(crate) fn scan<R: Row>(
         &self,
         prefix: &impl KeyPart,

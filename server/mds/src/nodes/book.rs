@@ -1,10 +1,10 @@
-//! [`NodeBook`]: who the nodes of the MDS are and where they listen, as this node knows it durably.
+//! [`NodeBook`]: this node's durable record of the MDS nodes and their addresses.
 //!
-//! File `roster` in the data directory: magic `OGEEMDSN`, version byte 1, postcard of [`Known`],
-//! CRC32C of everything before. Invariants: what [`NodeBook::known`] tells others is durable here,
-//! so that after a loss of power in the whole cluster the voters find each other without the rows,
-//! which they may not have applied yet; a connection names the instance of its target, so it
-//! reaches the data directory that is meant or nobody.
+//! The `roster` file in the data directory holds the magic `OGEEMDSN`, version byte 1,
+//! [`StoredRoster`] as postcard, and a CRC32C of all that. Invariants: [`NodeBook::known`] returns
+//! only durable state, so after a cluster-wide power loss the voters find each other even if they
+//! have not applied the rows. A connection names its target's instance, so it reaches the intended
+//! data directory or fails.
 
 use super::callers::Callers;
 use crate::error::{MdsError, MdsErrorStage};
@@ -25,7 +25,7 @@ use std::time::Duration;
 
 const NAME: &str = "roster";
 const MAGIC: &[u8; 9] = b"OGEEMDSN\x01";
-/// Longest file: many thousand nodes, removed ones included.
+/// Maximum file size: enough for thousands of nodes, including removed ones.
 const BYTES_MAX: u64 = 1 << 20;
 
 /// This node.
@@ -35,7 +35,7 @@ pub(crate) struct OwnNode {
     pub(crate) number: u32,
     /// The number in its configuration, under which it may form a cluster.
     pub(crate) configured: u32,
-    /// Of its data directory.
+    /// Random id of its data directory.
     pub(crate) instance: [u8; 16],
     /// Where others reach it.
     pub(crate) addr: SocketAddr,
@@ -44,7 +44,7 @@ pub(crate) struct OwnNode {
 }
 
 impl OwnNode {
-    /// As it presents itself.
+    /// Describes this node to its peers.
     pub(crate) fn message(&self) -> mds::MdsNode {
         let id = if self.number == 0 { self.configured } else { self.number };
         let instance = bytes::Bytes::copy_from_slice(&self.instance);
@@ -52,21 +52,20 @@ impl OwnNode {
     }
 }
 
-/// The nodes, as far as one knows.
+/// The contents of the `roster` file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Known {
-    /// The cluster is being formed of exactly these; later the rows say who there is.
+pub(crate) struct StoredRoster {
+    /// `nodes` lists the cluster's founders. Cleared once the roster comes from the rows.
     pub(crate) founding: bool,
     /// By number, removed ones included.
     pub(crate) nodes: Roster,
 }
 
-/// Why a roster file is of no use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the list of MDS nodes is damaged")]
 pub(crate) struct DamagedRoster;
 
-impl Known {
+impl StoredRoster {
     fn encode(&self) -> Vec<u8> {
         let mut bytes =
             postcard::to_extend(self, MAGIC.to_vec()).expect("plain data always encodes");
@@ -97,12 +96,12 @@ impl Known {
     }
 }
 
-/// Whether who knows these nodes knows all of `rows`.
+/// Whether `known` contains every entry of `rows`.
 pub(crate) fn covers(known: &Roster, rows: &Roster) -> bool {
     rows.iter().all(|(node, row)| known.get(node) == Some(row))
 }
 
-/// The nodes in a message; one with a malformed instance is nobody.
+/// Parses the nodes in a message. Skips those with a malformed instance.
 pub(crate) fn roster_of(nodes: &[mds::MdsNode]) -> Roster {
     let row = |n: &mds::MdsNode| {
         let instance = n.instance[..].try_into().ok()?;
@@ -122,8 +121,8 @@ pub(crate) fn messages(roster: &Roster) -> Vec<mds::MdsNode> {
     roster.iter().map(node).collect()
 }
 
-/// What nodes name as the cluster when they connect to each other: the FNV-1a hash of its name and
-/// of the instance of the one that is connected to. Directories of older builds have none.
+/// The cluster id for Raft connections: the FNV-1a hash of the cluster's name and the target's
+/// instance. Directories from older builds have no instance.
 pub(crate) fn link_identity(cluster: &str, instance: &[u8; 16]) -> [u8; 16] {
     const OFFSET: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
@@ -135,19 +134,19 @@ pub(crate) fn link_identity(cluster: &str, instance: &[u8; 16]) -> [u8; 16] {
 
 #[derive(Debug)]
 struct BookState {
-    known: Known,
-    /// Where a node said itself that it listens, if that is newer than `known`.
+    known: StoredRoster,
+    /// Addresses that nodes reported themselves and that are newer than `known`.
     found: BTreeMap<u32, SocketAddr>,
-    /// Nodes that others know and the rows here do not yet. A voter may lose its power after it got
-    /// a change of the group and before it applied who joined: then it finds the new one by this.
+    /// Nodes that peers know but the local rows do not yet. A voter needs these if it lost power
+    /// after it received a membership change but before it applied the join.
     heard: Roster,
-    /// Removed nodes that are out of the Raft group: nobody talks to them any more.
+    /// Removed nodes that have left the Raft group. No node connects to them any more.
     gone: BTreeSet<u32>,
-    /// When another node last asked who this one is, or a majority followed it.
+    /// When a peer last probed this node, or this node last confirmed its leadership.
     met: Option<Instant>,
-    /// A member of a cluster of this name that asked and is not known here.
+    /// An unknown caller that is a member of a cluster with the same name.
     stranger: Option<mds::MdsNode>,
-    /// The identity has the newest form.
+    /// The identity file is in the newest format.
     is_renewed: bool,
 }
 
@@ -157,12 +156,11 @@ impl BookState {
     }
 }
 
-/// See the module's documentation.
 #[derive(Debug)]
 pub(crate) struct NodeBook {
     /// This node.
     pub(crate) own: OwnNode,
-    /// Addresses of the configuration: where to ask when nobody else answers.
+    /// Addresses from the configuration, in case no known node answers.
     configured: Vec<SocketAddr>,
     /// Calls to other nodes.
     pub(crate) callers: Callers,
@@ -171,14 +169,13 @@ pub(crate) struct NodeBook {
 }
 
 impl NodeBook {
-    /// The book of a node that knows this much, which is durable. Without a directory nothing is
-    /// kept.
+    /// `known` must already be durable. Without `dir`, nothing is persisted.
     pub(crate) fn new(
         own: OwnNode,
         configured: Vec<SocketAddr>,
         callers: Callers,
         dir: Option<DataDir>,
-        known: Known,
+        known: StoredRoster,
     ) -> Self {
         let state = BookState {
             known,
@@ -200,19 +197,19 @@ impl NodeBook {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What is known durably.
-    pub(crate) fn known(&self) -> Known {
+    /// The durable roster.
+    pub(crate) fn known(&self) -> StoredRoster {
         self.read().known.clone()
     }
 
-    /// Takes over what the rows say, once it is durable here. `true`: it was news.
+    /// Persists the roster from the rows, then adopts it. Returns whether it changed.
     ///
-    /// After a start the rows are those of the last checkpoint, until a leader says what was
-    /// committed since. Rows of nodes never go: so rows that lack one are older than what is known,
-    /// and a node that believed them would not find the others that have to elect that leader.
+    /// After a restart the rows date from the last checkpoint until a leader is elected. Node rows
+    /// are never deleted, so rows that lack a known node are stale and are ignored. With them this
+    /// node might not find the peers that it needs for that election.
     pub(crate) async fn keep(&self, nodes: &Roster) -> Result<bool, DiskError> {
-        let new = Known { founding: false, nodes: nodes.clone() };
-        let is_news = |known: &Known| {
+        let new = StoredRoster { founding: false, nodes: nodes.clone() };
+        let is_news = |known: &StoredRoster| {
             *known != new
                 && (known.founding || known.nodes.keys().all(|node| nodes.contains_key(node)))
         };
@@ -221,7 +218,7 @@ impl NodeBook {
         }
         if let Some(dir) = self.dir.clone() {
             let known = new.clone();
-            // A panic of the writer counts as nothing written; it is tried again.
+            // Treat a panic as a failed write. The caller retries.
             let written = ogee_common::sim::spawn_blocking(move || known.store(&dir)).await;
             let Ok(result) = written else { return Ok(false) };
             result?;
@@ -229,7 +226,7 @@ impl NodeBook {
         let mut state = self.write();
         state.heard.retain(|node, _| !nodes.contains_key(node));
         let old = std::mem::replace(&mut state.known, new);
-        // Where a node was found counts until the rows say something new of it.
+        // Keep a self-reported address until the node's address in the rows changes.
         state.found.retain(|node, _| {
             old.nodes.get(node).map(|r| &r.addr) == nodes.get(node).map(|r| &r.addr)
         });
@@ -246,7 +243,7 @@ impl NodeBook {
         self.read().gone.clone()
     }
 
-    /// A node says where it listens. It counts if it is the one that is known under its number.
+    /// Records a node's self-reported address, if its instance matches its number.
     pub(crate) fn learn(&self, node: &mds::MdsNode) {
         let state = &mut *self.write();
         if let Some(heard) =
@@ -264,8 +261,8 @@ impl NodeBook {
         };
     }
 
-    /// Takes note of nodes that only another one knows, if that is a member of the same cluster:
-    /// then it knows this directory.
+    /// Learns new nodes from a peer's roster. That roster must list this directory, which proves
+    /// that the peer is in the same cluster.
     pub(crate) fn hear(&self, reply: &mds::MeetMdsReply) {
         let theirs = roster_of(&reply.nodes);
         let is_own = |row: &MdsNodeRow| {
@@ -279,7 +276,7 @@ impl NodeBook {
         }
     }
 
-    /// Where a member listens that asked, and of whom nothing is known here.
+    /// The address of a member that called this node and is still unknown to it.
     pub(crate) fn stranger(&self) -> Option<SocketAddr> {
         let state = self.read();
         let stranger = state.stranger.as_ref()?;
@@ -288,7 +285,7 @@ impl NodeBook {
         if is_known { None } else { stranger.addr.parse().ok() }
     }
 
-    /// Answers another node that asks who this one is.
+    /// Answers a peer's identity probe.
     pub(crate) fn meet(&self, r: &mds::MeetMdsRequest) -> mds::MeetMdsReply {
         if let Some(from) = &r.from {
             self.learn(from);
@@ -309,11 +306,8 @@ impl NodeBook {
         }
     }
 
-    /// Keeps older builds from starting on this directory, once their time is over: they could not
+    /// Prevents older builds from opening this directory after an upgrade, because they could not
     /// read its log.
-    ///
-    /// # Errors
-    /// `Failed` when the identity cannot be written.
     pub(crate) async fn leave_older_builds(&self) -> Result<(), MdsError> {
         if self.own.instance != [0; 16] || self.write().is_renewed {
             return Ok(());
@@ -334,8 +328,8 @@ impl NodeBook {
             .is_some_and(|row| row.instance[..] == node.instance[..])
     }
 
-    /// Where a node listens that belongs to another cluster of this name, if this one is all alone
-    /// in its own. Then this directory was emptied, and its configuration names nobody to ask.
+    /// If this node is alone in its cluster, the address of a caller from another cluster with the
+    /// same name. This happens when a wiped node has no peers configured.
     pub(crate) fn rival(&self) -> Option<String> {
         let stranger = {
             let state = self.read();
@@ -344,18 +338,18 @@ impl NodeBook {
         (!self.knows(&stranger)).then_some(stranger.addr)
     }
 
-    /// The others take this node for one of theirs.
+    /// Notes that the peers still treat this node as a member.
     pub(crate) fn belongs(&self) {
         self.write().met = Some(clock::now());
     }
 
-    /// Whether another node has asked for this one within `limit`, or it led.
+    /// Whether a peer probed this node, or this node led, within `limit`.
     pub(crate) fn was_met(&self, limit: Duration) -> bool {
         let met = self.read().met;
         met.is_some_and(|at| clock::now().saturating_duration_since(at) < limit)
     }
 
-    /// Where nodes that were not removed listen, each address once.
+    /// The distinct addresses of all nodes that were not removed.
     pub(crate) fn addrs(&self) -> Vec<String> {
         let state = self.read();
         let mut addrs = vec![];
@@ -367,7 +361,7 @@ impl NodeBook {
         addrs
     }
 
-    /// Everywhere that another node may listen.
+    /// Every address at which a peer may listen.
     pub(crate) fn everywhere(&self) -> BTreeSet<SocketAddr> {
         let state = self.read();
         let known = state.known.nodes.values().filter_map(|row| row.addr.parse().ok());
@@ -413,7 +407,7 @@ pub(crate) mod tests {
             vec![],
             Callers::new(Network::default()),
             None,
-            Known { founding: true, nodes },
+            StoredRoster { founding: true, nodes },
         )
     }
 
@@ -434,7 +428,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_roster_survives_and_damage_is_found() {
-        let known = Known { founding: true, nodes: Roster::from([(1, row(1))]) };
+        let known = StoredRoster { founding: true, nodes: Roster::from([(1, row(1))]) };
         let bytes = known.encode();
         let hex: String = bytes.iter().map(|b| format!("{b:02x}")).collect();
         assert_eq!(
@@ -442,12 +436,12 @@ pub(crate) mod tests {
             *"4f4745454d44534e01010101 0b3132372e302e302e313a31 01010101010101010101"
                 .replace(' ', "")
         );
-        assert_eq!(Known::decode(&bytes), Ok(known));
+        assert_eq!(StoredRoster::decode(&bytes), Ok(known));
         for at in 0..bytes.len() {
             let mut bad = bytes.clone();
             bad[at] ^= 1;
-            assert_eq!(Known::decode(&bad), Err(DamagedRoster));
-            assert_eq!(Known::decode(&bytes[..at]), Err(DamagedRoster));
+            assert_eq!(StoredRoster::decode(&bad), Err(DamagedRoster));
+            assert_eq!(StoredRoster::decode(&bytes[..at]), Err(DamagedRoster));
         }
     }
 

@@ -14,27 +14,27 @@ use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-/// A node that is there answers at once who it is.
+/// A live node answers an identity probe immediately.
 const MEET_TIMEOUT: Duration = Duration::from_secs(1);
-/// A number is given by a command of the log, after a look at the address.
+/// A join needs a reachability check and a log commit.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(8);
-/// Connections that are kept; then all are made anew.
+/// Maximum cached connections. A full cache is cleared.
 const CLIENTS_MAX: usize = 64;
 
-/// What came of asking a node who it is.
+/// The result of an identity probe.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Meeting {
-    /// It said so.
+pub(crate) enum ProbeResult {
+    /// The node answered.
     Met(Box<MeetMdsReply>),
-    /// It serves, and is of a build that does not know the question.
+    /// The node is up, but its build does not implement the call.
     Older,
-    /// It belongs to another cluster, or does not let this node ask.
+    /// The node belongs to another cluster or denied permission.
     Refused(String),
     /// No answer in time.
     Silent,
 }
 
-/// See the module's documentation.
+/// Cached gRPC clients for the other nodes.
 #[derive(Debug)]
 pub(crate) struct Callers {
     network: Network,
@@ -42,7 +42,6 @@ pub(crate) struct Callers {
 }
 
 impl Callers {
-    /// Connects in this way.
     pub(crate) fn new(network: Network) -> Self {
         Self { network, clients: Mutex::default() }
     }
@@ -60,32 +59,31 @@ impl Callers {
         Some(client)
     }
 
-    /// Asks who listens at an address.
-    pub(crate) async fn meet(&self, addr: SocketAddr, own: &OwnNode) -> Meeting {
-        let Some(mut client) = self.client(addr) else { return Meeting::Silent };
+    /// Probes the identity of the node at `addr`.
+    pub(crate) async fn meet(&self, addr: SocketAddr, own: &OwnNode) -> ProbeResult {
+        let Some(mut client) = self.client(addr) else { return ProbeResult::Silent };
         let request = MeetMdsRequest {
             cluster: own.cluster.clone(),
             from: Some(own.message()),
             member: own.number != 0,
         };
         match tokio::time::timeout(MEET_TIMEOUT, client.meet_mds(request)).await {
-            Ok(Ok(reply)) => Meeting::Met(Box::new(reply.into_inner())),
+            Ok(Ok(reply)) => ProbeResult::Met(Box::new(reply.into_inner())),
             Ok(Err(status)) => match status.code() {
-                Code::Unimplemented => Meeting::Older,
+                Code::Unimplemented => ProbeResult::Older,
                 Code::InvalidArgument | Code::PermissionDenied => {
-                    Meeting::Refused(status.message().to_owned())
+                    ProbeResult::Refused(status.message().to_owned())
                 }
-                _ => Meeting::Silent,
+                _ => ProbeResult::Silent,
             },
-            Err(_) => Meeting::Silent,
+            Err(_) => ProbeResult::Silent,
         }
     }
 
-    /// Has the leader know this node. Goes through the addresses once, and follows where they
-    /// point.
+    /// Registers this node with the leader. Tries each address once and follows leader hints.
     ///
     /// # Errors
-    /// The refusal of the leader, else the last failure.
+    /// The leader's refusal, or else the last failure.
     pub(crate) async fn join(
         &self,
         addrs: BTreeSet<SocketAddr>,
@@ -115,7 +113,7 @@ impl Callers {
     }
 }
 
-/// Whether asking again is of no use.
+/// Whether a retry is pointless.
 pub(crate) fn is_final(status: &Status) -> bool {
     let kind =
         status.metadata().get(ERROR_METADATA).and_then(|v| MdsErrorKind::parse(v.to_str().ok()?));

@@ -1,5 +1,5 @@
-//! How an empty data directory becomes that of a node: of a new cluster, or a new node of one that
-//! there is. [`settle`] does it; what comes next follows from [`next`], which is pure.
+//! Bootstraps an empty data directory: it either founds a cluster or joins an existing one.
+//! [`settle`] does the IO; the pure function [`next`] makes the decisions.
 //!
 //! ```text
 //!  identity without number ──── the cluster is formed: JoinMds ──────────────┐
@@ -7,14 +7,14 @@
 //!    └─ nobody is a member, and this is the lowest configured number ─┐  │   │
 //!                                                        list of nodes durable ──> number durable
 //! ```
-//! Invariants: one node alone, that with the lowest number, decides of which data directories a
-//! cluster is formed; the others wait until a node tells them that list. A directory that is not on
-//! it never gets a configured number, so one that was emptied cannot vote for the node it was. A
-//! crash before the number is durable starts all over; nobody was told anything by then. A crash
-//! after it finds the list, and the Raft group is made of it then.
+//! Invariants: only the lowest-numbered node chooses the founding directories; the others wait for
+//! that roster. A directory that is not on it never gets a configured number, so a wiped node
+//! cannot vote under its old one. After a crash before the number is durable, the node starts over;
+//! it has not shared the roster yet. After a later crash it builds the Raft group from the stored
+//! roster.
 
-use super::book::{Known, NodeBook, OwnNode, roster_of};
-use super::callers::{Callers, Meeting, is_final};
+use super::book::{NodeBook, OwnNode, StoredRoster, roster_of};
+use super::callers::{Callers, ProbeResult, is_final};
 use crate::config::{ConfigError, ConfigProblem, MdsConfig, PeerConfig};
 use crate::error::{MdsError, MdsErrorStage};
 use crate::identity::{self, Identity};
@@ -29,30 +29,30 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// Pause between two rounds of questions.
+/// Pause between two rounds of probes.
 const ROUND: Duration = Duration::from_millis(100);
 
-/// What an empty directory is to do.
+/// The next step for a node without a number.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Next {
-    /// Take part under this number.
-    Take(u32, Known),
-    /// Ask these for a number.
+enum FoundingStep {
+    /// Become a member with this number.
+    Take(u32, StoredRoster),
+    /// Ask these nodes for a number.
     Join(BTreeSet<SocketAddr>),
-    /// Ask again; people may want to know why.
+    /// Log this reason and retry.
     Wait(String),
-    /// It was a member once.
+    /// This node was removed from the cluster.
     Removed(u32),
-    /// The configuration forms no cluster.
+    /// The configuration cannot form a cluster.
     Hopeless(Vec<ConfigProblem>),
 }
 
-/// What follows from the answers of the others. Pure.
-fn next(own: &OwnNode, config: &MdsConfig, answers: &[(PeerConfig, Meeting)]) -> Next {
+/// Decides the next step from the peers' answers. Pure.
+fn next(own: &OwnNode, config: &MdsConfig, answers: &[(PeerConfig, ProbeResult)]) -> FoundingStep {
     let met = || {
-        answers
-            .iter()
-            .filter_map(|(peer, m)| if let Meeting::Met(m) = m { Some((peer, m)) } else { None })
+        answers.iter().filter_map(
+            |(peer, m)| if let ProbeResult::Met(m) = m { Some((peer, m)) } else { None },
+        )
     };
     let members: Vec<_> = met()
         .filter(|(_, m)| m.member)
@@ -60,17 +60,17 @@ fn next(own: &OwnNode, config: &MdsConfig, answers: &[(PeerConfig, Meeting)]) ->
         .collect();
     for (_, reply, nodes) in &members {
         match nodes.iter().find(|(_, row)| row.instance == own.instance) {
-            Some((number, row)) if row.removed => return Next::Removed(*number),
+            Some((number, row)) if row.removed => return FoundingStep::Removed(*number),
             Some((number, _)) => {
-                return Next::Take(
+                return FoundingStep::Take(
                     *number,
-                    Known { founding: reply.founding, nodes: nodes.clone() },
+                    StoredRoster { founding: reply.founding, nodes: nodes.clone() },
                 );
             }
             None if sim::planted(Canary::EmptyVoter) && nodes.contains_key(&own.configured) => {
-                return Next::Take(
+                return FoundingStep::Take(
                     own.configured,
-                    Known { founding: reply.founding, nodes: nodes.clone() },
+                    StoredRoster { founding: reply.founding, nodes: nodes.clone() },
                 );
             }
             None => {}
@@ -80,7 +80,7 @@ fn next(own: &OwnNode, config: &MdsConfig, answers: &[(PeerConfig, Meeting)]) ->
         let listed = members
             .iter()
             .flat_map(|(_, _, nodes)| nodes.values().filter_map(|row| row.addr.parse().ok()));
-        return Next::Join(
+        return FoundingStep::Join(
             members
                 .iter()
                 .map(|(addr, ..)| *addr)
@@ -92,68 +92,78 @@ fn next(own: &OwnNode, config: &MdsConfig, answers: &[(PeerConfig, Meeting)]) ->
     for (peer, meeting) in answers {
         let addr = peer.addr;
         match meeting {
-            Meeting::Silent => return Next::Wait(format!("{addr} does not answer")),
-            Meeting::Older => {
-                return Next::Wait(format!("{addr} runs an older version; upgrade it first"));
+            ProbeResult::Silent => return FoundingStep::Wait(format!("{addr} does not answer")),
+            ProbeResult::Older => {
+                return FoundingStep::Wait(format!(
+                    "{addr} runs an older version; upgrade it first"
+                ));
             }
-            Meeting::Refused(why) => return Next::Wait(format!("{addr} refuses: {why}")),
-            Meeting::Met(_) => {}
+            ProbeResult::Refused(why) => {
+                return FoundingStep::Wait(format!("{addr} refuses: {why}"));
+            }
+            ProbeResult::Met(_) => {}
         }
     }
-    // Nobody is a member.
+    // No peer is a member yet.
     let peers = config.nodes();
     if peers.iter().all(|p| p.id != own.configured) {
-        return Next::Wait("the nodes that it names form no cluster yet".to_owned());
+        return FoundingStep::Wait("the nodes that it names form no cluster yet".to_owned());
     }
     let problems = config.founding_problems();
     if !problems.is_empty() {
-        return Next::Hopeless(problems);
+        return FoundingStep::Hopeless(problems);
     }
     if let Some(first) = peers.iter().min_by_key(|p| p.id).filter(|p| p.id != own.configured) {
-        return Next::Wait(format!("{} has not formed the cluster yet", first.addr));
+        return FoundingStep::Wait(format!("{} has not formed the cluster yet", first.addr));
     }
     found(own, met().map(|(peer, m)| (peer, m.own.clone().unwrap_or_default())))
 }
 
-/// The list of a new cluster's nodes.
-fn found<'a>(own: &OwnNode, others: impl Iterator<Item = (&'a PeerConfig, MdsNode)>) -> Next {
+/// Builds the roster of a new cluster.
+fn found<'a>(
+    own: &OwnNode,
+    others: impl Iterator<Item = (&'a PeerConfig, MdsNode)>,
+) -> FoundingStep {
     let row = MdsNodeRow { addr: own.addr.to_string(), instance: own.instance, removed: false };
     let mut nodes = Roster::from([(own.configured, row)]);
     for (peer, node) in others {
         let instance = node.instance[..].try_into().ok().filter(|_| node.id == peer.id);
         let Some(instance) = instance else {
-            return Next::Wait(format!(
+            return FoundingStep::Wait(format!(
                 "{} says that it is node {}, not {}",
                 peer.addr, node.id, peer.id
             ));
         };
         nodes.insert(peer.id, MdsNodeRow { addr: peer.addr.to_string(), instance, removed: false });
     }
-    Next::Take(own.configured, Known { founding: true, nodes })
+    FoundingStep::Take(own.configured, StoredRoster { founding: true, nodes })
 }
 
-/// The book of the directory of a configured node. `None`: it is no member yet; see [`settle`].
+/// Loads a directory's identity and roster. If the node number is 0, call [`settle`] next.
 ///
 /// # Errors
-/// As `identity::claim`; the roster is damaged.
+/// As for `identity::claim`, or if the roster is damaged.
 pub(crate) fn open(
     dir: &DataDir,
     config: &MdsConfig,
     network: &Network,
 ) -> Result<(Identity, NodeBook), MdsError> {
     let identity = identity::claim(dir, config)?;
-    let known = match Known::load(dir).map_err(MdsError::at(MdsErrorStage::Identity))? {
-        // Its number is durable after its roster: without it the roster counts for nothing.
-        _ if identity.node == 0 => Known::default(),
+    let known = match StoredRoster::load(dir).map_err(MdsError::at(MdsErrorStage::Identity))? {
+        // The number is written after the roster, so a roster without a number is ignored.
+        _ if identity.node == 0 => StoredRoster::default(),
         Some(known) => known,
-        // Of an older build: it is as its configuration says, until the rows say more.
+        // Older builds wrote no roster. Use the configuration until the rows have one.
         None => {
             let row = |p: &PeerConfig| MdsNodeRow {
                 addr: p.addr.to_string(),
                 instance: [0; 16],
                 removed: false,
             };
-            Known { founding: true, nodes: config.nodes().iter().map(|p| (p.id, row(p))).collect() }
+            StoredRoster {
+                founding: true,
+                nodes: config.nodes().iter().map(|p| (p.id, row(p))).collect(),
+            }
         }
     };
     let book = book_of(&identity, dir, config, network, known);
@@ -165,7 +175,7 @@ fn book_of(
     dir: &DataDir,
     config: &MdsConfig,
     network: &Network,
-    known: Known,
+    known: StoredRoster,
 ) -> NodeBook {
     let own = OwnNode {
         number: identity.node,
@@ -178,8 +188,8 @@ fn book_of(
     NodeBook::new(own, configured, Callers::new(network.clone()), Some(dir.clone()), known)
 }
 
-/// Makes an empty directory that of a node. Meanwhile others must be able to ask this one who it
-/// is. Takes until everybody is there whom it takes, and says in the log for whom it waits.
+/// Founds or joins a cluster. The caller must answer identity probes meanwhile. Waits until all
+/// required peers are up, and logs which one it is waiting for.
 ///
 /// # Errors
 /// `Removed`, `Config`; `Failed` when the cluster refuses this node or the disk fails.
@@ -193,14 +203,16 @@ pub(crate) async fn settle(
     let mut told = String::new();
     let (number, known) = loop {
         let why = match next(&book.own, config, &ask(book, config).await) {
-            Next::Take(number, known) => break (number, known),
-            Next::Join(addrs) => match join(book, addrs).await? {
+            FoundingStep::Take(number, known) => break (number, known),
+            FoundingStep::Join(addrs) => match join(book, addrs).await? {
                 Ok(joined) => break joined,
                 Err(why) => why,
             },
-            Next::Wait(why) => why,
-            Next::Removed(node) => return Err(MdsError::Removed { node, dir: dir.path("") }),
-            Next::Hopeless(problems) => {
+            FoundingStep::Wait(why) => why,
+            FoundingStep::Removed(node) => {
+                return Err(MdsError::Removed { node, dir: dir.path("") });
+            }
+            FoundingStep::Hopeless(problems) => {
                 return Err(MdsError::Config(ConfigError::Invalid(problems)));
             }
         };
@@ -220,7 +232,7 @@ pub(crate) async fn settle(
     Ok(book_of(&identity, dir, config, network, known))
 }
 
-async fn ask(book: &NodeBook, config: &MdsConfig) -> Vec<(PeerConfig, Meeting)> {
+async fn ask(book: &NodeBook, config: &MdsConfig) -> Vec<(PeerConfig, ProbeResult)> {
     let own = &book.own;
     let others = config
         .nodes()
@@ -232,15 +244,17 @@ async fn ask(book: &NodeBook, config: &MdsConfig) -> Vec<(PeerConfig, Meeting)> 
     .await
 }
 
-/// Gets a number from the cluster; or why not yet.
+/// Requests a number from the cluster. The inner error is a reason to retry.
 async fn join(
     book: &NodeBook,
     addrs: BTreeSet<SocketAddr>,
-) -> Result<Result<(u32, Known), String>, MdsError> {
+) -> Result<Result<(u32, StoredRoster), String>, MdsError> {
     let node = MdsNode { id: 0, ..book.own.message() };
     let request = JoinMdsRequest { cluster: book.own.cluster.clone(), node: Some(node) };
     match book.callers.join(addrs, &request).await {
-        Ok(reply) => Ok(Ok((reply.id, Known { founding: false, nodes: roster_of(&reply.nodes) }))),
+        Ok(reply) => {
+            Ok(Ok((reply.id, StoredRoster { founding: false, nodes: roster_of(&reply.nodes) })))
+        }
         Err(status) if is_final(&status) => {
             Err(MdsError::at(MdsErrorStage::Join)(status.message().to_owned()))
         }
@@ -273,7 +287,7 @@ mod tests {
     }
 
     /// The answer of node `n`, which is a member if it knows others.
-    fn met(n: u8, founding: bool, nodes: &Roster) -> Meeting {
+    fn met(n: u8, founding: bool, nodes: &Roster) -> ProbeResult {
         let own = MdsNode {
             id: n.into(),
             addr: row(n).addr,
@@ -281,7 +295,7 @@ mod tests {
             removed: false,
         };
         let nodes = messages(nodes);
-        Meeting::Met(Box::new(MeetMdsReply {
+        ProbeResult::Met(Box::new(MeetMdsReply {
             own: Some(own),
             member: !nodes.is_empty(),
             founding,
@@ -294,7 +308,7 @@ mod tests {
         nodes.iter().map(|n| (u32::from(*n), row(*n))).collect()
     }
 
-    fn decide(node: u8, config: &MdsConfig, answers: &[(u32, Meeting)]) -> Next {
+    fn decide(node: u8, config: &MdsConfig, answers: &[(u32, ProbeResult)]) -> FoundingStep {
         let peer = |id: u32| config.peers.iter().find(|p| p.id == id).expect("a peer").clone();
         let answers: Vec<_> = answers.iter().map(|(id, m)| (peer(*id), m.clone())).collect();
         next(&own(node), config, &answers)
@@ -304,25 +318,25 @@ mod tests {
     fn the_first_node_forms_the_cluster_when_all_are_there_and_new() {
         let (none, all) = (Roster::new(), roster(&[1, 2, 3]));
         let (first, second) = (config(1, &[1, 2, 3]), config(2, &[1, 2, 3]));
-        let formed = Known { founding: true, nodes: all.clone() };
+        let formed = StoredRoster { founding: true, nodes: all.clone() };
         let new = |n| (u32::from(n), met(n, false, &none));
-        assert_eq!(decide(1, &first, &[new(2), new(3)]), Next::Take(1, formed.clone()));
+        assert_eq!(decide(1, &first, &[new(2), new(3)]), FoundingStep::Take(1, formed.clone()));
         assert!(
-            matches!(decide(1, &first, &[new(2), (3, Meeting::Silent)]), Next::Wait(why) if why.contains("127.0.0.1:3"))
+            matches!(decide(1, &first, &[new(2), (3, ProbeResult::Silent)]), FoundingStep::Wait(why) if why.contains("127.0.0.1:3"))
         );
         assert!(
-            matches!(decide(1, &first, &[new(2), (3, met(2, false, &none))]), Next::Wait(why) if why.contains("node 2, not 3"))
+            matches!(decide(1, &first, &[new(2), (3, met(2, false, &none))]), FoundingStep::Wait(why) if why.contains("node 2, not 3"))
         );
         assert!(
-            matches!(decide(2, &second, &[new(1), new(3)]), Next::Wait(why) if why.contains("127.0.0.1:1"))
+            matches!(decide(2, &second, &[new(1), new(3)]), FoundingStep::Wait(why) if why.contains("127.0.0.1:1"))
         );
         assert_eq!(
-            decide(2, &second, &[(1, met(1, true, &all)), (3, Meeting::Silent)]),
-            Next::Take(2, formed)
+            decide(2, &second, &[(1, met(1, true, &all)), (3, ProbeResult::Silent)]),
+            FoundingStep::Take(2, formed)
         );
         let alone = config(1, &[]);
         assert!(
-            matches!(decide(1, &alone, &[]), Next::Take(1, Known { founding: true, nodes }) if nodes.len() == 1)
+            matches!(decide(1, &alone, &[]), FoundingStep::Take(1, StoredRoster { founding: true, nodes }) if nodes.len() == 1)
         );
     }
 
@@ -334,12 +348,12 @@ mod tests {
             let told = decide(
                 3,
                 &config(3, &[1, 2, 3]),
-                &[(1, Meeting::Silent), (2, met(2, founding, &formed))],
+                &[(1, ProbeResult::Silent), (2, met(2, founding, &formed))],
             );
             let there = ["127.0.0.1:1", "127.0.0.1:2"].map(|a| a.parse().expect("address"));
-            assert_eq!(told, Next::Join(there.into()));
+            assert_eq!(told, FoundingStep::Join(there.into()));
         }
-        // The first node too, which would form a cluster otherwise.
+        // This also holds for the first node, which would otherwise form a cluster.
         formed.entry(1).and_modify(|r| r.instance = [11; 16]);
         assert!(matches!(
             decide(
@@ -347,7 +361,7 @@ mod tests {
                 &config(1, &[1, 2, 3]),
                 &[(2, met(2, false, &formed)), (3, met(3, false, &Roster::new()))]
             ),
-            Next::Join(_)
+            FoundingStep::Join(_)
         ));
     }
 
@@ -356,15 +370,18 @@ mod tests {
         let mut nodes = roster(&[1]);
         nodes.insert(4, row(9));
         let joins = config(0, &[1]);
-        let joined = Known { founding: false, nodes: nodes.clone() };
-        assert_eq!(decide(9, &joins, &[(1, met(1, false, &nodes))]), Next::Take(4, joined));
+        let joined = StoredRoster { founding: false, nodes: nodes.clone() };
+        assert_eq!(decide(9, &joins, &[(1, met(1, false, &nodes))]), FoundingStep::Take(4, joined));
         nodes.entry(4).and_modify(|r| r.removed = true);
-        assert_eq!(decide(9, &joins, &[(1, met(1, false, &nodes))]), Next::Removed(4));
-        assert!(matches!(decide(9, &joins, &[(1, met(1, false, &Roster::new()))]), Next::Wait(_)));
+        assert_eq!(decide(9, &joins, &[(1, met(1, false, &nodes))]), FoundingStep::Removed(4));
+        assert!(matches!(
+            decide(9, &joins, &[(1, met(1, false, &Roster::new()))]),
+            FoundingStep::Wait(_)
+        ));
         let even = config(1, &[1, 2]);
         assert_eq!(
             decide(1, &even, &[(2, met(2, false, &Roster::new()))]),
-            Next::Hopeless(vec![ConfigProblem::PeerCount(2)])
+            FoundingStep::Hopeless(vec![ConfigProblem::PeerCount(2)])
         );
     }
 }

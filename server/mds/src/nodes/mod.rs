@@ -1,18 +1,18 @@
-//! The nodes of the MDS as a group that changes: who there is, who votes, who is gone.
+//! MDS membership: which nodes exist, which vote, and which were removed.
 //!
-//! | file | what |
+//! | file | subject |
 //! | --- | --- |
-//! | `founding` | an empty data directory becomes that of a node |
-//! | `book` | who the nodes are and where they listen, durably |
-//! | `callers` | calls from node to node |
-//! | `plan` | who should vote: pure |
-//! | `watch` | the leader's memory of who answers |
+//! | `founding` | bootstrapping an empty data directory |
+//! | `book` | the durable roster and node addresses |
+//! | `callers` | calls between nodes |
+//! | `plan` | choosing the voters (pure) |
+//! | `watch` | the leader's view of node liveness |
 //!
-//! The rows (`crate::machine::nodes`) say who belongs to the MDS; [`run`] brings the Raft group in
-//! line with them, one step at a time, on whichever node leads. Invariants: a number belongs to one
-//! data directory (INV: an emptied node cannot vote as the node it was); rows are made only when no
-//! node of an older build is there, because its log could not be read there; a removed node serves
-//! until it is out of the group, and ends then.
+//! The rows (`crate::machine::nodes`) define the membership. On the leader, [`run`] reconciles the
+//! Raft group with them, one step at a time. Invariants: a number belongs to one data directory
+//! (INV: a wiped node cannot vote under its old number). The rows are created only once no node
+//! runs an older build, which could not read those log entries. A removed node serves until it has
+//! left the group, and then exits.
 
 pub(crate) mod book;
 pub(crate) mod callers;
@@ -20,8 +20,8 @@ pub(crate) mod founding;
 pub(crate) mod plan;
 pub(crate) mod watch;
 
-use self::callers::Meeting;
-use self::plan::{NodeScene, Standing, Step};
+use self::callers::ProbeResult;
+use self::plan::{MembershipStep, NodeHealth, NodeScene};
 use crate::error::{MdsError, MdsErrorStage};
 use crate::machine::command::Command;
 use crate::machine::nodes::{NodeCommand, Roster, roster};
@@ -38,11 +38,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-/// Nodes look at the rows, and the leader at the nodes, this often.
+/// How often each node checks the rows and the leader probes the nodes.
 const ROUND: Duration = Duration::from_millis(500);
-/// A node that nobody asked for so long asks the others whether it still belongs to them.
+/// A node that is not probed for this long asks its peers whether it is still a member.
 const ALONE: Duration = Duration::from_secs(3);
-/// A node that lacks no more entries than this is let vote: the rest takes a moment.
+/// A node at most this many entries behind may become a voter: it catches up quickly.
 const CAUGHT_UP_ENTRIES: u64 = 256;
 
 /// Follows the rows until the node is removed.
@@ -64,7 +64,7 @@ pub(crate) async fn run(core: Arc<Core>, group: RaftGroup, dir: &Path) -> Result
             }
         }
         if let Some(addr) = core.nodes.stranger()
-            && let Meeting::Met(reply) = core.nodes.callers.meet(addr, &core.nodes.own).await
+            && let ProbeResult::Met(reply) = core.nodes.callers.meet(addr, &core.nodes.own).await
         {
             core.nodes.hear(&reply);
         }
@@ -94,7 +94,7 @@ pub(crate) async fn run(core: Arc<Core>, group: RaftGroup, dir: &Path) -> Result
     }
 }
 
-/// Takes over what the rows say, and says where this node listens if they do not know it.
+/// Adopts the roster from the rows, and reports this node's address if it has changed.
 async fn follow(core: &Arc<Core>, group: &RaftGroup, rows: &Roster) -> Result<(), MdsError> {
     let book = &core.nodes;
     if book.keep(rows).await.map_err(MdsError::at(MdsErrorStage::Identity))? {
@@ -129,7 +129,7 @@ async fn follow(core: &Arc<Core>, group: &RaftGroup, rows: &Roster) -> Result<()
     Ok(())
 }
 
-/// Asks the others where they are, and whether this node still belongs to them.
+/// Probes the peers and learns their addresses. Returns whether they have removed this node.
 async fn is_forgotten(core: &Core) -> bool {
     if sim::planted(Canary::EmptyVoter) {
         return false;
@@ -139,7 +139,7 @@ async fn is_forgotten(core: &Core) -> bool {
         join_all(book.everywhere().into_iter().map(|addr| book.callers.meet(addr, own))).await;
     let mut forgotten = false;
     for meeting in answers {
-        let Meeting::Met(reply) = meeting else { continue };
+        let ProbeResult::Met(reply) = meeting else { continue };
         if let Some(node) = reply.own.as_ref().filter(|_| reply.member) {
             book.learn(node);
         }
@@ -152,8 +152,8 @@ async fn is_forgotten(core: &Core) -> bool {
     forgotten
 }
 
-/// What the leader does: it asks who is there, gives an older cluster its rows, and plans a change.
-async fn lead(core: &Arc<Core>, group: &RaftGroup) -> Result<Step, CallError> {
+/// One round on the leader: probes the nodes, seeds a missing roster, and plans the next change.
+async fn lead(core: &Arc<Core>, group: &RaftGroup) -> Result<MembershipStep, CallError> {
     core.lead_at_any_age().await?;
     core.nodes.belongs();
     let rows = core.read(|tx| Ok(roster(tx)?))?;
@@ -167,7 +167,7 @@ async fn lead(core: &Arc<Core>, group: &RaftGroup) -> Result<Step, CallError> {
         return Ok(plan::plan(&core.node_scene(group, &rows)));
     }
     if core.level()? == 0 {
-        return Ok(Step::Wait);
+        return Ok(MembershipStep::Wait);
     }
     // Only older builds make directories without an instance.
     let older: Vec<u32> = others
@@ -179,11 +179,11 @@ async fn lead(core: &Arc<Core>, group: &RaftGroup) -> Result<Step, CallError> {
         tracing::info!(target: "controlpath", nodes = ?nodes.iter().map(|n| n.0).collect::<Vec<_>>(), "the cluster lists its MDS nodes");
         core.propose(None, Command::MdsNode(NodeCommand::Seed { nodes })).await?;
     }
-    Ok(Step::Wait)
+    Ok(MembershipStep::Wait)
 }
 
-fn begin(group: &RaftGroup, step: Step) -> Option<JoinHandle<()>> {
-    if step == Step::Wait {
+fn begin(group: &RaftGroup, step: MembershipStep) -> Option<JoinHandle<()>> {
+    if step == MembershipStep::Wait {
         return None;
     }
     let group = group.clone();
@@ -195,24 +195,26 @@ fn begin(group: &RaftGroup, step: Step) -> Option<JoinHandle<()>> {
     }))
 }
 
-async fn take(group: &RaftGroup, step: Step) -> Result<(), MembershipError> {
+async fn take(group: &RaftGroup, step: MembershipStep) -> Result<(), MembershipError> {
     let replica = |node: u32| ReplicaId(node.into());
     match step {
-        Step::Add(node) => group.add_learner(replica(node), node).await,
-        Step::Vote(nodes) => group.change_voters(nodes.into_iter().map(replica).collect()).await,
-        Step::Drop(node) => group.remove_learner(replica(node)).await,
-        Step::Wait => Ok(()),
+        MembershipStep::Add(node) => group.add_learner(replica(node), node).await,
+        MembershipStep::Vote(nodes) => {
+            group.change_voters(nodes.into_iter().map(replica).collect()).await
+        }
+        MembershipStep::Drop(node) => group.remove_learner(replica(node)).await,
+        MembershipStep::Wait => Ok(()),
     }
 }
 
 impl Core {
-    /// Asks a node who it is, and notes that it answered.
+    /// Probes a node and records its answer.
     async fn ask_node(&self, node: u32) {
         use ogee_raft::AddressBook as _;
         let book = &self.nodes;
         let Some(addr) = book.addr(node) else { return };
         match book.callers.meet(addr, &book.own).await {
-            Meeting::Met(reply) => {
+            ProbeResult::Met(reply) => {
                 let known = book.known();
                 let instance = known.nodes.get(&node).map(|row| row.instance);
                 let is_it = |own: &ogee_proto::mds::MdsNode| {
@@ -226,8 +228,8 @@ impl Core {
                     );
                 }
             }
-            Meeting::Older => self.watch.is_older(node),
-            Meeting::Refused(_) | Meeting::Silent => {}
+            ProbeResult::Older => self.watch.is_older(node),
+            ProbeResult::Refused(_) | ProbeResult::Silent => {}
         }
     }
 
@@ -238,13 +240,13 @@ impl Core {
         let standing = |node: u32| {
             if node == own {
                 let informed = book::covers(&self.nodes.known().nodes, rows);
-                return Standing { up: true, lost: false, caught_up: true, informed };
+                return NodeHealth { up: true, lost: false, caught_up: true, informed };
             }
             let seen = self.watch.seen(node);
             let behind = group.behind(ReplicaId(node.into()));
-            // Restored from an older copy: it never catches up, and its vote is worth nothing.
+            // A node restored from an older copy never catches up, and its vote cannot be trusted.
             let short = short_logs.contains(&ReplicaId(node.into()));
-            Standing {
+            NodeHealth {
                 up: seen.is_up() && !short,
                 lost: seen.is_lost() || short,
                 caught_up: behind.is_some_and(|n| n <= CAUGHT_UP_ENTRIES),

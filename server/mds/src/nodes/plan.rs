@@ -1,54 +1,52 @@
-//! Who of the nodes votes: pure. [`plan`] says the next step from how things are to how they should
-//! be.
+//! Chooses the MDS voters. Pure; [`plan`] returns the next step towards the desired membership.
 //!
-//! The voters are the largest odd number of usable nodes, at most [`VOTERS_MAX`]; the others are
-//! standbys: they receive the log. Invariants: a node gets a vote only when it has caught up and
-//! every node that is there knows durably where it listens; the leader keeps its vote while it may;
-//! no change is begun whose outcome has no majority that is up.
+//! The voters are the largest odd number of usable nodes, at most [`VOTERS_MAX`]. The others are
+//! standbys, which only receive the log. Invariants: a node becomes a voter only once it has caught
+//! up and every live voter has its address on disk. The leader stays a voter if possible. A change
+//! starts only if a majority of the new voters is up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// More voters make each change slower and survive no likely failure more.
+/// More voters would slow every commit without covering any more likely failures.
 const VOTERS_MAX: usize = 5;
 
-/// A node that was not removed.
+/// The health of a node that was not removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Standing {
+pub(crate) struct NodeHealth {
     /// It answers.
     pub(crate) up: bool,
-    /// It has been silent for long: a standby may take its vote.
+    /// It has been silent for so long that a standby may replace it.
     pub(crate) lost: bool,
-    /// It lacks few entries.
+    /// It is at most a few entries behind.
     pub(crate) caught_up: bool,
-    /// It knows durably what the rows say of all nodes.
+    /// It has the current roster on disk.
     pub(crate) informed: bool,
 }
 
-/// How things are, as the leader sees them.
+/// The leader's view of the MDS nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NodeScene {
     /// The leader.
     pub(crate) own: u32,
     /// Nodes that were not removed.
-    pub(crate) nodes: BTreeMap<u32, Standing>,
-    /// Who votes now.
+    pub(crate) nodes: BTreeMap<u32, NodeHealth>,
     pub(crate) voters: BTreeSet<u32>,
-    /// The sets of them of which each needs a majority; while a change is under way two.
+    /// The voter sets that each need a majority. There are two during a membership change.
     pub(crate) quorums: Vec<BTreeSet<u32>>,
-    /// Who receives the log besides.
+    /// Nodes that receive the log but do not vote.
     pub(crate) learners: BTreeSet<u32>,
-    /// No change of these is under way.
+    /// No membership change is in progress.
     pub(crate) settled: bool,
 }
 
 /// A change of the group.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Step {
-    /// Send the log to this node.
+pub(crate) enum MembershipStep {
+    /// Add this node as a learner.
     Add(u32),
     /// Make these the voters; other voters leave the group.
     Vote(BTreeSet<u32>),
-    /// Take out a node without a vote.
+    /// Remove this learner.
     Drop(u32),
     /// Nothing to do now.
     Wait,
@@ -57,13 +55,13 @@ pub(crate) enum Step {
 impl NodeScene {
     /// Whether a node can vote right after a change.
     fn is_usable(&self, node: u32) -> bool {
-        let ready = |s: &Standing| s.up && s.caught_up;
+        let ready = |s: &NodeHealth| s.up && s.caught_up;
         self.nodes.get(&node).is_some_and(|s| {
             self.voters.contains(&node) || (self.learners.contains(&node) && ready(s))
         })
     }
 
-    /// Who should vote.
+    /// The desired voters.
     fn wanted(&self) -> BTreeSet<u32> {
         let mut usable: Vec<u32> =
             self.nodes.keys().copied().filter(|n| self.is_usable(*n)).collect();
@@ -83,40 +81,41 @@ impl NodeScene {
 }
 
 /// The next step.
-pub(crate) fn plan(scene: &NodeScene) -> Step {
+pub(crate) fn plan(scene: &NodeScene) -> MembershipStep {
     let mut wanted = scene.wanted();
     if !scene.settled {
-        // Between two configurations: what was begun is ended first.
-        return if wanted.is_empty() { Step::Wait } else { Step::Vote(wanted) };
+        // Finish the change in progress first.
+        return if wanted.is_empty() { MembershipStep::Wait } else { MembershipStep::Vote(wanted) };
     }
-    // Nobody can vote yet if all voters are removed: those that join come first then.
+    // `wanted` is empty if all voters were removed. New nodes must then be added first.
     if !wanted.is_empty() && wanted != scene.voters && scene.can_vote(&wanted) {
         if wanted.is_disjoint(&scene.voters) {
-            // A leader that leaves can hand over only to somebody who votes already.
+            // A departing leader can only hand over to an existing voter.
             wanted.insert(scene.own);
         }
-        return Step::Vote(wanted);
+        return MembershipStep::Vote(wanted);
     }
     if let Some(gone) = scene.learners.iter().find(|n| !scene.nodes.contains_key(n)) {
-        return Step::Drop(*gone);
+        return MembershipStep::Drop(*gone);
     }
     let is_in = |n: &u32| scene.voters.contains(n) || scene.learners.contains(n);
     let new = scene.nodes.iter().find(|(n, s)| s.up && !is_in(n));
-    new.map_or(Step::Wait, |(n, _)| Step::Add(*n))
+    new.map_or(MembershipStep::Wait, |(n, _)| MembershipStep::Add(*n))
 }
 
-/// Whether nobody is in the group who was removed; with `all_follow` also whether every node that
-/// is up follows it.
+/// Whether all removed nodes have left the group. With `all_follow`, every live node must also have
+/// caught up.
 pub(crate) fn is_settled(scene: &NodeScene, all_follow: bool) -> bool {
     let mut members = scene.voters.union(&scene.learners);
     let follows =
-        |(n, s): (&u32, &Standing)| !s.up || *n == scene.own || (s.caught_up && s.informed);
+        |(n, s): (&u32, &NodeHealth)| !s.up || *n == scene.own || (s.caught_up && s.informed);
     let is_rid = scene.settled && members.all(|n| scene.nodes.contains_key(n));
-    is_rid && (!all_follow || (scene.nodes.iter().all(follows) && plan(scene) == Step::Wait))
+    is_rid
+        && (!all_follow || (scene.nodes.iter().all(follows) && plan(scene) == MembershipStep::Wait))
 }
 
-/// Nodes that have to be there before `node` can be removed: without it, and with these missing,
-/// the rest has no majority. Empty: it can go.
+/// The missing nodes that block the removal of `node`, because the rest would have no majority.
+/// Empty if it can be removed.
 pub(crate) fn needed_to_remove(scene: &NodeScene, node: u32) -> Vec<u32> {
     let (ready, missing): (Vec<u32>, Vec<u32>) = scene
         .nodes
@@ -127,7 +126,7 @@ pub(crate) fn needed_to_remove(scene: &NodeScene, node: u32) -> Vec<u32> {
     if ready.len() > missing.len() { vec![] } else { missing }
 }
 
-/// How many more voters may fail before the rest is no majority.
+/// How many more voters may fail without losing the majority.
 pub(crate) fn may_fail(scene: &NodeScene) -> usize {
     let is_up = |n: &&u32| scene.nodes.get(n).is_some_and(|s| s.up);
     let spare =
@@ -140,8 +139,9 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    const WELL: Standing = Standing { up: true, lost: false, caught_up: true, informed: true };
-    const DEAD: Standing = Standing { up: false, lost: true, caught_up: false, informed: false };
+    const WELL: NodeHealth = NodeHealth { up: true, lost: false, caught_up: true, informed: true };
+    const DEAD: NodeHealth =
+        NodeHealth { up: false, lost: true, caught_up: false, informed: false };
 
     fn set(nodes: &[u32]) -> BTreeSet<u32> {
         nodes.iter().copied().collect()
@@ -161,25 +161,25 @@ mod tests {
 
     #[test]
     fn votes_are_given_two_at_a_time() {
-        assert_eq!(plan(&scene(&[1], &[])), Step::Wait);
-        assert_eq!(plan(&scene(&[1], &[2])), Step::Wait, "two survive no more than one");
-        assert_eq!(plan(&scene(&[1], &[2, 3])), Step::Vote(set(&[1, 2, 3])));
-        assert_eq!(plan(&scene(&[1, 2, 3], &[4])), Step::Wait);
-        assert_eq!(plan(&scene(&[1, 2, 3], &[4, 5])), Step::Vote(set(&[1, 2, 3, 4, 5])));
-        assert_eq!(plan(&scene(&[1, 2, 3, 4, 5], &[6, 7])), Step::Wait);
+        assert_eq!(plan(&scene(&[1], &[])), MembershipStep::Wait);
+        assert_eq!(plan(&scene(&[1], &[2])), MembershipStep::Wait, "two survive no more than one");
+        assert_eq!(plan(&scene(&[1], &[2, 3])), MembershipStep::Vote(set(&[1, 2, 3])));
+        assert_eq!(plan(&scene(&[1, 2, 3], &[4])), MembershipStep::Wait);
+        assert_eq!(plan(&scene(&[1, 2, 3], &[4, 5])), MembershipStep::Vote(set(&[1, 2, 3, 4, 5])));
+        assert_eq!(plan(&scene(&[1, 2, 3, 4, 5], &[6, 7])), MembershipStep::Wait);
         let mut joining = scene(&[1], &[2, 3]);
-        joining.nodes.insert(3, Standing { caught_up: false, ..WELL });
-        assert_eq!(plan(&joining), Step::Wait);
-        joining.nodes.insert(3, Standing { informed: false, ..WELL });
+        joining.nodes.insert(3, NodeHealth { caught_up: false, ..WELL });
+        assert_eq!(plan(&joining), MembershipStep::Wait);
+        joining.nodes.insert(3, NodeHealth { informed: false, ..WELL });
         assert_eq!(
             plan(&joining),
-            Step::Wait,
+            MembershipStep::Wait,
             "it could not find the others after a loss of power"
         );
         joining.nodes.insert(4, WELL);
-        assert_eq!(plan(&joining), Step::Add(4));
+        assert_eq!(plan(&joining), MembershipStep::Add(4));
         joining.nodes.insert(4, DEAD);
-        assert_eq!(plan(&joining), Step::Wait);
+        assert_eq!(plan(&joining), MembershipStep::Wait);
     }
 
     #[test]
@@ -193,7 +193,7 @@ mod tests {
         assert!(is_settled(&gone, false), "a repeated recovery goes on without it");
         gone.learners = set(&[2]);
         assert!(is_settled(&gone, true));
-        gone.nodes.insert(2, Standing { caught_up: false, ..WELL });
+        gone.nodes.insert(2, NodeHealth { caught_up: false, ..WELL });
         assert!(!is_settled(&gone, true));
         gone.nodes.insert(2, DEAD);
         assert!(is_settled(&gone, true), "nobody waits for who is down");
@@ -203,40 +203,40 @@ mod tests {
     fn a_standby_takes_the_vote_of_who_leaves() {
         let mut gone = scene(&[1, 2, 3], &[4]);
         gone.nodes.remove(&2);
-        assert_eq!(plan(&gone), Step::Vote(set(&[1, 3, 4])));
+        assert_eq!(plan(&gone), MembershipStep::Vote(set(&[1, 3, 4])));
         gone.nodes.remove(&4);
-        assert_eq!(plan(&gone), Step::Vote(set(&[1])), "the leader stays");
+        assert_eq!(plan(&gone), MembershipStep::Vote(set(&[1])), "the leader stays");
         gone.own = 3;
-        assert_eq!(plan(&gone), Step::Vote(set(&[3])));
+        assert_eq!(plan(&gone), MembershipStep::Vote(set(&[3])));
         let mut lost = scene(&[1, 2, 3], &[4]);
-        lost.nodes.insert(3, Standing { lost: false, ..DEAD });
-        assert_eq!(plan(&lost), Step::Wait, "it may come back");
+        lost.nodes.insert(3, NodeHealth { lost: false, ..DEAD });
+        assert_eq!(plan(&lost), MembershipStep::Wait, "it may come back");
         lost.nodes.insert(3, DEAD);
-        assert_eq!(plan(&lost), Step::Vote(set(&[1, 2, 4])));
+        assert_eq!(plan(&lost), MembershipStep::Vote(set(&[1, 2, 4])));
         lost.nodes.remove(&4);
         lost.learners.clear();
-        assert_eq!(plan(&lost), Step::Wait, "one alone would be worse");
+        assert_eq!(plan(&lost), MembershipStep::Wait, "one alone would be worse");
         let mut leader = scene(&[1], &[2]);
         leader.nodes.remove(&1);
         assert_eq!(
             plan(&leader),
-            Step::Vote(set(&[1, 2])),
+            MembershipStep::Vote(set(&[1, 2])),
             "the leader hands over to who votes already"
         );
         (leader.voters, leader.learners, leader.own) = (set(&[1, 2]), set(&[]), 2);
-        assert_eq!(plan(&leader), Step::Vote(set(&[2])));
+        assert_eq!(plan(&leader), MembershipStep::Vote(set(&[2])));
         let mut replaced = scene(&[1, 2], &[]);
         replaced.nodes = BTreeMap::from([(3, WELL)]);
         assert_eq!(
             plan(&replaced),
-            Step::Add(3),
+            MembershipStep::Add(3),
             "all voters are removed, and the new node has nothing yet"
         );
         let mut standby = scene(&[1], &[2]);
         standby.nodes.remove(&2);
-        assert_eq!(plan(&standby), Step::Drop(2));
+        assert_eq!(plan(&standby), MembershipStep::Drop(2));
         standby.settled = false;
-        assert_eq!(plan(&standby), Step::Vote(set(&[1])), "what was begun is ended");
+        assert_eq!(plan(&standby), MembershipStep::Vote(set(&[1])), "what was begun is ended");
     }
 
     #[test]
@@ -261,13 +261,13 @@ mod tests {
     }
 
     prop_compose! {
-        fn any_standing()(up: bool, lost: bool, caught_up: bool, informed: bool) -> Standing {
-            Standing { up, lost: lost && !up, caught_up, informed }
+        fn any_standing()(up: bool, lost: bool, caught_up: bool, informed: bool) -> NodeHealth {
+            NodeHealth { up, lost: lost && !up, caught_up, informed }
         }
     }
 
     prop_compose! {
-        /// A leader, who is up, and others who are in any state.
+        /// A live leader, and other nodes in arbitrary states.
         fn any_scene()(
             others in prop::collection::btree_map(2u32..12, (any_standing(), 0u8..3, prop::bool::weighted(0.2)), 0..8),
             own_removed in prop::bool::weighted(0.2),
@@ -275,7 +275,7 @@ mod tests {
             let role = |wanted| others.iter().filter(move |(_, o)| o.1 == wanted).map(|(n, _)| *n);
             let voters = role(0).chain([1]).collect();
             let learners = role(1).collect();
-            let mut nodes: BTreeMap<u32, Standing> = others.iter().filter(|(_, o)| !o.2).map(|(n, o)| (*n, o.0)).collect();
+            let mut nodes: BTreeMap<u32, NodeHealth> = others.iter().filter(|(_, o)| !o.2).map(|(n, o)| (*n, o.0)).collect();
             if !own_removed {
                 nodes.insert(1, WELL);
             }
@@ -292,18 +292,18 @@ mod tests {
             prop_assume!(!scene.nodes.is_empty(), "the last node is never removed");
             for _ in 0..40 {
                 match plan(&scene) {
-                    Step::Wait => {
+                    MembershipStep::Wait => {
                         let odd = scene.voters.len() % 2 == 1;
                         let stuck = !scene.nodes.values().all(|s| s.up && s.caught_up && s.informed);
                         prop_assert!(odd || stuck, "{scene:?}");
                         return Ok(());
                     }
-                    Step::Add(n) => {
+                    MembershipStep::Add(n) => {
                         prop_assert!(scene.nodes[&n].up);
                         scene.learners.insert(n);
                     }
-                    Step::Drop(n) => prop_assert!(scene.learners.remove(&n) && !scene.nodes.contains_key(&n)),
-                    Step::Vote(voters) => {
+                    MembershipStep::Drop(n) => prop_assert!(scene.learners.remove(&n) && !scene.nodes.contains_key(&n)),
+                    MembershipStep::Vote(voters) => {
                         let hands_over = !scene.nodes.contains_key(&scene.own) && voters.contains(&scene.own);
                         prop_assert!(voters.len() % 2 == 1 || hands_over, "{voters:?} of {scene:?}");
                         let up = voters.iter().filter(|n| scene.nodes.get(n).is_none_or(|s| s.up)).count();
@@ -312,7 +312,7 @@ mod tests {
                             prop_assert!(scene.nodes[new].caught_up && scene.nodes[new].informed);
                             scene.learners.remove(new);
                         }
-                        // The facade hands the lead to one that votes before and after.
+                        // The Raft layer transfers leadership to a node in both voter sets.
                         if !voters.contains(&scene.own) {
                             let heir = voters.intersection(&scene.voters).next();
                             prop_assert!(heir.is_some(), "{voters:?} of {scene:?}");

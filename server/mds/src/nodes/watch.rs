@@ -1,7 +1,7 @@
-//! The leader's memory of the other nodes: when each answered last, and what it knew then.
+//! The leader's in-memory view of the other nodes: when each last answered, and with which roster.
 //!
-//! Invariant: nothing here is needed for safety; a new leader starts empty, and counts a node as up
-//! until it had the time to answer.
+//! Invariant: safety does not depend on this state. A new leader starts empty and counts a node as
+//! up until it has had time to answer.
 
 use crate::machine::nodes::Roster;
 use ogee_common::clock::{self, Instant};
@@ -15,22 +15,20 @@ const DOWN_AFTER: Duration = Duration::from_secs(4);
 /// A node that is silent for this long may lose its vote to a standby: longer than a restart.
 const LOST_AFTER: Duration = Duration::from_secs(60);
 
-/// What is known of a node.
+/// The result of a node's last probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SeenNode {
-    /// Since it answered, or since the lead began.
+    /// Time since its last answer, or since this node became leader.
     pub(crate) silent: Duration,
-    /// The nodes that it knew durably when it answered last.
+    /// The durable roster in its last answer.
     pub(crate) knows: Option<Roster>,
 }
 
 impl SeenNode {
-    /// Whether it works.
     pub(crate) fn is_up(&self) -> bool {
         self.silent < DOWN_AFTER
     }
 
-    /// Whether it has been away for long.
     pub(crate) fn is_lost(&self) -> bool {
         self.silent >= LOST_AFTER
     }
@@ -43,11 +41,10 @@ struct WatchState {
     answers: BTreeMap<u32, (Instant, Roster)>,
     /// Version and level of their builds.
     builds: BTreeMap<u32, (String, u32)>,
-    /// Nodes of older builds, as far as known, and when they answered so.
+    /// Nodes known to run older builds, and when each last answered.
     older: BTreeMap<u32, Instant>,
 }
 
-/// See the module's documentation.
 #[derive(Debug, Default)]
 pub(crate) struct NodeWatch(Mutex<WatchState>);
 
@@ -56,7 +53,7 @@ impl NodeWatch {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The node leads in `term`; what is known from an earlier term is forgotten.
+    /// Notes that this node leads in `term`. Discards state from earlier terms.
     pub(crate) fn enter(&self, term: Term) {
         let mut state = self.lock();
         if state.since.is_none() || term > state.term {
@@ -64,7 +61,7 @@ impl NodeWatch {
         }
     }
 
-    /// A node answered, and knows these. `build`: its version and level.
+    /// Records a node's answer: its roster, and its build's version and level.
     pub(crate) fn answered(&self, node: u32, knows: Roster, build: (String, u32)) {
         let mut state = self.lock();
         state.older.remove(&node);
@@ -72,21 +69,20 @@ impl NodeWatch {
         state.answers.insert(node, (clock::now(), knows));
     }
 
-    /// A node does not know the question.
+    /// Records that a node's build does not implement the probe.
     pub(crate) fn is_older(&self, node: u32) {
         let mut state = self.lock();
-        // It may have gone back to an older build.
+        // The node may have been downgraded.
         state.answers.remove(&node);
         state.builds.remove(&node);
         state.older.insert(node, clock::now());
     }
 
-    /// Version and level of a node's build; `None`: it does not say, or has not been heard of.
+    /// Version and level of a node's build, if it has reported them.
     pub(crate) fn build(&self, node: u32) -> Option<(String, u32)> {
         self.lock().builds.get(&node).cloned()
     }
 
-    /// What is known of a node.
     pub(crate) fn seen(&self, node: u32) -> SeenNode {
         let state = self.lock();
         let ago = |at: Instant| clock::now().saturating_duration_since(at);
@@ -99,7 +95,7 @@ impl NodeWatch {
         }
     }
 
-    /// Whether all of these can read commands about nodes, or have been away for long.
+    /// Whether each of these nodes can decode roster commands or is lost.
     pub(crate) fn may_seed(&self, nodes: &[u32]) -> bool {
         let older = self.lock().older.clone();
         let seen = nodes.iter().map(|node| self.seen(*node));

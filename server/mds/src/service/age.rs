@@ -1,19 +1,18 @@
-//! The leader's side of [`crate::machine::age`]: is this metadata as new as the cluster?
+//! The leader's side of [`crate::machine::age`]: checks that the metadata is current.
 //!
 //! ```text
 //!   a node leads ──> BeginLead ──> chunkservers report what they have seen ──> a majority knows nothing newer: it answers
 //!                                              └──> one has seen newer metadata: outdated, until an operator recovers it
 //! ```
-//! Invariants: nobody but chunkservers is answered before a majority of them has reported, or until
-//! those that are silent count as down; a chunkserver gets no orders from metadata that is older
-//! than what it has seen.
+//! Invariants: the leader serves only chunkservers until a majority of them has reported or the
+//! silent ones count as down. It gives no orders to a chunkserver that has seen newer metadata.
 
 use super::Core;
 use super::status::CallError;
 use crate::machine::age;
 use crate::machine::command::Command;
 use crate::machine::row::{ChunkserverRow, ClusterRow, Mark, OutRow, OutdatedRow, VolumeRow};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, Term};
 use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
@@ -25,21 +24,21 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// A call waits this long for chunkservers to report; then the client asks again. Below one attempt
-/// of the SDK.
+/// How long a call waits for chunkservers to report before the client must retry. Shorter than the
+/// SDK's timeout per attempt.
 const WAIT: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, Default)]
 struct LeadState {
     term: Term,
     since: Option<Instant>,
-    /// The lead has its tag.
+    /// `BeginLead` is committed for this term.
     begun: bool,
-    /// Chunkservers that know nothing newer.
+    /// Chunkservers that have seen no newer metadata.
     confirmed_by: BTreeSet<ChunkserverId>,
 }
 
-/// What this node knows of the present lead.
+/// Tracks whether the metadata was confirmed as current in this term.
 #[derive(Debug)]
 pub(crate) struct AgeWatch {
     lead: Mutex<LeadState>,
@@ -75,7 +74,7 @@ impl AgeWatch {
         *self.confirmed.borrow() >= self.lock().term
     }
 
-    /// The metadata of this lead counts as current from now on.
+    /// Marks the metadata as current for this term.
     pub(crate) fn confirm(&self) {
         let term = self.lock().term;
         self.confirmed.send_if_modified(|known| std::mem::replace(known, term) != term);
@@ -92,22 +91,22 @@ pub(super) fn message(mark: Mark) -> mds::MetadataMark {
     mds::MetadataMark { lead: mark.lead, tag: mark.tag.to_vec().into(), version: mark.version }
 }
 
-/// A mark that no metadata here can have given out, for a disk that proves it in another way.
+/// A mark that this metadata cannot have issued, for a disk that proves it outdated in another way.
 pub(super) fn beyond(seen: Mark) -> Mark {
     Mark { lead: seen.lead.max(1), version: u64::MAX, ..seen }
 }
 
-/// What a chunkserver says of itself and of what it has seen.
+/// A chunkserver's identity and the newest mark that it has seen.
 pub(super) struct Witness<'r> {
     pub(super) id: ChunkserverId,
     pub(super) addr: &'r str,
-    /// Empty: of a build that does not say.
+    /// Empty for older builds.
     pub(super) cluster: &'r [u8],
     pub(super) seen: Mark,
 }
 
 impl Core {
-    /// Gives the present lead its tag, once. A cluster of level 0 does without.
+    /// Commits `BeginLead` once per term. A no-op at level 0.
     ///
     /// # Errors
     /// `NotLeader`, `Unavailable`.
@@ -115,8 +114,7 @@ impl Core {
         if self.age.lock().begun {
             return Ok(());
         }
-        // Until an upgrade is finalised nodes of older builds may be there, which could not read
-        // this.
+        // Until the upgrade is finalised, older nodes may exist that cannot decode this command.
         if self.level()? == 0 {
             return Ok(());
         }
@@ -136,10 +134,10 @@ impl Core {
         Ok(())
     }
 
-    /// Waits until this metadata is known to be as new as the cluster.
+    /// Waits until the metadata is known to be current.
     ///
     /// # Errors
-    /// `Unavailable`: it is older, or that is not known yet.
+    /// `Outdated` if it is older than the cluster; `Unavailable` if that is not known yet.
     pub(super) async fn wait_until_current(&self) -> Result<(), CallError> {
         self.read(age::refuse_outdated)?;
         if self.age.is_confirmed() || self.in_use()? == 0 {
@@ -169,7 +167,7 @@ impl Core {
         self.read(age::refuse_outdated)
     }
 
-    /// Chunkservers that are not given up.
+    /// Number of chunkservers that are not out.
     fn in_use(&self) -> Result<usize, CallError> {
         self.read(|tx| {
             let all = tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?.len();
@@ -177,7 +175,7 @@ impl Core {
         })
     }
 
-    /// Compares what a chunkserver has seen with this metadata. `false`: it must get no orders.
+    /// Checks a chunkserver's mark against the metadata. Returns whether it may get orders.
     ///
     /// # Errors
     /// `WrongCluster`; `Unavailable`.
@@ -191,10 +189,10 @@ impl Core {
                 && cluster.is_some_and(|own| own[..] != *witness.cluster);
             let unused = tx.scan::<ChunkserverRow>(&(), None, 1)?.is_empty()
                 && tx.scan::<VolumeRow>(&(), None, 1)?.is_empty();
-            // Metadata that was begun anew has seen nothing of the cluster whose chunkservers come
-            // here.
+            // Empty metadata may come from a wiped MDS. Then it is outdated, and the chunkserver is
+            // not in the wrong cluster.
             if foreign && !unused && tx.get::<OutdatedRow>(&())?.is_none() {
-                return Err(Refusal::WrongCluster.into());
+                return Err(CommandRefusal::WrongCluster.into());
             }
             Ok((!foreign && age::knows(tx, &witness.seen)?, foreign, cluster))
         })?;
@@ -216,7 +214,7 @@ impl Core {
         Ok(known && !outdated)
     }
 
-    /// A chunkserver knows nothing newer. With a majority of them the metadata counts as current.
+    /// Records that a chunkserver has seen nothing newer. A majority confirms the metadata.
     pub(super) fn confirmed_by(&self, id: ChunkserverId) -> Result<(), CallError> {
         if self.age.is_confirmed() {
             return Ok(());

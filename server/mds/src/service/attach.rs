@@ -5,12 +5,12 @@ use super::topology::weigh;
 use super::{Core, convert, names};
 use crate::hub::EventStream;
 use crate::machine::attach::{self, WantedSegment};
-use crate::machine::command::{Command, Grant, Outcome};
-use crate::machine::namespace::{self, Which};
+use crate::machine::command::{Command, CommandOutcome, Grant};
+use crate::machine::namespace::{self, VolumeSelector};
 use crate::machine::row::{AttachRow, ChunkserverRow, CopysetRow, LayerRow, SegmentRow, VolumeRow};
 use crate::machine::taking::TakingCommand;
 use crate::machine::{layers, options};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use crate::segments;
 use ogee_common::id::{AttachEpoch, LayerId, PoolId, SegmentIndex, VolumeId};
 use ogee_common::limits::{SEGMENT_BYTES, VOLUME_BYTES_MAX};
@@ -18,22 +18,22 @@ use ogee_common::rng;
 use ogee_proto::mds;
 use std::time::Duration;
 
-/// Segments asked for in one call: a layout of 4 TiB, about 1 MiB of answer.
+/// Maximum segments per call: the layout of 4 TiB, a reply of about 1 MiB.
 pub(crate) const LAYOUT_SEGMENTS_MAX: usize = 4096;
-/// The seal of a new segment is waited for this long; then the client asks again. Below one attempt
-/// of the SDK.
+/// How long a call waits for a new segment's seal before the client must retry. Shorter than the
+/// SDK's timeout per attempt.
 const SEAL_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How often an attach may find that another came first before it gives up.
+/// Maximum attempts for an attach that races with other attaches.
 const ATTEMPTS: usize = 4;
 
 const _: () = assert!(VOLUME_BYTES_MAX / SEGMENT_BYTES <= u32::MAX as u64);
 const _: () =
     assert!(SEAL_TIMEOUT.as_millis() < ogee_common::limits::MDS_ATTEMPT_TIMEOUT.as_millis());
 
-/// Why a client that cannot read backups may not have a grant, if it may not.
-fn unreadable(grant: &Grant, reads_backups: bool) -> Option<Refusal> {
+/// Returns a refusal if the grant needs a backup and the client cannot read backups.
+fn unreadable(grant: &Grant, reads_backups: bool) -> Option<CommandRefusal> {
     let (_, row) = grant.backup.as_ref().filter(|_| !reads_backups)?;
-    Some(Refusal::NeedsBackup { repository: row.repository.clone() })
+    Some(CommandRefusal::NeedsBackup { repository: row.repository.clone() })
 }
 
 impl Core {
@@ -42,8 +42,8 @@ impl Core {
         r: mds::AttachVolumeRequest,
     ) -> Result<mds::AttachGrant, CallError> {
         let which = match r.volume {
-            0 => Which::Path(names::path("path", &r.path)?),
-            number => Which::Number(VolumeId(number)),
+            0 => VolumeSelector::Path(names::path("path", &r.path)?),
+            number => VolumeSelector::Number(VolumeId(number)),
         };
         let description = names::description(&r.description)?;
         let snapshot =
@@ -76,13 +76,13 @@ impl Core {
                 self.takes_over(&which, client, r.steal)?
             };
             let description = description.clone();
-            // The older command wherever it says enough: nodes of older builds know it.
+            // Prefer the older command, which older builds can decode.
             let which_now = if self.level()? == 0 { self.by_path(&which)? } else { which.clone() };
             let command = match which_now {
-                Which::Path(path) => {
+                VolumeSelector::Path(path) => {
                     Command::AttachVolume { path, client, description, takes_over }
                 }
-                Which::Number(volume) => Command::Taking(TakingCommand::Attach {
+                VolumeSelector::Number(volume) => Command::Taking(TakingCommand::Attach {
                     volume,
                     client,
                     description,
@@ -91,12 +91,12 @@ impl Core {
             };
             attempts -= 1;
             match self.propose(None, command).await {
-                Ok(Outcome::Attached(grant)) => {
+                Ok(CommandOutcome::Attached(grant)) => {
                     self.hub.attached(grant.volume.id, grant.epoch);
                     let Some(refusal) = unreadable(&grant, r.reads_backups) else {
                         return self.granted(*grant);
                     };
-                    // Another volume got the name since the look.
+                    // Another volume took this name after the check above.
                     let (volume, epoch) = (grant.volume.id, grant.epoch);
                     self.propose(None, Command::DetachVolume { volume, epoch }).await?;
                     self.hub.detached(volume, epoch);
@@ -105,31 +105,32 @@ impl Core {
                 Ok(_) => {
                     return Err(CallError::Answer(crate::machine::command::DecodeError::Trailing));
                 }
-                // Somebody attached or detached between the look and the command.
+                // Another client attached or detached between the check and the command.
                 Err(e)
-                    if attempts > 0 && e.is_refusal(|r| matches!(r, Refusal::Attached { .. })) => {}
+                    if attempts > 0
+                        && e.is_refusal(|r| matches!(r, CommandRefusal::Attached { .. })) => {}
                 Err(e) => return Err(e),
             }
         }
     }
 
-    /// The volume by the name that it has now. Should that name go to another volume before the
-    /// command is carried out, the client sees so in the grant.
-    fn by_path(&self, which: &Which) -> Result<Which, CallError> {
+    /// Resolves the volume to its current path. If another volume takes that path before the
+    /// command is applied, the client detects it in the grant.
+    fn by_path(&self, which: &VolumeSelector) -> Result<VolumeSelector, CallError> {
         self.read(|tx| {
             let (_, row) = which.find(tx)?;
-            Ok(Which::Path(namespace::path_of(tx, row.directory, &row.name)?))
+            Ok(VolumeSelector::Path(namespace::path_of(tx, row.directory, &row.name)?))
         })
     }
 
-    /// The attach of this very client. Nobody but that client ends it and leaves the volume free,
-    /// so the command that names it is not carried out after any other attach.
-    fn own(&self, which: &Which, client: u64) -> Result<AttachEpoch, CallError> {
+    /// The epoch of this client's own attach. Only this client ends it and leaves the volume free,
+    /// so a command that names this epoch cannot succeed after another attach.
+    fn own(&self, which: &VolumeSelector, client: u64) -> Result<AttachEpoch, CallError> {
         let (_, row) = self.read(|tx| which.find(tx))?;
         match row.attached {
             Some(AttachRow { epoch, client: holder, .. }) if holder == client => Ok(epoch),
             Some(AttachRow { epoch, description, .. }) => {
-                Err(Refusal::Attached { by: description, epoch }.into())
+                Err(CommandRefusal::Attached { by: description, epoch }.into())
             }
             None => Err(CallError::NotHeld),
         }
@@ -140,10 +141,10 @@ impl Core {
         Ok(convert::grant(grant, options))
     }
 
-    /// The attach that this one may take over: its own, a dead one, or any when stealing.
+    /// The attach that this client may take over: its own, a dead one, or any when stealing.
     fn takes_over(
         &self,
-        which: &Which,
+        which: &VolumeSelector,
         client: u64,
         steal: bool,
     ) -> Result<Option<AttachEpoch>, CallError> {
@@ -155,11 +156,11 @@ impl Core {
             return Ok(Some(epoch));
         }
         if self.hub.is_connected(volume, epoch) {
-            return Err(Refusal::Attached { by: description, epoch }.into());
+            return Err(CommandRefusal::Attached { by: description, epoch }.into());
         }
-        // Its client may have died with the machine: whoever asks again gets the volume when the
-        // grace is over, and no lock outlives a power cut.
-        Err(Refusal::MaybeAttached { by: description }.into())
+        // The holder's host may have died. A retry succeeds after the grace period, so no lock
+        // outlives a power cut.
+        Err(CommandRefusal::MaybeAttached { by: description }.into())
     }
 
     pub(crate) async fn detach_volume(
@@ -179,8 +180,8 @@ impl Core {
         Ok(mds::Empty {})
     }
 
-    /// As [`Core::lead`], for a client that has a volume attached. Metadata without a single
-    /// chunkserver was begun anew: it must not tell a guest that its disk is gone.
+    /// Like [`Core::lead`], for an attached client. Metadata without any chunkserver comes from a
+    /// wiped MDS, which must not tell a guest that its disk is gone.
     async fn lead_for_guest(&self) -> Result<(), CallError> {
         self.lead().await?;
         let is_new = self.read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, 1)?.is_empty()))?;
@@ -194,12 +195,11 @@ impl Core {
         let (volume, epoch) = (VolumeId(r.volume), AttachEpoch(r.epoch));
         self.lead_for_guest().await?;
         let row = self.read(|tx| attach::current(tx, volume, epoch))?;
-        // 0: an attach that a recovery of the metadata found again, by its epoch alone.
+        // Client 0 marks an attach that a metadata recovery reconstructed from its epoch.
         if row.attached.is_some_and(|a| a.client != 0 && a.client != r.client) {
-            return Err(Refusal::Fenced { given: epoch, current: row.epoch }.into());
+            return Err(CommandRefusal::Fenced { given: epoch, current: row.epoch }.into());
         }
-        // Between the look and now the attach or the lead may have ended; the next try learns
-        // which.
+        // The attach or the leadership may have ended since the check. The retry finds out which.
         self.hub
             .watch(volume, epoch, || self.current(volume))
             .ok_or(CallError::Raft(ogee_raft::RaftError::Unknown))
@@ -227,12 +227,14 @@ impl Core {
             if r.epoch != 0 {
                 attach::writes_to(tx, VolumeId(r.volume), AttachEpoch(r.epoch), layer)?;
             } else if r.live {
-                // After a rollback a reader must not take what the old layer lacks for zeros.
+                // After a rollback, a live reader must not read the old layer's gaps as zeros.
                 let volume: Option<VolumeRow> = tx.get(&VolumeId(r.volume))?;
-                volume.filter(|volume| volume.layer == layer).ok_or(Refusal::NoSuchLayer(layer))?;
+                volume
+                    .filter(|volume| volume.layer == layer)
+                    .ok_or(CommandRefusal::NoSuchLayer(layer))?;
             }
             let row: Option<LayerRow> = tx.get(&layer)?;
-            let row = row.filter(|l| !l.dropping).ok_or(Refusal::NoSuchLayer(layer))?;
+            let row = row.filter(|l| !l.dropping).ok_or(CommandRefusal::NoSuchLayer(layer))?;
             layers::placement(tx, layer, &row, SegmentIndex(r.first), r.count)
         })?;
         let open = rows.into_iter().filter(|(_, row)| row.sealing.is_none());
@@ -277,18 +279,21 @@ impl Core {
             .propose(None, Command::AllocateSegment { volume, epoch, layer, index, copysets })
             .await?
         {
-            Outcome::Segment { copysets, sealing } => {
+            CommandOutcome::Segment { copysets, sealing } => {
                 Ok(SegmentRow { copysets, sealing, seq: ogee_common::id::VolumeSeq(0) })
             }
             _ => Err(CallError::Answer(crate::machine::command::DecodeError::Trailing)),
         }
     }
 
-    /// The reachable copysets of a pool, by room.
+    /// The reachable copysets of a pool, weighted by free space.
     ///
     /// # Errors
     /// `Unavailable` when none is reachable.
-    pub(super) fn candidates(&self, pool: PoolId) -> Result<Vec<segments::Candidate>, CallError> {
+    pub(super) fn candidates(
+        &self,
+        pool: PoolId,
+    ) -> Result<Vec<segments::CandidateCopyset>, CallError> {
         let rows = self.read(|tx| Ok(tx.scan::<CopysetRow>(&(), None, usize::MAX)?))?;
         let disks = self.disks()?;
         let of_pool = rows.iter().filter(|(_, row)| row.pool == pool);

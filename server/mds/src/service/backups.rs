@@ -1,16 +1,16 @@
-//! Calls about volumes that stand on backups: making one, listing them, and that one is complete.
+//! Calls that create, list and complete volumes based on backups.
 
 use super::status::CallError;
 use super::volumes::volume;
 use super::{Core, names};
 use crate::liveness::Health;
-use crate::machine::backups::{self, Listed, PLACEMENTS_MAX};
-use crate::machine::command::{Command, Outcome};
+use crate::machine::backups::{self, ListedBackup, PLACEMENTS_MAX};
+use crate::machine::command::{Command, CommandOutcome};
 use crate::machine::namespace;
 use crate::machine::row::{
     BackupRow, ChunkserverRow, ClusterRow, CopysetRow, PoolNameRow, VolumeOptionsRow, VolumeRow,
 };
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use crate::segments;
 use ogee_common::id::{ChunkserverId, LayerId, PoolId};
 use ogee_common::limits::{
@@ -22,11 +22,11 @@ use ogee_proto::data::PASTE_SINCE;
 use ogee_proto::mds;
 use std::collections::BTreeSet;
 
-/// Layers of one page of a listing.
+/// Maximum layers per page of a listing.
 const LISTED_MAX: usize = 256;
 
-/// From the state machine's words to those of `mds.proto`.
-pub(super) fn message((layer, row, path): Listed) -> mds::BackupParent {
+/// Converts a backup row to its `mds.proto` message.
+pub(super) fn message((layer, row, path): ListedBackup) -> mds::BackupParent {
     mds::BackupParent {
         layer: layer.0,
         repository: row.repository,
@@ -39,10 +39,7 @@ pub(super) fn message((layer, row, path): Listed) -> mds::BackupParent {
     }
 }
 
-/// What a call says of a backup, checked.
-///
-/// # Errors
-/// `InvalidArgument`.
+/// Validates the backup in a request. Fails with `InvalidArgument`.
 fn row_of(parent: &mds::BackupParent) -> Result<BackupRow, CallError> {
     let digest = |what, bytes: &[u8]| -> Result<[u8; 32], CallError> {
         bytes.try_into().map_err(|_| CallError::Argument { what, wanted: "32 bytes" })
@@ -68,7 +65,7 @@ fn row_of(parent: &mds::BackupParent) -> Result<BackupRow, CallError> {
 }
 
 impl Core {
-    /// Makes a volume that stands on a backup.
+    /// Creates a volume based on a backup.
     pub(crate) async fn create_lazy_volume(
         &self,
         id: Option<[u8; 16]>,
@@ -107,18 +104,18 @@ impl Core {
         self.described(volume(self.propose(id, command).await?)?)
     }
 
-    /// Refuses a pool in which a chunkserver would not understand pastes and masking zeroings: as a
-    /// follower it would skip them, and nobody would notice.
+    /// Refuses a pool in which a chunkserver does not support pastes and masking zeroings. As a
+    /// follower it would silently skip them. Checks the chunkservers that have replicas of the
+    /// pool, and those that are up and may get some.
     ///
-    /// What chunkservers speak is in the leader's memory, from their heartbeats: it is about
-    /// processes, not about the cluster's state, and a command of its own would stop MDS nodes of
-    /// older builds at the first heartbeat. So the state machine cannot refuse; whoever does not
-    /// lead any more cannot propose. Asked are those that have replicas of the pool, and those that
-    /// are up and may get some.
+    /// The state machine cannot check this, because protocol versions are only in the leader's
+    /// memory. They describe processes, not cluster state, and a new command for them would stop
+    /// older MDS nodes at the first heartbeat. The check is still safe: a deposed leader cannot
+    /// propose.
     ///
     /// # Errors
-    /// `InvalidArgument` for an older chunkserver; `Unavailable` while one with replicas was not
-    /// heard of.
+    /// `InvalidArgument` for an older chunkserver; `Unavailable` if one with replicas has not
+    /// reported.
     fn check_protocol(&self, pool: PoolId) -> Result<(), CallError> {
         let (hosts, members) = self.read(|tx| {
             let copysets = tx.scan::<CopysetRow>(&(), None, usize::MAX)?;
@@ -148,14 +145,14 @@ impl Core {
         if unheard.is_empty() { Ok(()) } else { Err(CallError::Unheard { chunkservers: unheard }) }
     }
 
-    /// A layer needs its backup no more; repeating it is no error.
+    /// Records that a layer no longer needs its backup. Idempotent.
     pub(crate) async fn complete_backup_parent(
         &self,
         r: mds::CompleteBackupParentRequest,
     ) -> Result<mds::Empty, CallError> {
         let layer = LayerId(names::id("layer", r.layer)?);
         match self.propose(None, Command::CompleteBackup { layer }).await? {
-            Outcome::Done => {
+            CommandOutcome::Done => {
                 self.tell_complete(layer);
                 Ok(mds::Empty {})
             }
@@ -163,8 +160,8 @@ impl Core {
         }
     }
 
-    /// Tells the clients that write to something that stands on the layer. It only spares them the
-    /// question: whoever does not hear of it asks when the backup is gone.
+    /// Notifies the writers of this layer and its descendants. This is only an optimization: a
+    /// client that misses it asks the MDS when it finds the backup gone.
     fn tell_complete(&self, layer: LayerId) {
         for volume in self.hub.watched() {
             let stands = self.read(|tx| match tx.get::<VolumeRow>(&volume)? {
@@ -177,14 +174,14 @@ impl Core {
         }
     }
 
-    /// The layers that stand on backups.
+    /// Lists the layers that are based on backups.
     pub(crate) async fn list_backup_parents(
         &self,
         r: mds::ListBackupParentsRequest,
     ) -> Result<mds::BackupParentList, CallError> {
         self.lead().await?;
         let (mut listed, cluster) = self.read(|tx| {
-            let cluster: ClusterRow = tx.get(&())?.ok_or(Refusal::NotFormed)?;
+            let cluster: ClusterRow = tx.get(&())?.ok_or(CommandRefusal::NotFormed)?;
             Ok((backups::list(tx, LayerId(r.after), LISTED_MAX + 1)?, cluster.cluster))
         })?;
         let more = listed.len() > LISTED_MAX;
@@ -196,10 +193,7 @@ impl Core {
         })
     }
 
-    /// The backup that a layer stands on.
-    ///
-    /// # Errors
-    /// Those of the rows only.
+    /// The backup that a layer depends on, if any.
     pub(super) fn backup_below(
         &self,
         layer: LayerId,
@@ -209,13 +203,12 @@ impl Core {
         })
     }
 
-    /// Refuses who cannot read backups a layer that stands on one.
-    ///
-    /// # Errors
-    /// `InvalidArgument`.
+    /// For clients that cannot read backups: fails with `InvalidArgument` if the layer needs one.
     pub(super) fn check_reads_backups(&self, layer: LayerId) -> Result<(), CallError> {
         match self.backup_below(layer)? {
-            Some(parent) => Err(Refusal::NeedsBackup { repository: parent.repository }.into()),
+            Some(parent) => {
+                Err(CommandRefusal::NeedsBackup { repository: parent.repository }.into())
+            }
             None => Ok(()),
         }
     }

@@ -1,9 +1,8 @@
-//! Cuts long chains of layers: each rollback and each clone puts a layer on another one, and a
-//! layer may stand on [`ogee_common::limits::ANCESTRY_DEPTH_MAX`] at most. Long before that the
-//! cluster flattens one of them by itself, also if only snapshots keep it.
+//! Shortens long layer chains. Each rollback and clone adds a layer, up to a depth of
+//! [`ogee_common::limits::ANCESTRY_DEPTH_MAX`]. Well before that limit the MDS flattens a layer of
+//! the chain, even one that only snapshots keep alive.
 //!
-//! Invariant: a leader that dies half-way leaves nothing undone: the next one looks at all layers
-//! again.
+//! Invariant: a leader crash loses no work, because the next leader scans all layers again.
 
 use super::Core;
 use super::status::CallError;
@@ -13,18 +12,16 @@ use crate::machine::row::LayerRow;
 use ogee_common::id::LayerId;
 use std::sync::{Mutex, PoisonError};
 
-/// Layers that are looked at in one turn. With 100,000 snapshots a round takes some minutes.
+/// Layers scanned per call. With 100,000 snapshots a full pass takes a few minutes.
 const LAYERS_PER_TURN: usize = 512;
 
-/// How far the look at all layers is.
+/// The position of the scan over all layers.
 #[derive(Debug, Default)]
 pub(crate) struct Chains(Mutex<Option<LayerId>>);
 
 impl Core {
-    /// Looks at the next layers and has those flattened at which a long chain is to be cut.
-    ///
-    /// # Errors
-    /// Those of the commands; what is left is found in the next round.
+    /// Scans the next layers and flattens those that are due. After an error, the next pass
+    /// retries.
     pub(crate) async fn cut_long_chains(&self) -> Result<(), CallError> {
         if self.level()? == 0 {
             return Ok(());

@@ -1,15 +1,18 @@
-//! From the state machine's words to those of `mds.proto`. Pure.
+//! Converts state machine types to `mds.proto` messages. Pure.
 
 use super::backups::message;
 use crate::machine::command::{Grant, SnapshotInfo, VolumeInfo};
-use crate::machine::flatten::Progress;
-use crate::machine::info::Listed;
+use crate::machine::flatten::FlattenProgress;
+use crate::machine::info::ListingEntry;
 use crate::machine::row::{Hold, ParentRef, TaskKind, TaskRow, VolumeOptionsRow};
 use ogee_common::id::{CopysetId, LayerId, SegmentIndex};
 use ogee_proto::mds;
 
-/// A volume together with its options and its flatten.
-pub(crate) fn volume(v: VolumeInfo, options: VolumeOptionsRow, flatten: Progress) -> mds::Volume {
+pub(crate) fn volume(
+    v: VolumeInfo,
+    options: VolumeOptionsRow,
+    flatten: FlattenProgress,
+) -> mds::Volume {
     mds::Volume {
         id: v.id.0,
         path: v.path,
@@ -36,11 +39,13 @@ pub(crate) fn volume(v: VolumeInfo, options: VolumeOptionsRow, flatten: Progress
     }
 }
 
-impl From<Listed> for mds::Volume {
-    fn from(listed: Listed) -> Self {
+impl From<ListingEntry> for mds::Volume {
+    fn from(listed: ListingEntry) -> Self {
         match listed {
-            Listed::Volume(info, options) => volume(*info, options, Progress::default()),
-            Listed::Folder(path) => Self { path, directory: true, ..Self::default() },
+            ListingEntry::Volume(info, options) => {
+                volume(*info, options, FlattenProgress::default())
+            }
+            ListingEntry::Folder(path) => Self { path, directory: true, ..Self::default() },
         }
     }
 }
@@ -69,10 +74,9 @@ impl From<SnapshotInfo> for mds::Snapshot {
     }
 }
 
-/// An attach of a volume with these options.
 pub(crate) fn grant(g: Grant, options: VolumeOptionsRow) -> mds::AttachGrant {
     mds::AttachGrant {
-        volume: Some(volume(g.volume, options, Progress::default())),
+        volume: Some(volume(g.volume, options, FlattenProgress::default())),
         layer: g.layer.0,
         seq: g.seq.0,
         epoch: g.epoch.0,
@@ -87,7 +91,6 @@ pub(crate) fn grant(g: Grant, options: VolumeOptionsRow) -> mds::AttachGrant {
     }
 }
 
-/// A layout of segments and their copysets.
 pub(crate) fn layout(
     layer: LayerId,
     segments: impl IntoIterator<Item = (SegmentIndex, Vec<CopysetId>)>,
@@ -99,8 +102,8 @@ pub(crate) fn layout(
     mds::Layout { layer: layer.0, segments: segments.into_iter().map(segment).collect() }
 }
 
-/// A task as a chunkserver gets it, with the ancestry of its layer now; `steps`: a merge may be
-/// made in steps.
+/// Converts a task for a chunkserver. `ancestry` is its layer's current ancestry; `steps` allows an
+/// incremental merge.
 pub(crate) fn task(
     id: u64,
     row: &TaskRow,

@@ -1,8 +1,8 @@
-//! Copies of the metadata: for `ogee mds backup`, and for chunkservers, which keep the newest one.
+//! Metadata copies for `ogee mds backup` and for chunkservers, which keep the newest one.
 //!
-//! Invariants: a copy is of one moment; it is only given out by metadata that is current, so a copy
-//! on a chunkserver never gets older. Copying costs the leader at most a few percent of its time,
-//! however many volumes there are.
+//! Invariants: a copy is a point-in-time view. The MDS serves copies only while its metadata is
+//! current, so a chunkserver's copy never goes back in time. Copying takes at most a few percent of
+//! the leader's time, however many volumes there are.
 
 use super::status::CallError;
 use super::{Core, age};
@@ -18,14 +18,14 @@ use std::time::Duration;
 
 /// A chunkserver gets a copy at most this often.
 const INTERVAL_MIN: Duration = Duration::from_secs(2);
-/// Making a copy may take this part of the leader's time.
+/// Copying may take 1/`SHARE` of the leader's time.
 const SHARE: u32 = 50;
-/// Chunkservers that always have the newest copy; the others get one less often.
+/// Number of chunkservers that always have the newest copy.
 const KEEPERS: usize = 5;
-/// How much less often.
+/// The other chunkservers get a copy this many times less often.
 const OTHERS_SLOWER: u32 = 20;
 
-/// The metadata of one moment.
+/// A point-in-time copy of the metadata.
 #[derive(Debug)]
 pub(crate) struct Copy {
     pub(crate) id: u64,
@@ -36,22 +36,22 @@ pub(crate) struct Copy {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct CopiesState {
     last: Option<Arc<Copy>>,
     took: Duration,
     given: HashMap<ChunkserverId, Instant>,
 }
 
-/// The last copy that was made, and who got one when.
+/// The latest copy, and when each chunkserver was last told to fetch one.
 #[derive(Debug, Default)]
-pub(crate) struct Copies(Mutex<State>);
+pub(crate) struct Copies(Mutex<CopiesState>);
 
 impl Copies {
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, CopiesState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether a chunkserver should fetch a copy now; `rank` is its place among all.
+    /// Whether a chunkserver should fetch a copy now. `rank` is its position in its pool, by id.
     pub(super) fn is_due(&self, id: ChunkserverId, rank: usize, has: Mark, now: Mark) -> bool {
         let mut state = self.lock();
         let slower = if rank < KEEPERS { 1 } else { OTHERS_SLOWER };

@@ -1,5 +1,5 @@
-//! A group snapshot: hold every attached client, commit all snapshots in one command, let go,
-//! confirm. Runs on the leader, in the turns of all its volumes.
+//! Group snapshots: hold every attached client, commit all snapshots in one command, release the
+//! clients, confirm. Runs on the leader, under the operation locks of all the volumes.
 //!
 //! ```text
 //!   all hold, or nobody is attached ─> CreateGroup ─────────────> let go ─> ConfirmGroup
@@ -8,22 +8,22 @@
 //!   a hold broke, or a volume changed, before the end ─────────> let go ─> DropGroup, once more
 //! ```
 //!
-//! Why the cut is exact is said in [`crate::machine::groups`]. Invariants: no client is let go
-//! before the commit, nor, if a client was bypassed, before its seal is done; a group is confirmed
-//! only if every hold was unbroken then; all are let go whatever happens. Turns are taken in the
-//! order of the volumes' ids, so that two groups never wait for each other. If this leader dies
-//! before the confirmation, the next one drops the group (`duties`), or whoever comes first for one
-//! of its volumes does: what is left of a group is never mistaken for a group.
+//! [`crate::machine::groups`] explains why the cut is exact. Invariants:
+//! - Holds last until the commit and, if a client was bypassed, until its seal is done. The group
+//!   is confirmed only if no hold broke before then. All clients are released, even on failure.
+//! - Locks are taken in volume id order, so two groups cannot deadlock.
+//! - If the leader dies before it confirms, the next leader's `duties` or the next snapshot of one
+//!   of the volumes drops the group. An unfinished group is never mistaken for a complete one.
 
 use super::Core;
 use super::hold::{ATTEMPTS, Held};
 use super::names;
 use super::snapshots::detached;
 use super::status::CallError;
-use crate::machine::command::{Command, DecodeError, GroupPart, Outcome, SnapshotInfo};
+use crate::machine::command::{Command, CommandOutcome, DecodeError, GroupPart, SnapshotInfo};
 use crate::machine::row::{Hold, LayerRow, SnapshotRow, UnsettledRow, VolumeRow};
 use crate::machine::{attach, groups};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use futures_util::future::join_all;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{SnapshotGroupId, VolumeId};
@@ -34,32 +34,33 @@ use std::sync::Arc;
 
 /// A volume of the group.
 #[derive(Debug, Clone)]
-struct Wanted {
+struct GroupVolume {
     volume: VolumeId,
     path: String,
     name: String,
 }
 
-/// The client of a volume that is attached: whether it holds.
+/// An attached client and its hold, if it acknowledged one.
 #[derive(Debug, Clone, Copy)]
-struct Client {
+struct GroupClient {
     volume: VolumeId,
     held: Option<Held>,
 }
 
 type Group = (SnapshotGroupId, Vec<SnapshotInfo>);
 
-fn group(outcome: Outcome) -> Result<Group, CallError> {
+fn group(outcome: CommandOutcome) -> Result<Group, CallError> {
     match outcome {
-        Outcome::Group { group, snapshots } => Ok((group, snapshots)),
+        CommandOutcome::Group { group, snapshots } => Ok((group, snapshots)),
         _ => Err(CallError::Answer(DecodeError::Trailing)),
     }
 }
 
-/// Whether the same may succeed at once, because the volumes or clients changed under it; if a
-/// volume is gone, the next try says which.
+/// Whether an immediate retry may succeed, because a volume or client changed concurrently. If a
+/// volume is gone, the retry reports which one.
 fn may_start_again(error: &CallError) -> bool {
-    let changed = |r: &Refusal| matches!(r, Refusal::Moved { .. } | Refusal::VolumeGone);
+    let changed =
+        |r: &CommandRefusal| matches!(r, CommandRefusal::Moved { .. } | CommandRefusal::VolumeGone);
     matches!(error, CallError::HoldBroken) || error.is_refusal(changed)
 }
 
@@ -72,7 +73,7 @@ impl Core {
         self.lead().await?;
         let wanted = members.into_iter().map(|(path, name)| {
             let volume = self.volume_at(&path)?;
-            Ok(Wanted { volume, path, name })
+            Ok(GroupVolume { volume, path, name })
         });
         let wanted = wanted.collect::<Result<Vec<_>, CallError>>()?;
         let core = self.clone();
@@ -94,7 +95,7 @@ impl Core {
 
     async fn snapshot_group(
         &self,
-        wanted: &[Wanted],
+        wanted: &[GroupVolume],
         volumes: &[VolumeId],
     ) -> Result<Group, CallError> {
         let mut attempts = ATTEMPTS;
@@ -112,12 +113,13 @@ impl Core {
         }
     }
 
-    async fn group_once(&self, wanted: &[Wanted]) -> Result<Group, CallError> {
+    async fn group_once(&self, wanted: &[GroupVolume]) -> Result<Group, CallError> {
         let mut parts = vec![];
-        for Wanted { volume, path, name } in wanted {
+        for GroupVolume { volume, path, name } in wanted {
             let expected = self.read(|tx| {
-                let row: VolumeRow =
-                    tx.get(volume)?.ok_or_else(|| Refusal::NoSuchVolume { path: path.clone() })?;
+                let row: VolumeRow = tx
+                    .get(volume)?
+                    .ok_or_else(|| CommandRefusal::NoSuchVolume { path: path.clone() })?;
                 attach::expected(tx, &row)
             })?;
             parts.push(GroupPart {
@@ -130,7 +132,7 @@ impl Core {
         let attached =
             parts.iter().filter_map(|p| p.expected.attached.map(|epoch| (p.volume, epoch)));
         let clients = join_all(attached.map(|(volume, epoch)| async move {
-            Client { volume, held: self.hold_client(volume, epoch).await }
+            GroupClient { volume, held: self.hold_client(volume, epoch).await }
         }));
         let clients = clients.await;
         for (part, client) in
@@ -139,25 +141,25 @@ impl Core {
             part.hold = if client.held.is_some() { Hold::Held } else { Hold::Bypassed };
         }
         let cut = self.cut(wanted, parts, &clients).await;
-        // Also when the cut failed: nobody may wait for ever.
+        // Release the clients even if the cut failed.
         for client in &clients {
             self.let_go(client.volume);
         }
         self.end_group(cut?).await
     }
 
-    /// Commits the group and waits until the cut is made. The clients hold all the while, unless
-    /// one is bypassed.
+    /// Commits the group and waits until the cut is complete. All but a bypassed client hold
+    /// throughout.
     async fn cut(
         &self,
-        wanted: &[Wanted],
+        wanted: &[GroupVolume],
         parts: Vec<GroupPart>,
-        clients: &[Client],
+        clients: &[GroupClient],
     ) -> Result<Cut, CallError> {
         let bypassed: Vec<VolumeId> =
             clients.iter().filter(|c| c.held.is_none()).map(|c| c.volume).collect();
         if bypassed.len() > 1 {
-            let of = |w: &&Wanted| bypassed.contains(&w.volume);
+            let of = |w: &&GroupVolume| bypassed.contains(&w.volume);
             return Err(CallError::Unreachable {
                 volumes: wanted.iter().filter(of).map(|w| w.path.clone()).collect(),
             });
@@ -166,7 +168,7 @@ impl Core {
         let Some(bypassed) = bypassed.first() else {
             return Ok(Cut { group, sound: self.all_hold(clients) });
         };
-        // It did not promise to wait, and learns the new seq the sooner.
+        // The bypassed client is not holding, so send it the new seq right away.
         self.let_go(*bypassed);
         let latest = clock::now() + (HOLD_RELEASE_AFTER - HOLD_TIMEOUT);
         let until =
@@ -198,8 +200,8 @@ impl Core {
         group(confirmed?)
     }
 
-    /// Whether every client that held still does; the one that never did does not count.
-    fn all_hold(&self, clients: &[Client]) -> bool {
+    /// Whether every acknowledged hold is still unbroken. Ignores a bypassed client.
+    fn all_hold(&self, clients: &[GroupClient]) -> bool {
         let unbroken = |(volume, held): (VolumeId, Held)| {
             self.hub.is_held(volume, held.token) && clock::now() < held.lasts_until()
         };
@@ -210,24 +212,21 @@ impl Core {
         self.hub.release(volume, || self.current(volume));
     }
 
-    /// A group that cannot be dropped now is dropped by the duties.
+    /// Best effort: `duties` drops the group later if this fails.
     async fn drop_group(&self, group: SnapshotGroupId) {
         if let Err(error) = self.propose(None, Command::DropGroup { group }).await {
             tracing::info!(target: "controlpath", %group, error = %error, "a group is left to be dropped later");
         }
     }
 
-    /// Drops what is left of groups that were not finished. The caller has the turns of the
-    /// volumes, so nobody is at it.
-    ///
-    /// # Errors
-    /// Those of the commands.
+    /// Drops unfinished groups of these volumes. The caller holds their operation locks, so no such
+    /// group is still in progress.
     pub(super) async fn drop_leftovers(&self, volumes: &[VolumeId]) -> Result<(), CallError> {
         let left = self.read(|tx| {
             let (mut left, mut may_be) = (BTreeSet::new(), false);
             for volume in volumes {
-                // What is left waits for its confirmation, and the layer counts that. What a
-                // rollback left behind is the duties'.
+                // Fast check: the head counts unconfirmed snapshots. `duties` cleans up former
+                // heads.
                 let row = tx
                     .get::<VolumeRow>(volume)?
                     .map(|row| tx.expect::<LayerRow>(&row.layer))

@@ -1,5 +1,5 @@
-//! An exact snapshot: hold the attached client, commit, let go, confirm. Runs on the leader, in the
-//! volume's turn.
+//! Exact snapshots: hold the attached client, commit, release the client, confirm. Runs on the
+//! leader, under the volume's operation lock.
 //!
 //! ```text
 //!              not attached ───────────────────────────> CreateSnapshot(Detached): ready
@@ -8,28 +8,28 @@
 //!              └ no stream ─────────────┴─ no ack ──────> CreateSnapshot(Bypassed) ── State: sealing
 //! ```
 //!
-//! Invariants: a snapshot is confirmed only if the client's hold was unbroken when the commit was
-//! applied, and the commit came before a client may let go by itself; in every other case the
-//! copysets are sealed. The client is let go whatever happens, also when the commit fails: it then
-//! hears the old seq. If this leader dies between commit and confirmation, the next one seals
-//! (`duties`). A command that finds the volume changed makes the whole start again. The answers of
-//! these commands are not kept for repeated requests: a later hold must not confirm an earlier
-//! commit.
+//! Invariants:
+//! - The leader confirms a snapshot only if the hold was unbroken, and had not timed out at the
+//!   client, when the commit was applied. Otherwise it seals the copysets.
+//! - The client is always released. If the commit fails, it gets the old seq.
+//! - If the leader dies between commit and confirmation, the next one seals (`duties`).
+//! - If the volume changed concurrently, the whole operation starts over.
+//! - Answers are not cached for retries, because a later hold must not confirm an earlier commit.
 
 use super::Core;
 use super::status::CallError;
 use crate::machine::attach;
-use crate::machine::command::{Command, Expected, Outcome, SnapshotInfo};
+use crate::machine::command::{Command, CommandOutcome, ExpectedHead, SnapshotInfo};
 use crate::machine::row::{Hold, VolumeRow};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{AttachEpoch, VolumeId};
 use ogee_common::limits::{HOLD_RELEASE_AFTER, HOLD_TIMEOUT};
 use std::time::Duration;
 
-/// How often the volume may change under the operation before it gives up.
+/// Maximum attempts if the volume changes concurrently.
 pub(super) const ATTEMPTS: usize = 4;
-/// Kept from [`HOLD_RELEASE_AFTER`] for clocks that run unequally fast.
+/// Subtracted from [`HOLD_RELEASE_AFTER`] to allow for clock drift.
 const RELEASE_MARGIN: Duration = Duration::from_millis(500);
 
 const _: () =
@@ -43,29 +43,26 @@ pub(super) struct Held {
 }
 
 impl Held {
-    /// Until when the client surely does not let go by itself.
+    /// The client cannot time out of the hold before this instant.
     pub(super) fn lasts_until(self) -> Instant {
         self.since + (HOLD_RELEASE_AFTER - RELEASE_MARGIN)
     }
 }
 
-/// What an answer to a snapshot command says.
+/// Extracts the snapshot from a command's outcome.
 ///
 /// # Errors
 /// As [`super::volumes::volume`].
-pub(crate) fn snapshot(outcome: Outcome) -> Result<SnapshotInfo, CallError> {
+pub(crate) fn snapshot(outcome: CommandOutcome) -> Result<SnapshotInfo, CallError> {
     match outcome {
-        Outcome::Snapshot(info) => Ok(*info),
+        CommandOutcome::Snapshot(info) => Ok(*info),
         _ => Err(CallError::Answer(crate::machine::command::DecodeError::Trailing)),
     }
 }
 
 impl Core {
-    /// Makes a snapshot of a volume's head; hidden without a name. The caller has the volume's
-    /// turn.
-    ///
-    /// # Errors
-    /// What the state machine refuses; `Unavailable`.
+    /// Snapshots a volume's head. Without a name the snapshot is hidden. The caller holds the
+    /// volume's operation lock.
     pub(super) async fn snapshot_head(
         &self,
         volume: VolumeId,
@@ -76,12 +73,14 @@ impl Core {
             self.lead().await?;
             self.drop_leftovers(&[volume]).await?;
             let expected = self.read(|tx| {
-                let row: VolumeRow = tx.get(&volume)?.ok_or(Refusal::VolumeGone)?;
+                let row: VolumeRow = tx.get(&volume)?.ok_or(CommandRefusal::VolumeGone)?;
                 attach::expected(tx, &row)
             })?;
             attempts -= 1;
             match self.snapshot_once(volume, name, expected).await {
-                Err(e) if attempts > 0 && e.is_refusal(|r| matches!(r, Refusal::Moved { .. })) => {}
+                Err(e)
+                    if attempts > 0
+                        && e.is_refusal(|r| matches!(r, CommandRefusal::Moved { .. })) => {}
                 other => return other,
             }
         }
@@ -91,7 +90,7 @@ impl Core {
         &self,
         volume: VolumeId,
         name: Option<&str>,
-        expected: Expected,
+        expected: ExpectedHead,
     ) -> Result<SnapshotInfo, CallError> {
         let held = match expected.attached {
             Some(epoch) => self.hold_client(volume, epoch).await,
@@ -121,8 +120,8 @@ impl Core {
         snapshot(self.propose(None, settle).await?)
     }
 
-    /// Asks the client to hold and waits for its word. `None`: it cannot be reached or does not
-    /// answer in time.
+    /// Asks the client to hold and waits for its acknowledgement. Returns `None` if the client is
+    /// unreachable or times out.
     pub(super) async fn hold_client(&self, volume: VolumeId, epoch: AttachEpoch) -> Option<Held> {
         if !self.hub.is_alive(volume, epoch) {
             return None;

@@ -1,10 +1,9 @@
-//! The leader's memory of owners of service tasks: when each was last heard of, and how far it is.
+//! The leader's in-memory leases on service tasks: each owner's last renewal and progress.
 //!
-//! Invariants: nothing here is needed for safety, which is the fence's
-//! ([`crate::machine::service_tasks`]), so it is not replicated, rests on no wall clock, and a new
-//! leader starts empty; an owner that this leader has not had the time to hear of counts as alive,
-//! so a change of the leader takes no task from anybody, and delays a takeover by one lease at
-//! most. Bounded by the number of open tasks.
+//! Invariants: the fence provides safety ([`crate::machine::service_tasks`]), so leases are not
+//! replicated, use no wall clock, and start empty on a new leader. An owner counts as alive until
+//! it has had time to renew. So a leader change revokes no task and delays a takeover by at most
+//! one lease. Memory is bounded by the number of open tasks.
 
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ServiceTaskId, Term};
@@ -12,10 +11,10 @@ use ogee_common::limits::SERVICE_TASK_LEASE;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// How far an owner says it is.
+/// The progress that an owner reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Far {
-    /// In a unit of the task's kind.
+pub(crate) struct TaskProgress {
+    /// The unit depends on the task's kind.
     pub(crate) done: u64,
     /// 0: not known.
     pub(crate) total: u64,
@@ -25,38 +24,37 @@ pub(crate) struct Far {
 struct Lease {
     fence: u64,
     heard: Instant,
-    far: Far,
+    far: TaskProgress,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct LeasesState {
     term: Term,
     since: Option<Instant>,
     leases: HashMap<ServiceTaskId, Lease>,
 }
 
-/// See the module's documentation.
 #[derive(Debug, Default)]
-pub(crate) struct Leases(Mutex<State>);
+pub(crate) struct Leases(Mutex<LeasesState>);
 
 impl Leases {
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, LeasesState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The node leads in `term`; what is known from an earlier term is forgotten.
+    /// Notes that this node leads in `term`. Discards state from earlier terms.
     pub(crate) fn enter(&self, term: Term) {
         let mut state = self.lock();
         if term > state.term {
-            *state = State { term, since: Some(clock::now()), ..State::default() };
+            *state = LeasesState { term, since: Some(clock::now()), ..LeasesState::default() };
         }
     }
 
-    /// The owner with this fence was heard of.
-    pub(crate) fn heard(&self, task: ServiceTaskId, fence: u64, far: Far) {
+    /// Renews the lease of the owner with this fence.
+    pub(crate) fn heard(&self, task: ServiceTaskId, fence: u64, far: TaskProgress) {
         let lease = Lease { fence, heard: clock::now(), far };
         let mut state = self.lock();
-        // Of two that call at the same time the older may come second.
+        // A call from the previous owner may arrive late.
         if state.leases.get(&task).is_none_or(|known| known.fence <= fence) {
             state.leases.insert(task, lease);
         }
@@ -70,8 +68,8 @@ impl Leases {
         heard.is_some_and(|at| clock::now().saturating_duration_since(at) >= SERVICE_TASK_LEASE)
     }
 
-    /// How far the owner with this fence is, if it was heard of.
-    pub(crate) fn far(&self, task: ServiceTaskId, fence: u64) -> Option<Far> {
+    /// The last progress that the owner with this fence reported, if any.
+    pub(crate) fn far(&self, task: ServiceTaskId, fence: u64) -> Option<TaskProgress> {
         self.lock().leases.get(&task).filter(|l| l.fence == fence).map(|l| l.far)
     }
 
@@ -95,14 +93,14 @@ mod tests {
         assert!(!leases.has_lapsed(TASK, 1), "this leader has not had the time to hear of it");
         tokio::time::advance(SERVICE_TASK_LEASE).await;
         assert!(leases.has_lapsed(TASK, 1));
-        leases.heard(TASK, 1, Far { done: 3, total: 9 });
+        leases.heard(TASK, 1, TaskProgress { done: 3, total: 9 });
         assert!(!leases.has_lapsed(TASK, 1));
-        assert_eq!(leases.far(TASK, 1), Some(Far { done: 3, total: 9 }));
-        leases.heard(TASK, 2, Far::default());
-        leases.heard(TASK, 1, Far::default());
+        assert_eq!(leases.far(TASK, 1), Some(TaskProgress { done: 3, total: 9 }));
+        leases.heard(TASK, 2, TaskProgress::default());
+        leases.heard(TASK, 1, TaskProgress::default());
         assert_eq!(
             (leases.far(TASK, 1), leases.far(TASK, 2)),
-            (None, Some(Far::default())),
+            (None, Some(TaskProgress::default())),
             "late news change nothing"
         );
         tokio::time::advance(SERVICE_TASK_LEASE - Duration::from_millis(1)).await;
@@ -111,7 +109,7 @@ mod tests {
         assert!(leases.has_lapsed(TASK, 2));
         leases.enter(Term(2));
         assert!(!leases.has_lapsed(TASK, 2), "a new leader waits a lease");
-        leases.heard(TASK, 2, Far::default());
+        leases.heard(TASK, 2, TaskProgress::default());
         leases.keep(&HashSet::new());
         assert_eq!(leases.far(TASK, 2), None);
     }

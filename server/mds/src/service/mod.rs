@@ -1,10 +1,10 @@
-//! The gRPC service: checks what comes in, asks the log, answers what was applied.
+//! The gRPC service: validates requests, proposes commands and returns their results.
 //!
-//! [`Core`] is what the calls share. Invariants: every call first makes sure that this node leads
-//! and has applied everything acknowledged before (a read under lease), so no answer is stale;
-//! every change goes through the log; names are parsed here, so the state machine sees only good
-//! ones. Calls of clients may be dropped at any point: what must not stop half-way (holds, clones
-//! of live volumes) runs in tasks of its own.
+//! [`Core`] is the state that all calls share. Invariants: every call first checks that this node
+//! leads and has applied everything acknowledged so far (a lease read), so no answer is stale.
+//! Every change goes through the log. Names are validated here, before the state machine sees them.
+//! A call may be cancelled at any point, so work that must finish (holds, clones of live volumes)
+//! runs in its own task.
 
 pub(crate) mod age;
 pub(crate) mod attach;
@@ -48,15 +48,15 @@ use self::space::Spaces;
 use self::status::CallError;
 pub(crate) use self::trash::Trash;
 use crate::claims::Claims;
-use crate::hub::{Current, Hub};
+use crate::hub::{CurrentAttach, Hub};
 use crate::last_step;
 use crate::liveness::Liveness;
 use crate::log::ReplicatedLog;
 use crate::machine::backups::below;
-use crate::machine::command::{Command, Envelope, Outcome, decode_answer};
+use crate::machine::command::{Command, CommandOutcome, Envelope, decode_answer};
 use crate::machine::row::{RequestRow, VolumeRow};
 use crate::machine::tx::Tx;
-use crate::machine::{Shared, Step, level, namespace, options};
+use crate::machine::{SharedRows, Step, level, namespace, options};
 use crate::nodes::book::NodeBook;
 use crate::nodes::watch::NodeWatch;
 use ogee_common::clock;
@@ -66,50 +66,48 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// A command is waited for this long; then its outcome is unknown. Longer than an election takes.
+/// Timeout for a command, after which its outcome is unknown. Longer than an election.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What all calls share.
+/// The state that all calls share.
 pub(crate) struct Core {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedRows>,
     pub(crate) log: Arc<dyn ReplicatedLog>,
     /// The nodes of the MDS.
     pub(crate) nodes: Arc<NodeBook>,
-    /// When they answered.
+    /// Liveness of the other MDS nodes.
     pub(crate) watch: NodeWatch,
     pub(crate) hub: Arc<Hub>,
     pub(crate) live: Liveness,
-    /// Which process speaks for which chunkserver.
+    /// Which process holds each chunkserver identity.
     pub(crate) claims: Claims,
     pub(crate) ops: VolumeOps,
-    /// When owners of service tasks were heard of.
+    /// Leases of service task owners.
     pub(crate) leases: Leases,
     /// Counts reports of done layer tasks.
     pub(crate) progress: watch::Sender<u64>,
-    /// A chunkserver that is silent for this long is given up.
+    /// A chunkserver that is silent for this long is marked out.
     pub(crate) rebuild_after: Duration,
     /// Copysets that one chunkserver may hold.
     pub(crate) copysets_max: u32,
     /// Whether the metadata is as new as the cluster.
     pub(crate) age: AgeWatch,
-    /// Copies of the metadata for chunkservers and people.
+    /// Metadata copies for chunkservers and operators.
     pub(crate) copies: Copies,
     /// The recovery that is under way.
     pub(crate) recovery: Recovery,
-    /// What was deleted and can be brought back.
     pub(crate) trash: Trash,
-    /// Which layers were looked at.
+    /// Position of the scan for long layer chains.
     chains: Chains,
-    /// What takes space on the disks.
+    /// Disk usage reports from chunkservers.
     pub(crate) spaces: Spaces,
-    /// Where replicas are while the metadata is too old to say it.
+    /// Reported replica locations, used while the metadata is outdated.
     sightings: Sightings,
 }
 
 impl Core {
-    /// The shared part of a node's service.
     pub(crate) fn new(
-        shared: Arc<Shared>,
+        shared: Arc<SharedRows>,
         log: Arc<dyn ReplicatedLog>,
         nodes: Arc<NodeBook>,
         rebuild_after: Duration,
@@ -141,18 +139,17 @@ impl Core {
         })
     }
 
-    /// Makes sure that this node leads, that what it reads is current, and that its metadata is as
-    /// new as the cluster.
+    /// Checks that this node leads, that its reads are linearizable, and that its metadata is
+    /// current.
     ///
     /// # Errors
-    /// `NotLeader`, `Unavailable`.
+    /// `NotLeader`, `Outdated`, `Unavailable`.
     pub(crate) async fn lead(&self) -> Result<(), CallError> {
         self.lead_at_any_age().await?;
         self.wait_until_current().await
     }
 
-    /// As [`Core::lead`], but the metadata may be from the past: for chunkservers, and for looking
-    /// at the cluster.
+    /// Like [`Core::lead`], but accepts outdated metadata. For chunkservers and status calls.
     ///
     /// # Errors
     /// `NotLeader`, `Unavailable`.
@@ -181,24 +178,21 @@ impl Core {
         }
     }
 
-    /// Reads rows; to be called after [`Core::lead`].
-    ///
-    /// # Errors
-    /// What `read` refuses.
+    /// Reads rows. Call [`Core::lead`] first.
     pub(crate) fn read<T>(&self, read: impl FnOnce(&Tx<'_>) -> Step<T>) -> Result<T, CallError> {
         self.shared.read(|tx| read(tx)).map_err(CallError::from)
     }
 
-    /// Has a command applied.
+    /// Proposes a command and waits until it is applied.
     ///
     /// # Errors
-    /// What the state machine refuses; `NotFinalised`; `NotLeader`; `Unavailable`, after which the
+    /// The state machine's refusal; `NotFinalised`; `NotLeader`; `Unavailable`, after which the
     /// command may still be applied.
     pub(crate) async fn propose(
         &self,
         request: Option<[u8; 16]>,
         command: Command,
-    ) -> Result<Outcome, CallError> {
+    ) -> Result<CommandOutcome, CallError> {
         if crate::machine::age::is_of_client(&command) {
             self.lead().await?;
         }
@@ -218,9 +212,12 @@ impl Core {
         Ok(decode_answer(&reply)??)
     }
 
-    /// What became of a request that was carried out before. To be asked before any check: what the
-    /// request has made is in its own way now.
-    pub(crate) fn answered(&self, request: Option<[u8; 16]>) -> Result<Option<Outcome>, CallError> {
+    /// The cached outcome of a retried request. Call this before any check, because the effects of
+    /// the first attempt would make the check fail.
+    pub(crate) fn answered(
+        &self,
+        request: Option<[u8; 16]>,
+    ) -> Result<Option<CommandOutcome>, CallError> {
         let Some(request) = request else { return Ok(None) };
         match self.read(|tx| Ok(tx.get::<RequestRow>(&request)?))? {
             Some(row) => Ok(Some(decode_answer(&row.reply)??)),
@@ -228,10 +225,10 @@ impl Core {
         }
     }
 
-    /// Waits until layer tasks have brought about what `check` looks for.
+    /// Runs `check` whenever layer tasks make progress, until it returns a value.
     ///
     /// # Errors
-    /// What `check` refuses; `Unavailable` after `limit`.
+    /// Those of `check`; `Unavailable` after `limit`.
     pub(crate) async fn wait_for_tasks<T>(
         &self,
         what: &'static str,
@@ -253,14 +250,14 @@ impl Core {
         tokio::time::timeout(limit, wait).await.unwrap_or(Err(CallError::TimedOut { what, limit }))
     }
 
-    /// What the client of a volume must know now; `None` when it is not attached.
-    pub(crate) fn current(&self, volume: VolumeId) -> Option<Current> {
-        let read = self.shared.read(|tx| -> Step<Option<Current>> {
+    /// The state to send to a volume's client; `None` if the volume is not attached.
+    pub(crate) fn current(&self, volume: VolumeId) -> Option<CurrentAttach> {
+        let read = self.shared.read(|tx| -> Step<Option<CurrentAttach>> {
             let Some(row) = tx.get::<VolumeRow>(&volume)? else { return Ok(None) };
             let seq = namespace::head_seq(tx, &row)?.0;
             let limits = options::of(tx, volume)?.limits;
             let complete = below(tx, row.layer)?.is_none();
-            Ok(row.attached.map(|a| Current {
+            Ok(row.attached.map(|a| CurrentAttach {
                 epoch: a.epoch,
                 seq,
                 size_bytes: row.size_bytes,
@@ -272,8 +269,8 @@ impl Core {
     }
 }
 
-impl From<crate::refusal::Refusal> for tonic::Status {
-    fn from(refusal: crate::refusal::Refusal) -> Self {
+impl From<crate::refusal::CommandRefusal> for tonic::Status {
+    fn from(refusal: crate::refusal::CommandRefusal) -> Self {
         CallError::from(refusal).into()
     }
 }

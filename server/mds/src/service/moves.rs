@@ -1,18 +1,17 @@
-//! Lost and given-up chunkservers: who is out, what moves, and what chunkservers are told about it.
+//! Marks lost chunkservers out and drives replica moves.
 //!
-//! The leader decides once a second ([`Core::look_after_replicas`]) by [`crate::rebuild`]; the rest
-//! happens in heartbeats. A move is a conversation: the target is told to make a replica, the
-//! leader of the group to take it in and to let the old one go, and the MDS believes what the
-//! leader of the group reports as committed. Every step may be repeated or lost. Invariant: a
-//! replica is ordered to be deleted only if the rows say that it was replaced, or that it is being
-//! rebuilt in its place. One that they do not know is kept and listed.
+//! The leader plans once a second ([`Core::look_after_replicas`], [`crate::rebuild`]); the rest
+//! happens in heartbeats. The MDS tells the target to create a replica, and the copyset's leader to
+//! add it and remove the old one. It then adopts the membership that this leader reports as
+//! committed. Any step may be repeated or lost. Invariant: the MDS orders a replica deleted only if
+//! the rows show it as replaced or being rebuilt in place. Unknown replicas are kept and listed.
 
 use super::status::CallError;
 use super::{Core, names};
-use crate::balance::{self, Led};
+use crate::balance::{self, LedCopyset};
 use crate::liveness::{Health, Vitals};
 use crate::machine::command::Command;
-use crate::machine::moves::{self as machine_moves, Standing, members_after};
+use crate::machine::moves::{self as machine_moves, ReplicaStatus, members_after};
 use crate::machine::row::{
     ChunkserverRow, CopysetRow, MoveRow, MoveState, OutReason, OutRow, PoolNameRow,
     RebalancePausedRow,
@@ -20,40 +19,39 @@ use crate::machine::row::{
 use crate::machine::tx::Tx;
 use crate::machine::{Step, backups, level};
 use crate::rebalance::{DiskRoom, Transfer};
-use crate::rebuild::{Action, Candidate, Scene};
+use crate::rebuild::{CandidateDisk, ClusterScene, MoveAction};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 use ogee_proto::data::PASTE_SINCE;
 use ogee_proto::mds;
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-/// Leads change hands, and replicas move for balance, only between chunkservers that have been up
-/// for this long.
+/// Minimum uptime before a chunkserver takes part in leadership transfers or rebalancing.
 pub(super) const STEADY_FOR: Duration = Duration::from_secs(10);
 
-/// What a heartbeat's answer says about moves.
+/// The move-related part of a heartbeat reply.
 #[derive(Debug, Default)]
-pub(super) struct Orders {
+pub(super) struct MoveOrders {
     pub(super) join: Vec<mds::Join>,
     pub(super) moves: Vec<mds::MoveOrder>,
     pub(super) drop: Vec<mds::HeldReplica>,
 }
 
 impl Core {
-    /// Everything that a rebuild depends on.
-    pub(crate) fn scene(&self) -> Result<Scene, CallError> {
+    /// Collects the planners' input.
+    pub(crate) fn scene(&self) -> Result<ClusterScene, CallError> {
         self.read(|tx| {
             let out: HashMap<ChunkserverId, OutRow> =
                 tx.scan::<OutRow>(&(), None, usize::MAX)?.into_iter().collect();
-            let mut scene = Scene {
+            let mut scene = ClusterScene {
                 copysets: tx.scan::<CopysetRow>(&(), None, usize::MAX)?,
                 moves: tx.scan::<MoveRow>(&(), None, usize::MAX)?.into_iter().collect(),
                 copysets_max: self.copysets_max,
-                ..Scene::default()
+                ..ClusterScene::default()
             };
             let has_pastes = backups::is_any(tx)?;
             let steady = self.live.steady(STEADY_FOR);
-            // While an upgrade is not finalised, nothing moves that need not.
+            // Do not rebalance until the upgrade is finalised.
             scene.rebalance_paused =
                 level::of(tx)? == 0 || tx.get::<RebalancePausedRow>(&())?.is_some();
             let leaders =
@@ -78,14 +76,14 @@ impl Core {
                 scene.failed.extend(vitals.filter(|_| up).into_iter().flat_map(|v| v.failed));
                 let (steady, out) = (steady.contains(&id), out.contains_key(&id));
                 let candidate =
-                    Candidate { zone: row.zone, pool, up, steady, out, understands, room };
+                    CandidateDisk { zone: row.zone, pool, up, steady, out, understands, room };
                 scene.chunkservers.insert(id, candidate);
             }
             Ok(scene)
         })
     }
 
-    /// Gives up who is silent for too long, takes back who came back, and begins and ends moves.
+    /// Marks silent chunkservers out and returning ones in, then starts and cancels moves.
     pub(crate) async fn look_after_replicas(&self) -> Result<(), CallError> {
         let mut scene = self.scene()?;
         let out = self.read(|tx| Ok(tx.scan::<OutRow>(&(), None, usize::MAX)?))?;
@@ -115,13 +113,13 @@ impl Core {
         for action in actions {
             tracing::info!(target: "controlpath", ?action, "replica move");
             let command = match action {
-                Action::Start { copyset, conf_epoch, removed, to } => {
+                MoveAction::Start { copyset, conf_epoch, removed, to } => {
                     Command::StartMove { copyset, conf_epoch, removed, to }
                 }
-                Action::Cancel { copyset, added } => Command::CancelMove { copyset, added },
+                MoveAction::Cancel { copyset, added } => Command::CancelMove { copyset, added },
             };
             match self.propose(None, command).await {
-                // Decided on what has changed since; the next second sees more.
+                // A refusal means that the plan was stale. The next round plans again.
                 Ok(_) | Err(CallError::Refused(_)) => {}
                 Err(error) => return Err(error),
             }
@@ -129,7 +127,7 @@ impl Core {
         Ok(())
     }
 
-    /// Asks for leads to change hands, so that all chunkservers lead about as many copysets.
+    /// Requests leadership transfers to even out the number of leaders per chunkserver.
     pub(crate) fn balance_leads(&self) -> Result<(), CallError> {
         let scene = self.scene()?;
         let leads = scene.copysets.iter().filter_map(|(copyset, row)| {
@@ -140,11 +138,17 @@ impl Core {
                 .map(|r| (r.chunkserver, self.live.applied(*copyset, r.chunkserver)));
             let fixed = scene.moves.contains_key(copyset) || self.live.was_asked(*copyset);
             let known = row.replicas.iter().any(|r| r.chunkserver == leader);
-            known.then(|| Led { copyset: *copyset, row, leader, applied: applied.collect(), fixed })
+            known.then(|| LedCopyset {
+                copyset: *copyset,
+                row,
+                leader,
+                applied: applied.collect(),
+                fixed,
+            })
         });
-        let leads: Vec<Led<'_>> = leads.collect();
+        let leads: Vec<LedCopyset<'_>> = leads.collect();
         if leads.len() < scene.copysets.len() {
-            // Somebody elects, or this node has not heard of everybody yet.
+            // An election is in progress, or some chunkservers have not reported yet.
             return Ok(());
         }
         let out = scene.chunkservers.iter().filter(|(_, c)| c.out).map(|(id, _)| *id).collect();
@@ -156,7 +160,7 @@ impl Core {
         Ok(())
     }
 
-    /// Replicas of moves that a heartbeat shows to exist and that were not known to.
+    /// The new replicas of moves that this heartbeat reports for the first time.
     pub(super) fn joined(
         &self,
         id: ChunkserverId,
@@ -178,7 +182,7 @@ impl Core {
         })
     }
 
-    /// Ends the moves whose group has the members it should have, by the word of its leader.
+    /// Ends the moves whose copyset leader reports the final membership.
     pub(super) async fn settle_moves(
         &self,
         id: ChunkserverId,
@@ -210,13 +214,13 @@ impl Core {
         hosted: &[(CopysetId, CopysetRow)],
         r: &mds::HeartbeatRequest,
         addrs: &HashMap<ChunkserverId, String>,
-    ) -> Step<Orders> {
-        let mut orders = Orders::default();
+    ) -> Step<MoveOrders> {
+        let mut orders = MoveOrders::default();
         let mut own: BTreeSet<(u32, u64)> = BTreeSet::new();
         let mut rebuilt: BTreeSet<(u32, u64)> = BTreeSet::new();
         for (copyset, row) in hosted {
             let moving = tx.get::<MoveRow>(copyset)?;
-            // One that is rebuilt in its place goes first.
+            // For a rebuild in place, the old replica is deleted first.
             let replaced = moving.as_ref().filter(|m| m.added.chunkserver == id).map(|m| m.removed);
             rebuilt.extend(replaced.map(|replica| (copyset.0, replica.0)));
             let of_row = row.replicas.iter().filter(|r| r.chunkserver == id).map(|r| r.replica);
@@ -257,7 +261,9 @@ impl Core {
         for held in r.held.iter().filter(|held| !own.contains(&(held.copyset, held.replica))) {
             let (copyset, replica) = (CopysetId(held.copyset), ReplicaId(held.replica));
             let is_rebuilt = rebuilt.contains(&(held.copyset, held.replica));
-            if is_rebuilt || machine_moves::standing(tx, copyset, replica)? == Standing::Retired {
+            if is_rebuilt
+                || machine_moves::standing(tx, copyset, replica)? == ReplicaStatus::Retired
+            {
                 orders.drop.push(*held);
             } else {
                 orphans.push((copyset, replica));
@@ -372,7 +378,7 @@ impl Core {
     }
 }
 
-/// The command that ends a move, if the group has the members that it should end with.
+/// The command that ends a move, if the group has reached its final membership.
 fn settled(
     copyset: CopysetId,
     row: &CopysetRow,
@@ -382,7 +388,7 @@ fn settled(
     let voters: BTreeSet<ReplicaId> = report.voters.iter().map(|v| ReplicaId(*v)).collect();
     let added = moving.added.replica;
     if voters == members_after(row, moving).into_iter().collect() {
-        // Also when it was to be cancelled: it was through already.
+        // Finish even a cancelled move: the cancellation came too late.
         return Some(Command::FinishMove { copyset, added });
     }
     let old: BTreeSet<ReplicaId> = row.replicas.iter().map(|r| r.replica).collect();

@@ -1,5 +1,5 @@
-//! What calls say, checked: paths, names, ids, lengths. Pure. Everything behind this file may rely
-//! on it.
+//! Validates request fields: paths, names, ids and lengths. Pure. Bad input fails with
+//! `InvalidArgument`. The rest of the MDS relies on these checks.
 
 use super::status::CallError;
 use ogee_common::limits::{
@@ -12,36 +12,23 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 /// A volume path, without leading slash.
-///
-/// # Errors
-/// `InvalidArgument`.
 pub(crate) fn path(what: &'static str, text: &str) -> Result<String, CallError> {
     let path = VolumePath::parse(text).map_err(|source| CallError::Name { what, source })?;
     Ok(path.as_str().to_owned())
 }
 
 /// A folder's path; empty for the root.
-///
-/// # Errors
-/// `InvalidArgument`.
 pub(crate) fn folder(text: &str) -> Result<String, CallError> {
     let text = text.trim_end_matches('/');
     if text.is_empty() { Ok(String::new()) } else { path("directory", text) }
 }
 
-/// One name.
-///
-/// # Errors
-/// `InvalidArgument`.
 pub(crate) fn name(what: &'static str, text: &str) -> Result<String, CallError> {
     check_name(text).map_err(|source| CallError::Name { what, source })?;
     Ok(text.to_owned())
 }
 
-/// A snapshot's name; those that begin with a dot are the MDS's own.
-///
-/// # Errors
-/// `InvalidArgument`.
+/// A snapshot's name. Names that begin with a dot are reserved for the MDS.
 pub(crate) fn snapshot(text: &str) -> Result<String, CallError> {
     if text.starts_with('.') {
         return Err(CallError::Argument {
@@ -52,10 +39,10 @@ pub(crate) fn snapshot(text: &str) -> Result<String, CallError> {
     name("snapshot name", text)
 }
 
-/// The volumes of a group snapshot and the snapshots' names, in the order of the request.
+/// The `(path, snapshot name)` pairs of a group, in request order.
 ///
 /// # Errors
-/// `InvalidArgument`, also when there is none or one occurs twice; `Limit`.
+/// `InvalidArgument`, also for an empty group or a duplicate volume; `Limit`.
 pub(crate) fn group(
     members: &[mds::CreateSnapshotRequest],
 ) -> Result<Vec<(String, String)>, CallError> {
@@ -78,9 +65,6 @@ pub(crate) fn group(
 }
 
 /// An owner; may be empty.
-///
-/// # Errors
-/// `InvalidArgument`.
 pub(crate) fn owner(text: &str) -> Result<String, CallError> {
     if text.is_empty() {
         return Ok(String::new());
@@ -91,10 +75,7 @@ pub(crate) fn owner(text: &str) -> Result<String, CallError> {
     name("owner", text)
 }
 
-/// New limits of a volume.
-///
-/// # Errors
-/// `InvalidArgument`, naming the kind.
+/// Changes to a volume's limits. The error names the invalid limit.
 pub(crate) fn limit_changes(
     message: Option<&mds::VolumeLimits>,
 ) -> Result<LimitChanges, CallError> {
@@ -107,10 +88,7 @@ pub(crate) fn limit_changes(
     Ok(changes)
 }
 
-/// The logical sector of a new volume; 0 is the usual one.
-///
-/// # Errors
-/// `InvalidArgument`.
+/// The logical sector size of a new volume; 0 selects the default.
 pub(crate) fn sector_bytes(bytes: u32) -> Result<u32, CallError> {
     match bytes {
         0 => Ok(SECTOR_BYTES),
@@ -119,10 +97,7 @@ pub(crate) fn sector_bytes(bytes: u32) -> Result<u32, CallError> {
     }
 }
 
-/// Text for people, at most as long as a name.
-///
-/// # Errors
-/// `InvalidArgument`.
+/// Display text, no longer than a name.
 pub(crate) fn description(text: &str) -> Result<String, CallError> {
     if text.len() > NAME_BYTES_MAX || text.chars().any(char::is_control) {
         let wanted = "at most 255 bytes without control characters";
@@ -131,10 +106,7 @@ pub(crate) fn description(text: &str) -> Result<String, CallError> {
     Ok(text.to_owned())
 }
 
-/// A data address.
-///
-/// # Errors
-/// `InvalidArgument`.
+/// An `ip:port` that others can connect to.
 pub(crate) fn addr(text: &str) -> Result<String, CallError> {
     match text.parse::<SocketAddr>() {
         Ok(addr) if addr.port() != 0 && !addr.ip().is_unspecified() => Ok(text.to_owned()),
@@ -144,26 +116,16 @@ pub(crate) fn addr(text: &str) -> Result<String, CallError> {
     }
 }
 
-/// 16 bytes.
-///
-/// # Errors
-/// `InvalidArgument`.
 pub(crate) fn uuid(what: &'static str, bytes: &[u8]) -> Result<[u8; 16], CallError> {
     bytes.try_into().map_err(|_| CallError::Argument { what, wanted: "16 bytes" })
 }
 
 /// An id, which is never 0.
-///
-/// # Errors
-/// `InvalidArgument`.
 pub(crate) fn id<T: PartialEq + Default>(what: &'static str, id: T) -> Result<T, CallError> {
     if id == T::default() { Err(CallError::Argument { what, wanted: "not 0" }) } else { Ok(id) }
 }
 
-/// The request id of a call, if its client gave one.
-///
-/// # Errors
-/// `InvalidArgument`.
+/// The request id of a call, if the client sent one.
 pub(crate) fn request<T>(call: &tonic::Request<T>) -> Result<Option<[u8; 16]>, CallError> {
     let Some(value) = call.metadata().get(REQUEST_METADATA) else { return Ok(None) };
     let bad = || CallError::Argument { what: REQUEST_METADATA, wanted: "32 hex digits" };

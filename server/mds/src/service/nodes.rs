@@ -1,23 +1,22 @@
-//! Calls about the nodes of the MDS itself. What changes the Raft group is [`crate::nodes`].
+//! Calls about the MDS nodes. [`crate::nodes`] makes the changes to the Raft group.
 //!
-//! They work also while the metadata is older than the cluster: replacing nodes is a part of the
-//! way out. A number that is given twice then belongs to two instances, and only the later one
-//! counts.
+//! These calls also work on outdated metadata, because a recovery may require replacing nodes. A
+//! number may then be assigned twice, to two instances; only the later one counts.
 
 use super::status::CallError;
 use super::{Core, names};
-use crate::machine::command::{Command, DecodeError, Outcome};
+use crate::machine::command::{Command, CommandOutcome, DecodeError};
 use crate::machine::nodes::{NodeCommand, Roster, roster};
 use crate::nodes::book::{NodeBook, messages};
-use crate::nodes::callers::Meeting;
+use crate::nodes::callers::ProbeResult;
 use crate::nodes::plan::{self, NodeScene};
 use ogee_common::clock;
 use ogee_proto::mds;
 use std::time::Duration;
 
-/// Nodes that are there have answered a new leader by then.
+/// Time for all live nodes to answer a new leader.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The voters have changed by then, and a standby has received the log.
+/// Time for the voters to change and a standby to catch up.
 const GROUP_TIMEOUT: Duration = Duration::from_secs(20);
 const LOOK: Duration = Duration::from_millis(100);
 
@@ -29,7 +28,7 @@ fn check_cluster(book: &NodeBook, cluster: &str) -> Result<(), CallError> {
     Err(CallError::Argument { what: "cluster", wanted: "this MDS node belongs to another cluster" })
 }
 
-/// Answers a node that asks who this one is. Also before it is a member.
+/// Answers an identity probe, even before this node is a member.
 pub(crate) fn meet(
     book: &NodeBook,
     r: &mds::MeetMdsRequest,
@@ -38,7 +37,7 @@ pub(crate) fn meet(
     Ok(book.meet(r))
 }
 
-/// Of no rows yet: an older build may lead, or the cluster is being formed.
+/// The roster. Empty if an older build has led so far, or while the cluster is being formed.
 fn rows_of(core: &Core) -> Result<Roster, CallError> {
     core.read(|tx| Ok(roster(tx)?))
 }
@@ -71,19 +70,19 @@ impl Core {
                 )
                 .await?
             {
-                Outcome::MdsNode(number) => number,
+                CommandOutcome::MdsNode(number) => number,
                 _ => return Err(CallError::Answer(DecodeError::Trailing)),
             },
         };
         Ok(mds::JoinMdsReply { id, nodes: messages(&rows_of(self)?) })
     }
 
-    /// Makes sure that others will find at its address the node that asks, and nobody else.
+    /// Checks that the joining node, and no other, answers at its address.
     async fn check_reachable(&self, addr: &str, instance: &[u8; 16]) -> Result<(), CallError> {
         let unreachable = || CallError::UnreachableNode { addr: addr.to_owned() };
         let to = addr.parse().map_err(|_| unreachable())?;
         match self.nodes.callers.meet(to, &self.nodes.own).await {
-            Meeting::Met(reply)
+            ProbeResult::Met(reply)
                 if reply.own.as_ref().is_some_and(|own| own.instance[..] == instance[..]) =>
             {
                 Ok(())
@@ -92,13 +91,13 @@ impl Core {
         }
     }
 
-    /// The nodes as the leader sees them now. Without a group, in tests, nobody votes.
+    /// The leader's view of the nodes. `None` in tests without a Raft group.
     fn scene_of_nodes(&self, rows: &Roster) -> Option<NodeScene> {
         self.log.group().map(|group| self.node_scene(group, rows))
     }
 
-    /// Every node there ever was, and how many more may fail; to be called after
-    /// [`Core::lead_at_any_age`].
+    /// All nodes including removed ones, and how many more may fail. Call [`Core::lead_at_any_age`]
+    /// first.
     pub(crate) fn mds_nodes(&self) -> Result<(Vec<mds::MdsPeer>, u32), CallError> {
         let rows = rows_of(self)?;
         let rows = if rows.is_empty() { self.nodes.known().nodes } else { rows };
@@ -144,7 +143,7 @@ impl Core {
         Ok((rows.iter().map(peer).collect(), u32::try_from(may_fail).unwrap_or(u32::MAX)))
     }
 
-    /// Also while the metadata is older than the cluster: somebody wants to see what is left.
+    /// Also works on outdated metadata, so that the operator can see which nodes are left.
     pub(crate) async fn list_mds_nodes(&self) -> Result<mds::MdsNodeList, CallError> {
         self.lead_at_any_age().await?;
         let (nodes, may_fail) = self.mds_nodes()?;
@@ -170,15 +169,14 @@ impl Core {
         Ok(mds::Empty {})
     }
 
-    /// Takes out the nodes that are down, before the metadata is recovered without them. Such a
-    /// node may know enough to be elected when it comes back, and would bring back the time before
-    /// the recovery. First of all, so that whoever repeats a recovery that was interrupted has it
-    /// done.
+    /// Removes the nodes that are down before a metadata recovery. Such a node could win an
+    /// election when it returns and undo the recovery. This runs first, so that an interrupted and
+    /// retried recovery cannot skip it.
     pub(crate) async fn retire_absent_nodes(&self) -> Result<(), CallError> {
         let own = self.nodes.own.number;
         let known = rows_of(self)?.into_iter().filter(|(id, row)| *id != own && !row.removed);
         let others: Vec<u32> = known.map(|(id, _)| id).collect();
-        // A new leader counts everybody as up until they had the time to answer.
+        // A new leader counts every node as up until it has had time to answer.
         let is_unsure = |node: &u32| {
             let seen = self.watch.seen(*node);
             seen.knows.is_none() && seen.is_up()
@@ -196,10 +194,9 @@ impl Core {
         self.wait_for_group(!absent.is_empty()).await
     }
 
-    /// Waits until removed nodes are out of the group and, if some were removed just now, until all
-    /// others follow it: while the voters change, a node that is left out for a moment would still
-    /// elect one that was removed. Whoever repeats the recovery is not held up by a node that never
-    /// follows.
+    /// Waits until removed nodes have left the group. With `all_follow`, also waits until all
+    /// others have caught up: a node that misses the voter change could still elect a removed node.
+    /// A retried recovery skips that, so a node that never catches up cannot block it.
     async fn wait_for_group(&self, all_follow: bool) -> Result<(), CallError> {
         let deadline = clock::now() + GROUP_TIMEOUT;
         loop {
@@ -220,7 +217,7 @@ impl Core {
         }
     }
 
-    /// Tells attached clients where the nodes listen now; others hear it when they ask.
+    /// Pushes changed MDS addresses to attached clients. Others get them when they ask.
     pub(crate) fn tell_addresses(&self) {
         if !self.hub.name_nodes(self.nodes.addrs()) {
             return;

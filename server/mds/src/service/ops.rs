@@ -1,9 +1,8 @@
-//! One operation at a time per volume, for those that take several commands: snapshots, clones of
-//! live volumes, rollback.
+//! Per-volume locks for multi-command operations: snapshots, clones of live volumes, rollbacks.
 //!
-//! Invariants: while an operation's [`Turn`] exists, no other one of the volume runs and the
-//! leader's duties leave its half-made snapshots alone; a volume without an operation takes no
-//! memory. The state machine does not rely on this: each command says what it expects.
+//! Invariants: while a [`VolumeOpGuard`] exists, no other operation runs on the volume, and the
+//! leader's duties skip its unfinished snapshots. An idle volume uses no memory. The state machine
+//! does not rely on these locks, because each command carries its preconditions.
 
 use ogee_common::id::VolumeId;
 use std::collections::HashMap;
@@ -16,9 +15,9 @@ type Locks = Arc<Mutex<HashMap<VolumeId, Arc<AsyncMutex<()>>>>>;
 #[derive(Debug, Default)]
 pub(crate) struct VolumeOps(Locks);
 
-/// An operation's turn; it ends when this is dropped.
+/// Holds a volume's operation lock until dropped.
 #[derive(Debug)]
-pub(crate) struct Turn {
+pub(crate) struct VolumeOpGuard {
     locks: Locks,
     volume: VolumeId,
     guard: Option<OwnedMutexGuard<()>>,
@@ -30,28 +29,28 @@ impl VolumeOps {
         locks.entry(volume).or_default().clone()
     }
 
-    fn turn(&self, volume: VolumeId, guard: OwnedMutexGuard<()>) -> Turn {
-        Turn { locks: self.0.clone(), volume, guard: Some(guard) }
+    fn turn(&self, volume: VolumeId, guard: OwnedMutexGuard<()>) -> VolumeOpGuard {
+        VolumeOpGuard { locks: self.0.clone(), volume, guard: Some(guard) }
     }
 
-    /// Waits for a turn. Bounded by the timeouts of the operations before.
-    pub(crate) async fn wait(&self, volume: VolumeId) -> Turn {
+    /// Acquires the volume's lock. The timeouts of earlier operations bound the wait.
+    pub(crate) async fn wait(&self, volume: VolumeId) -> VolumeOpGuard {
         let guard = self.of(volume).lock_owned().await;
         self.turn(volume, guard)
     }
 
-    /// A turn, if no operation is under way.
-    pub(crate) fn try_now(&self, volume: VolumeId) -> Option<Turn> {
+    /// Acquires the volume's lock if it is free.
+    pub(crate) fn try_now(&self, volume: VolumeId) -> Option<VolumeOpGuard> {
         let guard = self.of(volume).try_lock_owned().ok()?;
         Some(self.turn(volume, guard))
     }
 }
 
-impl Drop for Turn {
+impl Drop for VolumeOpGuard {
     fn drop(&mut self) {
         self.guard = None;
         let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
-        // Whoever waits holds a second reference; new ones need the map, which is locked.
+        // Each waiter holds a reference, and no new waiter can appear while the map is locked.
         if locks.get(&self.volume).is_some_and(|lock| Arc::strong_count(lock) == 1) {
             locks.remove(&self.volume);
         }

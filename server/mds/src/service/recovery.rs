@@ -1,12 +1,10 @@
-//! `ogee mds recover` at the leader: gathers what chunkservers know, and puts new metadata in the
-//! place of the old.
+//! The leader's side of `ogee mds recover`: gathers chunkserver reports and replaces the metadata.
 //!
 //! ```text
 //!   GatherRecovery ──> heartbeats ask every chunkserver ──> ReportToRecovery, OfferCopy ──> FinishRecovery
 //! ```
-//! What was gathered is in this leader's memory only. Invariant: until the last command of
-//! [`crate::machine::recovery`] nothing has changed, so whatever dies meanwhile, the operator types
-//! the same command again.
+//! The reports exist only in this leader's memory. Invariant: nothing changes before the last
+//! command of [`crate::machine::recovery`], so after any crash the operator can simply retry.
 
 use super::status::CallError;
 use super::{Core, age, names};
@@ -18,7 +16,7 @@ use crate::machine::row::{
 };
 use crate::machine::tx::Tx;
 use crate::machine::{Halt, dump};
-use crate::recover::{self, Facts, Findings, Host, Layer, Replica};
+use crate::recover::{self, ChunkserverFacts, Host, Layer, RecoveryFindings, Replica};
 use bytes::{Bytes, BytesMut};
 use ogee_common::clock;
 use ogee_common::id::{
@@ -31,17 +29,16 @@ use ogee_proto::metadata_copy::MetadataCopy;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Bytes of a copy that is offered: more than any cluster's metadata.
+/// Maximum size of an offered copy: more than any cluster's metadata.
 const COPY_BYTES_MAX: u64 = 16 << 30;
-/// Leads and versions that are skipped, because a chunkserver that did not report may have seen
-/// some.
+/// How many leads to skip, because a chunkserver that did not report may have seen later ones.
 const LEADS_SKIPPED: u64 = 1000;
-/// As above.
+/// How many versions to skip, for the same reason.
 const VERSIONS_SKIPPED: u64 = 1 << 32;
 
 /// The newest copy that was offered.
-struct Offered {
-    /// 0: a file.
+struct OfferedCopy {
+    /// The chunkserver that offered it; 0 for a file.
     from: u32,
     mark: Mark,
     taken_unix_ms: u64,
@@ -51,30 +48,30 @@ struct Offered {
 }
 
 #[derive(Default)]
-struct Gathering {
+struct RecoveryReports {
     number: u64,
-    /// What a chunkserver has said so far, and whether that is all.
+    /// The parts of each chunkserver's report, and whether it is complete.
     reports: BTreeMap<ChunkserverId, (Vec<mds::RecoveryFacts>, bool)>,
     pieces: BTreeMap<u32, BytesMut>,
-    copy: Option<Arc<Offered>>,
-    /// The last one that was finished: its answer may have been lost.
+    copy: Option<Arc<OfferedCopy>>,
+    /// The result of the last finished recovery, in case the reply was lost.
     finished: Option<(u64, mds::RecoveryResult)>,
 }
 
 /// The recovery that is under way in this leader's memory.
 #[derive(Default)]
 pub(crate) struct Recovery {
-    gathering: Mutex<Gathering>,
-    /// Chunkservers that were heard of while the metadata is outdated.
+    gathering: Mutex<RecoveryReports>,
+    /// Chunkservers that reported while the metadata was outdated.
     met: Mutex<BTreeMap<ChunkserverId, String>>,
 }
 
 impl Recovery {
-    fn lock(&self) -> MutexGuard<'_, Gathering> {
+    fn lock(&self) -> MutexGuard<'_, RecoveryReports> {
         self.gathering.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A chunkserver is there, though the metadata may not know it.
+    /// Records a live chunkserver, which the metadata may not know.
     pub(super) fn meet(&self, id: ChunkserverId, addr: &str) {
         self.met.lock().unwrap_or_else(PoisonError::into_inner).insert(id, addr.to_owned());
     }
@@ -83,7 +80,7 @@ impl Recovery {
         self.met.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// What a chunkserver is asked to report to; 0: nothing.
+    /// The number of the recovery that needs this chunkserver's report; 0 if none.
     pub(super) fn wanted_from(&self, id: ChunkserverId) -> u64 {
         let gathering = self.lock();
         let done = gathering.reports.get(&id).is_some_and(|(_, done)| *done);
@@ -106,9 +103,10 @@ impl Core {
         let outdated = self.read(|tx| Ok(tx.get::<OutdatedRow>(&())?))?.is_some();
         let met = self.recovery.met();
         let mut gathering = self.recovery.lock();
-        // What was reported to an earlier attempt may be old.
+        // Reports from an earlier attempt may be stale.
         if r.recovery == 0 || r.recovery != gathering.number {
-            *gathering = Gathering { number: rng::nonzero_u64(), ..Gathering::default() };
+            *gathering =
+                RecoveryReports { number: rng::nonzero_u64(), ..RecoveryReports::default() };
         }
         let mut members = gathering.copy.as_ref().map_or(own, |copy| copy.members.clone());
         members.extend(met);
@@ -138,11 +136,11 @@ impl Core {
         let id = ChunkserverId(r.identity.as_ref().map_or(0, |i| i.id));
         let mut gathering = self.recovery.lock();
         if r.recovery != gathering.number || id.0 == 0 {
-            return Err(crate::refusal::Refusal::RecoveryGone.into());
+            return Err(crate::refusal::CommandRefusal::RecoveryGone.into());
         }
         let (parts, done) = gathering.reports.entry(id).or_default();
         if r.identity.as_ref().is_some_and(|i| !i.addr.is_empty()) {
-            // The first part: what an earlier attempt brought is not to be mixed with it.
+            // This is the first part, so discard the parts of any earlier attempt.
             parts.clear();
         }
         *done = r.last;
@@ -158,7 +156,7 @@ impl Core {
         let whole = {
             let mut gathering = self.recovery.lock();
             if r.recovery != gathering.number {
-                return Err(crate::refusal::Refusal::RecoveryGone.into());
+                return Err(crate::refusal::CommandRefusal::RecoveryGone.into());
             }
             if r.offset == 0 {
                 let head = MetadataCopy::decode_head(&r.bytes).map_err(CallError::BadCopy)?;
@@ -184,7 +182,7 @@ impl Core {
             let offered = ogee_common::sim::spawn_blocking(move || read_copy(from, &bytes)).await;
             let offered = offered.map_err(|_| CallError::Ending)??;
             let mut gathering = self.recovery.lock();
-            let order = |copy: &Offered| (copy.mark.lead, copy.mark.version);
+            let order = |copy: &OfferedCopy| (copy.mark.lead, copy.mark.version);
             if gathering.copy.as_deref().map(order) < Some(order(&offered)) {
                 gathering.copy = Some(Arc::new(offered));
             }
@@ -205,7 +203,7 @@ impl Core {
                 return Ok(result.clone());
             }
             if r.recovery != gathering.number {
-                return Err(crate::refusal::Refusal::RecoveryGone.into());
+                return Err(crate::refusal::CommandRefusal::RecoveryGone.into());
             }
             let done = gathering
                 .reports
@@ -218,7 +216,7 @@ impl Core {
             self.read(|tx| Ok((tx.get::<OutdatedRow>(&())?, crate::machine::age::mark(tx)?)))?;
         // Current metadata is newer than any copy.
         let Some(outdated) = outdated else {
-            return Err(crate::refusal::Refusal::NotOutdated.into());
+            return Err(crate::refusal::CommandRefusal::NotOutdated.into());
         };
         let base = match &copy {
             Some(copy) => copy.rows.clone(),
@@ -226,7 +224,7 @@ impl Core {
         };
         let seen = reports.iter().flatten().map(|part| age::mark(part.seen.as_ref()));
         let marks = seen.chain(copy.iter().map(|c| c.mark)).chain([outdated.seen, own]);
-        // The highest version stands for a disk that has seen something else.
+        // `u64::MAX` is the placeholder from `age::beyond`, not a real version.
         let versions = marks.filter(|m| m.version != u64::MAX);
         let (lead, version) = versions.fold((0, 0), |(l, v), m| (m.lead.max(l), m.version.max(v)));
         let now = clock::unix_ms();
@@ -236,13 +234,15 @@ impl Core {
             self.retire_absent_nodes().await?;
             self.install(r.recovery, pages, lead + LEADS_SKIPPED, version + VERSIONS_SKIPPED)
                 .await?;
-            *self.recovery.lock() =
-                Gathering { finished: Some((r.recovery, result.clone())), ..Gathering::default() };
+            *self.recovery.lock() = RecoveryReports {
+                finished: Some((r.recovery, result.clone())),
+                ..RecoveryReports::default()
+            };
         }
         Ok(result)
     }
 
-    /// The present rows, if there is no copy.
+    /// This node's current rows, used if no copy was offered.
     async fn own_rows(&self) -> Result<Vec<Row>, CallError> {
         let (_, _, pages) = self.shared.clone().copy().await.map_err(CallError::Copy)?;
         read_pages(&pages)
@@ -269,7 +269,7 @@ impl Core {
         self.recovery.met.lock().unwrap_or_else(PoisonError::into_inner).clear();
         self.age.confirm();
         self.live.begin_again();
-        // Clients come back and learn what is true now.
+        // Make clients reconnect and fetch the new state.
         self.hub.begin_again();
         Ok(())
     }
@@ -283,7 +283,7 @@ fn read_pages(pages: &[Bytes]) -> Result<Vec<Row>, CallError> {
     Ok(rows)
 }
 
-fn read_copy(from: u32, bytes: &Bytes) -> Result<Offered, CallError> {
+fn read_copy(from: u32, bytes: &Bytes) -> Result<OfferedCopy, CallError> {
     let copy = MetadataCopy::decode(bytes).map_err(CallError::BadCopy)?;
     let rows = read_pages(&copy.pages)?;
     let store = store_of(rows.clone())?;
@@ -292,7 +292,7 @@ fn read_copy(from: u32, bytes: &Bytes) -> Result<Offered, CallError> {
     let all = tx.scan::<ChunkserverRow>(&(), None, usize::MAX).map_err(Halt::from)?;
     let used = all.into_iter().filter(|(id, _)| out.iter().all(|(gone, _)| gone != id));
     let members = used.map(|(id, row)| (id, row.addr)).collect();
-    Ok(Offered {
+    Ok(OfferedCopy {
         from,
         mark: age::mark(Some(&copy.mark)),
         taken_unix_ms: copy.taken_unix_ms,
@@ -309,16 +309,16 @@ fn store_of(rows: Vec<Row>) -> Result<MemStore, CallError> {
     Ok(store)
 }
 
-/// The new rows in pages, and what is said of them.
+/// Builds the pages of recovered rows and the report for the operator.
 fn build(
     base: Vec<Row>,
     reports: &[Vec<mds::RecoveryFacts>],
     now_unix_ms: u64,
 ) -> Result<(Vec<Bytes>, mds::RecoveryResult), CallError> {
     let store = store_of(base)?;
-    let facts: Vec<Facts> = reports.iter().filter_map(|parts| facts(parts)).collect();
+    let facts: Vec<ChunkserverFacts> = reports.iter().filter_map(|parts| facts(parts)).collect();
     let mut tx = Tx::new(&store);
-    let Findings { changes, unknown } = recover::reconcile(&mut tx, &facts, now_unix_ms)?;
+    let RecoveryFindings { changes, unknown } = recover::reconcile(&mut tx, &facts, now_unix_ms)?;
     let batch = tx.into_batch();
     store.write(batch, Durability::Deferred).map_err(|e| CallError::from(Halt::Rows(e.into())))?;
     let tx = Tx::new(&store);
@@ -347,7 +347,7 @@ fn build(
     Ok((pages, result))
 }
 
-fn facts(parts: &[mds::RecoveryFacts]) -> Option<Facts> {
+fn facts(parts: &[mds::RecoveryFacts]) -> Option<ChunkserverFacts> {
     let identity =
         parts.iter().find_map(|part| part.identity.as_ref().filter(|i| !i.addr.is_empty()))?;
     let host = Host {
@@ -380,7 +380,7 @@ fn facts(parts: &[mds::RecoveryFacts]) -> Option<Facts> {
         chunks: l.chunks.iter().map(|c| ChunkIndex(*c)).collect(),
         merged: l.merged.iter().map(|span| (VolumeSeq(span.first), VolumeSeq(span.last))).collect(),
     };
-    Some(Facts {
+    Some(ChunkserverFacts {
         host,
         replicas: parts.iter().flat_map(|p| &p.replicas).map(replica).collect(),
         layers: parts.iter().flat_map(|p| &p.layers).map(layer).collect(),

@@ -1,32 +1,32 @@
-//! Chunkservers that present themselves, and heartbeats of processes that may not be who they say.
+//! Chunkserver registration, and identity checks on heartbeats.
 //!
-//! The rules are those of [`crate::claims`] (who may have an identity) and of
-//! [`crate::machine::identity`] (what its disk has promised). A process without the identity gets
-//! no orders, its reports count for nothing, and no other chunkserver is told its address.
+//! [`crate::claims`] decides which process may hold an identity; [`crate::machine::identity`]
+//! tracks what its disk has promised. If a process does not hold the identity, the MDS sends it no
+//! orders, ignores its reports, and gives its address to no other chunkserver.
 
 use super::age::{self, Witness};
 use super::status::CallError;
 use super::{Core, names};
 use crate::liveness::Health;
-use crate::machine::command::{Command, DecodeError, Outcome, Registration};
+use crate::machine::command::{Command, CommandOutcome, DecodeError, Registration};
 use crate::machine::identity::{self, Claim, IdentityCommand};
 use crate::machine::row::{
     ChunkserverRow, ChunkserverUuidRow, ClusterRow, Counter, CounterRow, IdentityRow, Mark, MoveRow,
 };
 use crate::machine::topology;
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::ChunkserverId;
 use ogee_common::limits::HEARTBEAT_INTERVAL;
 use ogee_common::sim::{self, Canary};
 use ogee_proto::mds;
 use std::collections::BTreeMap;
 
-/// More than a disk promises while nobody hears of it.
+/// More than a disk can promise while it is out of contact.
 const LEAP: u64 = 1 << 32;
 
-/// Who had an identity when a claim was judged.
-struct Holder {
-    /// Whose identity it is; 0: of a disk that was never seen.
+/// The holder of an identity at the time a claim is checked.
+struct IdentityHolder {
+    /// 0 for a disk that has never registered.
     id: ChunkserverId,
     row: Option<ChunkserverRow>,
     identity: IdentityRow,
@@ -61,7 +61,7 @@ impl Core {
             let seen = self.seen_of_disk(r.id, r.seen.as_ref())?;
             let witness = Witness { id: new.id, addr: &r.addr, cluster: &r.cluster, seen };
             if !self.may_order(&witness).await? {
-                return Err(Refusal::Outdated { chunkserver: new.id }.into());
+                return Err(CommandRefusal::Outdated { chunkserver: new.id }.into());
             }
         }
         if !r.new_disk
@@ -76,7 +76,7 @@ impl Core {
             // A new disk may have crashed after it was registered and before it wrote its id down.
             let of_uuid = tx.get::<ChunkserverUuidRow>(&new.uuid)?.filter(|_| new.id.0 == 0);
             let id = of_uuid.map_or(new.id, |row| row.0);
-            Ok(Holder { id, row: tx.get(&id)?, identity: identity::of(tx, id)? })
+            Ok(IdentityHolder { id, row: tx.get(&id)?, identity: identity::of(tx, id)? })
         })?;
         if let Some(reply) = self.judge(&new, &holder, &r)? {
             return Ok(reply);
@@ -87,8 +87,8 @@ impl Core {
         self.claim(new, &holder, &r).await
     }
 
-    /// What a disk has seen. One with a number that was never given out here was registered by
-    /// newer metadata.
+    /// The mark that a disk has seen. If this metadata never issued the disk's id, newer metadata
+    /// did.
     fn seen_of_disk(&self, id: u32, seen: Option<&mds::MetadataMark>) -> Result<Mark, CallError> {
         let last = self.read(|tx| {
             Ok(tx.get::<CounterRow>(&(Counter::Chunkserver as u8))?.map_or(0, |row| row.last))
@@ -97,27 +97,27 @@ impl Core {
         Ok(if u64::from(id) <= last { seen } else { age::beyond(seen) })
     }
 
-    /// A claim that is not granted now gets its answer here.
+    /// Returns the reply for a claim that must wait or is refused; `None` if it may proceed.
     fn judge(
         &self,
         new: &Registration,
-        holder: &Holder,
+        holder: &IdentityHolder,
         r: &mds::RegisterChunkserverRequest,
     ) -> Result<Option<mds::RegisterChunkserverReply>, CallError> {
         let (id, incarnation) = (holder.id, holder.identity.incarnation);
         let wait = || Ok(Some(mds::RegisterChunkserverReply { wait: true, ..Default::default() }));
         if r.accept_older && (!self.claims.is_informed() || self.may_have_died()?) {
-            // Which copysets have a majority of others is not known yet.
+            // It is too early to tell which copysets have a majority without this disk.
             return wait();
         }
-        // A disk that nobody knows, or one that was forgotten.
+        // The disk is unknown or was removed.
         let Some(row) = holder.row.as_ref().filter(|row| row.uuid == new.uuid) else {
             return Ok(None);
         };
         if sim::planted(Canary::ClonedIdentity) {
             return Ok(None);
         }
-        // A restart never finds a disk that has promised less than before; a copy of it does.
+        // `promised` never decreases across a restart. A lower value means a copy of the disk.
         let is_as_left = r.incarnation == 0
             || r.promised >= holder.identity.promised.max(self.claims.promised(id));
         let is_restart =
@@ -129,7 +129,7 @@ impl Core {
             return Ok(None);
         }
         if r.incarnation == 0 {
-            return Err(Refusal::WrongIdentity(id).into());
+            return Err(CommandRefusal::WrongIdentity(id).into());
         }
         if self.claims.lives_beside(id, r.incarnation) {
             let holder = Some(holder_of(id, row));
@@ -138,7 +138,7 @@ impl Core {
         wait()
     }
 
-    /// Whether somebody who still counts as up may have died a moment ago.
+    /// Whether a chunkserver that still counts as up has missed several heartbeats.
     pub(super) fn may_have_died(&self) -> Result<bool, CallError> {
         let rows = self.read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?))?;
         let is_unsure = |id| {
@@ -150,7 +150,7 @@ impl Core {
     async fn claim(
         &self,
         new: Registration,
-        holder: &Holder,
+        holder: &IdentityHolder,
         r: &mds::RegisterChunkserverRequest,
     ) -> Result<mds::RegisterChunkserverReply, CallError> {
         let (id, identity) = (holder.id, holder.identity);
@@ -163,10 +163,11 @@ impl Core {
             && identity.incarnation == r.incarnation
             && r.promised >= identity.promised.max(remembered)
         {
-            // It says that it still lives, or has not heard the answer: nothing to write.
+            // A keepalive, or a retry after a lost reply. There is nothing to write.
             self.claims.heard(id, r.promised, identity.promised);
-            let cluster =
-                self.read(|tx| Ok(tx.get::<ClusterRow>(&())?.ok_or(Refusal::NotFormed)?.cluster))?;
+            let cluster = self.read(|tx| {
+                Ok(tx.get::<ClusterRow>(&())?.ok_or(CommandRefusal::NotFormed)?.cluster)
+            })?;
             let (id, cluster) = (id.0, cluster.to_vec().into());
             return Ok(mds::RegisterChunkserverReply {
                 id,
@@ -188,16 +189,18 @@ impl Core {
             instead_of: identity.incarnation,
             new_disk: r.new_disk,
         };
-        let outcome =
-            match self.propose(None, Command::Identity(IdentityCommand::Claim(claim))).await {
-                Err(error) if error.is_refusal(|refusal| *refusal == Refusal::PlanOutdated) => {
-                    // Another process was faster; who lives is to be seen.
-                    return Ok(mds::RegisterChunkserverReply { wait: true, ..Default::default() });
-                }
-                Err(error) => return refused(error, r.incarnation),
-                Ok(outcome) => outcome,
-            };
-        let Outcome::Claimed { id, cluster, older_than } = outcome else {
+        let outcome = match self
+            .propose(None, Command::Identity(IdentityCommand::Claim(claim)))
+            .await
+        {
+            Err(error) if error.is_refusal(|refusal| *refusal == CommandRefusal::PlanOutdated) => {
+                // Another process won the race. Wait to see which one is alive.
+                return Ok(mds::RegisterChunkserverReply { wait: true, ..Default::default() });
+            }
+            Err(error) => return refused(error, r.incarnation),
+            Ok(outcome) => outcome,
+        };
+        let CommandOutcome::Claimed { id, cluster, older_than } = outcome else {
             return Err(CallError::Answer(DecodeError::Trailing));
         };
         if older_than > 0 {
@@ -217,13 +220,13 @@ impl Core {
         })
     }
 
-    /// A chunkserver that does not say which process it is, or a cluster that cannot keep it yet.
+    /// Registers without an incarnation: the chunkserver sent none, or the cluster is at level 0.
     async fn register_older_build(
         &self,
         new: Registration,
     ) -> Result<mds::RegisterChunkserverReply, CallError> {
         match self.propose(None, Command::RegisterChunkserver(new)).await? {
-            Outcome::Registered { id, cluster } => {
+            CommandOutcome::Registered { id, cluster } => {
                 self.displace_others(id)?;
                 self.confirmed_by(id)?;
                 let (id, cluster) = (id.0, cluster.to_vec().into());
@@ -233,8 +236,8 @@ impl Core {
         }
     }
 
-    /// Whoever had the address of a chunkserver that registers is gone: a disk was replaced, or its
-    /// directory.
+    /// Marks other chunkservers with the same address as down: their disk or directory was
+    /// replaced.
     fn displace_others(&self, id: ChunkserverId) -> Result<(), CallError> {
         let rows = self.read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?))?;
         let addr = rows.iter().find(|(other, _)| *other == id).map(|(_, row)| &row.addr);
@@ -243,9 +246,9 @@ impl Core {
         Ok(())
     }
 
-    /// With an older copy that is accepted, a majority of a copyset may go another way than a
-    /// replica that is away now. Its disk counts as an older copy from now on, so that it is
-    /// rebuilt when it comes back. To be called before the accepted replicas may open.
+    /// Marks absent disks as older copies, so that they are rebuilt when they return. A majority
+    /// that includes an accepted older copy may diverge from them. Call this before the accepted
+    /// replicas open.
     async fn go_on_without_absent(
         &self,
         id: ChunkserverId,
@@ -275,8 +278,8 @@ impl Core {
         Ok(())
     }
 
-    /// The copysets of a chunkserver that nobody can rebuild: of their other replicas no majority
-    /// works.
+    /// The chunkserver's copysets that cannot be rebuilt, because the other working replicas are
+    /// not a majority.
     fn without_majority(&self, id: ChunkserverId) -> Result<Vec<u32>, CallError> {
         let scene = self.scene()?;
         let hosted = self.read(|tx| {
@@ -300,11 +303,10 @@ impl Core {
         Ok(alone.map(|(copyset, _)| copyset.0).collect())
     }
 
-    /// Whether a heartbeat comes from the process that has the identity; else what that process is
-    /// told.
+    /// Returns `None` if the heartbeat comes from the identity's holder, or else the reply to send.
     ///
     /// # Errors
-    /// `WrongCluster` for one of an older build that cannot be told anything else.
+    /// `WrongCluster` for an older build, which understands no such reply.
     pub(super) async fn refuse_stranger(
         &self,
         id: ChunkserverId,
@@ -315,14 +317,13 @@ impl Core {
             return Ok(None);
         }
         let known = self.read(|tx| identity::of(tx, id))?;
-        // Before an upgrade is finalised the rows do not say who registered.
+        // The rows store no incarnations until the upgrade is finalised.
         let incarnation = if self.level()? == 0 { 0 } else { r.incarnation };
         let is_at_home = r.addr.is_empty() || r.addr == row.addr;
         if incarnation == 0 && !is_at_home {
-            // An older build registers once, at its start; it may have moved while the MDS was
-            // away.
+            // Older builds register only at startup, and may have moved while the MDS was down.
             if !self.claims.is_silent(id) {
-                return Err(Refusal::WrongIdentity(id).into());
+                return Err(CommandRefusal::WrongIdentity(id).into());
             }
             self.moved(id, row, &r.addr).await?;
         } else if incarnation != 0 && (incarnation != known.incarnation || !is_at_home) {
@@ -336,7 +337,7 @@ impl Core {
         Ok(None)
     }
 
-    /// A chunkserver of an older build listens elsewhere now.
+    /// Updates the address of a chunkserver that runs an older build.
     async fn moved(
         &self,
         id: ChunkserverId,
@@ -356,7 +357,7 @@ impl Core {
         self.propose(None, Command::RegisterChunkserver(registration)).await.map(|_| ())
     }
 
-    /// Has the log record what disks have promised, if it is time.
+    /// Writes the disks' promises to the log, if a save is due.
     pub(crate) async fn save_promises(&self) -> Result<(), CallError> {
         if self.level()? == 0 {
             return Ok(());
@@ -375,11 +376,11 @@ fn holder_of(id: ChunkserverId, row: &ChunkserverRow) -> mds::Holder {
     mds::Holder { chunkserver: id.0, addr: row.addr.clone(), host: row.host.clone() }
 }
 
-/// An empty folder at a known address is told who was there, if it can understand that.
+/// Turns `AddressTaken` into a reply that names the previous holder, if the caller supports that.
 fn refused(error: CallError, incarnation: u64) -> Result<mds::RegisterChunkserverReply, CallError> {
     match &error {
         CallError::Refused(refusal) if incarnation != 0 => match &**refusal {
-            Refusal::AddressTaken { id, addr, host } => {
+            CommandRefusal::AddressTaken { id, addr, host } => {
                 let holder =
                     mds::Holder { chunkserver: id.0, addr: addr.clone(), host: host.clone() };
                 Ok(mds::RegisterChunkserverReply { holder: Some(holder), ..Default::default() })

@@ -1,5 +1,5 @@
-//! The gRPC trait: one line per call. What a call does is in the file of its subject; what a
-//! failure means, in `status`.
+//! Implements the gRPC trait, one line per call. The handlers are in the sibling modules; `status`
+//! maps their errors.
 
 use super::{Core, names, nodes};
 use crate::hub::EventStream;
@@ -13,9 +13,8 @@ use tonic::{Request, Response, Status};
 /// The service of one node.
 #[derive(Clone)]
 pub(crate) struct MdsService {
-    /// `None` until the node is a member: then it only says who it is.
+    /// `None` until the node is a member. Until then it only answers identity probes.
     pub(crate) core: Option<Arc<Core>>,
-    /// Who it is.
     pub(crate) nodes: Arc<NodeBook>,
 }
 
@@ -29,7 +28,7 @@ impl MdsService {
 
 type Reply<T> = Result<Response<T>, Status>;
 
-/// Under TLS a call of a daemon needs a daemon's certificate.
+/// Under TLS, daemon-only calls require a daemon certificate.
 fn refuse_clients<T>(call: &Request<T>) -> Result<(), Status> {
     match call.extensions().get::<Peer>() {
         Some(Peer::Client) => Err(Status::permission_denied(
@@ -81,7 +80,7 @@ macro_rules! calls {
 }
 
 calls! {
-    // A repetition of these with the same request id gets the answer of the first.
+    // A retry with the same request id gets the original answer.
     named {
         create_volume(CreateVolumeRequest) -> Volume;
         delete_volume(DeleteVolumeRequest) -> Empty;
@@ -141,7 +140,7 @@ calls! {
         set_trash_time(SetTrashTimeRequest) -> Volume;
         get_space(GetSpaceRequest) -> Space;
     }
-    // Not for who has only a client's certificate.
+    // These refuse callers with a client certificate.
     daemons {
         register_chunkserver(RegisterChunkserverRequest) -> RegisterChunkserverReply;
         heartbeat(HeartbeatRequest) -> HeartbeatReply;

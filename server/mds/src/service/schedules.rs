@@ -1,7 +1,7 @@
-//! Calls about schedules of service tasks, and the leader's duty to make the tasks that are due.
+//! Calls about schedules, and the leader's duty to create the tasks that are due.
 //!
-//! Invariant: whose turn it is to make a task is nobody's: whoever leads proposes what its clock
-//! says, and the state machine makes each due time's task once ([`crate::machine::schedules`]).
+//! Invariant: leaders need no coordination. Each proposes runs by its own clock, and the state
+//! machine creates one task per due time ([`crate::machine::schedules`]).
 
 use super::service_tasks::text;
 use super::status::CallError;
@@ -15,7 +15,7 @@ use ogee_common::limits::{
 };
 use ogee_proto::mds;
 
-/// A schedule, its last task if that is known still, and what time it is.
+/// Converts a schedule to its message. `last` is its last task, if that is still kept.
 fn shown(
     name: String,
     row: ScheduleRow,
@@ -41,7 +41,7 @@ fn shown(
 }
 
 impl Core {
-    /// Makes the tasks that are due.
+    /// Creates the tasks that are due.
     pub(crate) async fn run_schedules(&self) -> Result<(), CallError> {
         let now = clock::unix_ms();
         let due = self.read(|tx| {
@@ -58,7 +58,7 @@ impl Core {
                 Ok(_) => {
                     tracing::info!(target: "controlpath", schedule = name, due_unix_ms, "a scheduled task is due")
                 }
-                // Too many tasks have not ended: it is tried again.
+                // Too many tasks are open. The next round retries.
                 Err(error @ CallError::Refused(_)) => {
                     tracing::warn!(target: "controlpath", schedule = name, error = &error as &dyn std::error::Error, "a scheduled task waits");
                 }
@@ -80,7 +80,7 @@ impl Core {
             return Err(CallError::Argument { what: "interval", wanted: "10 seconds to 366 days" });
         }
         self.lead().await?;
-        // A volume and a group may be called the same.
+        // A volume and a group may have the same name.
         if self
             .read(|tx| Ok(tx.get::<ScheduleRow>(&name)?))?
             .is_some_and(|known| known.kind != kind)
@@ -103,8 +103,8 @@ impl Core {
             let last = tx.get::<ServiceTaskRow>(&row.last_task)?;
             Ok(Some(shown(name.clone(), row, last, clock::unix_ms())))
         })?;
-        // Somebody may have deleted it meanwhile.
-        found.ok_or_else(|| crate::refusal::Refusal::NoSuchSchedule { name }.into())
+        // Another call may have deleted the schedule meanwhile.
+        found.ok_or_else(|| crate::refusal::CommandRefusal::NoSuchSchedule { name }.into())
     }
 
     pub(crate) async fn delete_schedule(
@@ -129,7 +129,7 @@ impl Core {
         Ok(mds::ScheduleList { schedules: rows, more })
     }
 
-    /// How many schedules somebody must look after.
+    /// Number of schedules that need the operator's attention.
     pub(crate) fn schedules_failing(&self) -> Result<usize, CallError> {
         Ok(self.schedules(None, SCHEDULES_MAX)?.iter().filter(|schedule| schedule.failing).count())
     }

@@ -1,18 +1,17 @@
-//! Orders to scrub, or to verify a volume, and how far each chunkserver is. To verify a volume is
-//! to scrub its layer and those it stands on, on the chunkservers that have replicas of it.
+//! Orders scrubs and volume verifications, and reports their progress. A verification scrubs a
+//! volume's layer and its ancestors on the chunkservers that hold them.
 //!
-//! An order is kept in the leader's memory until the chunkserver's heartbeat says that it was
-//! obeyed: a change of the leader may lose one, then it is given again by whoever waits for it.
-//! Invariant: ids of orders grow, whatever the clocks of MDS nodes do, so that a chunkserver obeys
-//! each once and never an older one after a newer one: an id is a time, or, if a chunkserver knows
-//! a later one, the next after that.
+//! The leader keeps an order in memory until a heartbeat acknowledges it. If a leader change loses
+//! an order, the waiting caller sends it again. Invariant: order ids increase regardless of MDS
+//! clocks, so a chunkserver runs each order once and never after a newer one. An id is the current
+//! time or the highest known id plus one, whichever is greater.
 
 use super::status::CallError;
 use super::{Core, names};
-use crate::liveness::Scrubbing;
+use crate::liveness::ScrubStatus;
 use crate::machine::row::{ChunkserverRow, CopysetRow};
 use crate::machine::{attach, layers};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::clock;
 use ogee_common::id::ChunkserverId;
 use ogee_proto::mds;
@@ -33,11 +32,11 @@ impl Core {
         for id in &wanted {
             let id = ChunkserverId(names::id("chunkserver", *id)?);
             if rows.iter().all(|(known, _)| *known != id) {
-                return Err(Refusal::NoSuchChunkserver(id).into());
+                return Err(CommandRefusal::NoSuchChunkserver(id).into());
             }
         }
         if !r.pool.is_empty() && rows.iter().all(|(_, row)| row.pool != r.pool) {
-            return Err(Refusal::NoSuchPool { name: r.pool }.into());
+            return Err(CommandRefusal::NoSuchPool { name: r.pool }.into());
         }
         let mut layers = vec![];
         if !r.volume.is_empty() {
@@ -49,7 +48,7 @@ impl Core {
             }
             (layers, wanted) = self.scope_of(&r.volume, &r.snapshot)?;
             if wanted.is_empty() {
-                // Nothing of it was ever written.
+                // The volume was never written.
                 return Ok(mds::OrderScrubReply::default());
             }
         }
@@ -98,14 +97,14 @@ impl Core {
     pub(crate) async fn list_scrubs(&self) -> Result<mds::ScrubList, CallError> {
         self.lead().await?;
         let show = |(id, _): (ChunkserverId, ChunkserverRow)| {
-            let Scrubbing { scrub, ordered, verify, verify_ordered } = self.live.scrubbing(id);
+            let ScrubStatus { scrub, ordered, verify, verify_ordered } = self.live.scrubbing(id);
             mds::Scrub { chunkserver: id.0, report: scrub, ordered, verify, verify_ordered }
         };
         Ok(mds::ScrubList { scrubs: self.chunkservers()?.into_iter().map(show).collect() })
     }
 }
 
-/// The id of an order that everybody takes for a new one.
+/// An order id higher than all known ones.
 fn next_order(known: impl Iterator<Item = u64>, now_unix_ms: u64) -> u64 {
     known.map(|order| order.saturating_add(1)).max().unwrap_or(0).max(now_unix_ms)
 }

@@ -1,19 +1,17 @@
-//! Calls about service tasks: making, listing and cancelling them; taking, renewing and ending them
-//! for those who do them.
+//! Calls about service tasks. Users create, list and cancel them; daemons take, renew and end them.
 //!
-//! Invariants: a renewal changes no row, so that hundreds of owners cost the log nothing; it is
-//! refused as soon as another has taken the task, because it is a read under the leader's lease; a
-//! task is given to a taker only if it has no owner, or its owner was silent for
-//! [`ogee_common::limits::SERVICE_TASK_LEASE`]. Two takers at once are told apart by the state
-//! machine.
+//! Invariants: a renewal changes no row, so hundreds of owners add no log traffic. It is a lease
+//! read, so it fails as soon as another daemon has taken the task. A daemon gets a task only if the
+//! task has no owner, or its owner has been silent for [`ogee_common::limits::SERVICE_TASK_LEASE`].
+//! The state machine resolves concurrent takes.
 
-use super::leases::Far;
+use super::leases::TaskProgress;
 use super::status::CallError;
 use super::{Core, names};
-use crate::machine::command::{Command, DecodeError, Outcome};
+use crate::machine::command::{Command, CommandOutcome, DecodeError};
 use crate::machine::row::{OpenServiceTaskRow, ServiceTaskRow};
-use crate::machine::service_tasks::{self, Holder, ServiceTaskCommand, TaskEnd};
-use crate::refusal::Refusal;
+use crate::machine::service_tasks::{self, ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
+use crate::refusal::CommandRefusal;
 use ogee_common::id::ServiceTaskId;
 use ogee_common::limits::{
     SERVICE_TASK_CHOICES_MAX, SERVICE_TASK_TEXT_BYTES_MAX, SERVICE_TASKS_LISTED_MAX,
@@ -26,17 +24,18 @@ fn task_id(id: u64) -> Result<ServiceTaskId, CallError> {
     Ok(ServiceTaskId(names::id("task", id)?))
 }
 
-fn holder(holder: Option<mds::TaskHolder>) -> Result<Holder, CallError> {
+fn holder(holder: Option<mds::TaskHolder>) -> Result<ServiceTaskHolder, CallError> {
     let wanted = "task, owner and fence";
     let holder = holder.ok_or(CallError::Argument { what: "holder", wanted })?;
     let owner = names::id("owner", holder.owner)?;
-    Ok(Holder { task: task_id(holder.id)?, owner, fence: names::id("fence", holder.fence)? })
+    Ok(ServiceTaskHolder {
+        task: task_id(holder.id)?,
+        owner,
+        fence: names::id("fence", holder.fence)?,
+    })
 }
 
-/// Text of a bounded length.
-///
-/// # Errors
-/// `InvalidArgument`.
+/// Fails with `InvalidArgument` if `text` is too long.
 pub(crate) fn text(what: &'static str, text: String) -> Result<String, CallError> {
     if text.len() > SERVICE_TASK_TEXT_BYTES_MAX {
         return Err(CallError::Argument { what, wanted: "at most 4 KiB" });
@@ -51,17 +50,17 @@ fn choices(what: &'static str, list: Vec<String>) -> Result<HashSet<String>, Cal
     Ok(list.into_iter().collect())
 }
 
-fn task_of(outcome: Outcome) -> Result<(ServiceTaskId, ServiceTaskRow), CallError> {
+fn task_of(outcome: CommandOutcome) -> Result<(ServiceTaskId, ServiceTaskRow), CallError> {
     match outcome {
-        Outcome::ServiceTask(task) => Ok(*task),
+        CommandOutcome::ServiceTask(task) => Ok(*task),
         _ => Err(CallError::Answer(DecodeError::Trailing)),
     }
 }
 
 impl Core {
-    /// A task as callers see it, with what its owner said last.
+    /// Converts a task to its message, with the owner's latest progress.
     fn shown(&self, (id, row): (ServiceTaskId, ServiceTaskRow)) -> mds::ServiceTask {
-        let noted = Far { done: row.done, total: row.total };
+        let noted = TaskProgress { done: row.done, total: row.total };
         let far = if row.state.is_open() { self.leases.far(id, row.fence) } else { None };
         let far = far.unwrap_or(noted);
         mds::ServiceTask {
@@ -155,7 +154,7 @@ impl Core {
         let (kinds, repositories) =
             (choices("kinds", r.kinds)?, choices("repositories", r.repositories)?);
         self.lead().await?;
-        // Each round that fails lost a task to another taker.
+        // Retry whenever another daemon wins the race for a task.
         for _ in 0..SERVICE_TASKS_OPEN_MAX {
             let open = self.read(service_tasks::open)?;
             self.leases.keep(&open.iter().map(|(id, _)| *id).collect());
@@ -171,13 +170,21 @@ impl Core {
             };
             match self.change(ServiceTaskCommand::Take { task, owner, fence: row.fence }).await {
                 Ok((task, row)) => {
-                    self.leases.heard(task, row.fence, Far { done: row.done, total: row.total });
+                    self.leases.heard(
+                        task,
+                        row.fence,
+                        TaskProgress { done: row.done, total: row.total },
+                    );
                     tracing::info!(target: "controlpath", task = task.0, kind = row.kind, owner, fence = row.fence, "task taken");
                     return Ok(mds::TakeServiceTaskReply { task: Some(self.shown((task, row))) });
                 }
                 Err(e)
                     if e.is_refusal(|r| {
-                        matches!(r, Refusal::ServiceTaskTaken(_) | Refusal::NoSuchServiceTask(_))
+                        matches!(
+                            r,
+                            CommandRefusal::ServiceTaskTaken(_)
+                                | CommandRefusal::NoSuchServiceTask(_)
+                        )
                     }) => {}
                 Err(e) => return Err(e),
             }
@@ -192,7 +199,7 @@ impl Core {
         let holder = holder(r.holder)?;
         self.lead().await?;
         let row = self.read(|tx| service_tasks::held(tx, holder))?;
-        self.leases.heard(holder.task, holder.fence, Far { done: r.done, total: r.total });
+        self.leases.heard(holder.task, holder.fence, TaskProgress { done: r.done, total: r.total });
         Ok(self.shown((holder.task, row)))
     }
 
@@ -205,7 +212,7 @@ impl Core {
         let task = self
             .change(ServiceTaskCommand::Note { holder, note, done: r.done, total: r.total })
             .await?;
-        self.leases.heard(holder.task, holder.fence, Far { done: r.done, total: r.total });
+        self.leases.heard(holder.task, holder.fence, TaskProgress { done: r.done, total: r.total });
         Ok(self.shown(task))
     }
 

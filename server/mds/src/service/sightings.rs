@@ -1,10 +1,9 @@
-//! Where replicas are while the metadata is older than the cluster, as chunkservers report it.
+//! Replica locations from heartbeats, used while the metadata is outdated.
 //!
-//! A guest that runs goes on without the MDS. But if the replicas of its copyset have moved since
-//! the old metadata was written, its client may know none of the present ones, and the rows name
-//! hosts that lost theirs. What chunkservers report is right. Invariant: only a client that looks
-//! for a leader is told of it, and a leader proves by its term that it is one; nothing is decided
-//! from here.
+//! Running guests do not need the MDS. But if a copyset's replicas have moved, the client may know
+//! none of the current hosts, and the outdated rows list the wrong ones. The chunkservers' reports
+//! are correct. Invariant: these locations are only hints for clients that look for a leader, and a
+//! leader proves itself by its term. The MDS bases no decision on them.
 
 use super::Core;
 use super::status::CallError;
@@ -39,12 +38,12 @@ impl Sightings {
         self.lock().insert(r.chunkserver, sighting);
     }
 
-    /// The metadata is as new as the cluster again: its rows count.
+    /// Discards the reports once the metadata is current again.
     pub(super) fn clear(&self) {
         self.lock().clear();
     }
 
-    /// The copyset as it is reported now; `None`: by nobody.
+    /// The copyset according to recent heartbeats; `None` if none reports it.
     fn copyset(&self, id: u32) -> Option<mds::Copyset> {
         let mut found = mds::Copyset { id, ..mds::Copyset::default() };
         for (chunkserver, seen) in
@@ -66,8 +65,8 @@ impl Sightings {
 }
 
 impl Core {
-    /// Answers a client that looks for replicas although the metadata is too old, or hands on why
-    /// it is refused.
+    /// Answers a copyset lookup from heartbeats. Fails with `refused` if they mention none of
+    /// `ids`.
     pub(super) fn sighted(
         &self,
         ids: &[u32],

@@ -1,5 +1,5 @@
-//! Calls about snapshots, clones and rollback. Those of several commands run in a task of their
-//! own, in the volume's turn.
+//! Calls about snapshots, clones and rollback. Multi-command operations run in their own task,
+//! under the volume's operation lock.
 
 use super::hold::snapshot;
 use super::status::CallError;
@@ -8,18 +8,18 @@ use crate::machine::command::Command;
 use crate::machine::row::{SnapshotRow, SnapshotState, VolumeRow};
 use crate::machine::trash::TrashCommand;
 use crate::machine::{groups, info, layers, namespace, snapshots};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::{VolumeId, VolumeSnapshotId};
 use ogee_proto::mds;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A snapshot that is being sealed is waited for this long: ten heartbeats.
+/// How long to wait for a snapshot's seal: ten heartbeats.
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Id = Option<[u8; 16]>;
 
-/// Runs to its end also when the caller goes away.
+/// Runs `work` to completion even if the caller is cancelled.
 pub(super) async fn detached<T: Send + 'static>(
     work: impl Future<Output = Result<T, CallError>> + Send + 'static,
 ) -> Result<T, CallError> {
@@ -92,7 +92,7 @@ impl Core {
             let command = Command::CloneVolume { snapshot, new_path, owner, create_parents };
             return self.described(volumes::volume(self.propose(id, command).await?)?);
         }
-        // A snapshot for a name that is taken would only be thrown away again.
+        // Check the name first, to avoid taking a useless snapshot.
         self.refuse_taken(&new_path)?;
         let core = self.clone();
         let info = detached(async move {
@@ -108,15 +108,15 @@ impl Core {
 
     fn refuse_taken(&self, path: &str) -> Result<(), CallError> {
         match self.volume_at(path) {
-            Ok(_) => Err(Refusal::PathTaken { path: path.to_owned() }.into()),
-            Err(e) if e.is_refusal(|r| matches!(r, Refusal::NoSuchVolume { .. })) => Ok(()),
+            Ok(_) => Err(CommandRefusal::PathTaken { path: path.to_owned() }.into()),
+            Err(e) if e.is_refusal(|r| matches!(r, CommandRefusal::NoSuchVolume { .. })) => Ok(()),
             Err(e) => Err(e),
         }
     }
 
     async fn wait_ready(&self, id: VolumeSnapshotId) -> Result<(), CallError> {
         let ready = |tx: &crate::machine::tx::Tx<'_>| {
-            let row: SnapshotRow = tx.get(&id)?.ok_or(Refusal::SnapshotGone)?;
+            let row: SnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::SnapshotGone)?;
             Ok((row.state == SnapshotState::Ready).then_some(()))
         };
         self.wait_for_tasks("sealing the copysets", READY_TIMEOUT, ready).await
@@ -135,10 +135,10 @@ impl Core {
             let snapshot = core.read(|tx| Ok(snapshots::named(tx, volume, &path, &name)?.0))?;
             core.wait_ready(snapshot).await?;
             let row: VolumeRow =
-                core.read(|tx| Ok(tx.get(&volume)?.ok_or(Refusal::VolumeGone)?))?;
+                core.read(|tx| Ok(tx.get(&volume)?.ok_or(CommandRefusal::VolumeGone)?))?;
             let ends = row.attached.filter(|_| r.detach).map(|a| a.epoch);
             let command = match core.trash_until(&path)? {
-                // Nodes of older builds may be there.
+                // Older builds may still be running.
                 _ if core.level()? == 0 => Command::RollbackVolume { path, snapshot: name, ends },
                 Some(until_unix_ms) => Command::Trash(TrashCommand::Rollback {
                     path,
@@ -166,16 +166,14 @@ impl Core {
         self.described(info.await?)
     }
 
-    /// Looks after snapshots that another leader, or a failed operation, left half-made.
-    ///
-    /// # Errors
-    /// Those of the commands; what is left is looked after the next time.
+    /// Settles snapshots that a previous leader or a failed operation left unfinished. After an
+    /// error, the next round retries.
     pub(crate) async fn settle_snapshots(&self) -> Result<(), CallError> {
         use crate::machine::row::UnsettledRow;
         let unsettled = self.read(|tx| Ok(tx.scan::<UnsettledRow>(&(), None, UNSETTLED_MAX)?))?;
         for (id, UnsettledRow) in unsettled {
             let Some(row) = self.read(|tx| Ok(tx.get::<SnapshotRow>(&id)?))? else { continue };
-            // Whoever makes it has the volume's turn.
+            // An operation that is still taking the snapshot holds this lock.
             let Some(_turn) = self.ops.try_now(row.volume) else { continue };
             let Some(row) = self.read(|tx| Ok(tx.get::<SnapshotRow>(&id)?))? else { continue };
             if row.hidden && row.clones + row.rollbacks == 0 {
@@ -190,5 +188,5 @@ impl Core {
     }
 }
 
-/// Half-made snapshots looked after at once.
+/// Maximum snapshots settled per round.
 const UNSETTLED_MAX: usize = 64;

@@ -1,8 +1,8 @@
-//! What volumes, snapshots, the trash and the cluster itself take on the disks.
+//! Disk usage of volumes, snapshots, the trash and the cluster itself.
 //!
-//! Chunkservers count bytes by layer ([`mds::SpaceReport`]); whose a layer is stands in the tables.
-//! The counts are kept in memory only: a new leader has them after a few heartbeats. Invariant:
-//! every byte that was counted is in one sum.
+//! Chunkservers count bytes per layer ([`mds::SpaceReport`]), and the rows say who owns each layer.
+//! The counts are in memory only; a new leader has them after a few heartbeats. Invariant: every
+//! counted byte appears in exactly one total.
 
 use super::status::CallError;
 use super::{Core, names};
@@ -18,10 +18,10 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Mutex, PoisonError};
 
-/// Layers that are looked up in one go: the leader does nothing else meanwhile.
+/// Layers looked up between two yields. The leader does nothing else during a batch.
 const LAYERS_AT_ONCE: usize = 100;
 
-/// The last count of each chunkserver.
+/// The last space report of each chunkserver.
 #[derive(Debug, Default)]
 pub(crate) struct Spaces(Mutex<BTreeMap<ChunkserverId, mds::SpaceReport>>);
 
@@ -37,7 +37,7 @@ impl Spaces {
         Some(layers.iter().map(|l| l.newest_bytes + l.older_bytes + l.unread_bytes).sum())
     }
 
-    /// The counts of these chunkservers, and what each layer takes on all of them.
+    /// Sums the reports of these chunkservers, overall and per layer.
     fn of(&self, ids: &[ChunkserverId]) -> (mds::Space, BTreeMap<LayerId, mds::LayerSpace>) {
         let mut reports = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         reports.retain(|id, _| ids.contains(id));
@@ -60,33 +60,33 @@ impl Spaces {
     }
 }
 
-/// Something in the trash. Bytes that several snapshots there share count for the newest.
+/// An item in the trash. Bytes shared by several snapshots there are charged to the newest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TrashEntry {
     Volume(VolumeId),
     Snapshot(VolumeSnapshotId),
 }
 
-/// Who needs a part of a layer, the strongest claim last.
+/// What keeps a part of a layer alive, from the weakest claim to the strongest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Need {
+enum SpaceOwner {
     Trash(TrashEntry),
     Snapshots,
     Volume,
 }
 
-/// Tells whose the bytes are.
-struct Accounts {
-    /// Only what belongs to this volume counts.
+/// Attributes bytes to volumes, snapshots and the trash.
+struct SpaceAccounts {
+    /// If set, count only this volume.
     of: Option<VolumeId>,
-    /// What volumes that are not in the trash stand on; `None` for one that is.
+    /// Cached ancestry of each volume; `None` if the volume is in the trash.
     chains: HashMap<VolumeId, Option<Vec<ParentRef>>>,
     sums: mds::Space,
-    /// The parts of `sums.trash_bytes`.
+    /// `sums.trash_bytes` by item.
     trash: BTreeMap<TrashEntry, u64>,
 }
 
-impl Accounts {
+impl SpaceAccounts {
     fn chain(&mut self, tx: &Tx<'_>, volume: VolumeId) -> Step<Option<&[ParentRef]>> {
         if let Entry::Vacant(entry) = self.chains.entry(volume) {
             let row = if has_volume(tx, volume)? { None } else { tx.get::<VolumeRow>(&volume)? };
@@ -96,24 +96,24 @@ impl Accounts {
         Ok(self.chains.get(&volume).and_then(|chain| chain.as_deref()))
     }
 
-    /// Who needs a layer at a seq that a snapshot keeps.
-    fn need(&mut self, tx: &Tx<'_>, id: VolumeSnapshotId) -> Step<Need> {
+    /// What keeps this snapshot's data alive.
+    fn need(&mut self, tx: &Tx<'_>, id: VolumeSnapshotId) -> Step<SpaceOwner> {
         let row: SnapshotRow = tx.expect(&id)?;
         let at = ParentRef { layer: row.layer, seq: row.seq };
         let chain = self.chain(tx, row.volume)?;
         let (gone, stands_on_it) =
             (chain.is_none(), chain.is_some_and(|chain| chain.contains(&at)));
         Ok(match () {
-            () if stands_on_it => Need::Volume,
-            () if has_clones(tx, &row)? => Need::Snapshots,
-            () if has_snapshot(tx, id)? => Need::Trash(TrashEntry::Snapshot(id)),
-            () if gone => Need::Trash(TrashEntry::Volume(row.volume)),
-            () => Need::Snapshots,
+            () if stands_on_it => SpaceOwner::Volume,
+            () if has_clones(tx, &row)? => SpaceOwner::Snapshots,
+            () if has_snapshot(tx, id)? => SpaceOwner::Trash(TrashEntry::Snapshot(id)),
+            () if gone => SpaceOwner::Trash(TrashEntry::Volume(row.volume)),
+            () => SpaceOwner::Snapshots,
         })
     }
 
-    /// Adds what a layer takes. What is read at its newest seq belongs to who reads there, the rest
-    /// to all others.
+    /// Adds a layer's usage. Data visible at the newest seq is charged to that seq's reader, older
+    /// data to the strongest other claim.
     fn add(&mut self, tx: &Tx<'_>, layer: LayerId, space: &mds::LayerSpace) -> Step<()> {
         let row = tx.get::<LayerRow>(&layer)?;
         if self.of.is_some_and(|volume| row.as_ref().is_none_or(|row| row.volume != volume)) {
@@ -131,8 +131,8 @@ impl Accounts {
             needs.push(self.need(tx, snapshot)?);
         }
         let newest = match row.head {
-            true if self.chain(tx, row.volume)?.is_some() => Some(Need::Volume),
-            true => Some(Need::Trash(TrashEntry::Volume(row.volume))),
+            true if self.chain(tx, row.volume)?.is_some() => Some(SpaceOwner::Volume),
+            true => Some(SpaceOwner::Trash(TrashEntry::Volume(row.volume))),
             false => needs.pop(),
         };
         self.charge(newest, space.newest_bytes);
@@ -140,11 +140,11 @@ impl Accounts {
         Ok(())
     }
 
-    fn charge(&mut self, need: Option<Need>, bytes: u64) {
+    fn charge(&mut self, need: Option<SpaceOwner>, bytes: u64) {
         let sum = match need {
-            Some(Need::Volume) => &mut self.sums.volume_bytes,
-            Some(Need::Snapshots) => &mut self.sums.snapshot_bytes,
-            Some(Need::Trash(entry)) => {
+            Some(SpaceOwner::Volume) => &mut self.sums.volume_bytes,
+            Some(SpaceOwner::Snapshots) => &mut self.sums.snapshot_bytes,
+            Some(SpaceOwner::Trash(entry)) => {
                 *self.trash.entry(entry).or_default() += bytes;
                 &mut self.sums.trash_bytes
             }
@@ -165,7 +165,7 @@ impl Core {
         Ok(self.accounts(of).await?.sums)
     }
 
-    /// Bytes on all disks that only the trash needs; `None` until a disk was counted.
+    /// Bytes on all disks that only the trash needs; `None` until a disk has reported.
     pub(super) async fn held_by_trash(
         &self,
     ) -> Result<Option<BTreeMap<TrashEntry, u64>>, CallError> {
@@ -173,7 +173,7 @@ impl Core {
         Ok((accounts.sums.counted > 0).then_some(accounts.trash))
     }
 
-    async fn accounts(&self, of: Option<VolumeId>) -> Result<Accounts, CallError> {
+    async fn accounts(&self, of: Option<VolumeId>) -> Result<SpaceAccounts, CallError> {
         let ids: Vec<ChunkserverId> = self
             .read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?))?
             .into_iter()
@@ -183,7 +183,8 @@ impl Core {
         if of.is_some() {
             (sums.log_bytes, sums.metadata_bytes) = (0, 0);
         }
-        let mut accounts = Accounts { of, chains: HashMap::new(), sums, trash: BTreeMap::new() };
+        let mut accounts =
+            SpaceAccounts { of, chains: HashMap::new(), sums, trash: BTreeMap::new() };
         let layers: Vec<_> = layers.into_iter().collect();
         for some in layers.chunks(LAYERS_AT_ONCE) {
             self.read(|tx| {

@@ -1,5 +1,4 @@
-//! [`CallError`]: why a call failed, and the one place where [`MdsErrorKind`] meets gRPC status
-//! codes.
+//! [`CallError`]: why a call failed. This is the only mapping of [`MdsErrorKind`] to gRPC codes.
 //!
 //! | kind | code | | kind | code |
 //! | --- | --- | --- | --- | --- |
@@ -11,15 +10,14 @@
 //! | in-use | FAILED_PRECONDITION | | unavailable | UNAVAILABLE |
 //! | outdated | FAILED_PRECONDITION | | | |
 //!
-//! Invariants: every refusal carries its kind in the metadata [`ERROR_METADATA`], which is what
-//! programs read; a non-leader also names the leader's address, empty when unknown. The message is
-//! the chain of causes, for people.
+//! Invariants: every error carries its machine-readable kind in [`ERROR_METADATA`]. A follower also
+//! sends the leader's address, empty if unknown. The message is the human-readable chain of causes.
 
 use crate::machine::Halt;
 use crate::machine::command::DecodeError;
 use crate::machine::tx::RowError;
 use crate::placement::PlacementError;
-use crate::refusal::{Refusal, USERS_SHOWN_MAX};
+use crate::refusal::{CommandRefusal, USERS_SHOWN_MAX};
 use ogee_common::id::ChunkserverId;
 use ogee_common::name::NameError;
 use ogee_proto::data::PASTE_SINCE;
@@ -35,7 +33,7 @@ use tonic::{Code, Status};
 pub(crate) enum CallError {
     /// The state machine refused.
     #[error(transparent)]
-    Refused(Box<Refusal>),
+    Refused(Box<CommandRefusal>),
     /// A name is malformed.
     #[error("bad {what}")]
     Name {
@@ -49,13 +47,13 @@ pub(crate) enum CallError {
     /// A volume occurs twice in a group.
     #[error("volume {path:?} is named twice")]
     Twice { path: String },
-    /// More was asked for than one call gives.
+    /// The request exceeds a per-call limit.
     #[error("at most {max} {what} in one call")]
     TooMany { what: &'static str, max: usize },
-    /// No plan of copysets exists.
+    /// The copysets cannot be placed.
     #[error("plan copysets")]
     Placement(#[source] PlacementError),
-    /// Every copyset's fullest disk has no room.
+    /// Every copyset has at least one full disk.
     #[error("no copyset has room for another segment")]
     NoRoom,
     /// No copyset has a majority of its chunkservers up.
@@ -64,30 +62,29 @@ pub(crate) enum CallError {
     /// This node does not lead.
     #[error("this MDS node does not lead")]
     NotLeader { leader: String },
-    /// The log did not take or finish the command.
+    /// Raft did not accept or finish the command.
     #[error("replicate the command")]
     Raft(#[source] RaftError),
-    /// It took too long; it may still happen.
+    /// The operation timed out but may still take effect.
     #[error("{what} took longer than {limit:?}; it may still happen")]
     TimedOut { what: &'static str, limit: Duration },
-    /// Two or more clients of a group do not hold their writes: no cut through their volumes is
-    /// exact.
+    /// Two or more clients of a group did not hold their writes, so no exact cut is possible.
     #[error(
         "the clients of {} do not answer; a group can go round one such client only: stop or restart the others, or \
          leave their volumes out",
         list(volumes)
     )]
     Unreachable { volumes: Vec<String> },
-    /// Clients of a group let go of their holds before the cut was made.
+    /// A hold in a group broke before the cut was complete.
     #[error("a client came back or went away while it held its writes; try again")]
     HoldBroken,
-    /// Chunkservers of an older build, which would skip what such a volume has written.
+    /// These chunkservers run an older build, which would skip writes of a lazily restored volume.
     #[error(
         "a volume on a backup needs version {PASTE_SINCE} of the data protocol, which {} of its pool do not speak: upgrade all chunkservers first",
         ids(chunkservers)
     )]
     OldChunkservers { chunkservers: Vec<ChunkserverId> },
-    /// Chunkservers that have not said what they speak since this lead began.
+    /// These chunkservers have not reported their protocol version in this term.
     #[error(
         "it is not known whether {} of its pool are of a build that can hold a volume on a backup: they were not heard of; start them, or wait until \
          their replicas were rebuilt elsewhere",
@@ -99,65 +96,64 @@ pub(crate) enum CallError {
         "this works once all daemons are upgraded and the upgrade is finalised; see: ogee cluster upgrade"
     )]
     NotFinalised,
-    /// The trash is one of these things, and nothing may be deleted for good that somebody means to
-    /// keep there.
+    /// The trash needs a finalised upgrade, and the MDS must not delete permanently instead.
     #[error(
         "the cluster has no trash until its upgrade is finalised (ogee cluster upgrade); to delete it for good now, \
          add --now"
     )]
     NoTrashYet,
-    /// An upgrade cannot be finalised.
+    /// The upgrade cannot be finalised: these daemons run an older build.
     #[error("{} of an older version: upgrade {} first", all(daemons), if daemons.len() == 1 { "it" } else { "them" })]
     OlderDaemons { daemons: Vec<String> },
-    /// The same: nobody knows of which build these are.
+    /// The upgrade cannot be finalised: the builds of these daemons are unknown.
     #[error(
         "{} silent, so nobody knows the version: start {} with the new one. What is lost for good can be left out: \
          add --without-silent", all(daemons), if daemons.len() == 1 { "it" } else { "them" }
     )]
     SilentDaemons { daemons: Vec<String> },
-    /// A chunkserver of a build that is older than the cluster.
+    /// The chunkserver's build is older than the cluster's level.
     #[error(
         "the upgrade of this cluster is finalised, and this chunkserver is of an older version: start it with the new one"
     )]
     OlderBuild,
-    /// A node that asks for a number is not found where it says it listens.
+    /// A joining node does not answer at its advertised address.
     #[error(
         "no MDS node that asks to join listens on {addr}: `listen`, or its entry in `peers`, must be an address that the other nodes can reach"
     )]
     UnreachableNode { addr: String },
-    /// Without this node the others would be no majority.
+    /// Removing this node would lose the majority.
     #[error(
         "without node {node} the MDS would have no majority: {} down or not caught up; start or remove {} first: ogee mds ls",
         numbers(missing), if missing.len() == 1 { "it" } else { "these" }
     )]
     NeedsMdsNode { node: u32, missing: Vec<u32> },
-    /// A hold that is acknowledged is not under way.
+    /// The acknowledged hold is not pending.
     #[error("this hold is not under way")]
     NoSuchHold,
-    /// An attach was to be resumed that is over.
+    /// The client tried to resume an attach that has ended.
     #[error("this client does not have the volume attached any more")]
     NotHeld,
     /// The rows of this node cannot be read.
     #[error("read metadata")]
     Rows(#[source] Box<RowError>),
-    /// The answer of the state machine cannot be read, which a mixed version can cause.
+    /// The state machine's answer cannot be decoded. Mixed versions can cause this.
     #[error("read the answer of the log")]
     Answer(#[from] DecodeError),
-    /// Nobody reports such a replica, or the metadata knows it.
+    /// No chunkserver reports this replica, or it is not an orphan.
     #[error("{chunkserver} has no orphan {replica}; see: ogee cluster orphans")]
     NoSuchOrphan { chunkserver: ChunkserverId, replica: ogee_common::id::ReplicaId },
-    /// This lead has just begun, and few chunkservers have reported.
+    /// The leader is new, and too few chunkservers have reported.
     #[error(
         "it is not known yet whether this metadata is as new as the cluster; ask again in a moment"
     )]
     AgeUnknown,
-    /// The page of a copy that is not kept any more.
+    /// The requested metadata copy is no longer available.
     #[error("this copy of the metadata is not there any more; begin again")]
     CopyGone,
     /// The rows cannot be copied.
     #[error("copy the metadata")]
     Copy(#[source] ogee_raft::StateMachineError),
-    /// What was given is no copy.
+    /// The offered bytes are not a valid metadata copy.
     #[error("read the copy of the metadata")]
     BadCopy(#[source] ogee_proto::metadata_copy::MetadataCopyError),
     /// A copy holds something that this build does not know.
@@ -168,8 +164,8 @@ pub(crate) enum CallError {
     Ending,
 }
 
-impl From<Refusal> for CallError {
-    fn from(refusal: Refusal) -> Self {
+impl From<CommandRefusal> for CallError {
+    fn from(refusal: CommandRefusal) -> Self {
         Self::Refused(Box::new(refusal))
     }
 }
@@ -191,7 +187,7 @@ impl From<RowError> for CallError {
 }
 
 impl CallError {
-    /// What a program can act on.
+    /// The machine-readable error kind.
     pub(crate) fn kind(&self) -> MdsErrorKind {
         match self {
             Self::Refused(refusal) => refusal.kind(),
@@ -232,8 +228,8 @@ impl CallError {
         }
     }
 
-    /// Whether the state machine refused with this kind.
-    pub(crate) fn is_refusal(&self, test: impl FnOnce(&Refusal) -> bool) -> bool {
+    /// Whether this is a state machine refusal that matches `test`.
+    pub(crate) fn is_refusal(&self, test: impl FnOnce(&CommandRefusal) -> bool) -> bool {
         matches!(self, Self::Refused(refusal) if test(refusal))
     }
 }
@@ -263,7 +259,7 @@ fn list(paths: &[String]) -> String {
     format!("{}{dots}", shown.join(", "))
 }
 
-/// Names with their verb.
+/// Joins the names and appends "is" or "are".
 fn all(names: &[String]) -> String {
     let shown = names.iter().take(USERS_SHOWN_MAX).cloned().collect::<Vec<_>>().join(", ");
     let dots = if names.len() > USERS_SHOWN_MAX { ", ..." } else { "" };
@@ -328,7 +324,7 @@ mod tests {
         let status = Status::from(CallError::Name { what: "path", source: NameError::Dots });
         assert_eq!(status.message(), "bad path: '.' and '..' are not names");
         assert_eq!(status.metadata().get(LEADER_METADATA), None);
-        let refusal = Refusal::NoPool;
+        let refusal = CommandRefusal::NoPool;
         assert_eq!(Status::from(CallError::from(refusal)).code(), Code::NotFound);
     }
 

@@ -8,7 +8,7 @@ use super::moves::STEADY_FOR;
 use super::status::CallError;
 use super::{Core, names};
 use crate::balance::BEHIND_MAX;
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::{ChunkserverId, CopysetId};
 use ogee_proto::mds;
 use std::collections::HashSet;
@@ -18,21 +18,21 @@ impl Core {
         &self,
         r: mds::CheckStopRequest,
     ) -> Result<mds::CheckStopReply, CallError> {
-        // Metadata from the past knows the wrong replicas, and would say yes.
+        // Outdated metadata lists the wrong replicas and could wrongly answer yes.
         self.lead().await?;
         let scene = self.scene()?;
         let mut stopped = HashSet::new();
         for id in r.chunkservers {
             let id = ChunkserverId(names::id("chunkserver", id)?);
             if !scene.chunkservers.contains_key(&id) {
-                return Err(Refusal::NoSuchChunkserver(id).into());
+                return Err(CommandRefusal::NoSuchChunkserver(id).into());
             }
             stopped.insert(id);
         }
         let is_current = |copyset: CopysetId, id: ChunkserverId| {
             let leader = self.live.leader(copyset).chunkserver;
             let steady = scene.chunkservers.get(&id).is_some_and(|c| c.up && c.steady);
-            // Without a leader nobody can tell who is up to date.
+            // Without a leader there is no way to tell which replicas have caught up.
             leader.0 != 0
                 && steady
                 && self.live.applied(copyset, id) + BEHIND_MAX >= self.live.applied(copyset, leader)

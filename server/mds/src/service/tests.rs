@@ -6,10 +6,10 @@ use super::status::CallError;
 use crate::duties;
 use crate::liveness::{ReportedLeader, Vitals};
 use crate::log::{Lead, ReplicatedLog};
-use crate::machine::command::{Command, Outcome};
+use crate::machine::command::{Command, CommandOutcome};
 use crate::machine::row::{ClusterRow, Hold, SnapshotRow, SnapshotState};
 use crate::machine::tests::{Bench, GIB};
-use crate::machine::{MdsMachine, Shared, attach, namespace};
+use crate::machine::{MdsMachine, SharedRows, attach, namespace};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -200,7 +200,7 @@ async fn a_group_that_another_leader_left_is_dropped_whole() {
 #[tokio::test(start_paused = true)]
 async fn the_first_leader_forms_the_cluster_once() {
     let store = Arc::new(MemStore::new());
-    let shared = Shared::new(store.clone());
+    let shared = SharedRows::new(store.clone());
     let machine = MdsMachine::new(shared.clone());
     let (core, _) = service(Bench { store, shared, machine, log: vec![] });
     let cluster = || core.read(|tx| Ok(tx.get::<ClusterRow>(&())?)).expect("rows");
@@ -257,7 +257,7 @@ async fn a_snapshot_starts_again_when_the_volume_changes_under_it() {
         description: String::new(),
         takes_over: None,
     };
-    assert!(matches!(core.propose(None, attached).await, Ok(Outcome::Attached(_))));
+    assert!(matches!(core.propose(None, attached).await, Ok(CommandOutcome::Attached(_))));
     let stale =
         Command::CreateSnapshot { volume, name: Some("s".into()), expected, hold: Hold::Detached };
     assert!(

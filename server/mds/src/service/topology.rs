@@ -12,8 +12,8 @@ use crate::machine::row::{
 };
 use crate::machine::{layers, level, tasks, topology};
 use crate::placement::{self, Disk};
-use crate::refusal::Refusal;
-use crate::segments::Candidate;
+use crate::refusal::CommandRefusal;
+use crate::segments::CandidateCopyset;
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, ReplicaId, Term};
 use ogee_common::limits::{COPYSETS_PER_CHUNKSERVER_LIMIT, space_reserve_bytes};
 use ogee_common::rng;
@@ -22,11 +22,11 @@ use ogee_proto::data::{MERGE_SINCE, NOBODY_READS, RECLAIM_SINCE};
 use ogee_proto::mds;
 use std::collections::{BTreeMap, HashMap};
 
-/// Copysets asked for in one call: as many as one segment has, many times over.
+/// Maximum copysets per call: enough for many segments.
 const COPYSETS_ASKED_MAX: usize = 4096;
-/// Reports of done tasks taken from one heartbeat; a chunkserver repeats what was not taken.
+/// Maximum task completions accepted per heartbeat. The chunkserver resends the rest.
 const DONE_PER_HEARTBEAT_MAX: usize = 4096;
-/// Copysets reported in one heartbeat: those that moved away are among them for a while.
+/// Maximum copyset reports per heartbeat. Replicas that moved away are reported for a while too.
 const REPORTS_MAX: usize = 2 * COPYSETS_PER_CHUNKSERVER_LIMIT as usize;
 
 /// A disk as segment placement sees it.
@@ -42,18 +42,18 @@ pub(crate) fn weigh(
     id: CopysetId,
     row: &CopysetRow,
     disks: &HashMap<ChunkserverId, DiskState>,
-) -> Option<Candidate> {
+) -> Option<CandidateCopyset> {
     let states = row.replicas.iter().filter_map(|r| disks.get(&r.chunkserver));
     let (mut up, mut weight) = (0, u64::MAX);
     for disk in states {
         up += usize::from(disk.up);
         weight = weight.min(disk.room_bytes);
     }
-    (2 * up > row.replicas.len()).then_some(Candidate { id, weight })
+    (2 * up > row.replicas.len()).then_some(CandidateCopyset { id, weight })
 }
 
-/// Whether the chunkservers know the log entries of a task. `reclaims`: all of them know Reclaim;
-/// `merges`: it is known whether they merge in steps.
+/// Whether the chunkservers support a task's log entries. `reclaims` says that all support Reclaim;
+/// `merges` says that their support for incremental merges is known.
 fn may_be_ordered(task: &TaskRow, reclaims: bool, merges: impl Fn() -> bool) -> bool {
     match task.kind {
         TaskKind::DropVersion { next: NOBODY_READS, .. } => reclaims,
@@ -96,8 +96,8 @@ impl Core {
         if !self.may_order(&witness).await? {
             self.sightings.note(&r);
             if r.cluster.is_empty() {
-                // An older build would take the empty answer for orders.
-                return Err(Refusal::Outdated { chunkserver: id }.into());
+                // An older build would mistake the empty reply for orders.
+                return Err(CommandRefusal::Outdated { chunkserver: id }.into());
             }
             let recovery = self.recovery.wanted_from(id);
             return Ok(mds::HeartbeatReply {
@@ -140,7 +140,7 @@ impl Core {
         self.orders(id, &row, &r)
     }
 
-    /// Has the log record what a heartbeat brings that is new.
+    /// Commits the news in a heartbeat: created replicas, finished moves and finished tasks.
     async fn take_reports(
         &self,
         id: ChunkserverId,
@@ -180,7 +180,7 @@ impl Core {
         Ok(())
     }
 
-    /// What a chunkserver shall have and do.
+    /// Builds the heartbeat reply: the replicas to host and the work to do.
     fn orders(
         &self,
         id: ChunkserverId,
@@ -192,7 +192,7 @@ impl Core {
             let of_pool = topology::chunkservers_of(tx, &row.pool)?;
             let addrs: HashMap<ChunkserverId, String> =
                 of_pool.into_iter().map(|(id, row)| (id, row.addr)).collect();
-            // Who reads such an entry cannot go back to a build that does not know it.
+            // A chunkserver with a Reclaim entry in its log cannot be downgraded.
             let is_final = level::of(tx)? > 0;
             let reclaim =
                 is_final && self.all_speak(RECLAIM_SINCE, addrs.keys().copied()) == Some(true);
@@ -275,8 +275,8 @@ impl Core {
         })
     }
 
-    /// Whether all these chunkservers that are up know the log entries of a version of the data
-    /// protocol. `None`: it will be known soon.
+    /// Whether all live chunkservers in `ids` support data protocol version `since`. `None` if one
+    /// has not reported yet.
     fn all_speak(&self, since: u16, ids: impl Iterator<Item = ChunkserverId>) -> Option<bool> {
         let up: Vec<ChunkserverId> = ids.filter(|id| self.live.health(*id) == Health::Up).collect();
         let versions: Option<Vec<u32>> =
@@ -389,7 +389,7 @@ impl Core {
         }
         let servers = self.read(|tx| {
             if tx.get::<PoolNameRow>(&name)?.is_some() {
-                return Err(Refusal::PoolTaken { name: name.clone() }.into());
+                return Err(CommandRefusal::PoolTaken { name: name.clone() }.into());
             }
             let mut servers = topology::chunkservers_of(tx, &name)?;
             let out: HashMap<ChunkserverId, OutRow> =
@@ -426,7 +426,7 @@ impl Core {
         pools
             .into_iter()
             .find(|p| p.name == name)
-            .ok_or_else(|| Refusal::NoSuchPool { name }.into())
+            .ok_or_else(|| CommandRefusal::NoSuchPool { name }.into())
     }
 
     fn pools(&self) -> Result<Vec<mds::Pool>, CallError> {
@@ -455,13 +455,13 @@ impl Core {
         self.known_status()
     }
 
-    /// The cluster as this node knows it; of use on the leader only.
+    /// The cluster's status as this node sees it. Meaningful only on the leader.
     pub(crate) fn known_status(&self) -> Result<mds::ClusterStatusReply, CallError> {
         let term = self.log.lead().borrow().term;
         let (mut nodes, mds_may_fail) = self.mds_nodes()?;
         nodes.retain(|node| node.role != "removed");
         let (cluster, volumes, copysets, servers, tasks) = self.read(|tx| {
-            let cluster: ClusterRow = tx.get(&())?.ok_or(Refusal::NotFormed)?;
+            let cluster: ClusterRow = tx.get(&())?.ok_or(CommandRefusal::NotFormed)?;
             let deleted = tx.scan::<DeletedVolumeRow>(&(), None, usize::MAX)?.len();
             let volumes = tx.scan::<VolumeRow>(&(), None, usize::MAX)?.len() - deleted;
             let copysets = tx.scan::<CopysetRow>(&(), None, usize::MAX)?;
@@ -479,7 +479,7 @@ impl Core {
         let stuck = |id: CopysetId, row: &CopysetRow| {
             row.replicas.iter().filter(|r| self.live.is_stuck(id, r.chunkserver)).count()
         };
-        // Of each copyset: replicas that work, and replicas that it should have.
+        // Working and total replicas of each copyset.
         let standing: Vec<(usize, usize)> = copysets
             .iter()
             .map(|(id, row)| {
@@ -490,7 +490,7 @@ impl Core {
             let leader = self.live.leader(id).chunkserver;
             leader.0 != 0 && is_up(leader)
         };
-        // Not before all that are up have said whom they follow.
+        // A copyset counts as leaderless only after all its live replicas have reported.
         let is_leaderless = |id: CopysetId, row: &CopysetRow| {
             !led(id)
                 && row

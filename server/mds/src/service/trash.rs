@@ -3,7 +3,7 @@
 use super::space::TrashEntry;
 use super::status::CallError;
 use super::{Core, names, volumes};
-use crate::machine::command::{Command, DecodeError, Outcome};
+use crate::machine::command::{Command, CommandOutcome, DecodeError};
 use crate::machine::row::{
     DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, SnapshotRow, VolumeRow,
 };
@@ -17,15 +17,14 @@ use std::time::Duration;
 
 type Id = Option<[u8; 16]>;
 
-/// Pause between two looks at the trash.
+/// How often to check the trash for expired items.
 const LOOK: Duration = Duration::from_secs(10);
-/// What goes at once.
+/// Maximum items purged per check.
 const PURGED_MAX: usize = 64;
-/// On a full disk one of them goes early, and the next one after this: space comes back only some
-/// time later.
+/// While a disk is full, one item is purged early per this interval. Freeing its space takes time.
 const EARLY: Duration = Duration::from_secs(60);
 
-/// How long what was deleted can be brought back, and when that is looked after next.
+/// The default retention, and the time of the next check.
 #[derive(Debug)]
 pub(crate) struct Trash {
     keep: Duration,
@@ -33,7 +32,7 @@ pub(crate) struct Trash {
 }
 
 impl Trash {
-    /// Zero: there is no trash.
+    /// A zero `keep` disables the trash.
     pub(crate) const fn new(keep: Duration) -> Self {
         Self { keep, next: Mutex::new(None) }
     }
@@ -48,7 +47,7 @@ impl Trash {
     }
 }
 
-/// Something in the trash, with when it was deleted and when it goes.
+/// All items in the trash, oldest first: deletion time, expiry time and purge command.
 fn everything(tx: &crate::machine::tx::Tx<'_>) -> Step<Vec<(u64, u64, TrashCommand)>> {
     let volumes = tx.scan::<DeletedVolumeRow>(&(), None, usize::MAX)?.into_iter();
     let volumes = volumes.map(|(volume, row)| {
@@ -64,11 +63,11 @@ fn everything(tx: &crate::machine::tx::Tx<'_>) -> Step<Vec<(u64, u64, TrashComma
 }
 
 impl Core {
-    /// When this volume, or a snapshot of it, goes for good if it is deleted now; `None`: at once.
+    /// When this volume or one of its snapshots would expire if deleted now; `None` if immediately.
     pub(super) fn trash_until(&self, path: &str) -> Result<Option<u64>, CallError> {
         let hours = match self.volume_at(path) {
             Ok(volume) => self.read(|tx| hours_of(tx, volume))?,
-            // A folder, or a repeated call: the command finds out which.
+            // The path is a folder, or this is a retry. The command handles both.
             Err(CallError::Refused(_)) => None,
             Err(error) => return Err(error),
         };
@@ -92,13 +91,13 @@ impl Core {
         self.described(volumes::volume(self.propose(None, Command::Trash(command)).await?)?)
     }
 
-    /// Refuses while nodes of older builds may be there, which know no trash: nobody loses for good
-    /// what was to be kept.
+    /// Fails while older builds, which have no trash, may be running. Deleting permanently instead
+    /// would lose data that the user meant to keep.
     fn check_trash(&self) -> Result<(), CallError> {
         if self.level()? == 0 { Err(CallError::NoTrashYet) } else { Ok(()) }
     }
 
-    /// Without a trash it is deleted at once.
+    /// Moves a volume to the trash, or deletes it if the trash is disabled.
     pub(crate) async fn discard_volume(
         &self,
         id: Id,
@@ -118,11 +117,11 @@ impl Core {
         self.check_trash()?;
         let command = TrashCommand::DiscardVolume { path, owner, takes, until_unix_ms };
         match self.propose(id, Command::Trash(command)).await? {
-            Outcome::Volume(info) => {
+            CommandOutcome::Volume(info) => {
                 if info.attached_by.is_some() {
                     self.hub.ended(info.id, info.epoch);
                 }
-                // A repeated call did not find the volume, and so not its time.
+                // Read the stored expiry: a retry cannot look up the volume's retention by path.
                 let row = self.read(|tx| Ok(tx.get::<DeletedVolumeRow>(&info.id)?))?;
                 Ok(mds::Discarded { until_unix_ms: row.map_or(0, |row| row.until_unix_ms) })
             }
@@ -131,7 +130,7 @@ impl Core {
         }
     }
 
-    /// Without a trash it is deleted at once.
+    /// Moves a snapshot to the trash, or deletes it if the trash is disabled.
     pub(crate) async fn discard_snapshot(
         &self,
         id: Id,
@@ -194,7 +193,7 @@ impl Core {
         Ok(mds::TrashList { items })
     }
 
-    /// Gives something a name again; its path, with the snapshot's name if it is one.
+    /// Recovers a volume or snapshot. Returns its path and, for a snapshot, its name.
     pub(crate) async fn recover_trash(
         &self,
         id: Id,
@@ -213,17 +212,17 @@ impl Core {
             }
         };
         match self.propose(id, Command::Trash(command)).await? {
-            Outcome::Volume(info) => {
+            CommandOutcome::Volume(info) => {
                 Ok(mds::RecoverTrashReply { path: info.path, name: String::new() })
             }
-            Outcome::Snapshot(info) => {
+            CommandOutcome::Snapshot(info) => {
                 Ok(mds::RecoverTrashReply { path: info.volume_path, name: info.name })
             }
             _ => Err(CallError::Answer(DecodeError::Trailing)),
         }
     }
 
-    /// Deletes something for good; without a number everything that is in the trash.
+    /// Purges one item, or the whole trash if the request has no id.
     pub(crate) async fn purge_trash(
         &self,
         r: mds::PurgeTrashRequest,
@@ -238,7 +237,7 @@ impl Core {
             (volume, _) => vec![TrashCommand::PurgeVolume { volume: VolumeId(volume) }],
         };
         let mut purged = 0;
-        // What something else in the trash stands on goes after that, however long the chain is.
+        // A parent can only be purged after its clones, so repeat until there is no progress.
         loop {
             let (mut stays, before) = (vec![], purged);
             for command in left {
@@ -258,11 +257,8 @@ impl Core {
         }
     }
 
-    /// Deletes for good what has been in the trash for long enough, and earlier when a disk is
-    /// full.
-    ///
-    /// # Errors
-    /// Those of the rows; a refusal leaves something for later.
+    /// Purges expired items, or the oldest one early if a disk is full. Failed purges are retried
+    /// later.
     pub(crate) async fn empty_trash(&self) -> Result<(), CallError> {
         if !self.trash.is_due() {
             return Ok(());
@@ -274,7 +270,7 @@ impl Core {
         let is_early = due.is_empty() && !self.live.full().is_empty();
         let (wanted, most) = if is_early { (early, 1) } else { (due, PURGED_MAX) };
         let mut purged = 0;
-        // One that a clone still needs holds up none of the others.
+        // An item that a clone still needs must not block the others.
         for (.., purge) in wanted {
             if purged == most {
                 break;

@@ -1,12 +1,12 @@
-//! Which build each daemon is of, and the end of an upgrade.
+//! Reports each daemon's build and finalises upgrades.
 //!
 //! ```text
 //!   daemons are replaced one by one          the operator finalises         nobody can go back
 //!   level as before: both builds work ─────> every daemon is new: raise ──> new commands and rows
 //! ```
-//! Invariant: the level rises only when no daemon that is heard of is of a build that does not know
-//! it. One that is silent then and still older is refused when it comes back: its log names
-//! commands that it cannot read, so it stops before it does anything else.
+//! Invariant: the level rises only if every live daemon supports it. An older daemon that was
+//! silent at the time is refused when it returns: it cannot decode the commands in its log, so it
+//! stops before it does anything else.
 
 use super::Core;
 use super::status::CallError;
@@ -16,7 +16,7 @@ use crate::machine::level;
 use crate::machine::row::ChunkserverRow;
 use ogee_proto::{BUILD_VERSION, FEATURE_LEVEL, mds};
 
-/// How a daemon is called in a refusal.
+/// A daemon's name in error messages.
 fn name(daemon: &mds::DaemonVersion) -> String {
     let what = if daemon.mds { "MDS node" } else { "chunkserver" };
     format!("{what} {} ({})", daemon.id, daemon.addr)
@@ -36,10 +36,7 @@ fn objection(daemons: &[mds::DaemonVersion], without_silent: bool) -> Option<Cal
 }
 
 impl Core {
-    /// The level of the cluster.
-    ///
-    /// # Errors
-    /// Those of the rows.
+    /// The cluster's feature level.
     pub(crate) fn level(&self) -> Result<u32, CallError> {
         self.read(|tx| Ok(level::of(tx)?))
     }
@@ -67,7 +64,7 @@ impl Core {
         let rows = self.read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?))?;
         let chunkservers = rows.into_iter().map(|(id, row)| {
             let vitals = self.live.vitals(id).0;
-            // A new leader takes everybody for up until they had the time to report.
+            // A new leader counts every chunkserver as up at first, so also require a report.
             let up = vitals.is_some() && self.live.health(id) != Health::Down;
             let (version, level) = vitals.map(|v| (v.version, v.level)).unwrap_or_default();
             mds::DaemonVersion { mds: false, id: id.0, addr: row.addr, version, level, up }

@@ -2,8 +2,8 @@
 
 use super::status::CallError;
 use super::{Core, convert, names};
-use crate::machine::command::{Command, Outcome, VolumeInfo};
-use crate::machine::namespace::Which;
+use crate::machine::command::{Command, CommandOutcome, VolumeInfo};
+use crate::machine::namespace::VolumeSelector;
 use crate::machine::row::{ScheduleRow, VolumeOptionsRow};
 use crate::machine::taking::TakingCommand;
 use crate::machine::trash::hours_of;
@@ -13,32 +13,26 @@ use ogee_common::limits::SCHEDULES_MAX;
 use ogee_common::qos::VolumeLimits;
 use ogee_proto::mds;
 
-/// Entries of one page of a listing.
+/// Maximum entries per page of a listing.
 pub(crate) const LIST_MAX: usize = 1000;
 
 type Id = Option<[u8; 16]>;
 
-/// The volume that a command answered with.
-///
-/// # Errors
-/// Never for the commands used here; another answer means that nodes of mixed versions disagree.
-pub(crate) fn volume(outcome: Outcome) -> Result<VolumeInfo, CallError> {
+/// Extracts the volume from a command's outcome. Fails only if nodes of mixed versions disagree.
+pub(crate) fn volume(outcome: CommandOutcome) -> Result<VolumeInfo, CallError> {
     match outcome {
-        Outcome::Volume(info) => Ok(*info),
+        CommandOutcome::Volume(info) => Ok(*info),
         _ => Err(CallError::Answer(crate::machine::command::DecodeError::Trailing)),
     }
 }
 
 impl Core {
-    /// What is said of a volume that a command answered with.
-    ///
-    /// # Errors
-    /// Those of the rows only.
+    /// Converts a volume to its message, adding its options, backup and trash time.
     pub(super) fn described(&self, info: VolumeInfo) -> Result<mds::Volume, CallError> {
         let options = self.read(|tx| options::of(tx, info.id))?;
         let backup = self.backup_below(info.layer)?;
         let trash_hours = self.read(|tx| hours_of(tx, info.id))?;
-        let volume = convert::volume(info, options, flatten::Progress::default());
+        let volume = convert::volume(info, options, flatten::FlattenProgress::default());
         Ok(mds::Volume { backup, trash_hours, ..volume })
     }
 
@@ -54,7 +48,7 @@ impl Core {
         let limits = names::limit_changes(r.limits.as_ref())?.apply(VolumeLimits::NONE);
         let options =
             VolumeOptionsRow { sector_bytes: names::sector_bytes(r.sector_bytes)?, limits };
-        // The older command wherever it says enough: nodes of older builds know it.
+        // Prefer the older command, which older builds can decode.
         let command = if options == VolumeOptionsRow::default() {
             Command::CreateVolume { path, size_bytes, owner, create_parents, pool }
         } else {
@@ -86,14 +80,14 @@ impl Core {
         Ok(mds::Empty {})
     }
 
-    /// Deletes a volume whoever has it attached; that client is told.
+    /// Deletes a volume even if it is attached, and notifies its client.
     pub(crate) async fn take_and_delete_volume(
         &self,
         id: Id,
         r: mds::DeleteVolumeRequest,
     ) -> Result<mds::Empty, CallError> {
         let (path, owner) = (names::path("path", &r.path)?, names::owner(&r.owner)?);
-        if let Outcome::Volume(info) =
+        if let CommandOutcome::Volume(info) =
             self.propose(id, Command::Taking(TakingCommand::Delete { path, owner })).await?
         {
             self.hub.ended(info.id, info.epoch);
@@ -109,7 +103,7 @@ impl Core {
         let (path, new_path) =
             (names::path("path", &r.path)?, names::path("new path", &r.new_path)?);
         let create_parents = r.create_parents;
-        // With the older command schedules would go on with whatever gets the old name.
+        // With the older command, schedules would apply to the next volume that gets the old name.
         let is_needed = r.with_schedules && (self.level()? > 0 || self.is_scheduled(&path)?);
         let command = if is_needed {
             Command::RenameWithSchedules { path, new_path, create_parents }
@@ -130,17 +124,17 @@ impl Core {
         &self,
         r: mds::StatVolumeRequest,
     ) -> Result<mds::Volume, CallError> {
-        self.look_at(&Which::Path(names::path("path", &r.path)?)).await
+        self.look_at(&VolumeSelector::Path(names::path("path", &r.path)?)).await
     }
 
     pub(crate) async fn find_volume(
         &self,
         r: mds::FindVolumeRequest,
     ) -> Result<mds::Volume, CallError> {
-        self.look_at(&Which::Number(VolumeId(names::id("volume", r.volume)?))).await
+        self.look_at(&VolumeSelector::Number(VolumeId(names::id("volume", r.volume)?))).await
     }
 
-    async fn look_at(&self, which: &Which) -> Result<mds::Volume, CallError> {
+    async fn look_at(&self, which: &VolumeSelector) -> Result<mds::Volume, CallError> {
         self.lead().await?;
         let (layer, volume) = self.read(|tx| {
             let (id, row) = which.find(tx)?;
@@ -151,7 +145,7 @@ impl Core {
         Ok(mds::Volume { backup: self.backup_below(layer)?, ..volume })
     }
 
-    /// Starts to flatten a volume, or stops it; repeating either is no error.
+    /// Starts or cancels flattening a volume. Idempotent.
     pub(crate) async fn flatten_volume(
         &self,
         r: mds::FlattenVolumeRequest,

@@ -31,12 +31,12 @@ pub(crate) struct AppendFrame {
     pub(crate) payload_bytes: usize,
     /// The leader's term.
     pub(crate) term: u64,
-    /// Whether it is about entries, not only about what is committed.
+    /// False if the frame only updates the commit index.
     pub(crate) has_entries: bool,
-    /// Where the frame's entries start and end, for the answer.
+    /// The bounds of the frame's entries, needed to interpret the reply.
     pub(crate) prev: Option<LogId>,
     pub(crate) last: Option<LogId>,
-    /// An entry that the follower must have, because it cannot be sent.
+    /// An entry that cannot be sent, so the follower must already have it.
     pub(crate) asks_for: Option<u64>,
 }
 
@@ -46,7 +46,7 @@ pub(crate) fn encode_append(request: AppendRequest) -> SmallVec<[AppendFrame; 1]
     let mut prev = request.prev_log_id;
     let mut rest = request.entries.into_iter().peekable();
     loop {
-        let mut part = Part::default();
+        let mut part = FrameEntries::default();
         while let Some(entry) = rest.peek() {
             let (kind, bytes) = entry_bytes(entry);
             if !part.admits(bytes.len()) {
@@ -82,7 +82,7 @@ pub(crate) fn encode_append(request: AppendRequest) -> SmallVec<[AppendFrame; 1]
 }
 
 #[derive(Default)]
-struct Part {
+struct FrameEntries {
     headers: BytesMut,
     payload: SmallVec<[Bytes; 2]>,
     bytes: usize,
@@ -90,7 +90,7 @@ struct Part {
     last: Option<LogId>,
 }
 
-impl Part {
+impl FrameEntries {
     /// An empty frame takes any entry: commands are bounded by RAFT_COMMAND_BYTES_MAX when they are
     /// proposed.
     fn admits(&self, bytes: usize) -> bool {
@@ -182,7 +182,6 @@ fn decode_payload(
     }
 }
 
-/// Encodes the answer to a frame.
 pub(crate) fn encode_append_reply(reply: &AppendResponse) -> Bytes {
     let mut out = BytesMut::with_capacity(18);
     match reply {

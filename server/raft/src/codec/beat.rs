@@ -1,4 +1,4 @@
-//! The common heartbeat of all groups between two processes.
+//! The heartbeat frame that all groups between two processes share.
 //!
 //! ```text
 //! beat        count u32 | per line: group u64, target replica u64, term u64, committed index u64
@@ -8,11 +8,11 @@
 use super::reader::{CodecError, Reader};
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// Lines in one frame: 2 MiB.
+/// Maximum beats per frame (2 MiB).
 pub(crate) const BEATS_MAX: usize = 1 << 16;
 const LINE_BYTES: usize = 32;
 
-/// What one leader says to one follower.
+/// The heartbeat from one leader to one follower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Beat {
     pub(crate) group: u64,
@@ -20,11 +20,11 @@ pub(crate) struct Beat {
     pub(crate) target: u64,
     /// The leader's term.
     pub(crate) term: u64,
-    /// An index up to which all is committed; 0 if nothing is known to be.
+    /// An index known to be committed, or 0.
     pub(crate) committed: u64,
 }
 
-/// At most [`BEATS_MAX`] of `beats`.
+/// Encodes at most [`BEATS_MAX`] of `beats`.
 pub(crate) fn encode_beats(beats: &[Beat]) -> Bytes {
     let beats = &beats[..beats.len().min(BEATS_MAX)];
     let mut out = BytesMut::with_capacity(4 + beats.len() * LINE_BYTES);
@@ -64,7 +64,7 @@ pub(crate) fn encode_beats_reply(refused: &[u32]) -> Bytes {
     out.freeze()
 }
 
-/// The places refused of `asked` lines, in ascending order.
+/// Decodes the ascending positions of the refused beats. `asked` is the number of beats sent.
 pub(crate) fn decode_beats_reply(bytes: &[u8], asked: usize) -> Result<Vec<u32>, CodecError> {
     let mut r = Reader(bytes);
     let count = r.u32("refused")? as usize;

@@ -29,8 +29,7 @@ pub(crate) fn encode_vote(request: &VoteRequest) -> Bytes {
     out.freeze()
 }
 
-/// A candidate's vote is not committed; a committed one would make the receiver follow a leader
-/// that is none.
+/// Rejects a committed vote, which would make the receiver follow a mere candidate.
 pub(crate) fn decode_vote(bytes: &[u8]) -> Result<VoteRequest, CodecError> {
     let mut r = Reader(bytes);
     let mut request = VoteRequest::new(r.vote()?, r.option_log_id()?);
@@ -108,7 +107,7 @@ pub(crate) fn decode_transfer_reply(bytes: &[u8]) -> Result<TransferResponse, Co
     Ok(reply)
 }
 
-/// Who sends a snapshot, by what right, and what of.
+/// The sender of a snapshot and the vote that makes it leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SnapshotHead {
     pub(crate) vote: Vote,
@@ -117,8 +116,8 @@ pub(crate) struct SnapshotHead {
 }
 
 impl SnapshotHead {
-    /// Encodes the head of a snapshot's frame; `None` if the snapshot holds no position, so that
-    /// there is nothing to send. The manifest itself is the frame's payload.
+    /// Encodes the head of a snapshot frame; the manifest is the payload. Returns `None` if the
+    /// snapshot has no position and there is nothing to send.
     pub(crate) fn encode(&self, snapshot: &RaftSnapshot) -> Option<Bytes> {
         let pos = snapshot.applied.pos?;
         let mut out = BytesMut::with_capacity(49 + snapshot.applied.membership.len());

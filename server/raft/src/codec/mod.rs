@@ -1,10 +1,9 @@
-//! Raft messages as they travel in [`ogee_proto::data::RaftHead::message`], by hand, little endian.
+//! Hand-written little-endian codecs for [`ogee_proto::data::RaftHead::message`]. Messages carry
+//! the CRC32C of their payload. Each file has its byte table; golden bytes are in `tests.rs`.
 //!
-//! Invariants: every decoder is total (an error, never a panic), allocates nothing by an unchecked
-//! length, and hands openraft only what its own peers could have built: terms and indexes below
-//! 2^60, entries without gaps and in term order, no position beyond the vote's term. openraft
-//! asserts some of that and would take the replica down. Payloads carry a CRC32C in the message.
-//! Byte tables are at each message; golden bytes in `tests.rs`.
+//! Invariants: a decoder never panics and never allocates by an unchecked length. It accepts only
+//! what a real peer could send: terms and indexes below 2^60, contiguous entries in term order, and
+//! no position beyond the vote's term. openraft asserts some of this and would crash the replica.
 
 mod append;
 mod beat;

@@ -4,11 +4,11 @@ use crate::alias::{LogId, Membership, StoredMembership, Vote};
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::vote::RaftLeaderId as _;
 
-/// Terms and indexes reach this at most: 2^60 entries at a million a second are 36,000 years, and
-/// `+ 1` cannot overflow.
+/// Exclusive limit for terms and indexes, so that `+ 1` cannot overflow. At a million entries per
+/// second it lasts 36,000 years.
 pub(crate) const COUNTER_MAX: u64 = 1 << 60;
 
-/// Why bytes are not a Raft message.
+/// Why a Raft message cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CodecError {
     /// Fewer bytes than the fields need.
@@ -20,7 +20,7 @@ pub(crate) enum CodecError {
     /// A field has a value that no peer sends.
     #[error("raft message field {0} is out of range")]
     OutOfRange(&'static str),
-    /// The payload was damaged on the way.
+    /// The payload was corrupted in transit.
     #[error("raft message payload does not match its checksum")]
     Checksum,
 }
@@ -112,7 +112,7 @@ pub(crate) fn put_len(out: &mut BytesMut, len: usize) {
     );
 }
 
-/// A membership as it stands in a log entry.
+/// Encodes a membership for a log entry.
 pub(crate) fn encode_membership(membership: &Membership) -> Bytes {
     postcard::to_allocvec(membership)
         .expect("a membership has no type that postcard refuses")
@@ -134,12 +134,12 @@ fn check_membership(membership: &Membership) -> Result<(), CodecError> {
     if known && populated { Ok(()) } else { Err(CodecError::OutOfRange("membership voters")) }
 }
 
-/// A membership with the log id it stands at: what [`crate::Applied::membership`] holds.
+/// Encodes a membership with its log id, for [`crate::Applied::membership`].
 pub(crate) fn encode_stored_membership(stored: &StoredMembership) -> Bytes {
     postcard::to_allocvec(stored).expect("a membership has no type that postcard refuses").into()
 }
 
-/// The inverse of [`encode_stored_membership`]; empty bytes are no membership.
+/// The inverse of [`encode_stored_membership`]. Empty input means no membership.
 pub(crate) fn decode_stored_membership(bytes: &[u8]) -> Result<StoredMembership, CodecError> {
     if bytes.is_empty() {
         return Ok(StoredMembership::default());

@@ -1,25 +1,23 @@
-//! Which payloads stay in memory: the most recent ones of the whole log, up to a number of bytes.
-//! Pure; owned by [`super::core::Core`], the payloads themselves lie in the groups' slots.
+//! Decides which payloads stay in memory: the most recent of the whole log, up to a byte limit.
+//! [`super::core::WalCore`] owns the cache; the payloads themselves are in the groups' slots.
 //!
-//! Invariants: the payload of an entry that is not durable is never dropped, so it can always be
-//! read; what is counted is what slots hold. The order may name entries that are gone; it is swept
-//! when they are the majority.
+//! Invariants: a payload is evicted only once it is durable, so it is always readable. `bytes`
+//! equals what the slots hold. Stale items in `order` are swept once they are the majority.
 
-use super::group::Group;
+use super::group::GroupLog;
 use std::collections::{HashMap, VecDeque};
 
-/// Entries of the order that are not worth a sweep.
+/// This many stale items in `order` are not worth a sweep.
 const SWEEP_MIN: usize = 1024;
 
-/// See the module.
-pub(super) struct Cache {
+pub(super) struct PayloadCache {
     limit: usize,
     bytes: usize,
     /// `(group, index, stamp)` in order of append.
     order: VecDeque<(u64, u64, u64)>,
 }
 
-impl Cache {
+impl PayloadCache {
     /// A cache of `limit` bytes of payload.
     pub(super) const fn new(limit: usize) -> Self {
         Self { limit, bytes: 0, order: VecDeque::new() }
@@ -30,25 +28,24 @@ impl Cache {
         self.bytes
     }
 
-    /// An entry was appended with its payload.
+    /// Accounts for the payload of an appended entry.
     pub(super) fn added(&mut self, group: u64, index: u64, stamp: u64, bytes: usize) {
         self.bytes += bytes;
         self.order.push_back((group, index, stamp));
     }
 
-    /// A payload that was added is now that of another append: what was queued behind a placed
-    /// entry is written later than it was given.
+    /// Requeues a payload under its new stamp, after placing delayed its write.
     pub(super) fn moved(&mut self, group: u64, index: u64, stamp: u64) {
         self.order.push_back((group, index, stamp));
     }
 
-    /// Slots with so many bytes of payload are gone.
+    /// Accounts for removed slots that held `bytes` of payload.
     pub(super) fn removed(&mut self, bytes: usize) {
         self.bytes -= bytes;
     }
 
     /// Drops the oldest durable payloads until the limit holds.
-    pub(super) fn trim(&mut self, groups: &mut HashMap<u64, Group>, durable_stamp: u64) {
+    pub(super) fn trim(&mut self, groups: &mut HashMap<u64, GroupLog>, durable_stamp: u64) {
         while let Some(&(group, index, stamp)) = self.order.front() {
             let slot =
                 groups.get_mut(&group).and_then(|g| g.slot_mut(index)).filter(|s| s.stamp == stamp);
@@ -56,15 +53,15 @@ impl Cache {
                 if self.bytes <= self.limit || stamp > durable_stamp {
                     break;
                 }
-                // One that is held is not written yet; it comes into the order again when it is.
+                // A held entry is not written yet. It rejoins `order` when it is released.
                 if slot.location.is_some() {
                     self.bytes -= slot.cached.take().map_or(0, |b| b.len());
                 }
             }
             self.order.pop_front();
         }
-        // A group that purges nothing must not make the order grow by what the others append and
-        // purge.
+        // Without the sweep, one group's old entry at the front would let `order` grow with
+        // everything that other groups append and purge.
         let live: usize = groups.values().map(|g| g.slots.len()).sum();
         if self.order.len() > 2 * live + SWEEP_MIN {
             let is_live = |(g, i, s): &(u64, u64, u64)| {
@@ -83,8 +80,8 @@ mod tests {
     use bytes::Bytes;
 
     fn push(
-        cache: &mut Cache,
-        groups: &mut HashMap<u64, Group>,
+        cache: &mut PayloadCache,
+        groups: &mut HashMap<u64, GroupLog>,
         group: u64,
         index: u64,
         stamp: u64,
@@ -105,7 +102,7 @@ mod tests {
 
     #[test]
     fn only_durable_payloads_are_dropped_oldest_first() {
-        let (mut cache, mut groups) = (Cache::new(250), HashMap::new());
+        let (mut cache, mut groups) = (PayloadCache::new(250), HashMap::new());
         for i in 0..5 {
             push(&mut cache, &mut groups, 1, i, i + 1);
         }
@@ -121,7 +118,7 @@ mod tests {
 
     #[test]
     fn the_order_does_not_grow_behind_an_old_entry() {
-        let (mut cache, mut groups) = (Cache::new(1 << 20), HashMap::new());
+        let (mut cache, mut groups) = (PayloadCache::new(1 << 20), HashMap::new());
         push(&mut cache, &mut groups, 1, 0, 1);
         for i in 0..10_000 {
             push(&mut cache, &mut groups, 2, i, i + 2);

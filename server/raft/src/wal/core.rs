@@ -1,21 +1,20 @@
-//! The state of the log in memory: groups, the queue of records to be written, segments and the
-//! entry cache. Pure (no IO, no waiting); called under one mutex by the handles and by the writer.
-//!
-//! Invariants: records of a group reach the disk in the order they were queued, and those of all
-//! groups too, but for groups whose data are being placed, which hold up only themselves; what a
-//! purge or truncation releases counts only once its record is durable; segments are freed and
-//! reused strictly from the oldest, and only behind a durable head of the newest; an entry leaves
-//! the cache only when it is durable. `logged` is the state of each group as of the last encoded
-//! record, which is what a segment's head must say, while `groups` runs ahead by what is still
-//! queued.
+//! The in-memory state of the log: groups, write queue, segments and entry cache. It does no IO and
+//! never waits. The handles and the writer use it under one mutex. Invariants:
+//! - Records reach the disk in queue order. A group that is placing data delays only its own
+//!   records, which stay in order.
+//! - A purge or truncation releases space only once its record is durable.
+//! - Segments are freed and reused oldest first, and only once the newest has a durable head.
+//! - An entry leaves the cache only when it is durable.
+//! - `logged` is each group's state as of the last encoded record, which a segment's head must
+//!   store. `groups` also includes the queued records.
 
-use super::cache::Cache;
+use super::cache::PayloadCache;
 use super::error::{WalError, WalErrorKind};
 use super::format::{
-    BATCH_HEADER, BatchEncoder, BatchId, EntryKind, GROUP_STATE, GroupState, LogPoint, Record,
-    SavedVote, record_bytes,
+    BATCH_HEADER, BatchEncoder, BatchId, EntryKind, GROUP_STATE, GroupState, LogPoint, SavedVote,
+    WalRecord, record_bytes,
 };
-use super::group::{Group, Location, Releases, Removed, Slot};
+use super::group::{GroupLog, Location, Releases, RemovedEntries, Slot};
 use super::replay::note_logged;
 use super::{Completion, LogEntry};
 use bytes::Bytes;
@@ -25,15 +24,15 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
 /// A record that waits for the writer.
-struct Queued {
+struct QueuedRecord {
     group: u64,
-    record: Record,
+    record: WalRecord,
     payload: Bytes,
     /// Entries only.
     stamp: u64,
     releases: Releases,
     done: Option<Completion>,
-    /// Its data are being placed: neither it nor what its group queues behind it is written yet.
+    /// The entry's data is being placed. This record and the group's later ones must wait.
     held: bool,
 }
 
@@ -46,19 +45,19 @@ pub(super) struct Segment {
     pub(super) live: u64,
 }
 
-/// Whether the log takes work.
+/// Whether the log accepts work.
 #[derive(Debug, Clone)]
-pub(super) enum Phase {
+pub(super) enum WalPhase {
     Open,
-    /// Writes what is queued, then stops.
+    /// The log drains its queue, then stops.
     Closing,
-    /// Takes nothing; says why.
+    /// The log refuses all work, for this reason.
     Ended(WalError),
 }
 
-/// What must happen when a batch is durable.
+/// The work to finish once a batch is durable.
 #[derive(Default)]
-pub(super) struct InFlight {
+pub(super) struct InFlightBatch {
     releases: Vec<Releases>,
     done: Vec<Completion>,
     stamp: u64,
@@ -72,28 +71,27 @@ pub(super) struct Tail {
     pub(super) number: u64,
     pub(super) file: Arc<LogFile>,
     pub(super) offset: u64,
-    /// Bytes of data that its references stand for.
+    /// Bytes of placed data that this segment's entries refer to.
     pub(super) outside: u64,
 }
 
 impl Tail {
-    /// Whether it answers for so many bytes: what is in it and what its references stand for.
+    /// Whether the segment's content and its placed data add up to at least `bytes`.
     pub(super) fn covers(&self, bytes: u64) -> bool {
         self.offset + self.outside >= bytes
     }
 }
 
-/// See the module.
-pub(super) struct Core {
+pub(super) struct WalCore {
     pub(super) log: u64,
     pub(super) entry_bytes_max: usize,
-    pub(super) phase: Phase,
-    pub(super) groups: HashMap<u64, Group>,
+    pub(super) phase: WalPhase,
+    pub(super) groups: HashMap<u64, GroupLog>,
     pub(super) logged: BTreeMap<u64, GroupState>,
-    queue: VecDeque<Queued>,
-    /// Records of groups whose first one is held, in order.
-    waiting: HashMap<u64, VecDeque<Queued>>,
-    /// Payload bytes in the queue and waiting.
+    queue: VecDeque<QueuedRecord>,
+    /// Per group: a held record and all records after it, in order.
+    waiting: HashMap<u64, VecDeque<QueuedRecord>>,
+    /// Payload bytes in `queue` and `waiting`.
     pub(super) queue_bytes: usize,
     /// Oldest first; the last one is being written.
     pub(super) segments: VecDeque<Segment>,
@@ -106,19 +104,19 @@ pub(super) struct Core {
     pub(super) durable_sequence: u64,
     pub(super) stamp: u64,
     pub(super) durable_stamp: u64,
-    cache: Cache,
+    cache: PayloadCache,
     /// The disk was full when the log last tried to grow.
     pub(super) no_space: bool,
     /// Bytes of a segment that was prepared for the next roll.
     pub(super) prepared_bytes: u64,
 }
 
-impl Core {
+impl WalCore {
     pub(super) fn new(log: u64, entry_bytes_max: usize, cache_limit: usize) -> Self {
         Self {
             log,
             entry_bytes_max,
-            phase: Phase::Open,
+            phase: WalPhase::Open,
             groups: HashMap::new(),
             logged: BTreeMap::new(),
             queue: VecDeque::new(),
@@ -131,7 +129,7 @@ impl Core {
             durable_sequence: 0,
             stamp: 0,
             durable_stamp: 0,
-            cache: Cache::new(cache_limit),
+            cache: PayloadCache::new(cache_limit),
             no_space: false,
             prepared_bytes: 0,
         }
@@ -139,10 +137,10 @@ impl Core {
 
     fn ready(&self, op: &'static str) -> Result<(), WalError> {
         match &self.phase {
-            Phase::Open => Ok(()),
-            Phase::Closing => Err(WalError::new(WalErrorKind::Closed, op)),
-            Phase::Ended(e) if e.kind() == WalErrorKind::Closed => Err(e.clone()),
-            Phase::Ended(e) => Err(e.poisoned()),
+            WalPhase::Open => Ok(()),
+            WalPhase::Closing => Err(WalError::new(WalErrorKind::Closed, op)),
+            WalPhase::Ended(e) if e.kind() == WalErrorKind::Closed => Err(e.clone()),
+            WalPhase::Ended(e) => Err(e.poisoned()),
         }
     }
 
@@ -158,12 +156,12 @@ impl Core {
     fn enqueue(
         &mut self,
         group: u64,
-        record: Record,
+        record: WalRecord,
         releases: Releases,
         done: Option<Completion>,
     ) {
         let stamp = self.stamp;
-        self.push(Queued {
+        self.push(QueuedRecord {
             group,
             record,
             payload: Bytes::new(),
@@ -174,7 +172,7 @@ impl Core {
         });
     }
 
-    fn push(&mut self, item: Queued) {
+    fn push(&mut self, item: QueuedRecord) {
         match self.waiting.get_mut(&item.group) {
             Some(waiting) => waiting.push_back(item),
             None if item.held => drop(self.waiting.insert(item.group, VecDeque::from([item]))),
@@ -182,28 +180,27 @@ impl Core {
         }
     }
 
-    /// What became of a held entry: `placed` is what its record says instead of the payload.
-    /// Records of the group that nothing holds any more are queued, as if they had been given now.
-    /// Returns how many bytes less that are.
+    /// Releases a held entry. If `placed` is set, the record stores it instead of the payload. The
+    /// group's unblocked records move to the end of the queue. Returns the payload bytes saved.
     pub(super) fn settle(&mut self, group: u64, stamp: u64, placed: Option<Bytes>) -> usize {
         let Some(waiting) = self.waiting.get_mut(&group) else { return 0 };
         let before = self.queue_bytes;
         if let Some(item) = waiting.iter_mut().find(|item| item.held && item.stamp == stamp) {
             item.held = false;
-            if let (Some(reference), Record::Entry { point, .. }) = (placed, item.record) {
+            if let (Some(reference), WalRecord::Entry { point, .. }) = (placed, item.record) {
                 self.queue_bytes = self.queue_bytes + reference.len() - item.payload.len();
-                item.record = Record::Entry { kind: EntryKind::Placed, point };
+                item.record = WalRecord::Entry { kind: EntryKind::Placed, point };
                 item.payload = reference;
             }
         }
         let saved = before.saturating_sub(self.queue_bytes);
         let free = waiting.iter().position(|item| item.held).unwrap_or(waiting.len());
-        let freed: Vec<Queued> = waiting.drain(..free).collect();
+        let freed: Vec<QueuedRecord> = waiting.drain(..free).collect();
         if waiting.is_empty() {
             self.waiting.remove(&group);
         }
         for mut item in freed {
-            if let Record::Entry { kind, point } = item.record {
+            if let WalRecord::Entry { kind, point } = item.record {
                 self.stamp += 1;
                 let slot = self
                     .groups
@@ -226,9 +223,9 @@ impl Core {
         !self.waiting.is_empty()
     }
 
-    /// Appends entries: readable at once, `done` is called when all are durable. Those whose
-    /// indexes are in `held` wait for [`Core::settle`] with the stamps that are returned, and what
-    /// the group queues behind them waits as well.
+    /// Appends entries. They are readable at once, and `done` runs when all are durable. Entries
+    /// with an index in `held` block the group's records until [`WalCore::settle`] receives the
+    /// returned stamps.
     pub(super) fn append(
         &mut self,
         group: u64,
@@ -249,8 +246,8 @@ impl Core {
             next = Some(entry.index + 1);
         }
         if entries.is_empty() {
-            // Called when everything queued before it is durable.
-            self.enqueue(group, Record::TruncateFrom(u64::MAX), vec![], Some(done));
+            // Queue a no-op, so that `done` runs once the earlier records are durable.
+            self.enqueue(group, WalRecord::TruncateFrom(u64::MAX), vec![], Some(done));
             return Ok(vec![]);
         }
         let mut stamps = vec![];
@@ -276,13 +273,13 @@ impl Core {
             self.cache.added(group, e.index, stamp, len);
             self.queue_bytes += len;
             let record =
-                Record::Entry { kind: e.kind, point: LogPoint { term: e.term, index: e.index } };
+                WalRecord::Entry { kind: e.kind, point: LogPoint { term: e.term, index: e.index } };
             let done = if i == last { done.take() } else { None };
             let held = held.contains(&e.index);
             if held {
                 stamps.push(stamp);
             }
-            self.push(Queued {
+            self.push(QueuedRecord {
                 group,
                 record,
                 payload: e.payload,
@@ -303,11 +300,11 @@ impl Core {
     ) -> Result<(), WalError> {
         self.ready("save vote")?;
         self.groups.entry(group).or_default().vote = Some(vote);
-        self.enqueue(group, Record::Vote(vote), vec![], Some(done));
+        self.enqueue(group, WalRecord::Vote(vote), vec![], Some(done));
         Ok(())
     }
 
-    fn account(&mut self, removed: Removed) -> Releases {
+    fn account(&mut self, removed: RemovedEntries) -> Releases {
         self.cache.removed(removed.cached);
         removed.releases
     }
@@ -316,7 +313,7 @@ impl Core {
         self.ready("truncate log")?;
         let removed = self.groups.entry(group).or_default().truncate_from(from);
         let releases = self.account(removed);
-        self.enqueue(group, Record::TruncateFrom(from), releases, None);
+        self.enqueue(group, WalRecord::TruncateFrom(from), releases, None);
         Ok(())
     }
 
@@ -324,7 +321,7 @@ impl Core {
         self.ready("purge log")?;
         let removed = self.groups.entry(group).or_default().purge(point);
         let releases = self.account(removed);
-        self.enqueue(group, Record::Purge(point), releases, None);
+        self.enqueue(group, WalRecord::Purge(point), releases, None);
         Ok(())
     }
 
@@ -333,10 +330,10 @@ impl Core {
         let removed = self
             .groups
             .remove(&group)
-            .map(|mut g| Removed::of(g.slots.drain(..)))
+            .map(|mut g| RemovedEntries::of(g.slots.drain(..)))
             .unwrap_or_default();
         let releases = self.account(removed);
-        self.enqueue(group, Record::Remove, releases, Some(done));
+        self.enqueue(group, WalRecord::Remove, releases, Some(done));
         Ok(())
     }
 
@@ -344,7 +341,7 @@ impl Core {
         !self.queue.is_empty()
     }
 
-    /// Whether the first queued record fits behind the tail.
+    /// Whether the first queued record fits in the tail segment.
     pub(super) fn fits(&self) -> bool {
         let Some(tail) = &self.tail else { return false };
         let Some(first) = self.queue.front() else { return true };
@@ -352,8 +349,8 @@ impl Core {
         tail.offset + need.next_multiple_of(ALIGN) as u64 <= tail.file.bytes()
     }
 
-    /// Whether the tail has its share, though there is room in it: references are short, and the
-    /// log is trimmed by whole segments. On a full disk it is used to its end.
+    /// Whether the tail is full when its placed data is counted. References are short and trimming
+    /// frees only whole segments, so the writer then rolls early, unless the disk is full.
     pub(super) fn is_covered(&self) -> bool {
         !self.no_space && self.tail.as_ref().is_some_and(|tail| tail.covers(tail.file.bytes()))
     }
@@ -371,9 +368,11 @@ impl Core {
         self.tail = Some(Tail { number, file, offset: 0, outside: 0 });
     }
 
-    /// Encodes as many queued records as fit into one batch behind the tail. The caller has checked
-    /// [`Core::fits`].
-    pub(super) fn encode(&mut self, buf: &mut AlignedBuf) -> Option<(Arc<LogFile>, u64, InFlight)> {
+    /// Encodes the queued records that fit into the tail's next batch. Requires [`WalCore::fits`].
+    pub(super) fn encode(
+        &mut self,
+        buf: &mut AlignedBuf,
+    ) -> Option<(Arc<LogFile>, u64, InFlightBatch)> {
         let tail = self.tail.as_ref()?;
         let (number, file, start) = (tail.number, Arc::clone(&tail.file), tail.offset);
         let room = usize::try_from(file.bytes() - start).unwrap_or(usize::MAX);
@@ -395,10 +394,10 @@ impl Core {
         let mut batch = BatchEncoder::new(buf, id);
         if start == 0 {
             for (group, state) in &self.logged {
-                batch.push(*group, &Record::State(*state), &[]);
+                batch.push(*group, &WalRecord::State(*state), &[]);
             }
         }
-        let mut flight = InFlight { stamp: self.durable_stamp, ..InFlight::default() };
+        let mut flight = InFlightBatch { stamp: self.durable_stamp, ..InFlightBatch::default() };
         for item in self.queue.drain(..count).collect::<Vec<_>>() {
             let at = batch.push(item.group, &item.record, &item.payload);
             self.queue_bytes -= item.payload.len();
@@ -417,8 +416,8 @@ impl Core {
         Some((file, start, flight))
     }
 
-    /// Encodes a mark: a batch without records behind the tail. Neither tail nor sequence move, so
-    /// the next batch takes its place. `None` when there is no room, or no tail.
+    /// Encodes a mark, which is an empty batch at the tail. Neither tail nor sequence advances, so
+    /// the next batch overwrites it. Returns `None` if there is no room or no tail.
     pub(super) fn mark(&self, buf: &mut AlignedBuf) -> Option<(Arc<LogFile>, u64)> {
         let tail = self
             .tail
@@ -437,11 +436,11 @@ impl Core {
         self.sequence > 0
     }
 
-    /// Takes note of a record that is now part of a batch.
-    fn encoded(&mut self, item: &Queued, location: Location, flight: &mut InFlight) {
+    /// Accounts for a record that was added to a batch.
+    fn encoded(&mut self, item: &QueuedRecord, location: Location, flight: &mut InFlightBatch) {
         flight.records += 1;
         note_logged(&mut self.logged, item.group, &item.record);
-        if let Record::Entry { point, .. } = item.record {
+        if let WalRecord::Entry { point, .. } = item.record {
             flight.entries += 1;
             flight.stamp = item.stamp;
             let slot = self.groups.get_mut(&item.group).and_then(|g| g.slot_mut(point.index));
@@ -459,8 +458,8 @@ impl Core {
         }
     }
 
-    /// The batch is durable: counts its releases, frees segments, and returns whom to tell.
-    pub(super) fn completed(&mut self, flight: InFlight) -> Vec<Completion> {
+    /// Finishes a durable batch: applies its releases, frees segments and returns its callbacks.
+    pub(super) fn completed(&mut self, flight: InFlightBatch) -> Vec<Completion> {
         self.durable_stamp = flight.stamp;
         // One write is in flight at a time, so it was the last batch that was encoded.
         self.durable_sequence = self.sequence;
@@ -495,13 +494,13 @@ impl Core {
         self.cache.bytes()
     }
 
-    /// Ends the log; returns everyone who waits.
-    pub(super) fn end(&mut self, why: WalError, flight: Option<InFlight>) -> Vec<Completion> {
+    /// Ends the log and returns all pending callbacks.
+    pub(super) fn end(&mut self, why: WalError, flight: Option<InFlightBatch>) -> Vec<Completion> {
         let mut waiting = flight.map(|f| f.done).unwrap_or_default();
         let held = self.waiting.drain().flat_map(|(_, items)| items);
         waiting.extend(self.queue.drain(..).chain(held).filter_map(|q| q.done));
         self.queue_bytes = 0;
-        self.phase = Phase::Ended(why);
+        self.phase = WalPhase::Ended(why);
         waiting
     }
 }

@@ -1,27 +1,26 @@
-//! [`WalError`]: why the log cannot do what it was asked. Returned by every function of the log.
+//! [`WalError`]: the error type of the write-ahead log.
 //!
-//! The kinds answer one question each: refuse for now (`NoSpace`), refuse this call (`TooBig`,
-//! `Gap`), or stop for good (`Poisoned`, `Io`, `Corrupt`). Clones share their source, because one
-//! failed flush fails many appends.
+//! A failure is temporary (`NoSpace`), specific to the call (`TooBig`, `Gap`) or permanent
+//! (`Poisoned`, `Io`, `Corrupt`). Clones share their source, as one failed flush fails many
+//! appends.
 
 use ogee_disk::{DiskError, DiskErrorKind};
 use std::sync::Arc;
 
-/// What a caller can act on.
+/// The category of a [`WalError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum WalErrorKind {
     /// The disk is full and the log could not grow; nothing of the call was written.
     NoSpace,
-    /// The entry is larger than the log takes, or there are too many groups; nothing was written.
+    /// The entry is too large, or there are too many groups; nothing was written.
     TooBig,
     /// The entry does not follow the last one; nothing was written.
     Gap,
-    /// An earlier write or flush failed: the log takes nothing any more (INV).
+    /// An earlier write or flush failed, so the log refuses all work (INV).
     Poisoned,
     /// The log was closed.
     Closed,
-    /// The log on disk cannot be right: opening it is refused, or an entry read back is not what
-    /// was written.
+    /// Recovery found damage, or an entry failed verification when it was read back.
     Corrupt,
     /// The log on disk was written by a newer version.
     Unsupported,
@@ -29,27 +28,27 @@ pub enum WalErrorKind {
     Io,
 }
 
-/// Where on disk, when the error is about content.
+/// The on-disk position of bad content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
+pub struct WalPosition {
     /// Segment number.
     pub segment: u64,
     /// Byte offset in the segment.
     pub offset: u64,
 }
 
-/// A failed operation of the log. `Display` says what was tried and where; the source says why.
+/// A failed log operation. `Display` shows the operation and position; the source is the cause.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{op}{}: {kind:?}", place_text(*place))]
 pub struct WalError {
     kind: WalErrorKind,
     op: &'static str,
-    place: Option<Place>,
+    place: Option<WalPosition>,
     #[source]
     source: Option<Arc<DiskError>>,
 }
 
-fn place_text(place: Option<Place>) -> String {
+fn place_text(place: Option<WalPosition>) -> String {
     place.map_or_else(String::new, |p| format!(" at segment {} offset {}", p.segment, p.offset))
 }
 
@@ -64,7 +63,7 @@ impl WalError {
         segment: u64,
         offset: u64,
     ) -> Self {
-        Self { kind, op, place: Some(Place { segment, offset }), source: None }
+        Self { kind, op, place: Some(WalPosition { segment, offset }), source: None }
     }
 
     pub(crate) fn disk(op: &'static str, source: DiskError) -> Self {
@@ -76,32 +75,32 @@ impl WalError {
         Self { kind, op, place: None, source: Some(Arc::new(source)) }
     }
 
-    /// The same failure as seen by those who come later.
+    /// The error that later callers get after this failure.
     pub(crate) fn poisoned(&self) -> Self {
         Self { kind: WalErrorKind::Poisoned, ..self.clone() }
     }
 
-    /// What a caller can act on.
+    /// The category of the error.
     #[must_use]
     pub const fn kind(&self) -> WalErrorKind {
         self.kind
     }
 
-    /// What was tried.
+    /// The failed operation.
     #[must_use]
     pub const fn op(&self) -> &'static str {
         self.op
     }
 
-    /// Where the content is wrong, if it is about content.
+    /// The position of the bad content, if any.
     #[must_use]
-    pub const fn place(&self) -> Option<Place> {
+    pub const fn place(&self) -> Option<WalPosition> {
         self.place
     }
 }
 
 impl From<WalError> for std::io::Error {
-    /// For openraft, which speaks `io::Error`; the kind is kept where std has a word for it.
+    /// openraft needs an `io::Error`. Keeps the kind where std has an equivalent.
     fn from(e: WalError) -> Self {
         let kind = match e.kind {
             WalErrorKind::NoSpace => std::io::ErrorKind::StorageFull,

@@ -1,12 +1,10 @@
-//! The bytes of the log: batches of records. Pure; called by the writer, by recovery and by reads
-//! of single entries.
+//! The on-disk format of the log: batches of records. This module does no IO.
 //!
-//! A batch is one write: a 48-byte header, records on 8-byte bounds, zeros up to the next 4 KiB.
+//! A batch is one write: a 48-byte header, 8-byte-aligned records, and zeros up to the next 4 KiB.
 //! Byte tables are in `docs/internals/formats/wal.md`, golden bytes in `tests/golden`. Invariants:
-//! every byte that means something is covered once: payloads by the CRC in their record's header,
-//! headers by the CRC in the batch's header; a batch names the log, the segment and its own number,
-//! so that content left from an earlier use of the file is recognised. The decoder is total: any
-//! bytes give a batch or a [`BatchFault`], and nothing is allocated by an unchecked length.
+//! - The CRC in a record header covers the payload; the CRC in the batch header covers the headers.
+//! - A batch stores its log id, segment and sequence, which exposes stale content in a reused file.
+//! - Any input decodes to a batch or a [`BatchFault`], and no allocation uses an unchecked length.
 
 use ogee_common::checksum::{crc32c, crc32c_append};
 use ogee_disk::{ALIGN, AlignedBuf};
@@ -36,7 +34,7 @@ pub enum EntryKind {
     Blank,
     /// A command of the state machine.
     Command,
-    /// A reference to a command whose data lie at their place.
+    /// A reference to a command whose data was placed outside the log.
     Placed,
     /// A membership.
     Membership,
@@ -62,7 +60,7 @@ pub struct SavedVote {
     pub committed: bool,
 }
 
-/// All that a group needs from segments that are gone.
+/// The state of a group that must outlive freed segments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct GroupState {
     pub(crate) vote: Option<SavedVote>,
@@ -73,7 +71,7 @@ pub(crate) struct GroupState {
 
 /// One record without its payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Record {
+pub(crate) enum WalRecord {
     Entry { kind: EntryKind, point: LogPoint },
     Vote(SavedVote),
     TruncateFrom(u64),
@@ -82,7 +80,7 @@ pub(crate) enum Record {
     Remove,
 }
 
-impl Record {
+impl WalRecord {
     const fn kind(&self) -> u8 {
         match self {
             Self::Entry { kind: EntryKind::Blank, .. } => 1,
@@ -118,15 +116,14 @@ impl Record {
     }
 }
 
-/// Bytes that a record with such a payload takes in a batch.
+/// The size in a batch of a record with `payload` bytes of payload.
 pub(crate) const fn record_bytes(payload: usize) -> usize {
     RECORD_HEADER + payload.next_multiple_of(RECORD_ALIGN)
 }
 
-/// Which batch is being written or expected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct BatchId {
-    /// Random identity of the log, so that a file of another log is not taken for ours.
+    /// Random id that tells this log's files from those of another log.
     pub(crate) log: u64,
     pub(crate) segment: u64,
     /// Counts the batches of the log from 1, over all segments.
@@ -155,9 +152,9 @@ impl<'a> BatchEncoder<'a> {
     }
 
     /// Appends a record and returns its byte offset in the batch.
-    pub(crate) fn push(&mut self, group: u64, record: &Record, payload: &[u8]) -> usize {
+    pub(crate) fn push(&mut self, group: u64, record: &WalRecord, payload: &[u8]) -> usize {
         let state = match record {
-            Record::State(s) => Some(state_payload(s)),
+            WalRecord::State(s) => Some(state_payload(s)),
             _ => None,
         };
         let payload = state.as_ref().map_or(payload, |s| &s[..]);
@@ -166,7 +163,7 @@ impl<'a> BatchEncoder<'a> {
         self.buf.extend(&header);
         self.buf.extend(payload);
         self.buf.pad_to(RECORD_ALIGN);
-        // The header of the batch is not complete yet: its CRC is continued by these in `finish`.
+        // `finish` extends this CRC over the batch header, which is not complete yet.
         self.crc = crc32c_append(self.crc, &header);
         self.records += 1;
         at
@@ -184,12 +181,12 @@ impl<'a> BatchEncoder<'a> {
     }
 }
 
-/// CRC of all record headers in order, continued by the batch header without its CRC.
+/// CRC of all record headers in order, followed by the batch header without its CRC field.
 fn batch_crc(records: u32, header: &[u8]) -> u32 {
     crc32c_append(records, header)
 }
 
-fn record_header(group: u64, record: &Record, payload: &[u8]) -> [u8; RECORD_HEADER] {
+fn record_header(group: u64, record: &WalRecord, payload: &[u8]) -> [u8; RECORD_HEADER] {
     let (flags, index, term) = record.fields();
     let mut h = [0u8; RECORD_HEADER];
     h[0] = record.kind();
@@ -218,21 +215,20 @@ fn state_payload(s: &GroupState) -> [u8; GROUP_STATE] {
     out
 }
 
-/// Why bytes are not the expected batch.
+/// Why a batch cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BatchFault {
-    /// Not a whole batch of this log and segment with a sequence that may be: nothing was written
-    /// here, or a torn or damaged batch, or content of an earlier use.
+    /// Not an intact batch of this log and segment: unwritten, torn, damaged or stale.
     Invalid,
-    /// A whole batch with a record or version this program does not know.
+    /// The batch has an unknown version or record kind.
     Unsupported,
 }
 
 /// A record found in a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Found {
+pub(crate) struct DecodedRecord {
     pub(crate) group: u64,
-    pub(crate) record: Record,
+    pub(crate) record: WalRecord,
     /// Byte offset of the record's header from the start of the batch.
     pub(crate) at: usize,
     /// Bytes of the payload.
@@ -245,7 +241,7 @@ pub(crate) struct Batch {
     pub(crate) sequence: u64,
     /// Bytes on disk, padding included.
     pub(crate) bytes: usize,
-    pub(crate) records: Vec<Found>,
+    pub(crate) records: Vec<DecodedRecord>,
 }
 
 fn u32_at(b: &[u8], at: usize) -> u32 {
@@ -256,11 +252,8 @@ fn u64_at(b: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(b[at..at + 8].try_into().expect("eight bytes"))
 }
 
-/// Decodes the batch at the start of `bytes` if it belongs to the log and segment; the sequence is
-/// the caller's to judge.
-///
-/// # Errors
-/// [`BatchFault`].
+/// Decodes the batch at the start of `bytes` if it belongs to this log and segment. The caller must
+/// check the sequence.
 pub(crate) fn decode_batch(bytes: &[u8], log: u64, segment: u64) -> Result<Batch, BatchFault> {
     let head = bytes.get(..BATCH_HEADER).ok_or(BatchFault::Invalid)?;
     if u32_at(head, 0) != BATCH_MAGIC || u64_at(head, 8) != log || u64_at(head, 16) != segment {
@@ -280,9 +273,12 @@ pub(crate) fn decode_batch(bytes: &[u8], log: u64, segment: u64) -> Result<Batch
         let (header, payload) = record_parts(used, at).ok_or(BatchFault::Invalid)?;
         crc = crc32c_append(crc, header);
         match record_of(header, payload) {
-            Some(record) => {
-                records.push(Found { group: u64_at(header, 8), record, at, payload: payload.len() })
-            }
+            Some(record) => records.push(DecodedRecord {
+                group: u64_at(header, 8),
+                record,
+                at,
+                payload: payload.len(),
+            }),
             None => unknown = true,
         }
         at += record_bytes(payload.len());
@@ -296,7 +292,7 @@ pub(crate) fn decode_batch(bytes: &[u8], log: u64, segment: u64) -> Result<Batch
     Ok(Batch { sequence: u64_at(head, 24), bytes: end.next_multiple_of(ALIGN), records })
 }
 
-/// Header and payload of the record at `at`, if both checksums hold.
+/// Header and payload of the record at `at`, if both checksums match.
 fn record_parts(bytes: &[u8], at: usize) -> Option<(&[u8], &[u8])> {
     let header = bytes.get(at..at.checked_add(RECORD_HEADER)?)?;
     if crc32c(&header[..36]) != u32_at(header, 36) {
@@ -305,28 +301,28 @@ fn record_parts(bytes: &[u8], at: usize) -> Option<(&[u8], &[u8])> {
     let len = usize::try_from(u32_at(header, 4)).ok()?;
     let start = at + RECORD_HEADER;
     let payload = bytes.get(start..start.checked_add(len)?)?;
-    // The padding must lie inside too, so that the next record starts inside.
+    // The padding must be in bounds too, so that the next record starts in bounds.
     bytes.get(start..start.checked_add(len.checked_next_multiple_of(RECORD_ALIGN)?)?)?;
     (crc32c(payload) == u32_at(header, 32)).then_some((header, payload))
 }
 
-fn record_of(header: &[u8], payload: &[u8]) -> Option<Record> {
+fn record_of(header: &[u8], payload: &[u8]) -> Option<WalRecord> {
     let flags = header[1];
     let point = LogPoint { index: u64_at(header, 16), term: u64_at(header, 24) };
-    let entry = |kind| Some(Record::Entry { kind, point });
+    let entry = |kind| Some(WalRecord::Entry { kind, point });
     match header[0] {
         1 => entry(EntryKind::Blank),
         2 => entry(EntryKind::Command),
         3 => entry(EntryKind::Membership),
-        4 => Some(Record::Vote(SavedVote {
+        4 => Some(WalRecord::Vote(SavedVote {
             term: point.term,
             replica: point.index,
             committed: flags & FLAG_COMMITTED != 0,
         })),
-        5 => Some(Record::TruncateFrom(point.index)),
-        6 => Some(Record::Purge(point)),
-        7 if payload.len() == GROUP_STATE => Some(Record::State(state_of(flags, payload))),
-        8 => Some(Record::Remove),
+        5 => Some(WalRecord::TruncateFrom(point.index)),
+        6 => Some(WalRecord::Purge(point)),
+        7 if payload.len() == GROUP_STATE => Some(WalRecord::State(state_of(flags, payload))),
+        8 => Some(WalRecord::Remove),
         9 => entry(EntryKind::Placed),
         _ => None,
     }
@@ -344,8 +340,7 @@ fn state_of(flags: u8, p: &[u8]) -> GroupState {
     }
 }
 
-/// The payload of the entry record at `at`, if it is the record that is meant and its checksums
-/// hold.
+/// The payload of the record at `at`, if it is the expected entry and its checksums match.
 pub(crate) fn entry_payload(
     bytes: &[u8],
     at: usize,
@@ -355,5 +350,5 @@ pub(crate) fn entry_payload(
 ) -> Option<&[u8]> {
     let (header, payload) = record_parts(bytes, at)?;
     let found = record_of(header, payload)?;
-    (u64_at(header, 8) == group && found == Record::Entry { kind, point }).then_some(payload)
+    (u64_at(header, 8) == group && found == WalRecord::Entry { kind, point }).then_some(payload)
 }

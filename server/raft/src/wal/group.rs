@@ -1,21 +1,19 @@
-//! One group's log in memory: which entries are live and where each one is. Pure; owned by
-//! [`super::core::Core`].
+//! The in-memory index of one group's live entries. Owned by [`super::core::WalCore`]; does no IO.
 //!
 //! ```text
 //!   purged      base                     next
 //!     |          | live entries           |
 //!  ...p | p+1 .. b, b+1, ..., b+n-1       | b+n
 //! ```
-//! Invariants: live entries are contiguous; `base == purged + 1` once anything was purged; a slot
-//! has a location from the moment its batch was encoded. During recovery a hole may appear in front
-//! of `base`, because the segments that held those entries are gone; a later purge or truncation
-//! must cover it, else the log is refused. Deliberately absent: IO.
+//! Invariants: live entries are contiguous. After a purge, `base == purged + 1`. A slot has a
+//! location once its batch is encoded. During recovery, freed segments can leave a hole before
+//! `base`. A later purge or truncation must cover it, or recovery fails.
 
 use super::format::{EntryKind, LogPoint, SavedVote};
 use bytes::Bytes;
 use std::collections::VecDeque;
 
-/// Where an entry's record lies.
+/// The on-disk position of an entry's record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Location {
     pub(super) segment: u64,
@@ -32,19 +30,18 @@ pub(super) struct Slot {
     pub(super) len: usize,
     /// Payload bytes of its record: fewer when its data were placed.
     pub(super) stored: usize,
-    /// Number of the append over the whole log: tells apart entries of the same index.
+    /// Log-wide append counter. Distinguishes entries with the same index.
     pub(super) stamp: u64,
     pub(super) location: Option<Location>,
     /// The payload while it is cached.
     pub(super) cached: Option<Bytes>,
 }
 
-/// Entries per segment that are live no more, in order.
+/// `(segment, number of entries that are no longer live)`, in order.
 pub(super) type Releases = Vec<(u64, u64)>;
 
-/// One group.
 #[derive(Debug, Default)]
-pub(super) struct Group {
+pub(super) struct GroupLog {
     pub(super) vote: Option<SavedVote>,
     pub(super) purged: Option<LogPoint>,
     pub(super) base: Option<u64>,
@@ -52,17 +49,17 @@ pub(super) struct Group {
     /// Recovery only: entries from here up to `base` are missing and not yet known to be purged or
     /// truncated.
     pub(super) hole: Option<u64>,
-    /// An entry was read back and was not what had been written.
+    /// An entry failed verification when it was read back.
     pub(super) damaged: bool,
 }
 
-impl Group {
+impl GroupLog {
     /// The index the next entry must have; `None` when any will do.
     pub(super) fn next(&self) -> Option<u64> {
         self.base.map(|b| b + self.slots.len() as u64)
     }
 
-    /// The last live entry, or what was purged last.
+    /// The last live entry, or else the last purged one.
     pub(super) fn last(&self) -> Option<LogPoint> {
         match (self.slots.back(), self.next()) {
             (Some(slot), Some(next)) => Some(LogPoint { term: slot.term, index: next - 1 }),
@@ -70,8 +67,8 @@ impl Group {
         }
     }
 
-    /// Whether the log holds another entry at that index, or must have held one before it was
-    /// purged: terms never fall.
+    /// Whether `point` conflicts with this log. For purged indexes, this relies on terms never
+    /// decreasing.
     pub(super) fn differs(&self, point: LogPoint) -> bool {
         match (self.slot(point.index), self.purged) {
             (Some(slot), _) => slot.term != point.term,
@@ -98,7 +95,7 @@ impl Group {
         Some(self.base? + older.checked_sub(1)? as u64)
     }
 
-    /// Appends an entry at [`Group::next`].
+    /// Appends an entry at [`GroupLog::next`].
     pub(super) fn push(&mut self, index: u64, slot: Slot) {
         debug_assert!(self.next().is_none_or(|next| next == index), "logs have no holes");
         self.base.get_or_insert(index);
@@ -106,11 +103,11 @@ impl Group {
     }
 
     /// Removes the entries from `from` on.
-    pub(super) fn truncate_from(&mut self, from: u64) -> Removed {
-        let Some(base) = self.base else { return Removed::default() };
+    pub(super) fn truncate_from(&mut self, from: u64) -> RemovedEntries {
+        let Some(base) = self.base else { return RemovedEntries::default() };
         let keep =
             usize::try_from(from.saturating_sub(base)).unwrap_or(usize::MAX).min(self.slots.len());
-        let removed = Removed::of(self.slots.drain(keep..));
+        let removed = RemovedEntries::of(self.slots.drain(keep..));
         if let Some(missing) = self.hole
             && from < base
         {
@@ -124,15 +121,15 @@ impl Group {
     }
 
     /// Removes the entries up to `point`, inclusive; an older point changes nothing.
-    pub(super) fn purge(&mut self, point: LogPoint) -> Removed {
+    pub(super) fn purge(&mut self, point: LogPoint) -> RemovedEntries {
         if self.purged.is_some_and(|p| p.index >= point.index) {
-            return Removed::default();
+            return RemovedEntries::default();
         }
         let first = point.index + 1;
         let base = self.base.unwrap_or(first);
         let count =
             usize::try_from(first.saturating_sub(base)).unwrap_or(usize::MAX).min(self.slots.len());
-        let removed = Removed::of(self.slots.drain(..count));
+        let removed = RemovedEntries::of(self.slots.drain(..count));
         if first >= base {
             self.hole = None;
             self.base = Some(first);
@@ -143,7 +140,7 @@ impl Group {
         removed
     }
 
-    /// Takes an entry found by recovery: it replaces what is at its index and behind.
+    /// Adds an entry found by recovery, replacing all entries at or after its index.
     pub(super) fn replay(&mut self, index: u64, slot: Slot) {
         self.truncate_from(index);
         if self.purged.is_some_and(|p| index <= p.index) {
@@ -159,15 +156,15 @@ impl Group {
     }
 }
 
-/// What a truncation or purge took away.
+/// The effect of a truncation or purge.
 #[derive(Debug, Default)]
-pub(super) struct Removed {
+pub(super) struct RemovedEntries {
     pub(super) releases: Releases,
-    /// Cached bytes that are gone.
+    /// Bytes dropped from the cache.
     pub(super) cached: usize,
 }
 
-impl Removed {
+impl RemovedEntries {
     pub(super) fn of(slots: impl Iterator<Item = Slot>) -> Self {
         let mut out = Self::default();
         for slot in slots {

@@ -1,20 +1,17 @@
-//! The write-ahead log: one per process, shared by all Raft groups in it. Used by
-//! [`crate::log_store`].
+//! The write-ahead log, shared by all Raft groups of a process through [`crate::log_store`].
 //!
 //! ```text
-//!  append, vote, purge ──> Core (mutex): groups, queue ──> writer task ──> batch ──> segment file
+//!  append, vote, purge ──> WalCore (mutex): queue ───────> writer task ──> batch ──> segment file
 //!  (any group)                    ^                            |  one write in flight
 //!                                 └──── callbacks, freeing <───┘
 //! ```
-//! Everything that is queued when the writer turns to the queue goes into one batch and shares one
-//! flush; it never waits for more. Invariants: a callback is called with `Ok` only after its
-//! records and all records queued before them are durable; a failed or short write ends the log for
-//! good ([`Wal::ended`]) and every later call fails; a full disk ends nothing: the log waits for
-//! space and refuses by [`Wal::admit`] before it is needed; memory is bounded by the limits named
-//! `WAL_*`. Files: `core` is the state, `writer` the task, `segments` the files, `format` the
-//! bytes, `read` the way back, `replay` and `recovery` the start. Deliberately absent: moving live
-//! entries out of old segments; the owner checkpoints and purges the groups that [`Wal::outside`]
-//! names.
+//! The writer puts all queued records into one batch with one flush, and never waits for more. Live
+//! entries are never moved out of old segments. Instead, the owner checkpoints and purges the
+//! groups that [`Wal::outside`] returns. Invariants:
+//! - A callback gets `Ok` only after its records and the group's earlier records are durable.
+//! - A failed or short write ends the log permanently ([`Wal::ended`]); every later call fails.
+//! - A full disk is not fatal. The log waits for space, and [`Wal::admit`] refuses entries early.
+//! - The `WAL_*` limits bound memory use.
 
 mod cache;
 mod core;
@@ -31,12 +28,12 @@ mod tests;
 mod view;
 mod writer;
 
-pub use error::{Place, WalError, WalErrorKind};
+pub use error::{WalError, WalErrorKind, WalPosition};
 pub use format::{EntryKind, LogPoint, SavedVote};
 pub use stats::WalStats;
 pub use view::{GroupView, WalOptions, WalPressure};
 
-use self::core::{Core, Phase};
+use self::core::{WalCore, WalPhase};
 use bytes::Bytes;
 use ogee_common::limits::{WAL_ENTRY_BYTES_MAX, WAL_QUEUE_BYTES_MAX};
 use ogee_disk::{ALIGN, DataDir};
@@ -45,8 +42,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
-/// Called once, when what it was given with is durable or never will be. Runs on the writer's task:
-/// it must not block.
+/// Called once, when its records are durable or have failed. Runs on the writer's task and must not
+/// block.
 pub type Completion = Box<dyn FnOnce(Result<(), WalError>) + Send>;
 
 /// One entry of a group's log.
@@ -73,42 +70,42 @@ impl LogEntry {
 /// Bytes of a segment in a simulation.
 const SEGMENT_BYTES_SIMULATED: u64 = 512 << 10;
 
-/// What the handles and the writer share.
-struct Shared {
-    core: Mutex<Core>,
+/// State shared by the handles and the writer.
+struct WalShared {
+    core: Mutex<WalCore>,
     /// Tells the writer that there is work or that the log closes.
     work: Notify,
     /// Tells appends that the queue became shorter.
     drained: Notify,
-    /// Why the log takes nothing any more.
+    /// Why the log has ended, if it has.
     ended: watch::Sender<Option<WalError>>,
-    counters: stats::Counters,
+    counters: stats::WalCounters,
     segment_bytes: u64,
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Core> {
+impl WalShared {
+    fn lock(&self) -> MutexGuard<'_, WalCore> {
         self.core.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Closes the log when the last handle is gone.
-struct Handle {
-    shared: Arc<Shared>,
+struct WalHandle {
+    shared: Arc<WalShared>,
     writer: Mutex<Option<JoinHandle<()>>>,
 }
 
-impl Drop for Handle {
+impl Drop for WalHandle {
     fn drop(&mut self) {
         self.shared.start_closing();
     }
 }
 
-impl Shared {
+impl WalShared {
     fn start_closing(&self) {
         let mut core = self.lock();
-        if matches!(core.phase, Phase::Open) {
-            core.phase = Phase::Closing;
+        if matches!(core.phase, WalPhase::Open) {
+            core.phase = WalPhase::Closing;
         }
         drop(core);
         self.work.notify_one();
@@ -119,7 +116,7 @@ impl Shared {
 /// what is queued.
 #[derive(Clone)]
 pub struct Wal {
-    handle: Arc<Handle>,
+    handle: Arc<WalHandle>,
 }
 
 impl std::fmt::Debug for Wal {
@@ -129,42 +126,44 @@ impl std::fmt::Debug for Wal {
 }
 
 impl Wal {
-    /// Opens the log in the subdirectory `sub` of a data directory, creating it if there is none;
-    /// recovers it on the blocking pool and starts the writer on the calling tokio runtime, on
-    /// which it stays.
+    /// Opens or creates the log in the subdirectory `sub`. Recovers it on the blocking pool and
+    /// starts the writer on the calling tokio runtime.
     ///
     /// # Errors
-    /// `Corrupt` when what is on disk cannot be right, `Unsupported` when a newer version wrote it,
-    /// `NoSpace` when the first segment cannot be created, `TooBig` for impossible options, `Io`.
+    /// `Corrupt` if the log is damaged, `Unsupported` if a newer version wrote it, `NoSpace` if the
+    /// next segment cannot be created, `TooBig` for invalid options, `Io`.
     pub async fn open(dir: &DataDir, sub: &str, mut options: WalOptions) -> Result<Self, WalError> {
         if ogee_common::sim::running() {
-            // Small ones: they roll often, and hundreds of simulated disks fit into memory.
+            // Small segments roll often and let hundreds of simulated disks fit in memory.
             options.segment_bytes = options.segment_bytes.min(SEGMENT_BYTES_SIMULATED);
         }
         if options.segment_bytes < 64 << 10 || !options.segment_bytes.is_multiple_of(ALIGN as u64) {
             return Err(WalError::new(WalErrorKind::TooBig, "choose segment size"));
         }
-        let place = segments::Place { dir: dir.clone(), sub: sub.to_owned() };
-        let start = writer::Start::prepare(place, options).await?;
+        let place = segments::SegmentDir { dir: dir.clone(), sub: sub.to_owned() };
+        let start = writer::PreparedWal::prepare(place, options).await?;
         let (core, writer) = start.into_parts();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(WalShared {
             core: Mutex::new(core),
             work: Notify::new(),
             drained: Notify::new(),
             ended: watch::Sender::new(None),
-            counters: stats::Counters::default(),
+            counters: stats::WalCounters::default(),
             segment_bytes: writer.segment_bytes(),
         });
         let task = tokio::spawn(writer.run(Arc::clone(&shared)));
-        Ok(Self { handle: Arc::new(Handle { shared, writer: Mutex::new(Some(task)) }) })
+        Ok(Self { handle: Arc::new(WalHandle { shared, writer: Mutex::new(Some(task)) }) })
     }
 
-    fn shared(&self) -> &Shared {
+    fn shared(&self) -> &WalShared {
         &self.handle.shared
     }
 
     /// Runs a change of the state and wakes the writer if there is now something to write.
-    fn change<T>(&self, f: impl FnOnce(&mut Core) -> Result<T, WalError>) -> Result<T, WalError> {
+    fn change<T>(
+        &self,
+        f: impl FnOnce(&mut WalCore) -> Result<T, WalError>,
+    ) -> Result<T, WalError> {
         let mut core = self.shared().lock();
         let idle = !core.has_work();
         let out = f(&mut core);
@@ -176,10 +175,10 @@ impl Wal {
         out
     }
 
-    /// Writes what is queued and stops. Later calls fail with `Closed`.
+    /// Drains the queue and stops. Later calls fail with `Closed`.
     ///
     /// # Errors
-    /// Why the log ended, if it did not end by this call.
+    /// The failure that ended the log, if any.
     pub async fn close(&self) -> Result<(), WalError> {
         self.shared().start_closing();
         let mut ended = self.ended();
@@ -198,8 +197,8 @@ impl Wal {
         }
     }
 
-    /// Becomes `Some` when the log takes nothing any more, for whatever reason. The process then
-    /// stops its replicas (INV).
+    /// Becomes `Some` when the log closes or fails. On failure, the process stops its replicas
+    /// (INV).
     #[must_use]
     pub fn ended(&self) -> watch::Receiver<Option<WalError>> {
         self.shared().ended.subscribe()
@@ -223,8 +222,7 @@ impl Wal {
         Ok(crate::log_store::LogStore::new(self.clone(), group))
     }
 
-    /// Forgets a group with all its entries and its vote; durable when it returns. The caller has
-    /// stopped its replica.
+    /// Durably removes a group with its entries and vote. The caller must stop the replica first.
     ///
     /// # Errors
     /// `Poisoned`, `Closed`, `Io`.
@@ -246,8 +244,7 @@ impl Wal {
         })
     }
 
-    /// The first of `points` that is not what the log of `group` holds or held at that index, as
-    /// far as it knows.
+    /// The first of `points` that is known to conflict with the log of `group`.
     pub(crate) fn first_other(
         &self,
         group: u64,
@@ -260,16 +257,16 @@ impl Wal {
         points.find(|point| group.differs(*point))
     }
 
-    /// Whether an entry with `bytes` of payload may be proposed, or taken from a leader. False only
-    /// while the disk is full and the room that is left is needed for votes, purges and what is
-    /// already under way. One with less than a page carries no data but may well give room
-    /// (deletions do), so it gets into half of what is kept from the others.
+    /// Checks whether an entry with `bytes` of payload may be proposed or accepted from a leader.
+    /// On a full disk, the log reserves space for votes, purges and writes in flight. An entry
+    /// smaller than a page carries no data and may free space (a deletion), so it may use half the
+    /// reserve.
     ///
     /// # Errors
-    /// `NoSpace`; `Poisoned` and `Closed` as appends.
+    /// `NoSpace`; `Poisoned` once the log has ended.
     pub fn admit(&self, bytes: usize) -> Result<(), WalError> {
         let core = self.shared().lock();
-        if let Phase::Ended(e) = &core.phase {
+        if let WalPhase::Ended(e) = &core.phase {
             return Err(e.poisoned());
         }
         let kept = self.shared().segment_bytes / if bytes < ALIGN { 8 } else { 4 };
@@ -291,7 +288,7 @@ impl Wal {
             drained.as_mut().enable();
             {
                 let core = self.shared().lock();
-                if let Phase::Ended(e) = &core.phase {
+                if let WalPhase::Ended(e) = &core.phase {
                     return Err(e.poisoned());
                 }
                 if core.queue_bytes <= WAL_QUEUE_BYTES_MAX {
@@ -302,13 +299,11 @@ impl Wal {
         }
     }
 
-    /// Appends entries, the first one directly behind the group's last. They are readable when this
-    /// returns; `done` is called when all of them are durable, after the callbacks of everything
-    /// queued earlier.
+    /// Appends entries that directly follow the group's last one. They are readable on return.
+    /// `done` runs when all are durable, after the group's earlier callbacks.
     ///
     /// # Errors
-    /// `Gap`, `TooBig`: nothing was appended. `Poisoned`, `Closed`. In all these cases `done` is
-    /// dropped uncalled.
+    /// `Gap`, `TooBig`, `Poisoned`, `Closed`. Nothing is appended and `done` is never called.
     pub fn append(
         &self,
         group: u64,
@@ -318,8 +313,8 @@ impl Wal {
         self.change(|core| core.append(group, entries, &[], done)).map(drop)
     }
 
-    /// As [`Wal::append`], for entries of which some wait for [`Wal::settle`]: those with indexes
-    /// in `held`. Returns their stamps, in order.
+    /// Like [`Wal::append`], but entries with an index in `held` wait for [`Wal::settle`]. Returns
+    /// their stamps, in order.
     pub(crate) fn append_held(
         &self,
         group: u64,
@@ -330,8 +325,7 @@ impl Wal {
         self.change(|core| core.append(group, entries, held, done))
     }
 
-    /// Says what became of held entries, by their stamps: what their records say instead of the
-    /// payload, or `None`, the payload.
+    /// Releases held entries by stamp. Each record stores its reference, or its payload for `None`.
     pub(crate) fn settle(&self, group: u64, placed: Vec<(u64, Option<Bytes>)>) {
         let settled = self.change(|core| {
             Ok(placed
@@ -339,10 +333,10 @@ impl Wal {
                 .map(|(stamp, reference)| core.settle(group, stamp, reference))
                 .sum::<usize>())
         });
-        stats::Counters::add(&self.shared().counters.placed_bytes, settled.unwrap_or(0) as u64);
+        stats::WalCounters::add(&self.shared().counters.placed_bytes, settled.unwrap_or(0) as u64);
     }
 
-    /// Saves a vote, behind everything queued earlier; `done` is called when it is durable.
+    /// Saves a vote after the group's earlier records. `done` runs when it is durable.
     ///
     /// # Errors
     /// `Poisoned`, `Closed`.
@@ -350,7 +344,7 @@ impl Wal {
         self.change(|core| core.save_vote(group, vote, done))
     }
 
-    /// Removes the entries from `from` on; durable before anything queued later.
+    /// Removes the entries at and after `from`. This is durable before the group's later records.
     ///
     /// # Errors
     /// `Poisoned`, `Closed`.
@@ -358,8 +352,8 @@ impl Wal {
         self.change(|core| core.truncate_from(group, from))
     }
 
-    /// Removes the entries up to `point`, which may lie beyond the last one; durable before
-    /// anything queued later.
+    /// Removes the entries up to `point`, which may be past the last one. This is durable before
+    /// the group's later records.
     ///
     /// # Errors
     /// `Poisoned`, `Closed`.
@@ -381,9 +375,9 @@ impl Wal {
         self.shared().read(group, range, max_bytes).await
     }
 
-    /// The groups with live entries outside the newest segments of together at most `keep_bytes`,
-    /// each with the index of its last one there: purging them up to it frees those segments. The
-    /// segment that is being written always counts as inside.
+    /// Returns each group with live entries outside the newest `keep_bytes` of segments, and the
+    /// index of its last such entry. Purging up to these indexes frees the older segments. The tail
+    /// segment always counts as inside.
     #[must_use]
     pub fn outside(&self, keep_bytes: u64) -> Vec<(u64, u64)> {
         let core = self.shared().lock();
@@ -405,9 +399,8 @@ impl Wal {
         outside
     }
 
-    /// Number of the last durable batch. Whatever this log ever promised (an entry, a vote) is in a
-    /// batch up to it, and it never goes back: a disk whose log says less than it once said was
-    /// restored from an older copy. 0: nothing was ever written.
+    /// Sequence of the last durable batch, or 0 if there is none. It covers every acknowledged
+    /// entry and vote. It never decreases unless the disk was restored from an older copy.
     #[must_use]
     pub fn durable_batches(&self) -> u64 {
         self.shared().lock().durable_sequence
@@ -433,34 +426,34 @@ impl Wal {
         self.shared().counters.snapshot()
     }
 
-    /// Largest payload of an entry, bytes.
+    /// Maximum payload of an entry, in bytes.
     #[must_use]
     pub fn entry_bytes_max(&self) -> usize {
         self.shared().lock().entry_bytes_max
     }
 }
 
-fn room_bytes(core: &Core) -> u64 {
+fn room_bytes(core: &WalCore) -> u64 {
     let tail = core.tail.as_ref().map_or(0, |t| t.file.bytes() - t.offset);
     tail + core.prepared_bytes + core.freed.iter().map(|(_, f)| f.bytes()).sum::<u64>()
 }
 
-/// Largest entry of a log with such segments: half a segment leaves room for its head.
+/// An entry may take half a segment, which leaves room for the segment's head.
 fn entry_bytes_max(segment_bytes: u64) -> usize {
     usize::try_from(segment_bytes / 2).unwrap_or(usize::MAX).min(WAL_ENTRY_BYTES_MAX)
 }
 
 /// Waits for one completion.
-pub(crate) struct Durable(tokio::sync::oneshot::Receiver<Result<(), WalError>>);
+pub(crate) struct CompletionWaiter(tokio::sync::oneshot::Receiver<Result<(), WalError>>);
 
 /// A completion and its waiter.
-pub(crate) fn completion() -> (Completion, Durable) {
+pub(crate) fn completion() -> (Completion, CompletionWaiter) {
     let (tx, rx) = tokio::sync::oneshot::channel();
-    // The waiter may have gone away; then nobody wants to know.
-    (Box::new(move |result| drop(tx.send(result))), Durable(rx))
+    // The waiter may have been dropped.
+    (Box::new(move |result| drop(tx.send(result))), CompletionWaiter(rx))
 }
 
-impl Durable {
+impl CompletionWaiter {
     pub(crate) async fn wait(self, op: &'static str) -> Result<(), WalError> {
         self.0.await.unwrap_or_else(|_| Err(WalError::new(WalErrorKind::Closed, op)))
     }

@@ -1,30 +1,28 @@
-//! Reading entries: from the cache where they are, else from the segment files on the blocking
-//! pool.
+//! Reads entries from the cache, or else from the segment files on the blocking pool. File reads
+//! serve lagging followers and the replay after a restart. Neighbouring entries share one read.
 //!
-//! Called for replication to a lagging follower and for the replay after a restart. Invariants:
-//! what is returned is one moment's view, contiguous, without holes; an entry read from a file is
-//! returned only if its record is the one that was written there (group, term, index and both
-//! checksums), else the read fails as corrupt. A segment is not reused while a read of it is under
-//! way, because the read holds its file. Neighbouring entries share one file read.
+//! Invariants:
+//! - The result is a contiguous, point-in-time view.
+//! - A record from a file must match in group, term, index and both checksums, or it is corrupt.
+//! - A read holds its segment's file, which prevents the segment from being reused.
 
-use super::core::Core;
+use super::core::WalCore;
 use super::error::{WalError, WalErrorKind};
 use super::format::{EntryKind, LogPoint, entry_payload, record_bytes};
 use super::group::Location;
-use super::{LogEntry, Shared};
+use super::{LogEntry, WalShared};
 use bytes::Bytes;
 use ogee_disk::{ALIGN, LogFile};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Bytes of one file read at most, unless one entry is larger.
+/// Maximum size of one file read, unless a single entry is larger.
 const SPAN_BYTES_MAX: u64 = 4 << 20;
-/// Bytes of others' records that are read through rather than left out: one more read costs as much
-/// as this.
+/// The largest gap between records that one read spans. A second read costs about as much.
 const SPAN_GAP_MAX: u64 = 64 << 10;
 
 /// An entry that must be read from its segment.
-struct Stored {
+struct StoredEntry {
     /// Position in the result.
     at: usize,
     file: Arc<LogFile>,
@@ -33,13 +31,13 @@ struct Stored {
 }
 
 /// Result entries, some still without payload, and where those payloads are.
-struct Plan {
+struct WalReadPlan {
     entries: Vec<LogEntry>,
-    stored: Vec<Stored>,
+    stored: Vec<StoredEntry>,
 }
 
-fn plan(core: &Core, group: u64, range: &Range<u64>, max_bytes: usize) -> Plan {
-    let mut out = Plan { entries: vec![], stored: vec![] };
+fn plan(core: &WalCore, group: u64, range: &Range<u64>, max_bytes: usize) -> WalReadPlan {
+    let mut out = WalReadPlan { entries: vec![], stored: vec![] };
     let Some(log) = core.groups.get(&group) else { return out };
     let (Some(base), Some(next)) = (log.base, log.next()) else { return out };
     let mut bytes = 0usize;
@@ -61,7 +59,7 @@ fn plan(core: &Core, group: u64, range: &Range<u64>, max_bytes: usize) -> Plan {
                 let segment = core.segments.iter().find(|s| s.number == location.segment);
                 let segment = segment.expect("a segment stays while an entry in it is live");
                 let (at, file) = (out.entries.len(), Arc::clone(&segment.file));
-                out.stored.push(Stored {
+                out.stored.push(StoredEntry {
                     at,
                     file,
                     location,
@@ -76,7 +74,7 @@ fn plan(core: &Core, group: u64, range: &Range<u64>, max_bytes: usize) -> Plan {
     out
 }
 
-impl Shared {
+impl WalShared {
     /// The live entries of `range`, at least one (if there is one) and then up to `max_bytes` of
     /// payload.
     pub(super) async fn read(
@@ -85,7 +83,7 @@ impl Shared {
         range: Range<u64>,
         max_bytes: usize,
     ) -> Result<Vec<LogEntry>, WalError> {
-        let Plan { entries, stored } = plan(&self.lock(), group, &range, max_bytes);
+        let WalReadPlan { entries, stored } = plan(&self.lock(), group, &range, max_bytes);
         if stored.is_empty() {
             return Ok(entries);
         }
@@ -106,7 +104,7 @@ impl Shared {
 fn fill(
     group: u64,
     mut entries: Vec<LogEntry>,
-    stored: &[Stored],
+    stored: &[StoredEntry],
 ) -> Result<Vec<LogEntry>, WalError> {
     let mut rest = stored;
     while let Some(first) = rest.first() {
@@ -147,7 +145,7 @@ fn payload_of(
 }
 
 /// How many of the first entries one file read serves.
-fn span_len(stored: &[Stored]) -> usize {
+fn span_len(stored: &[StoredEntry]) -> usize {
     let Some(first) = stored.first() else { return 0 };
     let mut end = first.location.offset + first.bytes;
     for (i, s) in stored.iter().enumerate().skip(1) {

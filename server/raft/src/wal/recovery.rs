@@ -1,44 +1,44 @@
-//! Opening the log: finds the segments, verifies them and rebuilds the state. Blocks; runs once,
-//! before the writer.
+//! Finds and verifies the segments and rebuilds the state. Blocks, and runs before the writer
+//! starts.
 //!
-//! There is one write in flight at a time, so whatever was acknowledged lies in front of the first
-//! batch that is not whole. The rules, and nothing is ever guessed:
-//! - segment files are numbered without a gap, and batches without a gap over all of them;
-//! - a segment that has a successor must be whole up to the number the successor's head continues
-//!   from (behind that lie torn batches of a crash that was recovered before);
-//! - in the last segment everything behind the first batch that is not whole is a torn tail, but a
-//!   whole batch of this segment further on means that the log was damaged, and it is refused;
-//! - a mark (a batch without records that is not the first of its segment) ends what is read, and
-//!   is not counted: it was not flushed, so a power cut may take it after a successor was begun.
-//!   The successor's head has its sequence;
-//! - a group whose live entries are not contiguous is refused.
+//! Only one write is in flight at a time, so all acknowledged records precede the first invalid
+//! batch. Recovery never guesses. Its rules:
+//! - Segment numbers are consecutive, and so are batch sequences across all segments.
+//! - A segment with a successor must be intact up to the sequence at which the successor starts.
+//!   Anything after that was torn by an earlier, already recovered crash.
+//! - In the last segment, the first invalid batch starts the torn tail. An intact batch of this
+//!   segment after it proves damage, and recovery fails.
+//! - A mark (an empty batch that is not first in its segment) ends the replay and is not counted.
+//!   It was not flushed, so a power cut may lose it after a successor was started. The successor's
+//!   head reuses its sequence.
+//! - Each group's live entries must be contiguous.
 //!
-//! What is found counts, so the last segment is flushed: a killed process may have written without
-//! flushing. After recovery nothing is written into a segment that was written before, so torn
-//! bytes are never reinterpreted.
+//! Recovered records count as durable, but a killed process may not have flushed them, so recovery
+//! flushes the last segment. Old segments are never appended to, so torn bytes are never
+//! reinterpreted.
 
-use super::core::Core;
+use super::core::WalCore;
 use super::error::{WalError, WalErrorKind};
 use super::format::{BATCH_HEADER, BATCH_MAGIC, Batch, BatchFault, decode_batch};
 use super::group::Location;
-use super::segments::{IDENTITY_NAME, Identity, TEMP_NAME, segment_name, segment_number};
+use super::segments::{IDENTITY_NAME, TEMP_NAME, WalIdentity, segment_name, segment_number};
 use ogee_disk::{ALIGN, DataDir, LogFile};
 use std::sync::Arc;
 
-/// What recovery found, besides the state in the [`Core`].
-pub(super) struct Recovered {
-    pub(super) core: Core,
-    pub(super) identity: Identity,
+/// What recovery found, besides the state in the [`WalCore`].
+pub(super) struct RecoveredWal {
+    pub(super) core: WalCore,
+    pub(super) identity: WalIdentity,
     /// Number of the next segment to be written.
     pub(super) next_number: u64,
-    /// A file of that number which holds nothing of value.
+    /// An existing file with that number and no valid batch.
     pub(super) empty: Option<Arc<LogFile>>,
 }
 
-struct Found {
+struct FoundSegment {
     number: u64,
     file: Arc<LogFile>,
-    /// Sequence of the first batch; `None` when there is no whole first batch.
+    /// Sequence of the first batch; `None` if that batch is invalid.
     head: Option<u64>,
 }
 
@@ -54,24 +54,24 @@ fn disk(e: ogee_disk::DiskError) -> WalError {
 pub(super) fn recover(
     dir: &DataDir,
     sub: &str,
-    new_core: impl Fn(u64) -> Core,
-) -> Result<Recovered, WalError> {
+    new_core: impl Fn(u64) -> WalCore,
+) -> Result<RecoveredWal, WalError> {
     dir.create_dir(sub).map_err(disk)?;
     let path = |name: &str| format!("{sub}/{name}");
     dir.unlink(&path(TEMP_NAME)).map_err(disk)?;
     let names = dir.list(sub).map_err(disk)?;
     let mut numbers: Vec<u64> = names.iter().filter_map(|n| segment_number(n)).collect();
     numbers.sort_unstable();
-    let identity = match Identity::read(dir, &path(IDENTITY_NAME))? {
+    let identity = match WalIdentity::read(dir, &path(IDENTITY_NAME))? {
         Some(identity) => identity,
-        None if numbers.is_empty() => Identity::create(dir, &path(IDENTITY_NAME))?,
+        None if numbers.is_empty() => WalIdentity::create(dir, &path(IDENTITY_NAME))?,
         None => return Err(corrupt("open log without identity", numbers[0], 0)),
     };
     let mut found = vec![];
     for number in numbers {
         let file = Arc::new(LogFile::open(dir, &path(&segment_name(number))).map_err(disk)?);
         let head = head_of(&file, identity.log, number)?;
-        found.push(Found { number, file, head });
+        found.push(FoundSegment { number, file, head });
     }
     check_order(&found, identity)?;
     let mut core = new_core(identity.log);
@@ -86,7 +86,7 @@ pub(super) fn recover(
     }
     let next_number = found.last().map_or(1, |f| f.number + 1);
     if let Some(last) = found.last() {
-        // What a killed process had written but not flushed counts from now on.
+        // A killed process may have left unflushed batches, which now count as durable.
         last.file.flush().map_err(disk)?;
     }
     for f in found {
@@ -96,12 +96,16 @@ pub(super) fn recover(
         tracing::error!(target: "controlpath", group, "log has a hole");
         corrupt("recover group", 0, 0)
     })?;
-    Ok(Recovered { core, identity, next_number, empty: empties.into_iter().next().map(|f| f.file) })
+    Ok(RecoveredWal {
+        core,
+        identity,
+        next_number,
+        empty: empties.into_iter().next().map(|f| f.file),
+    })
 }
 
-/// Segments without a head may only be the last ones, which a crash left prepared or with a torn
-/// first batch.
-fn check_order(found: &[Found], identity: Identity) -> Result<(), WalError> {
+/// Only the last segments may lack a head: a crash left them unused or tore their first batch.
+fn check_order(found: &[FoundSegment], identity: WalIdentity) -> Result<(), WalError> {
     for pair in found.windows(2) {
         if pair[1].number != pair[0].number + 1 {
             return Err(corrupt("find segment", pair[0].number + 1, 0));
@@ -116,7 +120,7 @@ fn check_order(found: &[Found], identity: Identity) -> Result<(), WalError> {
     Ok(())
 }
 
-/// Bytes of a file that direct reads reach.
+/// The file size rounded down to whole pages, as direct reads require.
 fn whole_bytes(file: &LogFile) -> usize {
     usize::try_from(file.bytes()).unwrap_or(usize::MAX) / ALIGN * ALIGN
 }
@@ -138,8 +142,8 @@ fn head_of(file: &LogFile, log: u64, number: u64) -> Result<Option<u64>, WalErro
             Err(WalError::at(WalErrorKind::Unsupported, "read segment", number, 0))
         }
         Err(BatchFault::Invalid) => {
-            // Nothing was acknowledged from a segment whose first batch is not whole; a whole one
-            // behind it says else.
+            // A torn first batch means that nothing in this segment was acknowledged. An intact
+            // later batch would prove damage instead.
             let all = file.read(0, whole_bytes(file)).map_err(disk)?;
             refuse_later_batches(&all, ALIGN, log, number, 0)?;
             Ok(None)
@@ -149,9 +153,9 @@ fn head_of(file: &LogFile, log: u64, number: u64) -> Result<Option<u64>, WalErro
 
 /// Replays one segment up to the batch its successor continues from, or up to its torn tail.
 fn replay(
-    core: &mut Core,
+    core: &mut WalCore,
     log: u64,
-    segment: &Found,
+    segment: &FoundSegment,
     next_head: Option<u64>,
 ) -> Result<(), WalError> {
     let number = segment.number;
@@ -190,14 +194,14 @@ fn replay(
     }
 }
 
-fn apply(core: &mut Core, segment: u64, at: usize, batch: &Batch) {
+fn apply(core: &mut WalCore, segment: u64, at: usize, batch: &Batch) {
     for found in &batch.records {
         let location = Location { segment, offset: (at + found.at) as u64 };
         core.replay(found.group, found.record, found.payload, location);
     }
 }
 
-/// Fails if a whole batch of this segment, newer than `sequence`, starts at `from` or behind.
+/// Fails if an intact batch of this segment, newer than `sequence`, starts at or after `from`.
 fn refuse_later_batches(
     bytes: &[u8],
     from: usize,

@@ -1,23 +1,20 @@
-//! Rebuilding the state from records, and the running summary that heads of segments repeat. Pure;
-//! called by recovery for every record found, and by the encoder for every record written, so that
-//! both see the same history.
+//! Rebuilds the state from records and maintains `logged`, the summary stored in segment heads.
+//! Recovery calls this for every record it finds, and the encoder for every record it writes.
 //!
-//! Invariant: after the same records, `logged` is the same whether they were written or read back.
-//! Segments that were freed are missing at the front, so entries may seem to be missing until a
-//! later purge or truncation covers them.
+//! Invariant: the same records give the same `logged`, whether written or read back. Freed segments
+//! can make entries appear missing until a later purge or truncation covers them.
 
-use super::core::Core;
-use super::format::{GroupState, Record};
+use super::core::WalCore;
+use super::format::{GroupState, WalRecord};
 use super::group::{Location, Slot};
 use std::collections::{BTreeMap, HashMap};
 
-impl Core {
-    /// Takes a record found by recovery. A state at the head of a later segment repeats what is
-    /// known already.
+impl WalCore {
+    /// Applies a recovered record. A state record for a known group is redundant and is ignored.
     pub(super) fn replay(
         &mut self,
         group: u64,
-        record: Record,
+        record: WalRecord,
         payload: usize,
         location: Location,
     ) {
@@ -25,7 +22,7 @@ impl Core {
         note_logged(&mut self.logged, group, &record);
         let log = self.groups.entry(group).or_default();
         match record {
-            Record::Entry { kind, point } => {
+            WalRecord::Entry { kind, point } => {
                 self.stamp += 1;
                 let slot = Slot {
                     term: point.term,
@@ -38,18 +35,18 @@ impl Core {
                 };
                 log.replay(point.index, slot);
             }
-            Record::Vote(vote) => log.vote = Some(vote),
-            Record::TruncateFrom(from) => drop(log.truncate_from(from)),
-            Record::Purge(point) => drop(log.purge(point)),
-            Record::State(state) if !known => {
+            WalRecord::Vote(vote) => log.vote = Some(vote),
+            WalRecord::TruncateFrom(from) => drop(log.truncate_from(from)),
+            WalRecord::Purge(point) => drop(log.purge(point)),
+            WalRecord::State(state) if !known => {
                 (log.vote, log.purged, log.base) = (state.vote, state.purged, state.base);
             }
-            Record::State(_) => {}
-            Record::Remove => drop(self.groups.remove(&group)),
+            WalRecord::State(_) => {}
+            WalRecord::Remove => drop(self.groups.remove(&group)),
         }
     }
 
-    /// Ends recovery: counts what is live and names a group whose log has a hole.
+    /// Finishes recovery by counting live entries. Fails with the id of a group that has a hole.
     pub(super) fn recovered(&mut self) -> Result<(), u64> {
         self.durable_stamp = self.stamp;
         self.durable_sequence = self.sequence;
@@ -69,29 +66,29 @@ impl Core {
     }
 }
 
-/// Keeps the state that the next segment's head must say.
-pub(super) fn note_logged(logged: &mut BTreeMap<u64, GroupState>, group: u64, record: &Record) {
-    if matches!(record, Record::Remove) {
+/// Updates the state that the next segment's head must store.
+pub(super) fn note_logged(logged: &mut BTreeMap<u64, GroupState>, group: u64, record: &WalRecord) {
+    if matches!(record, WalRecord::Remove) {
         logged.remove(&group);
         return;
     }
     let known = logged.contains_key(&group);
     let state = logged.entry(group).or_default();
     match record {
-        Record::Entry { point, .. } => {
+        WalRecord::Entry { point, .. } => {
             state.base.get_or_insert(point.index);
         }
-        Record::Vote(vote) => state.vote = Some(*vote),
-        Record::TruncateFrom(from) => {
+        WalRecord::Vote(vote) => state.vote = Some(*vote),
+        WalRecord::TruncateFrom(from) => {
             if state.purged.is_none() && state.base.is_some_and(|b| *from <= b) {
                 state.base = None;
             }
         }
-        Record::Purge(point) if state.purged.is_none_or(|p| p.index < point.index) => {
+        WalRecord::Purge(point) if state.purged.is_none_or(|p| p.index < point.index) => {
             state.purged = Some(*point);
             state.base = Some(point.index + 1).max(state.base.filter(|b| *b > point.index));
         }
-        Record::State(found) if !known => *state = *found,
-        Record::Purge(_) | Record::State(_) | Record::Remove => {}
+        WalRecord::State(found) if !known => *state = *found,
+        WalRecord::Purge(_) | WalRecord::State(_) | WalRecord::Remove => {}
     }
 }

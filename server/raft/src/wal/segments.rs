@@ -1,10 +1,9 @@
-//! Segment files: their names, the identity of the log, and the preparation of the next segment.
-//! Blocking; called by recovery and by the writer's housekeeping job.
+//! Segment file names, the log's identity file, and preparation of the next segment. Recovery and
+//! the writer's housekeeping job call these blocking functions.
 //!
-//! A freed segment keeps its name until it is reused, and the oldest is reused first, so the files
-//! always carry consecutive numbers: a missing one is seen at the next start. Before a file is
-//! reused its new name is durable, so that no batch is ever written into a file that a crash could
-//! give its old name back.
+//! A freed segment keeps its name until it is reused, oldest first. File numbers therefore stay
+//! consecutive, and recovery detects a missing file. The new name is durable before the file is
+//! reused, so a crash cannot leave new batches under the old name.
 
 use super::error::{WalError, WalErrorKind};
 use ogee_common::checksum::crc32c;
@@ -19,7 +18,6 @@ pub(super) const TEMP_NAME: &str = "creating.tmp";
 const IDENTITY_MAGIC: &[u8; 4] = b"OGWI";
 const IDENTITY_BYTES: usize = 24;
 
-/// Name of a segment file.
 pub(super) fn segment_name(number: u64) -> String {
     format!("segment-{number:016x}")
 }
@@ -33,17 +31,16 @@ pub(super) fn segment_number(name: &str) -> Option<u64> {
     u64::from_str_radix(digits, 16).ok()
 }
 
-/// Who the log is, and whether anything was ever written to it.
+/// The log's id, and whether the log was ever written to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Identity {
-    /// Random, in every batch.
+pub(super) struct WalIdentity {
+    /// A random id, stored in every batch.
     pub(super) log: u64,
-    /// Set once the first batch is durable; from then on a log without a segment is damage, not a
-    /// new log.
+    /// Set once the first batch is durable. After that, a log without segments is damaged, not new.
     pub(super) used: bool,
 }
 
-impl Identity {
+impl WalIdentity {
     pub(super) fn create(dir: &DataDir, path: &str) -> Result<Self, WalError> {
         let identity = Self { log: rng::nonzero_u64(), used: false };
         identity.write(dir, path).map_err(|e| WalError::disk("create log", e))?;
@@ -86,20 +83,19 @@ impl Identity {
     }
 }
 
-/// Where the segments live.
 #[derive(Debug, Clone)]
-pub(super) struct Place {
+pub(super) struct SegmentDir {
     pub(super) dir: DataDir,
     pub(super) sub: String,
 }
 
-impl Place {
+impl SegmentDir {
     pub(super) fn path(&self, name: &str) -> String {
         format!("{}/{name}", self.sub)
     }
 
-    /// Makes the file of segment `number`: the freed one if there is one of the right size, else a
-    /// new one. A freed file of another size is removed; it is the oldest, so no gap arises.
+    /// Prepares the file of segment `number`, reusing `freed` if it has the right size. Otherwise
+    /// deletes `freed`, which is the oldest and so leaves no gap, and creates a new file.
     pub(super) fn prepare(
         &self,
         number: u64,
@@ -139,12 +135,12 @@ mod tests {
         assert_eq!(segment_number(&segment_name(u64::MAX)), Some(u64::MAX));
         assert_eq!(segment_number("segment-1"), None);
         assert_eq!(segment_number("creating.tmp"), None);
-        let identity = Identity { log: 7, used: true };
-        assert_eq!(Identity::decode(&identity.encode()), Some(identity));
+        let identity = WalIdentity { log: 7, used: true };
+        assert_eq!(WalIdentity::decode(&identity.encode()), Some(identity));
         for i in 0..IDENTITY_BYTES {
             let mut b = identity.encode();
             b[i] ^= 1;
-            assert_eq!(Identity::decode(&b), None, "byte {i}");
+            assert_eq!(WalIdentity::decode(&b), None, "byte {i}");
         }
     }
 }

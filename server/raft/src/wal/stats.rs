@@ -1,10 +1,9 @@
-//! Counters of the log, for metrics. Written by the writer, read by anyone; they only grow.
+//! Monotonic counters of the log, for metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Live counters.
 #[derive(Debug, Default)]
-pub(super) struct Counters {
+pub(super) struct WalCounters {
     pub(super) flushes: AtomicU64,
     pub(super) bytes: AtomicU64,
     pub(super) records: AtomicU64,
@@ -15,7 +14,7 @@ pub(super) struct Counters {
     pub(super) segments_reused: AtomicU64,
 }
 
-/// What the log has done since it was opened.
+/// The log's counters since it was opened.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WalStats {
     /// Durable writes: one batch each.
@@ -24,11 +23,11 @@ pub struct WalStats {
     pub bytes: u64,
     /// Records in durable batches, heads of segments not counted.
     pub records: u64,
-    /// Entries among them.
+    /// Entry records in durable batches.
     pub entries: u64,
-    /// Payload bytes of entries that lie at their place instead of in segments.
+    /// Payload bytes that were placed instead of written to segments.
     pub placed_bytes: u64,
-    /// Marks behind the last batch, which are not flushed.
+    /// Unflushed marks written after the last batch.
     pub marks: u64,
     /// Segments that were created.
     pub segments_created: u64,
@@ -36,7 +35,7 @@ pub struct WalStats {
     pub segments_reused: u64,
 }
 
-impl Counters {
+impl WalCounters {
     pub(super) fn add(counter: &AtomicU64, n: u64) {
         counter.fetch_add(n, Ordering::Relaxed);
     }

@@ -44,7 +44,7 @@ pub(super) fn entry(index: u64, term: u64, bytes: usize) -> LogEntry {
     LogEntry { index, term, kind: EntryKind::Command, payload: Bytes::from(vec![fill; bytes]) }
 }
 
-fn put(wal: &Wal, group: u64, entries: Vec<LogEntry>) -> Durable {
+fn put(wal: &Wal, group: u64, entries: Vec<LogEntry>) -> CompletionWaiter {
     let (done, durable) = completion();
     wal.append(group, entries, done).expect("append");
     durable
@@ -83,7 +83,7 @@ async fn appends_of_many_groups_share_a_flush() {
     let wal = open(temp.path()).await;
     put_durably(&wal, 1, vec![entry(0, 1, 100)]).await;
     let before = wal.stats().flushes;
-    let waiting: Vec<Durable> =
+    let waiting: Vec<CompletionWaiter> =
         (10..42).map(|group| put(&wal, group, vec![entry(0, 1, 200)])).collect();
     for durable in waiting {
         durable.wait("append").await.expect("durable");

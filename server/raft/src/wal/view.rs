@@ -1,5 +1,5 @@
-//! What the owner of the log sets ([`WalOptions`]) and sees ([`GroupView`], [`WalPressure`]). Plain
-//! values: they are copies of one moment and keep nothing alive.
+//! The log's settings ([`WalOptions`]) and point-in-time copies of its state ([`GroupView`],
+//! [`WalPressure`]).
 
 use super::format::{LogPoint, SavedVote};
 use ogee_common::limits::{WAL_CACHE_BYTES, WAL_SEGMENT_BYTES, WAL_SPARE_SEGMENTS};
@@ -37,9 +37,9 @@ pub struct GroupView {
     pub vote: Option<SavedVote>,
     /// Last entry purged.
     pub purged: Option<LogPoint>,
-    /// Last entry, or what was purged last.
+    /// The last entry, or else the last purged one.
     pub last: Option<LogPoint>,
-    /// An entry was read back and was not what had been written.
+    /// An entry failed verification when it was read back.
     pub damaged: bool,
 }
 
@@ -48,7 +48,7 @@ pub struct GroupView {
 pub struct WalPressure {
     /// Segments that hold live entries or are being written.
     pub segments: usize,
-    /// Their bytes.
+    /// Total size of those segments.
     pub bytes: u64,
     /// Bytes that can be written without allocating on the disk: the rest of the tail, the prepared
     /// and the freed segments.

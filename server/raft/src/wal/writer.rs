@@ -1,5 +1,4 @@
-//! The writer task: takes what is queued, writes one batch at a time, calls the callbacks, keeps a
-//! next segment ready.
+//! The writer task: writes one batch at a time, runs the callbacks and prepares the next segment.
 //!
 //! ```text
 //!  wait ──work──> (roll if it does not fit) ──> encode ──> write ──ok──> complete, housekeeping ──> wait
@@ -7,21 +6,21 @@
 //!    v                       v closing                       v
 //!  ended: Closed          ended: Closed                   ended: the error, for ever (INV)
 //! ```
-//! Behind the last batch, when the log falls idle or closes, comes a *mark*: a batch without
-//! records. What stands in front of a whole batch was durable, so damage to the last records is not
-//! mistaken for the torn tail of a crash; only what was written less than [`WAL_MARK_AFTER`] before
-//! a crash can be. A mark need not be durable itself, and the next batch is written over it.
+//! When the log goes idle or closes, the writer adds a *mark*, which is an empty batch. Everything
+//! before an intact batch was durable, so recovery can tell damage in the last records from a torn
+//! tail. The exception is records written within [`WAL_MARK_AFTER`] before a crash. A mark need not
+//! be durable, and the next batch overwrites it.
 //!
-//! Invariants: one write in flight; a segment is written only from the start on and only once its
-//! name is durable; when the task ends, for whatever reason, everyone who waits is told. A full
-//! disk is not an error here: the roll waits.
+//! Invariants: at most one write is in flight. A segment is written sequentially from its start,
+//! and only once its name is durable. However the task ends, it notifies all waiters. A full disk
+//! is not an error: the roll waits for space.
 
-use super::core::{Core, InFlight, Phase};
+use super::core::{InFlightBatch, WalCore, WalPhase};
 use super::error::{WalError, WalErrorKind};
-use super::recovery::{self, Recovered};
-use super::segments::{IDENTITY_NAME, Identity, Place};
-use super::stats::Counters;
-use super::{Completion, Shared, WalOptions, entry_bytes_max};
+use super::recovery::{self, RecoveredWal};
+use super::segments::{IDENTITY_NAME, SegmentDir, WalIdentity};
+use super::stats::WalCounters;
+use super::{Completion, WalOptions, WalShared, entry_bytes_max};
 use futures_util::FutureExt as _;
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{WAL_MARK_AFTER, WAL_NO_SPACE_RETRY};
@@ -29,29 +28,29 @@ use ogee_disk::{ALIGN, AlignedBuf, DiskError, DiskErrorKind, LogFile, LogWriter}
 use std::sync::Arc;
 use tokio::task::JoinHandle;
 
-/// First size of the batch buffer, bytes; it grows to what a batch needs.
+/// Initial size of the batch buffer, which grows as needed.
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// A recovered log with its next segment, before the writer runs.
-pub(super) struct Start {
-    core: Core,
-    writer: Writer,
+pub(super) struct PreparedWal {
+    core: WalCore,
+    writer: WalWriter,
 }
 
-impl Start {
-    pub(super) async fn prepare(place: Place, options: WalOptions) -> Result<Self, WalError> {
+impl PreparedWal {
+    pub(super) async fn prepare(place: SegmentDir, options: WalOptions) -> Result<Self, WalError> {
         let io = LogWriter::new(options.engine);
         let task = ogee_common::sim::spawn_blocking(move || {
             prepare_blocking(&place, &options).map(|r| (r, place, options))
         });
         let (recovered, place, options) =
             task.await.map_err(|_| WalError::new(WalErrorKind::Closed, "open log"))??;
-        let Recovered { mut core, identity, next_number, empty } = recovered;
+        let RecoveredWal { mut core, identity, next_number, empty } = recovered;
         core.prepared_bytes = empty.as_ref().map_or(0, |f| f.bytes());
         let buf = AlignedBuf::with_capacity(BUFFER_BYTES);
-        // What was found may have no mark: the process before was killed in the midst of work.
+        // The recovered log may lack a mark if the previous process was killed while busy.
         let mark_at = core.is_used().then(|| clock::now() + WAL_MARK_AFTER);
-        let writer = Writer {
+        let writer = WalWriter {
             shared: None,
             place,
             options,
@@ -67,14 +66,14 @@ impl Start {
         Ok(Self { core, writer })
     }
 
-    pub(super) fn into_parts(self) -> (Core, Writer) {
+    pub(super) fn into_parts(self) -> (WalCore, WalWriter) {
         (self.core, self.writer)
     }
 }
 
-fn prepare_blocking(place: &Place, options: &WalOptions) -> Result<Recovered, WalError> {
+fn prepare_blocking(place: &SegmentDir, options: &WalOptions) -> Result<RecoveredWal, WalError> {
     let new_core =
-        |log| Core::new(log, entry_bytes_max(options.segment_bytes), options.cache_bytes);
+        |log| WalCore::new(log, entry_bytes_max(options.segment_bytes), options.cache_bytes);
     let mut recovered = recovery::recover(&place.dir, &place.sub, new_core)?;
     if recovered.empty.take_if(|f| f.bytes() != options.segment_bytes).is_some() {
         // Prepared under another configuration; nothing was written to it.
@@ -87,37 +86,36 @@ fn prepare_blocking(place: &Place, options: &WalOptions) -> Result<Recovered, Wa
     Ok(recovered)
 }
 
-/// What a job on the blocking pool came to.
+/// The result of a job on the blocking pool.
 enum JobResult {
     Prepared { file: Result<Arc<LogFile>, DiskError>, reused: bool },
     Removed(Result<(), DiskError>),
 }
 
-/// The task's own state.
-pub(super) struct Writer {
-    /// Set when it runs.
-    shared: Option<Arc<Shared>>,
-    place: Place,
+pub(super) struct WalWriter {
+    /// Set by `run`.
+    shared: Option<Arc<WalShared>>,
+    place: SegmentDir,
     options: WalOptions,
     io: LogWriter,
     buf: AlignedBuf,
-    identity: Identity,
+    identity: WalIdentity,
     /// Number of the segment that is prepared or will be.
     next_number: u64,
     ready: Option<Arc<LogFile>>,
     job: Option<JoinHandle<JobResult>>,
-    /// After a full disk: not before.
+    /// When to retry after the disk was full.
     retry_at: Option<Instant>,
     /// When the last batch gets its mark, if nothing follows it.
     mark_at: Option<Instant>,
 }
 
-impl Writer {
+impl WalWriter {
     pub(super) const fn segment_bytes(&self) -> u64 {
         self.options.segment_bytes
     }
 
-    pub(super) async fn run(mut self, shared: Arc<Shared>) {
+    pub(super) async fn run(mut self, shared: Arc<WalShared>) {
         self.shared = Some(Arc::clone(&shared));
         loop {
             let step = self.step(&shared).await;
@@ -132,23 +130,25 @@ impl Writer {
             end(&shared, why, flight);
             break;
         }
-        // A job on the blocking pool owns files of the log: let it finish before the directory is
-        // given away.
+        // A running job owns log files. Let it finish before the directory is released.
         if let Some(job) = self.job.take() {
             let _ = job.await;
         }
     }
 
     /// Waits for work and writes one batch; `false` when the log closes.
-    async fn step(&mut self, shared: &Shared) -> Result<bool, Box<(WalError, Option<InFlight>)>> {
+    async fn step(
+        &mut self,
+        shared: &WalShared,
+    ) -> Result<bool, Box<(WalError, Option<InFlightBatch>)>> {
         if !self.wait_for_work(shared).await? {
             if self.mark_at.is_some() {
                 self.mark(shared).await?;
             }
             return Ok(false);
         }
-        // Other requests that have arrived come into the same batch, and what goes to followers as
-        // well leaves before it is written here.
+        // Yield so that other pending requests join this batch, and so that entries are sent to
+        // followers before the local write.
         tokio::task::yield_now().await;
         while !shared.lock().fits() {
             if !self.roll(shared).await.map_err(alone)? {
@@ -162,11 +162,11 @@ impl Writer {
         Ok(true)
     }
 
-    /// Writes what is queued and fits as one batch.
+    /// Writes as many queued records as fit in one batch.
     async fn write_batch(
         &mut self,
-        shared: &Shared,
-    ) -> Result<(), Box<(WalError, Option<InFlight>)>> {
+        shared: &WalShared,
+    ) -> Result<(), Box<(WalError, Option<InFlightBatch>)>> {
         let encoded = shared.lock().encode(&mut self.buf);
         let Some((file, offset, flight)) = encoded else { return Ok(()) };
         // A batch without records at the start of a segment is the mark of the segment before.
@@ -184,18 +184,21 @@ impl Writer {
         if let Err(e) = result {
             return Err(Box::new((e, Some(flight))));
         }
-        Counters::add(&shared.counters.flushes, 1);
-        Counters::add(&shared.counters.bytes, bytes);
-        Counters::add(&shared.counters.records, flight.records);
-        Counters::add(&shared.counters.entries, flight.entries);
+        WalCounters::add(&shared.counters.flushes, 1);
+        WalCounters::add(&shared.counters.bytes, bytes);
+        WalCounters::add(&shared.counters.records, flight.records);
+        WalCounters::add(&shared.counters.entries, flight.entries);
         let done = shared.lock().completed(flight);
         tell(done, &Ok(()));
         self.housekeeping(shared).map_err(alone)
     }
 
-    /// Writes a mark behind the last batch. Where there is no room, or the process has written
-    /// nothing yet, the head of a new segment is one.
-    async fn mark(&mut self, shared: &Shared) -> Result<(), Box<(WalError, Option<InFlight>)>> {
+    /// Writes a mark after the last batch. If the tail is full or this process has not written yet,
+    /// the head of a new segment serves as the mark.
+    async fn mark(
+        &mut self,
+        shared: &WalShared,
+    ) -> Result<(), Box<(WalError, Option<InFlightBatch>)>> {
         self.mark_at = None;
         if self.buf.capacity() < ALIGN {
             self.buf = AlignedBuf::with_capacity(BUFFER_BYTES);
@@ -209,21 +212,21 @@ impl Writer {
         let buf = std::mem::replace(&mut self.buf, AlignedBuf::with_capacity(0));
         let (result, buf) = self.io.write_unflushed(&file, offset, buf).await;
         self.buf = buf;
-        Counters::add(&shared.counters.marks, 1);
+        WalCounters::add(&shared.counters.marks, 1);
         result.map_err(|e| alone(WalError::disk("mark end of log", e)))
     }
 
     async fn wait_for_work(
         &mut self,
-        shared: &Shared,
-    ) -> Result<bool, Box<(WalError, Option<InFlight>)>> {
+        shared: &WalShared,
+    ) -> Result<bool, Box<(WalError, Option<InFlightBatch>)>> {
         loop {
             {
                 let core = shared.lock();
                 if core.has_work() {
                     return Ok(true);
                 }
-                if !matches!(core.phase, Phase::Open) && !core.is_waiting() {
+                if !matches!(core.phase, WalPhase::Open) && !core.is_waiting() {
                     return Ok(false);
                 }
             }
@@ -236,7 +239,7 @@ impl Writer {
     }
 
     /// Waits for a wake-up, the end of a job, or the time to try again.
-    async fn pause(&mut self, shared: &Shared) -> Result<(), WalError> {
+    async fn pause(&mut self, shared: &WalShared) -> Result<(), WalError> {
         tokio::select! {
             () = shared.work.notified() => Ok(()),
             result = finished(&mut self.job) => {
@@ -254,10 +257,10 @@ impl Writer {
 
     /// Makes the next segment the tail, waiting for space if need be; `false` when the log closes
     /// meanwhile.
-    async fn roll(&mut self, shared: &Shared) -> Result<bool, WalError> {
+    async fn roll(&mut self, shared: &WalShared) -> Result<bool, WalError> {
         let fresh = shared.lock().tail.as_ref().is_some_and(|t| t.offset == 0);
         if fresh {
-            // Even an empty segment does not hold the states of all groups and one record.
+            // The states of all groups plus one record do not fit even in an empty segment.
             return Err(WalError::new(WalErrorKind::TooBig, "start segment"));
         }
         self.mark_at = None;
@@ -267,7 +270,7 @@ impl Writer {
             }
             self.pause(shared).await?;
             let core = shared.lock();
-            if core.no_space && !matches!(core.phase, Phase::Open) {
+            if core.no_space && !matches!(core.phase, WalPhase::Open) {
                 return Ok(false);
             }
         }
@@ -280,10 +283,9 @@ impl Writer {
         Ok(true)
     }
 
-    /// Looks after the job and starts the next one: prepare the next segment in time, or delete
-    /// freed segments beyond the spares. Never waits; under load this is the only place that sees a
-    /// job end.
-    fn housekeeping(&mut self, shared: &Shared) -> Result<(), WalError> {
+    /// Reaps a finished job and starts the next: preparing a segment, or deleting surplus freed
+    /// ones. Never waits. Under load, only this function notices that a job has finished.
+    fn housekeeping(&mut self, shared: &WalShared) -> Result<(), WalError> {
         if let Some(result) = finished(&mut self.job).now_or_never() {
             self.job = None;
             self.job_done(shared, result)?;
@@ -311,7 +313,7 @@ impl Writer {
         Ok(())
     }
 
-    fn start_prepare(&mut self, shared: &Shared) {
+    fn start_prepare(&mut self, shared: &WalShared) {
         let freed = shared.lock().freed.pop_front();
         let (place, number, bytes) =
             (self.place.clone(), self.next_number, self.options.segment_bytes);
@@ -321,12 +323,12 @@ impl Writer {
         }));
     }
 
-    fn job_done(&mut self, shared: &Shared, result: JobResult) -> Result<(), WalError> {
+    fn job_done(&mut self, shared: &WalShared, result: JobResult) -> Result<(), WalError> {
         match result {
             JobResult::Removed(result) => result.map_err(|e| WalError::disk("remove segment", e)),
             JobResult::Prepared { file: Ok(file), reused } => {
                 let counters = &shared.counters;
-                Counters::add(
+                WalCounters::add(
                     if reused { &counters.segments_reused } else { &counters.segments_created },
                     1,
                 );
@@ -336,7 +338,7 @@ impl Writer {
                 self.ready = Some(file);
                 Ok(())
             }
-            // Reusing a file needs no space: there, and only there, an error of any kind may have
+            // Retry only when creating a file. Reuse needs no space, and any error there may have
             // lost the file's name.
             JobResult::Prepared { file: Err(e), reused: false }
                 if e.kind() == DiskErrorKind::NoSpace =>
@@ -351,7 +353,7 @@ impl Writer {
         }
     }
 
-    /// Notes durably that the log is in use, once, behind its first batch.
+    /// Durably sets the identity's `used` flag after the log's first batch.
     async fn mark_used(&mut self) -> Result<(), WalError> {
         if self.identity.used {
             return Ok(());
@@ -367,8 +369,8 @@ impl Writer {
     }
 }
 
-impl Drop for Writer {
-    /// The task was dropped with its runtime, or panicked: those who wait are told.
+impl Drop for WalWriter {
+    /// Notifies all waiters if the task panics or is dropped with its runtime.
     fn drop(&mut self) {
         if let Some(shared) = self.shared.take() {
             end(&shared, WalError::new(WalErrorKind::Closed, "stop log writer"), None);
@@ -376,13 +378,13 @@ impl Drop for Writer {
     }
 }
 
-fn alone(e: WalError) -> Box<(WalError, Option<InFlight>)> {
+fn alone(e: WalError) -> Box<(WalError, Option<InFlightBatch>)> {
     Box::new((e, None))
 }
 
-fn end(shared: &Shared, why: WalError, flight: Option<InFlight>) {
+fn end(shared: &WalShared, why: WalError, flight: Option<InFlightBatch>) {
     let mut core = shared.lock();
-    if matches!(core.phase, Phase::Ended(_)) {
+    if matches!(core.phase, WalPhase::Ended(_)) {
         return;
     }
     let waiting = core.end(why.clone(), flight);

@@ -1,4 +1,4 @@
-//! What handlers answer: JSON with a status, or a [`Problem`].
+//! Handler responses: JSON with a status, or a [`Problem`].
 
 use super::problem::Problem;
 use axum::body::Body;
@@ -6,25 +6,21 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
-/// An answer or a problem.
 pub(super) type Answer<T> = Result<Json<T>, Problem>;
 
-/// A JSON answer.
+/// A JSON response.
 #[derive(Debug)]
 pub(super) struct Json<T>(pub(super) StatusCode, pub(super) T);
 
 impl<T> Json<T> {
-    /// Here it is.
     pub(super) fn ok(body: T) -> Self {
         Self(StatusCode::OK, body)
     }
 
-    /// It was made.
     pub(super) fn created(body: T) -> Self {
         Self(StatusCode::CREATED, body)
     }
 
-    /// It will be done.
     pub(super) fn accepted(body: T) -> Self {
         Self(StatusCode::ACCEPTED, body)
     }

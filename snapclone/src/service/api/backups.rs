@@ -1,8 +1,7 @@
-//! Repositories, backups and restores. Backups are read from the repository; whatever changes one
-//! is a task.
+//! Routes for repositories, backups and restores. Reads go to the repository; changes run as tasks.
 //!
-//! A listing reads the index of every backup of the repository, and damaged ones are left out with
-//! a line in the log: the cost is one object for each backup, whatever the page's length.
+//! A listing reads the index of every backup, whatever the page size. It logs and skips damaged
+//! ones.
 
 use super::answer::{Answer, Json};
 use super::input::{Body, Filter, Parted, after, cursor, name, page_limit, volume_path};
@@ -25,19 +24,18 @@ use std::sync::Arc;
 use utoipa::{IntoParams, ToSchema};
 
 const LIST: &str = "backups";
-/// Bytes of a backup's name: digits, or `volume@snapshot`.
+/// Maximum length of a backup's name: an id prefix, or `volume@snapshot`.
 const BACKUP_NAME_BYTES_MAX: usize = 2048;
 
-/// Which backups.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct BackupQuery {
-    /// Entries of the page, 1 to 256; 64 unless given.
+    /// Page size, 1 to 256. Default: 64.
     limit: Option<u32>,
-    /// `next_cursor` of the page before.
+    /// `next_cursor` of the previous page.
     cursor: Option<String>,
-    /// Only those of the volume that had this path.
+    /// List only backups of the volume that had this path.
     volume: Option<String>,
 }
 
@@ -47,39 +45,38 @@ pub(super) struct BackupQuery {
 pub(super) struct NewBackup {
     /// The volume.
     volume: String,
-    /// Its snapshot; none: one is taken for the backup and deleted with its end.
+    /// The snapshot to back up. If omitted, the task uses a temporary snapshot.
     #[serde(default)]
     snapshot: Option<String>,
-    /// Bytes a second sent to the repository, at most; 0: no limit.
+    /// Upload limit in bytes per second; 0 means no limit.
     #[serde(default)]
     throttle: u64,
-    /// Read everything that holds data, also what did not change since the last backup.
+    /// Read all data, even if it is unchanged since the last backup.
     #[serde(default)]
     full: bool,
 }
 
-/// A restore to make.
+/// A restore request.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NewRestore {
-    /// The backup: first digits of its identity, or `volume` or `volume@snapshot` for the newest of
-    /// that name.
+    /// An id prefix, or `volume` or `volume@snapshot` for the newest matching backup.
     backup: String,
-    /// The new volume; missing folders are made.
+    /// The new volume's path. Missing folders are created.
     volume: String,
-    /// Who may delete it; empty: anyone.
+    /// The owner, who may delete the volume. If empty, anyone may.
     #[serde(default)]
     owner: String,
-    /// The pool of chunkservers that holds it; `default` unless given.
+    /// The volume's chunkserver pool. Default: `default`.
     #[serde(default)]
     pool: Option<String>,
-    /// Bytes of a logical sector, 512 or 4096; 512 unless given.
+    /// Logical sector size in bytes, 512 or 4096. Default: 512.
     #[serde(default)]
     sector_bytes: Option<u32>,
-    /// Bytes a second read from the repository, at most; 0: no limit.
+    /// Download limit in bytes per second; 0 means no limit.
     #[serde(default)]
     throttle: u64,
-    /// Whether the volume shows before its data is there: not possible yet.
+    /// Make the volume usable before its data is copied. This API does not support it yet.
     #[serde(default)]
     lazy: bool,
 }
@@ -88,7 +85,7 @@ pub(super) struct NewRestore {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NewCheck {
-    /// Every so many blocks one is read; all unless given.
+    /// Read only every nth block. Default: all blocks.
     #[serde(default)]
     sample: Option<u64>,
 }
@@ -97,7 +94,7 @@ pub(super) struct NewCheck {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NewCollection {
-    /// Runs that said nothing for so long are given up; 3600 unless given.
+    /// Abandon runs without a heartbeat for this long. Default: 3600.
     #[serde(default)]
     abandon_after_seconds: Option<u64>,
 }
@@ -141,7 +138,7 @@ pub(super) async fn repositories(State(api): State<Arc<Api>>) -> Answer<Reposito
     Ok(Json::ok(RepositoriesView { items: api.places.keys().cloned().collect() }))
 }
 
-/// Lists backups, in the order of their identities.
+/// Lists backups, sorted by id.
 #[utoipa::path(get, operation_id = "list_backups", path = "/v1/repositories/{repository}/backups", tag = "backups",
     params(("repository" = String, Path, description = "its name"), BackupQuery),
     responses((status = 200, description = "a page", body = PageView<BackupView>), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
@@ -181,14 +178,14 @@ pub(super) async fn get(
     let backup = backup_name(&backup)?;
     let found = open(&api, &repository).await?.find(&backup).await;
     let found = found.map_err(|e| match e.kind {
-        // Several identities begin so.
+        // The id prefix is ambiguous.
         RepoErrorKind::Unusable => Problem::new(ProblemKind::InvalidArgument, chain(&e)),
         _ => Problem::repo(&e),
     });
     Ok(Json::ok(found?.into()))
 }
 
-/// Has a backup made, as a task.
+/// Starts a backup task.
 #[utoipa::path(post, operation_id = "create_backup", path = "/v1/repositories/{repository}/backups", tag = "backups", request_body = NewBackup,
     params(("repository" = String, Path, description = "its name"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
     responses((status = 202, description = "the task", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
@@ -220,7 +217,7 @@ pub(super) async fn create(
     make(&api, &work, repository, (&headers, &principal)).await
 }
 
-/// Has a backup removed, as a task; its space comes back with a collection.
+/// Starts a task that removes a backup. Garbage collection frees the space.
 #[utoipa::path(delete, operation_id = "remove_backup", path = "/v1/repositories/{repository}/backups/{backup}", tag = "backups",
     params(("repository" = String, Path, description = "its name"), ("backup" = String, Path, description = "first digits of its identity, or a name for the newest"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
     responses((status = 202, description = "the task", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
@@ -234,7 +231,7 @@ pub(super) async fn remove(
     make(&api, &work, repository, (&headers, &principal)).await
 }
 
-/// Has a backup checked, as a task; damage is a failure of the task.
+/// Starts a task that verifies a backup. The task fails if it finds damage.
 #[utoipa::path(post, operation_id = "verify_backup", path = "/v1/repositories/{repository}/backups/{backup}/verify", tag = "backups", request_body = NewCheck,
     params(("repository" = String, Path, description = "its name"), ("backup" = String, Path, description = "first digits of its identity, or a name for the newest"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
     responses((status = 202, description = "the task", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
@@ -256,7 +253,7 @@ pub(super) async fn verify(
     make(&api, &work, repository, (&headers, &principal)).await
 }
 
-/// Has garbage collected, as a task.
+/// Starts a garbage collection task.
 #[utoipa::path(post, operation_id = "collect_garbage", path = "/v1/repositories/{repository}/gc", tag = "backups", request_body = NewCollection,
     params(("repository" = String, Path, description = "its name"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
     responses((status = 202, description = "the task", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
@@ -273,7 +270,7 @@ pub(super) async fn gc(
     make(&api, &work, repository, (&headers, &principal)).await
 }
 
-/// Has a volume made from a backup, as a task: it shows when all its data is there.
+/// Starts a restore task. The new volume appears once all its data is copied.
 #[utoipa::path(post, operation_id = "create_restore", path = "/v1/repositories/{repository}/restores", tag = "restores", request_body = NewRestore,
     params(("repository" = String, Path, description = "its name"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
     responses((status = 202, description = "the task", body = TaskView), (status = 501, description = "lazy restores do not exist yet", body = ProblemView, content_type = "application/problem+json"), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]

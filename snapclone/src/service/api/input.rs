@@ -1,8 +1,7 @@
-//! What requests bring: parts of the path, the query, a JSON body, an idempotency key, a cursor.
-//! All of it is hostile.
+//! Parses untrusted request input: path, query, JSON body, idempotency key and cursor.
 //!
-//! Invariants: whatever cannot be understood is a [`Problem`], never a panic; unknown fields are
-//! errors, in queries as in bodies; a body is read up to [`API_BODY_BYTES_MAX`] and no further.
+//! Invariants: malformed input yields a [`Problem`], never a panic; unknown query and body fields
+//! are errors; at most [`API_BODY_BYTES_MAX`] bytes of a body are read.
 
 use super::problem::{Problem, ProblemKind};
 use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
@@ -14,12 +13,11 @@ use ogee_common::name::{VolumePath, check_name};
 use ring::digest::{SHA256, digest};
 use serde::de::DeserializeOwned;
 
-/// The header of idempotency keys.
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
-/// Characters of an idempotency key, at most.
+/// Maximum length of an idempotency key.
 const KEY_BYTES_MAX: usize = 256;
 
-/// Parts of the path, percent-decoded.
+/// Path parameters, percent-decoded.
 pub(super) struct Parted<T>(pub(super) T);
 
 impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Parted<T> {
@@ -34,7 +32,7 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Parted<
     }
 }
 
-/// The query.
+/// Query parameters.
 pub(super) struct Filter<T>(pub(super) T);
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Filter<T> {
@@ -92,30 +90,21 @@ fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<Body<T>, Problem> {
         .map_err(|e| Problem::new(ProblemKind::Malformed, format!("the body: {e}")))
 }
 
-/// A volume's path.
-///
-/// # Errors
-/// `invalid-argument`.
+/// Validates and normalizes a volume path.
 pub(super) fn volume_path(what: &str, text: &str) -> Result<String, Problem> {
     let path = VolumePath::parse(text)
         .map_err(|e| Problem::new(ProblemKind::InvalidArgument, format!("{what} {text:?}: {e}")))?;
     Ok(path.to_string())
 }
 
-/// The name of a snapshot, owner or pool.
-///
-/// # Errors
-/// `invalid-argument`.
+/// Validates the name of a snapshot, owner or pool.
 pub(super) fn name(what: &str, text: &str) -> Result<(), Problem> {
     check_name(text)
         .map_err(|e| Problem::new(ProblemKind::InvalidArgument, format!("{what} {text:?}: {e}")))
 }
 
-/// The task's key that follows from the request's idempotency key, if it has one. `who` used it:
-/// keys of others are other keys.
-///
-/// # Errors
-/// `malformed`.
+/// Derives the task key from the request's idempotency key, scoped to the caller `who`. The result
+/// is empty if the request has no key.
 pub(super) fn task_key(headers: &HeaderMap, who: &str) -> Result<Vec<u8>, Problem> {
     let mut all = headers.get_all(IDEMPOTENCY_KEY).iter();
     let Some(value) = all.next() else { return Ok(vec![]) };
@@ -132,10 +121,7 @@ pub(super) fn task_key(headers: &HeaderMap, who: &str) -> Result<Vec<u8>, Proble
     Ok(digest(&SHA256, whole.as_bytes()).as_ref()[..16].to_vec())
 }
 
-/// How many entries a page may have.
-///
-/// # Errors
-/// `invalid-argument`.
+/// Validates the page size, or returns the default.
 pub(super) fn page_limit(limit: Option<u32>) -> Result<usize, Problem> {
     match limit {
         None => Ok(API_PAGE_DEFAULT),
@@ -147,16 +133,12 @@ pub(super) fn page_limit(limit: Option<u32>) -> Result<usize, Problem> {
     }
 }
 
-/// Where the next page of a list begins, for clients an opaque word: what list it is of, and the
-/// last entry of the page before.
+/// Encodes an opaque cursor from the list's name and the last entry of the current page.
 pub(super) fn cursor(list: &str, last: &str) -> String {
     crate::layout::hex(format!("{list}\n{last}").as_bytes())
 }
 
-/// The last entry of the page before, from a cursor of this list.
-///
-/// # Errors
-/// `malformed`.
+/// Decodes a cursor of `list` into the last entry of the previous page.
 pub(super) fn after(list: &str, cursor: Option<&str>) -> Result<Option<String>, Problem> {
     let Some(text) = cursor else { return Ok(None) };
     let wrong = || Problem::new(ProblemKind::Malformed, "the cursor is not one of this list");

@@ -1,20 +1,19 @@
-//! The REST API under `/v1`: what programs ask of an instance over HTTP. All it does is call the
-//! MDS and look into repositories.
+//! The REST API under `/v1`. Its handlers only call the MDS and read repositories.
 //!
-//! | file | what |
+//! | file | contents |
 //! | --- | --- |
-//! | `router.rs` | routes; who is let in; time limits; counting |
+//! | `router.rs` | routes, authentication, timeouts, metrics |
 //! | `tokens.rs` | the tokens file |
-//! | `problem.rs`, `answer.rs` | problems (RFC 9457) and answers |
+//! | `problem.rs`, `answer.rs` | problems (RFC 9457) and responses |
 //! | `input.rs` | paths, queries, bodies, idempotency keys, cursors |
 //! | `views.rs` | objects as JSON |
-//! | `volumes.rs`, `backups.rs`, `tasks.rs`, `schedules.rs` | the routes of each subject |
-//! | `openapi.rs` | the document, made from the handlers: `docs/openapi.json` |
+//! | `volumes.rs`, `backups.rs`, `tasks.rs`, `schedules.rs` | the handlers |
+//! | `openapi.rs` | generates `docs/openapi.json` from the handlers |
 //!
-//! Invariants: an instance keeps nothing between two requests but figures, so any of them may
-//! answer any request; a request is let in by a token, or nobody but this host can send one; what
-//! changes something for longer than a moment is a task, and has its idempotency key. Absent:
-//! Curve's API (`super::curve`), sockets (`super::listen`).
+//! Invariants: instances are stateless apart from metrics, so any of them can serve any request.
+//! The API either requires a token or is reachable only from this host. Long-running changes are
+//! tasks and accept an idempotency key. Curve's API is in `super::curve`, sockets in
+//! `super::listen`.
 
 mod answer;
 mod backups;
@@ -40,20 +39,19 @@ use ogee_common::clock::Instant;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-/// What handlers work with.
+/// State shared by all handlers.
 #[derive(Debug)]
 pub(super) struct Api {
     mds: MdsClient,
     places: BTreeMap<String, Place>,
-    /// `None`: everybody who can connect is let in.
+    /// `None` disables authentication.
     tokens: Option<Tokens>,
     figures: Arc<ServiceFigures>,
-    /// When the MDS was looked for last, and whether it answered.
+    /// Time and result of the last MDS health check.
     health: Mutex<Option<(Instant, bool)>>,
 }
 
 impl Api {
-    /// An API over a cluster and repositories.
     pub(super) fn new(
         mds: MdsClient,
         places: BTreeMap<String, Place>,
@@ -68,9 +66,9 @@ impl Api {
     }
 }
 
-/// Who sent a request.
+/// The authenticated caller.
 #[derive(Debug, Clone)]
 struct Principal {
-    /// The token's name; empty: there are no tokens.
+    /// The token's name; empty if no token was required.
     name: String,
 }

@@ -26,7 +26,7 @@ use utoipa::{Modify, OpenApi};
 )]
 struct Document;
 
-/// Says that tokens are bearer tokens.
+/// Adds the bearer token security scheme.
 struct Bearer;
 
 impl Modify for Bearer {
@@ -37,7 +37,7 @@ impl Modify for Bearer {
     }
 }
 
-/// The document, with a newline at its end.
+/// Renders the OpenAPI document, with a trailing newline.
 #[must_use]
 pub fn openapi_json() -> String {
     let json = Document::openapi().to_pretty_json().expect("the document is text");

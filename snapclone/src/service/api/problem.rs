@@ -1,9 +1,8 @@
-//! [`Problem`]: what the REST API answers instead of what was asked for, as
-//! `application/problem+json` (RFC 9457). Pure.
+//! [`Problem`]: the REST API's error response, as `application/problem+json` (RFC 9457). No IO.
 //!
-//! Invariants: `type` is one of the words below, and programs act on it alone; each has one status.
-//! `detail` is for people and may change. Nothing of a request but names of volumes and tasks is
-//! repeated in it, never a token.
+//! Invariants: `type` is one of the identifiers below, each with one status, and programs rely on
+//! it alone. `detail` is for people and may change. It may quote names and invalid values from the
+//! request, but never a token.
 
 use crate::error::{RepoError, RepoErrorKind};
 use crate::service::failure::chain;
@@ -15,26 +14,23 @@ use ogee_proto::MdsErrorKind;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-/// The media type of problems.
 pub(super) const PROBLEM_JSON: &str = "application/problem+json";
 
 macro_rules! problem_kinds {
     ($($(#[$doc:meta])* $name:ident = $word:literal, $status:ident, $title:literal;)+) => {
-        /// What went wrong, as far as programs care.
+        /// The machine-readable class of a problem.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub(super) enum ProblemKind { $($(#[$doc])* $name),+ }
 
         impl ProblemKind {
-            /// All of them.
             #[cfg(test)]
             pub(super) const ALL: &'static [Self] = &[$(Self::$name),+];
 
-            /// The last word of `type`.
+            /// The last component of `type`.
             pub(super) const fn word(self) -> &'static str {
                 match self { $(Self::$name => $word),+ }
             }
 
-            /// The status of the answer.
             pub(super) const fn status(self) -> StatusCode {
                 match self { $(Self::$name => StatusCode::$status),+ }
             }
@@ -47,78 +43,60 @@ macro_rules! problem_kinds {
 }
 
 problem_kinds! {
-    /// The request cannot be understood.
     Malformed = "malformed", BAD_REQUEST, "The request cannot be understood";
     /// A value is out of range or malformed.
     InvalidArgument = "invalid-argument", BAD_REQUEST, "A value cannot be";
-    /// No token, or none that is known.
+    /// The token is missing or unknown.
     Unauthorized = "unauthorized", UNAUTHORIZED, "A known token is needed";
-    /// The token is for reading only.
     Forbidden = "read-only-token", FORBIDDEN, "The token is for reading only";
-    /// There is no such path in the API.
     NoRoute = "no-such-route", NOT_FOUND, "The API has no such path";
-    /// The path has other methods.
     NoMethod = "method-not-allowed", METHOD_NOT_ALLOWED, "The path does not have this method";
-    /// The object does not exist.
     NotFound = "not-found", NOT_FOUND, "There is no such object";
-    /// The name is taken.
     AlreadyExists = "already-exists", CONFLICT, "The name is taken";
-    /// The volume is attached.
     Attached = "attached", CONFLICT, "The volume is attached";
-    /// Something still refers to it.
     InUse = "in-use", CONFLICT, "Something still refers to it";
-    /// The owner does not match, or the attach is over.
+    /// The owner does not match, or the attach was fenced.
     WrongOwner = "wrong-owner", FORBIDDEN, "It belongs to another owner";
-    /// The idempotency key was used for something else.
     KeyReused = "idempotency-key-reused", UNPROCESSABLE_ENTITY, "The idempotency key was used for another request";
-    /// The body is too long.
     TooLarge = "body-too-large", PAYLOAD_TOO_LARGE, "The body is too long";
-    /// The body is no JSON.
     MediaType = "unsupported-media-type", UNSUPPORTED_MEDIA_TYPE, "The body must be application/json";
-    /// A limit of the system is reached.
     Limit = "limit-reached", TOO_MANY_REQUESTS, "A limit of the system is reached";
-    /// Too few chunkservers or bytes.
+    /// Too few chunkservers, or too little free space.
     NoSpace = "no-space", INSUFFICIENT_STORAGE, "There is not enough space";
-    /// This instance does not know the repository.
     UnknownRepository = "unknown-repository", NOT_FOUND, "This instance does not know the repository";
-    /// A backup or the repository is damaged.
     Damaged = "damaged", INTERNAL_SERVER_ERROR, "The repository or the backup is damaged";
-    /// Not built yet.
     LazyRestore = "lazy-restore-not-supported", NOT_IMPLEMENTED, "Lazy restores do not exist yet";
-    /// The MDS or the repository does not answer.
     Unavailable = "unavailable", SERVICE_UNAVAILABLE, "The cluster or the repository does not answer";
-    /// It took too long; it may have been done.
+    /// The request timed out, but may have taken effect.
     Timeout = "timeout", GATEWAY_TIMEOUT, "It took too long";
-    /// A fault of this program or of its configuration.
+    /// A bug or a configuration error.
     Internal = "internal", INTERNAL_SERVER_ERROR, "Something is wrong in the service";
 }
 
 /// A refused or failed request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Problem {
-    /// What programs act on.
     pub(super) kind: ProblemKind,
-    /// For people.
+    /// A human-readable explanation.
     pub(super) detail: String,
 }
 
-/// As it is sent (RFC 9457, section 3.1).
+/// An error response (RFC 9457, section 3.1).
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Problem)]
 pub(super) struct ProblemView {
-    /// `urn:ogee:problem:` and a word that programs act on.
+    /// `urn:ogee:problem:` followed by a machine-readable identifier.
     #[serde(rename = "type")]
     pub(super) kind: String,
-    /// The kind in words.
+    /// A summary of the problem type.
     pub(super) title: &'static str,
-    /// The status of the answer.
+    /// The HTTP status.
     pub(super) status: u16,
-    /// This case in words.
+    /// An explanation of this occurrence.
     pub(super) detail: String,
 }
 
 impl Problem {
-    /// With a text for people.
     pub(super) fn new(kind: ProblemKind, detail: impl Into<String>) -> Self {
         Self { kind, detail: detail.into() }
     }
@@ -143,7 +121,7 @@ impl Problem {
         Self::new(kind, format!("{doing}: {}{unknown}", error.message))
     }
 
-    /// A failed look into a repository.
+    /// A failed repository operation.
     pub(super) fn repo(error: &RepoError) -> Self {
         let kind = match error.kind {
             RepoErrorKind::NotFound | RepoErrorKind::NoRepository => ProblemKind::NotFound,

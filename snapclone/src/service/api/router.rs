@@ -1,8 +1,7 @@
-//! Routes, and what happens to every request: who sent it, how long it may take, counting it.
+//! Routes, and the middleware for authentication, timeouts and metrics.
 //!
-//! Invariants: a request without a known token reaches no handler but those of `/healthz` and
-//! `/openapi.json`; one with a read-only token none that changes something; labels of figures are
-//! routes as they are written here.
+//! Invariants: a request without a valid token reaches only `/healthz` and `/openapi.json`; a
+//! read-only token reaches no mutating handler; metric labels are the route patterns below.
 
 use super::answer::{Answer, Json};
 use super::problem::{Problem, ProblemKind, ProblemView};
@@ -20,14 +19,13 @@ use ogee_common::limits::API_REQUEST_TIMEOUT;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-/// Pages that everybody may see.
+/// Paths that need no token.
 const PUBLIC: [&str; 2] = ["/healthz", "/openapi.json"];
-/// The MDS is looked for so often, however often one asks.
+/// How long the result of an MDS health check is cached.
 const HEALTH_EVERY: Duration = Duration::from_secs(1);
-/// It has answered by then, or counts as not there.
+/// The MDS counts as down if it takes longer to answer.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// All routes.
 pub(in crate::service) fn router(api: Arc<Api>) -> Router {
     Router::new()
         .route("/healthz", get(health))
@@ -73,7 +71,7 @@ async fn document() -> Response {
     ([(header::CONTENT_TYPE, "application/json")], openapi::openapi_json()).into_response()
 }
 
-/// Tells whether the instance can work: whether the MDS answers. Needs no token.
+/// Reports whether this instance can reach the MDS. Needs no token.
 #[utoipa::path(get, operation_id = "health", path = "/healthz", tag = "service", security(()),
     responses((status = 200, description = "the MDS answers", body = HealthView), (status = 503, description = "it does not", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn health(State(api): State<Arc<Api>>) -> Answer<HealthView> {
@@ -96,7 +94,7 @@ pub(super) async fn health(State(api): State<Arc<Api>>) -> Answer<HealthView> {
     }
 }
 
-/// What every request goes through.
+/// Middleware that authenticates, times out and counts every request.
 async fn attend(State(api): State<Arc<Api>>, mut request: Request, next: Next) -> Response {
     let route = route(&request);
     let response = match admit(&api, &request) {
@@ -115,7 +113,7 @@ async fn attend(State(api): State<Arc<Api>>, mut request: Request, next: Next) -
     response
 }
 
-/// The route as it is written above, with its method: a bounded number of words.
+/// The request's metric label: method and route pattern, which keeps cardinality bounded.
 fn route(request: &Request) -> String {
     let known = [Method::GET, Method::HEAD, Method::POST, Method::PUT, Method::DELETE];
     let method = if known.contains(request.method()) { request.method().as_str() } else { "other" };
@@ -145,7 +143,7 @@ fn admit(api: &Api, request: &Request) -> Result<Principal, Problem> {
     Ok(Principal { name: name.to_owned() })
 }
 
-/// The token of the one header that may have it.
+/// Extracts the bearer token. The request must have exactly one `Authorization` header.
 fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
     let mut all = headers.get_all(header::AUTHORIZATION).iter();
     let value = all.next().filter(|_| all.next().is_none())?.as_bytes();

@@ -1,4 +1,4 @@
-//! Schedules of backups, one for each volume's path. When tasks are due is the MDS's business.
+//! Routes for backup schedules, one per volume path. The MDS decides when a task is due.
 
 use super::Api;
 use super::answer::{Answer, Json};
@@ -17,32 +17,32 @@ use utoipa::ToSchema;
 
 const LIST: &str = "schedules";
 
-/// A schedule to put.
+/// A schedule to create or replace.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NewSchedule {
     /// The repository's name.
     repository: String,
-    /// Seconds between two backups: 10 to 366 days.
+    /// Seconds between backups, from 10 seconds to 366 days.
     every_seconds: u64,
-    /// The newest backups that stay.
+    /// Number of newest backups to keep.
     #[serde(default)]
     keep_last: u32,
-    /// Hours of which the newest backup stays.
+    /// Number of hours for which to keep the newest backup.
     #[serde(default)]
     keep_hourly: u32,
-    /// Days of which the newest backup stays.
+    /// Number of days for which to keep the newest backup.
     #[serde(default)]
     keep_daily: u32,
-    /// Weeks of which the newest backup stays.
+    /// Number of weeks for which to keep the newest backup.
     #[serde(default)]
     keep_weekly: u32,
-    /// Bytes a second sent to the repository, at most; 0: no limit.
+    /// Upload limit in bytes per second; 0 means no limit.
     #[serde(default)]
     throttle: u64,
 }
 
-/// Has a volume backed up every so often, or changes that.
+/// Creates or replaces a volume's backup schedule.
 #[utoipa::path(put, operation_id = "put_schedule", path = "/v1/schedules/{volume}", tag = "schedules", request_body = NewSchedule,
     params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")),
     responses((status = 200, description = "as it is now", body = ScheduleView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
@@ -96,7 +96,7 @@ pub(super) async fn put(
     Ok(Json::ok(set.map_err(|e| Problem::call("set the schedule", &e))?.into()))
 }
 
-/// Lists schedules, in the order of the volumes' paths.
+/// Lists schedules, sorted by volume path.
 #[utoipa::path(get, operation_id = "list_schedules", path = "/v1/schedules", tag = "schedules", params(PageQuery),
     responses((status = 200, description = "a page", body = PageView<ScheduleView>), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn list(
@@ -107,7 +107,7 @@ pub(super) async fn list(
     let request = m::ListSchedulesRequest { start_after: last.unwrap_or_default() };
     let found =
         api.mds().list_schedules(request).await.map_err(|e| Problem::call("list schedules", &e))?;
-    // A page of the MDS is at least as long as the longest page here.
+    // One MDS page is enough: it is at least as long as our largest page.
     let more = found.more || found.schedules.len() > limit;
     let items: Vec<ScheduleView> =
         found.schedules.into_iter().take(limit).map(Into::into).collect();
@@ -115,7 +115,7 @@ pub(super) async fn list(
     Ok(Json::ok(PageView { items, next_cursor }))
 }
 
-/// Ends a schedule; backups and tasks stay.
+/// Deletes a schedule. Its backups and tasks remain.
 #[utoipa::path(delete, operation_id = "delete_schedule", path = "/v1/schedules/{volume}", tag = "schedules",
     params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")),
     responses((status = 204, description = "ended"), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]

@@ -1,5 +1,5 @@
-//! Tasks: making, listing, showing and cancelling them. What they do is `daemon.rs`'s business;
-//! they survive any instance ([`super`]).
+//! Creates, lists, shows and cancels tasks. `daemon.rs` runs them, and they outlive any instance
+//! ([`super`]).
 
 use super::answer::{Answer, Json};
 use super::input::{Filter, Parted, after, cursor, page_limit, task_key};
@@ -21,18 +21,17 @@ const OPEN_STATES: [&str; 3] = ["queued", "running", "cancelling"];
 const ENDED_STATES: [&str; 3] = ["done", "failed", "cancelled"];
 const LIST: &str = "tasks";
 
-/// Which tasks.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct TaskQuery {
-    /// Entries of the page, 1 to 256; 64 unless given.
+    /// Page size, 1 to 256. Default: 64.
     limit: Option<u32>,
-    /// `next_cursor` of the page before.
+    /// `next_cursor` of the previous page.
     cursor: Option<String>,
-    /// Only those in this state; `open`: only those that have not ended.
+    /// List only tasks in this state; `open` matches all unfinished tasks.
     state: Option<String>,
-    /// Only those of this kind.
+    /// List only tasks of this kind.
     kind: Option<String>,
 }
 
@@ -80,7 +79,7 @@ fn task_id(text: &str) -> Result<u64, Problem> {
     })
 }
 
-/// Lists tasks, oldest first; those that ended long ago are forgotten.
+/// Lists tasks, oldest first. Finished tasks eventually expire.
 #[utoipa::path(get, operation_id = "list_tasks", path = "/v1/tasks", tag = "tasks", params(TaskQuery),
     responses((status = 200, description = "a page", body = PageView<TaskView>), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn list(
@@ -115,7 +114,7 @@ pub(super) async fn list(
     Ok(Json::ok(PageView { items: found.into_iter().map(Into::into).collect(), next_cursor }))
 }
 
-/// Shows a task: how far it is, what came of it.
+/// Shows a task with its progress and result.
 #[utoipa::path(get, operation_id = "get_task", path = "/v1/tasks/{task}", tag = "tasks", params(("task" = u64, Path, description = "its number")),
     responses((status = 200, description = "the task", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn get(
@@ -126,7 +125,7 @@ pub(super) async fn get(
     Ok(Json::ok(found.map_err(|e| Problem::call("look for the task", &e))?.into()))
 }
 
-/// Has a task given up; what it began is undone. One that has ended stays as it is.
+/// Cancels a task and undoes its partial work. Has no effect on a finished task.
 #[utoipa::path(post, operation_id = "cancel_task", path = "/v1/tasks/{task}/cancel", tag = "tasks", params(("task" = u64, Path, description = "its number")),
     responses((status = 202, description = "it is being cancelled, or has ended: its state tells", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn cancel(
@@ -137,10 +136,7 @@ pub(super) async fn cancel(
     Ok(Json::accepted(done.map_err(|e| Problem::call("cancel the task", &e))?.into()))
 }
 
-/// Makes a task; with an idempotency key that was used before, the one that was made then.
-///
-/// # Errors
-/// What the MDS refused.
+/// Creates a task, or returns the existing one if the idempotency key was used before.
 pub(super) async fn make(
     api: &Api,
     work: &Work,

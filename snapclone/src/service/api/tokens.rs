@@ -1,9 +1,8 @@
-//! [`Tokens`]: who may use the API. A file with one token in a line: `name read-write TOKEN` or
-//! `name read-only TOKEN`; `#` begins a comment.
+//! [`Tokens`]: the API's bearer tokens, read from a file at startup. Each line is `name read-write
+//! TOKEN` or `name read-only TOKEN`; `#` starts a comment.
 //!
-//! Invariants: only digests of tokens stay in memory; a token is compared with all of them in a
-//! time that does not depend on how much of it is right; the file is of no use to others than its
-//! owner and its group, else it is refused. It is read when an instance starts.
+//! Invariants: only token digests stay in memory. A lookup compares against all of them in constant
+//! time. The file is refused if anyone but its owner and group has access.
 
 use ogee_common::limits::API_TOKENS_MAX;
 use ogee_common::name::check_name;
@@ -12,11 +11,9 @@ use std::fmt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// Characters of a token, at least: as many as 16 random bytes have in hexadecimal.
+/// Minimum token length: 16 random bytes in hexadecimal.
 const TOKEN_BYTES_MIN: usize = 32;
-/// Characters of a token, at most.
 const TOKEN_BYTES_MAX: usize = 512;
-/// Bytes of a tokens file, at most.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// What a token allows.
@@ -43,27 +40,27 @@ impl fmt::Debug for Tokens {
     }
 }
 
-/// A tokens file that is of no use.
+/// The tokens file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TokensError {
-    /// It cannot be read.
+    /// The file cannot be read.
     #[error("read the tokens file")]
     Read(#[source] std::io::Error),
-    /// Others than its owner and group could read or change it.
+    /// Users other than the owner and group have access.
     #[error("the tokens file has mode {0:04o}; others must not read it: chmod 0640")]
     Mode(u32),
-    /// It is too long, or no text.
+    /// The file is too long or not UTF-8.
     #[error("the tokens file is no text of at most 1 MiB")]
     NoText,
-    /// A line that is no token.
+    /// This line is malformed.
     #[error(
         "line {0} of the tokens file: write NAME read-write|read-only TOKEN, the token with {TOKEN_BYTES_MIN} to {TOKEN_BYTES_MAX} visible characters"
     )]
     Line(usize),
-    /// A name or token that is there twice.
+    /// This line repeats a name or token.
     #[error("line {0} of the tokens file: the name or the token is there twice")]
     Twice(usize),
-    /// None or too many.
+    /// The file has no tokens, or too many.
     #[error("the tokens file has {0} tokens; 1 to {API_TOKENS_MAX} are possible")]
     Count(usize),
 }
@@ -74,17 +71,13 @@ fn digest_of(token: &[u8]) -> [u8; 32] {
     out
 }
 
-/// Whether two digests are equal, looking at all bytes of both.
+/// Compares two digests in constant time.
 fn are_equal(a: &[u8; 32], b: &[u8; 32]) -> bool {
     let differing = a.iter().zip(b).fold(0u8, |all, (a, b)| std::hint::black_box(all | (a ^ b)));
     differing == 0
 }
 
 impl Tokens {
-    /// Reads a file.
-    ///
-    /// # Errors
-    /// [`TokensError`].
     pub(in crate::service) fn load(path: &Path) -> Result<Self, TokensError> {
         let metadata = std::fs::metadata(path).map_err(TokensError::Read)?;
         let mode = metadata.mode() & 0o7777;
@@ -126,7 +119,7 @@ impl Tokens {
         Ok(Self(tokens))
     }
 
-    /// Whose token it is, and what it allows; `None`: it is unknown.
+    /// Returns the token's name and rights, or `None` if it is unknown.
     pub(in crate::service) fn find(&self, token: &[u8]) -> Option<(&str, Rights)> {
         let given = digest_of(token);
         let mut found = None;

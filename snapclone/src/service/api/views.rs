@@ -1,5 +1,5 @@
-//! What the REST API answers: objects as JSON. Sizes are bytes, times milliseconds since 1970 (0:
-//! not yet). Pure.
+//! JSON response bodies of the REST API. Sizes are in bytes, times in milliseconds since 1970 (0
+//! means not yet). No IO.
 
 use crate::index::Index;
 use crate::service::task::Work;
@@ -13,7 +13,7 @@ use utoipa::ToSchema;
 pub(super) struct PageView<T> {
     /// The entries, in the list's order.
     pub(super) items: Vec<T>,
-    /// Give it as `cursor` to get the next page; absent: this is the last one.
+    /// Pass this as `cursor` to get the next page. Omitted on the last page.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) next_cursor: Option<String>,
 }
@@ -22,21 +22,21 @@ pub(super) struct PageView<T> {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Snapshot)]
 pub(super) struct SnapshotView {
-    /// Its number.
+    /// The snapshot's id.
     pub(super) id: u64,
-    /// Its name, one of the volume's.
+    /// The snapshot's name, unique within its volume.
     pub(super) name: String,
     /// The volume's path.
     pub(super) volume: String,
-    /// The volume's number.
+    /// The volume's id.
     pub(super) volume_id: u64,
-    /// The volume's size then.
+    /// The volume's size at the time of the snapshot.
     pub(super) size_bytes: u64,
     /// When it was taken.
     pub(super) created_unix_ms: u64,
-    /// False while an unreachable client is being shut out of it.
+    /// False while the snapshot is being sealed against an unreachable client.
     pub(super) ready: bool,
-    /// Clones and rollbacks that stand on it.
+    /// Number of clones and rollbacks that depend on it.
     pub(super) children: u32,
 }
 
@@ -59,27 +59,27 @@ impl From<m::Snapshot> for SnapshotView {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Volume)]
 pub(super) struct VolumeView {
-    /// Its number.
+    /// The volume's id.
     pub(super) id: u64,
-    /// Its path.
+    /// The volume's path.
     pub(super) path: String,
-    /// Who may delete it; empty: anyone.
+    /// The owner, who may delete the volume. If empty, anyone may.
     pub(super) owner: String,
-    /// Its size.
+    /// The volume's size.
     pub(super) size_bytes: u64,
-    /// When it was made.
+    /// When it was created.
     pub(super) created_unix_ms: u64,
-    /// `volume@snapshot` it was cloned from, as named then; empty: none.
+    /// The `volume@snapshot` it was cloned from, as named at the time, or empty.
     pub(super) parent: String,
-    /// Layers that it reads from; 0: it stands on nothing.
+    /// Number of ancestor layers; 0 if it has no parent.
     pub(super) depth: u32,
-    /// Its snapshots.
+    /// Number of snapshots.
     pub(super) snapshots: u32,
     /// Whether a client has it attached for writing.
     pub(super) attached: bool,
-    /// Parts that a flatten has done.
+    /// Completed parts of the current flatten.
     pub(super) flatten_done: u32,
-    /// Parts of a flatten in all; 0: none is under way.
+    /// Total parts of the current flatten; 0 if none is running.
     pub(super) flatten_total: u32,
 }
 
@@ -105,7 +105,7 @@ impl From<m::Volume> for VolumeView {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Backup)]
 pub(super) struct BackupView {
-    /// Its identity, 16 hexadecimal digits.
+    /// The backup's id, 16 hexadecimal digits.
     pub(super) backup: String,
     /// The path that the volume had.
     pub(super) volume: String,
@@ -115,19 +115,19 @@ pub(super) struct BackupView {
     pub(super) generation: u64,
     /// The cluster it comes from.
     pub(super) cluster: String,
-    /// The volume's number there.
+    /// The volume's id in that cluster.
     pub(super) volume_id: u64,
     /// When the snapshot was taken.
     pub(super) snapshot_unix_ms: u64,
     /// When the backup was made.
     pub(super) made_unix_ms: u64,
-    /// The volume's size then.
+    /// The volume's size at the time of the snapshot.
     pub(super) size_bytes: u64,
     /// Bytes of blocks that hold data.
     pub(super) data_bytes: u64,
-    /// Bytes that the repository did not have.
+    /// Bytes that this backup added to the repository.
     pub(super) new_bytes: u64,
-    /// What they take, compressed.
+    /// Size of the added data after compression.
     pub(super) stored_bytes: u64,
     /// Merkle root of the content, hexadecimal.
     pub(super) root: String,
@@ -157,35 +157,35 @@ impl From<Index> for BackupView {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Task)]
 pub(super) struct TaskView {
-    /// Its number.
+    /// The task's id.
     pub(super) task: u64,
-    /// `backup`, `group`, `restore`, `hydrate`, `remove`, `verify` or `gc`.
+    /// `backup`, `group`, `restore`, `hydrate`, `remove`, `verify`, `gc` or `init`.
     pub(super) kind: String,
     /// The repository's name.
     pub(super) repository: String,
-    /// An object of the kind.
+    /// The arguments, which depend on the kind.
     #[schema(value_type = Object)]
     pub(super) arguments: Value,
     /// `queued`, `running`, `cancelling`, `done`, `failed` or `cancelled`.
     pub(super) state: String,
-    /// How often an instance took it.
+    /// How many times an instance has taken the task.
     pub(super) takes: u64,
-    /// How far it is.
+    /// Bytes processed so far.
     pub(super) done_bytes: u64,
-    /// How far it will go; 0: not known.
+    /// Total bytes to process; 0 if unknown.
     pub(super) total_bytes: u64,
-    /// An object of what came of it, or the text why nothing did.
+    /// The result object, or an error message.
     #[schema(value_type = Object)]
     pub(super) result: Value,
-    /// When it was made.
+    /// When it was created.
     pub(super) created_unix_ms: u64,
-    /// When it was taken first.
+    /// When an instance first took it.
     pub(super) started_unix_ms: u64,
     /// When it ended.
     pub(super) ended_unix_ms: u64,
 }
 
-/// JSON if it is, else the text as it is.
+/// Parses `text` as JSON, falling back to a string.
 fn json_or_text(text: String) -> Value {
     serde_json::from_str(&text).unwrap_or(Value::String(text))
 }
@@ -209,33 +209,33 @@ impl From<m::ServiceTask> for TaskView {
     }
 }
 
-/// Backups of a volume that are made every so often.
+/// A schedule of periodic backups.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Schedule)]
 pub(super) struct ScheduleView {
-    /// The volume's path; of a group its name.
+    /// The volume's path, or the group's name.
     pub(super) volume: String,
-    /// The volumes that are backed up; those of a group from one cut.
+    /// The volumes to back up. A group's volumes share one cut.
     pub(super) volumes: Vec<String>,
     /// The repository's name.
     pub(super) repository: String,
     /// Seconds between two backups.
     pub(super) every_seconds: u64,
-    /// The newest backups that stay.
+    /// Number of newest backups to keep.
     pub(super) keep_last: u32,
-    /// Hours of which the newest backup stays.
+    /// Number of hours for which to keep the newest backup.
     pub(super) keep_hourly: u32,
-    /// Days of which the newest backup stays.
+    /// Number of days for which to keep the newest backup.
     pub(super) keep_daily: u32,
-    /// Weeks of which the newest backup stays.
+    /// Number of weeks for which to keep the newest backup.
     pub(super) keep_weekly: u32,
-    /// Bytes a second sent to the repository, at most; 0: no limit.
+    /// Upload limit in bytes per second; 0 means no limit.
     pub(super) throttle: u64,
-    /// When a backup was due last.
+    /// When the last backup was due.
     pub(super) last_due_unix_ms: u64,
-    /// When one is due next.
+    /// When the next backup is due.
     pub(super) next_due_unix_ms: u64,
-    /// The task of the last one; 0: none yet.
+    /// The last backup's task; 0 if there is none yet.
     pub(super) last_task: u64,
 }
 
@@ -272,7 +272,7 @@ pub(super) struct RepositoriesView {
     pub(super) items: Vec<String>,
 }
 
-/// How this instance is.
+/// The health of this instance.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Health)]
 pub(super) struct HealthView {

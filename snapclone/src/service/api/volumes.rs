@@ -1,5 +1,5 @@
-//! Snapshots, clones, rollback and flatten: calls of the MDS, done when they are answered. A
-//! repetition finds the name taken (`already-exists`) or changes nothing.
+//! Routes for snapshots, clones, rollback and flatten. Each is a direct MDS call, not a task. A
+//! retry fails with `already-exists` or changes nothing.
 
 use super::Api;
 use super::answer::{Answer, Json};
@@ -13,14 +13,13 @@ use serde::Deserialize;
 use std::sync::Arc;
 use utoipa::{IntoParams, ToSchema};
 
-/// Which page of a list.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct PageQuery {
-    /// Entries of the page, 1 to 256; 64 unless given.
+    /// Page size, 1 to 256. Default: 64.
     pub(super) limit: Option<u32>,
-    /// `next_cursor` of the page before.
+    /// `next_cursor` of the previous page.
     pub(super) cursor: Option<String>,
 }
 
@@ -38,17 +37,17 @@ pub(super) struct NewSnapshot {
 pub(super) struct NewClone {
     /// The volume to clone.
     volume: String,
-    /// Its snapshot; none: the volume as it is now.
+    /// The snapshot to clone. If omitted, the volume's current state.
     #[serde(default)]
     snapshot: Option<String>,
-    /// The clone's path; missing folders are made.
+    /// The clone's path. Missing folders are created.
     clone: String,
-    /// Who may delete the clone; empty: anyone.
+    /// The owner, who may delete the clone. If empty, anyone may.
     #[serde(default)]
     owner: String,
 }
 
-/// A rollback to do.
+/// A rollback request.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NewRollback {
@@ -133,8 +132,7 @@ pub(super) async fn volume(
     Ok(Json::ok(found.map_err(|e| Problem::call("look for the volume", &e))?.into()))
 }
 
-/// Clones a volume or a snapshot, whatever its size in one transaction; the clone may be used at
-/// once.
+/// Clones a volume or snapshot of any size in one transaction. The clone is usable immediately.
 #[utoipa::path(post, path = "/v1/clones", tag = "clones", request_body = NewClone,
     responses((status = 201, description = "made", body = VolumeView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn create_clone(
@@ -176,8 +174,7 @@ pub(super) async fn rollback(
     Ok(Json::ok(done.map_err(|e| Problem::call("roll back", &e))?.into()))
 }
 
-/// Has a volume copy what it reads from others, in the background; GET of the volume tells how far
-/// it is.
+/// Starts copying the parents' data into a volume. GET the volume to see the progress.
 #[utoipa::path(post, operation_id = "flatten_volume", path = "/v1/volumes/{volume}/flatten", tag = "clones",
     params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")),
     responses((status = 202, description = "under way or done", body = VolumeView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
@@ -188,7 +185,7 @@ pub(super) async fn flatten(
     flatten_or_stop(&api, &volume, false).await
 }
 
-/// Stops a flatten; what it copied stays.
+/// Stops a flatten and keeps the data copied so far.
 #[utoipa::path(delete, operation_id = "stop_flatten", path = "/v1/volumes/{volume}/flatten", tag = "clones",
     params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")),
     responses((status = 202, description = "stopped, or none was under way", body = VolumeView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]

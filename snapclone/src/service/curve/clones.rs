@@ -1,13 +1,13 @@
-//! The seven actions about clones and rollbacks. Curve has a row for each of these tasks; here a
-//! clone's task is the clone itself, so nothing is kept.
+//! The seven clone and rollback actions. Curve stores a row per task; we derive the task from the
+//! clone itself and store nothing.
 //!
 //! ```text
 //!   Clone ──> 7 metaInstalled ── Flatten ──> 1 cloning ──> 0 done      (a clone whose volume is deleted is no task any more)
 //!        Lazy=false: begins the flatten by itself
 //! ```
-//! Invariants: a clone can be used as soon as it is answered, whatever `Lazy` says; a request that
-//! is repeated gets the same UUID. A clone that is done is found by its UUID alone: the MDS forgets
-//! what a volume stood on when it is flattened.
+//! Invariants: a clone is usable as soon as the request returns, regardless of `Lazy`. A retried
+//! request gets the same UUID. A finished clone can be found only by its UUID, because the MDS
+//! forgets the parent of a flattened volume.
 
 use super::code::Code;
 use super::find::is_of;
@@ -30,7 +30,7 @@ const TYPE_RECOVER: u32 = 1;
 /// Curve's `FileType` of a source.
 const FROM_FILE: u32 = 0;
 const FROM_SNAPSHOT: u32 = 1;
-/// Curve's `NextStep`: the data is to be copied, and nothing is.
+/// Curve's `NextStep`: copy the data, or nothing left to do.
 const STEP_DATA: u32 = 4;
 const STEP_END: u32 = 8;
 /// Curve's progress before any data is copied.
@@ -42,7 +42,7 @@ const HAS_REF: u32 = 1;
 const NEED_CHECK: u32 = 2;
 
 /// A clone or rollback as a task.
-struct Task {
+struct CloneTask {
     id: CurveId,
     kind: u32,
     status: u32,
@@ -50,8 +50,8 @@ struct Task {
     volume: m::Volume,
 }
 
-impl Task {
-    /// How far a volume is from standing on nothing. `copying`: the status while it is flattened.
+impl CloneTask {
+    /// Derives status and progress from the volume. `copying` is the status during a flatten.
     fn new(id: CurveId, (kind, copying): (u32, u32), volume: m::Volume) -> Self {
         let (status, progress) = if volume.depth == 0 {
             (DONE, 100)
@@ -66,7 +66,7 @@ impl Task {
         Self { id, kind, status, progress, volume }
     }
 
-    /// A clone's; `None`: the volume is none.
+    /// Returns `None` if the volume is not a clone.
     fn of_clone(volume: m::Volume) -> Option<Self> {
         let id = CurveId::Clone { volume: volume.id };
         (!volume.parent.is_empty()).then(|| Self::new(id, (TYPE_CLONE, CLONING), volume))
@@ -74,19 +74,19 @@ impl Task {
 }
 
 /// Where a clone comes from.
-enum Source {
+enum CloneSource {
     Snapshot(m::Volume, m::Snapshot),
     Volume(m::Volume),
 }
 
-impl Source {
+impl CloneSource {
     fn volume(&self) -> &m::Volume {
         match self {
             Self::Snapshot(volume, _) | Self::Volume(volume) => volume,
         }
     }
 
-    /// What the MDS notes of a clone of it.
+    /// The `parent` that the MDS records for a clone of this source.
     fn parent(&self) -> String {
         match self {
             Self::Snapshot(volume, snapshot) => format!("{}@{}", volume.path, snapshot.name),
@@ -96,14 +96,14 @@ impl Source {
 }
 
 impl Curve {
-    async fn source(&self, params: &Params) -> Result<Source, Code> {
+    async fn source(&self, params: &Params) -> Result<CloneSource, Code> {
         let source = params.wanted("Source")?;
         if let Some(CurveId::Snapshot { volume, snapshot }) = CurveId::parse(source) {
             let (volume, snapshot) = self.snapshot(volume, snapshot).await?.ok_or(Code::NoFile)?;
-            return Ok(Source::Snapshot(volume, snapshot));
+            return Ok(CloneSource::Snapshot(volume, snapshot));
         }
         let path = path_of(source).ok_or(Code::NoFile)?;
-        Ok(Source::Volume(self.volume_at(&path).await?.ok_or(Code::NoFile)?))
+        Ok(CloneSource::Volume(self.volume_at(&path).await?.ok_or(Code::NoFile)?))
     }
 
     /// `Clone`.
@@ -117,7 +117,7 @@ impl Curve {
             return Err(Code::BadRequest);
         }
         let source = self.source(params).await?;
-        if let Source::Snapshot(volume, snapshot) = &source {
+        if let CloneSource::Snapshot(volume, snapshot) = &source {
             if !is_of(volume, user) {
                 return Err(Code::InvalidUser);
             }
@@ -129,8 +129,8 @@ impl Curve {
             self.refuse_other_pool(source.volume(), pool).await?;
         }
         let source_snapshot = match &source {
-            Source::Snapshot(_, snapshot) => snapshot.name.clone(),
-            Source::Volume(_) => String::new(),
+            CloneSource::Snapshot(_, snapshot) => snapshot.name.clone(),
+            CloneSource::Volume(_) => String::new(),
         };
         let path = source.volume().path.clone();
         let request = m::CloneVolumeRequest {
@@ -143,7 +143,7 @@ impl Curve {
         let volume = match self.mds.clone_volume(request).await {
             Ok(volume) => volume,
             Err(e) if e.kind == MdsErrorKind::AlreadyExists => {
-                // Perhaps it is the same request once more.
+                // This may be a retry of the same request.
                 let there = self.volume_at(&new_path).await?;
                 there
                     .filter(|v| v.parent == source.parent() && v.owner == user)
@@ -158,7 +158,7 @@ impl Curve {
         Ok(json!({"UUID": CurveId::Clone { volume: volume.id }.to_string()}))
     }
 
-    /// Clones lie where their source lies.
+    /// A clone is always in the same pool as its source.
     async fn refuse_other_pool(&self, source: &m::Volume, pool: &str) -> Result<(), Code> {
         let pools = self.mds.list_pools().await.map_err(|e| Code::of("list pools", &e))?.pools;
         match pools.iter().find(|p| p.name == pool) {
@@ -176,12 +176,12 @@ impl Curve {
         begun.map(|_| ()).map_err(|e| Code::of("flatten", &e))
     }
 
-    /// `Recover`: a rollback, done when it is answered.
+    /// `Recover`: a synchronous rollback.
     pub(super) async fn recover(&self, params: &Params) -> Reply {
         let (user, destination, lazy) =
             (params.wanted("User")?, params.wanted("Destination")?, params.flag("Lazy")?);
         let path = path_of(destination).ok_or(Code::NoFile)?;
-        let Source::Snapshot(volume, snapshot) = self.source(params).await? else {
+        let CloneSource::Snapshot(volume, snapshot) = self.source(params).await? else {
             return Err(Code::InvalidSnapshot);
         };
         let there = self.volume_at(&path).await?.ok_or(Code::NoFile)?;
@@ -205,28 +205,26 @@ impl Curve {
         )
     }
 
-    /// The task of a UUID.
-    async fn task(&self, uuid: &str) -> Result<Option<Task>, Code> {
+    async fn task(&self, uuid: &str) -> Result<Option<CloneTask>, Code> {
         match CurveId::parse(uuid) {
-            // One that stands on nothing any more does not say that it was a clone; only who made
-            // it knows its UUID, and waits for this.
+            // A flattened clone looks like any other volume. Report it anyway: only its creator has
+            // the UUID, and it polls for completion.
             Some(id @ CurveId::Clone { volume }) => Ok(self
                 .volume(volume)
                 .await?
-                .map(|volume| Task::new(id, (TYPE_CLONE, CLONING), volume))),
+                .map(|volume| CloneTask::new(id, (TYPE_CLONE, CLONING), volume))),
             Some(id @ CurveId::Recover { volume, lazy, .. }) => {
                 Ok(self.volume(volume).await?.map(|volume| {
-                    let task = Task::new(id, (TYPE_RECOVER, RECOVERING), volume);
-                    // Who did not ask for laziness waits for the end, which was there at once.
-                    if lazy { task } else { Task { status: DONE, progress: 100, ..task } }
+                    let task = CloneTask::new(id, (TYPE_RECOVER, RECOVERING), volume);
+                    // A non-lazy caller polls for completion, and the rollback is already done.
+                    if lazy { task } else { CloneTask { status: DONE, progress: 100, ..task } }
                 }))
             }
             Some(CurveId::Snapshot { .. }) | None => Ok(None),
         }
     }
 
-    /// `Flatten`. What is under way or done is no error; the user is not looked at, as Curve does
-    /// not.
+    /// `Flatten`. Succeeds if a flatten is running or done. Like Curve, it does not check the user.
     pub(super) async fn flatten(&self, params: &Params) -> Reply {
         let (_, uuid) = (params.wanted("User")?, params.wanted("UUID")?);
         let task = self.task(uuid).await?.ok_or(Code::NoFile)?;
@@ -236,7 +234,7 @@ impl Curve {
         Ok(json!({}))
     }
 
-    /// `CleanCloneTask`. There is nothing to clean; only the answers are Curve's.
+    /// `CleanCloneTask`. There is nothing to clean, so this only mimics Curve's responses.
     pub(super) async fn clean(&self, params: &Params) -> Reply {
         let (user, uuid) = (params.wanted("User")?, params.wanted("UUID")?);
         match self.task(uuid).await? {
@@ -254,7 +252,7 @@ impl Curve {
         let one = match (params.get("UUID"), params.get("File")) {
             (Some(uuid), _) => Some(self.task(uuid).await?),
             (None, Some(file)) => Some(match path_of(file) {
-                Some(path) => self.volume_at(&path).await?.and_then(Task::of_clone),
+                Some(path) => self.volume_at(&path).await?.and_then(CloneTask::of_clone),
                 None => None,
             }),
             (None, None) => None,
@@ -276,7 +274,7 @@ impl Curve {
             params.given("User").is_none_or(|user| is_of(v, user))
                 && destination.as_ref().is_none_or(|d| d.as_deref() == Some(v.path.as_str()))
         };
-        let mut tasks: Vec<Task> = match params.given("UUID") {
+        let mut tasks: Vec<CloneTask> = match params.given("UUID") {
             Some(uuid) => self.task(uuid).await?.into_iter().filter(|t| suits(&t.volume)).collect(),
             None => self.clones(suits).await?,
         };
@@ -296,12 +294,12 @@ impl Curve {
         self.listed(tasks, params).await
     }
 
-    async fn clones(&self, suits: impl Fn(&m::Volume) -> bool) -> Result<Vec<Task>, Code> {
+    async fn clones(&self, suits: impl Fn(&m::Volume) -> bool) -> Result<Vec<CloneTask>, Code> {
         let volumes = self.volumes(|v| !v.parent.is_empty() && suits(v)).await?;
-        Ok(self.in_full(volumes).await?.into_iter().filter_map(Task::of_clone).collect())
+        Ok(self.in_full(volumes).await?.into_iter().filter_map(CloneTask::of_clone).collect())
     }
 
-    async fn listed(&self, tasks: Vec<Task>, params: &Params) -> Reply {
+    async fn listed(&self, tasks: Vec<CloneTask>, params: &Params) -> Reply {
         let total = tasks.len();
         let mut items = vec![];
         for task in params.page()?.of(tasks) {
@@ -310,9 +308,9 @@ impl Curve {
         Ok(json!({"TotalCount": total, "TaskInfos": items}))
     }
 
-    /// `Src` and `FileType`: the snapshot's UUID, or the volume's path; of a snapshot that is gone
-    /// what it was called; nothing of a clone that was flattened.
-    async fn src(&self, task: &Task) -> Result<(String, u32), Code> {
+    /// Returns `Src` and `FileType`. `Src` is the snapshot's UUID or the volume's path, the old
+    /// name if the snapshot is gone, or empty for a flattened clone.
+    async fn src(&self, task: &CloneTask) -> Result<(String, u32), Code> {
         if let CurveId::Recover { volume, snapshot, .. } = task.id {
             return Ok((CurveId::Snapshot { volume, snapshot }.to_string(), FROM_SNAPSHOT));
         }
@@ -329,7 +327,7 @@ impl Curve {
         ))
     }
 
-    async fn shown(&self, task: &Task) -> Reply {
+    async fn shown(&self, task: &CloneTask) -> Reply {
         let (src, file_type) = self.src(task).await?;
         Ok(json!({
             "UUID": task.id.to_string(),
@@ -346,7 +344,7 @@ impl Curve {
         }))
     }
 
-    /// `GetCloneRefStatus`: which volumes stand on a snapshot or a volume.
+    /// `GetCloneRefStatus`: lists the volumes that depend on a snapshot or volume.
     pub(super) async fn ref_status(&self, params: &Params) -> Reply {
         let (_, source) = (params.wanted("User")?, params.wanted("Source")?);
         let (path, snapshot) = match CurveId::parse(source) {
@@ -370,7 +368,7 @@ impl Curve {
             None => self.snapshots_of(&path).await?.iter().any(|s| s.children > 0),
         };
         if children.is_empty() {
-            // The source was renamed since, or was rolled back.
+            // Children are hidden if the source was renamed or rolled back.
             return Ok(
                 json!({"RefStatus": if hidden { HAS_REF } else { NO_REF }, "TotalCount": 0}),
             );

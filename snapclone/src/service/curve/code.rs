@@ -8,7 +8,6 @@ use ogee_proto::MdsErrorKind;
 
 macro_rules! codes {
     ($($(#[$doc:meta])* $name:ident = $number:literal, $message:literal;)+) => {
-        /// What went wrong.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub(super) enum Code { $($(#[$doc])* $name),+ }
 
@@ -18,7 +17,6 @@ macro_rules! codes {
                 match self { $(Self::$name => $number),+ }
             }
 
-            /// For people.
             pub(super) const fn message(self) -> &'static str {
                 match self { $(Self::$name => $message),+ }
             }
@@ -27,42 +25,26 @@ macro_rules! codes {
 }
 
 codes! {
-    /// Something failed here.
     Internal = -1, "the service or the cluster failed";
-    /// A parameter is missing or malformed, or the action is unknown.
     BadRequest = -5, "a parameter is missing or malformed, or the action is unknown";
-    /// It exists already.
     TaskExists = -6, "it exists already";
-    /// It is another user's.
     InvalidUser = -7, "it belongs to another user";
-    /// It does not exist.
     NoFile = -8, "it does not exist";
-    /// The volume is not in a state for this.
     FileStatus = -9, "the volume is not in a state for this";
-    /// The snapshot is another volume's.
     NameMismatch = -11, "the snapshot is of another volume";
-    /// The snapshot is being made.
     DeleteUnfinished = -12, "an unfinished snapshot cannot be deleted";
-    /// The snapshot is made.
     CancelFinished = -14, "a finished snapshot cannot be cancelled";
-    /// The snapshot cannot be used for this.
     InvalidSnapshot = -15, "the snapshot cannot be used for this";
-    /// Clones stand on the snapshot.
     InUse = -16, "clones stand on the snapshot";
-    /// The task has not come to its end.
     CleanUnfinished = -17, "the task has not come to its end";
-    /// The volume has as many snapshots as it may.
     SnapshotLimit = -18, "the volume has as many snapshots as it may";
-    /// The destination exists.
     FileExists = -19, "the destination exists";
-    /// Too much is under way.
     QueueFull = -20, "too much is under way; try again later";
-    /// There is no such thing here.
     NotSupported = -21, "this is not supported";
 }
 
 impl Code {
-    /// The status of the answer.
+    /// The HTTP status.
     pub(super) const fn status(self) -> u16 {
         match self {
             Self::BadRequest => 400,
@@ -70,7 +52,7 @@ impl Code {
         }
     }
 
-    /// What a refusal of the MDS means unless an action says otherwise.
+    /// The default mapping of MDS errors. Some actions override it.
     pub(super) fn of(doing: &'static str, error: &MdsCallError) -> Self {
         match error.kind {
             MdsErrorKind::NotFound => Self::NoFile,

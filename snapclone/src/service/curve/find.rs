@@ -1,9 +1,8 @@
-//! Finding what UUIDs and users mean: the MDS knows volumes by their paths, UUIDs have their
-//! numbers.
+//! Resolves UUIDs and users to volumes. A UUID holds a volume id, but the MDS looks up by path.
 //!
-//! Invariant: a path that is remembered is a hint: whatever is found by it is checked against the
-//! volume's number. Costs: a volume that is not remembered costs a listing of all volumes; a list
-//! of a user's snapshots one call for each volume that has any.
+//! Invariant: a cached path is only a hint, and the volume found there is checked against the id. A
+//! cache miss lists all volumes. Listing a user's snapshots costs one call per volume with
+//! snapshots.
 
 use super::Curve;
 use super::code::Code;
@@ -14,10 +13,10 @@ use ogee_proto::mds as m;
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 
-/// Calls of the MDS at once for one request.
+/// Concurrent MDS calls per request.
 const CALLS_PARALLEL: usize = 8;
 
-/// Paths by volumes' numbers.
+/// A cache of paths by volume id.
 #[derive(Debug, Default)]
 pub(super) struct Paths(Mutex<HashMap<u64, String>>);
 
@@ -26,7 +25,7 @@ impl Paths {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&volume).cloned()
     }
 
-    /// Remembers where a volume is; when there are too many, all others are forgotten.
+    /// Caches a volume's path. Clears the cache first if it is full.
     pub(super) fn put(&self, volume: &m::Volume) {
         let mut paths = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if paths.len() >= CURVE_PATHS_MAX {
@@ -36,23 +35,19 @@ impl Paths {
     }
 }
 
-/// Whether a user may see and change a volume. One without an owner is everybody's.
+/// Whether `user` may see and change the volume. Anyone may if it has no owner.
 pub(super) fn is_of(volume: &m::Volume, user: &str) -> bool {
     volume.owner.is_empty() || volume.owner == user
 }
 
 impl Curve {
-    /// A volume by its path.
-    ///
-    /// # Errors
-    /// The MDS does not answer.
     pub(super) async fn volume_at(&self, path: &str) -> Result<Option<m::Volume>, Code> {
         match self.mds.stat_volume(m::StatVolumeRequest { path: path.to_owned() }).await {
             Ok(volume) => {
                 self.paths.put(&volume);
                 Ok(Some(volume))
             }
-            // A folder of this name is no volume.
+            // The path may name a folder instead of a volume.
             Err(e) if matches!(e.kind, MdsErrorKind::NotFound | MdsErrorKind::InvalidArgument) => {
                 Ok(None)
             }
@@ -60,10 +55,6 @@ impl Curve {
         }
     }
 
-    /// A volume by its number.
-    ///
-    /// # Errors
-    /// The MDS does not answer.
     pub(super) async fn volume(&self, id: u64) -> Result<Option<m::Volume>, Code> {
         if let Some(path) = self.paths.get(id)
             && let Some(volume) = self.volume_at(&path).await?.filter(|v| v.id == id)
@@ -93,10 +84,7 @@ impl Curve {
         self.mds.list_volumes(request).await.map_err(|e| Code::of("list volumes", &e))
     }
 
-    /// All volumes that suit, in the order of their paths.
-    ///
-    /// # Errors
-    /// The MDS does not answer.
+    /// Lists all matching volumes, sorted by path.
     pub(super) async fn volumes(
         &self,
         suits: impl Fn(&m::Volume) -> bool,
@@ -113,10 +101,7 @@ impl Curve {
         }
     }
 
-    /// The snapshots of a volume; none if there is no such volume.
-    ///
-    /// # Errors
-    /// The MDS does not answer.
+    /// Lists a volume's snapshots; empty if the volume does not exist.
     pub(super) async fn snapshots_of(&self, path: &str) -> Result<Vec<m::Snapshot>, Code> {
         match self.mds.list_snapshots(m::ListSnapshotsRequest { path: path.to_owned() }).await {
             Ok(list) => Ok(list.snapshots),
@@ -127,10 +112,7 @@ impl Curve {
         }
     }
 
-    /// A snapshot, with its volume.
-    ///
-    /// # Errors
-    /// The MDS does not answer.
+    /// Looks up a snapshot and its volume by id.
     pub(super) async fn snapshot(
         &self,
         volume: u64,
@@ -141,10 +123,7 @@ impl Curve {
         Ok(found.map(|s| (volume, s)))
     }
 
-    /// The snapshots of all these volumes, in their order.
-    ///
-    /// # Errors
-    /// The MDS does not answer.
+    /// Lists the snapshots of all `volumes`, in the same order.
     pub(super) async fn snapshots_of_all(
         &self,
         volumes: Vec<m::Volume>,
@@ -159,13 +138,10 @@ impl Curve {
         Ok(lists.into_iter().flatten().collect())
     }
 
-    /// These volumes with the progress of their flattens; those that went meanwhile are left out.
-    ///
-    /// # Errors
-    /// The MDS does not answer.
+    /// Fetches the flatten progress of `volumes`, and drops those that no longer exist.
     pub(super) async fn in_full(&self, volumes: Vec<m::Volume>) -> Result<Vec<m::Volume>, Code> {
         let each = volumes.into_iter().map(|volume| async move {
-            // One that stands on nothing has no flatten.
+            // A volume without a parent has nothing to flatten.
             if volume.depth == 0 {
                 return Ok(Some(volume));
             }

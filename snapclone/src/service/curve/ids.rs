@@ -1,12 +1,12 @@
-//! [`CurveId`]: what a UUID of Curve's API means here. Pure.
+//! [`CurveId`]: encodes our ids in the UUIDs of Curve's API. No IO.
 //!
 //! ```text
 //!   bits  127 ........ 80  79 .. 76  75 .. 64  63 62  61 ................ 0
 //!         volume's number  8         what      10     snapshot's number or 0        (RFC 9562, version 8: ours to define)
 //! ```
-//! Invariants: the same object has the same UUID in all instances and for ever, because its numbers
-//! are never given again; a UUID says by itself what it is of, so that nothing has to be kept. Two
-//! clusters use the same UUIDs: a client of both tells them apart by the address it asks.
+//! Invariants: an object has the same UUID in all instances and forever, because ids are never
+//! reused. A UUID is self-describing, so no mapping is stored. UUIDs are unique only within a
+//! cluster; a client tells clusters apart by their address.
 
 use std::fmt;
 
@@ -17,7 +17,7 @@ const RECOVER_LAZY: u16 = 0x4ed;
 const VOLUME_BITS: u32 = 48;
 const NUMBER_BITS: u32 = 62;
 
-/// What a UUID is of.
+/// The object that a UUID identifies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CurveId {
     /// A snapshot of a volume.
@@ -27,9 +27,9 @@ pub(super) enum CurveId {
         /// The snapshot.
         snapshot: u64,
     },
-    /// The task that made a clone: this volume.
+    /// The task that created a clone.
     Clone {
-        /// The volume.
+        /// The clone's volume id.
         volume: u64,
     },
     /// The task that rolled a volume back.
@@ -38,13 +38,13 @@ pub(super) enum CurveId {
         volume: u64,
         /// The snapshot it went back to.
         snapshot: u64,
-        /// Whether the client wants to flatten it by itself.
+        /// Whether the client will start the flatten itself.
         lazy: bool,
     },
 }
 
 impl CurveId {
-    /// Reads a UUID; `None`: it is of nothing here.
+    /// Parses a UUID; `None` if it is not one of ours.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let has_dashes = text.len() == 36
             && text.bytes().enumerate().all(|(i, b)| (b == b'-') == matches!(i, 8 | 13 | 18 | 23));
@@ -78,7 +78,7 @@ impl fmt::Display for CurveId {
                 (volume, if lazy { RECOVER_LAZY } else { RECOVER }, snapshot)
             }
         };
-        // Numbers count up from 1: they never come near these widths.
+        // Ids count up from 1 and never come near these widths.
         debug_assert!(volume >> VOLUME_BITS == 0 && number >> NUMBER_BITS == 0);
         let bits = (u128::from(volume) << 80)
             | (8 << 76)

@@ -1,17 +1,17 @@
-//! Curve's API: `GET /SnapshotCloneService?Action=...&Version=...`, its 12 actions, for clients
-//! that know nothing else.
+//! Curve's API, for existing clients: the 12 actions of `GET
+//! /SnapshotCloneService?Action=...&Version=...`.
 //!
-//! | file | what |
+//! | file | contents |
 //! | --- | --- |
-//! | `params.rs`, `code.rs` | what comes in, and the error codes |
-//! | `ids.rs` | UUIDs: what they are of is in them |
-//! | `find.rs` | volumes and snapshots by number |
+//! | `params.rs`, `code.rs` | request parameters, error codes |
+//! | `ids.rs` | self-describing UUIDs |
+//! | `find.rs` | looking up volumes and snapshots by id |
 //! | `snapshots.rs`, `clones.rs` | the actions |
 //!
-//! Invariants: names of parameters and fields, numbers of states and errors are Curve's; nothing is
-//! kept between two requests but hints; what has no counterpart here is refused with one of Curve's
-//! codes. `docs/guide/curve-api.md` says action by action what is different. Absent: tokens, which
-//! these clients cannot send (so it has a listener of its own), and backups.
+//! Invariants: parameter and field names, state numbers and error codes match Curve's. Only hints
+//! are kept between requests. Unsupported features fail with one of Curve's codes.
+//! `docs/guide/curve-api.md` lists the differences per action. This API offers no backups. Its
+//! clients cannot send tokens, so it has its own listener.
 
 mod clones;
 mod code;
@@ -36,10 +36,10 @@ use params::Params;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-/// The fields of an answer, or a code.
+/// The response fields, or an error code.
 type Reply = Result<Value, Code>;
 
-/// What actions work with.
+/// State shared by all actions.
 #[derive(Debug)]
 pub(super) struct Curve {
     mds: MdsClient,
@@ -47,7 +47,6 @@ pub(super) struct Curve {
     figures: Arc<ServiceFigures>,
 }
 
-/// The names of the actions.
 const ACTIONS: [&str; 12] = [
     "CreateSnapshot",
     "DeleteSnapshot",
@@ -63,7 +62,6 @@ const ACTIONS: [&str; 12] = [
     "GetCloneRefStatus",
 ];
 
-/// The one route.
 pub(super) fn router(mds: MdsClient, figures: Arc<ServiceFigures>) -> Router {
     let curve = Arc::new(Curve { mds, paths: Paths::default(), figures });
     Router::new()
@@ -113,7 +111,7 @@ impl Curve {
     }
 }
 
-/// `Code`, `Message` and `RequestId`, and the fields of the action.
+/// Builds a response from the action's fields plus `Code`, `Message` and `RequestId`.
 fn answer(status: u16, done: Reply) -> Response {
     let (number, message, mut body) = match done {
         Ok(fields) => (0, "Exec success.", fields),

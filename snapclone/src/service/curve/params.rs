@@ -1,41 +1,34 @@
-//! [`Params`]: the query of a request of Curve's API. Pure.
+//! [`Params`]: the query parameters of a Curve API request. No IO.
 //!
-//! Invariants: of a parameter that is given twice the first counts; one that must be there and is
-//! empty counts as missing; parameters that an action does not know are ignored, as Curve does.
+//! Invariants, as in Curve: the first of duplicate parameters wins, an empty required parameter
+//! counts as missing, and unknown parameters are ignored.
 
 use super::code::Code;
 use ogee_common::name::VolumePath;
 
-/// Entries of a page unless asked otherwise.
+/// Default page size.
 const LIMIT_DEFAULT: usize = 10;
 
-/// The parameters.
 #[derive(Debug)]
 pub(super) struct Params(pub(super) Vec<(String, String)>);
 
 impl Params {
-    /// A parameter as it was given.
+    /// Returns a parameter, even if it is empty.
     pub(super) fn get(&self, name: &str) -> Option<&str> {
         self.0.iter().find(|(n, _)| n == name).map(|(_, value)| value.as_str())
     }
 
-    /// A parameter that is there and not empty.
+    /// Returns a parameter unless it is empty.
     pub(super) fn given(&self, name: &str) -> Option<&str> {
         self.get(name).filter(|value| !value.is_empty())
     }
 
-    /// A parameter that must be there.
-    ///
-    /// # Errors
-    /// [`Code::BadRequest`].
+    /// Returns a required parameter.
     pub(super) fn wanted(&self, name: &str) -> Result<&str, Code> {
         self.given(name).ok_or(Code::BadRequest)
     }
 
-    /// A truth, in Curve's spellings.
-    ///
-    /// # Errors
-    /// [`Code::BadRequest`].
+    /// Parses a required boolean in any of Curve's spellings.
     pub(super) fn flag(&self, name: &str) -> Result<bool, Code> {
         match self.wanted(name)? {
             "true" | "True" | "TRUE" | "1" => Ok(true),
@@ -48,10 +41,7 @@ impl Params {
         self.given(name).map_or(Ok(default), |text| text.parse().map_err(|_| Code::BadRequest))
     }
 
-    /// `Offset` and `Limit`.
-    ///
-    /// # Errors
-    /// [`Code::BadRequest`].
+    /// Parses `Offset` and `Limit`.
     pub(super) fn page(&self) -> Result<Page, Code> {
         Ok(Page { offset: self.number("Offset", 0)?, limit: self.number("Limit", LIMIT_DEFAULT)? })
     }
@@ -62,7 +52,6 @@ impl Params {
     }
 }
 
-/// A piece of a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Page {
     offset: usize,
@@ -70,13 +59,13 @@ pub(super) struct Page {
 }
 
 impl Page {
-    /// Cuts the piece out.
+    /// Returns this page of `list`.
     pub(super) fn of<T>(self, list: Vec<T>) -> Vec<T> {
         list.into_iter().skip(self.offset).take(self.limit).collect()
     }
 }
 
-/// The path that a `File` means; `None`: no volume can have it.
+/// Converts a `File` to a volume path; `None` if it is invalid.
 pub(super) fn path_of(file: &str) -> Option<String> {
     VolumePath::parse(file).ok().map(|path| path.to_string())
 }

@@ -1,5 +1,5 @@
-//! The five actions about snapshots. A snapshot here is one of the cluster's own: exact, and made
-//! when the answer comes.
+//! The five snapshot actions. They use native volume snapshots, which are exact and exist as soon
+//! as the request returns.
 
 use super::code::Code;
 use super::find::is_of;
@@ -13,12 +13,11 @@ use serde_json::{Value, json};
 
 /// Curve's `Status` of a snapshot: done.
 const DONE: u32 = 0;
-/// Copysets are still being shut to a client that was not reached.
+/// Copysets are still being sealed against an unreachable client.
 const PENDING: u32 = 1;
-/// Curve's progress of a snapshot of which only the beginning is made.
+/// Curve's progress value for a snapshot that has just started.
 const PROGRESS_CREATED: u32 = 5;
 
-/// The UUID of a snapshot.
 pub(super) fn uuid(snapshot: &m::Snapshot) -> CurveId {
     CurveId::Snapshot { volume: snapshot.volume, snapshot: snapshot.id }
 }
@@ -50,7 +49,7 @@ fn listed(list: Vec<(m::Volume, m::Snapshot)>, params: &Params) -> Reply {
     Ok(json!({"TotalCount": total, "Snapshots": items}))
 }
 
-/// Whether a `File`, if one is given, is that of the volume.
+/// Whether `File` is omitted or names this volume.
 fn is_file(params: &Params, volume: &m::Volume) -> bool {
     params.given("File").is_none_or(|file| path_of(file).as_deref() == Some(volume.path.as_str()))
 }
@@ -86,7 +85,7 @@ impl Curve {
         Ok(json!({"UUID": uuid(&snapshot).to_string()}))
     }
 
-    /// `DeleteSnapshot`. One that is not there is no error.
+    /// `DeleteSnapshot`. A missing snapshot is not an error.
     pub(super) async fn delete_snapshot(&self, params: &Params) -> Reply {
         let (user, _) = (params.wanted("User")?, params.wanted("UUID")?);
         let Some((volume, snapshot)) = self.of_uuid(params).await? else { return Ok(json!({})) };

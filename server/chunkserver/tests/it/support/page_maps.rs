@@ -3,7 +3,7 @@
 
 use super::replica::Replica;
 use super::world::{CHUNKS, Image, REGIONS, World};
-use ogee_chunkserver::store::{ChunkKey, View};
+use ogee_chunkserver::store::{ChunkKey, ChunkView};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_proto::data::{Ancestor, PageMapReply};
 
@@ -39,8 +39,11 @@ impl Replica {
                         .map(|a| Ancestor { layer: a.layer, seq: VolumeSeq(1 + turn % a.seq.0) });
                     for since in [Some(earlier), above].into_iter().flatten() {
                         let at = ChunkKey { layer: LayerId(layer), chunk: ChunkIndex(chunk) };
-                        let view =
-                            View::Layer { at, seq: VolumeSeq(seq), chain: chain.as_slice().into() };
+                        let view = ChunkView::Layer {
+                            at,
+                            seq: VolumeSeq(seq),
+                            chain: chain.as_slice().into(),
+                        };
                         let map =
                             self.store().page_map_of(&view, Some(since)).await.expect("a map");
                         check_map(world, (layer, chunk, seq), since, &map);

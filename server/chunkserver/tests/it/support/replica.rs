@@ -6,8 +6,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_chunkserver::copyset::CopysetMachine;
 use ogee_chunkserver::store::{
-    ChunkKey, ChunkStore, CopysetPlacer, CopysetStore, Pace, ReadChain, ReadError, ReadOutcome,
-    ReadRange, SpaceBook, StoreTuning, View,
+    ChunkKey, ChunkStore, ChunkView, CopysetPlacer, CopysetStore, Pace, ReadChain, ReadError,
+    ReadOutcome, ReadRange, SpaceBook, StoreTuning,
 };
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, Term, VolumeSeq};
@@ -342,7 +342,8 @@ impl Replica {
     pub async fn check_space(&self, world: &World) {
         let mut held = HeldPages::new();
         for version in self.store().versions() {
-            let map = self.store().page_map_of(&View::Version(version), None).await.expect("a map");
+            let map =
+                self.store().page_map_of(&ChunkView::Version(version), None).await.expect("a map");
             for page in
                 (0..CHUNK_BYTES / 4096).filter(|p| map.data.contains(*p) || map.zero.contains(*p))
             {
@@ -437,7 +438,7 @@ impl Replica {
     /// Puts in what the backup holds of pages that no version has, as a client does.
     async fn fill_missing(&self, range: &ReadRange, found: &mut [u8]) {
         let ReadChain::Given(chain) = range.chain.clone() else { panic!("a chain is given") };
-        let view = View::Layer { at: range.at, seq: range.seq, chain };
+        let view = ChunkView::Layer { at: range.at, seq: range.seq, chain };
         let map = self.store().page_map_of(&view, None).await.expect("a map");
         for (page, bytes) in (range.offset / 4096..).zip(found.chunks_mut(4096)) {
             if !map.data.contains(page) && !map.zero.contains(page) {

@@ -1,18 +1,18 @@
-//! Rows that say how new the metadata is. See [`crate::machine::age`]; rules as in [`super`].
+//! Rows that track the metadata's version. See [`crate::machine::age`]; format rules in [`super`].
 
 use ogee_common::id::ChunkserverId;
 use serde::{Deserialize, Serialize};
 
-/// A lead that began: one time that an MDS node came to lead.
+/// A lead: one period in which an MDS node was leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LeadRow {
-    /// Random. Two copies of the metadata that went on separately differ in it.
+    /// Random, so that diverged copies of the metadata have different tags.
     pub(crate) tag: [u8; 16],
-    /// The version of the metadata with this row in it.
+    /// The first metadata version that contains this row.
     pub(crate) version: u64,
 }
 
-/// How new the metadata is. Changed by every command that changes anything.
+/// The metadata's version. Every command that changes a row raises it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VersionRow {
     /// Number of the last lead; 0 before the first.
@@ -21,44 +21,40 @@ pub(crate) struct VersionRow {
     pub(crate) version: u64,
 }
 
-/// The lowest build that can be among the nodes: see [`crate::machine::age::LEVEL`].
+/// The feature level that every node must support. See [`crate::machine::level`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LevelRow(pub(crate) u32);
 
-/// A state of the metadata, as it is told to chunkservers and remembered by them.
+/// Identifies a state of the metadata. Chunkservers store the newest mark that they receive.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Mark {
-    /// The lead in which it was told.
+    /// The lead that issued the mark.
     pub(crate) lead: u64,
     /// That lead's tag.
     pub(crate) tag: [u8; 16],
-    /// The version then.
     pub(crate) version: u64,
 }
 
-/// Somebody has seen newer metadata than this. Until an operator has recovered it, no command that
-/// could hurt is carried out.
+/// A chunkserver has seen newer metadata. The MDS refuses unsafe commands until an operator runs a
+/// recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OutdatedRow {
-    /// Who has seen it.
     pub(crate) chunkserver: ChunkserverId,
-    /// What it has seen.
     pub(crate) seen: Mark,
-    /// When that was noticed, for people.
     pub(crate) since_unix_ms: u64,
 }
 
-/// The replica of the key was replaced, or an operator gave it up: its chunkserver is to delete it,
-/// whenever it comes.
+/// A replica that was replaced, or that an operator allowed to be deleted. The MDS orders the
+/// deletion whenever a chunkserver reports the replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RetiredRow {
-    /// Where it was, for people.
+    /// The replica's host. Informational.
     pub(crate) chunkserver: ChunkserverId,
 }
 
-/// A piece of the metadata that is to take the place of all rows. See [`crate::machine::recovery`].
+/// A page of recovered metadata that awaits installation. See [`crate::machine::recovery`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StagedRow {
-    /// Rows, as [`crate::machine::dump`] writes a page of them.
+    /// Rows in the page format of [`crate::machine::dump`].
     pub(crate) page: Vec<u8>,
 }

@@ -3,13 +3,13 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The node with the number of the key.
+/// An MDS node, keyed by its number.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MdsNodeRow {
     /// Where it listens, `ip:port`.
     pub(crate) addr: String,
-    /// Drawn when its data folder was made; zeros: by an older build.
+    /// Random id of its data directory; all zeros if an older build created that.
     pub(crate) instance: [u8; 16],
-    /// Taken out for good.
+    /// Removal is permanent.
     pub(crate) removed: bool,
 }

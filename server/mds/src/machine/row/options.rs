@@ -1,17 +1,15 @@
-//! What is chosen for a volume besides its name and size. See [`crate::machine::options`];
-//! invariants and format as in [`super`].
+//! Volume options. See [`crate::machine::options`]; format rules in [`super`].
 
 use ogee_common::limits::SECTOR_BYTES;
 use ogee_common::qos::VolumeLimits;
 use serde::{Deserialize, Serialize};
 
-/// The options of the volume of the key. A volume without a row, as every one of an older build,
-/// has the default ones.
+/// A volume's options. Volumes without a row, which include all from older builds, use defaults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VolumeOptionsRow {
     /// Bytes of a logical sector: 512 or 4,096. Never changes.
     pub(crate) sector_bytes: u32,
-    /// What its clients may do in a second.
+    /// Rate limits for its clients.
     pub(crate) limits: VolumeLimits,
 }
 

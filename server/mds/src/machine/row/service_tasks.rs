@@ -4,7 +4,7 @@
 use ogee_common::id::ServiceTaskId;
 use serde::{Deserialize, Serialize};
 
-/// How far a service task is.
+/// The state of a service task.
 ///
 /// ```text
 ///                  Take
@@ -19,22 +19,22 @@ use serde::{Deserialize, Serialize};
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ServiceTaskState {
-    /// Nobody is at it.
+    /// Waiting for an owner.
     Queued,
-    /// An owner is at it, or was.
+    /// Taken by an owner, which may have died since.
     Running,
-    /// An owner undoes what was begun, or is to.
+    /// Cancellation was requested. An owner must undo the work done so far.
     Cancelling,
-    /// It came to its end.
+    /// Finished successfully.
     Done,
-    /// It cannot come to its end.
+    /// Failed permanently.
     Failed,
-    /// It was given up because somebody wished so.
+    /// Cancelled on request.
     Cancelled,
 }
 
 impl ServiceTaskState {
-    /// The word in listings.
+    /// The name shown in listings.
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Queued => "queued",
@@ -52,67 +52,59 @@ impl ServiceTaskState {
     }
 }
 
-/// A service task. Its texts are opaque here: they are the daemons'.
+/// A service task. Its strings are opaque to the MDS; the daemons interpret them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ServiceTaskRow {
-    /// What is to be done: a word that daemons know.
+    /// The type of task, as the daemons name it.
     pub(crate) kind: String,
-    /// The name under which daemons know the backup repository; one that does not know it leaves
-    /// the task alone.
+    /// Name of the backup repository. Only daemons that know this repository take the task.
     pub(crate) repository: String,
-    /// What exactly.
     pub(crate) arguments: String,
-    /// How far it is.
     pub(crate) state: ServiceTaskState,
-    /// The instance that took it last; 0: none, or it gave it back.
+    /// The instance that took the task last; 0 if never taken or released.
     pub(crate) owner: u64,
-    /// Raised whenever it is taken, never lowered; 0: never taken.
+    /// Incremented each time the task is taken; 0 if never taken.
     pub(crate) fence: u64,
-    /// What an owner must know of what was begun.
+    /// State that the next owner needs to resume the work.
     pub(crate) note: String,
-    /// What came of it, or why nothing came of it.
+    /// The result or the error.
     pub(crate) result: String,
-    /// How much is done, in a unit of the kind, when it was noted last.
+    /// Last saved progress. The unit depends on `kind`.
     pub(crate) done: u64,
-    /// Of how much; 0: not known.
+    /// Total work, in the unit of `done`; 0 if unknown.
     pub(crate) total: u64,
-    /// For people.
     pub(crate) created_unix_ms: u64,
-    /// When it was taken first, for people; 0: not yet.
+    /// When the task was first taken; 0 if not yet.
     pub(crate) started_unix_ms: u64,
-    /// For people; 0: not yet.
+    /// 0 while the task is open.
     pub(crate) ended_unix_ms: u64,
-    /// By what its creator knows it.
+    /// The creator's idempotency key.
     pub(crate) key: Option<[u8; 16]>,
 }
 
-/// The service task of the key has not ended.
+/// Marks a service task that has not ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OpenServiceTaskRow;
 
-/// The service task at a position of the order in which they ended.
+/// Ended service tasks, in the order in which they ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EndedServiceTaskRow(pub(crate) ServiceTaskId);
 
-/// The service task of a key.
+/// Maps an idempotency key to its service task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ServiceTaskKeyRow(pub(crate) ServiceTaskId);
 
-/// Service tasks that are made again and again. See [`crate::machine::schedules`].
+/// A template for periodic service tasks. See [`crate::machine::schedules`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ScheduleRow {
-    /// Of its tasks.
     pub(crate) kind: String,
-    /// Of its tasks.
     pub(crate) repository: String,
-    /// Of its tasks.
     pub(crate) arguments: String,
-    /// Milliseconds between due times, which are the multiples of it since 1970.
+    /// The interval. Due times are its multiples since 1970.
     pub(crate) every_ms: u64,
-    /// The last due time that is over: its task was made, or it was before the schedule.
+    /// The last due time that got a task, or that preceded the schedule.
     pub(crate) last_due_unix_ms: u64,
     /// The last task that was made; 0: none yet.
     pub(crate) last_task: ServiceTaskId,
-    /// For people.
     pub(crate) created_unix_ms: u64,
 }

@@ -14,11 +14,9 @@ pub(crate) struct ChunkserverRow {
     pub(crate) pool: String,
     /// Its failure domain.
     pub(crate) zone: String,
-    /// For people.
     pub(crate) host: String,
-    /// Bytes, as registered last.
+    /// Capacity at the last registration.
     pub(crate) capacity_bytes: u64,
-    /// For people.
     pub(crate) registered_unix_ms: u64,
 }
 
@@ -29,7 +27,6 @@ pub(crate) struct ChunkserverUuidRow(pub(crate) ChunkserverId);
 /// A pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PoolRow {
-    /// Its name.
     pub(crate) name: String,
     /// Replicas of each copyset.
     pub(crate) replicas: u32,
@@ -46,60 +43,52 @@ pub(crate) struct PoolNameRow(pub(crate) PoolId);
 pub(crate) struct ReplicaRow {
     /// Its id, never reused.
     pub(crate) replica: ReplicaId,
-    /// Who hosts it.
     pub(crate) chunkserver: ChunkserverId,
-    /// Whether it has been seen; from then on it is never made from nothing again (INV).
+    /// Whether its chunkserver has reported it. After that it is never created empty again (INV).
     pub(crate) created: bool,
 }
 
 /// A copyset.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CopysetRow {
-    /// Its pool.
     pub(crate) pool: PoolId,
     /// Counts membership changes.
     pub(crate) conf_epoch: u64,
-    /// Its replicas.
     pub(crate) replicas: Vec<ReplicaRow>,
 }
 
-/// The chunkserver of the key has a replica of the copyset of the key.
+/// Marks that a chunkserver has a replica of a copyset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HostedRow;
 
-/// Whether a move goes on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum MoveState {
-    /// The new replica is made, catches up and becomes a voter instead of the old one.
+    /// The new replica is created, catches up and replaces the old one as a voter.
     Adding,
-    /// The new replica is to be taken out of the group again.
+    /// The new replica must be removed from the group again.
     Cancelling,
 }
 
-/// A copyset gets a new replica instead of one that is given up.
+/// A move in progress: a new replica replaces an old one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MoveRow {
-    /// The replica that goes.
     pub(crate) removed: ReplicaId,
-    /// The replica that comes.
     pub(crate) added: ReplicaRow,
-    /// How far it is.
     pub(crate) state: MoveState,
-    /// For people.
     pub(crate) started_unix_ms: u64,
 }
 
-/// Why a chunkserver was given up.
+/// Why a chunkserver is out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum OutReason {
-    /// It was silent for long; it is taken back when it is heard of again.
+    /// It was silent for too long. The MDS marks it in again when it reports.
     Silent,
-    /// A person said so.
+    /// An operator marked it out.
     Asked,
 }
 
 impl OutReason {
-    /// The word in listings.
+    /// The name shown in listings.
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Silent => "silent",
@@ -108,28 +97,24 @@ impl OutReason {
     }
 }
 
-/// The chunkserver of the key is given up: its replicas move away, and it gets no new ones.
+/// Marks a chunkserver as out: its replicas move away, and it gets no new ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OutRow {
-    /// Why.
     pub(crate) reason: OutReason,
-    /// For people.
     pub(crate) since_unix_ms: u64,
 }
 
-/// Replicas do not move for balance alone.
+/// Present while rebalancing is paused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RebalancePausedRow {
-    /// For people.
     pub(crate) since_unix_ms: u64,
 }
 
-/// Who speaks for the chunkserver of the key. See [`crate::machine::identity`].
+/// Which process holds a chunkserver's identity. See [`crate::machine::identity`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct IdentityRow {
-    /// The process that registered last; 0: of an older build, which does not say.
+    /// The process that registered last; 0 for older builds, which send no incarnation.
     pub(crate) incarnation: u64,
-    /// The most that its disk has said to have promised; up to a minute old while the process
-    /// lives.
+    /// The highest value that the disk has reported. Up to a minute stale while the process runs.
     pub(crate) promised: u64,
 }

@@ -1,44 +1,41 @@
-//! Rows of what was deleted and can be brought back. See [`crate::machine::trash`].
+//! Rows of volumes and snapshots in the trash. See [`crate::machine::trash`].
 
 use serde::{Deserialize, Serialize};
 
-/// A volume that was deleted: its row and everything below it are still there.
+/// A volume in the trash. Its volume row and layers still exist.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DeletedVolumeRow {
-    /// Where it was.
+    /// Its path before the deletion.
     pub(crate) path: String,
-    /// When it was deleted.
     pub(crate) deleted_unix_ms: u64,
-    /// When it goes for good.
+    /// When it will be purged.
     pub(crate) until_unix_ms: u64,
 }
 
-/// Why there is a snapshot that nobody sees.
+/// Why a snapshot is in the trash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DeletedWhy {
     /// It was deleted.
     Deleted,
-    /// It is what the volume held before it was rolled back to this snapshot.
+    /// It holds the volume's contents from before a rollback.
     RolledBack {
-        /// Its name, then.
+        /// Name of the rollback's target snapshot at that time.
         to: String,
     },
 }
 
-/// A snapshot that was deleted: its row and what it needs are still there.
+/// A snapshot in the trash. Its snapshot row and data still exist.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DeletedSnapshotRow {
-    /// What it was called, or shall be called when it is brought back.
+    /// The name that it gets by default when it is recovered.
     pub(crate) name: String,
-    /// Why it is here.
     pub(crate) why: DeletedWhy,
-    /// Since when.
     pub(crate) deleted_unix_ms: u64,
-    /// When it goes for good.
+    /// When it will be purged.
     pub(crate) until_unix_ms: u64,
 }
 
-/// How long the trash keeps one volume and its snapshots. Without a row the cluster's time holds.
+/// How long the trash keeps one volume and its snapshots. Overrides the cluster's default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TrashTimeRow {
     /// At least 1.

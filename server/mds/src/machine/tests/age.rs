@@ -2,10 +2,10 @@
 
 use super::super::age::{knows, mark};
 use super::super::command::Command;
-use super::super::moves::{Standing, standing};
+use super::super::moves::{ReplicaStatus, standing};
 use super::super::row::{Mark, OutdatedRow};
 use super::{Bench, GIB, registration};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 use proptest::prelude::*;
 
@@ -91,7 +91,7 @@ fn outdated_metadata_gives_no_numbers_out() {
     bench.create("b", GIB).expect("a mark of its own history changes nothing");
     let seen = Mark { version: known.version + 100, ..known };
     bench.run(Command::NoteOutdated { chunkserver, seen }).expect("noted");
-    let refused = Refusal::Outdated { chunkserver };
+    let refused = CommandRefusal::Outdated { chunkserver };
     assert_eq!(bench.create("c", GIB).expect_err("refused"), refused);
     assert_eq!(bench.delete("b").expect_err("refused"), refused);
     assert_eq!(bench.try_attach("b", 8).expect_err("refused"), refused);
@@ -109,11 +109,11 @@ fn only_what_was_seen_to_be_replaced_is_retired() {
     let mut bench = Bench::with_pool(1);
     let (chunkserver, copyset) = (ChunkserverId(3), CopysetId(1));
     let of = |bench: &Bench, replica| bench.read(|tx| standing(tx, copyset, ReplicaId(replica)));
-    assert_eq!((of(&bench, 3), of(&bench, 77)), (Standing::Needed, Standing::Unknown));
+    assert_eq!((of(&bench, 3), of(&bench, 77)), (ReplicaStatus::Needed, ReplicaStatus::Unknown));
     let delete =
         |replica| Command::DeleteOrphan { chunkserver, copyset, replica: ReplicaId(replica) };
-    let needed = Refusal::ReplicaNeeded { copyset, replica: ReplicaId(3) };
+    let needed = CommandRefusal::ReplicaNeeded { copyset, replica: ReplicaId(3) };
     assert_eq!(bench.run(delete(3)).expect_err("refused"), needed);
     bench.run(delete(77)).expect("an operator may");
-    assert_eq!(of(&bench, 77), Standing::Retired);
+    assert_eq!(of(&bench, 77), ReplicaStatus::Retired);
 }

@@ -1,11 +1,11 @@
 //! Volumes that stand on backups: what inherits it, what is refused meanwhile, and where their
 //! segments lie.
 
-use super::super::command::{Command, Grant, Outcome};
+use super::super::command::{Command, CommandOutcome, Grant};
 use super::super::row::{BackupRow, Hold, VolumeOptionsRow};
 use super::super::{attach, backups, layers};
 use super::{Bench, GIB, volume};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::{CopysetId, LayerId, SegmentIndex};
 
 const BACKUPS_TABLE: u8 = 37;
@@ -27,7 +27,7 @@ fn lazy_with(
     path: &str,
     backup: BackupRow,
     placements: Vec<Vec<CopysetId>>,
-) -> Result<Outcome, Refusal> {
+) -> Result<CommandOutcome, CommandRefusal> {
     b.run(Command::CreateLazyVolume {
         path: path.into(),
         size_bytes: 4 * GIB,
@@ -57,7 +57,7 @@ fn placed(b: &Bench, path: &str) -> Vec<(u32, CopysetId)> {
     rows.into_iter().map(|(index, row)| (index.0, row.copysets[0])).collect()
 }
 
-fn flatten(b: &mut Bench, path: &str) -> Result<Outcome, Refusal> {
+fn flatten(b: &mut Bench, path: &str) -> Result<CommandOutcome, CommandRefusal> {
     b.run(Command::FlattenVolume { path: path.into(), cancels: false })
 }
 
@@ -72,13 +72,14 @@ fn every_segment_of_the_backup_is_placed_for_all_that_will_stand_on_it() {
     assert_eq!(placed(&b, "c"), all);
     // The client of a child is told the same copysets, also for what nobody has written.
     b.attach("c", 5);
-    let Outcome::Segment { copysets, sealing } = b.allocate("c", 2, 3).expect("placed already")
+    let CommandOutcome::Segment { copysets, sealing } =
+        b.allocate("c", 2, 3).expect("placed already")
     else {
         panic!("a segment")
     };
     assert_eq!((copysets[0], sealing), (CopysetId(1), None));
     // Behind the backup a segment is placed as usual.
-    let Outcome::Segment { copysets, .. } = b.allocate("c", 3, 3).expect("placed") else {
+    let CommandOutcome::Segment { copysets, .. } = b.allocate("c", 3, 3).expect("placed") else {
         panic!("a segment")
     };
     assert_eq!(copysets[0], CopysetId(3));
@@ -96,7 +97,7 @@ fn what_stands_on_the_layer_stands_on_the_backup_until_it_is_complete() {
     for path in ["a", "c"] {
         assert_eq!(below(&b, path), Some(layer), "{path}");
         assert!(
-            matches!(flatten(&mut b, path), Err(Refusal::Hydrating { backup: 7, .. })),
+            matches!(flatten(&mut b, path), Err(CommandRefusal::Hydrating { backup: 7, .. })),
             "{path}"
         );
     }
@@ -105,13 +106,17 @@ fn what_stands_on_the_layer_stands_on_the_backup_until_it_is_complete() {
     assert_eq!(listed, [(layer, backup(2 * GIB + 4096), Some("a".to_owned()))]);
     assert!(b.read(|tx| backups::list(tx, layer, 9)).is_empty());
     for _ in 0..2 {
-        assert_eq!(b.run(Command::CompleteBackup { layer }), Ok(Outcome::Done), "also twice");
+        assert_eq!(
+            b.run(Command::CompleteBackup { layer }),
+            Ok(CommandOutcome::Done),
+            "also twice"
+        );
     }
     assert_eq!((below(&b, "a"), below(&b, "c"), b.count(BACKUPS_TABLE)), (None, None, 0));
     flatten(&mut b, "c").expect("nothing is missing any more");
     assert_eq!(
         b.run(Command::CompleteBackup { layer: LayerId(999) }),
-        Ok(Outcome::Done),
+        Ok(CommandOutcome::Done),
         "a layer that is gone"
     );
 }
@@ -138,20 +143,26 @@ fn nonsense_is_refused_and_leaves_nothing() {
     let one = vec![vec![CopysetId(1); 64]];
     assert!(matches!(
         lazy_with(&mut b, "a", backup(5 * GIB), one.clone()),
-        Err(Refusal::BadSize { .. })
+        Err(CommandRefusal::BadSize { .. })
     ));
-    assert!(matches!(lazy_with(&mut b, "a", backup(GIB), vec![]), Err(Refusal::PlanOutdated)));
+    assert!(matches!(
+        lazy_with(&mut b, "a", backup(GIB), vec![]),
+        Err(CommandRefusal::PlanOutdated)
+    ));
     assert!(matches!(
         lazy_with(&mut b, "a", backup(GIB), vec![vec![CopysetId(1); 63]]),
-        Err(Refusal::PlanOutdated)
+        Err(CommandRefusal::PlanOutdated)
     ));
     assert!(matches!(
         lazy_with(&mut b, "a", backup(GIB), vec![vec![CopysetId(9); 64]]),
-        Err(Refusal::ForeignCopyset(_))
+        Err(CommandRefusal::ForeignCopyset(_))
     ));
     assert_eq!((b.count(BACKUPS_TABLE), b.count(SEGMENTS_TABLE)), (0, 0));
     volume(lazy_with(&mut b, "a", backup(GIB), one.clone())).expect("create");
-    assert!(matches!(lazy_with(&mut b, "a", backup(GIB), one), Err(Refusal::PathTaken { .. })));
+    assert!(matches!(
+        lazy_with(&mut b, "a", backup(GIB), one),
+        Err(CommandRefusal::PathTaken { .. })
+    ));
 }
 
 /// What an attach of a volume would be told to stand on, by the very command.
@@ -164,7 +175,7 @@ fn granted(b: &mut Bench, path: &str) -> Grant {
         takes_over,
     };
     match b.run(attach) {
-        Ok(Outcome::Attached(grant)) => *grant,
+        Ok(CommandOutcome::Attached(grant)) => *grant,
         other => panic!("{other:?}"),
     }
 }

@@ -3,7 +3,7 @@
 //! or command is needed then.
 
 use super::super::command::{
-    Command, Envelope, Expected, GroupPart, Outcome, decode_answer, encode_answer,
+    Command, CommandOutcome, Envelope, ExpectedHead, GroupPart, decode_answer, encode_answer,
 };
 use super::super::identity::{Claim, IdentityCommand};
 use super::super::key::KeyPart;
@@ -11,12 +11,12 @@ use super::super::nodes::NodeCommand;
 use super::super::recovery::RecoveryCommand;
 use super::super::row::*;
 use super::super::schedules::ScheduleCommand;
-use super::super::service_tasks::{Holder, ServiceTaskCommand, TaskEnd};
+use super::super::service_tasks::{ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
 use super::super::taking::TakingCommand;
 use super::super::trash::TrashCommand;
 use super::super::tx::{decode_row, encode_row};
 use super::registration;
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PoolId, ReplicaId, SegmentIndex,
     ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
@@ -187,7 +187,7 @@ fn other_rows(l: &mut Lines) {
         &CopysetRow { pool: PoolId(1), conf_epoch: 1, replicas: vec![replica(1), replica(2)] },
     );
     l.row(&(ChunkserverId(1), CopysetId(1)), &HostedRow);
-    l.row(&[7; 16], &RequestRow { reply: encode_answer(&Ok(Outcome::Done)) });
+    l.row(&[7; 16], &RequestRow { reply: encode_answer(&Ok(CommandOutcome::Done)) });
     l.row(&12, &RequestOrderRow([7; 16]));
     let member = |n, hold, sealing| GroupMember {
         snapshot: VolumeSnapshotId(n),
@@ -295,7 +295,7 @@ fn commands() -> Vec<Command> {
     let (path, owner, name) = (String::from("f/a"), String::from("ann"), String::from("s"));
     let (volume, snapshot, epoch, layer) =
         (VolumeId(2), VolumeSnapshotId(8), AttachEpoch(3), LayerId(9));
-    let expected = Expected { layer, seq: VolumeSeq(4), attached: Some(epoch) };
+    let expected = ExpectedHead { layer, seq: VolumeSeq(4), attached: Some(epoch) };
     let part =
         |volume, hold| GroupPart { volume: VolumeId(volume), name: "g".into(), expected, hold };
     let (parts, group) = (vec![part(2, Hold::Held), part(7, Hold::Bypassed)], SnapshotGroupId(300));
@@ -506,7 +506,7 @@ fn schedule_commands() -> impl Iterator<Item = ScheduleCommand> {
 fn service_task_commands() -> impl Iterator<Item = ServiceTaskCommand> {
     use ServiceTaskCommand as C;
     let (task, text) = (ServiceTaskId(4), || String::from("x"));
-    let holder = Holder { task, owner: 77, fence: 2 };
+    let holder = ServiceTaskHolder { task, owner: 77, fence: 2 };
     let first = [
         C::Create { kind: text(), repository: text(), arguments: text(), key: Some([7; 16]) },
         C::Cancel { task },
@@ -557,7 +557,7 @@ proptest! {
 
 #[test]
 fn answers_survive_the_log() {
-    let refusal = Refusal::HasClones { volumes: vec!["a".into()], more: true };
+    let refusal = CommandRefusal::HasClones { volumes: vec!["a".into()], more: true };
     let answer = Err(refusal);
     assert_eq!(decode_answer(&encode_answer(&answer)).expect("an answer"), answer);
 }

@@ -8,7 +8,7 @@ use super::super::row::{
 };
 use super::super::{groups, info, snapshots, tasks};
 use super::{Bench, GIB, group};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::{CopysetId, SnapshotGroupId, VolumeSnapshotId};
 
 /// Two attached volumes `a` and `b` with a segment each, and a detached one `c`.
@@ -74,10 +74,10 @@ fn a_group_is_ready_when_confirmed_and_not_seen_before() {
     );
     for path in ["a", "b", "c"] {
         assert!(b.read(|tx| info::snapshots(tx, path)).is_empty(), "{path}");
-        assert!(matches!(b.rollback(path, "s"), Err(Refusal::NotReady { .. })));
+        assert!(matches!(b.rollback(path, "s"), Err(CommandRefusal::NotReady { .. })));
     }
-    assert!(matches!(b.clone_of(&made[0], "d"), Err(Refusal::NotReady { .. })));
-    assert!(matches!(b.allocate("a", 1, 1), Err(Refusal::SnapshotUnderWay)));
+    assert!(matches!(b.clone_of(&made[0], "d"), Err(CommandRefusal::NotReady { .. })));
+    assert!(matches!(b.allocate("a", 1, 1), Err(CommandRefusal::SnapshotUnderWay)));
     // The commands for single snapshots do not concern it.
     for command in [
         Command::ConfirmSnapshot { snapshot: made[0].id },
@@ -92,7 +92,10 @@ fn a_group_is_ready_when_confirmed_and_not_seen_before() {
     b.allocate("a", 1, 1).expect("placed");
     b.run(Command::DropGroup { group: id }).expect("too late: nothing happens");
     assert_eq!(states(&b).len(), 3);
-    assert_eq!(group(b.run(Command::ConfirmGroup { group: id })), Err(Refusal::SnapshotGone));
+    assert_eq!(
+        group(b.run(Command::ConfirmGroup { group: id })),
+        Err(CommandRefusal::SnapshotGone)
+    );
     let (second, _) = b.group(&[("a", "t", Hold::Held)]).expect("a group of one");
     assert_eq!(second, SnapshotGroupId(id.0 + 1));
     b.run(Command::DropGroup { group: second }).expect("dropped");
@@ -108,10 +111,10 @@ fn a_group_is_made_whole_or_not_at_all() {
     let taken = b.snapshot("c", Some("s"), Hold::Held).expect("snapshot");
     let before = b.rows();
     assert!(
-        matches!(b.group(&all(Hold::Held)), Err(Refusal::SnapshotTaken { path, .. }) if path == "c")
+        matches!(b.group(&all(Hold::Held)), Err(CommandRefusal::SnapshotTaken { path, .. }) if path == "c")
     );
     let twice = [("a", "x", Hold::Held), ("a", "y", Hold::Held)];
-    assert!(matches!(b.group(&twice), Err(Refusal::Moved { .. })));
+    assert!(matches!(b.group(&twice), Err(CommandRefusal::Moved { .. })));
     let same = |rows: &[(u8, Vec<u8>, Vec<u8>)]| {
         rows.iter().filter(|(t, _, _)| *t != 1).cloned().collect::<Vec<_>>()
     };
@@ -130,7 +133,7 @@ fn a_dropped_group_leaves_nothing_but_higher_seqs() {
         b.run(Command::DropGroup { group: id }).expect("dropped");
         b.run(Command::DropGroup { group: id }).expect("nothing happens");
         assert_eq!(seq(&b, "b"), before + 1);
-        assert_eq!(b.run(Command::ConfirmGroup { group: id }), Err(Refusal::SnapshotGone));
+        assert_eq!(b.run(Command::ConfirmGroup { group: id }), Err(CommandRefusal::SnapshotGone));
         assert!(b.read(|tx| Ok(tx.get::<GroupedRow>(&made[0].id)?)).is_none());
         nothing_left(&b);
         assert_eq!(b.row("a").1.snapshots, 0);
@@ -149,7 +152,7 @@ fn a_bypassed_client_must_be_sealed_off_first() {
     let (id, _) = b.group(&all(Hold::Bypassed)).expect("group");
     let sealed = |b: &Bench| b.read(|tx| groups::bypassed_are_sealed(tx, id));
     assert!(!sealed(&b));
-    assert_eq!(b.run(Command::ConfirmGroup { group: id }), Err(Refusal::SnapshotUnderWay));
+    assert_eq!(b.run(Command::ConfirmGroup { group: id }), Err(CommandRefusal::SnapshotUnderWay));
     do_tasks(&mut b, 2);
     assert!(sealed(&b));
     let (_, made) = group(b.run(Command::ConfirmGroup { group: id })).expect("confirmed");
@@ -166,7 +169,10 @@ fn nobody_may_attach_a_detached_volume_while_a_bypassed_client_can_write() {
     let (id, _) = b.group(&all(Hold::Bypassed)).expect("group");
     b.attach("c", 1);
     do_tasks(&mut b, 2);
-    assert!(matches!(b.run(Command::ConfirmGroup { group: id }), Err(Refusal::Moved { .. })));
+    assert!(matches!(
+        b.run(Command::ConfirmGroup { group: id }),
+        Err(CommandRefusal::Moved { .. })
+    ));
     b.run(Command::DropGroup { group: id }).expect("dropped");
     // Where all held, the commit was the cut: who comes later is no part of it.
     let mut b = three();
@@ -203,11 +209,11 @@ fn a_group_that_lost_a_snapshot_is_not_confirmed() {
     let mut b = three();
     let (id, made) = b.group(&all(Hold::Held)).expect("group");
     let unknown = SnapshotGroupId(id.0 + 1);
-    assert_eq!(b.run(Command::ConfirmGroup { group: unknown }), Err(Refusal::SnapshotGone));
+    assert_eq!(b.run(Command::ConfirmGroup { group: unknown }), Err(CommandRefusal::SnapshotGone));
     assert_eq!(b.read(|tx| groups::under_way(tx, VolumeSnapshotId(999))), None);
     assert_eq!(b.read(|tx| groups::under_way(tx, made[0].id)), Some(id));
     b.run(Command::DeleteSnapshot { path: "c".into(), name: "s".into() }).expect("delete");
-    assert_eq!(b.run(Command::ConfirmGroup { group: id }), Err(Refusal::SnapshotGone));
+    assert_eq!(b.run(Command::ConfirmGroup { group: id }), Err(CommandRefusal::SnapshotGone));
     b.run(Command::DropGroup { group: id }).expect("dropped");
     assert!(states(&b).is_empty());
     nothing_left(&b);

@@ -6,10 +6,10 @@
 //! came from this very file, put into that build's tree. A difference is a fault here; the file is
 //! never written anew.
 
-use super::super::command::{Command, Expected, GroupPart};
+use super::super::command::{Command, ExpectedHead, GroupPart};
 use super::super::row::{Hold, OutReason, TaskTodoRow, VolumeOptionsRow, VolumeRow};
 use super::super::schedules::ScheduleCommand;
-use super::super::service_tasks::{Holder, ServiceTaskCommand, TaskEnd};
+use super::super::service_tasks::{ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
 use super::super::{attach, namespace};
 use super::{Bench, CLUSTER, GIB, registration};
 use ogee_common::checksum::crc32c;
@@ -51,7 +51,7 @@ impl Dice {
     }
 }
 
-fn look(b: &Bench, path: &str) -> Option<(VolumeId, VolumeRow, Expected)> {
+fn look(b: &Bench, path: &str) -> Option<(VolumeId, VolumeRow, ExpectedHead)> {
     b.shared.read(|tx| {
         let (id, row) = namespace::volume(tx, path).ok()?;
         let expected = attach::expected(tx, &row).ok()?;
@@ -164,7 +164,7 @@ fn of_cluster(b: &Bench, dice: &mut Dice) -> Command {
 
 fn of_services(dice: &mut Dice) -> Command {
     let (task, owner, fence) = (ServiceTaskId(1 + dice.roll(6)), 1 + dice.roll(2), dice.roll(3));
-    let holder = Holder { task, owner, fence };
+    let holder = ServiceTaskHolder { task, owner, fence };
     let (kind, repository, arguments) =
         ("backup".to_owned(), "r".to_owned(), "{\"volume\":\"a\"}".to_owned());
     match dice.roll(8) {

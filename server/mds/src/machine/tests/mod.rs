@@ -20,12 +20,13 @@ mod taking;
 mod trash;
 
 use super::command::{
-    Command, Envelope, GroupPart, Outcome, Registration, SnapshotInfo, VolumeInfo, decode_answer,
+    Command, CommandOutcome, Envelope, GroupPart, Registration, SnapshotInfo, VolumeInfo,
+    decode_answer,
 };
 use super::row::{Hold, TABLES, VolumeRow};
 use super::tx::Tx;
-use super::{MdsMachine, Shared, Step, attach, namespace};
-use crate::refusal::Refusal;
+use super::{MdsMachine, SharedRows, Step, attach, namespace};
+use crate::refusal::CommandRefusal;
 use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, LayerId, SegmentIndex, SnapshotGroupId, Term, VolumeId,
 };
@@ -39,7 +40,7 @@ pub(crate) const CLUSTER: [u8; 16] = *b"test cluster 123";
 /// A state machine on a store in memory, and the log that it was given.
 pub(crate) struct Bench {
     pub(crate) store: Arc<MemStore>,
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedRows>,
     pub(crate) machine: MdsMachine,
     pub(crate) log: Vec<ApplyEntry>,
 }
@@ -47,7 +48,7 @@ pub(crate) struct Bench {
 impl Bench {
     pub(crate) fn empty() -> Self {
         let store = Arc::new(MemStore::new());
-        let shared = Shared::new(store.clone());
+        let shared = SharedRows::new(store.clone());
         let machine = MdsMachine::new(shared.clone());
         Self { store, shared, machine, log: vec![] }
     }
@@ -67,7 +68,7 @@ impl Bench {
         bench
     }
 
-    pub(crate) fn apply(&mut self, envelope: &Envelope) -> Result<Outcome, Refusal> {
+    pub(crate) fn apply(&mut self, envelope: &Envelope) -> Result<CommandOutcome, CommandRefusal> {
         let pos = LogPos { term: Term(1), index: self.log.len() as u64 };
         let entry = ApplyEntry { pos, kind: EntryKind::Command(envelope.encode().into()) };
         self.log.push(entry.clone());
@@ -75,7 +76,7 @@ impl Bench {
         decode_answer(&reply).expect("an answer")
     }
 
-    pub(crate) fn run(&mut self, command: Command) -> Result<Outcome, Refusal> {
+    pub(crate) fn run(&mut self, command: Command) -> Result<CommandOutcome, CommandRefusal> {
         let now_unix_ms = 1000 + self.log.len() as u64;
         self.apply(&Envelope { now_unix_ms, request: None, command })
     }
@@ -84,7 +85,11 @@ impl Bench {
         self.shared.read(|tx| read(tx)).expect("read rows")
     }
 
-    pub(crate) fn create(&mut self, path: &str, size_bytes: u64) -> Result<VolumeInfo, Refusal> {
+    pub(crate) fn create(
+        &mut self,
+        path: &str,
+        size_bytes: u64,
+    ) -> Result<VolumeInfo, CommandRefusal> {
         let (path, owner, pool) = (path.into(), String::new(), String::new());
         volume(self.run(Command::CreateVolume {
             path,
@@ -95,7 +100,7 @@ impl Bench {
         }))
     }
 
-    pub(crate) fn delete(&mut self, path: &str) -> Result<Outcome, Refusal> {
+    pub(crate) fn delete(&mut self, path: &str) -> Result<CommandOutcome, CommandRefusal> {
         self.run(Command::DeleteVolume { path: path.into(), owner: String::new() })
     }
 
@@ -109,7 +114,7 @@ impl Bench {
         path: &str,
         name: Option<&str>,
         attached: Hold,
-    ) -> Result<SnapshotInfo, Refusal> {
+    ) -> Result<SnapshotInfo, CommandRefusal> {
         let (volume, row) = self.row(path);
         let expected = self.read(|tx| attach::expected(tx, &row));
         let hold = if row.attached.is_some() { attached } else { Hold::Detached };
@@ -118,7 +123,7 @@ impl Bench {
     }
 
     /// A group snapshot with these holds of the attached clients.
-    pub(crate) fn group(&mut self, parts: &[(&str, &str, Hold)]) -> Result<Group, Refusal> {
+    pub(crate) fn group(&mut self, parts: &[(&str, &str, Hold)]) -> Result<Group, CommandRefusal> {
         let part = |(path, name, attached): &(&str, &str, Hold)| {
             let (volume, row) = self.row(path);
             let expected = self.read(|tx| attach::expected(tx, &row));
@@ -133,12 +138,16 @@ impl Bench {
         &mut self,
         info: &SnapshotInfo,
         path: &str,
-    ) -> Result<VolumeInfo, Refusal> {
+    ) -> Result<VolumeInfo, CommandRefusal> {
         let (snapshot, new_path, owner) = (info.id, path.into(), String::new());
         volume(self.run(Command::CloneVolume { snapshot, new_path, owner, create_parents: true }))
     }
 
-    pub(crate) fn rollback(&mut self, path: &str, name: &str) -> Result<VolumeInfo, Refusal> {
+    pub(crate) fn rollback(
+        &mut self,
+        path: &str,
+        name: &str,
+    ) -> Result<VolumeInfo, CommandRefusal> {
         let ends = self.row(path).1.attached.map(|a| a.epoch);
         volume(self.run(Command::RollbackForReaders {
             path: path.into(),
@@ -152,12 +161,16 @@ impl Bench {
         self.try_attach(path, client).expect("attach")
     }
 
-    pub(crate) fn try_attach(&mut self, path: &str, client: u64) -> Result<AttachEpoch, Refusal> {
+    pub(crate) fn try_attach(
+        &mut self,
+        path: &str,
+        client: u64,
+    ) -> Result<AttachEpoch, CommandRefusal> {
         let takes_over = self.row(path).1.attached.map(|a| a.epoch);
         let description = format!("client {client}");
         let attach = Command::AttachVolume { path: path.into(), client, description, takes_over };
         match self.run(attach)? {
-            Outcome::Attached(grant) => Ok(grant.epoch),
+            CommandOutcome::Attached(grant) => Ok(grant.epoch),
             other => panic!("{other:?}"),
         }
     }
@@ -167,7 +180,7 @@ impl Bench {
         path: &str,
         index: u32,
         copyset: u32,
-    ) -> Result<Outcome, Refusal> {
+    ) -> Result<CommandOutcome, CommandRefusal> {
         let (volume, row) = self.row(path);
         let (layer, epoch) = (row.layer, row.epoch);
         self.allocate_as(volume, epoch, layer, index, copyset)
@@ -180,7 +193,7 @@ impl Bench {
         layer: LayerId,
         index: u32,
         copyset: u32,
-    ) -> Result<Outcome, Refusal> {
+    ) -> Result<CommandOutcome, CommandRefusal> {
         let (index, copysets) = (SegmentIndex(index), vec![CopysetId(copyset); 64]);
         self.run(Command::AllocateSegment { volume, epoch, layer, index, copysets })
     }
@@ -213,25 +226,31 @@ pub(crate) fn registration(n: u8) -> Registration {
     }
 }
 
-pub(crate) fn volume(answer: Result<Outcome, Refusal>) -> Result<VolumeInfo, Refusal> {
+pub(crate) fn volume(
+    answer: Result<CommandOutcome, CommandRefusal>,
+) -> Result<VolumeInfo, CommandRefusal> {
     match answer? {
-        Outcome::Volume(info) => Ok(*info),
+        CommandOutcome::Volume(info) => Ok(*info),
         other => panic!("{other:?}"),
     }
 }
 
 pub(crate) type Group = (SnapshotGroupId, Vec<SnapshotInfo>);
 
-pub(crate) fn group(answer: Result<Outcome, Refusal>) -> Result<Group, Refusal> {
+pub(crate) fn group(
+    answer: Result<CommandOutcome, CommandRefusal>,
+) -> Result<Group, CommandRefusal> {
     match answer? {
-        Outcome::Group { group, snapshots } => Ok((group, snapshots)),
+        CommandOutcome::Group { group, snapshots } => Ok((group, snapshots)),
         other => panic!("{other:?}"),
     }
 }
 
-pub(crate) fn snapshot(answer: Result<Outcome, Refusal>) -> Result<SnapshotInfo, Refusal> {
+pub(crate) fn snapshot(
+    answer: Result<CommandOutcome, CommandRefusal>,
+) -> Result<SnapshotInfo, CommandRefusal> {
     match answer? {
-        Outcome::Snapshot(info) => Ok(*info),
+        CommandOutcome::Snapshot(info) => Ok(*info),
         other => panic!("{other:?}"),
     }
 }

@@ -1,9 +1,9 @@
 //! Moves and chunkservers that are given up, by rule.
 
-use super::super::command::{Command, Outcome};
+use super::super::command::{Command, CommandOutcome};
 use super::super::row::{CopysetRow, HostedRow, MoveRow, MoveState, OutReason, OutRow};
 use super::{Bench, registration};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 
 const COPYSET: CopysetId = CopysetId(1);
@@ -27,7 +27,11 @@ fn hosted(b: &Bench, id: ChunkserverId) -> bool {
     b.read(|tx| Ok(tx.get::<HostedRow>(&(id, COPYSET))?.is_some()))
 }
 
-fn start(b: &mut Bench, removed: ReplicaId, to: ChunkserverId) -> Result<Outcome, Refusal> {
+fn start(
+    b: &mut Bench,
+    removed: ReplicaId,
+    to: ChunkserverId,
+) -> Result<CommandOutcome, CommandRefusal> {
     let conf_epoch = row(b).conf_epoch;
     b.run(Command::StartMove { copyset: COPYSET, conf_epoch, removed, to })
 }
@@ -39,7 +43,7 @@ fn a_move_replaces_one_replica_by_one_with_a_new_id() {
     let lost = before.replicas[1];
     start(&mut b, lost.replica, NEW).expect("started");
     assert!(
-        matches!(start(&mut b, before.replicas[0].replica, NEW), Err(Refusal::PlanOutdated)),
+        matches!(start(&mut b, before.replicas[0].replica, NEW), Err(CommandRefusal::PlanOutdated)),
         "one at a time"
     );
     let added = moving(&b).expect("a move").added;
@@ -125,7 +129,8 @@ fn a_move_that_does_not_fit_is_refused() {
     let mut b = bench();
     let replicas = row(&b).replicas;
     let lost = replicas[1].replica;
-    let outdated = |result| assert!(matches!(result, Err(Refusal::PlanOutdated)), "{result:?}");
+    let outdated =
+        |result| assert!(matches!(result, Err(CommandRefusal::PlanOutdated)), "{result:?}");
     outdated(start(&mut b, ReplicaId(999), NEW));
     outdated(start(&mut b, lost, replicas[0].chunkserver));
     outdated(b.run(Command::StartMove { copyset: COPYSET, conf_epoch: 9, removed: lost, to: NEW }));
@@ -135,7 +140,10 @@ fn a_move_that_does_not_fit_is_refused() {
         removed: lost,
         to: NEW,
     }));
-    assert!(matches!(start(&mut b, lost, ChunkserverId(9)), Err(Refusal::NoSuchChunkserver(_))));
+    assert!(matches!(
+        start(&mut b, lost, ChunkserverId(9)),
+        Err(CommandRefusal::NoSuchChunkserver(_))
+    ));
     let same_zone =
         super::super::command::Registration { zone: registration(1).zone, ..registration(5) };
     b.run(Command::RegisterChunkserver(same_zone)).expect("a fifth");
@@ -162,24 +170,27 @@ fn what_a_person_gave_up_stays_so_and_what_is_empty_can_be_forgotten() {
     assert_eq!(out(&b, NEW), Some(OutReason::Asked));
     set(&mut b, NEW, None).expect("in");
     assert_eq!(out(&b, NEW), None);
-    assert!(matches!(set(&mut b, ChunkserverId(9), None), Err(Refusal::NoSuchChunkserver(_))));
+    assert!(matches!(
+        set(&mut b, ChunkserverId(9), None),
+        Err(CommandRefusal::NoSuchChunkserver(_))
+    ));
     let remove = |b: &mut Bench, chunkserver| b.run(Command::RemoveChunkserver { chunkserver });
     assert!(
-        matches!(remove(&mut b, NEW), Err(Refusal::ChunkserverInUse { copysets: 0, .. })),
+        matches!(remove(&mut b, NEW), Err(CommandRefusal::ChunkserverInUse { copysets: 0, .. })),
         "it is in"
     );
     set(&mut b, ChunkserverId(1), Some(OutReason::Silent)).expect("out");
     assert!(matches!(
         remove(&mut b, ChunkserverId(1)),
-        Err(Refusal::ChunkserverInUse { copysets: 2, .. })
+        Err(CommandRefusal::ChunkserverInUse { copysets: 2, .. })
     ));
     set(&mut b, NEW, Some(OutReason::Silent)).expect("out");
     remove(&mut b, NEW).expect("forgotten");
-    assert!(matches!(remove(&mut b, NEW), Err(Refusal::NoSuchChunkserver(_))));
+    assert!(matches!(remove(&mut b, NEW), Err(CommandRefusal::NoSuchChunkserver(_))));
     // The same disk is the same chunkserver.
     let again = super::super::command::Registration { id: NEW, ..registration(4) };
     assert!(matches!(
         b.run(Command::RegisterChunkserver(again)),
-        Ok(Outcome::Registered { id: NEW, .. })
+        Ok(CommandOutcome::Registered { id: NEW, .. })
     ));
 }

@@ -1,10 +1,10 @@
 //! Options of volumes: sector sizes and limits.
 
-use super::super::command::{Command, Outcome};
+use super::super::command::{Command, CommandOutcome};
 use super::super::options;
 use super::super::row::{Hold, VolumeOptionsRow};
 use super::{Bench, GIB, volume};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::qos::{LimitChanges, LimitKind, RateLimit, VolumeLimits};
 
 const OPTIONS_TABLE: u8 = 29;
@@ -25,7 +25,7 @@ fn create_with(b: &mut Bench, path: &str, options: VolumeOptionsRow) {
     volume(b.run(command)).expect("create");
 }
 
-fn set(b: &mut Bench, path: &str, changes: LimitChanges) -> Result<Outcome, Refusal> {
+fn set(b: &mut Bench, path: &str, changes: LimitChanges) -> Result<CommandOutcome, CommandRefusal> {
     b.run(Command::SetLimits { path: path.into(), changes })
 }
 
@@ -60,7 +60,7 @@ fn limits_change_one_by_one_and_leave_no_row_when_the_last_one_goes() {
         .with(LimitKind::ReadIops, RateLimit::NONE);
     set(&mut b, "a", none).expect("set");
     assert_eq!((of(&b, "a"), b.count(OPTIONS_TABLE)), (VolumeOptionsRow::default(), 0));
-    assert!(matches!(set(&mut b, "nothing", none), Err(Refusal::NoSuchVolume { .. })));
+    assert!(matches!(set(&mut b, "nothing", none), Err(CommandRefusal::NoSuchVolume { .. })));
 }
 
 #[test]

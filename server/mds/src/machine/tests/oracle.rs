@@ -7,7 +7,7 @@
 //! reads as the oracle says; each ready snapshot reads as it did when it became ready. At the end
 //! everything is deleted, and then no row and no data of any layer may be left.
 
-use super::super::command::{Command, Outcome};
+use super::super::command::{Command, CommandOutcome};
 use super::super::row::{
     ChildRow, FlattenRow, GroupedRow, Hold, LayerRow, LayerSnapshotRow, SegmentRow,
     SnapshotGroupRow, SnapshotNameRow, SnapshotRow, SnapshotState, TaskKind, TaskRow, TaskTodoRow,
@@ -16,7 +16,7 @@ use super::super::row::{
 use super::super::taking::TakingCommand;
 use super::super::{flatten, groups, layers, namespace, tasks};
 use super::{Bench, GIB};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::{
     AttachEpoch, CopysetId, LayerId, SegmentIndex, SnapshotGroupId, VolumeId, VolumeSeq,
     VolumeSnapshotId,
@@ -330,7 +330,10 @@ impl World {
         let before = row.epoch;
         if !self.bench.read(|tx| layers::is_fenced(tx, id)) {
             // A rollback took it from its client, and some copyset has not fenced that yet.
-            assert!(matches!(self.bench.try_attach(path, 1), Err(Refusal::MaybeAttached { .. })));
+            assert!(matches!(
+                self.bench.try_attach(path, 1),
+                Err(CommandRefusal::MaybeAttached { .. })
+            ));
             return;
         }
         let epoch = self.bench.attach(path, 1);
@@ -351,7 +354,7 @@ impl World {
         let taken = name.is_some_and(|n| self.named(id, n).is_some());
         let hold = if holds { Hold::Held } else { Hold::Bypassed };
         match self.bench.snapshot(path, name, hold) {
-            Err(Refusal::SnapshotTaken { .. }) => {
+            Err(CommandRefusal::SnapshotTaken { .. }) => {
                 assert!(taken);
                 None
             }
@@ -372,7 +375,10 @@ impl World {
                     let placed = early.layout.contains_key(&(SEGMENTS - 1));
                     assert!(
                         placed
-                            || !matches!(refused, Ok(Outcome::Segment { sealing: None, .. }))
+                            || !matches!(
+                                refused,
+                                Ok(CommandOutcome::Segment { sealing: None, .. })
+                            )
                             || {
                                 // Placed by an earlier attach or an ancestor.
                                 self.content_placed(early.layer, SEGMENTS - 1)
@@ -403,7 +409,7 @@ impl World {
         let before = self.rows().len();
         let (group, made) = match self.bench.group(&parts) {
             Ok(made) => made,
-            Err(Refusal::SnapshotTaken { .. }) => {
+            Err(CommandRefusal::SnapshotTaken { .. }) => {
                 assert!(taken);
                 assert_eq!(self.rows().len(), before, "all or none");
                 return;
@@ -463,15 +469,15 @@ impl World {
                 let content = self.snapshots[&id].content.clone();
                 self.live.insert(volume.id, content);
             }
-            Err(Refusal::PathTaken { .. }) => assert!(taken),
-            Err(Refusal::NotReady { .. }) => assert_ne!(row.state, SnapshotState::Ready),
+            Err(CommandRefusal::PathTaken { .. }) => assert!(taken),
+            Err(CommandRefusal::NotReady { .. }) => assert_ne!(row.state, SnapshotState::Ready),
             Err(other) => panic!("{other}"),
         }
     }
 
     fn delete(&mut self, path: &str, takes: bool) {
         let Some((id, row)) = self.find(path) else {
-            assert!(matches!(self.bench.delete(path), Err(Refusal::NoSuchVolume { .. })));
+            assert!(matches!(self.bench.delete(path), Err(CommandRefusal::NoSuchVolume { .. })));
             return;
         };
         let snapshots: Vec<_> =
@@ -498,9 +504,13 @@ impl World {
                 );
                 self.live.remove(&id);
             }
-            Err(Refusal::Attached { .. }) => assert!(!takes && row.attached.is_some()),
-            Err(Refusal::HasSnapshots { .. }) => assert!(snapshots.iter().any(|r| !r.hidden)),
-            Err(Refusal::HasClones { .. }) => assert!(snapshots.iter().any(|r| r.clones > 0)),
+            Err(CommandRefusal::Attached { .. }) => assert!(!takes && row.attached.is_some()),
+            Err(CommandRefusal::HasSnapshots { .. }) => {
+                assert!(snapshots.iter().any(|r| !r.hidden))
+            }
+            Err(CommandRefusal::HasClones { .. }) => {
+                assert!(snapshots.iter().any(|r| r.clones > 0))
+            }
             Err(other) => panic!("{other}"),
         }
     }
@@ -510,8 +520,10 @@ impl World {
         let known = self.named(id, name);
         match self.bench.run(Command::DeleteSnapshot { path: path.into(), name: name.into() }) {
             Ok(_) => assert!(known.is_some_and(|(_, r)| r.clones == 0)),
-            Err(Refusal::HasClones { .. }) => assert!(known.is_some_and(|(_, r)| r.clones > 0)),
-            Err(Refusal::NoSuchSnapshot { .. }) => assert!(known.is_none()),
+            Err(CommandRefusal::HasClones { .. }) => {
+                assert!(known.is_some_and(|(_, r)| r.clones > 0))
+            }
+            Err(CommandRefusal::NoSuchSnapshot { .. }) => assert!(known.is_none()),
             Err(other) => panic!("{other}"),
         }
     }
@@ -527,8 +539,8 @@ impl World {
                 let content = self.snapshots[&snapshot].content.clone();
                 self.live.insert(id, content);
             }
-            Err(Refusal::NoSuchSnapshot { .. }) => assert!(known.is_none()),
-            Err(Refusal::NotReady { .. }) => {
+            Err(CommandRefusal::NoSuchSnapshot { .. }) => assert!(known.is_none()),
+            Err(CommandRefusal::NotReady { .. }) => {
                 assert!(known.is_some_and(|(_, r)| r.state != SnapshotState::Ready))
             }
             Err(other) => panic!("{other}"),
@@ -539,7 +551,7 @@ impl World {
         let Some((id, _)) = self.find(path) else { return };
         let Some(mut writer) = self.writers.remove(&id) else { return };
         if !writer.layout.contains_key(&segment)
-            && let Ok(Outcome::Segment { copysets, sealing: None }) =
+            && let Ok(CommandOutcome::Segment { copysets, sealing: None }) =
                 self.bench.allocate_as(id, writer.epoch, writer.layer, segment, copyset)
         {
             writer.layout.insert(segment, copysets[0].0);
@@ -625,7 +637,7 @@ impl World {
                         assert!(!taken);
                         self.live.insert(info.id, Content::new());
                     }
-                    Err(e) => assert!(taken && matches!(e, Refusal::PathTaken { .. })),
+                    Err(e) => assert!(taken && matches!(e, CommandRefusal::PathTaken { .. })),
                 }
             }
             Op::Delete { volume, takes } => self.delete(PATHS[volume], takes),

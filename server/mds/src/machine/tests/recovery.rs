@@ -11,8 +11,8 @@ use super::super::trash::TrashCommand;
 use super::super::tx::Tx;
 use super::super::{dump, info, layers};
 use super::{Bench, GIB};
-use crate::recover::{Facts, Findings, Host, Layer, Replica, reconcile};
-use crate::refusal::Refusal;
+use crate::recover::{ChunkserverFacts, Host, Layer, RecoveryFindings, Replica, reconcile};
+use crate::refusal::CommandRefusal;
 use ogee_common::id::{
     AttachEpoch, ChunkIndex, ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, VolumeSeq,
 };
@@ -34,10 +34,10 @@ fn host(id: u32) -> Host {
 }
 
 /// What three chunkservers say that have one copyset with these members, and these layers.
-fn reports(members: &[(u64, u32)], layers: &[Layer]) -> Vec<Facts> {
+fn reports(members: &[(u64, u32)], layers: &[Layer]) -> Vec<ChunkserverFacts> {
     let voters: BTreeMap<ReplicaId, ChunkserverId> =
         members.iter().map(|(replica, host)| (ReplicaId(*replica), ChunkserverId(*host))).collect();
-    let facts = |(replica, id): &(u64, u32)| Facts {
+    let facts = |(replica, id): &(u64, u32)| ChunkserverFacts {
         host: host(*id),
         replicas: vec![Replica {
             copyset: CopysetId(1),
@@ -50,7 +50,7 @@ fn reports(members: &[(u64, u32)], layers: &[Layer]) -> Vec<Facts> {
     members.iter().map(facts).collect()
 }
 
-fn corrected(bench: &Bench, facts: &[Facts]) -> Findings {
+fn corrected(bench: &Bench, facts: &[ChunkserverFacts]) -> RecoveryFindings {
     let mut tx = Tx::new(&*bench.store);
     let found = reconcile(&mut tx, facts, 5000).expect("the copy is whole");
     bench.store.write(tx.into_batch(), Durability::Deferred).expect("write");
@@ -77,7 +77,7 @@ fn a_copy_that_is_still_true_changes_only_in_numbers() {
         ..Layer::default()
     };
     let found = corrected(&bench, &reports(&MEMBERS, &[known]));
-    assert_eq!(found, Findings::default());
+    assert_eq!(found, RecoveryFindings::default());
     let row = bench.row("a").1;
     assert_eq!(row.attached.expect("the guest runs on").epoch, epoch);
     assert!(
@@ -294,7 +294,7 @@ fn recovered_rows_take_the_place_of_all_at_once() {
     };
     assert_eq!(
         bench.run(install(77, parts + 1)).expect_err("a page is missing"),
-        Refusal::RecoveryGone
+        CommandRefusal::RecoveryGone
     );
     assert_eq!(bench.rows().len(), before, "a refused command changes nothing");
     bench.run(install(77, parts)).expect("installed");
@@ -304,5 +304,8 @@ fn recovered_rows_take_the_place_of_all_at_once() {
     bench.create("b", GIB).expect("it works again");
     let layers = ["a", "secret", "b"].map(|path| bench.row(path).1.layer);
     assert!(layers[0] < layers[1] && layers[1] < layers[2], "{layers:?}");
-    assert_eq!(bench.run(install(77, parts)).expect_err("done already"), Refusal::RecoveryGone);
+    assert_eq!(
+        bench.run(install(77, parts)).expect_err("done already"),
+        CommandRefusal::RecoveryGone
+    );
 }

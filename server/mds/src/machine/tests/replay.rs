@@ -3,7 +3,7 @@
 
 use super::super::command::{Command, Envelope};
 use super::super::row::Hold;
-use super::super::{MdsMachine, Shared};
+use super::super::{MdsMachine, SharedRows};
 use super::{Bench, GIB};
 use bytes::Bytes;
 use ogee_common::id::Term;
@@ -50,7 +50,7 @@ fn log(seed: u64) -> Vec<ApplyEntry> {
 }
 
 fn restart(store: &Arc<MemStore>) -> Bench {
-    let shared = Shared::new(store.clone());
+    let shared = SharedRows::new(store.clone());
     Bench {
         store: store.clone(),
         shared: shared.clone(),
@@ -101,7 +101,7 @@ proptest! {
     }
 }
 
-struct Sender(Arc<Shared>);
+struct Sender(Arc<SharedRows>);
 
 impl SnapshotSource for Sender {
     async fn fetch(&self, request: Bytes) -> Result<Bytes, StateMachineError> {

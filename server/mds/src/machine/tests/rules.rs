@@ -1,14 +1,14 @@
 //! One test per rule of the state machine.
 
-use super::super::command::{Command, Outcome, Registration};
-use super::super::info::{self, Listed, Listing};
+use super::super::command::{Command, CommandOutcome, Registration};
+use super::super::info::{self, Listing, ListingEntry};
 use super::super::row::{
     CopysetRow, Hold, LayerRow, Row as _, SegmentRow, SnapshotState, TaskEffect, TaskKind, TaskRow,
     VolumeRow,
 };
 use super::super::{Step, flatten, layers, snapshots, tasks, topology};
 use super::{Bench, CLUSTER, GIB, registration};
-use crate::refusal::{Refusal, USERS_SHOWN_MAX};
+use crate::refusal::{CommandRefusal, USERS_SHOWN_MAX};
 use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, VolumeSeq,
 };
@@ -52,9 +52,9 @@ fn segment(bench: &Bench, id: LayerId, index: u32) -> Option<SegmentRow> {
 fn names_are_checked_where_they_matter() {
     let mut b = Bench::with_pool(2);
     b.create("f/a", GIB).expect("create");
-    assert!(matches!(b.create("f/a", GIB), Err(Refusal::PathTaken { .. })));
-    assert!(matches!(b.create("f", GIB), Err(Refusal::PathTaken { .. })));
-    assert!(matches!(b.create("f/a/x", GIB), Err(Refusal::NotAFolder { .. })));
+    assert!(matches!(b.create("f/a", GIB), Err(CommandRefusal::PathTaken { .. })));
+    assert!(matches!(b.create("f", GIB), Err(CommandRefusal::PathTaken { .. })));
+    assert!(matches!(b.create("f/a/x", GIB), Err(CommandRefusal::NotAFolder { .. })));
     let create = |path: &str, size_bytes, pool: &str| Command::CreateVolume {
         path: path.into(),
         size_bytes,
@@ -62,18 +62,18 @@ fn names_are_checked_where_they_matter() {
         create_parents: false,
         pool: pool.into(),
     };
-    assert!(matches!(b.run(create("no/x", GIB, "")), Err(Refusal::NoSuchFolder { .. })));
-    assert!(matches!(b.run(create("x", GIB + 1, "")), Err(Refusal::BadSize { .. })));
-    assert!(matches!(b.run(create("x", 4096, "")), Err(Refusal::BadSize { .. })));
-    assert!(matches!(b.run(create("x", GIB, "none")), Err(Refusal::NoSuchPool { .. })));
+    assert!(matches!(b.run(create("no/x", GIB, "")), Err(CommandRefusal::NoSuchFolder { .. })));
+    assert!(matches!(b.run(create("x", GIB + 1, "")), Err(CommandRefusal::BadSize { .. })));
+    assert!(matches!(b.run(create("x", 4096, "")), Err(CommandRefusal::BadSize { .. })));
+    assert!(matches!(b.run(create("x", GIB, "none")), Err(CommandRefusal::NoSuchPool { .. })));
     b.run(create("x", GIB, "p")).expect("create");
-    assert!(matches!(b.delete("f"), Err(Refusal::FolderNotEmpty { .. })));
-    assert!(matches!(b.delete("x"), Err(Refusal::WrongOwner)));
-    assert!(matches!(b.delete("nothing"), Err(Refusal::NoSuchVolume { .. })));
+    assert!(matches!(b.delete("f"), Err(CommandRefusal::FolderNotEmpty { .. })));
+    assert!(matches!(b.delete("x"), Err(CommandRefusal::WrongOwner)));
+    assert!(matches!(b.delete("nothing"), Err(CommandRefusal::NoSuchVolume { .. })));
     b.run(Command::DeleteVolume { path: "x".into(), owner: "ann".into() }).expect("delete");
     b.delete("f/a").expect("delete");
     b.delete("f").expect("an empty folder");
-    assert_eq!(Bench::empty().create("a", GIB), Err(Refusal::NoPool));
+    assert_eq!(Bench::empty().create("a", GIB), Err(CommandRefusal::NoPool));
 }
 
 #[test]
@@ -83,8 +83,8 @@ fn volumes_only_grow() {
     let extend = |size_bytes| Command::ExtendVolume { path: "a".into(), size_bytes };
     b.run(extend(3 * GIB)).expect("grow");
     b.run(extend(3 * GIB)).expect("the same again");
-    assert!(matches!(b.run(extend(GIB)), Err(Refusal::Shrink { .. })));
-    assert!(matches!(b.run(extend(3 * GIB + 512)), Err(Refusal::BadSize { .. })));
+    assert!(matches!(b.run(extend(GIB)), Err(CommandRefusal::Shrink { .. })));
+    assert!(matches!(b.run(extend(3 * GIB + 512)), Err(CommandRefusal::BadSize { .. })));
     assert_eq!(b.row("a").1.size_bytes, 3 * GIB);
 }
 
@@ -97,9 +97,9 @@ fn listings_page_in_path_order() {
     let list = |directory: &str, recursive: bool, start_after: &str, limit: usize| {
         let listing = Listing { directory, recursive, start_after, limit };
         let (found, more) = b.read(|tx| info::list(tx, &listing));
-        let name = |l: Listed| match l {
-            Listed::Folder(path) => path + "/",
-            Listed::Volume(info, _) => info.path,
+        let name = |l: ListingEntry| match l {
+            ListingEntry::Folder(path) => path + "/",
+            ListingEntry::Volume(info, _) => info.path,
         };
         (found.into_iter().map(name).collect::<Vec<_>>(), more)
     };
@@ -130,7 +130,7 @@ fn a_held_snapshot_is_ready_when_confirmed_and_stops_placement_until_then() {
     b.allocate("a", 0, 1).expect("placed");
     let info = b.snapshot("a", Some("s"), Hold::Held).expect("snapshot");
     assert!(info.confirming && !info.ready);
-    assert!(matches!(b.allocate("a", 1, 2), Err(Refusal::SnapshotUnderWay)));
+    assert!(matches!(b.allocate("a", 1, 2), Err(CommandRefusal::SnapshotUnderWay)));
     b.allocate("a", 0, 3).expect("what is placed stays known");
     let confirm = Command::ConfirmSnapshot { snapshot: info.id };
     let again = super::snapshot(b.run(confirm.clone())).expect("confirmed");
@@ -148,8 +148,8 @@ fn a_snapshot_needs_the_state_that_the_leader_saw() {
     let expected = b.read(|tx| super::attach::expected(tx, &row));
     b.attach("a", 1);
     let command = |hold| Command::CreateSnapshot { volume, name: Some("s".into()), expected, hold };
-    assert!(matches!(b.run(command(Hold::Detached)), Err(Refusal::Moved { .. })));
-    assert!(matches!(b.run(command(Hold::Held)), Err(Refusal::Moved { .. })));
+    assert!(matches!(b.run(command(Hold::Detached)), Err(CommandRefusal::Moved { .. })));
+    assert!(matches!(b.run(command(Hold::Held)), Err(CommandRefusal::Moved { .. })));
     let before = b.rows().len();
     assert!(b.run(command(Hold::Bypassed)).is_err());
     assert_eq!(b.rows().len(), before, "a refusal changes nothing");
@@ -164,10 +164,10 @@ fn a_bypassed_snapshot_waits_for_every_copyset_and_new_segments_are_sealed_first
     b.allocate("a", 1, 2).expect("placed");
     let info = b.snapshot("a", Some("s"), Hold::Bypassed).expect("snapshot");
     assert!(!info.ready && !info.confirming);
-    assert!(matches!(b.clone_of(&info, "c"), Err(Refusal::NotReady { .. })));
-    assert!(matches!(b.rollback("a", "s"), Err(Refusal::NotReady { .. })));
+    assert!(matches!(b.clone_of(&info, "c"), Err(CommandRefusal::NotReady { .. })));
+    assert!(matches!(b.rollback("a", "s"), Err(CommandRefusal::NotReady { .. })));
     let (volume, row) = b.row("a");
-    let Ok(Outcome::Segment { sealing: Some(task), .. }) = b.allocate("a", 2, 3) else {
+    let Ok(CommandOutcome::Segment { sealing: Some(task), .. }) = b.allocate("a", 2, 3) else {
         panic!("not sealed")
     };
     let expected = TaskRow {
@@ -202,10 +202,10 @@ fn an_attach_that_did_not_end_makes_snapshots_seal() {
     assert!(second > first);
     let (volume, row) = b.row("a");
     let refused = b.allocate_as(volume, first, row.layer, 0, 1);
-    assert_eq!(refused, Err(Refusal::Fenced { given: first, current: second }));
+    assert_eq!(refused, Err(CommandRefusal::Fenced { given: first, current: second }));
     assert!(matches!(
         b.run(Command::DetachVolume { volume, epoch: first }),
-        Err(Refusal::Fenced { .. })
+        Err(CommandRefusal::Fenced { .. })
     ));
     b.run(Command::DetachVolume { volume, epoch: second }).expect("detach");
     let info = b.snapshot("a", Some("s"), Hold::Held).expect("snapshot");
@@ -247,9 +247,14 @@ fn attaches_exclude_each_other() {
         description: "other".into(),
         takes_over,
     };
-    assert!(matches!(b.run(attach(None)), Err(Refusal::Attached { by, .. }) if by == "client 1"));
-    assert!(matches!(b.run(attach(Some(AttachEpoch(epoch.0 + 9)))), Err(Refusal::Attached { .. })));
-    assert!(matches!(b.delete("a"), Err(Refusal::Attached { .. })));
+    assert!(
+        matches!(b.run(attach(None)), Err(CommandRefusal::Attached { by, .. }) if by == "client 1")
+    );
+    assert!(matches!(
+        b.run(attach(Some(AttachEpoch(epoch.0 + 9)))),
+        Err(CommandRefusal::Attached { .. })
+    ));
+    assert!(matches!(b.delete("a"), Err(CommandRefusal::Attached { .. })));
     b.run(attach(Some(epoch))).expect("taken over");
     let (volume, row) = b.row("a");
     b.run(Command::DetachVolume { volume, epoch: row.epoch }).expect("detach");
@@ -305,9 +310,13 @@ fn what_an_ancestor_places_later_is_not_seen_below() {
     b.attach("c", 2);
     b.allocate("a", 1, 5).expect("placed by the parent after the clone");
     assert_eq!(segment(&b, clone.layer, 1), None);
-    let Ok(Outcome::Segment { copysets, .. }) = b.allocate("c", 0, 7) else { panic!("refused") };
+    let Ok(CommandOutcome::Segment { copysets, .. }) = b.allocate("c", 0, 7) else {
+        panic!("refused")
+    };
     assert_eq!(copysets[0], CopysetId(1), "the clone's chunk lies where the parent's does");
-    let Ok(Outcome::Segment { copysets, .. }) = b.allocate("c", 1, 7) else { panic!("refused") };
+    let Ok(CommandOutcome::Segment { copysets, .. }) = b.allocate("c", 1, 7) else {
+        panic!("refused")
+    };
     assert_eq!(copysets[0], CopysetId(7), "the parent had nothing there");
 }
 
@@ -332,7 +341,7 @@ fn deleting_a_snapshot_merges_into_the_next_seq_that_is_needed() {
     for name in ["s2", "s3", "s1"] {
         b.run(delete(name)).expect("delete");
     }
-    assert!(matches!(b.run(delete("s1")), Err(Refusal::NoSuchSnapshot { .. })));
+    assert!(matches!(b.run(delete("s1")), Err(CommandRefusal::NoSuchSnapshot { .. })));
     let drop_version = |after, seq, next| TaskKind::DropVersion {
         after: VolumeSeq(after),
         seq: VolumeSeq(seq),
@@ -493,14 +502,14 @@ fn used_things_are_not_deleted_and_say_who_uses_them() {
     }
     let delete = Command::DeleteSnapshot { path: "a".into(), name: "s".into() };
     match b.run(delete.clone()) {
-        Err(Refusal::HasClones { volumes, more }) => {
+        Err(CommandRefusal::HasClones { volumes, more }) => {
             assert_eq!((volumes.len(), more), (USERS_SHOWN_MAX, true));
             assert_eq!(volumes[0], "c00");
         }
         other => panic!("{other:?}"),
     }
     assert!(
-        matches!(b.delete("a"), Err(Refusal::HasSnapshots { names, more: false }) if names == ["s"])
+        matches!(b.delete("a"), Err(CommandRefusal::HasSnapshots { names, more: false }) if names == ["s"])
     );
     for n in 0..USERS_SHOWN_MAX + 2 {
         b.delete(&format!("c{n:02}")).expect("delete");
@@ -518,7 +527,9 @@ fn a_clone_of_a_live_volume_keeps_its_hidden_snapshot_as_long_as_it_lives() {
     b.clone_of(&hidden, "c").expect("clone");
     assert_eq!(b.row("a").1.snapshots, 0);
     assert!(b.read(|tx| info::snapshots(tx, "a")).is_empty());
-    assert!(matches!(b.delete("a"), Err(Refusal::HasClones { volumes, .. }) if volumes == ["c"]));
+    assert!(
+        matches!(b.delete("a"), Err(CommandRefusal::HasClones { volumes, .. }) if volumes == ["c"])
+    );
     b.delete("c").expect("delete");
     assert_eq!(b.snapshot("a", None, Hold::Held).expect("a second").name, ".clone-2");
     b.delete("a").expect("hidden snapshots without clones go along");
@@ -556,7 +567,7 @@ fn rollback_with_a_client_needs_its_consent_and_fences_it() {
     let epoch = b.attach("a", 1);
     let refused =
         b.run(Command::RollbackVolume { path: "a".into(), snapshot: "s".into(), ends: None });
-    assert!(matches!(refused, Err(Refusal::Attached { .. })));
+    assert!(matches!(refused, Err(CommandRefusal::Attached { .. })));
     let back = b.rollback("a", "s").expect("rollback");
     assert!(back.epoch > epoch && back.attached_by.is_none());
     // The client wrote nowhere yet, so there is no copyset to fence it in.
@@ -575,7 +586,7 @@ fn rollback_from_a_client_fences_it_in_every_copyset_of_the_old_head() {
     b.rollback("a", "s").expect("rollback");
     assert!(!b.read(|tx| layers::is_fenced(tx, volume)));
     // Nobody else writes meanwhile, whatever became of the leader that took the volume.
-    assert!(matches!(b.try_attach("a", 2), Err(Refusal::MaybeAttached { .. })));
+    assert!(matches!(b.try_attach("a", 2), Err(CommandRefusal::MaybeAttached { .. })));
     do_all_tasks(&mut b, 2);
     assert!(b.read(|tx| layers::is_fenced(tx, volume)));
     b.attach("a", 2);
@@ -596,7 +607,7 @@ fn ancestry_has_an_end() {
         b.snapshot("a", Some(&name), Hold::Held).expect("snapshot");
         refused = b.rollback("a", &name).err();
     }
-    assert_eq!(refused, Some(Refusal::TooDeep { depth: 65 }));
+    assert_eq!(refused, Some(CommandRefusal::TooDeep { depth: 65 }));
     assert_eq!(layer(&b, b.row("a").1.layer).depth, 64);
 }
 
@@ -616,7 +627,7 @@ fn the_cluster_cuts_a_long_chain_and_every_snapshot_can_be_used_again() {
         b.rollback("a", name).expect("rollback");
     }
     b.snapshot("a", Some("last"), Hold::Detached).expect("snapshot");
-    assert!(matches!(b.rollback("a", "last"), Err(Refusal::TooDeep { .. })));
+    assert!(matches!(b.rollback("a", "last"), Err(CommandRefusal::TooDeep { .. })));
     let due = |b: &Bench| {
         b.read(|tx| {
             let layers = tx.scan::<LayerRow>(&(), None, 1000)?;
@@ -667,9 +678,9 @@ fn a_list_tells_how_deep_each_volume_stands() {
     }
     let listing = Listing { directory: "", recursive: true, start_after: "", limit: 100 };
     let (found, _) = b.read(|tx| info::list(tx, &listing));
-    let depth = |entry: &Listed| match entry {
-        Listed::Volume(volume, _) => Some((volume.path.clone(), volume.depth)),
-        Listed::Folder(_) => None,
+    let depth = |entry: &ListingEntry| match entry {
+        ListingEntry::Volume(volume, _) => Some((volume.path.clone(), volume.depth)),
+        ListingEntry::Folder(_) => None,
     };
     let depths: Vec<_> = found.iter().filter_map(depth).collect();
     assert_eq!(
@@ -696,7 +707,7 @@ fn a_repeated_request_gets_the_first_answer() {
     };
     let first = b.apply(&create(1)).expect("create");
     assert_eq!(b.apply(&create(1)), Ok(first));
-    assert!(matches!(b.apply(&create(2)), Err(Refusal::PathTaken { .. })));
+    assert!(matches!(b.apply(&create(2)), Err(CommandRefusal::PathTaken { .. })));
     b.delete("a").expect("delete");
     assert!(b.apply(&create(2)).is_ok(), "a refusal is not kept");
 }
@@ -706,7 +717,7 @@ fn disks_keep_their_identity() {
     let mut b = Bench::with_pool(1);
     let register = |r: Registration| Command::RegisterChunkserver(r);
     let known = Registration { id: ChunkserverId(1), cluster: Some(CLUSTER), ..registration(1) };
-    let same = Outcome::Registered { id: ChunkserverId(1), cluster: CLUSTER };
+    let same = CommandOutcome::Registered { id: ChunkserverId(1), cluster: CLUSTER };
     assert_eq!(b.run(register(known.clone())), Ok(same.clone()));
     assert_eq!(
         b.run(register(registration(1))),
@@ -714,17 +725,17 @@ fn disks_keep_their_identity() {
         "it crashed before it wrote its superblock"
     );
     let wrong = Registration { id: ChunkserverId(2), ..known.clone() };
-    assert!(matches!(b.run(register(wrong)), Err(Refusal::WrongIdentity(_))));
+    assert!(matches!(b.run(register(wrong)), Err(CommandRefusal::WrongIdentity(_))));
     let foreign = Registration { uuid: [9; 16], ..known.clone() };
-    assert!(matches!(b.run(register(foreign)), Err(Refusal::WrongIdentity(_))));
+    assert!(matches!(b.run(register(foreign)), Err(CommandRefusal::WrongIdentity(_))));
     let other = Registration { cluster: Some([0; 16]), ..known.clone() };
-    assert_eq!(b.run(register(other)), Err(Refusal::WrongCluster));
+    assert_eq!(b.run(register(other)), Err(CommandRefusal::WrongCluster));
     let moved = Registration { zone: "z9".into(), ..known };
-    assert!(matches!(b.run(register(moved)), Err(Refusal::PlaceFixed(_))));
+    assert!(matches!(b.run(register(moved)), Err(CommandRefusal::PlaceFixed(_))));
     let new = b.run(register(registration(4))).expect("a new disk");
-    assert_eq!(new, Outcome::Registered { id: ChunkserverId(4), cluster: CLUSTER });
+    assert_eq!(new, CommandOutcome::Registered { id: ChunkserverId(4), cluster: CLUSTER });
     assert!(b.shared.read(|tx| topology::identified(tx, ChunkserverId(1), [2; 16])).is_err());
-    assert_eq!(Bench::empty().run(register(registration(1))), Err(Refusal::NotFormed));
+    assert_eq!(Bench::empty().run(register(registration(1))), Err(CommandRefusal::NotFormed));
 }
 
 #[test]
@@ -733,10 +744,10 @@ fn pools_are_planned_on_what_is_there() {
     let hosts = |ids: [u32; 3]| ids.map(ChunkserverId).to_vec();
     let create =
         |name: &str, copysets| Command::CreatePool { name: name.into(), replicas: 3, copysets };
-    assert!(matches!(b.run(create("p", vec![])), Err(Refusal::PoolTaken { .. })));
+    assert!(matches!(b.run(create("p", vec![])), Err(CommandRefusal::PoolTaken { .. })));
     assert_eq!(
         b.run(create("q", vec![hosts([1, 2, 3])])),
-        Err(Refusal::PlanOutdated),
+        Err(CommandRefusal::PlanOutdated),
         "they are in another pool"
     );
     let copysets = b.read(|tx| Ok(tx.scan::<CopysetRow>(&(), None, 9)?));
@@ -759,7 +770,7 @@ fn pools_are_planned_on_what_is_there() {
             b.attach("a", 1);
             b.allocate("a", 0, 77).map(|_| ())
         }),
-        Err(Refusal::ForeignCopyset(CopysetId(77)))
+        Err(CommandRefusal::ForeignCopyset(CopysetId(77)))
     ));
-    assert!(matches!(b.allocate("a", 1, 1), Err(Refusal::BehindEnd(_))));
+    assert!(matches!(b.allocate("a", 1, 1), Err(CommandRefusal::BehindEnd(_))));
 }

@@ -4,7 +4,7 @@
 use super::super::command::{Command, Envelope};
 use super::super::row::{OpenServiceTaskRow, ScheduleRow, ServiceTaskRow};
 use super::super::schedules::{self, ScheduleCommand};
-use super::super::service_tasks::{Holder, ServiceTaskCommand, TaskEnd};
+use super::super::service_tasks::{ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
 use super::{Bench, GIB};
 use ogee_common::id::ServiceTaskId;
 use ogee_proto::MdsErrorKind as Kind;
@@ -68,7 +68,7 @@ fn a_schedule_fails_when_its_last_task_did_or_nobody_took_it_in_time() {
         .run(Command::ServiceTask(ServiceTaskCommand::Take { task, owner: 7, fence: 0 }))
         .expect("taken");
     assert!(!is_failing(&bench, 3 * EVERY), "a long backup is none that fails");
-    let (holder, end) = (Holder { task, owner: 7, fence: 1 }, TaskEnd::Failed);
+    let (holder, end) = (ServiceTaskHolder { task, owner: 7, fence: 1 }, TaskEnd::Failed);
     bench
         .run(Command::ServiceTask(ServiceTaskCommand::End {
             holder,

@@ -2,14 +2,14 @@
 //! cancellations. After every step the rows are those of the model, and nobody but the one who took
 //! a task last has changed it.
 
-use super::super::command::{Command, Outcome};
+use super::super::command::{Command, CommandOutcome};
 use super::super::row::{
     EndedServiceTaskRow, OpenServiceTaskRow, ServiceTaskKeyRow, ServiceTaskRow,
     ServiceTaskState as State,
 };
-use super::super::service_tasks::{Holder, ServiceTaskCommand as Ask, TaskEnd};
+use super::super::service_tasks::{ServiceTaskCommand as Ask, ServiceTaskHolder, TaskEnd};
 use super::Bench;
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::ServiceTaskId;
 use ogee_common::limits::{SERVICE_TASKS_KEPT_MAX, SERVICE_TASKS_OPEN_MAX};
 use ogee_proto::MdsErrorKind as Kind;
@@ -172,7 +172,7 @@ impl World {
                 Ask::Take { task: ServiceTaskId(*task), owner: *owner, fence: fence(task, behind) }
             }
             Op::Note { task, owner, behind, text } => {
-                let holder = Holder {
+                let holder = ServiceTaskHolder {
                     task: ServiceTaskId(*task),
                     owner: *owner,
                     fence: fence(task, behind),
@@ -180,7 +180,7 @@ impl World {
                 Ask::Note { holder, note: text.to_string(), done: 0, total: 0 }
             }
             Op::End { task, owner, behind, end } => {
-                let holder = Holder {
+                let holder = ServiceTaskHolder {
                     task: ServiceTaskId(*task),
                     owner: *owner,
                     fence: fence(task, behind),
@@ -226,9 +226,9 @@ impl World {
     }
 }
 
-fn run(bench: &mut Bench, ask: Ask) -> Result<(ServiceTaskId, ServiceTaskRow), Refusal> {
+fn run(bench: &mut Bench, ask: Ask) -> Result<(ServiceTaskId, ServiceTaskRow), CommandRefusal> {
     match bench.run(Command::ServiceTask(ask))? {
-        Outcome::ServiceTask(task) => Ok(*task),
+        CommandOutcome::ServiceTask(task) => Ok(*task),
         other => panic!("{other:?}"),
     }
 }
@@ -251,7 +251,7 @@ proptest! {
     }
 }
 
-fn create(bench: &mut Bench, key: Option<[u8; 16]>) -> Result<ServiceTaskId, Refusal> {
+fn create(bench: &mut Bench, key: Option<[u8; 16]>) -> Result<ServiceTaskId, CommandRefusal> {
     let (kind, repository, arguments) = ("backup".into(), "r".into(), "{}".into());
     Ok(run(bench, Ask::Create { kind, repository, arguments, key })?.0)
 }
@@ -302,7 +302,7 @@ fn times_are_those_of_the_first_take_and_of_the_end() {
     assert!(started > row.created_unix_ms && row.ended_unix_ms == 0);
     let (_, row) = run(&mut bench, Ask::Take { task, owner: 8, fence: 1 }).expect("taken over");
     assert_eq!((row.started_unix_ms, row.fence, row.state), (started, 2, State::Running));
-    let holder = Holder { task, owner: 8, fence: 2 };
+    let holder = ServiceTaskHolder { task, owner: 8, fence: 2 };
     let (_, row) =
         run(&mut bench, Ask::End { holder, end: TaskEnd::Failed, result: "full".into() })
             .expect("ended");

@@ -1,13 +1,17 @@
 //! Commands that take a volume from its client: refused, they leave it where it is.
 
-use super::super::command::{Command, Outcome};
+use super::super::command::{Command, CommandOutcome};
 use super::super::row::Hold;
 use super::super::taking::TakingCommand;
 use super::{Bench, GIB};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::VolumeId;
 
-fn take_and_delete(bench: &mut Bench, path: &str, owner: &str) -> Result<Outcome, Refusal> {
+fn take_and_delete(
+    bench: &mut Bench,
+    path: &str,
+    owner: &str,
+) -> Result<CommandOutcome, CommandRefusal> {
     bench.run(Command::Taking(TakingCommand::Delete { path: path.into(), owner: owner.into() }))
 }
 
@@ -20,11 +24,14 @@ fn a_refused_deletion_leaves_the_volume_to_its_client() {
     b.snapshot("a", Some("s"), Hold::Held).expect("snapshot");
     b.attach("a", 1);
     let before = b.row("a");
-    assert!(matches!(take_and_delete(&mut b, "a", "ann"), Err(Refusal::HasSnapshots { .. })));
-    assert!(matches!(take_and_delete(&mut b, "a", "bob"), Err(Refusal::WrongOwner)));
+    assert!(matches!(
+        take_and_delete(&mut b, "a", "ann"),
+        Err(CommandRefusal::HasSnapshots { .. })
+    ));
+    assert!(matches!(take_and_delete(&mut b, "a", "bob"), Err(CommandRefusal::WrongOwner)));
     assert_eq!(b.row("a"), before, "its client has it still");
     b.run(Command::DeleteSnapshot { path: "a".into(), name: "s".into() }).expect("delete");
-    let Ok(Outcome::Volume(taken)) = take_and_delete(&mut b, "a", "ann") else {
+    let Ok(CommandOutcome::Volume(taken)) = take_and_delete(&mut b, "a", "ann") else {
         panic!("nothing is in the way")
     };
     assert_eq!(
@@ -32,12 +39,15 @@ fn a_refused_deletion_leaves_the_volume_to_its_client() {
         (before.0, before.1.epoch),
         "the leader has to tell that client"
     );
-    assert!(matches!(take_and_delete(&mut b, "a", "ann"), Err(Refusal::NoSuchVolume { .. })));
+    assert!(matches!(
+        take_and_delete(&mut b, "a", "ann"),
+        Err(CommandRefusal::NoSuchVolume { .. })
+    ));
     // What nobody has, and folders, are deleted as ever.
     b.create("f/b", GIB).expect("create");
-    assert!(matches!(take_and_delete(&mut b, "f", ""), Err(Refusal::FolderNotEmpty { .. })));
-    assert_eq!(take_and_delete(&mut b, "f/b", ""), Ok(Outcome::Done));
-    assert_eq!(take_and_delete(&mut b, "f", ""), Ok(Outcome::Done));
+    assert!(matches!(take_and_delete(&mut b, "f", ""), Err(CommandRefusal::FolderNotEmpty { .. })));
+    assert_eq!(take_and_delete(&mut b, "f/b", ""), Ok(CommandOutcome::Done));
+    assert_eq!(take_and_delete(&mut b, "f", ""), Ok(CommandOutcome::Done));
 }
 
 #[test]
@@ -62,7 +72,7 @@ fn a_volume_is_attached_by_its_number_whatever_has_its_name() {
         takes_over,
     };
     let again = b.run(Command::Taking(attach(number, Some(epoch))));
-    let Ok(Outcome::Attached(grant)) = again else { panic!("{again:?}") };
+    let Ok(CommandOutcome::Attached(grant)) = again else { panic!("{again:?}") };
     assert_eq!(
         (grant.volume.id, &grant.volume.path[..], grant.epoch.0),
         (number, "old", epoch.0 + 1)
@@ -70,7 +80,10 @@ fn a_volume_is_attached_by_its_number_whatever_has_its_name() {
     assert_eq!(b.row("a"), other, "the one with the old name was not touched");
     assert!(matches!(
         b.run(Command::Taking(attach(number, Some(epoch)))),
-        Err(Refusal::Attached { .. })
+        Err(CommandRefusal::Attached { .. })
     ));
-    assert!(matches!(b.run(Command::Taking(attach(VolumeId(99), None))), Err(Refusal::VolumeGone)));
+    assert!(matches!(
+        b.run(Command::Taking(attach(VolumeId(99), None))),
+        Err(CommandRefusal::VolumeGone)
+    ));
 }

@@ -1,22 +1,22 @@
 //! The trash: what is deleted comes back as it was, keeps nothing for ever, and is in nobody's way.
 
-use super::super::command::{Command, Outcome};
+use super::super::command::{Command, CommandOutcome};
 use super::super::row::{
     DeletedSnapshotRow, DeletedVolumeRow, Hold, LayerRow, SnapshotRow, TaskRow, VolumeRow,
 };
 use super::super::trash::TrashCommand;
 use super::super::{namespace, tasks};
 use super::{Bench, GIB};
-use crate::refusal::Refusal;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::{CopysetId, VolumeId, VolumeSnapshotId};
 
 const UNTIL: u64 = 5000;
 
-fn run(b: &mut Bench, command: TrashCommand) -> Result<Outcome, Refusal> {
+fn run(b: &mut Bench, command: TrashCommand) -> Result<CommandOutcome, CommandRefusal> {
     b.run(Command::Trash(command))
 }
 
-fn discard(b: &mut Bench, path: &str, takes: bool) -> Result<Outcome, Refusal> {
+fn discard(b: &mut Bench, path: &str, takes: bool) -> Result<CommandOutcome, CommandRefusal> {
     run(
         b,
         TrashCommand::DiscardVolume {
@@ -28,7 +28,11 @@ fn discard(b: &mut Bench, path: &str, takes: bool) -> Result<Outcome, Refusal> {
     )
 }
 
-fn discard_snapshot(b: &mut Bench, path: &str, name: &str) -> Result<Outcome, Refusal> {
+fn discard_snapshot(
+    b: &mut Bench,
+    path: &str,
+    name: &str,
+) -> Result<CommandOutcome, CommandRefusal> {
     run(
         b,
         TrashCommand::DiscardSnapshot {
@@ -109,7 +113,7 @@ fn a_deleted_volume_comes_back_as_it_was() {
     discard(&mut b, "f/a", false).expect("deleted");
     assert!(
         !exists(&b, "f/a")
-            && matches!(discard(&mut b, "f/a", false), Err(Refusal::NoSuchVolume { .. }))
+            && matches!(discard(&mut b, "f/a", false), Err(CommandRefusal::NoSuchVolume { .. }))
     );
     b.delete("f").expect("its folder is empty");
     // Nobody attaches it by its number either: a daemon that knows it must not serve it on.
@@ -119,16 +123,16 @@ fn a_deleted_volume_comes_back_as_it_was() {
         description: "vm".into(),
         takes_over: None,
     };
-    assert_eq!(b.run(Command::Taking(attach)).err(), Some(Refusal::VolumeGone));
+    assert_eq!(b.run(Command::Taking(attach)).err(), Some(CommandRefusal::VolumeGone));
     b.create("f/a", 2 * GIB).expect("another one of the name");
     let recover = |path: &str| TrashCommand::RecoverVolume { volume, path: path.into() };
-    assert!(matches!(run(&mut b, recover("")), Err(Refusal::PathTaken { .. })));
+    assert!(matches!(run(&mut b, recover("")), Err(CommandRefusal::PathTaken { .. })));
     run(&mut b, recover("g/b")).expect("back");
     let (again, after) = b.row("g/b");
     assert_eq!((again, after.layer, after.size_bytes), (volume, before.layer, GIB));
-    assert_eq!(run(&mut b, recover("")).err(), Some(Refusal::NotInTrash));
+    assert_eq!(run(&mut b, recover("")).err(), Some(CommandRefusal::NotInTrash));
     b.attach("g/b", 2);
-    assert!(matches!(discard(&mut b, "g/b", false), Err(Refusal::Attached { .. })));
+    assert!(matches!(discard(&mut b, "g/b", false), Err(CommandRefusal::Attached { .. })));
     discard(&mut b, "g/b", true).expect("whoever has it");
     discard(&mut b, "f/a", false).expect("deleted");
     empty(&mut b);
@@ -139,8 +143,8 @@ fn what_a_deleted_clone_stands_on_can_be_deleted_and_goes_after_it() {
     let mut b = written_volume();
     let info = b.snapshot("f/a", Some("s"), Hold::Detached).expect("snapshot");
     b.clone_of(&info, "c").expect("clone");
-    assert!(matches!(discard_snapshot(&mut b, "f/a", "s"), Err(Refusal::HasClones { .. })));
-    assert!(matches!(discard(&mut b, "f/a", false), Err(Refusal::HasSnapshots { .. })));
+    assert!(matches!(discard_snapshot(&mut b, "f/a", "s"), Err(CommandRefusal::HasClones { .. })));
+    assert!(matches!(discard(&mut b, "f/a", false), Err(CommandRefusal::HasSnapshots { .. })));
     let (clone, _) = b.row("c");
     discard(&mut b, "c", false).expect("deleted");
     discard_snapshot(&mut b, "f/a", "s").expect("its clone is in the trash");
@@ -148,7 +152,7 @@ fn what_a_deleted_clone_stands_on_can_be_deleted_and_goes_after_it() {
     discard(&mut b, "f/a", false).expect("deleted");
     assert!(matches!(
         run(&mut b, TrashCommand::PurgeVolume { volume }),
-        Err(Refusal::HasClones { .. })
+        Err(CommandRefusal::HasClones { .. })
     ));
     run(&mut b, TrashCommand::RecoverVolume { volume: clone, path: String::new() }).expect("back");
     b.attach("c", 3);
@@ -167,7 +171,7 @@ fn a_deleted_snapshot_comes_back_and_goes_in_the_end() {
     b.snapshot("f/a", Some("s"), Hold::Detached).expect("another one of the name");
     let recover =
         |name: &str| TrashCommand::RecoverSnapshot { snapshot: info.id, name: name.into() };
-    assert!(matches!(run(&mut b, recover("")), Err(Refusal::SnapshotTaken { .. })));
+    assert!(matches!(run(&mut b, recover("")), Err(CommandRefusal::SnapshotTaken { .. })));
     run(&mut b, recover("t")).expect("back");
     b.rollback("f/a", "t").expect("it is as it was");
     for name in ["s", "t"] {
@@ -203,7 +207,7 @@ fn a_rollback_can_be_taken_back() {
     b.rollback("f/a", "wanted").expect("as before");
     // A refused one keeps nothing.
     b.attach("f/a", 1);
-    assert!(matches!(run(&mut b, rollback()), Err(Refusal::Attached { .. })));
+    assert!(matches!(run(&mut b, rollback()), Err(CommandRefusal::Attached { .. })));
     assert_eq!(deleted_snapshots(&b), []);
     let ends = Some(b.row("f/a").1.epoch);
     run(

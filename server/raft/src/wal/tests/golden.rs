@@ -1,38 +1,38 @@
 //! The format against golden bytes, and the decoder against arbitrary ones.
 
 use crate::wal::format::*;
-use crate::wal::segments::Identity;
+use crate::wal::segments::WalIdentity;
 use ogee_disk::AlignedBuf;
 use proptest::prelude::*;
 
 const ID: BatchId = BatchId { log: 0x1122_3344_5566_7788, segment: 3, sequence: 42 };
 
-fn records() -> Vec<(u64, Record, Vec<u8>)> {
+fn records() -> Vec<(u64, WalRecord, Vec<u8>)> {
     let point = |term, index| LogPoint { term, index };
-    let entry = |kind, term, index| Record::Entry { kind, point: point(term, index) };
+    let entry = |kind, term, index| WalRecord::Entry { kind, point: point(term, index) };
     let vote = SavedVote { term: 6, replica: 1001, committed: true };
     vec![
         (
             1,
-            Record::State(GroupState {
+            WalRecord::State(GroupState {
                 vote: Some(vote),
                 purged: Some(point(5, 99)),
                 base: Some(100),
             }),
             vec![],
         ),
-        (2, Record::State(GroupState { vote: None, purged: None, base: None }), vec![]),
+        (2, WalRecord::State(GroupState { vote: None, purged: None, base: None }), vec![]),
         (1, entry(EntryKind::Blank, 6, 100), vec![]),
         (1, entry(EntryKind::Command, 6, 101), b"hello log".to_vec()),
         (1, entry(EntryKind::Membership, 6, 102), vec![1, 2, 3]),
-        (2, Record::Vote(SavedVote { term: 7, replica: 2002, committed: false }), vec![]),
-        (1, Record::TruncateFrom(102), vec![]),
-        (1, Record::Purge(point(6, 100)), vec![]),
-        (3, Record::Remove, vec![]),
+        (2, WalRecord::Vote(SavedVote { term: 7, replica: 2002, committed: false }), vec![]),
+        (1, WalRecord::TruncateFrom(102), vec![]),
+        (1, WalRecord::Purge(point(6, 100)), vec![]),
+        (3, WalRecord::Remove, vec![]),
     ]
 }
 
-fn encode(records: &[(u64, Record, Vec<u8>)]) -> AlignedBuf {
+fn encode(records: &[(u64, WalRecord, Vec<u8>)]) -> AlignedBuf {
     let mut buf = AlignedBuf::with_capacity(64 << 10);
     let mut batch = BatchEncoder::new(&mut buf, ID);
     for (group, record, payload) in records {
@@ -60,7 +60,7 @@ fn the_batch_is_the_golden_one() {
     let used = used(&batch);
     assert!(batch.len() == 4096 && batch[used..].iter().all(|b| *b == 0));
     assert_eq!(hex(&batch[..used]), include_str!("../../../tests/golden/wal-batch-v1.hex"));
-    let identity = Identity { log: ID.log, used: true }.encode();
+    let identity = WalIdentity { log: ID.log, used: true }.encode();
     assert_eq!(hex(&identity), include_str!("../../../tests/golden/wal-identity-v1.hex"));
 }
 
