@@ -10,7 +10,7 @@
 set -euo pipefail
 
 # To build: bindgen (RocksDB) needs libclang, the tonic build scripts need protoc.
-build=(gcc g++ make cmake clang libclang-dev pkg-config protobuf-compiler)
+build=(gcc g++ make cmake clang libclang-dev pkg-config protobuf-compiler curl ca-certificates python3)
 # To make guest images without root: partition table, FAT, ext4, boot loader, initial RAM disk, and an assembler for the MBR.
 image=(fdisk dosfstools mtools syslinux syslinux-common e2fsprogs cpio gzip xz-utils binutils)
 # To run guests. setpriv (util-linux) ties the life of a QEMU to the test that started it.

@@ -1,10 +1,10 @@
 //! The top-level command line. Each command group defines its arguments in its own file.
 
 use crate::backup::{BackupCommand, RestoreArgs};
-use crate::bench::{self, BenchArgs};
 use crate::checksum::ChecksumArgs;
 use crate::cluster::{ClusterCommand, PoolCommand, StatusArgs};
 use crate::connect::GlobalArgs;
+use crate::console::{self, ConsoleArgs};
 use crate::daemon::DaemonArgs;
 use crate::daemon::chunkserver::ChunkserverArgs;
 use crate::dev::DevCommand;
@@ -25,8 +25,10 @@ use crate::trash::{self, TrashCommand};
 use crate::verify::VerifyCommand;
 use crate::vhost::{self, VhostArgs};
 use crate::volume::VolumeCommand;
+use crate::why::WhyArgs;
 use clap::error::ErrorKind as ClapKind;
 use clap::{Parser, Subcommand};
+use ogee_bench::BenchArgs;
 
 const AFTER_HELP: &str = "\
 Names: a volume is name or folder/name; a snapshot is volume@snapshot. Sizes: 4096, 512MiB, 64G (powers of two).
@@ -79,6 +81,12 @@ pub(crate) enum Command {
         after_help = "Examples:\n  ogee status --mds 10.0.0.1:7000,10.0.0.2:7000\n  ogee status --exit-code || mail -s ogee admin@example.org"
     )]
     Status(StatusArgs),
+    /// Why is this disk slow? Watch a volume's IO for a moment, and say where the time goes
+    #[command(after_help = "Example:\n  ogee why vm1")]
+    Why(WhyArgs),
+    /// Serve the web console, in the foreground
+    #[command(after_help = console::EXAMPLES)]
+    Console(ConsoleArgs),
     /// Chunkservers, copysets and pools of the cluster
     #[command(subcommand)]
     Cluster(ClusterCommand),
@@ -145,7 +153,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Nbd(NbdCommand),
     /// Benchmark volumes and report throughput, latency and resource usage
-    #[command(after_help = bench::EXAMPLES)]
+    #[command(after_help = ogee_bench::EXAMPLES)]
     Bench(Box<BenchArgs>),
     /// Create certificates for encrypted connections
     #[command(subcommand)]

@@ -4,6 +4,7 @@ mod health;
 mod moves;
 mod ok_to_stop;
 mod orphans;
+mod outage;
 mod rebalance;
 mod upgrade;
 
@@ -19,7 +20,7 @@ use clap::{Args, Subcommand};
 use ogee_client::{MdsCallError, MdsClient};
 use ogee_common::clock::now;
 use ogee_common::limits::{HEARTBEAT_DOWN_AFTER, REPLICAS_DEFAULT};
-use ogee_common::size::ByteLen;
+use ogee_common::size::{ByteLen, parse_bytes};
 use ogee_proto::mds as m;
 use serde::Serialize;
 use std::time::Duration;
@@ -64,10 +65,13 @@ pub(crate) enum ClusterCommand {
         after_help = "Examples:\n  ogee cluster moves\n  ogee cluster moves --watch   # until all is done, with ETA"
     )]
     Moves(MovesArgs),
+    /// Volumes that an outage hits: their IO waits, or the next failure would stop it
+    #[command(after_help = "Example:\n  ogee cluster outage")]
+    Outage,
     /// Check whether daemons can be stopped temporarily; exits with 4 if guests would stall
     #[command(
         after_help = "Examples:\n  ogee cluster ok-to-stop 4             # chunkserver 4\n  \
-        ogee cluster ok-to-stop 4 5 --mds-node 2   # a host with two disks and a node of the MDS\n  \
+        ogee cluster ok-to-stop --host node2  # all its disks, and its node of the MDS\n  \
         until ogee cluster ok-to-stop 4; do sleep 5; done; systemctl restart ogee-chunkserver@disk1"
     )]
     OkToStop(OkToStopArgs),
@@ -75,7 +79,7 @@ pub(crate) enum ClusterCommand {
     #[command(
         after_help = "Examples:\n  ogee cluster rebalance            # shares, and what is still to move\n  \
         ogee cluster rebalance --pause    # move nothing but what is lost\n  \
-        ogee cluster rebalance --resume"
+        ogee cluster rebalance --resume --limit 50MiB --watch"
     )]
     Rebalance(RebalanceArgs),
     /// Show each daemon's version, or finalize an upgrade, after which no daemon can be downgraded
@@ -122,11 +126,15 @@ pub(crate) struct MovesArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct OkToStopArgs {
     /// Chunkservers to stop together; see: ogee cluster chunkservers
-    #[arg(value_name = "CHUNKSERVER", required_unless_present = "mds_node", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(value_name = "CHUNKSERVER", required_unless_present_any = ["mds_node", "host"])]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     chunkservers: Vec<u32>,
     /// MDS nodes to stop; see: ogee mds ls
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u32).range(1..))]
     mds_node: Vec<u32>,
+    /// Hosts to stop, by name or IP address: their chunkservers, and MDS nodes at their addresses
+    #[arg(long)]
+    host: Vec<String>,
 }
 
 /// Arguments of `cluster rebalance`.
@@ -138,6 +146,15 @@ pub(crate) struct RebalanceArgs {
     /// Resume balancing
     #[arg(long)]
     resume: bool,
+    /// Bytes per second for balancing and draining, or 0 for no limit. Rebuilds are not limited
+    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
+    limit: Option<u64>,
+    /// List each planned move. To see the plan before it runs, pause before you add disks
+    #[arg(long)]
+    plan: bool,
+    /// Wait until the cluster is balanced, with a progress bar
+    #[arg(long, conflicts_with = "pause")]
+    watch: bool,
 }
 
 /// Arguments of `cluster upgrade`.
@@ -209,6 +226,10 @@ pub(crate) struct StatusView {
     upgrading: bool,
     /// Daemons that run an older version than the MDS leader.
     daemons_older: u32,
+    capacity_bytes: u64,
+    free_bytes: u64,
+    /// What all volumes would take if they were full, replicas included.
+    promised_bytes: u64,
     /// `served`, `at-risk` or `standing-still`.
     health: Health,
     /// Reasons for `health`, one sentence each.
@@ -246,6 +267,9 @@ impl From<m::ClusterStatusReply> for StatusView {
             schedules_failing: s.schedules_failing,
             upgrading: s.upgrading,
             daemons_older: s.daemons_older,
+            capacity_bytes: s.capacity_bytes,
+            free_bytes: s.free_bytes,
+            promised_bytes: s.promised_bytes,
             health,
             reasons,
             space: None,
@@ -285,6 +309,13 @@ impl StatusView {
         format!("{}{margin}", nodes.join(", "))
     }
 
+    fn capacity(&self) -> String {
+        let used = self.capacity_bytes.saturating_sub(self.free_bytes);
+        let [used, all, free, promised] =
+            [used, self.capacity_bytes, self.free_bytes, self.promised_bytes].map(ByteLen);
+        format!("{used} of {all} used, {free} free; {promised} promised to volumes")
+    }
+
     /// Describes the degraded copysets and their rebuild.
     fn degraded(&self) -> String {
         if self.copysets_degraded == 0 && self.moves + self.moves_waiting == 0 {
@@ -308,6 +339,7 @@ impl StatusView {
             ),
             ("degraded", self.degraded()),
             ("volumes", self.volumes.to_string()),
+            ("capacity", self.capacity()),
             (
                 "space",
                 self.space.as_ref().map_or_else(|| "not counted yet".to_owned(), SpaceView::text),
@@ -337,6 +369,14 @@ struct ChunkserverView {
     out: String,
     /// The disk accepts no new data.
     full: bool,
+    /// How it is slower than its peers; empty if it is not.
+    slow: String,
+    /// What clients sent it in the last few seconds.
+    read_iops: u64,
+    write_iops: u64,
+    read_bytes_per_second: u64,
+    write_bytes_per_second: u64,
+    flush_micros: u64,
 }
 
 impl ChunkserverView {
@@ -344,12 +384,14 @@ impl ChunkserverView {
     fn standing(&self) -> String {
         let full = if self.full { ", full" } else { "" };
         let out = if self.out.is_empty() { String::new() } else { format!(", out ({})", self.out) };
-        format!("{}{full}{out}", self.state)
+        let slow = if self.slow.is_empty() { "" } else { ", slow" };
+        format!("{}{full}{slow}{out}", self.state)
     }
 }
 
 impl From<m::Chunkserver> for ChunkserverView {
     fn from(c: m::Chunkserver) -> Self {
+        let load = c.load.unwrap_or_default();
         Self {
             id: c.id,
             addr: c.addr,
@@ -365,6 +407,12 @@ impl From<m::Chunkserver> for ChunkserverView {
             disk_error: c.disk_error,
             out: c.out,
             full: c.full,
+            slow: c.slow,
+            read_iops: load.per_second(load.reads),
+            write_iops: load.per_second(load.writes),
+            read_bytes_per_second: load.per_second(load.read_bytes),
+            write_bytes_per_second: load.per_second(load.write_bytes),
+            flush_micros: load.flush_micros / load.flushes.max(1),
         }
     }
 }
@@ -384,6 +432,7 @@ struct CopysetView {
     leader: u32,
     term: u64,
     replicas: Vec<ReplicaView>,
+    state: String,
 }
 
 impl From<m::Copyset> for CopysetView {
@@ -394,7 +443,7 @@ impl From<m::Copyset> for CopysetView {
             addr: r.addr,
         };
         let replicas = c.replicas.into_iter().map(replica).collect();
-        Self { id: c.id, pool: c.pool, leader: c.leader, term: c.term, replicas }
+        Self { id: c.id, pool: c.pool, leader: c.leader, term: c.term, replicas, state: c.state }
     }
 }
 
@@ -432,6 +481,7 @@ pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<()
         ClusterCommand::Rm(ChunkserverArg { id }) => remove(context, id).await,
         ClusterCommand::Orphans(args) => orphans::run(context, &args).await,
         ClusterCommand::Moves(args) => moves::run(context, args.watch).await,
+        ClusterCommand::Outage => outage::run(context).await,
         ClusterCommand::OkToStop(args) => ok_to_stop::run(context, args).await,
         ClusterCommand::Rebalance(args) => rebalance::run(context, args).await,
         ClusterCommand::Upgrade(args) => upgrade::run(context, args).await,
@@ -520,8 +570,8 @@ async fn chunkservers(context: &Context) -> Result<(), CliError> {
         reply.chunkservers.into_iter().map(ChunkserverView::from).collect();
     context.out.result(&list, |list| {
         let mut table = Table::new(&[
-            "ID", "ADDRESS", "STATE", "POOL", "ZONE", "FREE", "CAPACITY", "COPYSETS", "LEADS",
-            "ERROR",
+            "ID", "ADDRESS", "STATE", "POOL", "ZONE", "HOST", "FREE", "CAPACITY", "COPYSETS",
+            "LEADS", "ERROR",
         ]);
         for c in list {
             table.row([
@@ -530,11 +580,12 @@ async fn chunkservers(context: &Context) -> Result<(), CliError> {
                 c.standing(),
                 c.pool.clone(),
                 c.zone.clone(),
+                c.host.clone(),
                 ByteLen(c.free_bytes).to_string(),
                 ByteLen(c.capacity_bytes).to_string(),
                 c.copysets.to_string(),
                 c.leaders.to_string(),
-                c.disk_error.clone(),
+                if c.disk_error.is_empty() { &c.slow } else { &c.disk_error }.clone(),
             ]);
         }
         format!("{table}{}", counted(list.len(), "chunkserver"))
@@ -580,12 +631,18 @@ async fn copysets(context: &Context) -> Result<(), CliError> {
         context.mds()?.list_copysets().await.map_err(|e| call_failed("list copysets", &e))?;
     let list: Vec<CopysetView> = reply.copysets.into_iter().map(CopysetView::from).collect();
     context.out.result(&list, |list| {
-        let mut table = Table::new(&["ID", "LEADER", "TERM", "CHUNKSERVERS"]);
+        let mut table = Table::new(&["ID", "LEADER", "TERM", "CHUNKSERVERS", "STATE"]);
         for c in list {
             let replicas: Vec<String> =
                 c.replicas.iter().map(|r| r.chunkserver.to_string()).collect();
             let leader = if c.leader == 0 { "-".to_owned() } else { c.leader.to_string() };
-            table.row([c.id.to_string(), leader, c.term.to_string(), replicas.join(" ")]);
+            table.row([
+                c.id.to_string(),
+                leader,
+                c.term.to_string(),
+                replicas.join(" "),
+                c.state.clone(),
+            ]);
         }
         format!("{table}{}", counted(list.len(), "copyset"))
     })

@@ -20,7 +20,8 @@
 //! | `file_device.rs` | the device of `nbd serve --file`, for measurements |
 //! | `nbd_map/` | `nbd map`, `unmap`, `ls`: `/dev/nbdN` |
 //! | `tls.rs` | `tls`: certificates |
-//! | `bench/` | `bench` |
+//! | `why/` | `why` |
+//! | `bench.rs`, `console.rs` | start the crates of the same names |
 //! | `dev/` | `dev`: a cluster on this machine |
 //! | `daemon/` | `mds`, `chunkserver`, `snapclone` |
 //! | `task.rs` | `task`; submitting tasks to snapclone |
@@ -39,6 +40,7 @@ mod bench;
 mod checksum;
 mod cluster;
 mod connect;
+mod console;
 mod copy_out;
 mod daemon;
 mod dev;
@@ -74,6 +76,7 @@ mod verify;
 mod vhost;
 mod volume;
 mod volume_space;
+mod why;
 
 use args::{Cli, Command, Parsed};
 use connect::Context;
@@ -154,7 +157,9 @@ async fn act_as_client(context: Context, command: Command) -> Result<(), CliErro
         Command::Task(command) => task::run(c, command).await,
         Command::VhostBlk(args) => Box::pin(vhost::run(c, *args)).await,
         Command::Nbd(command) => nbd::run(c, command).await,
-        Command::Bench(args) => Box::pin(bench::run(c, *args)).await,
+        Command::Bench(args) => ogee_bench::run(c, *args).await,
+        Command::Why(args) => why::run(c, args).await,
+        Command::Console(args) => console::run(c, args).await,
         Command::Mds(MdsArgs { command: Some(command), .. }) => mds::run(c, command).await,
         Command::Mds(_)
         | Command::Chunkserver(_)

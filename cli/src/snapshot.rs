@@ -113,6 +113,17 @@ struct GroupView {
     snapshots: Vec<SnapshotView>,
 }
 
+impl SnapshotView {
+    fn how(&self) -> &str {
+        match &self.hold[..] {
+            "held" => "its client paused writes",
+            "detached" => "not attached",
+            "bypassed" => "its client did not answer; as after a power cut",
+            other => other,
+        }
+    }
+}
+
 impl From<m::Snapshot> for SnapshotView {
     fn from(s: m::Snapshot) -> Self {
         Self {
@@ -161,7 +172,7 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
                 let timed =
                     Timed { result: SnapshotView::from(reply), elapsed_ms: elapsed_ms(start) };
                 out.result(&timed, |t| {
-                    format!("created {snapshot} in {:.1} ms ({})", t.elapsed_ms, t.result.hold)
+                    format!("created {snapshot} in {:.1} ms ({})", t.elapsed_ms, t.result.how())
                 })
             }
             several => {
@@ -244,7 +255,7 @@ fn joined(snapshots: &[SnapshotRef]) -> String {
 fn created(snapshots: &[SnapshotRef], timed: &Timed<GroupView>) -> String {
     let GroupView { group, snapshots: made } = &timed.result;
     let line =
-        |(name, made): (&SnapshotRef, &SnapshotView)| format!("created {name} ({})\n", made.hold);
+        |(name, made): (&SnapshotRef, &SnapshotView)| format!("created {name} ({})\n", made.how());
     let lines: String = snapshots.iter().zip(made).map(line).collect();
     format!(
         "{lines}{} as one cut, group {group}, in {:.1} ms",

@@ -402,24 +402,34 @@ async fn hydrate(mds: &MdsClient, out: Output, args: &HydrateArgs) -> Result<(),
     })
 }
 
-async fn ls(mds: &MdsClient, out: Output, args: &LsArgs) -> Result<(), CliError> {
-    let mut volumes: Vec<VolumeView> = Vec::new();
+/// All pages of a folder's listing.
+pub(crate) async fn list(
+    mds: &MdsClient,
+    folder: &str,
+    recursive: bool,
+) -> Result<Vec<m::Volume>, CliError> {
+    let mut volumes: Vec<m::Volume> = Vec::new();
     loop {
         let request = m::ListVolumesRequest {
-            directory: args.folder.clone(),
-            recursive: args.recursive,
+            directory: folder.to_owned(),
+            recursive,
             start_after: volumes.last().map(|v| v.path.clone()).unwrap_or_default(),
             limit: PAGE_VOLUMES,
         };
         let reply = mds.list_volumes(request).await;
-        let name = if args.folder.is_empty() { "/" } else { &args.folder };
+        let name = if folder.is_empty() { "/" } else { folder };
         let reply = reply.map_err(|e| call_failed(&format!("list folder {name}"), &e))?;
         let more = reply.more && !reply.volumes.is_empty();
-        volumes.extend(reply.volumes.into_iter().map(VolumeView::from));
+        volumes.extend(reply.volumes);
         if !more {
-            break;
+            return Ok(volumes);
         }
     }
+}
+
+async fn ls(mds: &MdsClient, out: Output, args: &LsArgs) -> Result<(), CliError> {
+    let volumes = list(mds, &args.folder, args.recursive).await?;
+    let volumes: Vec<_> = volumes.into_iter().map(VolumeView::from).collect();
     out.result(&volumes, |volumes| listing(volumes))
 }
 

@@ -53,7 +53,7 @@ pub(crate) struct Attachment {
     pub(crate) layout: LayoutCache,
     pub(crate) fences: FenceTable,
     pub(crate) size: watch::Sender<u64>,
-    pub(crate) stats: Stats,
+    pub(crate) stats: Arc<Stats>,
     /// Wakes the control task to ask the MDS for the current state.
     pub(crate) resubscribe: Arc<Notify>,
     pub(crate) tasks: Mutex<Vec<JoinHandle<()>>>,

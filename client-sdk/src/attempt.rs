@@ -20,6 +20,7 @@ use crate::stats::bump;
 use crate::verdict::{AttemptVerdict, judge, settle};
 use bytes::Bytes;
 use ogee_common::checksum::fragment_crcs;
+use ogee_common::clock::{self, Instant};
 use ogee_common::geometry::{ChunkSpan, page_fragments};
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, VolumeSeq};
 use ogee_common::limits::CORRUPT_RETRIES_MAX;
@@ -29,9 +30,11 @@ use ogee_proto::data::{
     PageMapReply, PasteHead, PastePages, ReadHead, ReadReply, Status, ThinReply, WriteHead,
     ZeroHead,
 };
+use ogee_proto::mds::RequestTimes;
 use smallvec::SmallVec;
 use std::error::Error;
 use std::future::Future;
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Once;
 use std::time::Duration;
@@ -181,6 +184,7 @@ impl<'a> DataPath<'a> {
             quick: 0,
             mismatches: 0,
         };
+        let began = clock::now();
         loop {
             self.at.gate.check()?;
             let floor = self.at.gate.floor();
@@ -211,6 +215,7 @@ impl<'a> DataPath<'a> {
                 continue;
             }
             let before = account.as_mut().map(|a| a.sending(seq));
+            let sent_at = clock::now();
             let answer = self.send(request, &target, seq, &connection).await;
             let sent = SentAttempt { target, seq, round, answer };
             let next = match &sent.answer {
@@ -221,14 +226,41 @@ impl<'a> DataPath<'a> {
                 settle(account, before, next);
             }
             if next == AttemptVerdict::Done
-                && let Some(outcome) =
-                    sent.answer.as_ref().and_then(|frame| verified(request, frame))
+                && let Some(frame) = &sent.answer
+                && let Some(outcome) = verified(request, frame)
             {
+                self.count(request, &sent.target, frame, began..sent_at);
                 return Ok(outcome);
             }
             bump(&self.at.stats.retries);
             Box::pin(self.prepare_retry(request, &sent, next, &mut pauses)).await?;
         }
+    }
+
+    /// Records where the time of a successful request went. `retries` ends with its last attempt.
+    fn count(
+        &self,
+        request: &Request,
+        target: &LeaderTarget,
+        reply: &Frame,
+        retries: Range<Instant>,
+    ) {
+        let round_trip = clock::micros(retries.end.elapsed());
+        let server = reply.header.service.micros().map_or(round_trip, |n| n.min(round_trip));
+        let times = RequestTimes {
+            copyset: request.copyset.0,
+            chunkserver: target.chunkserver.0,
+            transit_micros: round_trip - server,
+            retry_micros: clock::micros(retries.end - retries.start),
+            ..RequestTimes::default()
+        };
+        self.at.stats.answered(match reply.header.opcode {
+            Opcode::Read => RequestTimes { reads: 1, read_micros: server, ..times },
+            Opcode::Write | Opcode::Zero => {
+                RequestTimes { writes: 1, write_micros: server, ..times }
+            }
+            _ => return,
+        });
     }
 
     /// Raises the copyset's fence if necessary and returns its round, or 0 if no fence is needed.

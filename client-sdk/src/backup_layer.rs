@@ -15,7 +15,6 @@ use crate::gate::Gate;
 use crate::io::Unplaced;
 use crate::layout::LayoutCache;
 use crate::session::ClientSession;
-use crate::stats::Stats;
 use crate::thin::paste_of;
 use crate::throttle::Throttle;
 use bytes::Bytes;
@@ -79,7 +78,7 @@ impl BackupLayer {
             layout: LayoutCache::new(parent.layer, None),
             fences: Default::default(),
             size: watch::Sender::new(parent.size_bytes),
-            stats: Stats::default(),
+            stats: Arc::default(),
             resubscribe: Arc::default(),
             tasks: Default::default(),
         }

@@ -89,6 +89,9 @@ rpcs! {
     pub upgrade_cluster(m::UpgradeClusterRequest) -> m::ClusterVersions;
     /// Pauses or resumes rebalancing; rebuilds continue. Idempotent.
     pub pause_rebalance(m::PauseRebalanceRequest) -> m::Empty;
+    /// Limits how fast replicas move for balance or a drain. Idempotent.
+    pub limit_rebalance(m::LimitRebalanceRequest) -> m::Empty;
+    pub(crate) report_io(m::ClientSample) -> m::Empty;
     /// Forgets a chunkserver that is out and has no replicas.
     pub remove_chunkserver(m::RemoveChunkserverRequest) -> m::Empty;
     /// Removes an MDS node permanently. Idempotent.
@@ -133,6 +136,7 @@ rpcs! {
 }
 
 slow_rpcs! {
+    sample_io_once sample_io(m::SampleIoRequest) -> m::IoSample;
     finish_recovery_raw finish_recovery(m::FinishRecoveryRequest) -> m::RecoveryResult;
     create_volume_raw create_volume(m::CreateVolumeRequest) -> m::Volume;
     delete_volume_raw delete_volume(m::DeleteVolumeRequest) -> m::Empty;
@@ -434,6 +438,14 @@ impl MdsClient {
     /// Replicas that are moving to other chunkservers.
     pub async fn list_moves(&self) -> Result<m::MoveList, MdsCallError> {
         self.call("list_moves", |mut c| async move { c.list_moves(m::Empty {}).await }).await
+    }
+
+    /// Watches the IO of a volume at its client and at the chunkservers for a few seconds.
+    pub async fn sample_io(
+        &self,
+        request: m::SampleIoRequest,
+    ) -> Result<m::IoSample, MdsCallError> {
+        self.sample_io_once(request).await
     }
 
     /// How replicas are spread over the disks, and the moves still needed to balance them.

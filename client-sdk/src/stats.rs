@@ -4,8 +4,13 @@
 //! `inflight` ever decreases. To get rates or percentiles, subtract two samples.
 
 use ogee_common::clock;
+use ogee_common::id::{ChunkserverId, CopysetId};
+use ogee_proto::load::probe_lag;
+use ogee_proto::mds::{ClientSample, LoopLag, RequestTimes};
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// Buckets of a latency histogram. Bucket `i` counts IOs that took `[2^i, 2^(i+1))` microseconds;
@@ -43,6 +48,8 @@ pub struct OpStats {
     pub errors: u64,
     /// Bytes of successful IOs.
     pub bytes: u64,
+    /// The sum of all latencies, in microseconds.
+    pub micros: u64,
     /// Histogram of durations, see [`LATENCY_BUCKETS`].
     pub latency_us_log2: [u64; LATENCY_BUCKETS],
 }
@@ -74,6 +81,14 @@ pub struct VolumeStats {
     pub holds: u64,
     /// IOs that waited for the volume's limits before they began.
     pub throttled: u64,
+    /// Microseconds that IOs waited for the volume's limits.
+    pub limit_micros: u64,
+    /// Microseconds that requests spent on finding the leader and on failed attempts.
+    pub retry_micros: u64,
+    /// Microseconds that requests and replies were on their way.
+    pub transit_micros: u64,
+    /// Microseconds that requests spent in chunkservers.
+    pub server_micros: u64,
 }
 
 #[derive(Debug, Default)]
@@ -81,6 +96,7 @@ struct OpCounters {
     ops: AtomicU64,
     errors: AtomicU64,
     bytes: AtomicU64,
+    micros: AtomicU64,
     latency: [AtomicU64; LATENCY_BUCKETS],
 }
 
@@ -91,6 +107,7 @@ impl OpCounters {
             ops: get(&self.ops),
             errors: get(&self.errors),
             bytes: get(&self.bytes),
+            micros: get(&self.micros),
             latency_us_log2: std::array::from_fn(|i| get(&self.latency[i])),
         }
     }
@@ -107,13 +124,82 @@ pub(crate) struct Stats {
     pub(crate) checksum_mismatches: AtomicU64,
     pub(crate) holds: AtomicU64,
     pub(crate) throttled: AtomicU64,
+    limit_micros: AtomicU64,
+    retry_micros: AtomicU64,
+    transit_micros: AtomicU64,
+    server_micros: AtomicU64,
+    /// Samples that are running. Without one, `by_leader` is not touched.
+    sampling: AtomicU64,
+    by_leader: Mutex<BTreeMap<(CopysetId, ChunkserverId), RequestTimes>>,
 }
 
 pub(crate) fn bump(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
+/// The counters of `sum` and `other`, combined one by one.
+fn combine(sum: RequestTimes, other: &RequestTimes, op: fn(u64, u64) -> u64) -> RequestTimes {
+    RequestTimes {
+        reads: op(sum.reads, other.reads),
+        read_micros: op(sum.read_micros, other.read_micros),
+        writes: op(sum.writes, other.writes),
+        write_micros: op(sum.write_micros, other.write_micros),
+        transit_micros: op(sum.transit_micros, other.transit_micros),
+        retry_micros: op(sum.retry_micros, other.retry_micros),
+        ..sum
+    }
+}
+
 impl Stats {
+    fn by_leader(&self) -> MutexGuard<'_, BTreeMap<(CopysetId, ChunkserverId), RequestTimes>> {
+        self.by_leader.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Counts a request that succeeded.
+    pub(crate) fn answered(&self, times: RequestTimes) {
+        self.retry_micros.fetch_add(times.retry_micros, Ordering::Relaxed);
+        self.transit_micros.fetch_add(times.transit_micros, Ordering::Relaxed);
+        self.server_micros.fetch_add(times.read_micros + times.write_micros, Ordering::Relaxed);
+        if self.sampling.load(Ordering::Relaxed) > 0 {
+            let mut all = self.by_leader();
+            let sum = all
+                .entry((CopysetId(times.copyset), ChunkserverId(times.chunkserver)))
+                .or_default();
+            *sum = combine(times, sum, u64::saturating_add);
+        }
+    }
+
+    /// Watches the IO for `time`, for `ogee why`. Samples may overlap; do not cancel one.
+    pub(crate) async fn sample(&self, time: Duration) -> ClientSample {
+        let (began, before, earlier) = (clock::now(), self.snapshot(), self.by_leader().clone());
+        let mut lag = LoopLag::default();
+        bump(&self.sampling);
+        let Err(_elapsed) = tokio::time::timeout(time, probe_lag(|delay| lag.record(delay))).await;
+        self.sampling.fetch_sub(1, Ordering::Relaxed);
+        let (now, later) = (self.snapshot(), self.by_leader().clone());
+        // A flush only waits for writes, whose time is counted already.
+        let grown = |of: fn(&OpStats) -> u64| {
+            let sum =
+                |s: &VolumeStats| of(&s.read) + of(&s.write) + of(&s.discard) + of(&s.write_zeroes);
+            sum(&now) - sum(&before)
+        };
+        let requests = later.into_iter().map(|(key, times)| {
+            earlier.get(&key).map_or(times, |old| combine(times, old, u64::saturating_sub))
+        });
+        ClientSample {
+            token: 0,
+            micros: clock::micros(began.elapsed()),
+            lag: Some(lag),
+            ios: grown(|o| o.ops),
+            errors: grown(|o| o.errors),
+            bytes: grown(|o| o.bytes),
+            in_flight: now.inflight,
+            io_micros: grown(|o| o.micros),
+            limit_micros: now.limit_micros - before.limit_micros,
+            requests: requests.filter(|times| times.reads + times.writes > 0).collect(),
+        }
+    }
+
     /// Counts an IO from now until [`OpTimer::done`]; one that is dropped counts as failed.
     pub(crate) fn start(&self, verb: Verb) -> OpTimer<'_> {
         bump(&self.inflight);
@@ -137,6 +223,10 @@ impl Stats {
             checksum_mismatches: get(&self.checksum_mismatches),
             holds: get(&self.holds),
             throttled: get(&self.throttled),
+            limit_micros: get(&self.limit_micros),
+            retry_micros: get(&self.retry_micros),
+            transit_micros: get(&self.transit_micros),
+            server_micros: get(&self.server_micros),
         }
     }
 }
@@ -151,6 +241,12 @@ pub(crate) struct OpTimer<'a> {
 }
 
 impl OpTimer<'_> {
+    /// Counts the time so far as a wait for the volume's limits.
+    pub(crate) fn was_throttled(&self) {
+        bump(&self.stats.throttled);
+        self.stats.limit_micros.fetch_add(clock::micros(self.started.elapsed()), Ordering::Relaxed);
+    }
+
     /// Marks the IO as successful.
     pub(crate) fn done(mut self, bytes: u64) {
         self.bytes = Some(bytes);
@@ -165,7 +261,9 @@ impl Drop for OpTimer<'_> {
             Some(bytes) => _ = counters.bytes.fetch_add(bytes, Ordering::Relaxed),
             None => bump(&counters.errors),
         }
-        bump(&counters.latency[bucket(self.started.elapsed())]);
+        let took = self.started.elapsed();
+        bump(&counters.latency[bucket(took)]);
+        counters.micros.fetch_add(clock::micros(took), Ordering::Relaxed);
         self.stats.inflight.fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -22,7 +22,7 @@ use crate::profile::{PageRun, ProfileRecorder};
 use crate::renew;
 use crate::session::ClientSession;
 use crate::space::VolumeSpace;
-use crate::stats::{Stats, Verb, VolumeStats, bump};
+use crate::stats::{OpTimer, Verb, VolumeStats};
 use crate::throttle::Throttle;
 use crate::token_bucket::Lane;
 use crate::watch as control;
@@ -265,7 +265,7 @@ impl Volume {
             layout: LayoutCache::new(layer, live_reader.then_some(live)),
             fences: Default::default(),
             size: watch::Sender::new(grant.size_bytes),
-            stats: Stats::default(),
+            stats: Arc::default(),
             resubscribe: Arc::default(),
             tasks: Default::default(),
         };
@@ -445,7 +445,7 @@ impl Volume {
 
     /// Applies the rate limits, even to IO that will be refused. Zeroing unplaced segments is
     /// exempt: it costs nothing, and creating a file system does it to the whole disk.
-    async fn throttle(&self, verb: Verb, offset: u64, len: u64) {
+    async fn throttle(&self, timer: &OpTimer<'_>, verb: Verb, offset: u64, len: u64) {
         let (lane, bytes) = match verb {
             Verb::Read => (Lane::Read, len.min(LEN_MAX)),
             Verb::Write => (Lane::Write, len.min(LEN_MAX)),
@@ -458,7 +458,7 @@ impl Volume {
             Verb::Flush => return,
         };
         if self.at.throttle.enter(lane, bytes).await {
-            bump(&self.at.stats.throttled);
+            timer.was_throttled();
         }
     }
 
@@ -471,7 +471,7 @@ impl Volume {
         io: impl Future<Output = Result<T, IoFailure>>,
     ) -> Result<T, IoError> {
         let timer = self.at.stats.start(verb);
-        self.throttle(verb, offset, len).await;
+        self.throttle(&timer, verb, offset, len).await;
         match self.limited(io).await {
             Ok(value) => {
                 timer.done(len);

@@ -15,9 +15,13 @@ use crate::gate::DrainOutcome;
 use crate::mds_client::{MdsClient, refusal};
 use crate::stats::bump;
 use ogee_common::clock;
+use ogee_common::limits::IO_SAMPLE_MAX;
 use ogee_common::rng;
-use ogee_proto::mds::{AckHoldRequest, AttachEvent, WatchAttachRequest, attach_event::Event};
-use ogee_proto::{MdsErrorKind, volume_limits};
+use ogee_proto::data::{PROTOCOL_MAX, PROTOCOL_MIN};
+use ogee_proto::mds::{
+    AckHoldRequest, AttachEvent, Build, ClientSample, WatchAttachRequest, attach_event::Event,
+};
+use ogee_proto::{BUILD_VERSION, MdsErrorKind, volume_limits};
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -38,6 +42,11 @@ pub(crate) fn start(at: &Arc<Attachment>) {
         volume: at.info.volume.0,
         epoch: at.info.epoch.0,
         client: at.cluster.client,
+        build: Some(Build {
+            version: BUILD_VERSION.to_owned(),
+            protocol_min: PROTOCOL_MIN.into(),
+            protocol_max: PROTOCOL_MAX.into(),
+        }),
     };
     let watcher = AttachWatcher {
         at: Arc::downgrade(at),
@@ -96,7 +105,7 @@ impl AttachWatcher {
     async fn run(mut self) {
         let (mut pause, pause_max) = self.backoff;
         loop {
-            match self.mds.watch_attach(self.request).await {
+            match self.mds.watch_attach(self.request.clone()).await {
                 Ok(stream) => {
                     pause = self.backoff.0;
                     if self.follow(stream).await == WatchFlow::Stop {
@@ -175,6 +184,16 @@ impl AttachWatcher {
                 at.gate.hold(token);
                 let hold = drain_and_acknowledge(Arc::downgrade(&at), token);
                 self.holding = Some(HoldTask(tokio::spawn(hold)));
+            }
+            Event::Sample(order) => {
+                let (stats, mds) = (at.stats.clone(), self.mds.clone());
+                let time = Duration::from_millis(order.millis.into()).min(IO_SAMPLE_MAX);
+                tokio::spawn(async move {
+                    let sample = ClientSample { token: order.token, ..stats.sample(time).await };
+                    if let Err(error) = mds.report_io(sample).await {
+                        tracing::debug!(target: "controlpath", %error, "report IO");
+                    }
+                });
             }
             Event::Detached(_) => {
                 tracing::warn!(target: "controlpath", volume = %at.info.name, "the volume was taken by another attach");

@@ -22,3 +22,23 @@ pub fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
+
+/// A duration in whole microseconds.
+#[must_use]
+pub fn micros(time: std::time::Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// Shows microseconds for people: `85 µs`, `1.4 ms`, `2.0 s`.
+#[derive(Debug, Clone, Copy)]
+pub struct Micros(pub u64);
+
+impl std::fmt::Display for Micros {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.0 {
+            n @ ..1000 => write!(f, "{n} µs"),
+            n @ 1000..1_000_000 => write!(f, "{:.1} ms", n as f64 / 1e3),
+            n => write!(f, "{:.1} s", n as f64 / 1e6),
+        }
+    }
+}

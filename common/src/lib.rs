@@ -16,3 +16,4 @@ pub mod qos;
 pub mod rng;
 pub mod sim;
 pub mod size;
+pub mod table;

@@ -3,8 +3,8 @@
 //! Invariant: this only reads counters and does not affect the IO path.
 
 use crate::error::{CliError, ErrorKind};
-use ogee_client::{OpStats, Volume, VolumeStats};
-use ogee_metrics::{Figures, MetricsServer, Page};
+use ogee_client::{LATENCY_BUCKETS, OpStats, Volume, VolumeStats};
+use ogee_metrics::{Figures, Latencies, MetricsServer, Page};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -91,16 +91,15 @@ pub fn fill(volumes: &[Volume], page: &mut Page<'_>) -> std::fmt::Result {
     for (name, meaning, value) in OF_VOLUME {
         page.counter(name, meaning, sum(value))?;
     }
-    Ok(())
+    let named: Vec<_> =
+        volumes.iter().map(|v| v.attach_info().name.to_string()).zip(stats).collect();
+    fill_latencies(&by_name(&named), page)
 }
 
 /// Writes the metrics with a `volume` label. Volumes with the same name are summed, because a page
 /// must not repeat a series.
 pub fn fill_by_volume(volumes: &[(String, VolumeStats)], page: &mut Page<'_>) -> std::fmt::Result {
-    let mut by_name: BTreeMap<&str, Vec<&VolumeStats>> = BTreeMap::new();
-    for (name, stats) in volumes {
-        by_name.entry(name).or_default().push(stats);
-    }
+    let by_name = by_name(volumes);
     for (name, meaning, value) in OF_KIND {
         let values = by_name.iter().flat_map(|(volume, stats)| {
             KINDS.map(|(kind, of_kind)| ([*volume, kind], sum(stats, |s| value(of_kind(s)))))
@@ -117,7 +116,38 @@ pub fn fill_by_volume(volumes: &[(String, VolumeStats)], page: &mut Page<'_>) ->
             by_name.iter().map(|(volume, stats)| (*volume, sum(stats, value))),
         )?;
     }
-    Ok(())
+    fill_latencies(&by_name, page)
+}
+
+type StatsByName<'a> = BTreeMap<&'a str, Vec<&'a VolumeStats>>;
+
+fn by_name(volumes: &[(String, VolumeStats)]) -> StatsByName<'_> {
+    let mut by_name = StatsByName::new();
+    for (name, stats) in volumes {
+        by_name.entry(name).or_default().push(stats);
+    }
+    by_name
+}
+
+fn fill_latencies(by_name: &StatsByName<'_>, page: &mut Page<'_>) -> std::fmt::Result {
+    let [reads, writes, ..] = KINDS;
+    let latencies = by_name.iter().flat_map(|(volume, stats)| {
+        [reads, writes].map(|(kind, of)| {
+            let log2 =
+                (0..LATENCY_BUCKETS).map(|i| sum(stats, |s| of(s).latency_us_log2[i])).collect();
+            ([*volume, kind], Latencies { sum_micros: sum(stats, |s| of(s).micros), log2 })
+        })
+    });
+    page.latencies_by("volume_latency_seconds", "Latency of IOs", ["volume", "kind"], latencies)?;
+    let stages = by_name.iter().flat_map(|(volume, stats)| {
+        [
+            ([*volume, "limits"], sum(stats, |s| s.limit_micros)),
+            ([*volume, "retries"], sum(stats, |s| s.retry_micros)),
+            ([*volume, "network"], sum(stats, |s| s.transit_micros)),
+            ([*volume, "chunkserver"], sum(stats, |s| s.server_micros)),
+        ]
+    });
+    page.seconds_by("volume_stage_seconds", "Where IOs spent time", ["volume", "stage"], stages)
 }
 
 fn sum(stats: &[&VolumeStats], value: impl Fn(&VolumeStats) -> u64) -> u64 {

@@ -6,6 +6,7 @@
 
 pub mod data;
 pub mod link;
+pub mod load;
 pub mod metadata_copy;
 pub mod net;
 mod qos;

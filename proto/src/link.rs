@@ -8,10 +8,11 @@
 
 use crate::data::{
     DecodeError, Frame, FrameReader, HelloHead, HelloReply, Opcode, OutFrame, PROTOCOL_MAX,
-    PROTOCOL_MIN, Role, Status,
+    PROTOCOL_MIN, Role, ServiceTime, Status,
 };
 use crate::net::{Network, Peer, Plane, ReadHalf, Stream, WriteHalf};
 use bytes::Bytes;
+use ogee_common::clock::{self, Instant};
 use ogee_common::limits::CONNECTION_REQUESTS_MAX;
 use smallvec::SmallVec;
 use std::collections::{HashMap, VecDeque};
@@ -339,13 +340,22 @@ pub struct Responder {
     queue: Arc<SendQueue>,
     opcode: Opcode,
     request: u64,
+    received: Instant,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Responder {
     /// Sends the reply.
     pub fn send(self, status: Status, head: &[u8], payload: Bytes) {
-        self.queue.push(OutFrame::reply(self.opcode, status, self.request, head, payload));
+        let took = ServiceTime::from_micros(clock::micros(self.received.elapsed()));
+        self.queue.push(OutFrame::timed_reply(
+            self.opcode,
+            status,
+            took,
+            self.request,
+            head,
+            payload,
+        ));
     }
 
     /// Sends a reply that is only a status.
@@ -461,6 +471,15 @@ async fn serve_requests<H: Handler>(
         }
         let permit = permits.clone().acquire_owned().await.expect("the semaphore is never closed");
         let (opcode, request) = (frame.header.opcode, frame.header.request);
-        handler.handle(frame, Responder { queue: queue.clone(), opcode, request, _permit: permit });
+        handler.handle(
+            frame,
+            Responder {
+                queue: queue.clone(),
+                opcode,
+                request,
+                received: clock::now(),
+                _permit: permit,
+            },
+        );
     }
 }

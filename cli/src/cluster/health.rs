@@ -49,7 +49,7 @@ pub(super) fn judge(s: &m::ClusterStatusReply) -> (Health, Vec<String>) {
         Health::StandingStill,
         s.copysets_stopped > 0,
         format!(
-            "{} have no leader or no majority of replicas, and IO on them waits (ogee cluster chunkservers)",
+            "{} have no leader or no majority of replicas, and IO on them waits (ogee cluster outage)",
             copysets(s.copysets_stopped)
         ),
     );
@@ -96,6 +96,11 @@ pub(super) fn judge(s: &m::ClusterStatusReply) -> (Health, Vec<String>) {
             verb(s.orphans, "replica")
         ),
     );
+    for (ids, what) in [(&s.slow, "slower than peers"), (&s.nearly_full, "nearly full")] {
+        let ids: Vec<String> = ids.iter().map(u32::to_string).collect();
+        let reason = format!("{what}: chunkserver {} (ogee cluster chunkservers)", ids.join(", "));
+        add(Health::Served, !ids.is_empty(), reason);
+    }
     let versions = match s.daemons_older {
         0 => {
             "all daemons are upgraded, which is not finalised yet (ogee cluster upgrade)".to_owned()

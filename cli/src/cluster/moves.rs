@@ -4,7 +4,9 @@ use crate::connect::{Context, Mds};
 use crate::error::CliError;
 use crate::output::{Progress, Table, counted};
 use crate::sdk_error::call_failed;
+use indicatif::HumanDuration;
 use ogee_common::clock;
+use ogee_common::size::ByteLen;
 use ogee_proto::mds as m;
 use serde::Serialize;
 use std::time::Duration;
@@ -13,7 +15,7 @@ use std::time::Duration;
 const LOOK: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Serialize)]
-struct MoveView {
+pub(super) struct MoveView {
     copyset: u32,
     from: u32,
     to: u32,
@@ -21,6 +23,8 @@ struct MoveView {
     seconds: u64,
     applied: u64,
     leader_applied: u64,
+    bytes: u64,
+    copied_bytes: u64,
 }
 
 #[derive(Debug, Serialize)]
@@ -28,44 +32,62 @@ struct MovesView {
     moves: Vec<MoveView>,
     /// Replicas on chunkservers that are out, which have no move yet.
     waiting: u32,
+    bytes_left: u64,
+    bytes_per_second: u64,
+}
+
+impl From<m::Move> for MoveView {
+    fn from(v: m::Move) -> Self {
+        let m::Move {
+            copyset, from, to, state, applied, leader_applied, bytes, copied_bytes, ..
+        } = v;
+        let started = Some(v.started_unix_ms).filter(|ms| *ms > 0);
+        let seconds = started.map_or(0, |ms| clock::unix_ms().saturating_sub(ms) / 1000);
+        Self { copyset, from, to, state, seconds, applied, leader_applied, bytes, copied_bytes }
+    }
 }
 
 impl From<m::MoveList> for MovesView {
-    fn from(list: m::MoveList) -> Self {
-        let now = clock::unix_ms();
-        let view = |v: m::Move| MoveView {
-            copyset: v.copyset,
-            from: v.from,
-            to: v.to,
-            state: v.state,
-            seconds: now.saturating_sub(v.started_unix_ms) / 1000,
-            applied: v.applied,
-            leader_applied: v.leader_applied,
-        };
-        Self { moves: list.moves.into_iter().map(view).collect(), waiting: list.waiting }
+    fn from(m::MoveList { moves, waiting, bytes_left, bytes_per_second }: m::MoveList) -> Self {
+        let moves = moves.into_iter().map(MoveView::from).collect();
+        Self { moves, waiting, bytes_left, bytes_per_second }
+    }
+}
+
+pub(super) fn table(moves: &[MoveView]) -> Table {
+    let mut table = Table::new(&["COPYSET", "FROM", "TO", "STATE", "SECONDS", "COPIED", "SIZE"]);
+    for v in moves {
+        table.row([
+            v.copyset.to_string(),
+            v.from.to_string(),
+            v.to.to_string(),
+            v.state.clone(),
+            v.seconds.to_string(),
+            ByteLen(v.copied_bytes).to_string(),
+            ByteLen(v.bytes).to_string(),
+        ]);
+    }
+    table
+}
+
+/// What is left to copy, and how long that takes at the current rate.
+pub(super) fn outlook(bytes: u64, bytes_per_second: u64) -> String {
+    let (left, rate) = (ByteLen(bytes), ByteLen(bytes_per_second));
+    match bytes.checked_div(bytes_per_second).map(Duration::from_secs) {
+        Some(time) => format!("{left} left at {rate}/s, ETA {}", HumanDuration(time)),
+        None => format!("{left} left"),
     }
 }
 
 impl MovesView {
-    fn left(&self) -> u64 {
-        self.moves.len() as u64 + u64::from(self.waiting)
+    fn is_done(&self) -> bool {
+        self.moves.is_empty() && self.waiting == 0
     }
 
     fn text(&self) -> String {
-        let mut table =
-            Table::new(&["COPYSET", "FROM", "TO", "STATE", "SECONDS", "APPLIED", "LEADER"]);
-        for v in &self.moves {
-            table.row([
-                v.copyset.to_string(),
-                v.from.to_string(),
-                v.to.to_string(),
-                v.state.clone(),
-                v.seconds.to_string(),
-                v.applied.to_string(),
-                v.leader_applied.to_string(),
-            ]);
-        }
-        format!("{table}{}, {} waiting", counted(self.moves.len(), "move"), self.waiting)
+        let (table, moves) = (table(&self.moves), counted(self.moves.len(), "move"));
+        let outlook = outlook(self.bytes_left, self.bytes_per_second);
+        format!("{table}{moves}, {} waiting; {outlook}", self.waiting)
     }
 }
 
@@ -77,13 +99,11 @@ pub(super) async fn run(context: &Context, watch: bool) -> Result<(), CliError> 
     let mds = context.mds()?;
     let mut view = list(&mds).await?;
     if watch {
-        let mut left = view.left();
-        let progress = Progress::items("rebuild", left, context.global.json);
-        while left > 0 {
+        let progress = Progress::new("rebuild", view.bytes_left, context.global.json);
+        while !view.is_done() {
             tokio::time::sleep(LOOK).await;
             view = list(&mds).await?;
-            progress.advance(left.saturating_sub(view.left()));
-            left = view.left();
+            progress.set_left(view.bytes_left);
         }
         progress.finish();
     }

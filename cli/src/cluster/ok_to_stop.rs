@@ -7,6 +7,7 @@ use crate::output::counted;
 use crate::sdk_error::call_failed;
 use ogee_proto::mds as m;
 use serde::Serialize;
+use std::net::SocketAddr;
 
 #[derive(Debug, Serialize)]
 struct OkToStopView {
@@ -16,6 +17,28 @@ struct OkToStopView {
 }
 
 impl OkToStopView {
+    fn add_host(
+        &mut self,
+        host: &str,
+        disks: &[m::Chunkserver],
+        nodes: &[m::MdsPeer],
+    ) -> Result<(), CliError> {
+        let ip = |addr: &str| addr.parse::<SocketAddr>().ok().map(|addr| addr.ip());
+        let given = host.parse().ok();
+        let named = |c: &&m::Chunkserver| c.host == host || given.is_some() && ip(&c.addr) == given;
+        let ips: Vec<_> =
+            disks.iter().filter(named).filter_map(|c| ip(&c.addr)).chain(given).collect();
+        let nodes = nodes.iter().filter(|node| ip(&node.addr).is_some_and(|ip| ips.contains(&ip)));
+        let before = self.chunkservers.len() + self.mds.len();
+        self.chunkservers.extend(disks.iter().filter(named).map(|c| c.id));
+        self.mds.extend(nodes.map(|node| node.id));
+        if self.chunkservers.len() + self.mds.len() == before {
+            let text = format!("no daemon is known on {host}: ogee cluster chunkservers");
+            return Err(CliError::new(ErrorKind::NotFound, text));
+        }
+        Ok(())
+    }
+
     fn subject(&self) -> String {
         let list = |ids: &[u32]| ids.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");
         let named = [("chunkserver", &self.chunkservers), ("MDS node", &self.mds)];
@@ -59,7 +82,17 @@ fn mds_objection(status: &m::ClusterStatusReply, ids: &[u32]) -> Result<Option<S
 /// Fails with `Conflict` if stopping is unsafe.
 pub(super) async fn run(context: &Context, args: OkToStopArgs) -> Result<(), CliError> {
     let mds = context.mds()?;
-    let view = OkToStopView { ok: true, chunkservers: args.chunkservers, mds: args.mds_node };
+    let mut view = OkToStopView { ok: true, chunkservers: args.chunkservers, mds: args.mds_node };
+    if !args.host.is_empty() {
+        let failed = |e| call_failed("list the daemons", &e);
+        let disks = mds.list_chunkservers().await.map_err(failed)?.chunkservers;
+        let nodes = mds.cluster_status().await.map_err(failed)?.mds;
+        args.host.iter().try_for_each(|host| view.add_host(host, &disks, &nodes))?;
+    }
+    for ids in [&mut view.chunkservers, &mut view.mds] {
+        ids.sort_unstable();
+        ids.dedup();
+    }
     let mut objections = vec![];
     if !view.chunkservers.is_empty() {
         let request = m::CheckStopRequest { chunkservers: view.chunkservers.clone() };

@@ -1,13 +1,17 @@
 //! `ogee cluster rebalance`: the distribution of replicas over disks, and the pending moves.
 
 use super::RebalanceArgs;
-use crate::connect::Context;
+use super::moves::{self, MoveView};
+use crate::connect::{Context, Mds};
 use crate::error::CliError;
-use crate::output::{Table, counted};
+use crate::output::{Progress, Table, counted};
 use crate::sdk_error::call_failed;
 use ogee_common::size::ByteLen;
 use ogee_proto::mds as m;
 use serde::Serialize;
+use std::time::Duration;
+
+const LOOK: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Serialize)]
 struct DiskShareView {
@@ -30,10 +34,20 @@ struct RebalanceView {
     bytes: u64,
     /// Running moves of any kind.
     running: u32,
+    /// A disk is down or has just started, so its pool has no plan yet.
+    waits: bool,
+    /// Of running and planned moves.
+    bytes_left: u64,
+    bytes_per_second: u64,
+    limit_bytes_per_second: u64,
+    plan: Vec<MoveView>,
 }
 
-impl From<m::Rebalance> for RebalanceView {
-    fn from(r: m::Rebalance) -> Self {
+impl RebalanceView {
+    async fn ask(mds: &Mds) -> Result<Self, CliError> {
+        let failed = |e| call_failed("show the balance of replicas", &e);
+        let running = mds.list_moves().await.map_err(failed)?;
+        let r = mds.show_rebalance().await.map_err(failed)?;
         let disk = |d: m::DiskShare| DiskShareView {
             chunkserver: d.chunkserver,
             replicas: d.replicas,
@@ -42,11 +56,20 @@ impl From<m::Rebalance> for RebalanceView {
             free_bytes: d.free_bytes,
         };
         let disks = r.disks.into_iter().map(disk).collect();
-        Self { paused: r.paused, disks, moves: r.moves, bytes: r.bytes, running: r.running }
+        Ok(Self {
+            paused: r.paused,
+            disks,
+            moves: r.moves,
+            bytes: r.bytes,
+            running: r.running,
+            waits: r.waits,
+            bytes_left: r.bytes + running.bytes_left,
+            bytes_per_second: running.bytes_per_second,
+            limit_bytes_per_second: r.limit_bytes_per_second,
+            plan: r.plan.into_iter().map(MoveView::from).collect(),
+        })
     }
-}
 
-impl RebalanceView {
     fn text(&self) -> String {
         let mut table = Table::new(&["CHUNKSERVER", "REPLICAS", "BALANCED", "CAPACITY", "FREE"]);
         for d in &self.disks {
@@ -62,34 +85,53 @@ impl RebalanceView {
     }
 
     fn summary(&self) -> String {
-        let left = format!(
-            "{} to go, about {}",
-            counted(self.moves as usize, "move"),
-            ByteLen(self.bytes)
-        );
-        match (self.moves, self.paused, self.running) {
-            (0, false, 0) => "balanced".to_owned(),
-            (0, true, _) => "balanced; paused: ogee cluster rebalance --resume".to_owned(),
-            (0, false, running) => {
-                format!("{} running (ogee cluster moves)", counted(running as usize, "move"))
-            }
-            (_, true, _) => format!("{left}; paused: ogee cluster rebalance --resume"),
-            (_, false, running) => {
-                format!("{left}, {running} running (ogee cluster moves --watch)")
-            }
+        let mut parts = vec![];
+        if self.moves + self.running > 0 {
+            parts.push(format!(
+                "{} planned, {} running",
+                counted(self.moves as usize, "move"),
+                self.running
+            ));
+            parts.push(moves::outlook(self.bytes_left, self.bytes_per_second));
         }
+        if self.waits {
+            parts.push("waiting until every disk has been up for a while: ogee status".to_owned());
+        }
+        if parts.is_empty() {
+            parts.push("balanced".to_owned());
+        }
+        if self.limit_bytes_per_second > 0 {
+            parts.push(format!("limit {}/s", ByteLen(self.limit_bytes_per_second)));
+        }
+        if self.paused {
+            parts.push("paused: ogee cluster rebalance --resume".to_owned());
+        }
+        parts.join("; ")
     }
 }
 
 pub(super) async fn run(context: &Context, args: RebalanceArgs) -> Result<(), CliError> {
     let mds = context.mds()?;
+    if let Some(bytes_per_second) = args.limit {
+        let limited = mds.limit_rebalance(m::LimitRebalanceRequest { bytes_per_second }).await;
+        limited.map_err(|e| call_failed("limit the moves of replicas", &e))?;
+    }
     if args.pause || args.resume {
         let request = m::PauseRebalanceRequest { paused: args.pause };
         mds.pause_rebalance(request)
             .await
             .map_err(|e| call_failed("change the balance of replicas", &e))?;
     }
-    let view =
-        mds.show_rebalance().await.map_err(|e| call_failed("show the balance of replicas", &e))?;
-    context.out.result(&RebalanceView::from(view), RebalanceView::text)
+    let mut view = RebalanceView::ask(&mds).await?;
+    let progress = Progress::new("balance", view.bytes_left, context.global.json || !args.watch);
+    while args.watch && (view.running > 0 || !view.paused && (view.waits || view.moves > 0)) {
+        tokio::time::sleep(LOOK).await;
+        view = RebalanceView::ask(&mds).await?;
+        progress.set_left(view.bytes_left);
+    }
+    progress.finish();
+    context.out.result(&view, |view| match args.plan {
+        true => format!("{}\n{}", moves::table(&view.plan), view.text()),
+        false => view.text(),
+    })
 }

@@ -18,6 +18,21 @@ struct DaemonView {
     version: String,
     level: u32,
     up: bool,
+    protocol: String,
+}
+
+#[derive(Debug, Serialize)]
+struct ClientView {
+    client: String,
+    /// Empty for an older build.
+    version: String,
+    protocol: String,
+    volumes: u32,
+}
+
+/// The versions of the data protocol that a program speaks.
+fn protocol(min: u32, max: u32) -> String {
+    if max == 0 { "-".to_owned() } else { format!("{}-{max}", min.max(1)) }
 }
 
 #[derive(Debug, Serialize)]
@@ -26,6 +41,7 @@ struct UpgradeView {
     level: u32,
     newest: u32,
     daemons: Vec<DaemonView>,
+    clients: Vec<ClientView>,
 }
 
 impl From<m::ClusterVersions> for UpgradeView {
@@ -39,16 +55,27 @@ impl From<m::ClusterVersions> for UpgradeView {
                 version: d.version,
                 level: d.level,
                 up: d.up,
+                protocol: protocol(d.protocol_min, d.protocol_max),
             }
         };
         let daemons = v.daemons.into_iter().map(view).collect();
-        Self { finalised: v.level >= v.newest, level: v.level, newest: v.newest, daemons }
+        let client = |c: m::ClientVersion| {
+            let m::Build { version, protocol_min, protocol_max } = c.build.unwrap_or_default();
+            ClientView {
+                client: c.client,
+                version,
+                protocol: protocol(protocol_min, protocol_max),
+                volumes: c.volumes,
+            }
+        };
+        let clients = v.clients.into_iter().map(client).collect();
+        Self { finalised: v.level >= v.newest, level: v.level, newest: v.newest, daemons, clients }
     }
 }
 
 impl UpgradeView {
     fn text(&self) -> String {
-        let mut table = Table::new(&["DAEMON", "ID", "ADDRESS", "STATE", "VERSION"]);
+        let mut table = Table::new(&["DAEMON", "ID", "ADDRESS", "STATE", "VERSION", "PROTOCOL"]);
         for d in &self.daemons {
             let version = match (&d.version[..], d.up) {
                 ("", true) => "older",
@@ -62,7 +89,12 @@ impl UpgradeView {
                 d.addr.clone(),
                 state.to_owned(),
                 version.to_owned(),
+                d.protocol.clone(),
             ]);
+        }
+        for c in &self.clients {
+            let version = if c.version.is_empty() { "older" } else { &c.version };
+            table.row(["client", "-", &c.client, "up", version, &c.protocol].map(str::to_owned));
         }
         format!("{table}{}", self.summary())
     }
@@ -100,7 +132,8 @@ mod tests {
     fn the_last_line_says_what_to_do_next() {
         let daemon = |level, up| m::DaemonVersion { level, up, ..m::DaemonVersion::default() };
         let line = |level, daemons| {
-            UpgradeView::from(m::ClusterVersions { level, newest: 1, daemons }).summary()
+            UpgradeView::from(m::ClusterVersions { level, newest: 1, daemons, clients: vec![] })
+                .summary()
         };
         let (old, new, silent) = (daemon(0, true), daemon(1, true), daemon(1, false));
         assert!(line(0, vec![old.clone(), new.clone()]).starts_with("1 daemon to upgrade"));

@@ -6,11 +6,10 @@
 //! if that is a terminal.
 
 mod progress;
-mod table;
 mod time;
 
+pub(crate) use ogee_common::table::Table;
 pub(crate) use progress::Progress;
-pub(crate) use table::Table;
 pub(crate) use time::{bytes_per_second, date, elapsed_ms};
 
 use crate::error::{CliError, ErrorKind};

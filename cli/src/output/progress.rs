@@ -31,6 +31,13 @@ impl Progress {
         Self::with_template(name, 0, quiet, "{msg} {bytes} {binary_bytes_per_sec}")
     }
 
+    /// For work whose total is an estimate that changes.
+    pub(crate) fn set_left(&self, left: u64) {
+        let total = self.0.length().unwrap_or(0).max(self.0.position() + left);
+        self.0.set_length(total);
+        self.0.set_position(total - left);
+    }
+
     fn with_template(name: &'static str, total: u64, quiet: bool, template: &str) -> Self {
         let visible = !quiet && std::io::stderr().is_terminal();
         let target =

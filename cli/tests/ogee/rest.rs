@@ -14,6 +14,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 const WRITER: &str = "writer-0123456789abcdef0123456789";
+const OPERATOR: &str = "operator-0123456789abcdef0123456789";
 const READER: &str = "reader-0123456789abcdef0123456789";
 
 /// An instance and a token.
@@ -124,8 +125,11 @@ fn noise(len: usize) -> Vec<u8> {
 
 fn tokens_file(served: &Served, name: &str, mode: u32) -> String {
     let path = served.path(name);
-    std::fs::write(&path, format!("ops read-write {WRITER}\nmonitor read-only {READER}\n"))
-        .expect("written");
+    std::fs::write(
+        &path,
+        format!("ops read-write {WRITER}\nmonitor read-only {READER}\nday operator {OPERATOR}\n"),
+    )
+    .expect("written");
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).expect("set");
     path.display().to_string()
 }
@@ -202,6 +206,18 @@ fn let_in(api: Api) {
     reader.get("/v1/tasks");
     is_problem(&reader.send("POST", "/v1/tasks/1/cancel", &[], b""), 403, "read-only-token");
     is_problem(&reader.send("DELETE", "/v1/schedules/x", &[], b""), 403, "read-only-token");
+    let operator = Api { token: OPERATOR, ..api };
+    is_problem(&operator.send("POST", "/v1/tasks/1000/cancel", &[], b""), 404, "not-found");
+    for (method, path, body) in [
+        ("DELETE", "/v1/schedules/x", ""),
+        ("PUT", "/v1/schedules/x", ""),
+        ("DELETE", "/v1/repositories/main/backups/1", ""),
+        ("POST", "/v1/repositories/main/gc", ""),
+        ("POST", "/v1/volumes/x/rollback", r#"{"snapshot": "s", "detach": true}"#),
+    ] {
+        let json = [("Content-Type", "application/json")];
+        is_problem(&operator.send(method, path, &json, body.as_bytes()), 403, "read-only-token");
+    }
 }
 
 fn malformed(api: Api) {

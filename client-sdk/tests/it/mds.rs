@@ -533,6 +533,15 @@ impl Mds for Node {
     async fn upgrade_cluster(&self, _: Request<UpgradeClusterRequest>) -> Answer<ClusterVersions> {
         absent()
     }
+    async fn limit_rebalance(&self, _: Request<LimitRebalanceRequest>) -> Answer<Empty> {
+        absent()
+    }
+    async fn sample_io(&self, _: Request<SampleIoRequest>) -> Answer<IoSample> {
+        absent()
+    }
+    async fn report_io(&self, _: Request<ClientSample>) -> Answer<Empty> {
+        absent()
+    }
     async fn pause_rebalance(&self, _: Request<PauseRebalanceRequest>) -> Answer<Empty> {
         absent()
     }

@@ -8,12 +8,9 @@
 //! Known gap: we miss a client that attaches, writes and detaches between our lookup and attach.
 
 use ogee_common::id::{AttachEpoch, VolumeId};
+use ogee_common::limits::RECOVERY_IDS_SKIPPED;
 use ogee_proto::mds;
 use serde::{Deserialize, Serialize};
-
-/// `ogee mds recover` adds this to every volume's epoch (`server/mds/src/recover.rs`). That is not
-/// an attach, so guests may resume.
-const RECOVERY_SKIPS: u64 = 1 << 20;
 
 /// A volume's id and our uninterrupted range of attach epochs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,7 +72,7 @@ impl AttachHistory {
             found
                 .attach_epoch
                 .checked_sub(last)
-                .is_some_and(|more| more.is_multiple_of(RECOVERY_SKIPS))
+                .is_some_and(|more| more.is_multiple_of(RECOVERY_IDS_SKIPPED))
         };
         match (self.attaches().is_none_or(is_last), found.attached) {
             (true, _) => LaterWriter::Nobody,
@@ -117,8 +114,8 @@ mod tests {
         assert_eq!(known.since(&found(3, true)), LaterWriter::Nobody, "our predecessor has it");
         assert_eq!(known.since(&found(3, false)), LaterWriter::Nobody, "we gave it back");
         assert_eq!(known.since(&found(4, true)), LaterWriter::PerhapsUs);
-        assert_eq!(known.since(&found(3 + 2 * RECOVERY_SKIPS, false)), LaterWriter::Nobody);
-        assert_eq!(known.since(&found(4 + RECOVERY_SKIPS, false)), LaterWriter::Somebody);
+        assert_eq!(known.since(&found(3 + 2 * RECOVERY_IDS_SKIPPED, false)), LaterWriter::Nobody);
+        assert_eq!(known.since(&found(4 + RECOVERY_IDS_SKIPPED, false)), LaterWriter::Somebody);
         assert_eq!(known.since(&found(4, false)), LaterWriter::Somebody);
         assert_eq!(known.attached(AttachEpoch(4)).attaches(), Some((2, 4)));
         assert_eq!(known.interrupted().attached(AttachEpoch(5)).attaches(), Some((5, 5)));

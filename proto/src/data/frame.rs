@@ -102,8 +102,8 @@ pub struct Header {
     pub is_reply: bool,
     /// [`super::Status`] of a reply; 0 in a request.
     pub status: u16,
-    /// Reserved. Always sent as 0; the decoder does not check it.
-    pub flags: u16,
+    /// In a reply, how long the server had the request. Zero in requests and from older servers.
+    pub service: ServiceTime,
     /// Chosen by the sender, unique among its pending requests on the connection.
     pub request: u64,
     /// Bytes of the head.
@@ -112,6 +112,26 @@ pub struct Header {
     pub payload_len: u32,
     /// CRC32C of the head.
     pub head_crc: u32,
+}
+
+/// A time in 16 bits: the low 12 are microseconds, shifted left by the high 4. At most 134 s.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ServiceTime(u16);
+
+impl ServiceTime {
+    /// Rounds down by at most 0.05 %. Never zero, which means "not measured".
+    #[must_use]
+    pub fn from_micros(micros: u64) -> Self {
+        let micros = micros.max(1);
+        let shift = u64::from(micros.ilog2().saturating_sub(11));
+        Self(u16::try_from((shift << 12) | (micros >> shift)).unwrap_or(u16::MAX))
+    }
+
+    /// `None` if the server did not measure it.
+    #[must_use]
+    pub fn micros(self) -> Option<u64> {
+        (self.0 != 0).then(|| u64::from(self.0 & 0xfff) << (self.0 >> 12))
+    }
 }
 
 impl Header {
@@ -124,7 +144,7 @@ impl Header {
         b.put_u8(VERSION);
         b.put_u8(self.opcode as u8 | if self.is_reply { 0x80 } else { 0 });
         b.put_u16_le(self.status);
-        b.put_u16_le(self.flags);
+        b.put_u16_le(self.service.0);
         b.put_u64_le(self.request);
         b.put_u32_le(self.head_len);
         b.put_u32_le(self.payload_len);
@@ -156,7 +176,7 @@ impl Header {
             opcode: Opcode::parse(op & 0x7f)?,
             is_reply: op & 0x80 != 0,
             status: r.u16("status")?,
-            flags: r.u16("flags")?,
+            service: ServiceTime(r.u16("service time")?),
             request: r.u64("request")?,
             head_len: r.u32("head_len")?,
             payload_len: r.u32("payload_len")?,
@@ -210,7 +230,7 @@ impl OutFrame {
     /// A request.
     #[must_use]
     pub fn request(opcode: Opcode, request: u64, head: &[u8], payload: Bytes) -> Self {
-        Self::build(opcode, false, 0, request, head, smallvec::smallvec![payload])
+        Self::build(opcode, None, request, head, smallvec::smallvec![payload])
     }
 
     /// A request whose payload lies in several buffers.
@@ -221,7 +241,7 @@ impl OutFrame {
         head: &[u8],
         payload: smallvec::SmallVec<[Bytes; 2]>,
     ) -> Self {
-        Self::build(opcode, false, 0, request, head, payload)
+        Self::build(opcode, None, request, head, payload)
     }
 
     /// A reply.
@@ -233,13 +253,23 @@ impl OutFrame {
         head: &[u8],
         payload: Bytes,
     ) -> Self {
-        Self::build(opcode, true, status.code(), request, head, smallvec::smallvec![payload])
+        Self::timed_reply(opcode, status, ServiceTime::default(), request, head, payload)
+    }
+
+    pub(crate) fn timed_reply(
+        opcode: Opcode,
+        status: super::Status,
+        service: ServiceTime,
+        request: u64,
+        head: &[u8],
+        payload: Bytes,
+    ) -> Self {
+        Self::build(opcode, Some((status, service)), request, head, smallvec::smallvec![payload])
     }
 
     fn build(
         opcode: Opcode,
-        is_reply: bool,
-        status: u16,
+        reply: Option<(super::Status, ServiceTime)>,
         request: u64,
         head: &[u8],
         payload: smallvec::SmallVec<[Bytes; 2]>,
@@ -249,9 +279,9 @@ impl OutFrame {
             |n: usize| u32::try_from(n).expect("frame parts are bounded by FRAME_BODY_BYTES_MAX");
         let header = Header {
             opcode,
-            is_reply,
-            status,
-            flags: 0,
+            is_reply: reply.is_some(),
+            status: reply.map_or(0, |(status, _)| status.code()),
+            service: reply.map(|(_, service)| service).unwrap_or_default(),
             request,
             head_len: fits(head.len()),
             payload_len: fits(payload_bytes),

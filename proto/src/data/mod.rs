@@ -22,7 +22,7 @@ pub use codec::DecodeError;
 pub use flatten::FlattenHead;
 pub use frame::{
     Frame, HEADER_BYTES, Header, MAGIC, MERGE_SINCE, Opcode, OutFrame, PAGE_MAP_SINCE, PASTE_SINCE,
-    PROTOCOL_MAX, PROTOCOL_MIN, RECLAIM_SINCE, VERSION,
+    PROTOCOL_MAX, PROTOCOL_MIN, RECLAIM_SINCE, ServiceTime, VERSION,
 };
 pub use heads::{
     Ancestor, Command, DropVersionHead, HelloHead, HelloReply, LIVE_READ_SEQ, LayerHead,

@@ -516,7 +516,7 @@ fn lengths_beyond_the_limit_are_refused_before_allocation() {
         opcode: Opcode::Write,
         is_reply: false,
         status: 0,
-        flags: 0,
+        service: Default::default(),
         request: 0,
         head_len: u32::MAX,
         payload_len: u32::MAX,
@@ -564,4 +564,13 @@ proptest! {
             prop_assert_eq!(ZeroHead::decode(&zero.encode()), Ok(zero));
         }
     }
+}
+
+#[test]
+fn a_service_time_keeps_three_digits_and_is_never_taken_for_none() {
+    let sent = |micros| ogee_proto::data::ServiceTime::from_micros(micros).micros();
+    assert_eq!(sent(0), Some(1));
+    assert_eq!(sent(4095), Some(4095));
+    assert_eq!(sent(1_000_000), Some(999_936));
+    assert_eq!(sent(u64::MAX), Some(4095 << 15));
 }

@@ -1,11 +1,11 @@
-//! Plans leadership transfers so that every chunkserver leads about the same number of copysets.
+//! Plans leadership transfers so that every chunkserver leads its share of copysets, by capacity.
 //! Pure; the MDS leader calls it once a second.
 //!
 //! Invariants:
 //! - Leadership moves only if all replicas have been up for a while, no move is in progress, and
 //!   the target has nearly caught up.
-//! - The source leads at least two more copysets than the target, so balancing converges and never
-//!   oscillates. A chunkserver that is out hands over every copyset that it leads.
+//! - Afterwards the source still leads at least as many per byte as the target, so balancing
+//!   converges. A chunkserver that is out or slow hands over every copyset that it leads.
 //! - At most [`HAND_OVERS_MAX`] transfers run at once, because each briefly pauses its copyset.
 
 use crate::machine::row::CopysetRow;
@@ -37,10 +37,11 @@ pub(crate) struct HandOver {
     pub(crate) to: ReplicaId,
 }
 
-/// Plans the next transfers. The chunkservers in `steady` have been up for a while.
+/// Plans the next transfers. `steady` has the capacities of the chunkservers that have been up for
+/// a while. Those in `out` should lead nothing.
 pub(crate) fn plan(
     copysets: &[LedCopyset<'_>],
-    steady: &HashSet<ChunkserverId>,
+    steady: &HashMap<ChunkserverId, u64>,
     out: &HashSet<ChunkserverId>,
 ) -> Vec<HandOver> {
     let mut leads: HashMap<ChunkserverId, usize> = HashMap::new();
@@ -50,16 +51,19 @@ pub(crate) fn plan(
     let mut orders: Vec<HandOver> = vec![];
     while orders.len() < HAND_OVERS_MAX {
         let of = |id: ChunkserverId| leads.get(&id).copied().unwrap_or(0);
+        let density = |id, leads: usize| {
+            ((leads as u128) << 64) / u128::from(steady.get(&id).map_or(1, |bytes| *bytes).max(1))
+        };
         // Transfers away from a chunkserver that is out come first.
-        let gain = |from, to| {
-            if out.contains(&from) { usize::MAX } else { of(from).saturating_sub(of(to)) }
+        let gain = |from, to| match out.contains(&from) {
+            true => Some(u128::MAX),
+            false => density(from, of(from) - 1).checked_sub(density(to, of(to) + 1)),
         };
         let busy: Vec<CopysetId> = orders.iter().map(|o| o.copyset).collect();
         let open = copysets.iter().filter(|led| !busy.contains(&led.copyset));
         let choices = open.flat_map(|led| heirs(led, steady, out).map(move |heir| (led, heir)));
         let best = choices
-            .map(|(led, heir)| (gain(led.leader, heir.0), led, heir))
-            .filter(|(gain, ..)| *gain >= 2)
+            .filter_map(|(led, heir)| Some((gain(led.leader, heir.0)?, led, heir)))
             .max_by_key(|(gain, led, heir)| {
                 (*gain, std::cmp::Reverse((of(heir.0), led.copyset, heir.1)))
             });
@@ -74,11 +78,11 @@ pub(crate) fn plan(
 /// The replicas that could take over as leader.
 fn heirs<'a>(
     led: &'a LedCopyset<'a>,
-    steady: &'a HashSet<ChunkserverId>,
+    steady: &'a HashMap<ChunkserverId, u64>,
     out: &'a HashSet<ChunkserverId>,
 ) -> impl Iterator<Item = (ChunkserverId, ReplicaId)> + 'a {
     let applied = |id| led.applied.get(&id).copied().unwrap_or(0);
-    let whole = !led.fixed && led.row.replicas.iter().all(|r| steady.contains(&r.chunkserver));
+    let whole = !led.fixed && led.row.replicas.iter().all(|r| steady.contains_key(&r.chunkserver));
     let heirs = led.row.replicas.iter().filter(move |r| {
         whole
             && r.chunkserver != led.leader
@@ -113,11 +117,31 @@ mod tests {
         ids.into_iter().map(ChunkserverId).collect()
     }
 
+    fn equal(all: impl IntoIterator<Item = u32>) -> HashMap<ChunkserverId, u64> {
+        all.into_iter().map(|id| (ChunkserverId(id), 1 << 40)).collect()
+    }
+
+    #[test]
+    fn a_disk_of_twice_the_size_leads_twice_as_many() {
+        let rows: Vec<CopysetRow> = (1..=8).map(|c| row(c, &[1, 2, 3])).collect();
+        let now: Vec<_> = (1..)
+            .zip(&rows)
+            .zip([1, 1, 1, 2, 2, 2, 3, 3])
+            .map(|((c, r), l)| led(c, r, l))
+            .collect();
+        let mut sizes = equal(1..=3);
+        assert_eq!(plan(&now, &sizes, &ids([])), []);
+        sizes.insert(ChunkserverId(3), 2 << 40);
+        let heirs: Vec<u64> = plan(&now, &sizes, &ids([])).iter().map(|o| o.to.0 % 100).collect();
+        assert_eq!(heirs, [3, 3]);
+    }
+
     #[test]
     fn only_what_is_whole_steady_and_caught_up_changes_hands() {
         let r = row(1, &[1, 2, 3]);
         let other = row(2, &[1, 2, 3]);
-        let both = |first: LedCopyset<'_>| plan(&[first, led(2, &other, 1)], &ids(1..=3), &ids([]));
+        let both =
+            |first: LedCopyset<'_>| plan(&[first, led(2, &other, 1)], &equal(1..=3), &ids([]));
         assert_eq!(both(led(1, &r, 1)).len(), 1, "one of two goes");
         assert_eq!(both(led(1, &r, 2)), vec![], "one each is even");
         let behind =
@@ -129,11 +153,11 @@ mod tests {
         let fixed = LedCopyset { fixed: true, ..led(1, &r, 1) };
         assert!(both(fixed).iter().all(|o| o.copyset == CopysetId(2)));
         let pair = [led(1, &r, 1), led(2, &other, 1)];
-        assert_eq!(plan(&pair, &ids(1..=2), &ids([])), vec![], "a replica is not steady");
-        let drained = plan(&pair[..1], &ids(1..=3), &ids([1]));
+        assert_eq!(plan(&pair, &equal(1..=2), &ids([])), vec![], "a replica is not steady");
+        let drained = plan(&pair[..1], &equal(1..=3), &ids([1]));
         assert_eq!(drained.len(), 1, "who is out leads nothing");
         assert!(
-            plan(&[led(1, &r, 2)], &ids(1..=3), &ids([1, 3])).is_empty(),
+            plan(&[led(1, &r, 2)], &equal(1..=3), &ids([1, 3])).is_empty(),
             "and is given nothing"
         );
     }
@@ -148,7 +172,7 @@ mod tests {
             for _ in 0..60 {
                 let now: Vec<LedCopyset<'_>> =
                     (1u32..).zip(&rows).zip(&leaders).map(|((c, r), l)| led(c, r, *l)).collect();
-                let orders = plan(&now, &ids(1..=servers), &ids([]));
+                let orders = plan(&now, &equal(1..=servers), &ids([]));
                 prop_assert!(orders.len() <= HAND_OVERS_MAX);
                 for order in orders {
                     let at = order.copyset.0 as usize - 1;

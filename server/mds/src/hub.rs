@@ -13,7 +13,7 @@ use ogee_common::id::{AttachEpoch, Term, VolumeId};
 use ogee_common::qos::VolumeLimits;
 use ogee_common::rng;
 use ogee_proto::mds::attach_event::Event;
-use ogee_proto::mds::{AttachEvent, AttachState, Empty};
+use ogee_proto::mds::{AttachEvent, AttachState, Build, ClientSample, Empty, SampleOrder};
 use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -42,11 +42,13 @@ struct AttachSession {
     /// When the client was last known to be alive.
     seen: Instant,
     hold: Option<PendingHold>,
+    /// `None` for a client that is too old to say.
+    build: Option<Build>,
 }
 
 impl AttachSession {
     fn new(epoch: AttachEpoch) -> Self {
-        Self { epoch, stream: None, seen: clock::now(), hold: None }
+        Self { epoch, stream: None, seen: clock::now(), hold: None, build: None }
     }
 
     fn is_open(&self) -> bool {
@@ -73,6 +75,8 @@ struct HubState {
     since: Option<Instant>,
     sessions: HashMap<VolumeId, AttachSession>,
     streams: u64,
+    /// Callers that wait for a sample, by token.
+    samples: HashMap<u64, oneshot::Sender<ClientSample>>,
 }
 
 #[derive(Default)]
@@ -292,6 +296,42 @@ impl Hub {
             .filter(|(_, session)| session.is_open())
             .map(|(volume, _)| *volume)
             .collect()
+    }
+
+    pub(crate) fn note_build(&self, volume: VolumeId, build: Option<Build>) {
+        if let Some(session) = self.lock().sessions.get_mut(&volume) {
+            session.build = build;
+        }
+    }
+
+    pub(crate) fn build(&self, volume: VolumeId) -> Option<Build> {
+        self.lock().sessions.get(&volume)?.build.clone()
+    }
+
+    /// Asks a volume's client to watch its IO. `None` if there is no client that can.
+    pub(crate) fn sample(
+        &self,
+        volume: VolumeId,
+        millis: u32,
+    ) -> Option<oneshot::Receiver<ClientSample>> {
+        let mut state = self.lock();
+        let session = state.sessions.get(&volume).filter(|s| s.build.is_some())?;
+        // Leave room for holds: a full stream is closed.
+        let (_, stream) = session.stream.as_ref().filter(|(_, s)| s.capacity() > EVENTS_MAX / 2)?;
+        let token = rng::nonzero_u64();
+        let event = Some(Event::Sample(SampleOrder { token, millis }));
+        stream.try_send(Ok(AttachEvent { event })).ok()?;
+        let (sender, receiver) = oneshot::channel();
+        state.samples.retain(|_, waiting| !waiting.is_closed());
+        state.samples.insert(token, sender);
+        Some(receiver)
+    }
+
+    pub(crate) fn sampled(&self, sample: ClientSample) {
+        if let Some(waiting) = self.lock().samples.remove(&sample.token) {
+            // The caller may have given up.
+            let _ = waiting.send(sample);
+        }
     }
 
     /// A stream was dropped by its client or the network.

@@ -36,6 +36,7 @@ mod run;
 mod seeded;
 mod segments;
 mod service;
+mod slow;
 
 pub use config::{ConfigError, ConfigProblem, MdsConfig, PeerConfig};
 pub use error::{MdsError, MdsErrorStage};

@@ -6,10 +6,11 @@
 //! is bounded by the number of chunkservers and copysets.
 
 use crate::balance::HandOver;
+use crate::slow::{LoadBook, LoadHistory};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId, Term};
 use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
-use ogee_proto::mds::{ScrubOrder, ScrubReport};
+use ogee_proto::mds::{DiskLoad, ScrubOrder, ScrubReport};
 use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -37,6 +38,9 @@ pub(crate) struct Vitals {
     pub(crate) verify: ScrubReport,
     /// Newest data protocol version that it supports; 0 if not reported.
     pub(crate) protocol: u32,
+    pub(crate) protocol_min: u32,
+    /// Bytes that its replicas have fetched from others, by copyset.
+    pub(crate) copied: Vec<(CopysetId, u64)>,
     /// Build version, for display; empty if not reported.
     pub(crate) version: String,
     /// Newest feature level that its build supports.
@@ -100,6 +104,7 @@ pub(crate) struct ScrubStatus {
 
 #[derive(Debug, Default)]
 struct LivenessState {
+    loads: LoadBook,
     term: Term,
     since: Option<Instant>,
     seen: HashMap<ChunkserverId, (Instant, Vitals)>,
@@ -322,6 +327,23 @@ impl Liveness {
         orders
     }
 
+    pub(crate) fn note_load(&self, id: ChunkserverId, pool: &str, total: DiskLoad) {
+        let LivenessState { loads, seen, .. } = &mut *self.lock();
+        let up = |id| seen.get(&id).is_some_and(|(at, _)| at.elapsed() < HEARTBEAT_DOWN_AFTER);
+        loads.note(id, pool, total, up);
+    }
+
+    /// `None` if the chunkserver is not up, or too old to report its load.
+    pub(crate) fn load(&self, id: ChunkserverId) -> Option<LoadHistory> {
+        let known = self.lock().loads.0.get(&id).cloned();
+        known.filter(|_| self.health(id) == Health::Up)
+    }
+
+    /// How a chunkserver is slower than its peers, if it is.
+    pub(crate) fn slow(&self, id: ChunkserverId) -> Option<String> {
+        self.load(id)?.slow()
+    }
+
     /// Whether the chunkserver has reported in this term.
     pub(crate) fn heard_of(&self, id: ChunkserverId) -> bool {
         self.lock().seen.contains_key(&id)
@@ -381,6 +403,8 @@ mod tests {
 
     fn vitals(disk_error: &str) -> Vitals {
         Vitals {
+            copied: vec![],
+            protocol_min: 0,
             capacity_bytes: 10,
             free_bytes: 5,
             full: false,

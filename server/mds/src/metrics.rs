@@ -3,8 +3,11 @@
 //! Invariant: a scrape never blocks commands. Only the leader exports cluster health.
 
 use crate::machine::row::{ChunkserverRow, CopysetRow, SnapshotRow, TaskRow, VolumeRow};
+use crate::rebuild::{CandidateDisk, ClusterScene};
 use crate::service::Core;
+use ogee_common::id::ChunkserverId;
 use ogee_metrics::{Figures, MetricsServer, Page};
+use ogee_proto::mds::DiskLoad;
 use ogee_raft::{RaftGroup, Wal};
 use std::fmt;
 use std::net::SocketAddr;
@@ -72,10 +75,10 @@ impl Figures for Metrics {
 impl Metrics {
     /// Adds the leader-only metrics. Omits them if they are unavailable right now.
     fn cluster(&self, page: &mut Page<'_>) -> fmt::Result {
-        let (Ok(status), Ok(scene)) = (self.core.known_status(), self.core.scene()) else {
-            return Ok(());
-        };
-        let rooms = || scene.chunkservers.values().filter(|c| !c.out).filter_map(|c| c.room);
+        let Ok(scene) = self.core.scene() else { return Ok(()) };
+        let Ok(status) = self.core.known_status(&scene) else { return Ok(()) };
+        self.disks(&scene, page)?;
+        self.backups(page)?;
         let down = status.mds.iter().filter(|node| !node.up).count();
         let figures = [
             (
@@ -117,13 +120,64 @@ impl Metrics {
                 "1 if the metadata is older than the cluster",
                 u64::from(status.outdated_by > 0),
             ),
+            ("mds_capacity_bytes", "Bytes of all disks that are in use", status.capacity_bytes),
+            ("mds_free_bytes", "Bytes that are free on them", status.free_bytes),
             (
-                "mds_capacity_bytes",
-                "Bytes of all disks that are in use",
-                rooms().map(|r| r.capacity_bytes).sum(),
+                "mds_used_bytes",
+                "Bytes that are not",
+                status.capacity_bytes.saturating_sub(status.free_bytes),
             ),
-            ("mds_free_bytes", "Bytes that are free on them", rooms().map(|r| r.free_bytes).sum()),
+            ("mds_promised_bytes", "Sizes of all volumes, times replicas", status.promised_bytes),
+            ("mds_move_left_bytes", "Bytes still to copy", self.core.moves_of(&scene).bytes_left),
+            ("mds_schedules_failing", "Schedules that fail", status.schedules_failing.into()),
+            ("mds_upgrading", "1 until an upgrade is finalised", status.upgrading.into()),
         ];
         figures.into_iter().try_for_each(|(name, meaning, value)| page.gauge(name, meaning, value))
+    }
+
+    fn disks(&self, scene: &ClusterScene, page: &mut Page<'_>) -> fmt::Result {
+        const LABEL: &str = "chunkserver";
+        let live = &self.core.live;
+        let in_use = scene.chunkservers.iter().filter(|(_, disk)| !disk.out);
+        let disks: Vec<_> = in_use.map(|(id, disk)| (id.0.to_string(), *id, disk)).collect();
+        let mut gauge =
+            |name, meaning, of: &dyn Fn(ChunkserverId, &CandidateDisk) -> Option<u64>| {
+                let values =
+                    disks.iter().filter_map(|(name, id, disk)| Some((&name[..], of(*id, disk)?)));
+                page.gauges(name, meaning, LABEL, values)
+            };
+        gauge("disk_up", "1 if it reports", &|_, disk| Some(disk.up.into()))?;
+        gauge("disk_slow", "1 if slower than its peers", &|id, _| {
+            Some(live.slow(id).is_some().into())
+        })?;
+        gauge("disk_capacity_bytes", "Its size", &|_, disk| Some(disk.room?.capacity_bytes))?;
+        gauge("disk_free_bytes", "Free on it", &|_, disk| Some(disk.room?.free_bytes))?;
+        gauge("disk_leaders", "Copysets that it leads", &|id, _| Some(live.led_by(id) as u64))?;
+        let loads: Vec<_> = disks
+            .iter()
+            .filter_map(|(name, id, _)| Some(([&name[..]], live.load(*id)?.total)))
+            .collect();
+        let each =
+            |of: fn(&DiskLoad) -> u64| loads.iter().map(move |(name, load)| (*name, of(load)));
+        for (name, meaning, values) in [
+            ("disk_reads", "Reads for clients", each(|l| l.reads)),
+            ("disk_read_bytes", "Bytes of these", each(|l| l.read_bytes)),
+            ("disk_writes", "Writes of clients, at the leader", each(|l| l.writes)),
+            ("disk_write_bytes", "Bytes of these", each(|l| l.write_bytes)),
+            ("disk_flushes", "Flushes of the log", each(|l| l.flushes)),
+            ("disk_copied_bytes", "Bytes fetched for moves", each(|l| l.copied_in_bytes)),
+        ] {
+            page.counters_by(name, meaning, [LABEL], values)?;
+        }
+        page.seconds_by("disk_read_seconds", "Time of reads", [LABEL], each(|l| l.read_micros))?;
+        page.seconds_by("disk_flush_seconds", "Time of flushes", [LABEL], each(|l| l.flush_micros))
+    }
+
+    fn backups(&self, page: &mut Page<'_>) -> fmt::Result {
+        let all = self.core.backup_ages().unwrap_or_default();
+        let ages = all.iter().map(|b| (&b.schedule[..], b.age_ms / 1000));
+        page.gauges("backup_age_seconds", "Since it last succeeded", "schedule", ages)?;
+        let intervals = all.iter().map(|b| (&b.schedule[..], b.every_ms / 1000));
+        page.gauges("backup_interval_seconds", "How often it is due", "schedule", intervals)
     }
 }

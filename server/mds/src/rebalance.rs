@@ -1,14 +1,11 @@
-//! Plans replica moves so that each disk holds a share of its pool proportional to its capacity.
-//! This fills new disks and relieves full ones. Pure; the leader calls it once a second if
-//! [`ClusterScene::plan`] found nothing to rebuild.
+//! Plans replica moves so that every disk of a pool holds its share, by capacity, and so that a
+//! nearly full disk gets room. Pure; the leader calls it once a second if nothing needs a rebuild.
 //!
 //! Invariants:
-//! - A move starts only if every disk of the pool has been up for a while and every replica of the
-//!   copyset is healthy. The old replica stays until the new one has joined.
-//! - After a move the source is still at least as full as the target. So rebalancing converges and
-//!   never oscillates.
-//! - At most [`REBALANCE_MOVES_MAX`] moves run at once: they are not urgent and compete with
-//!   guests.
+//! - A move starts only while every disk of the pool has been up for a while, and every replica of
+//!   the copyset is healthy. The old replica stays until the new one has joined.
+//! - No move makes the reverse move worthwhile ([`DiskShare::should_give`]).
+//! - At most [`REBALANCE_MOVES_MAX`] run at once, because guests need the disks more.
 
 use crate::machine::row::{CopysetRow, ReplicaRow};
 use crate::rebuild::{ClusterScene, MoveAction};
@@ -20,6 +17,10 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 const REBALANCE_MOVES_MAX: usize = 2;
 /// Maximum moves in a preview.
 const PREVIEW_MAX: usize = 10_000;
+/// Above this, a disk gives replicas to emptier ones even if it holds no more than its share.
+const NEARLY_FULL_PERCENT: u64 = 85;
+/// The gap between the rules for giving and for taking, which keeps a replica from coming back.
+const MARGIN_PERCENT: u64 = 5;
 
 /// The space usage of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,32 +46,60 @@ pub(crate) struct Transfer {
 
 /// A disk that may give or take replicas.
 #[derive(Debug, Clone, Copy)]
-struct DiskLoad {
+struct DiskShare {
     id: ChunkserverId,
     pool: PoolId,
     room: DiskRoom,
     /// Replicas that it will have when all moves have ended.
     replicas: u64,
-    /// How many of those are still being copied here. The space that they need still shows as free.
-    incoming: u64,
 }
 
-impl DiskLoad {
+impl DiskShare {
     /// Compares how full this disk is with `own` replicas and the other one with `others`.
     fn cmp(&self, own: u64, other: &Self, others: u64) -> Ordering {
         let (a, b) = (self.room.capacity_bytes, other.room.capacity_bytes);
         (u128::from(own) * u128::from(b)).cmp(&(u128::from(others) * u128::from(a)))
     }
 
-    /// Estimated size of one replica. Chunks are spread evenly over copysets.
-    fn replica_bytes(&self) -> u64 {
-        self.room.data_bytes / self.replicas.max(1)
+    /// Whether moving a replica of this size to `taker` improves things.
+    fn should_give(&self, bytes: u64, taker: &Self) -> bool {
+        let (own, other) = (self.room.without(bytes), taker.room.with(bytes));
+        if other.free_bytes <= other.capacity_bytes / 50 {
+            return false;
+        }
+        let (own, other) = (own.used_percent(), other.used_percent());
+        let relieves = self.room.is_nearly_full() && bytes > 0 && other + MARGIN_PERCENT <= own;
+        let evens = taker.cmp(taker.replicas + 1, self, self.replicas.saturating_sub(1)).is_le();
+        let crowds =
+            other + MARGIN_PERCENT > NEARLY_FULL_PERCENT && other > own + MARGIN_PERCENT / 2;
+        relieves || evens && !crowds
+    }
+}
+
+impl DiskRoom {
+    fn used_percent(self) -> u64 {
+        self.capacity_bytes.saturating_sub(self.free_bytes).saturating_mul(100)
+            / self.capacity_bytes
     }
 
-    /// Whether one more replica of this size leaves 2 % of the disk free.
-    fn has_room_for(&self, bytes: u64) -> bool {
-        let taken = bytes.saturating_mul(self.incoming + 1);
-        self.room.free_bytes.saturating_sub(taken) > self.room.capacity_bytes / 50
+    pub(crate) fn is_nearly_full(self) -> bool {
+        self.used_percent() >= NEARLY_FULL_PERCENT
+    }
+
+    fn with(self, bytes: u64) -> Self {
+        Self {
+            free_bytes: self.free_bytes.saturating_sub(bytes),
+            data_bytes: self.data_bytes + bytes,
+            ..self
+        }
+    }
+
+    fn without(self, bytes: u64) -> Self {
+        Self {
+            free_bytes: self.free_bytes + bytes,
+            data_bytes: self.data_bytes.saturating_sub(bytes),
+            ..self
+        }
     }
 }
 
@@ -115,6 +144,21 @@ impl ClusterScene {
         counts
     }
 
+    /// The bytes of one replica of a copyset. One that was not counted yet is taken to be average.
+    pub(crate) fn sizes(&self) -> impl Fn(CopysetId) -> u64 {
+        let data: u64 =
+            self.chunkservers.values().filter_map(|c| c.room).map(|r| r.data_bytes).sum();
+        let replicas: usize = self.copysets.iter().map(|(_, row)| row.replicas.len()).sum();
+        let average = data / replicas.max(1) as u64;
+        move |id| self.replica_bytes.get(&id).copied().unwrap_or(average)
+    }
+
+    /// Whether some pool has no plan, because one of its disks is down or has just started.
+    pub(crate) fn rebalance_waits(&self) -> bool {
+        self.balanced_disks().len()
+            < self.chunkservers.values().filter(|c| !c.out && c.pool.is_some()).count()
+    }
+
     fn carry_out(&mut self, transfer: &Transfer) {
         let rows = self.copysets.iter_mut().filter(|(id, _)| *id == transfer.copyset);
         for replica in
@@ -126,14 +170,13 @@ impl ClusterScene {
             [(transfer.from, transfer.bytes, 0), (transfer.to, 0, transfer.bytes)]
         {
             if let Some(room) = self.chunkservers.get_mut(&id).and_then(|c| c.room.as_mut()) {
-                room.free_bytes = (room.free_bytes + freed).saturating_sub(taken);
-                room.data_bytes = (room.data_bytes + taken).saturating_sub(freed);
+                *room = room.without(freed).with(taken);
             }
         }
     }
 
     /// The disks of those pools whose chunkservers are all healthy.
-    fn balanced_disks(&self) -> Vec<DiskLoad> {
+    fn balanced_disks(&self) -> Vec<DiskShare> {
         let counts = self.replicas_per_disk();
         let staying = || self.chunkservers.values().filter(|c| !c.out);
         let unclear: HashSet<Option<PoolId>> = staying()
@@ -141,11 +184,23 @@ impl ClusterScene {
             .map(|c| c.pool)
             .collect();
         let known = self.chunkservers.iter().filter(|(_, c)| !c.out && !unclear.contains(&c.pool));
+        let sizes = self.sizes();
+        let moving: Vec<_> =
+            self.copysets.iter().filter(|(id, _)| self.moves.contains_key(id)).collect();
         let load = |(id, c): (&ChunkserverId, &crate::rebuild::CandidateDisk)| {
             let replicas = counts.get(id).copied().unwrap_or(0);
-            let incoming =
-                self.moves.values().filter(|m| m.added.chunkserver == *id).count() as u64;
-            Some(DiskLoad { id: *id, pool: c.pool?, room: c.room?, replicas, incoming })
+            // Count the running moves as done.
+            let mut room = c.room?;
+            for (copyset, row) in &moving {
+                let (step, bytes) = (&self.moves[copyset], sizes(*copyset));
+                if step.added.chunkserver == *id {
+                    room = room.with(bytes);
+                }
+                if row.replicas.iter().any(|r| r.replica == step.removed && r.chunkserver == *id) {
+                    room = room.without(bytes);
+                }
+            }
+            Some(DiskShare { id: *id, pool: c.pool?, room, replicas })
         };
         known.filter_map(load).collect()
     }
@@ -161,16 +216,18 @@ impl ClusterScene {
                 .for_each(|r| hosted.entry(r.chunkserver).or_default().push((*id, row, r)));
         }
         // Move from the fullest disk to the emptiest one that can take a replica.
+        let sizes = self.sizes();
         for giver in disks.iter().rev() {
-            let bytes = giver.replica_bytes();
             for taker in disks.iter().filter(|taker| taker.pool == giver.pool) {
-                let after = taker.cmp(taker.replicas + 1, giver, giver.replicas.saturating_sub(1));
+                let has_more = giver.cmp(giver.replicas, taker, taker.replicas).is_gt();
                 let holds_most = taker.replicas >= u64::from(self.copysets_max);
-                if after == Ordering::Greater || holds_most || !taker.has_room_for(bytes) {
+                if holds_most || !(has_more || giver.room.is_nearly_full()) {
                     continue;
                 }
                 let own = hosted.get(&giver.id).into_iter().flatten();
-                let fits = own.filter(|(_, row, replica)| self.may_hold(taker.id, row, replica));
+                let fits = own.filter(|(id, row, replica)| {
+                    giver.should_give(sizes(*id), taker) && self.may_hold(taker.id, row, replica)
+                });
                 // Prefer followers: moving the leader briefly pauses the copyset.
                 let first =
                     fits.min_by_key(|(id, ..)| (self.leaders.get(id) == Some(&giver.id), *id));
@@ -180,7 +237,7 @@ impl ClusterScene {
                         replica: replica.replica,
                         from: giver.id,
                         to: taker.id,
-                        bytes,
+                        bytes: sizes(*copyset),
                     });
                 }
             }
@@ -299,11 +356,8 @@ mod tests {
     fn a_replica_on_its_way_takes_room_already() {
         let mut grown = scene(&[(0, 1), (1, 1), (2, 1), (3, 1)], &vec![vec![1, 2, 3]; 8]);
         // Room for one replica and a half.
-        let room = DiskRoom {
-            capacity_bytes: TIB,
-            free_bytes: TIB / 50 + TIB / 32 * 3 / 2,
-            data_bytes: 0,
-        };
+        let room =
+            DiskRoom { capacity_bytes: TIB, free_bytes: TIB / 5 + TIB / 32 * 3 / 2, data_bytes: 0 };
         grown.chunkservers.get_mut(&ChunkserverId(4)).expect("known").room = Some(room);
         assert!(grown.rebalance().is_some());
         let added =
@@ -316,6 +370,17 @@ mod tests {
         };
         grown.moves.insert(CopysetId(1), row);
         assert_eq!(grown.rebalance(), None);
+    }
+
+    #[test]
+    fn a_nearly_full_disk_gives_replicas_away_and_does_not_get_them_back() {
+        let spread = [vec![1, 2, 3], vec![1, 2, 4], vec![1, 3, 4], vec![2, 3, 4]];
+        let mut even = scene(&[(0, 1), (1, 1), (2, 1), (3, 1)], &[&spread[..]; 2].concat());
+        assert_eq!(even.rebalance_preview(), []);
+        // Other files have filled it to 92 %, and each replica takes 4 %.
+        let room = DiskRoom { capacity_bytes: TIB, free_bytes: TIB / 12, data_bytes: TIB / 4 };
+        even.chunkservers.get_mut(&ChunkserverId(1)).expect("known").room = Some(room);
+        assert_eq!(after(even), [4, 7, 7, 6]);
     }
 
     #[test]
@@ -342,8 +407,14 @@ mod tests {
                 else { return Ok(()) };
             let on: Vec<Vec<u32>> = plan.iter().map(|on| on.iter().map(|c| c.0).collect()).collect();
             let mut s = scene(&disks, &on);
+            for (disk, byte) in s.chunkservers.values_mut().zip(seed.to_le_bytes()) {
+                let room = disk.room.as_mut().expect("known");
+                room.free_bytes = room.capacity_bytes / 512 * u64::from(byte);
+            }
+            let size = |id: CopysetId| (id, (seed.rotate_left(id.0) % 64) << 30);
+            s.replica_bytes = s.copysets.iter().map(|(id, _)| size(*id)).collect();
             let moves = s.rebalance_preview();
-            prop_assert!(moves.len() <= 3 * copysets, "{} moves of {} replicas", moves.len(), 3 * copysets);
+            prop_assert!(moves.len() <= 6 * copysets, "{} moves of {} replicas", moves.len(), 3 * copysets);
             for transfer in &moves {
                 s.carry_out(transfer);
                 for (_, row) in &s.copysets {

@@ -55,6 +55,8 @@ pub(crate) struct ClusterScene {
     pub(crate) leaders: HashMap<CopysetId, ChunkserverId>,
     /// Rebalancing is paused; rebuilds continue.
     pub(crate) rebalance_paused: bool,
+    /// The size of one replica of each copyset that was counted.
+    pub(crate) replica_bytes: HashMap<CopysetId, u64>,
 }
 
 /// A planner's decision.
@@ -185,7 +187,13 @@ impl ClusterScene {
                 && of(load, *id) < self.copysets_max as usize
         };
         let candidates = self.chunkservers.keys().copied().filter(fits);
-        candidates.min_by_key(|id| (of(load, *id), *id))
+        // Fewest replicas per byte first, and nearly full disks last.
+        candidates.min_by_key(|id| {
+            let room = self.chunkservers.get(id).and_then(|c| c.room);
+            let capacity = u128::from(room.map_or(1, |room| room.capacity_bytes));
+            let density = ((of(load, *id) as u128 + 1) << 64) / capacity;
+            (room.is_some_and(|room| room.is_nearly_full()), density, *id)
+        })
     }
 
     /// Whether a chunkserver could hold a replica of a copyset in the place of `lost`.

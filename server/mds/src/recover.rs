@@ -25,10 +25,9 @@ use ogee_common::id::{
     VolumeId, VolumeSeq, VolumeSnapshotId,
 };
 use ogee_common::limits::CHUNKS_PER_SEGMENT;
+use ogee_common::limits::RECOVERY_IDS_SKIPPED;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How many 64-bit ids to skip, because some may have been issued but not reported.
-const IDS_SKIPPED: u64 = 1 << 20;
 /// How many 32-bit ids to skip. Few, because operators type them.
 const SHORT_IDS_SKIPPED: u64 = 10;
 /// Maximum snapshots recreated per layer. More are not expected between two copies.
@@ -572,7 +571,7 @@ fn attaches(
             row.attached = Some(AttachRow { epoch: fence, client: 0, description });
             found.changes.push(format!("{}: a newer client has it attached", path(tx, id)?));
         }
-        row.epoch = AttachEpoch(row.epoch.max(fence).0 + IDS_SKIPPED);
+        row.epoch = AttachEpoch(row.epoch.max(fence).0 + RECOVERY_IDS_SKIPPED);
         tx.put(&id, &row);
     }
     Ok(())
@@ -591,7 +590,8 @@ fn skip_numbers(tx: &mut Tx<'_>, highest_layer: u64) -> Step<()> {
         Counter::ServiceTask,
     ];
     let short = [Counter::Chunkserver, Counter::Pool, Counter::Copyset];
-    for (counters, skipped) in [(&long[..], IDS_SKIPPED), (&short[..], SHORT_IDS_SKIPPED)] {
+    for (counters, skipped) in [(&long[..], RECOVERY_IDS_SKIPPED), (&short[..], SHORT_IDS_SKIPPED)]
+    {
         for counter in counters {
             let last = tx.next_id(*counter)?;
             skip(tx, *counter, last + skipped)?;

@@ -39,7 +39,7 @@ pub(crate) enum CommandRefusal {
     SnapshotGone,
     #[error("there is no {0}")]
     NoSuchLayer(LayerId),
-    #[error("there is no {0}; it must register first")]
+    #[error("there is no {0}: ogee cluster chunkservers")]
     NoSuchChunkserver(ChunkserverId),
     #[error("there is no pool {name:?}")]
     NoSuchPool { name: String },
@@ -102,7 +102,7 @@ pub(crate) enum CommandRefusal {
     #[error("the cluster has no identity yet; try again")]
     NotFormed,
     #[error(
-        "{id} has {copysets} copysets; give it up first and wait until its replicas have moved: ogee cluster out"
+        "{id} has {copysets} copysets; drain it with ogee cluster out, then wait: ogee cluster moves --watch"
     )]
     ChunkserverInUse { id: ChunkserverId, copysets: u32 },
     #[error(

@@ -24,5 +24,5 @@
 mod page;
 mod server;
 
-pub use page::{Figures, Page, render};
+pub use page::{Figures, Latencies, Page, render};
 pub use server::{CONNECTION_TIMEOUT, MetricsError, MetricsServer};

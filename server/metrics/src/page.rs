@@ -4,7 +4,7 @@
 //! `_total` as OpenMetrics 1.0 requires.
 
 use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, text};
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, NoLabelSet, text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -22,7 +22,64 @@ pub trait Figures: Debug + Send + Sync + 'static {
 #[derive(Debug)]
 pub struct Page<'a>(DescriptorEncoder<'a>);
 
+/// Histogram buckets double from 128 µs to 2 s.
+const LATENCY_BOUNDS_LOG2: std::ops::Range<usize> = 7..22;
+
+/// A latency distribution.
+#[derive(Debug)]
+pub struct Latencies {
+    /// The sum of all latencies.
+    pub sum_micros: u64,
+    /// Entry `i` counts latencies from 2^i up to 2^(i+1) microseconds.
+    pub log2: Vec<u64>,
+}
+
+fn seconds(micros: u64) -> f64 {
+    micros as f64 / 1e6
+}
+
 impl Page<'_> {
+    /// Counters of time, one for each combination of label values. Takes microseconds.
+    pub fn seconds_by<'v, const N: usize>(
+        &mut self,
+        name: &str,
+        meaning: &str,
+        labels: [&str; N],
+        values: impl IntoIterator<Item = ([&'v str; N], u64)>,
+    ) -> fmt::Result {
+        let mut family = self.0.encode_descriptor(name, meaning, None, MetricType::Counter)?;
+        for (value, micros) in values {
+            let labels: [(&str, &str); N] = std::array::from_fn(|i| (labels[i], value[i]));
+            ConstCounter::new(seconds(micros)).encode(family.encode_family(&labels)?)?;
+        }
+        Ok(())
+    }
+
+    /// Latency histograms, one for each combination of label values.
+    pub fn latencies_by<'v, const N: usize>(
+        &mut self,
+        name: &str,
+        meaning: &str,
+        labels: [&str; N],
+        values: impl IntoIterator<Item = ([&'v str; N], Latencies)>,
+    ) -> fmt::Result {
+        let mut family = self.0.encode_descriptor(name, meaning, None, MetricType::Histogram)?;
+        for (value, Latencies { sum_micros, log2 }) in values {
+            let labels: [(&str, &str); N] = std::array::from_fn(|i| (labels[i], value[i]));
+            let bounds = LATENCY_BOUNDS_LOG2.map(|power| seconds(1 << power)).chain([f64::MAX]);
+            let mut buckets: Vec<(f64, u64)> = bounds.map(|bound| (bound, 0)).collect();
+            let last = buckets.len() - 1;
+            for (power, count) in log2.iter().enumerate() {
+                buckets[(power + 1).saturating_sub(LATENCY_BOUNDS_LOG2.start).min(last)].1 += count;
+            }
+            let (sum, count) = (seconds(sum_micros), log2.iter().sum());
+            family
+                .encode_family(&labels)?
+                .encode_histogram::<NoLabelSet>(sum, count, &buckets, None)?;
+        }
+        Ok(())
+    }
+
     /// Writes a counter as `ogee_<name>_total`. The last word of the name is the unit.
     pub fn counter(&mut self, name: &str, meaning: &str, value: u64) -> fmt::Result {
         let metric = ConstCounter::new(value);

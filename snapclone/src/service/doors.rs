@@ -5,7 +5,7 @@
 use super::api::{self, Api, Tokens, TokensError};
 use super::config::SnapcloneConfig;
 use super::curve;
-use super::listen::{Door, ListenError};
+use super::listen::{HttpListener, ListenError};
 use super::metrics::ServiceFigures;
 use crate::place::Place;
 use ogee_client::MdsClient;
@@ -39,8 +39,8 @@ pub enum DoorError {
 }
 
 pub(super) struct Doors {
-    api: Option<(Door, Option<Tokens>)>,
-    curve: Option<Door>,
+    api: Option<(HttpListener, Option<Tokens>)>,
+    curve: Option<HttpListener>,
 }
 
 impl Doors {
@@ -53,7 +53,7 @@ impl Doors {
                     .map_err(|source| DoorError::Tokens { path: path.clone(), source })
             };
             let tokens = api.tokens.as_ref().map(load).transpose()?;
-            let door = Door::open(&api.listen, api.tls_dir.as_deref());
+            let door = HttpListener::open(&api.listen, api.tls_dir.as_deref());
             let door = door.map_err(|source| DoorError::Listen { api: "the REST API", source })?;
             if tokens.is_some() && api.tls_dir.is_none() && !api.listen.is_local() {
                 tracing::warn!(target: "controlpath", listen = %api.listen, "tokens travel in the clear: set api.tls_dir");
@@ -62,7 +62,7 @@ impl Doors {
             doors.api = Some((door, tokens));
         }
         if let Some(curve) = &config.curve {
-            let door = Door::open(&curve.listen, None);
+            let door = HttpListener::open(&curve.listen, None);
             doors.curve =
                 Some(door.map_err(|source| DoorError::Listen { api: "Curve's API", source })?);
             tracing::info!(target: "controlpath", listen = %curve.listen, "Curve's API is served");

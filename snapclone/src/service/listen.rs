@@ -100,11 +100,12 @@ enum Socket {
     Unix(UnixListener, #[allow(dead_code, reason = "removes the socket when dropped")] BoundSocket),
 }
 
-pub(super) struct Door(Socket);
+/// A bound socket on which a router can be served.
+pub struct HttpListener(Socket);
 
-impl Door {
+impl HttpListener {
     /// Binds the listener. Must be called within a Tokio runtime.
-    pub(super) fn open(addr: &ListenAddr, tls_dir: Option<&Path>) -> Result<Self, ListenError> {
+    pub fn open(addr: &ListenAddr, tls_dir: Option<&Path>) -> Result<Self, ListenError> {
         match addr {
             ListenAddr::Tcp(addr) => {
                 let tls =
@@ -125,7 +126,7 @@ impl Door {
     }
 
     /// Serves until `stop` is set, then drains the requests in flight.
-    pub(super) async fn serve(self, router: Router, mut stop: watch::Receiver<bool>) {
+    pub async fn serve(self, router: Router, mut stop: watch::Receiver<bool>) {
         let slots = Arc::new(Semaphore::new(API_CONNECTIONS_MAX));
         let mut connections = JoinSet::new();
         let (listening, tls) = match self.0 {

@@ -41,13 +41,13 @@ mod task;
 mod upkeep;
 mod watch;
 
-pub use api::{TokensError, openapi_json};
+pub use api::{TokenRole, Tokens, TokensError, openapi_json};
 pub use config::{
     ApiConfig, ConfigError, ConfigProblem, CurveConfig, RepositoryConfig, SnapcloneConfig,
 };
 pub use daemon::{ServiceError, run};
 pub use doors::DoorError;
-pub use listen::{ListenAddr, ListenError};
+pub use listen::{HttpListener, ListenAddr, ListenError};
 pub use retention::Keep;
 pub use task::{
     BackupTask, GcTask, GroupTask, HydrateTask, InitTask, KINDS, OneTask, RestoreTask, TaskError,

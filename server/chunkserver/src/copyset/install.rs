@@ -55,6 +55,7 @@ use ogee_common::id::ChunkIndex;
 use ogee_common::limits::{COLUMN_FETCH_ATTEMPTS, ROWS_PER_CHUNK};
 use ogee_raft::api::{RaftSnapshot, SnapshotSource, StateMachineError};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// Why an install ended early.
 #[derive(Debug, thiserror::Error)]
@@ -121,6 +122,10 @@ struct Install<'a, S> {
 impl<S: SnapshotSource> Install<'_, S> {
     async fn ask(&self, request: FetchRequest) -> Result<Bytes, InstallError> {
         let answer = self.source.fetch(request.encode()).await.map_err(InstallError::Source)?;
+        for counter in [&self.store.copied_bytes, &self.store.process().counters.copied_in_bytes] {
+            counter.fetch_add(answer.len() as u64, Ordering::Relaxed);
+        }
+        self.store.move_pace.pass(answer.len()).await;
         self.store.process().pace.pass(answer.len()).await;
         Ok(answer)
     }

@@ -29,6 +29,7 @@ use ogee_common::limits::{FETCH_BYTES_MAX, PAGES_PER_ROW, ROWS_PER_CHUNK};
 use ogee_raft::api::{FetchHandler, MANIFEST_BYTES_MAX, RaftSnapshot, StateMachineError};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Bytes that one row may add to an answer.
@@ -115,10 +116,10 @@ impl CopysetStore {
                 let process = self.process();
                 process.serving.pass(0).await;
                 let _portion = process.serving.work(&process.guests);
-                Ok(self
-                    .rows_since(version, from_row, (from_index, self.ahead(takes_ahead)))
-                    .await?
-                    .encode())
+                let since = (from_index, self.ahead(takes_ahead));
+                let rows = self.rows_since(version, from_row, since).await?.encode();
+                process.counters.copied_out_bytes.fetch_add(rows.len() as u64, Ordering::Relaxed);
+                Ok(rows)
             }
             FetchRequest::Row { version, row } => Ok(self.row_now(version, row).await?.encode()),
             FetchRequest::Digests { after, to } => Ok(self.digests(after, to).await?.encode()),

@@ -7,6 +7,7 @@
 use super::claim::Identity;
 use super::copying::{CopyOutcome, Copying, drop_version, merge_of, order_of};
 use super::copysets::{Copysets, HostedReplica};
+use super::load::LoadMeter;
 use super::mds_channel::MdsChannel;
 use super::metadata_keeper::MetadataKeeper;
 use super::moves::Moves;
@@ -16,7 +17,7 @@ use crate::store::{ChunkStore, SpaceState};
 use ogee_common::id::{CopysetId, LayerId, ReplicaId, VolumeSeq};
 use ogee_common::limits::HEARTBEAT_INTERVAL;
 use ogee_disk::DataDir;
-use ogee_proto::data::{Command, PROTOCOL_MAX, SealHead};
+use ogee_proto::data::{Command, PROTOCOL_MAX, PROTOCOL_MIN, SealHead};
 use ogee_proto::mds::layer_task::Kind;
 use ogee_proto::{BUILD_VERSION, FEATURE_LEVEL, mds};
 use ogee_raft::AddressBook;
@@ -87,6 +88,7 @@ pub(super) struct Control {
     scrub: Arc<Scrub>,
     verify: Arc<Scrub>,
     pub(super) copying: Arc<Copying>,
+    pub(super) load: Arc<LoadMeter>,
     pub(super) space: Arc<Space>,
     moves: Arc<Moves>,
     tasks: Mutex<LayerTasks>,
@@ -108,6 +110,7 @@ pub(super) struct ControlParts {
     pub(super) scrub: Arc<Scrub>,
     pub(super) verify: Arc<Scrub>,
     pub(super) copying: Arc<Copying>,
+    pub(super) load: Arc<LoadMeter>,
 }
 
 impl Control {
@@ -127,6 +130,7 @@ impl Control {
             scrub,
             verify,
             copying,
+            load,
         } = parts;
         let wake = Arc::new(Notify::new());
         let tasks = Mutex::default();
@@ -149,6 +153,7 @@ impl Control {
             scrub,
             verify,
             copying,
+            load,
             space: Arc::default(),
             moves,
             tasks,
@@ -240,6 +245,7 @@ impl Control {
         if let Err(error) = self.copysets.join(&reply.join).await {
             tracing::error!(error = &error as &dyn std::error::Error, "make replicas that join");
         }
+        self.copysets.limit_moves(&reply.join);
         for order in &reply.hand_over {
             let (copyset, heir) = (CopysetId(order.copyset), ReplicaId(order.replica));
             if let Some(hosted) = self.copysets.get(copyset).filter(|h| h.group.is_leader()) {
@@ -320,6 +326,8 @@ impl Control {
             space: self.space.report(),
             version: BUILD_VERSION.to_owned(),
             level: FEATURE_LEVEL,
+            protocol_min: u32::from(PROTOCOL_MIN),
+            load: Some(self.load.report(&self.store)),
         }
     }
 

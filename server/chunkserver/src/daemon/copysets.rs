@@ -278,6 +278,14 @@ impl Copysets {
         Ok(())
     }
 
+    /// Applies the operator's limit to the replicas that move here, and lifts it from all others.
+    pub(super) fn limit_moves(&self, joins: &[mds::Join]) {
+        for hosted in self.table().open.values() {
+            let join = joins.iter().find(|join| join.copyset == hosted.copyset.0);
+            hosted.store.move_pace.set(join.map_or(0, |join| join.bytes_per_second));
+        }
+    }
+
     /// Records which copysets have a replica on a full disk, local or remote.
     pub(super) fn note_full(&self, full: &[u32]) {
         let table = self.table();
@@ -443,6 +451,7 @@ impl Copysets {
                     term: leader.term.0,
                     applied: h.group.applied_index(),
                     conf_epoch: 0,
+                    copied_bytes: h.store.copied_bytes.load(std::sync::atomic::Ordering::Relaxed),
                 }
             })
             .collect()

@@ -10,6 +10,7 @@ use crate::copyset::{ReadAnswer, ReadError, ReadOutcome};
 use crate::store::SpaceState;
 use bytes::Bytes;
 use ogee_common::checksum::fragment_crcs;
+use ogee_common::clock;
 use ogee_common::id::{CopysetId, Term};
 use ogee_proto::data::{
     Command, DecodeError, Frame, HelloHead, Opcode, OpenLayerHead, PageMapHead, PasteHead,
@@ -18,6 +19,7 @@ use ogee_proto::data::{
 use ogee_proto::link::{Handler, Responder};
 use ogee_raft::{LeaderHint, Proposed, RaftError, RaftProcess};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// What all connections share.
 pub(super) struct DataServer {
@@ -137,6 +139,9 @@ impl Connection {
         if hosted.store.space_state() == SpaceState::Full && hosted.store.needs_space(&head.at) {
             return responder.status(Status::NoSpace);
         }
+        let counters = &hosted.store.process().counters;
+        counters.writes.fetch_add(1, Relaxed);
+        counters.write_bytes.fetch_add(data.len() as u64, Relaxed);
         Self::propose(&hosted, frame.body.clone(), Some(head.at.term), responder);
     }
 
@@ -239,6 +244,7 @@ async fn read(hosted: HostedReplica, head: ReadHead, responder: Responder) {
     if let Err(error) = hosted.group.read_barrier().await {
         return answer_error(error, hosted.group.leader(), responder);
     }
+    let began = clock::now();
     let outcome = match hosted.store.read(&head).await {
         // Box this rare path to keep the future of a normal read small.
         Err(ReadError::Corrupt { .. }) => {
@@ -246,6 +252,10 @@ async fn read(hosted: HostedReplica, head: ReadHead, responder: Responder) {
         }
         other => other,
     };
+    let counters = &hosted.store.process().counters;
+    counters.reads.fetch_add(1, Relaxed);
+    counters.read_micros.fetch_add(clock::micros(began.elapsed()), Relaxed);
+    counters.read_bytes.fetch_add(head.at.len.into(), Relaxed);
     match outcome {
         Ok(ReadAnswer { outcome, missing }) => {
             let (crcs, bytes) = match outcome {

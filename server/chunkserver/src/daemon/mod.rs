@@ -15,6 +15,7 @@ mod copysets;
 mod damage;
 mod data_server;
 mod error;
+mod load;
 mod mds_channel;
 mod mender;
 mod metadata_keeper;

@@ -13,6 +13,7 @@ use super::copysets::Copysets;
 use super::damage;
 use super::data_server::DataServer;
 use super::error::{DaemonError, DaemonErrorKind, DaemonErrorReason};
+use super::load::LoadMeter;
 use super::mds_channel::MdsChannel;
 use super::mender;
 use super::metadata_keeper::MetadataKeeper;
@@ -172,6 +173,7 @@ impl Process {
             scrub: scrub.clone(),
             verify: verify.clone(),
             copying: Arc::new(Copying::of_config(config)),
+            load: LoadMeter::new(wal.clone()),
         });
         let upkeep = {
             let (copysets, control, wal) = (copysets.clone(), control.clone(), wal.clone());
@@ -208,6 +210,7 @@ impl Process {
             self.copysets.clone(),
             self.control.copying.clone(),
         ));
+        tasks.spawn(self.control.load.clone().run());
         tasks.spawn(self.control.run());
         tasks.spawn(self.upkeep.run());
         tasks.spawn(self.scrub.run());

@@ -78,14 +78,19 @@ async fn count(
     books: &mut HashMap<CopysetId, SpaceBook>,
 ) -> Result<mds::SpaceReport, Box<dyn std::error::Error + Send + Sync>> {
     let mut layers: BTreeMap<LayerId, LayerSpace> = BTreeMap::new();
+    let mut copyset_bytes = HashMap::new();
     let all = copysets.all();
     books.retain(|id, _| all.iter().any(|hosted| hosted.copyset == *id));
     for hosted in all {
         let book = books.entry(hosted.copyset).or_default();
         match hosted.store.space(book, &copying.pace).await {
-            Ok(counted) => counted
-                .into_iter()
-                .for_each(|(layer, space)| *layers.entry(layer).or_default() += space),
+            Ok(counted) => {
+                let bytes = copyset_bytes.entry(hosted.copyset.0).or_default();
+                for (layer, space) in counted {
+                    *bytes += space.newest_bytes + space.older_bytes + space.unread_bytes;
+                    *layers.entry(layer).or_default() += space;
+                }
+            }
             // A damaged replica is reported elsewhere and rebuilt. Keep counting the others.
             Err(error) => {
                 tracing::debug!(copyset = %hosted.copyset, error = &error as &dyn std::error::Error, "space not counted")
@@ -107,5 +112,6 @@ async fn count(
         layers: layers.into_iter().map(layer).collect(),
         log_bytes,
         metadata_bytes,
+        copyset_bytes,
     })
 }

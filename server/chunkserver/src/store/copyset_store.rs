@@ -12,6 +12,7 @@ use super::key::{
     VersionKey, copyset_key, directory, layer_key,
 };
 use super::layers::{LayerInfo, LayerRefusal};
+use super::pace::Pace;
 use super::process::{ChunkStore, SpaceState, count};
 use super::record::{RecoveryRecord, VersionRecord, decode_applied};
 use super::row::Row;
@@ -24,7 +25,7 @@ use ogee_proto::data::{DropVersionHead, LayerHead};
 use ogee_raft::api::Applied;
 use std::collections::HashMap;
 use std::ops::Bound;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// Metadata store rows per scan while loading.
@@ -51,6 +52,10 @@ pub struct CopysetStore {
     fault: OnceLock<ReplicaFault>,
     /// Another replica's disk was last reported full.
     full_replica: AtomicBool,
+    /// The operator's limit, while this replica is the target of a move that is not urgent.
+    pub(crate) move_pace: Pace,
+    /// Bytes fetched from other replicas since this one was opened.
+    pub(crate) copied_bytes: AtomicU64,
 }
 
 /// Why a replica must stop. The state machine, a read, a repair or a scrub can raise it.
@@ -103,6 +108,8 @@ impl CopysetStore {
             checkpoint_failed: AtomicBool::new(false),
             fault: OnceLock::new(),
             full_replica: AtomicBool::new(false),
+            move_pace: Pace::new(0),
+            copied_bytes: AtomicU64::new(0),
         })
     }
 

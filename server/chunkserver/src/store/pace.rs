@@ -29,7 +29,7 @@ impl GuestActivity {
 /// A rate limiter for background work.
 #[derive(Debug)]
 pub struct Pace {
-    bytes_per_second: u64,
+    bytes_per_second: AtomicU64,
     /// When the next caller may proceed.
     free_at: Mutex<Option<Instant>>,
 }
@@ -57,12 +57,18 @@ impl Pace {
     /// Creates a limiter. A rate of 0 is unlimited, but rests still apply.
     #[must_use]
     pub const fn new(bytes_per_second: u64) -> Self {
-        Self { bytes_per_second, free_at: Mutex::new(None) }
+        Self { bytes_per_second: AtomicU64::new(bytes_per_second), free_at: Mutex::new(None) }
+    }
+
+    /// Changes the rate for the next portions. 0 means no limit.
+    pub(crate) fn set(&self, bytes_per_second: u64) {
+        self.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
     }
 
     /// Charges `bytes` and waits for the caller's turn.
     pub(crate) async fn pass(&self, bytes: usize) {
-        let micros = (bytes as u64).saturating_mul(1_000_000).checked_div(self.bytes_per_second);
+        let rate = self.bytes_per_second.load(Ordering::Relaxed);
+        let micros = (bytes as u64).saturating_mul(1_000_000).checked_div(rate);
         let turn = self.reserve(Duration::from_micros(micros.unwrap_or(0)));
         if turn > clock::now() {
             tokio::time::sleep_until(turn).await;

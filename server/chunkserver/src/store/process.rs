@@ -79,6 +79,20 @@ impl Default for StoreTuning {
 /// Event counts since the process started.
 #[derive(Debug, Default)]
 pub struct StoreCounters {
+    /// Reads for clients.
+    pub reads: AtomicU64,
+    /// Microseconds that they took.
+    pub read_micros: AtomicU64,
+    /// Bytes that they asked for.
+    pub read_bytes: AtomicU64,
+    /// Writes that clients sent.
+    pub writes: AtomicU64,
+    /// Bytes of those writes.
+    pub write_bytes: AtomicU64,
+    /// Bytes fetched for Raft snapshots.
+    pub copied_in_bytes: AtomicU64,
+    /// Bytes sent for Raft snapshots.
+    pub copied_out_bytes: AtomicU64,
     /// Pages that failed their checksum when read.
     pub corrupt_pages: AtomicU64,
     /// Damaged pages repaired from another replica.

@@ -10,7 +10,7 @@ use super::clones::NewClone;
 use super::command::{Answer, Command, CommandOutcome, Envelope, decode_answer, encode_answer};
 use super::moves::NewMove;
 use super::namespace::NewVolume;
-use super::row::{Counter, RequestOrderRow, RequestRow, VolumeOptionsRow};
+use super::row::{Counter, RebalanceLimitRow, RequestOrderRow, RequestRow, VolumeOptionsRow};
 use super::snapshots::NewSnapshot;
 use super::tx::{RowError, Tx};
 use super::{
@@ -178,6 +178,10 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step<CommandOutc
         Command::RaiseLevel { level } => level::raise(tx, *level),
         Command::Trash(command) => trash::run(tx, command, now_unix_ms),
         Command::PauseRebalance { paused } => moves::pause_rebalance(tx, *paused, now_unix_ms),
+        Command::LimitRebalance { bytes_per_second } => {
+            tx.put(&(), &RebalanceLimitRow(*bytes_per_second));
+            Ok(CommandOutcome::Done)
+        }
         Command::FlattenLayer { layer } => flatten::layer(tx, *layer, now_unix_ms),
     }
 }

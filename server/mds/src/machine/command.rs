@@ -307,6 +307,10 @@ pub(crate) enum Command {
     PauseRebalance {
         paused: bool,
     },
+    /// Limits moves for balance and drains. 0 lifts the limit.
+    LimitRebalance {
+        bytes_per_second: u64,
+    },
 }
 
 /// The result of a successful command.

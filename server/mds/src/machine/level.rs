@@ -94,6 +94,7 @@ pub(crate) const fn needed(command: &Command) -> u32 {
         | C::FlattenLayer { .. }
         | C::RenameWithSchedules { .. }
         | C::Trash(_)
-        | C::PauseRebalance { .. } => 1,
+        | C::PauseRebalance { .. }
+        | C::LimitRebalance { .. } => 1,
     }
 }

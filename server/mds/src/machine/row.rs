@@ -35,7 +35,7 @@ pub(crate) use service_tasks::{
 };
 pub(crate) use topology::{
     ChunkserverRow, ChunkserverUuidRow, CopysetRow, HostedRow, IdentityRow, MoveRow, MoveState,
-    OutReason, OutRow, PoolNameRow, PoolRow, RebalancePausedRow, ReplicaRow,
+    OutReason, OutRow, PoolNameRow, PoolRow, RebalanceLimitRow, RebalancePausedRow, ReplicaRow,
 };
 pub(crate) use trash::{DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, TrashTimeRow};
 
@@ -107,6 +107,7 @@ tables! {
     DeletedSnapshotRow = 46 "deleted snapshots" key VolumeSnapshotId,
     RebalancePausedRow = 49 "rebalance paused" key (),
     TrashTimeRow = 50 "trash times" key VolumeId,
+    RebalanceLimitRow = 51 "rebalance limit" key (),
 }
 
 /// How far the log is applied. Written in the batch of every entry.

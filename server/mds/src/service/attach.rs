@@ -200,9 +200,10 @@ impl Core {
             return Err(CommandRefusal::Fenced { given: epoch, current: row.epoch }.into());
         }
         // The attach or the leadership may have ended since the check. The retry finds out which.
-        self.hub
-            .watch(volume, epoch, || self.current(volume))
-            .ok_or(CallError::Raft(ogee_raft::RaftError::Unknown))
+        let stream = self.hub.watch(volume, epoch, || self.current(volume));
+        let stream = stream.ok_or(CallError::Raft(ogee_raft::RaftError::Unknown))?;
+        self.hub.note_build(volume, r.build.filter(|b| names::description(&b.version).is_ok()));
+        Ok(stream)
     }
 
     pub(crate) async fn ack_hold(&self, r: mds::AckHoldRequest) -> Result<mds::Empty, CallError> {

@@ -14,13 +14,14 @@ use crate::machine::command::Command;
 use crate::machine::moves::{self as machine_moves, ReplicaStatus, members_after};
 use crate::machine::row::{
     ChunkserverRow, CopysetRow, MoveRow, MoveState, OutReason, OutRow, PoolNameRow,
-    RebalancePausedRow,
+    RebalanceLimitRow, RebalancePausedRow,
 };
 use crate::machine::tx::Tx;
 use crate::machine::{Step, backups, level};
 use crate::rebalance::{DiskRoom, Transfer};
 use crate::rebuild::{CandidateDisk, ClusterScene, MoveAction};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
+use ogee_common::limits::MOVE_BYTES_PER_SECOND_MIN;
 use ogee_proto::data::PASTE_SINCE;
 use ogee_proto::mds;
 use std::collections::{BTreeSet, HashMap};
@@ -79,6 +80,8 @@ impl Core {
                     CandidateDisk { zone: row.zone, pool, up, steady, out, understands, room };
                 scene.chunkservers.insert(id, candidate);
             }
+            scene.replica_bytes =
+                self.spaces.replica_bytes(|id| scene.chunkservers.get(&id).is_some_and(|c| c.up));
             Ok(scene)
         })
     }
@@ -151,8 +154,13 @@ impl Core {
             // An election is in progress, or some chunkservers have not reported yet.
             return Ok(());
         }
-        let out = scene.chunkservers.iter().filter(|(_, c)| c.out).map(|(id, _)| *id).collect();
-        let orders = balance::plan(&leads, &self.live.steady(STEADY_FOR), &out);
+        let disks = || scene.chunkservers.iter().map(|(id, c)| (*id, c));
+        let out =
+            disks().filter(|(id, c)| c.out || self.live.slow(*id).is_some()).map(|(id, _)| id);
+        let steady = disks()
+            .filter(|(_, c)| c.steady)
+            .map(|(id, c)| (id, c.room.map_or(1, |room| room.capacity_bytes)));
+        let orders = balance::plan(&leads, &steady.collect(), &out.collect());
         for order in &orders {
             tracing::info!(target: "controlpath", ?order, "a lead is to change hands");
         }
@@ -232,7 +240,13 @@ impl Core {
                 own.insert((copyset.0, moving.added.replica.0));
                 if moving.state == MoveState::Adding {
                     let (replica, create) = (moving.added.replica.0, !moving.added.created);
-                    orders.join.push(mds::Join { copyset: copyset.0, replica, create });
+                    let bytes_per_second = self.move_limit(tx, row)?;
+                    orders.join.push(mds::Join {
+                        copyset: copyset.0,
+                        replica,
+                        create,
+                        bytes_per_second,
+                    });
                 }
             }
         }
@@ -308,6 +322,32 @@ impl Core {
         Ok(mds::Empty {})
     }
 
+    /// One move's share of the operator's limit. A copyset that lacks a replica has no limit (0).
+    fn move_limit(&self, tx: &Tx<'_>, row: &CopysetRow) -> Step<u64> {
+        let is_whole = row.replicas.iter().all(|r| {
+            let vitals = self.live.vitals(r.chunkserver).0;
+            self.live.health(r.chunkserver) == Health::Up
+                && vitals.is_none_or(|v| !v.failed.contains(&r.replica))
+        });
+        let limit = tx.get::<RebalanceLimitRow>(&())?.filter(|_| is_whole).map_or(0, |row| row.0);
+        Ok(limit / tx.scan::<MoveRow>(&(), None, usize::MAX)?.len().max(1) as u64)
+    }
+
+    pub(crate) async fn limit_rebalance(
+        &self,
+        r: mds::LimitRebalanceRequest,
+    ) -> Result<mds::Empty, CallError> {
+        if (1..MOVE_BYTES_PER_SECOND_MIN).contains(&r.bytes_per_second) {
+            return Err(CallError::Argument {
+                what: "limit",
+                wanted: "at least 1MiB, or 0 for none",
+            });
+        }
+        self.propose(None, Command::LimitRebalance { bytes_per_second: r.bytes_per_second })
+            .await?;
+        Ok(mds::Empty {})
+    }
+
     pub(crate) async fn pause_rebalance(
         &self,
         r: mds::PauseRebalanceRequest,
@@ -333,7 +373,19 @@ impl Core {
                 free_bytes: room.map_or(0, |r| r.free_bytes),
             }
         };
+        let step = |t: &Transfer| mds::Move {
+            copyset: t.copyset.0,
+            from: t.from.0,
+            to: t.to.0,
+            state: "planned".to_owned(),
+            bytes: t.bytes,
+            ..mds::Move::default()
+        };
+        let limit = self.read(|tx| Ok(tx.get::<RebalanceLimitRow>(&())?))?;
         Ok(mds::Rebalance {
+            plan: planned.iter().map(step).collect(),
+            limit_bytes_per_second: limit.map_or(0, |row| row.0),
+            waits: scene.rebalance_waits(),
             paused: scene.rebalance_paused,
             disks: scene.replicas_per_disk().into_iter().map(disk).collect(),
             moves: u32::try_from(planned.len()).unwrap_or(u32::MAX),
@@ -344,19 +396,37 @@ impl Core {
 
     pub(crate) async fn list_moves(&self) -> Result<mds::MoveList, CallError> {
         self.lead_at_any_age().await?;
-        let scene = self.scene()?;
+        Ok(self.moves_of(&self.scene()?))
+    }
+
+    pub(crate) fn moves_of(&self, scene: &ClusterScene) -> mds::MoveList {
+        let sizes = scene.sizes();
         let copysets: HashMap<CopysetId, &CopysetRow> =
             scene.copysets.iter().map(|(id, row)| (*id, row)).collect();
         let mut moves: Vec<mds::Move> = scene
             .moves
             .iter()
-            .map(|(id, row)| self.show(*id, row, copysets.get(id).copied()))
+            .map(|(id, row)| self.show(*id, row, copysets.get(id).copied(), sizes(*id)))
             .collect();
         moves.sort_by_key(|m| (m.started_unix_ms, m.copyset));
-        Ok(mds::MoveList { moves, waiting: u32::try_from(scene.waiting()).unwrap_or(u32::MAX) })
+        let queued = scene.copysets.iter().filter(|(id, _)| !scene.moves.contains_key(id));
+        let queued = queued.map(|(id, row)| sizes(*id) * scene.to_replace(row).count() as u64);
+        let loads = scene.chunkservers.keys().filter_map(|id| self.live.load(*id)?.window);
+        mds::MoveList {
+            waiting: u32::try_from(scene.waiting()).unwrap_or(u32::MAX),
+            bytes_left: moves.iter().map(|m| m.bytes - m.copied_bytes).chain(queued).sum(),
+            bytes_per_second: loads.map(|load| load.per_second(load.copied_in_bytes)).sum(),
+            moves,
+        }
     }
 
-    fn show(&self, id: CopysetId, row: &MoveRow, copyset: Option<&CopysetRow>) -> mds::Move {
+    fn show(
+        &self,
+        id: CopysetId,
+        row: &MoveRow,
+        copyset: Option<&CopysetRow>,
+        bytes: u64,
+    ) -> mds::Move {
         let from = copyset
             .and_then(|c| c.replicas.iter().find(|r| r.replica == row.removed))
             .map_or(0, |r| r.chunkserver.0);
@@ -366,7 +436,11 @@ impl Core {
             (MoveState::Adding, true) => "copying",
         };
         let applied = |chunkserver| self.live.applied(id, chunkserver);
+        let copied = self.live.vitals(row.added.chunkserver).0.unwrap_or_default().copied;
+        let copied = copied.iter().find(|(copyset, _)| *copyset == id).map_or(0, |(_, n)| *n);
         mds::Move {
+            bytes,
+            copied_bytes: copied.min(bytes),
             copyset: id.0,
             from,
             to: row.added.chunkserver.0,

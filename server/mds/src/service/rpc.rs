@@ -139,6 +139,9 @@ calls! {
         purge_trash(PurgeTrashRequest) -> PurgeTrashReply;
         set_trash_time(SetTrashTimeRequest) -> Volume;
         get_space(GetSpaceRequest) -> Space;
+        limit_rebalance(LimitRebalanceRequest) -> Empty;
+        sample_io(SampleIoRequest) -> IoSample;
+        report_io(ClientSample) -> Empty;
     }
     // These refuse callers with a client certificate.
     daemons {

@@ -7,13 +7,23 @@ use super::service_tasks::text;
 use super::status::CallError;
 use super::{Core, names};
 use crate::machine::command::Command;
-use crate::machine::row::{ScheduleRow, ServiceTaskRow};
+use crate::machine::row::{ScheduleRow, ServiceTaskRow, ServiceTaskState};
 use crate::machine::schedules::{self, ScheduleCommand};
 use ogee_common::clock;
 use ogee_common::limits::{
-    SCHEDULE_EVERY_MAX, SCHEDULE_EVERY_MIN, SCHEDULES_MAX, SERVICE_TASKS_LISTED_MAX,
+    SCHEDULE_EVERY_MAX, SCHEDULE_EVERY_MIN, SCHEDULES_MAX, SERVICE_TASKS_KEPT_MAX,
+    SERVICE_TASKS_LISTED_MAX,
 };
 use ogee_proto::mds;
+use std::collections::HashMap;
+
+/// How long ago a schedule last succeeded.
+pub(crate) struct BackupAge {
+    pub(crate) schedule: String,
+    /// A lower bound if no success is on record.
+    pub(crate) age_ms: u64,
+    pub(crate) every_ms: u64,
+}
 
 /// Converts a schedule to its message. `last` is its last task, if that is still kept.
 fn shown(
@@ -41,6 +51,34 @@ fn shown(
 }
 
 impl Core {
+    pub(crate) fn backup_ages(&self) -> Result<Vec<BackupAge>, CallError> {
+        let (schedules, mut tasks) = self.read(|tx| {
+            let schedules = tx.scan::<ScheduleRow>(&(), None, SCHEDULES_MAX)?;
+            Ok((schedules, tx.scan::<ServiceTaskRow>(&(), None, usize::MAX)?))
+        })?;
+        tasks.retain(|(_, task)| !task.state.is_open());
+        let oldest = tasks.iter().map(|(_, task)| task.ended_unix_ms).min();
+        let forgotten_until = oldest.filter(|_| tasks.len() >= SERVICE_TASKS_KEPT_MAX).unwrap_or(0);
+        tasks.retain(|(_, task)| task.state == ServiceTaskState::Done);
+        // In the order of ids, so the newest wins. The id finds it after a rename, too.
+        let by_id: HashMap<_, _> = tasks.iter().map(|(id, task)| (*id, task)).collect();
+        let by_work: HashMap<_, _> =
+            tasks.iter().map(|(_, task)| ((&task.repository, &task.arguments), task)).collect();
+        let age = |(schedule, row): &(String, ScheduleRow)| {
+            let task = by_id
+                .get(&row.last_task)
+                .copied()
+                .or_else(|| by_work.get(&(&row.repository, &row.arguments)).copied());
+            let at = task.map_or(row.created_unix_ms.max(forgotten_until), |t| t.ended_unix_ms);
+            BackupAge {
+                schedule: schedule.clone(),
+                age_ms: clock::unix_ms().saturating_sub(at),
+                every_ms: row.every_ms,
+            }
+        };
+        Ok(schedules.iter().map(age).collect())
+    }
+
     /// Creates the tasks that are due.
     pub(crate) async fn run_schedules(&self) -> Result<(), CallError> {
         let now = clock::unix_ms();

@@ -12,7 +12,7 @@ use crate::machine::row::{
 use crate::machine::trash::{has_clones, has_snapshot, has_volume};
 use crate::machine::tx::Tx;
 use crate::machine::{Step, layers};
-use ogee_common::id::{ChunkserverId, LayerId, VolumeId, VolumeSnapshotId};
+use ogee_common::id::{ChunkserverId, CopysetId, LayerId, VolumeId, VolumeSnapshotId};
 use ogee_proto::mds;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -26,6 +26,22 @@ const LAYERS_AT_ONCE: usize = 100;
 pub(crate) struct Spaces(Mutex<BTreeMap<ChunkserverId, mds::SpaceReport>>);
 
 impl Spaces {
+    /// For each copyset, the bytes of its largest replica on these chunkservers.
+    pub(super) fn replica_bytes(
+        &self,
+        on: impl Fn(ChunkserverId) -> bool,
+    ) -> HashMap<CopysetId, u64> {
+        let reports = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sizes = HashMap::new();
+        for (_, report) in reports.iter().filter(|(id, _)| on(**id)) {
+            for (copyset, bytes) in &report.copyset_bytes {
+                let size = sizes.entry(CopysetId(*copyset)).or_insert(0);
+                *size = *bytes.max(size);
+            }
+        }
+        sizes
+    }
+
     pub(super) fn note(&self, id: ChunkserverId, report: &mds::SpaceReport) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(id, report.clone());
     }

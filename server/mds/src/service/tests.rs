@@ -137,8 +137,10 @@ async fn a_leader_finishes_what_another_left_half_made() {
 #[tokio::test(start_paused = true)]
 async fn io_waits_where_nobody_leads_though_all_are_up() {
     let (core, _) = service(Bench::with_pool(2));
-    let stopped = || core.known_status().expect("status").copysets_stopped;
-    let unheard = || core.known_status().expect("status").chunkservers_unheard;
+    let stopped =
+        || core.known_status(&core.scene().expect("rows")).expect("status").copysets_stopped;
+    let unheard =
+        || core.known_status(&core.scene().expect("rows")).expect("status").chunkservers_unheard;
     assert_eq!((stopped(), unheard()), (0, 3), "nobody was heard of yet");
     (1..=3).for_each(|id| core.live.heard(ChunkserverId(id), Vitals::default()));
     assert_eq!((stopped(), unheard()), (2, 0));
@@ -221,6 +223,7 @@ async fn a_node_that_does_not_lead_refuses_and_ends_streams() {
     let (volume, _) = core.read(|tx| namespace::volume(tx, "a")).expect("volume");
     let mut stream = core
         .watch_attach(ogee_proto::mds::WatchAttachRequest {
+            build: None,
             volume: volume.0,
             epoch: epoch.0,
             client: 1,

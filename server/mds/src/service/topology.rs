@@ -7,8 +7,8 @@ use super::{Core, convert, names};
 use crate::liveness::{Health, ReportedLeader, Vitals};
 use crate::machine::command::Command;
 use crate::machine::row::{
-    ChunkserverRow, ClusterRow, CopysetRow, DeletedVolumeRow, OutRow, OutdatedRow, ParentRef,
-    PoolNameRow, PoolRow, TaskKind, TaskRow, TaskTodoRow, VolumeRow,
+    ChunkserverRow, CopysetRow, OutRow, ParentRef, PoolNameRow, PoolRow, TaskKind, TaskRow,
+    TaskTodoRow,
 };
 use crate::machine::{layers, level, tasks, topology};
 use crate::placement::{self, Disk};
@@ -17,7 +17,6 @@ use crate::segments::CandidateCopyset;
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, ReplicaId, Term};
 use ogee_common::limits::{COPYSETS_PER_CHUNKSERVER_LIMIT, space_reserve_bytes};
 use ogee_common::rng;
-use ogee_proto::FEATURE_LEVEL;
 use ogee_proto::data::{MERGE_SINCE, NOBODY_READS, RECLAIM_SINCE};
 use ogee_proto::mds;
 use std::collections::{BTreeMap, HashMap};
@@ -112,6 +111,7 @@ impl Core {
             return Ok(reply);
         }
         self.confirmed_by(id)?;
+        let copied = r.copysets.iter().filter(|c| c.copied_bytes > 0);
         let vitals = Vitals {
             capacity_bytes: r.capacity_bytes,
             free_bytes: r.free_bytes,
@@ -121,10 +121,15 @@ impl Core {
             scrub: r.scrub.unwrap_or_default(),
             verify: r.verify.unwrap_or_default(),
             protocol: r.protocol,
+            protocol_min: r.protocol_min,
+            copied: copied.map(|c| (CopysetId(c.copyset), c.copied_bytes)).collect(),
             version: r.version.clone(),
             level: r.level,
         };
         self.live.heard(id, vitals);
+        if let Some(load) = r.load {
+            self.live.note_load(id, &row.pool, load);
+        }
         if let Some(space) = &r.space {
             self.spaces.note(id, space);
         }
@@ -303,6 +308,7 @@ impl Core {
             leader: leader.chunkserver.0,
             term: leader.term.0,
             conf_epoch: row.conf_epoch,
+            state: String::new(),
         }
     }
 
@@ -339,8 +345,12 @@ impl Core {
 
     pub(crate) async fn list_copysets(&self) -> Result<mds::CopysetList, CallError> {
         self.lead_at_any_age().await?;
-        let rows = self.read(|tx| Ok(tx.scan::<CopysetRow>(&(), None, usize::MAX)?))?;
-        self.copysets(&rows)
+        let scene = self.scene()?;
+        let mut list = self.copysets(&scene.copysets)?;
+        for (copyset, health) in list.copysets.iter_mut().zip(self.copyset_health(&scene)) {
+            copyset.state = health.word().to_owned();
+        }
+        Ok(list)
     }
 
     pub(crate) async fn list_chunkservers(&self) -> Result<mds::ChunkserverList, CallError> {
@@ -372,6 +382,8 @@ impl Core {
                 disk_error: vitals.map_or_else(String::new, |v| v.trouble()),
                 out,
                 full: full.contains(&id),
+                slow: self.live.slow(id).unwrap_or_default(),
+                load: self.live.load(id).and_then(|load| load.window),
             }
         };
         Ok(mds::ChunkserverList { chunkservers: rows.into_iter().map(show).collect() })
@@ -448,100 +460,5 @@ impl Core {
     pub(crate) async fn list_pools(&self) -> Result<mds::PoolList, CallError> {
         self.lead_at_any_age().await?;
         Ok(mds::PoolList { pools: self.pools()? })
-    }
-
-    pub(crate) async fn cluster_status(&self) -> Result<mds::ClusterStatusReply, CallError> {
-        self.lead_at_any_age().await?;
-        self.known_status()
-    }
-
-    /// The cluster's status as this node sees it. Meaningful only on the leader.
-    pub(crate) fn known_status(&self) -> Result<mds::ClusterStatusReply, CallError> {
-        let term = self.log.lead().borrow().term;
-        let (mut nodes, mds_may_fail) = self.mds_nodes()?;
-        nodes.retain(|node| node.role != "removed");
-        let (cluster, volumes, copysets, servers, tasks) = self.read(|tx| {
-            let cluster: ClusterRow = tx.get(&())?.ok_or(CommandRefusal::NotFormed)?;
-            let deleted = tx.scan::<DeletedVolumeRow>(&(), None, usize::MAX)?.len();
-            let volumes = tx.scan::<VolumeRow>(&(), None, usize::MAX)?.len() - deleted;
-            let copysets = tx.scan::<CopysetRow>(&(), None, usize::MAX)?;
-            let servers = tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?;
-            let tasks = tx.scan::<TaskRow>(&(), None, usize::MAX)?.len();
-            Ok((cluster, volumes, copysets, servers, tasks))
-        })?;
-        let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
-        let is_up = |id: ChunkserverId| self.live.health(id) == Health::Up;
-        let scene = self.scene()?;
-        let degraded = |row: &CopysetRow| {
-            scene.to_replace(row).next().is_some()
-                || row.replicas.iter().any(|r| !is_up(r.chunkserver))
-        };
-        let stuck = |id: CopysetId, row: &CopysetRow| {
-            row.replicas.iter().filter(|r| self.live.is_stuck(id, r.chunkserver)).count()
-        };
-        // Working and total replicas of each copyset.
-        let standing: Vec<(usize, usize)> = copysets
-            .iter()
-            .map(|(id, row)| {
-                (scene.working(row).saturating_sub(stuck(*id, row)), row.replicas.len())
-            })
-            .collect();
-        let led = |id: CopysetId| {
-            let leader = self.live.leader(id).chunkserver;
-            leader.0 != 0 && is_up(leader)
-        };
-        // A copyset counts as leaderless only after all its live replicas have reported.
-        let is_leaderless = |id: CopysetId, row: &CopysetRow| {
-            !led(id)
-                && row
-                    .replicas
-                    .iter()
-                    .all(|r| self.live.heard_of(r.chunkserver) || !is_up(r.chunkserver))
-        };
-        let stops =
-            |id, row: &_, (work, all): (usize, usize)| 2 * work <= all || is_leaderless(id, row);
-        Ok(mds::ClusterStatusReply {
-            cluster: cluster.cluster.to_vec().into(),
-            mds: nodes,
-            applied: self.log.applied(),
-            term: term.0,
-            volumes: count(volumes),
-            copysets: count(copysets.len()),
-            copysets_with_leader: count(copysets.iter().filter(|(id, _)| led(*id)).count()),
-            chunkservers: count(servers.len()),
-            chunkservers_up: count(servers.iter().filter(|(id, _)| is_up(*id)).count()),
-            chunkservers_unheard: count(
-                servers.iter().filter(|(id, _)| is_up(*id) && !self.live.heard_of(*id)).count(),
-            ),
-            tasks: count(tasks),
-            copysets_degraded: count(copysets.iter().filter(|(_, row)| degraded(row)).count()),
-            moves: count(scene.moves.len()),
-            moves_waiting: count(scene.waiting()),
-            chunkservers_full: count(self.live.full().len()),
-            outdated_by: self
-                .read(|tx| Ok(tx.get::<OutdatedRow>(&())?))?
-                .map_or(0, |row| row.chunkserver.0),
-            orphans: count(self.live.orphans().len()),
-            copysets_stopped: count(
-                copysets
-                    .iter()
-                    .zip(&standing)
-                    .filter(|((id, row), standing)| stops(*id, row, **standing))
-                    .count(),
-            ),
-            copysets_at_risk: count(
-                standing
-                    .iter()
-                    .filter(|(work, all)| work < all && 2 * work > *all && 2 * (work - 1) <= *all)
-                    .count(),
-            ),
-            replicas_stuck: count(copysets.iter().map(|(id, row)| stuck(*id, row)).sum()),
-            mds_may_fail,
-            schedules_failing: count(self.schedules_failing()?),
-            upgrading: self.level()? < FEATURE_LEVEL,
-            daemons_older: count(
-                self.daemon_versions()?.iter().filter(|d| d.up && d.level < FEATURE_LEVEL).count(),
-            ),
-        })
     }
 }

@@ -10,11 +10,12 @@
 
 use super::Core;
 use super::status::CallError;
-use crate::liveness::Health;
+use crate::liveness::{Health, Vitals};
 use crate::machine::command::Command;
 use crate::machine::level;
-use crate::machine::row::ChunkserverRow;
+use crate::machine::row::{ChunkserverRow, VolumeRow};
 use ogee_proto::{BUILD_VERSION, FEATURE_LEVEL, mds};
+use std::collections::BTreeMap;
 
 /// A daemon's name in error messages.
 fn name(daemon: &mds::DaemonVersion) -> String {
@@ -59,6 +60,7 @@ impl Core {
                     version,
                     level,
                     up: node.up,
+                    ..mds::DaemonVersion::default()
                 }
             });
         let rows = self.read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?))?;
@@ -66,8 +68,18 @@ impl Core {
             let vitals = self.live.vitals(id).0;
             // A new leader counts every chunkserver as up at first, so also require a report.
             let up = vitals.is_some() && self.live.health(id) != Health::Down;
-            let (version, level) = vitals.map(|v| (v.version, v.level)).unwrap_or_default();
-            mds::DaemonVersion { mds: false, id: id.0, addr: row.addr, version, level, up }
+            let Vitals { version, level, protocol_min, protocol: protocol_max, .. } =
+                vitals.unwrap_or_default();
+            mds::DaemonVersion {
+                mds: false,
+                id: id.0,
+                addr: row.addr,
+                version,
+                level,
+                up,
+                protocol_min,
+                protocol_max,
+            }
         });
         Ok(nodes.chain(chunkservers).collect())
     }
@@ -85,7 +97,27 @@ impl Core {
             self.propose(None, Command::RaiseLevel { level: FEATURE_LEVEL }).await?;
             tracing::info!(target: "controlpath", level = FEATURE_LEVEL, "the upgrade is finalised");
         }
-        Ok(mds::ClusterVersions { level: self.level()?, newest: FEATURE_LEVEL, daemons })
+        Ok(mds::ClusterVersions {
+            level: self.level()?,
+            newest: FEATURE_LEVEL,
+            daemons,
+            clients: self.client_versions()?,
+        })
+    }
+
+    /// The processes that have volumes attached for writing and are connected.
+    fn client_versions(&self) -> Result<Vec<mds::ClientVersion>, CallError> {
+        let mut clients = BTreeMap::new();
+        for volume in self.hub.watched() {
+            let row = self.read(|tx| Ok(tx.get::<VolumeRow>(&volume)?))?;
+            let Some(attach) = row.and_then(|row| row.attached) else { continue };
+            let (client, build) = (attach.description, self.hub.build(volume));
+            clients
+                .entry(client.clone())
+                .or_insert(mds::ClientVersion { client, build, volumes: 0 })
+                .volumes += 1;
+        }
+        Ok(clients.into_values().collect())
     }
 }
 

@@ -91,6 +91,7 @@ impl Play {
                 let (voters, learners) =
                     (voters.into_iter().collect(), learners.into_iter().collect());
                 m::CopysetReport {
+                    copied_bytes: 0,
                     copyset,
                     replica,
                     leader,

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[derive(Debug, Default)]
 pub(super) struct WalCounters {
     pub(super) flushes: AtomicU64,
+    pub(super) flush_micros: AtomicU64,
     pub(super) bytes: AtomicU64,
     pub(super) records: AtomicU64,
     pub(super) entries: AtomicU64,
@@ -19,6 +20,8 @@ pub(super) struct WalCounters {
 pub struct WalStats {
     /// Durable writes: one batch each.
     pub flushes: u64,
+    /// Microseconds that those writes took.
+    pub flush_micros: u64,
     /// Bytes written to segments, padding included.
     pub bytes: u64,
     /// Records in durable batches, heads of segments not counted.
@@ -44,6 +47,7 @@ impl WalCounters {
         let get = |c: &AtomicU64| c.load(Ordering::Relaxed);
         WalStats {
             flushes: get(&self.flushes),
+            flush_micros: get(&self.flush_micros),
             bytes: get(&self.bytes),
             records: get(&self.records),
             entries: get(&self.entries),

@@ -174,7 +174,9 @@ impl WalWriter {
         shared.drained.notify_waiters();
         let buf = std::mem::replace(&mut self.buf, AlignedBuf::with_capacity(0));
         let bytes = buf.len() as u64;
+        let began = clock::now();
         let (result, buf) = self.io.write(&file, offset, buf).await;
+        WalCounters::add(&shared.counters.flush_micros, clock::micros(began.elapsed()));
         self.buf = buf;
         drop(file);
         let result = match result {

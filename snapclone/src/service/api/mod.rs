@@ -29,9 +29,9 @@ mod volumes;
 
 pub use openapi::openapi_json;
 pub(super) use router::router;
-pub(super) use tokens::Tokens;
-pub use tokens::TokensError;
+pub use tokens::{TokenRole, Tokens, TokensError};
 
+use self::problem::{Problem, ProblemKind};
 use super::metrics::ServiceFigures;
 use crate::place::Place;
 use ogee_client::MdsClient;
@@ -71,4 +71,14 @@ impl Api {
 struct Principal {
     /// The token's name; empty if no token was required.
     name: String,
+    role: TokenRole,
+}
+
+impl Principal {
+    fn must_be(&self, role: TokenRole) -> Result<(), Problem> {
+        if self.role >= role {
+            return Ok(());
+        }
+        Err(Problem::new(ProblemKind::Forbidden, format!("this needs the token of an {role}")))
+    }
 }

@@ -48,7 +48,7 @@ problem_kinds! {
     InvalidArgument = "invalid-argument", BAD_REQUEST, "A value cannot be";
     /// The token is missing or unknown.
     Unauthorized = "unauthorized", UNAUTHORIZED, "A known token is needed";
-    Forbidden = "read-only-token", FORBIDDEN, "The token is for reading only";
+    Forbidden = "read-only-token", FORBIDDEN, "The token's role does not allow this";
     NoRoute = "no-such-route", NOT_FOUND, "The API has no such path";
     NoMethod = "method-not-allowed", METHOD_NOT_ALLOWED, "The path does not have this method";
     NotFound = "not-found", NOT_FOUND, "There is no such object";

@@ -5,7 +5,7 @@
 
 use super::answer::{Answer, Json};
 use super::problem::{Problem, ProblemKind, ProblemView};
-use super::tokens::Rights;
+use super::tokens::TokenRole;
 use super::views::HealthView;
 use super::{Api, Principal, backups, openapi, schedules, tasks, volumes};
 use axum::Router;
@@ -21,6 +21,13 @@ use std::time::Duration;
 
 /// Paths that need no token.
 const PUBLIC: [&str; 2] = ["/healthz", "/openapi.json"];
+/// These delete backups, or decide which ones are made and kept.
+const ADMIN_ROUTES: [&str; 4] = [
+    "DELETE /v1/repositories/{repository}/backups/{backup}",
+    "POST /v1/repositories/{repository}/gc",
+    "PUT /v1/schedules/{volume}",
+    "DELETE /v1/schedules/{volume}",
+];
 /// How long the result of an MDS health check is cached.
 const HEALTH_EVERY: Duration = Duration::from_secs(1);
 /// The MDS counts as down if it takes longer to answer.
@@ -122,29 +129,29 @@ fn route(request: &Request) -> String {
 }
 
 fn admit(api: &Api, request: &Request) -> Result<Principal, Problem> {
-    let nobody = Principal { name: String::new() };
+    let nobody = Principal { name: String::new(), role: TokenRole::Admin };
     let Some(tokens) = &api.tokens else { return Ok(nobody) };
     if PUBLIC.contains(&request.uri().path()) {
         return Ok(nobody);
     }
-    let wanted =
-        || Problem::new(ProblemKind::Unauthorized, "send the header Authorization: Bearer TOKEN");
-    let token = bearer(request.headers()).ok_or_else(wanted)?;
-    let (name, rights) = tokens
-        .find(token)
-        .ok_or_else(|| Problem::new(ProblemKind::Unauthorized, "the token is not known"))?;
+    let wanted = "send the header Authorization: Bearer TOKEN, with a known token";
+    let found = tokens.of_request(request.headers());
+    let (name, role) = found.ok_or_else(|| Problem::new(ProblemKind::Unauthorized, wanted))?;
+    let principal = Principal { name: name.to_owned(), role };
     let reads = matches!(*request.method(), Method::GET | Method::HEAD);
-    if rights == Rights::ReadOnly && !reads {
-        return Err(Problem::new(ProblemKind::Forbidden, "use a token that may change something"));
+    if ADMIN_ROUTES.contains(&&route(request)[..]) {
+        principal.must_be(TokenRole::Admin)?;
+    } else if !reads {
+        principal.must_be(TokenRole::Operator)?;
     }
     if !reads {
         tracing::info!(target: "controlpath", token = name, method = %request.method(), path = request.uri().path(), "a request");
     }
-    Ok(Principal { name: name.to_owned() })
+    Ok(principal)
 }
 
 /// Extracts the bearer token. The request must have exactly one `Authorization` header.
-fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
+pub(super) fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
     let mut all = headers.get_all(header::AUTHORIZATION).iter();
     let value = all.next().filter(|_| all.next().is_none())?.as_bytes();
     let (scheme, token) = value.split_at_checked(7)?;

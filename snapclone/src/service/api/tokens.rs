@@ -1,9 +1,10 @@
-//! [`Tokens`]: the API's bearer tokens, read from a file at startup. Each line is `name read-write
-//! TOKEN` or `name read-only TOKEN`; `#` starts a comment.
+//! [`Tokens`]: bearer tokens for the REST API and the console, read from a file at startup. Each
+//! line is `NAME viewer|operator|admin TOKEN`; `#` starts a comment.
 //!
 //! Invariants: only token digests stay in memory. A lookup compares against all of them in constant
 //! time. The file is refused if anyone but its owner and group has access.
 
+use axum::http::HeaderMap;
 use ogee_common::limits::API_TOKENS_MAX;
 use ogee_common::name::check_name;
 use ring::digest::{SHA256, digest};
@@ -16,23 +17,35 @@ const TOKEN_BYTES_MIN: usize = 32;
 const TOKEN_BYTES_MAX: usize = 512;
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// What a token allows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::service) enum Rights {
-    /// Everything.
-    ReadWrite,
-    /// GET and HEAD.
-    ReadOnly,
+/// What a token allows. Each role includes the ones before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TokenRole {
+    /// May look at everything.
+    Viewer,
+    /// May work with volumes, snapshots and tasks.
+    Operator,
+    /// May also change the cluster, delete backups, and take a volume from its guest.
+    Admin,
+}
+
+impl fmt::Display for TokenRole {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Viewer => "viewer",
+            Self::Operator => "operator",
+            Self::Admin => "admin",
+        })
+    }
 }
 
 struct Token {
     name: String,
-    rights: Rights,
+    role: TokenRole,
     digest: [u8; 32],
 }
 
 /// The tokens of a file.
-pub(in crate::service) struct Tokens(Vec<Token>);
+pub struct Tokens(Vec<Token>);
 
 impl fmt::Debug for Tokens {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -54,7 +67,7 @@ pub enum TokensError {
     NoText,
     /// This line is malformed.
     #[error(
-        "line {0} of the tokens file: write NAME read-write|read-only TOKEN, the token with {TOKEN_BYTES_MIN} to {TOKEN_BYTES_MAX} visible characters"
+        "line {0} of the tokens file: write NAME viewer|operator|admin TOKEN, the token with {TOKEN_BYTES_MIN} to {TOKEN_BYTES_MAX} visible characters"
     )]
     Line(usize),
     /// This line repeats a name or token.
@@ -78,7 +91,8 @@ fn are_equal(a: &[u8; 32], b: &[u8; 32]) -> bool {
 }
 
 impl Tokens {
-    pub(in crate::service) fn load(path: &Path) -> Result<Self, TokensError> {
+    /// Reads a tokens file.
+    pub fn load(path: &Path) -> Result<Self, TokensError> {
         let metadata = std::fs::metadata(path).map_err(TokensError::Read)?;
         let mode = metadata.mode() & 0o7777;
         if mode & 0o007 != 0 {
@@ -91,15 +105,24 @@ impl Tokens {
         Self::parse(std::str::from_utf8(&text).map_err(|_| TokensError::NoText)?)
     }
 
-    fn parse(text: &str) -> Result<Self, TokensError> {
+    /// The name and role of the token in a request's only `Authorization: Bearer` header.
+    #[must_use]
+    pub fn of_request(&self, headers: &HeaderMap) -> Option<(&str, TokenRole)> {
+        self.find(super::router::bearer(headers)?)
+    }
+
+    /// Parses the text of a tokens file.
+    pub fn parse(text: &str) -> Result<Self, TokensError> {
         let mut tokens: Vec<Token> = vec![];
         for (i, line) in text.lines().enumerate() {
             let line = line.split('#').next().unwrap_or_default();
             let words: Vec<&str> = line.split_whitespace().collect();
-            let (name, rights, token) = match words[..] {
+            let (name, role, token) = match words[..] {
                 [] => continue,
-                [name, "read-write", token] => (name, Rights::ReadWrite, token),
-                [name, "read-only", token] => (name, Rights::ReadOnly, token),
+                // `read-write` and `read-only` are the names of an earlier build.
+                [name, "admin" | "read-write", token] => (name, TokenRole::Admin, token),
+                [name, "operator", token] => (name, TokenRole::Operator, token),
+                [name, "viewer" | "read-only", token] => (name, TokenRole::Viewer, token),
                 _ => return Err(TokensError::Line(i + 1)),
             };
             let fits = (TOKEN_BYTES_MIN..=TOKEN_BYTES_MAX).contains(&token.len())
@@ -111,7 +134,7 @@ impl Tokens {
             if tokens.iter().any(|t| t.name == name || t.digest == digest) {
                 return Err(TokensError::Twice(i + 1));
             }
-            tokens.push(Token { name: name.to_owned(), rights, digest });
+            tokens.push(Token { name: name.to_owned(), role, digest });
         }
         if tokens.is_empty() || tokens.len() > API_TOKENS_MAX {
             return Err(TokensError::Count(tokens.len()));
@@ -119,13 +142,13 @@ impl Tokens {
         Ok(Self(tokens))
     }
 
-    /// Returns the token's name and rights, or `None` if it is unknown.
-    pub(in crate::service) fn find(&self, token: &[u8]) -> Option<(&str, Rights)> {
+    /// Returns the token's name and role, or `None` if it is unknown.
+    fn find(&self, token: &[u8]) -> Option<(&str, TokenRole)> {
         let given = digest_of(token);
         let mut found = None;
         for known in &self.0 {
             if are_equal(&known.digest, &given) {
-                found = Some((known.name.as_str(), known.rights));
+                found = Some((known.name.as_str(), known.role));
             }
         }
         found
@@ -146,8 +169,8 @@ mod tests {
             "# who\nops read-write {A}\n\nmonitor read-only {B} # scraper\n"
         ))
         .expect("tokens");
-        assert_eq!(tokens.find(A.as_bytes()), Some(("ops", Rights::ReadWrite)));
-        assert_eq!(tokens.find(B.as_bytes()), Some(("monitor", Rights::ReadOnly)));
+        assert_eq!(tokens.find(A.as_bytes()), Some(("ops", TokenRole::Admin)));
+        assert_eq!(tokens.find(B.as_bytes()), Some(("monitor", TokenRole::Viewer)));
         assert_eq!(tokens.find(b""), None);
         assert_eq!(tokens.find(&A.as_bytes()[..31]), None);
         assert!(!format!("{tokens:?}").contains("0123"), "tokens are not printed");

@@ -1,11 +1,12 @@
 //! Routes for snapshots, clones, rollback and flatten. Each is a direct MDS call, not a task. A
 //! retry fails with `already-exists` or changes nothing.
 
-use super::Api;
 use super::answer::{Answer, Json};
 use super::input::{Body, Filter, Parted, after, cursor, name, page_limit, volume_path};
 use super::problem::{Problem, ProblemKind, ProblemView};
 use super::views::{PageView, SnapshotView, VolumeView};
+use super::{Api, Principal, TokenRole};
+use axum::Extension;
 use axum::extract::State;
 use axum::http::StatusCode;
 use ogee_proto::mds as m;
@@ -165,8 +166,12 @@ pub(super) async fn create_clone(
 pub(super) async fn rollback(
     State(api): State<Arc<Api>>,
     Parted(volume): Parted<String>,
+    Extension(who): Extension<Principal>,
     Body(new): Body<NewRollback>,
 ) -> Answer<VolumeView> {
+    if new.detach {
+        who.must_be(TokenRole::Admin)?;
+    }
     let path = volume_path("volume", &volume)?;
     name("snapshot", &new.snapshot)?;
     let request = m::RollbackVolumeRequest { path, snapshot: new.snapshot, detach: new.detach };

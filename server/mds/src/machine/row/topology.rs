@@ -118,3 +118,7 @@ pub(crate) struct IdentityRow {
     /// The highest value that the disk has reported. Up to a minute stale while the process runs.
     pub(crate) promised: u64,
 }
+
+/// Bytes per second for all moves together, except rebuilds. 0 means no limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RebalanceLimitRow(pub(crate) u64);

@@ -213,6 +213,7 @@ fn other_rows(l: &mut Lines) {
     l.row(&ChunkserverId(1), &IdentityRow { incarnation: 77, promised: 300 });
     age_rows(l);
     l.row(&(), &RebalancePausedRow { since_unix_ms: 1000 });
+    l.row(&(), &RebalanceLimitRow(1000));
     l.row(&VolumeId(2), &TrashTimeRow { hours: 72 });
     let (deleted_unix_ms, until_unix_ms) = (1000, 2000);
     l.row(&VolumeId(2), &DeletedVolumeRow { path: "f/a".into(), deleted_unix_ms, until_unix_ms });
@@ -394,7 +395,10 @@ fn newest_commands() -> impl Iterator<Item = Command> {
         Command::RaiseLevel { level: 300 },
         Command::PauseRebalance { paused: true },
     ];
-    commands.into_iter().chain(trash_commands().map(Command::Trash))
+    commands
+        .into_iter()
+        .chain(trash_commands().map(Command::Trash))
+        .chain([Command::LimitRebalance { bytes_per_second: 1000 }])
 }
 
 fn trash_commands() -> [TrashCommand; 8] {

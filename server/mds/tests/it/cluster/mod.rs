@@ -498,6 +498,7 @@ pub fn allocate(grant: &m::AttachGrant, index: u32) -> m::AllocateSegmentRequest
 
 pub fn watch(grant: &m::AttachGrant, client: u64) -> m::WatchAttachRequest {
     m::WatchAttachRequest {
+        build: None,
         volume: grant.volume.as_ref().expect("a volume").id,
         epoch: grant.epoch,
         client,

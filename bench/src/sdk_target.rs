@@ -5,9 +5,9 @@
 //! buffer reclaims its bytes, which needs no copy once the SDK has dropped its reference.
 
 use super::target::{IoBuffer, Source, Target, TargetError};
-use crate::error::CliError;
 use bytes::{Bytes, BytesMut};
 use ogee_client::{BlockDevice, IoError, IoErrorKind, ReadData, ReadPiece};
+use ogee_host::error::CliError;
 
 /// Opens the same device for each job.
 #[derive(Debug, Clone)]

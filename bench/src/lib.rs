@@ -34,28 +34,30 @@ mod target;
 mod verifier;
 mod vhost_target;
 
-pub(crate) use args::{BenchArgs, EXAMPLES};
+pub use args::{BenchArgs, EXAMPLES};
+pub use procs::Process;
+pub use report::Report;
 
-use crate::connect::Context;
-use crate::error::{CliError, ErrorKind};
-use crate::open::{close_volume, open_volume};
-use crate::sdk_error::call_failed;
-use crate::signals::StopSignals;
+use futures_util::future::LocalBoxFuture;
 use job::{JobSpec, Region};
 use nbd_target::NbdSource;
 use ogee_client::{Cluster, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_common::rng;
 use ogee_common::size::ByteLen;
+use ogee_host::error::{CliError, ErrorKind};
+use ogee_host::open::{close_volume, open_volume};
+use ogee_host::sdk_error::call_failed;
+use ogee_host::signals::StopSignals;
 use ogee_proto::mds as m;
 use phase::{Phase, PhaseOutcome, Timing};
 use plan::{Blocks, IoPlan, Order, Verb};
-use procs::Process;
-use report::{ByProcess, Report};
+use report::ByProcess;
 use scrape::{Amplification, Flushes, Observation};
 use sdk_target::SdkSource;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 use target::Source;
 use verifier::Verifier;
 use vhost_target::{VhostOptions, VhostSource};
@@ -65,8 +67,27 @@ const SWEEP_DEPTH: usize = 16;
 /// IO size during prefill and read-back, unless a block is larger.
 const SWEEP_BYTES: u64 = 1 << 20;
 
+/// What a benchmark needs from the command that runs it.
+pub trait BenchContext {
+    /// Connects to the cluster.
+    fn cluster(&self, io_timeout: Duration) -> Result<Cluster, CliError>;
+    /// The cluster's daemons on this machine, whose costs are measured too.
+    fn daemons(&self) -> Result<Vec<Process>, CliError>;
+    /// Whether to hide the progress line.
+    fn is_quiet(&self) -> bool;
+    /// Prints the report.
+    fn print(&self, report: &Report) -> Result<(), CliError>;
+}
+
 /// Runs `ogee bench`. Failed IO and wrong data cause an error only after the report is printed.
-pub(crate) async fn run(context: &Context, args: BenchArgs) -> Result<(), CliError> {
+pub fn run(
+    context: &dyn BenchContext,
+    args: BenchArgs,
+) -> LocalBoxFuture<'_, Result<(), CliError>> {
+    Box::pin(measure_any(context, args))
+}
+
+async fn measure_any(context: &dyn BenchContext, args: BenchArgs) -> Result<(), CliError> {
     args.validate()?;
     let mut signals = StopSignals::listen()?;
     if let Some(socket) = &args.vhost_socket {
@@ -75,7 +96,7 @@ pub(crate) async fn run(context: &Context, args: BenchArgs) -> Result<(), CliErr
     if let Some(socket) = &args.nbd_socket {
         return measure_nbd(context, &args, socket, &mut signals).await;
     }
-    let cluster = context.cluster(Some(args.io_timeout()))?;
+    let cluster = context.cluster(args.io_timeout())?;
     let mut volumes = Vec::with_capacity(args.volumes.len());
     let mut done = Ok(());
     for name in &args.volumes {
@@ -102,7 +123,7 @@ pub(crate) async fn run(context: &Context, args: BenchArgs) -> Result<(), CliErr
 }
 
 async fn measure(
-    context: &Context,
+    context: &dyn BenchContext,
     args: &BenchArgs,
     cluster: &Cluster,
     volumes: &[Volume],
@@ -116,13 +137,13 @@ async fn measure(
         .zip(volumes)
         .map(|(n, v)| SdkSource { name: n.to_string(), device: v.clone() })
         .collect();
-    let bench = Bench::new(args, sources, context.out.is_json())?;
+    let bench = Bench::new(args, sources, context.is_quiet())?;
     let report = bench.run(&processes, replicas, signals).await?;
     show(context, report)
 }
 
 async fn measure_vhost(
-    context: &Context,
+    context: &dyn BenchContext,
     args: &BenchArgs,
     socket: &Path,
     signals: &mut StopSignals,
@@ -137,14 +158,14 @@ async fn measure_vhost(
         depth: u16::try_from(depth).unwrap_or(u16::MAX),
         io_bytes_max: usize::try_from(io_bytes).expect("an IO is bounded by IO_BYTES_MAX"),
     })?;
-    let bench = Bench::new(args, vec![source], context.out.is_json())?;
+    let bench = Bench::new(args, vec![source], context.is_quiet())?;
     let mut report = bench.run(&processes, 1, signals).await?;
     (report.system, report.volumes) = ("vhost-user-blk", 1);
     show(context, report)
 }
 
 async fn measure_nbd(
-    context: &Context,
+    context: &dyn BenchContext,
     args: &BenchArgs,
     socket: &Path,
     signals: &mut StopSignals,
@@ -152,15 +173,15 @@ async fn measure_nbd(
     let processes = processes(context, args)?;
     let io_bytes = usize::try_from(args.bs).expect("an IO is bounded by IO_BYTES_MAX");
     let source = NbdSource::connect(socket, &args.nbd_export, io_bytes)?;
-    let bench = Bench::new(args, vec![source], context.out.is_json())?;
+    let bench = Bench::new(args, vec![source], context.is_quiet())?;
     let mut report = bench.run(&processes, 1, signals).await?;
     (report.system, report.volumes) = ("nbd", 1);
     show(context, report)
 }
 
 /// Prints the report. Returns an error if any IO failed or any data was wrong.
-fn show(context: &Context, report: Report) -> Result<(), CliError> {
-    context.out.result(&report, Report::text)?;
+fn show(context: &dyn BenchContext, report: Report) -> Result<(), CliError> {
+    context.print(&report)?;
     match report.errors {
         0 => Ok(()),
         n => {
@@ -171,15 +192,13 @@ fn show(context: &Context, report: Report) -> Result<(), CliError> {
 }
 
 /// The processes to monitor: this one, those in `--pids`, and the daemons of a dev cluster.
-fn processes(context: &Context, args: &BenchArgs) -> Result<Vec<Process>, CliError> {
+fn processes(context: &dyn BenchContext, args: &BenchArgs) -> Result<Vec<Process>, CliError> {
     let mut all =
         vec![Process { name: "bench".to_owned(), pid: std::process::id(), metrics: None }];
     all.extend(args.pids.iter().cloned());
-    if let Some(dir) = context.dev_cluster() {
-        for daemon in crate::dev::processes(&dir)? {
-            if !all.iter().any(|p| p.pid == daemon.pid) {
-                all.push(Process { name: daemon.name, pid: daemon.pid, metrics: daemon.metrics });
-            }
+    for daemon in context.daemons()? {
+        if !all.iter().any(|p| p.pid == daemon.pid) {
+            all.push(daemon);
         }
     }
     Ok(all)

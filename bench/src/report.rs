@@ -13,7 +13,7 @@ use std::fmt::Write as _;
 
 /// The JSON document of `ogee bench`. Latencies in microseconds.
 #[derive(Debug, Serialize)]
-pub(crate) struct Report {
+pub struct Report {
     /// The system under test.
     pub(crate) system: &'static str,
     /// As given with `--rw`.
@@ -146,7 +146,7 @@ impl Report {
     /// Formats the report as a table.
     #[must_use]
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // shown rounded
-    pub(crate) fn text(&self) -> String {
+    pub fn text(&self) -> String {
         let head = format!(
             "{} of {}, depth {}, {} x {} jobs, {:.1} s, {}/s",
             self.load,
@@ -157,7 +157,7 @@ impl Report {
             self.seconds,
             ByteLen(self.bytes_per_second as u64),
         );
-        let mut table = crate::output::Table::new(&[
+        let mut table = ogee_common::table::Table::new(&[
             "", "IOPS", "MEAN us", "P50 us", "P99 us", "P99.9 us", "MAX us",
         ]);
         let kinds = [
@@ -181,7 +181,7 @@ impl Report {
                 us(r.max_us),
             ]);
         }
-        let mut processes = crate::output::Table::new(&["PROCESS", "CPU us/IO", "MEMORY"]);
+        let mut processes = ogee_common::table::Table::new(&["PROCESS", "CPU us/IO", "MEMORY"]);
         for (name, cpu) in &self.cpu_us_per_io {
             let bytes = |map: &BTreeMap<String, u64>| {
                 map.get(name).map_or("-".to_owned(), |b| ByteLen(*b).to_string())
@@ -222,7 +222,7 @@ impl Report {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bench::procs::{MachineCpu, Usage};
+    use crate::procs::{MachineCpu, Usage};
 
     #[test]
     fn figures_by_process_are_per_io_and_the_dead_are_left_out() {

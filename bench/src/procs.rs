@@ -14,12 +14,13 @@ const US_PER_TICK: u64 = 1_000_000 / TICKS_PER_SECOND;
 
 /// A monitored process.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Process {
+pub struct Process {
     /// For example `mds-1`, `cs-2` or `bench`. Chunkserver names begin with `cs`.
-    pub(crate) name: String,
-    pub(crate) pid: u32,
+    pub name: String,
+    /// Its process id.
+    pub pid: u32,
     /// Address of its metrics endpoint.
-    pub(crate) metrics: Option<SocketAddr>,
+    pub metrics: Option<SocketAddr>,
 }
 
 impl Process {
@@ -207,7 +208,7 @@ mod tests {
         let me = std::process::id();
         let before = Usage::of(me).expect("alive");
         assert!(before.rss_bytes > 100_000, "{before:?}");
-        let mut random = crate::bench::plan::SplitMix64(1);
+        let mut random = crate::plan::SplitMix64(1);
         let mut sum = 0u64;
         while Usage::of(me).expect("alive").cpu_us < before.cpu_us + 20_000 {
             sum = sum.wrapping_add((0..100_000).fold(0, |a, _| a ^ random.next_u64()));

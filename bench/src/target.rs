@@ -5,7 +5,7 @@
 //! - Each IO in flight has one buffer, and owns it until its future completes.
 //! - Futures are not dropped before they complete, except when the process exits.
 
-use crate::error::CliError;
+use ogee_host::error::CliError;
 use std::error::Error;
 use std::future::Future;
 

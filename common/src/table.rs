@@ -5,19 +5,20 @@ use std::fmt;
 
 /// Rows under a heading. Control characters are stripped, so that a name cannot move the cursor.
 #[derive(Debug, Clone)]
-pub(crate) struct Table {
+pub struct Table {
     head: Vec<&'static str>,
     rows: Vec<Vec<String>>,
 }
 
 impl Table {
+    /// An empty table with these column titles.
     #[must_use]
-    pub(crate) fn new(head: &[&'static str]) -> Self {
+    pub fn new(head: &[&'static str]) -> Self {
         Self { head: head.to_vec(), rows: Vec::new() }
     }
 
     /// Adds a row; missing cells are empty, surplus ones are dropped.
-    pub(crate) fn row<const N: usize>(&mut self, cells: [String; N]) {
+    pub fn row<const N: usize>(&mut self, cells: [String; N]) {
         let clean = |c: String| c.chars().filter(|c| !c.is_control()).collect::<String>();
         let mut row: Vec<String> = cells.into_iter().map(clean).collect();
         row.resize(self.head.len(), String::new());

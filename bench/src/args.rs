@@ -2,11 +2,11 @@
 
 use super::plan::{Mix, Order, Verb};
 use super::procs::Process;
-use crate::error::{CliError, ErrorKind};
 use clap::{Args, ValueEnum};
 use ogee_common::limits::{IO_BYTES_MAX, SECTOR_BYTES};
 use ogee_common::name::VolumeRef;
 use ogee_common::size::{ByteLen, parse_bytes};
+use ogee_host::error::{CliError, ErrorKind};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ const IN_FLIGHT_MAX: usize = 65_536;
 const BUFFER_BYTES_MAX: u64 = 4 << 30;
 
 /// Examples for `--help`.
-pub(crate) const EXAMPLES: &str = "\
+pub const EXAMPLES: &str = "\
 Examples:
   ogee volume create b1 --size 16G && ogee bench b1 --rw randwrite --iodepth 32 --size 4G --prefill
   ogee bench b1 --rw randread --bs 4k --iodepth 1 --runtime 30 --json
@@ -90,7 +90,7 @@ impl Load {
 
 /// Arguments of `ogee bench`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct BenchArgs {
+pub struct BenchArgs {
     /// Volumes to test; read-only workloads also accept snapshots
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse, required_unless_present_any = ["vhost_socket", "nbd_socket"])]
     pub(crate) volumes: Vec<VolumeRef>,

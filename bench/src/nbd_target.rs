@@ -9,8 +9,8 @@
 mod link;
 
 use super::target::{IoBuffer, Source, Target, TargetError};
-use crate::error::{CliError, ErrorKind};
 use link::{Link, Request};
+use ogee_host::error::{CliError, ErrorKind};
 use ogee_nbd::client::{self, ClientError, Negotiated};
 use ogee_nbd::wire::command;
 use std::cell::RefCell;

@@ -12,7 +12,7 @@
 mod ring;
 
 use super::target::{IoBuffer, Source, Target, TargetError};
-use crate::error::{CliError, ErrorKind};
+use ogee_host::error::{CliError, ErrorKind};
 use ring::{ENTRIES_MAX, QueueShape, Request, Ring, RingError, SharedMemory};
 use std::cell::RefCell;
 use std::error::Error;

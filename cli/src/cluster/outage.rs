@@ -1,0 +1,90 @@
+//! `ogee cluster outage`: the volumes that have chunks on copysets in trouble.
+
+use crate::connect::Context;
+use crate::error::CliError;
+use crate::output::{Table, counted};
+use crate::sdk_error::call_failed;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use ogee_client::{MdsCallError, MdsClient};
+use ogee_common::limits::{CHUNK_BYTES, CHUNKS_PER_SEGMENT, LAYOUT_PREFETCH_SEGMENTS};
+use ogee_proto::{MdsErrorKind, mds as m};
+use serde::Serialize;
+use std::collections::HashMap;
+
+/// States of copysets and what they mean for a guest, worst first.
+const STATES: [(&str, &str); 3] =
+    [("stopped", "IO waits"), ("full", "no new data"), ("at-risk", "next failure stops IO")];
+const CALLS_AT_ONCE: usize = 8;
+
+#[derive(Debug, Serialize)]
+struct AffectedVolume {
+    volume: String,
+    /// The worst state among its copysets.
+    state: &'static str,
+    effect: &'static str,
+    /// The part of the volume that is in this state, rounded up.
+    percent: u32,
+    attached_by: String,
+}
+
+/// `troubled` maps copysets to indexes of [`STATES`].
+async fn affected(
+    mds: &MdsClient,
+    volume: m::Volume,
+    troubled: &HashMap<u32, usize>,
+) -> Result<Option<AffectedVolume>, MdsCallError> {
+    let chunks = u32::try_from(volume.size_bytes.div_ceil(CHUNK_BYTES.into())).unwrap_or(u32::MAX);
+    let (mut hit, count) = ([0_u32; STATES.len()], LAYOUT_PREFETCH_SEGMENTS);
+    for first in (0..chunks.div_ceil(CHUNKS_PER_SEGMENT)).step_by(count as usize) {
+        let request =
+            m::GetLayoutRequest { layer: volume.layer, first, count, ..Default::default() };
+        let layout = match mds.get_layout(request).await {
+            Err(gone) if gone.kind == MdsErrorKind::NotFound => return Ok(None),
+            layout => layout?,
+        };
+        for segment in layout.segments {
+            let inside = (segment.index * CHUNKS_PER_SEGMENT..chunks).zip(segment.copysets);
+            inside.filter_map(|(_, id)| troubled.get(&id)).for_each(|state| hit[*state] += 1);
+        }
+    }
+    let worst = STATES.into_iter().zip(hit).find(|(_, hit)| *hit > 0);
+    Ok(worst.map(|((state, effect), hit)| AffectedVolume {
+        volume: volume.path,
+        state,
+        effect,
+        percent: (100 * hit).div_ceil(chunks),
+        attached_by: volume.attached_by,
+    }))
+}
+
+pub(super) async fn run(context: &Context) -> Result<(), CliError> {
+    let mds = context.mds()?;
+    let failed = |e| call_failed("find the affected volumes", &e);
+    // An older MDS reports no states, which would look like health. It refuses this call.
+    mds.check_stop(m::CheckStopRequest::default()).await.map_err(failed)?;
+    let rank = |state: &str| STATES.iter().position(|(known, _)| *known == state);
+    let copysets = mds.list_copysets().await.map_err(failed)?.copysets;
+    let troubled: HashMap<_, _> =
+        copysets.iter().filter_map(|c| Some((c.id, rank(&c.state)?))).collect();
+    let volumes =
+        if troubled.is_empty() { vec![] } else { crate::volume::list(&mds, "", true).await? };
+    let calls = stream::iter(volumes).map(|volume| affected(&mds, volume, &troubled));
+    let found: Vec<_> = calls.buffered(CALLS_AT_ONCE).try_collect().await.map_err(failed)?;
+    let mut found: Vec<AffectedVolume> = found.into_iter().flatten().collect();
+    found.sort_by_key(|v| (rank(v.state), v.attached_by.is_empty()));
+    context.out.result(&found, |found| {
+        let mut table = Table::new(&["VOLUME", "EFFECT", "PART", "ATTACHED BY"]);
+        for v in found {
+            table.row([
+                v.volume.clone(),
+                v.effect.to_owned(),
+                format!("{} %", v.percent),
+                v.attached_by.clone(),
+            ]);
+        }
+        match found.len() {
+            0 => "no volume is affected".to_owned(),
+            n => format!("{table}{}; the cause: ogee cluster chunkservers", counted(n, "volume")),
+        }
+    })
+}

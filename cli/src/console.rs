@@ -1,0 +1,77 @@
+//! `ogee console`: serves [`ogee_console`] until it is told to stop.
+
+use crate::connect::{Context, GlobalArgs};
+use crate::error::{CliError, ErrorKind};
+use crate::signals::StopSignals;
+use clap::Args;
+use ogee_common::rng;
+use ogee_snapclone::service::{HttpListener, ListenAddr, Tokens};
+use std::ffi::OsString;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use tokio::sync::watch;
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  ogee console        # for you alone: prints an address that signs you in
+  ogee console --listen 10.0.0.1:7080 --tokens /etc/ogee/tokens --https-dir /etc/ogee/api-tls";
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ConsoleArgs {
+    /// Address to listen on. Any but loopback needs --tokens
+    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:7080")]
+    listen: SocketAddr,
+    /// File with a line for each user: NAME viewer|operator|admin TOKEN
+    #[arg(long, value_name = "FILE")]
+    tokens: Option<PathBuf>,
+    /// Serve HTTPS with ca.pem, cert.pem and key.pem from this folder
+    #[arg(long, value_name = "DIR")]
+    https_dir: Option<PathBuf>,
+}
+
+/// The options that make another `ogee` talk to the same cluster.
+fn cluster_options(global: &GlobalArgs) -> Vec<OsString> {
+    let mut options: Vec<OsString> =
+        global.mds.iter().map(|a| format!("--mds={a}").into()).collect();
+    for (option, path) in [("--dir", &global.dir), ("--tls-dir", &global.tls_dir)] {
+        options.extend(path.iter().flat_map(|path| [option.into(), path.into()]));
+    }
+    options.extend(global.tls_loopback.then(|| "--tls-loopback".into()));
+    options
+}
+
+pub(crate) async fn run(context: &Context, args: ConsoleArgs) -> Result<(), CliError> {
+    // A cluster must be named, but it need not answer: that is when people want to look.
+    drop(context.mds()?);
+    let listen = ListenAddr::Tcp(args.listen);
+    let scheme = if args.https_dir.is_some() { "https" } else { "http" };
+    let mut url = format!("{scheme}://{listen}/");
+    let tokens = match &args.tokens {
+        Some(path) => Tokens::load(path),
+        None if listen.is_local() => {
+            let token = format!("{:016x}{:016x}", rng::nonzero_u64(), rng::nonzero_u64());
+            url = format!("{url}#token={token}");
+            Tokens::parse(&format!("local admin {token}"))
+        }
+        None => {
+            let text = format!("other hosts can reach {listen}: give --tokens FILE");
+            return Err(CliError::new(ErrorKind::Usage, text));
+        }
+    };
+    let tokens = tokens.map_err(|e| CliError::caused(ErrorKind::Usage, "--tokens", e))?;
+    crate::logging::start_for_daemon();
+    let mut signals = StopSignals::listen()?;
+    let listener = HttpListener::open(&listen, args.https_dir.as_deref())
+        .map_err(|e| CliError::caused(ErrorKind::Failure, "serve the console", e))?;
+    if args.https_dir.is_none() && !listen.is_local() {
+        context.out.warn("tokens travel in the clear: give --https-dir");
+    }
+    context.out.result(&serde_json::json!({"url": url}), |_| format!("open {url}"))?;
+    let (stop, stopped) = watch::channel(false);
+    let router = ogee_console::router(tokens, cluster_options(&context.global));
+    tokio::join!(listener.serve(router, stopped), async {
+        signals.wait().await;
+        stop.send_replace(true);
+    });
+    Ok(())
+}

@@ -1,0 +1,102 @@
+//! Measurements that chunkservers and clients report to the MDS, and arithmetic on them.
+//!
+//! Counters only grow while a process lives, so the difference of two reports describes the time
+//! between them.
+
+use crate::mds::{DiskLoad, LoopLag};
+use ogee_common::clock;
+use std::convert::Infallible;
+use std::time::Duration;
+
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+/// Timers have a resolution of 1 ms, so a smaller delay means nothing.
+const LATE: Duration = Duration::from_millis(3);
+
+/// Calls `record` twenty times a second with how late this thread's event loop woke up. After a
+/// stall every missed probe is recorded too, so the share of late probes is the share of time lost.
+pub async fn probe_lag(mut record: impl FnMut(Duration)) -> Infallible {
+    let mut probes = tokio::time::interval(PROBE_INTERVAL);
+    loop {
+        record(probes.tick().await.elapsed());
+    }
+}
+
+impl LoopLag {
+    /// Counts one probe of [`probe_lag`].
+    pub fn record(&mut self, delay: Duration) {
+        self.probes += 1;
+        if delay >= LATE {
+            self.late += 1;
+            self.late_micros += clock::micros(delay);
+        }
+    }
+
+    /// The share of time in which the loop did not react, from 0 to 100.
+    #[must_use]
+    pub fn late_percent(&self) -> u64 {
+        (self.late.saturating_mul(100) / self.probes.max(1)).min(100)
+    }
+
+    /// How long an event waited for the loop on average, in microseconds.
+    #[must_use]
+    pub fn mean_micros(&self) -> u64 {
+        self.late_micros / self.probes.max(1)
+    }
+}
+
+impl DiskLoad {
+    /// What happened after `earlier`. `None` if the chunkserver restarted in between.
+    #[must_use]
+    pub fn since(&self, earlier: &Self) -> Option<Self> {
+        let grown = |of: fn(&Self) -> u64| of(self).checked_sub(of(earlier));
+        Some(Self {
+            micros: grown(|l| l.micros)?,
+            lag: Some(LoopLag {
+                probes: grown(|l| l.loop_lag().probes)?,
+                late: grown(|l| l.loop_lag().late)?,
+                late_micros: grown(|l| l.loop_lag().late_micros)?,
+            }),
+            flushes: grown(|l| l.flushes)?,
+            flush_micros: grown(|l| l.flush_micros)?,
+            reads: grown(|l| l.reads)?,
+            read_micros: grown(|l| l.read_micros)?,
+            read_bytes: grown(|l| l.read_bytes)?,
+            writes: grown(|l| l.writes)?,
+            write_bytes: grown(|l| l.write_bytes)?,
+            copied_in_bytes: grown(|l| l.copied_in_bytes)?,
+            copied_out_bytes: grown(|l| l.copied_out_bytes)?,
+        })
+    }
+
+    /// The lag of its event loop; zeros if none was reported.
+    #[must_use]
+    pub fn loop_lag(&self) -> LoopLag {
+        self.lag.unwrap_or_default()
+    }
+
+    /// One of its counters as a rate.
+    #[must_use]
+    pub fn per_second(&self, count: u64) -> u64 {
+        count.saturating_mul(1000) / (self.micros / 1000).max(1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_stall_counts_for_as_long_as_it_lasted() {
+        let mut lag = LoopLag::default();
+        let stall = async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            tokio::time::advance(Duration::from_secs(8)).await;
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        };
+        tokio::select! {
+            () = stall => {}
+            never = probe_lag(|delay| lag.record(delay)) => match never {},
+        }
+        assert!((78..=81).contains(&lag.late_percent()), "{lag:?}");
+    }
+}

@@ -1,0 +1,53 @@
+//! What this chunkserver does and how long it takes, for the heartbeat. The MDS compares it with
+//! other chunkservers to find slow ones, and passes it on to `ogee why`.
+
+use crate::store::ChunkStore;
+use ogee_common::clock::{self, Instant};
+use ogee_common::sim;
+use ogee_proto::load::probe_lag;
+use ogee_proto::mds::{DiskLoad, LoopLag};
+use ogee_raft::Wal;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+pub(super) struct LoadMeter {
+    started: Instant,
+    wal: Wal,
+    lag: Mutex<LoopLag>,
+}
+
+impl LoadMeter {
+    pub(super) fn new(wal: Wal) -> Arc<Self> {
+        Arc::new(Self { started: clock::now(), wal, lag: Mutex::default() })
+    }
+
+    fn lag(&self) -> MutexGuard<'_, LoopLag> {
+        self.lag.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Must run on the loop that serves clients.
+    pub(super) async fn run(self: Arc<Self>) {
+        // Simulated timers are never late.
+        if !sim::running() {
+            probe_lag(|delay| self.lag().record(delay)).await;
+        }
+    }
+
+    /// Totals since the start of the process.
+    pub(super) fn report(&self, store: &ChunkStore) -> DiskLoad {
+        let (log, counters) = (self.wal.stats(), &store.counters);
+        DiskLoad {
+            micros: clock::micros(self.started.elapsed()),
+            lag: Some(*self.lag()),
+            flushes: log.flushes,
+            flush_micros: log.flush_micros,
+            reads: counters.reads.load(Relaxed),
+            read_micros: counters.read_micros.load(Relaxed),
+            read_bytes: counters.read_bytes.load(Relaxed),
+            writes: counters.writes.load(Relaxed),
+            write_bytes: counters.write_bytes.load(Relaxed),
+            copied_in_bytes: counters.copied_in_bytes.load(Relaxed),
+            copied_out_bytes: counters.copied_out_bytes.load(Relaxed),
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! Collects the facts for `ogee why`: what a volume's client and all chunkservers did during the
+//! same few seconds. It changes nothing, and draws no conclusions.
+
+use super::Core;
+use super::status::CallError;
+use ogee_common::id::{ChunkserverId, VolumeId};
+use ogee_common::limits::IO_SAMPLE_MAX;
+use ogee_proto::mds;
+use std::collections::HashMap;
+use std::time::Duration;
+
+/// How long after the end of a sample the client's report may arrive.
+const REPORT_GRACE: Duration = Duration::from_secs(2);
+
+impl Core {
+    pub(crate) async fn sample_io(
+        &self,
+        r: mds::SampleIoRequest,
+    ) -> Result<mds::IoSample, CallError> {
+        let time = Duration::from_millis(r.millis.into());
+        if !(Duration::from_secs(1)..=IO_SAMPLE_MAX).contains(&time) {
+            return Err(CallError::Argument { what: "time", wanted: "1 to 5 seconds" });
+        }
+        let volume = self.stat_volume(mds::StatVolumeRequest { path: r.path }).await?;
+        let total = |id: u32| self.live.load(ChunkserverId(id)).map(|load| load.total);
+        let mut chunkservers = self.list_chunkservers().await?.chunkservers;
+        let before: HashMap<u32, _> = chunkservers.iter().map(|c| (c.id, total(c.id))).collect();
+        let client = match self.hub.sample(VolumeId(volume.id), r.millis) {
+            Some(report) => {
+                tokio::time::timeout(time + REPORT_GRACE, report).await.ok().and_then(Result::ok)
+            }
+            None => None,
+        };
+        for chunkserver in &mut chunkservers {
+            let both = total(chunkserver.id).zip(before[&chunkserver.id]);
+            let during = both.and_then(|(now, before)| now.since(&before));
+            chunkserver.load = during.filter(|load| load.micros > 0).or(chunkserver.load);
+        }
+        let copysets = self.list_copysets().await?.copysets;
+        Ok(mds::IoSample { volume: Some(volume), client, chunkservers, copysets })
+    }
+
+    pub(crate) async fn report_io(
+        &self,
+        sample: mds::ClientSample,
+    ) -> Result<mds::Empty, CallError> {
+        self.lead_at_any_age().await?;
+        self.hub.sampled(sample);
+        Ok(mds::Empty {})
+    }
+}
