@@ -20,7 +20,8 @@ pub(crate) enum ScrubCommand {
     #[command(
         after_help = "Examples:\n  ogee scrub start --watch       # every chunkserver\n  ogee scrub start 3 4\n  \
         ogee scrub start --pool fast\n\nWithout it every chunkserver scrubs once a week (scrub_interval_hours).\n\
-        Exit code of --watch: 1 if anything bad was found that could not be mended, or replicas differ."
+        Exit code of --watch: 1 if anything bad was found that could not be mended, replicas differ, \
+        or a scrub did not finish."
     )]
     Start(StartArgs),
     /// Show each chunkserver's scrub progress and latest results
@@ -180,6 +181,23 @@ pub(crate) fn judge(verb: &str, views: &[ScrubView]) -> Result<(), CliError> {
     Err(CliError::new(ErrorKind::Failure, what))
 }
 
+/// Fails unless every chunkserver has finished a scrub since `before`. If a scrub is cancelled
+/// before it begins, the chunkserver still reports the previous one as done.
+fn check_finished(before: &[ScrubView], views: &[ScrubView]) -> Result<(), CliError> {
+    let end = |s: &ScrubView| (s.chunkserver, s.finished_unix_ms);
+    let unfinished: Vec<String> = views
+        .iter()
+        .filter(|s| s.state != "done" || before.iter().any(|old| end(old) == end(s)))
+        .map(|s| s.chunkserver.to_string())
+        .collect();
+    if unfinished.is_empty() {
+        return Ok(());
+    }
+    let ids = unfinished.join(", ");
+    let what = format!("scrub: chunkserver {ids} did not finish; see: ogee scrub status");
+    Err(CliError::new(ErrorKind::Failure, what))
+}
+
 /// Shows progress until the scrubs on `ids` (all chunkservers if empty) have ended.
 async fn watch(context: &Context, mds: &Mds, ids: &[u32]) -> Result<Vec<ScrubView>, CliError> {
     let mut shown = 0;
@@ -236,10 +254,12 @@ pub(crate) async fn run(context: &Context, command: ScrubCommand) -> Result<(), 
             })
         }
         ScrubCommand::Start(StartArgs { which, watch: true }) => {
+            let before = list(&mds).await?;
             let ordered = order(&mds, which, false).await?;
             let views = watch(context, &mds, &ordered.chunkservers).await?;
             context.out.result(&views, text)?;
-            judge("scrub", &views)
+            judge("scrub", &views)?;
+            check_finished(&before, &views)
         }
         ScrubCommand::Status(args) => {
             let views =
@@ -278,5 +298,18 @@ mod tests {
         assert_eq!(view(0, Some(m::ScrubReport { done_rows: 0, ..report })).state, "never");
         let done = view(0, Some(m::ScrubReport { order: 9, finished_unix_ms: 6, ..report }));
         assert_eq!((done.state, done.percent()), ("done", "100%".to_owned()));
+    }
+
+    #[test]
+    fn a_cancelled_scrub_is_a_failure() {
+        let views = |started_unix_ms, finished_unix_ms| {
+            let report =
+                Some(m::ScrubReport { started_unix_ms, finished_unix_ms, ..Default::default() });
+            [ScrubView::from(m::Scrub { chunkserver: 1, report, ..Default::default() })]
+        };
+        let before = views(1, 2);
+        check_finished(&before, &views(3, 4)).expect("finished");
+        check_finished(&before, &views(3, 2)).expect_err("cancelled half way");
+        check_finished(&before, &before).expect_err("cancelled before it began");
     }
 }

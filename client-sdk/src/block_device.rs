@@ -184,8 +184,8 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
     /// Writes `data` at `offset`; durable when it returns.
     ///
     /// # Errors
-    /// [`IoErrorKind`]; after any error the outcome is unknown except for `InvalidInput`,
-    /// `ReadOnly` and `NoSpace`.
+    /// [`IoErrorKind`]; after any error the outcome is unknown except for `InvalidInput` and
+    /// `ReadOnly`. Even after `NoSpace`, parts of the data may have been written.
     fn write(&self, offset: u64, data: Bytes) -> impl Future<Output = Result<(), IoError>> + Send;
 
     /// Waits until every write completed before the call is durable.

@@ -273,6 +273,12 @@ pub(crate) fn refusal(status: &Status) -> Option<MdsErrorKind> {
     }
 }
 
+/// Whether the attempt failed while connecting, so that the MDS cannot have carried it out.
+fn was_not_sent(status: &Status) -> bool {
+    std::iter::successors(std::error::Error::source(status), |e| e.source())
+        .any(|e| e.downcast_ref::<tonic::ConnectError>().is_some())
+}
+
 /// What a status means for the call. Pure.
 fn judge(status: &Status) -> MdsVerdict {
     let text = |key| status.metadata().get(key).and_then(|v| v.to_str().ok());
@@ -287,6 +293,7 @@ fn judge(status: &Status) -> MdsVerdict {
         }
         (Some(MdsErrorKind::Unavailable), _) => MdsVerdict::Unknown,
         (Some(kind), _) => MdsVerdict::Refused(kind),
+        (None, _) if was_not_sent(status) => MdsVerdict::Redirect(None),
         (None, _) => match status.code() {
             Code::NotFound => MdsVerdict::Refused(MdsErrorKind::NotFound),
             Code::AlreadyExists => MdsVerdict::Refused(MdsErrorKind::AlreadyExists),
@@ -346,5 +353,14 @@ mod tests {
             judge(&status(Code::Internal, Some("unavailable"), None)),
             MdsVerdict::Unknown
         ));
+    }
+
+    #[tokio::test]
+    async fn a_refused_connection_is_no_unknown_outcome() {
+        // Nobody can listen on port 0.
+        let dead = channel(&Network::default(), "127.0.0.1:0", MDS_ATTEMPT_TIMEOUT);
+        let mut client = Grpc::new(dead.expect("an address"));
+        let status = client.list_pools(ogee_proto::mds::Empty {}).await.expect_err("refused");
+        assert!(matches!(judge(&status), MdsVerdict::Redirect(None)), "{status:?}");
     }
 }

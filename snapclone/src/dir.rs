@@ -3,14 +3,14 @@
 //! An object is written to `tmp/`, then hard-linked to its name (which fails if the name exists) or
 //! renamed over it. File IO runs on blocking threads. Invariants:
 //! - No process sees a half-written object.
-//! - `replace` flushes one object and [`DirBackend::settle`] flushes all, so an index becomes
-//!   durable after its blocks. A power cut may tear an unsettled block, but no published index
-//!   refers to one.
+//! - Every object but a block is flushed before it gets its name. [`DirBackend::settle`] flushes
+//!   all, so an index becomes durable after its blocks. A power cut may tear an unsettled block,
+//!   but no published index refers to one.
 //! - An unmounted directory looks empty, so an object counts as missing only if the repository's
 //!   description exists. Nothing is made durable while the expected disk is not mounted.
 
 use crate::error::{RepoError, RepoErrorKind};
-use crate::layout::REPOSITORY;
+use crate::layout::{BLOCKS, REPOSITORY};
 use crate::mounts::MountTables;
 use ogee_common::{clock, rng};
 use rustix::io::Errno;
@@ -73,8 +73,8 @@ impl DirBackend {
         }
         self.work(move |root| {
             let (path, temporary) = write_temporary(root, &key, &object)?;
-            if key == REPOSITORY {
-                // After a power cut, a torn description could be neither opened nor recreated.
+            if !key.starts_with(BLOCKS) {
+                // After a power cut, a torn index or record could be neither read nor recreated.
                 File::open(&temporary)
                     .and_then(|file| file.sync_all())
                     .map_err(|e| RepoError::file("write", &key, e))?;
@@ -310,5 +310,13 @@ mod tests {
             RepoErrorKind::NoStorage
         );
         assert_eq!(backend.get(REPOSITORY, 9).await.expect("reading is possible"), [1]);
+    }
+
+    #[test]
+    fn a_folder_without_hard_links_is_refused_as_unfit() {
+        let kind = |errno: Errno| not_linked(REPOSITORY.to_owned(), errno.into()).kind;
+        assert_eq!(kind(Errno::PERM), RepoErrorKind::NoCreateIfAbsent);
+        assert_eq!(kind(Errno::OPNOTSUPP), RepoErrorKind::NoCreateIfAbsent);
+        assert_ne!(kind(Errno::NOSPC), RepoErrorKind::NoCreateIfAbsent);
     }
 }

@@ -27,7 +27,6 @@ use ogee_client::{MdsCallError, MdsClient};
 use ogee_common::clock;
 use ogee_common::limits::{BACKUP_RECORD_BYTES_MAX, REMOVAL_ASK_EVERY, REMOVAL_WAIT};
 use ogee_common::rng;
-use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::ListBackupParentsRequest;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
@@ -188,11 +187,7 @@ pub async fn standing_on(
 ) -> Result<Option<String>, MdsCallError> {
     let mut after = 0;
     loop {
-        let list = match mds.list_backup_parents(ListBackupParentsRequest { after }).await {
-            // An older MDS does not know this call, and has no such layers.
-            Err(e) if e.kind == MdsErrorKind::InvalidArgument => return Ok(None),
-            list => list?,
-        };
+        let list = mds.list_backup_parents(ListBackupParentsRequest { after }).await?;
         if let Some(parent) = list.parents.iter().find(|parent| parent.backup == backup.0) {
             let path = &parent.volume;
             return Ok(Some(if path.is_empty() {

@@ -168,6 +168,14 @@ impl Repository {
             .iter()
             .filter(|k| name.len() >= 4 && BackupId(k.run).to_string().starts_with(name))
             .collect();
+        // A volume's name, such as db01, can be the start of an id. A whole id is always an id.
+        if by_id.iter().any(|key| BackupId(key.run).to_string() != name)
+            && self.backups().await?.iter().flatten().any(|index| index.volume == name)
+        {
+            let why = "it is both a volume and the start of a backup's id; \
+                give the whole id or VOLUME@SNAPSHOT; see: ogee backup ls";
+            return Err(RepoError::new(RepoErrorKind::Unusable, "find", name, why));
+        }
         if let [key] = by_id[..]
             && let Some(index) = self.index(key).await?
         {

@@ -56,7 +56,8 @@ pub(crate) struct DrillArgs {
     repo: RepoArgs,
 }
 
-#[derive(Debug, Serialize)]
+/// The fields about the backup stay empty if the drill fails before it finds one.
+#[derive(Debug, Default, Serialize)]
 struct DrillReport {
     /// `passed` or `failed`.
     result: &'static str,
@@ -83,25 +84,23 @@ struct DrillReport {
 }
 
 impl DrillReport {
-    fn begin(index: &Index, repository: &str) -> Self {
+    fn begin(repository: &str) -> Self {
         Self {
             result: "failed",
-            error: None,
             began_unix_ms: clock::unix_ms(),
-            seconds: 0.0,
             repository: repository.to_owned(),
-            backup: index.id.clone(),
-            volume: index.volume.clone(),
-            snapshot: index.snapshot.clone(),
-            snapshot_unix_ms: index.snapshot_unix_ms,
-            root: index.root.clone(),
-            size_bytes: index.size_bytes,
-            data_bytes: index.data_bytes,
-            restore_ms: 0.0,
-            checked_bytes: 0,
-            check_seconds: 0.0,
-            boot_seconds: None,
+            ..Self::default()
         }
+    }
+
+    fn describe(&mut self, index: &Index) {
+        self.backup.clone_from(&index.id);
+        self.volume.clone_from(&index.volume);
+        self.snapshot.clone_from(&index.snapshot);
+        self.snapshot_unix_ms = index.snapshot_unix_ms;
+        self.root.clone_from(&index.root);
+        self.size_bytes = index.size_bytes;
+        self.data_bytes = index.data_bytes;
     }
 
     fn text(&self, expected: &str) -> String {
@@ -130,33 +129,12 @@ impl DrillReport {
 
 pub(crate) async fn run(context: &Context, args: DrillArgs) -> Result<(), CliError> {
     let doing = format!("drill of {}", args.backup);
-    drill(context, args).await.map_err(|e| e.within(doing))
+    drill_and_report(context, &args).await.map_err(|e| e.within(doing))
 }
 
-async fn drill(context: &Context, args: DrillArgs) -> Result<(), CliError> {
-    let mut signals = StopSignals::listen()?;
-    if args.boot.boot {
-        args.boot.check().await?;
-    }
-    let (name, repositories, repo) = repository(context, &args.repo).await?;
-    let index = repo.find(&args.backup).await.map_err(repo_failed)?;
-    let cluster = context.copying_cluster_with(repositories)?;
-    let (start, mut report) = (clock::now(), DrillReport::begin(&index, args.repo.shown()));
-    let path = VolumePath::parse(&format!("drill-{:016x}", rng::nonzero_u64()))
-        .map_err(|e| CliError::caused(ErrorKind::Failure, "name the volume", e))?;
-    let tried = tokio::select! {
-        tried = Box::pin(try_out(context, &cluster, (&path, &name), (&repo, &index), (&args, &mut report))) => tried,
-        () = signals.wait() => Err(CliError::new(ErrorKind::Failure, "interrupted")),
-    };
-    // Always remove: an interrupted create may have succeeded.
-    let removed = tokio::select! {
-        removed = remove(&cluster, &path) => removed,
-        () = signals.wait() => Err(CliError::new(ErrorKind::Failure, format!("second signal: the volume may be left; delete it: ogee volume rm {path} --force"))),
-    };
-    let done = match (tried, removed) {
-        (Err(e), Err(left)) => Err(e.with_advice(&left.chain())),
-        (tried, removed) => tried.and(removed),
-    };
+async fn drill_and_report(context: &Context, args: &DrillArgs) -> Result<(), CliError> {
+    let (start, mut report) = (clock::now(), DrillReport::begin(args.repo.shown()));
+    let done = drill(context, args, &mut report).await;
     report.seconds = elapsed_ms(start) / 1000.0;
     match &done {
         Ok(()) => report.result = "passed",
@@ -173,6 +151,36 @@ async fn drill(context: &Context, args: DrillArgs) -> Result<(), CliError> {
     }
     done?;
     context.out.result(&report, |r| r.text(args.boot.expected()))
+}
+
+async fn drill(
+    context: &Context,
+    args: &DrillArgs,
+    report: &mut DrillReport,
+) -> Result<(), CliError> {
+    let mut signals = StopSignals::listen()?;
+    if args.boot.boot {
+        args.boot.check().await?;
+    }
+    let (name, repositories, repo) = repository(context, &args.repo).await?;
+    let index = repo.find(&args.backup).await.map_err(repo_failed)?;
+    report.describe(&index);
+    let cluster = context.copying_cluster_with(repositories)?;
+    let path = VolumePath::parse(&format!("drill-{:016x}", rng::nonzero_u64()))
+        .map_err(|e| CliError::caused(ErrorKind::Failure, "name the volume", e))?;
+    let tried = tokio::select! {
+        tried = Box::pin(try_out(context, &cluster, (&path, &name), (&repo, &index), (args, report))) => tried,
+        () = signals.wait() => Err(CliError::new(ErrorKind::Failure, "interrupted")),
+    };
+    // Always remove: an interrupted create may have succeeded.
+    let removed = tokio::select! {
+        removed = remove(&cluster, &path) => removed,
+        () = signals.wait() => Err(CliError::new(ErrorKind::Failure, format!("second signal: the volume may be left; delete it: ogee volume rm {path} --force"))),
+    };
+    match (tried, removed) {
+        (Err(e), Err(left)) => Err(e.with_advice(&left.chain())),
+        (tried, removed) => tried.and(removed),
+    }
 }
 
 /// Returns the name to register in the cluster, the client's repository list, and the open

@@ -13,6 +13,7 @@ use crate::half_made::{
 use crate::names;
 use crate::open::{close_volume, look_up, open_volume};
 use crate::output::{Progress, elapsed_ms};
+use crate::sdk_error::call_failed;
 use crate::signals::StopSignals;
 use crate::task;
 use crate::volume::sector_size;
@@ -30,6 +31,7 @@ use serde::Serialize;
 
 /// Suffix of the volume's name until the restore is complete.
 const SUFFIX: &str = ".restoring";
+const DEFAULT_POOL: &str = "default";
 
 /// Arguments of `ogee restore`.
 #[derive(Debug, Clone, Args)]
@@ -42,9 +44,9 @@ pub(crate) struct RestoreArgs {
     /// The owner, who may delete the volume
     #[arg(long, value_parser = names::plain)]
     owner: Option<String>,
-    /// The pool of chunkservers that holds it
-    #[arg(long, value_parser = names::plain, default_value = "default")]
-    pool: String,
+    /// The pool of chunkservers that holds it [default: default, or that of the replaced volume]
+    #[arg(long, value_parser = names::plain)]
+    pool: Option<String>,
     /// Logical sector size, 512 or 4096; cannot be changed later
     #[arg(long, value_name = "BYTES", value_parser = sector_size, default_value_t = SECTOR_BYTES)]
     sector_size: u32,
@@ -62,8 +64,9 @@ pub(crate) struct RestoreArgs {
     /// Run in the background as a snapclone task; --repo names a repository in its configuration
     #[arg(long)]
     detach: bool,
-    /// Roll a volume back: the new one inherits its name, owner, sector size, limits and trash
-    /// time. The old one must not be in use; it is kept with its snapshots as VOLUME.replaced-TIME
+    /// Roll a volume back: the new one inherits its name, owner, pool, sector size, limits and
+    /// trash time. The old one must not be in use; it is kept with its snapshots as
+    /// VOLUME.replaced-TIME
     #[arg(long, conflicts_with_all = ["detach", "sector_size"])]
     replace: bool,
     #[command(flatten)]
@@ -85,6 +88,7 @@ struct RestoreView {
 /// Settings of the new volume, from the arguments or from the volume it replaces.
 struct VolumeSettings {
     owner: Option<String>,
+    pool: String,
     sector_bytes: u32,
     limits: Option<m::VolumeLimits>,
 }
@@ -95,6 +99,7 @@ async fn look_first(cluster: &Cluster, args: &RestoreArgs) -> Result<VolumeSetti
         refuse_taken(cluster, &args.volume).await?;
         return Ok(VolumeSettings {
             owner: args.owner.clone(),
+            pool: args.pool.as_deref().unwrap_or(DEFAULT_POOL).to_owned(),
             sector_bytes: args.sector_size,
             limits: None,
         });
@@ -108,11 +113,19 @@ async fn look_first(cluster: &Cluster, args: &RestoreArgs) -> Result<VolumeSetti
         );
     }
     let owner = args.owner.clone().or(Some(old.owner).filter(|owner| !owner.is_empty()));
+    let list = cluster.mds().list_pools().await.map_err(|e| call_failed("list pools", &e))?;
     Ok(VolumeSettings {
         owner,
+        pool: inherited_pool(args.pool.as_deref(), old.pool, &list.pools).to_owned(),
         sector_bytes: old.sector_bytes.max(SECTOR_BYTES),
         limits: old.limits,
     })
+}
+
+/// The pool of a volume that replaces one in the pool with the id `old`.
+fn inherited_pool<'a>(wanted: Option<&'a str>, old: u32, pools: &'a [m::Pool]) -> &'a str {
+    let old = pools.iter().find(|pool| pool.id == old).map(|pool| pool.name.as_str());
+    wanted.or(old).unwrap_or(DEFAULT_POOL)
 }
 
 /// Gives the volume its final name. Returns the replaced volume, if any.
@@ -161,7 +174,7 @@ async fn act(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
         suffix: SUFFIX,
         size_bytes,
         owner: traits.owner.as_deref(),
-        pool: &args.pool,
+        pool: &traits.pool,
         sector_bytes: traits.sector_bytes,
         limits: traits.limits,
     };
@@ -239,7 +252,7 @@ async fn lazily(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
         suffix: SUFFIX,
         size_bytes,
         owner: traits.owner.as_deref(),
-        pool: &args.pool,
+        pool: &traits.pool,
         sector_bytes: traits.sector_bytes,
         limits: traits.limits,
     };
@@ -294,7 +307,7 @@ async fn leave(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
         backup: args.backup,
         volume: args.volume.to_string(),
         owner: args.owner.unwrap_or_default(),
-        pool: args.pool,
+        pool: args.pool.unwrap_or_else(|| DEFAULT_POOL.to_owned()),
         sector_bytes: args.sector_size,
         throttle: args.throttle.unwrap_or(0),
     });
@@ -317,4 +330,17 @@ async fn fill(
     let report = copied.map_err(transfer_failed)?;
     closed?;
     Ok(report)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replacement_stays_in_the_pool_unless_the_user_names_another() {
+        let pool = |id, name: &str| m::Pool { id, name: name.to_owned(), ..Default::default() };
+        let pools = [pool(1, "default"), pool(2, "fast")];
+        assert_eq!(inherited_pool(None, 2, &pools), "fast");
+        assert_eq!(inherited_pool(Some("default"), 2, &pools), "default");
+    }
 }

@@ -11,8 +11,13 @@ use std::path::{Path, PathBuf};
 /// Validity period of the certificates.
 const DAYS: u32 = 3650;
 
+/// The folder of all certificates and keys.
+pub(super) fn folder(root: &Path) -> PathBuf {
+    root.join("tls")
+}
+
 fn place(root: &Path, who: &str) -> PathBuf {
-    root.join("tls").join(who)
+    folder(root).join(who)
 }
 
 /// The daemons' TLS configuration; `None` for a cluster without TLS.
@@ -38,7 +43,7 @@ pub(crate) fn prepare(root: &Path, record: &DevClusterRecord) -> Result<(), CliE
     if !record.tls || place(root, "client").join(KEY_FILE).exists() {
         return Ok(());
     }
-    let all = root.join("tls");
+    let all = folder(root);
     if all.exists() {
         // Left by a run that was killed; no daemon has started yet.
         std::fs::remove_dir_all(&all).map_err(|e| CliError::file("remove", &all, e))?;

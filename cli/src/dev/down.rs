@@ -1,5 +1,6 @@
 //! `ogee dev down` and `ogee dev destroy`.
 
+use super::certificates;
 use super::layout::{self, DaemonPlace};
 use super::process::{self, ProcessHandle};
 use super::record::DevClusterRecord;
@@ -74,10 +75,11 @@ pub(crate) async fn destroy(context: &Context, _confirmed: &DestroyArgs) -> Resu
     let (root, record) = layout::existing_root(&context.dev_dir())?;
     let _lock = layout::lock(&root)?;
     stop_all(&root, &record).await?;
-    for place in layout::daemons(&root, &record) {
-        match std::fs::remove_dir_all(&place.dir) {
+    let daemons = layout::daemons(&root, &record).into_iter().map(|place| place.dir);
+    for dir in daemons.chain(record.tls.then(|| certificates::folder(&root))) {
+        match std::fs::remove_dir_all(&dir) {
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-                return Err(CliError::file("delete", &place.dir, e));
+                return Err(CliError::file("delete", &dir, e));
             }
             _ => {}
         }

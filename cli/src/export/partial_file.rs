@@ -6,7 +6,10 @@
 
 use crate::error::{CliError, ErrorKind};
 use ogee_common::file_lock;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::io::Errno;
 use std::fs::{File, OpenOptions, TryLockError};
+use std::io;
 use std::path::{Path, PathBuf};
 
 /// Dropping this without [`PartialFile::commit`] removes the file.
@@ -15,6 +18,7 @@ pub(crate) struct PartialFile {
     file: File,
     partial: PathBuf,
     target: PathBuf,
+    replace: Replace,
     /// A scratch folder in which an external program writes the file.
     workshop: Option<PathBuf>,
     committed: bool,
@@ -28,8 +32,7 @@ impl PartialFile {
     pub(crate) fn create(target: &Path, replace: Replace) -> Result<Self, CliError> {
         let exists = target.symlink_metadata().is_ok();
         if exists && replace == Replace::No {
-            let text = format!("{} exists; give another name or --force", target.display());
-            return Err(CliError::new(ErrorKind::Conflict, text));
+            return Err(taken(target));
         }
         if exists && !target.is_file() {
             let text = format!("{} is not a regular file", target.display());
@@ -49,8 +52,8 @@ impl PartialFile {
             }
             Err(TryLockError::Error(e)) => return Err(CliError::file("lock", &partial, e)),
         }
-        let this =
-            Self { file, partial, target: target.to_owned(), workshop: None, committed: false };
+        let target = target.to_owned();
+        let this = Self { file, partial, target, replace, workshop: None, committed: false };
         // Data from an earlier attempt must not show through the holes.
         this.file.set_len(0).map_err(|e| CliError::file("empty", &this.partial, e))?;
         Ok(this)
@@ -89,8 +92,14 @@ impl PartialFile {
     /// Syncs the file, renames it to the target, and syncs the folder. Blocks.
     pub(crate) fn commit(mut self) -> Result<(), CliError> {
         self.file.sync_all().map_err(|e| CliError::file("sync", &self.partial, e))?;
-        std::fs::rename(&self.partial, &self.target)
-            .map_err(|e| CliError::file("rename to", &self.target, e))?;
+        let renamed = match self.replace {
+            Replace::Yes => std::fs::rename(&self.partial, &self.target),
+            Replace::No => rename_if_free(&self.partial, &self.target),
+        };
+        renamed.map_err(|e| match e.kind() {
+            io::ErrorKind::AlreadyExists => taken(&self.target),
+            _ => CliError::file("rename to", &self.target, e),
+        })?;
         self.committed = true;
         let parent = match self.target.parent() {
             Some(p) if !p.as_os_str().is_empty() => p,
@@ -98,6 +107,22 @@ impl PartialFile {
         };
         let synced = File::open(parent).and_then(|d| d.sync_all());
         synced.map_err(|e| CliError::file("sync", parent, e))
+    }
+}
+
+fn taken(target: &Path) -> CliError {
+    let text = format!("{} exists; give another name or --force", target.display());
+    CliError::new(ErrorKind::Conflict, text)
+}
+
+fn rename_if_free(from: &Path, to: &Path) -> io::Result<()> {
+    match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
+        // NFS and some other file systems cannot check and rename in one step.
+        Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => match to.symlink_metadata() {
+            Ok(_) => Err(io::ErrorKind::AlreadyExists.into()),
+            Err(_) => std::fs::rename(from, to),
+        },
+        renamed => renamed.map_err(io::Error::from),
     }
 }
 
@@ -185,5 +210,15 @@ mod tests {
         first.handle().expect("a handle").write_all_at(b"x", 0).expect("written");
         first.commit().expect("committed");
         assert_eq!(std::fs::read(&target).expect("read"), b"x");
+    }
+
+    #[test]
+    fn a_file_that_appears_before_the_commit_is_kept() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let target = dir.path().join("a.raw");
+        let partial = PartialFile::create(&target, Replace::No).expect("created");
+        std::fs::write(&target, b"other").expect("written");
+        assert_eq!(partial.commit().expect_err("kept").kind(), ErrorKind::Conflict);
+        assert_eq!(std::fs::read(&target).expect("read"), b"other");
     }
 }

@@ -222,7 +222,7 @@ fn target_size(image_bytes: u64, wanted: Option<u64>) -> Result<u64, CliError> {
 }
 
 /// Chooses the sector size. A guest cannot find a GPT that was written for another size.
-fn sector_bytes(image: &Image, wanted: Option<u32>) -> Result<u32, CliError> {
+pub(super) fn sector_bytes(image: &Image, wanted: Option<u32>) -> Result<u32, CliError> {
     match (wanted, gpt_sector_bytes(&image.head()?)) {
         (Some(wanted), Some(made_for)) if wanted != made_for => {
             let text = format!(

@@ -13,9 +13,9 @@ use ogee_client::BlockDevice;
 use ogee_nbd::{CommandKind, Export, ListenOn, NbdConfig, NbdServer, NbdStats};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::{Value, json};
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
@@ -308,6 +308,20 @@ fn written(stats: &NbdStats) -> u64 {
 
 /// Creates a temporary folder in `/tmp`, because socket paths must be short.
 fn private_folder() -> Result<tempfile::TempDir, CliError> {
-    let made = tempfile::Builder::new().prefix("ogee-import-").tempdir_in("/tmp");
+    let made = tempfile::Builder::new()
+        .prefix("ogee-import-")
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir_in("/tmp");
     made.map_err(|e| CliError::file("make a folder in", Path::new("/tmp"), e))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_users_cannot_enter_the_temporary_folder() {
+        let folder = private_folder().expect("a folder");
+        assert_eq!(folder.path().metadata().expect("stat").permissions().mode() & 0o777, 0o700);
+    }
 }

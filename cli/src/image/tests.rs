@@ -2,6 +2,7 @@
 //! packing, files that are no disks, images of strangers, and images that somebody writes to.
 
 use super::checksum::WantedChecksum;
+use super::import::{sector_bytes, warnings};
 use super::open::{Image, ImageFormat, ImageRequest, OpenedImage};
 use super::qemu::SafetyOverrides;
 use super::web::tests::{Server, whole};
@@ -78,8 +79,16 @@ async fn content(image: Image) -> Result<Vec<u8>, CliError> {
     Ok(device.read(0, len).await.expect("read").to_vec())
 }
 
-/// The image is the disk of [`disk`]; a format may round its size up.
-async fn assert_whole(path: &Path, allowed: SafetyOverrides) {
+/// `qemu-img` reads the `imported` bytes from the file `original` too.
+fn assert_qemu_agrees(folder: &Path, imported: &[u8], original: &str, format: &str) {
+    std::fs::write(folder.join("imported.raw"), imported).expect("written");
+    sh(folder, &format!("qemu-img compare -f raw -F {format} imported.raw {original} >&2"));
+}
+
+/// The file `image` is the disk of [`disk`]; a format may round its size up. `original` is the same
+/// image without its packing.
+async fn assert_whole(folder: &Path, allowed: SafetyOverrides, original: &str, format: &str) {
+    let path = &folder.join("image");
     let image = open_with(path, ImageFormat::Auto, allowed)
         .await
         .unwrap_or_else(|e| panic!("{}: {}", path.display(), e.chain()));
@@ -87,6 +96,7 @@ async fn assert_whole(path: &Path, allowed: SafetyOverrides) {
         content(image).await.unwrap_or_else(|e| panic!("{}: {}", path.display(), e.chain()));
     assert!(bytes.starts_with(&disk()), "{} has other content", path.display());
     assert!(bytes[DISK_BYTES..].iter().all(|b| *b == 0), "{} has more content", path.display());
+    assert_qemu_agrees(folder, &bytes, original, format);
 }
 
 async fn refused(path: &Path) -> String {
@@ -98,48 +108,65 @@ async fn refused(path: &Path) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_format_gives_the_disk_that_is_in_it() {
     let formats = [
-        ("qcow2", "compat=0.10"),
-        ("qcow2", "compression_type=zstd"),
-        ("qcow2", "extended_l2=on"),
-        ("vmdk", "subformat=monolithicSparse"),
-        ("vmdk", "subformat=streamOptimized"),
-        ("vpc", "subformat=dynamic,force_size=on"),
-        ("vpc", "subformat=dynamic"),
-        ("vpc", "subformat=fixed,force_size=on"),
-        ("vhdx", "subformat=dynamic"),
-        ("vhdx", "subformat=fixed"),
-        ("vdi", "static=off"),
-        ("vdi", "static=on"),
+        ("raw", ""),
+        ("qcow2", ""),
+        ("qcow2", "-c -o compression_type=zlib"),
+        ("qcow2", "-c -o compression_type=zstd"),
+        ("qcow2", "-o compat=0.10"),
+        ("qcow2", "-o compression_type=zstd"),
+        ("qcow2", "-o extended_l2=on"),
+        ("vmdk", "-o subformat=monolithicSparse"),
+        ("vmdk", "-o subformat=streamOptimized"),
+        ("vpc", "-o subformat=dynamic,force_size=on"),
+        ("vpc", "-o subformat=dynamic"),
+        ("vpc", "-o subformat=fixed,force_size=on"),
+        ("vhdx", "-o subformat=dynamic"),
+        ("vhdx", "-o subformat=fixed"),
+        ("vdi", "-o static=off"),
+        ("vdi", "-o static=on"),
     ];
     for (format, options) in formats {
         let folder = folder();
-        sh(
-            folder.path(),
-            &format!("qemu-img convert -f raw -O {format} -o {options} disk.raw image"),
-        );
-        assert_whole(&folder.path().join("image"), NOTHING).await;
+        sh(folder.path(), &format!("qemu-img convert -f raw -O {format} {options} disk.raw image"));
+        assert_whole(folder.path(), NOTHING, "image", format).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_packed_is_unpacked() {
     let ways = [
-        "gzip -c disk.raw > image",
-        "xz -1c disk.raw > image",
-        "zstd -qc disk.raw > image",
-        "bzip2 -c disk.raw > image",
-        "(head -c 5M disk.raw | gzip; tail -c +5242881 disk.raw | gzip) > image",
-        "gzip -1c disk.raw | xz -1 > image",
-        "qemu-img convert -f raw -O vpc -o subformat=fixed,force_size=on disk.raw a; gzip -1c a > image",
-        "qemu-img convert -O qcow2 disk.raw a.qcow2; xz -1c a.qcow2 > image",
-        "qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw a.vmdk; echo '<?xml?>' > a.ovf; tar cf image a.ovf a.vmdk",
-        "qemu-img convert -O vpc -o subformat=fixed,force_size=on disk.raw a.vhd; tar czf image a.vhd",
-        "fallocate -d disk.raw; tar --format=oldgnu -Sczf image disk.raw",
+        ("gzip -c disk.raw > image", "disk.raw", "raw"),
+        ("xz -1c disk.raw > image", "disk.raw", "raw"),
+        ("zstd -qc disk.raw > image", "disk.raw", "raw"),
+        ("bzip2 -c disk.raw > image", "disk.raw", "raw"),
+        (
+            "(head -c 5M disk.raw | gzip; tail -c +5242881 disk.raw | gzip) > image",
+            "disk.raw",
+            "raw",
+        ),
+        ("gzip -1c disk.raw | xz -1 > image", "disk.raw", "raw"),
+        (
+            "qemu-img convert -f raw -O vpc -o subformat=fixed,force_size=on disk.raw a; gzip -1c a > image",
+            "a",
+            "vpc",
+        ),
+        ("qemu-img convert -O qcow2 disk.raw a.qcow2; xz -1c a.qcow2 > image", "a.qcow2", "qcow2"),
+        (
+            "qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw a.vmdk; echo '<?xml?>' > a.ovf; tar cf image a.ovf a.vmdk",
+            "a.vmdk",
+            "vmdk",
+        ),
+        (
+            "qemu-img convert -O vpc -o subformat=fixed,force_size=on disk.raw a.vhd; tar czf image a.vhd",
+            "a.vhd",
+            "vpc",
+        ),
+        ("fallocate -d disk.raw; tar --format=oldgnu -Sczf image disk.raw", "disk.raw", "raw"),
     ];
-    for way in ways {
+    for (way, original, format) in ways {
         let folder = folder();
         sh(folder.path(), way);
-        assert_whole(&folder.path().join("image"), NOTHING).await;
+        assert_whole(folder.path(), NOTHING, original, format).await;
     }
 }
 
@@ -212,14 +239,14 @@ async fn an_image_gets_no_other_file_of_the_host() {
 #[tokio::test(flavor = "multi_thread")]
 async fn images_of_several_files_are_read_when_the_user_allows_it() {
     let allowed = SafetyOverrides { references: true, force_share: false };
-    for way in [
-        "qemu-img create -q -f qcow2 -b disk.raw -F raw image",
-        "qemu-img convert -O qcow2 -o data_file=data,data_file_raw=on disk.raw image",
-        "qemu-img convert -O vmdk -o subformat=monolithicFlat disk.raw image",
+    for (way, format) in [
+        ("qemu-img create -q -f qcow2 -b disk.raw -F raw image", "qcow2"),
+        ("qemu-img convert -O qcow2 -o data_file=data,data_file_raw=on disk.raw image", "qcow2"),
+        ("qemu-img convert -O vmdk -o subformat=monolithicFlat disk.raw image", "vmdk"),
     ] {
         let folder = folder();
         sh(folder.path(), way);
-        assert_whole(&folder.path().join("image"), allowed).await;
+        assert_whole(folder.path(), allowed, "image", format).await;
     }
 }
 
@@ -304,7 +331,10 @@ async fn an_image_from_the_web_has_the_checksum_of_its_publisher() {
             content(open_wanted(ImageRequest { path, format, allowed: NOTHING, checksum }).await?)
                 .await
         };
-        assert!(get(&good).await.expect("good") == disk(), "{name}");
+        let bytes = get(&good).await.expect("good");
+        assert!(bytes == disk(), "{name}");
+        let format = if name == "disk.qcow2" { "qcow2" } else { "raw" };
+        assert_qemu_agrees(folder.path(), &bytes, name.trim_end_matches(".gz"), format);
         let said = get(&wrong).await.expect_err("another file").chain();
         assert!(said.contains("the checksum is wrong"), "{name}: {said}");
     }
@@ -352,9 +382,15 @@ async fn images_of_other_tools_than_qemu_are_read() {
         }
         let folder = folder();
         sh(folder.path(), &format!("xz -dc {} > image", packed.display()));
+        let format = match packed.to_str().and_then(|name| name.rsplit('.').nth(1)) {
+            Some("vhd") => "vpc",
+            other => other.expect("NAME.FORMAT.xz"),
+        };
         for path in [&packed, &folder.path().join("image")] {
             let image = open(path).await.unwrap_or_else(|e| panic!("{path:?}: {}", e.chain()));
-            assert!(content(image).await.expect("copied") == sample_disk(), "{path:?}");
+            let bytes = content(image).await.expect("copied");
+            assert!(bytes == sample_disk(), "{path:?}");
+            assert_qemu_agrees(folder.path(), &bytes, "image", format);
         }
         count += 1;
     }
@@ -369,7 +405,63 @@ async fn a_compressed_file_that_is_called_raw_gets_a_warning() {
         let image = open_with(&folder.path().join(name), ImageFormat::Raw, NOTHING)
             .await
             .expect("the user said so");
-        let said = super::import::warnings(&image, DISK_BYTES as u64, None).expect("read").concat();
+        let said = warnings(&image, DISK_BYTES as u64, None).expect("read").concat();
         assert_eq!(said.contains("unpacks nothing"), warns, "{said}");
+    }
+}
+
+#[tokio::test]
+async fn a_compressed_tar_with_a_wrong_crc_is_refused() {
+    let folder = folder();
+    sh(folder.path(), "tar czf image disk.raw");
+    let path = folder.path().join("image");
+    let mut bytes = std::fs::read(&path).expect("read");
+    let crc = bytes.len() - 8;
+    bytes[crc] ^= 1;
+    std::fs::write(&path, bytes).expect("written");
+    let said = open(&path).await.map(|_| ()).expect_err("must be refused").chain();
+    assert!(said.contains("damaged"), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn internal_snapshots_get_a_warning() {
+    // We read the first kind ourselves, and qemu-img the second.
+    for options in ["", "-o compression_type=zstd"] {
+        let folder = folder();
+        sh(folder.path(), &format!("qemu-img convert -O qcow2 {options} disk.raw image"));
+        sh(folder.path(), "qemu-img snapshot -c monday image");
+        let image = open(&folder.path().join("image")).await.expect("an image");
+        let said = warnings(&image, DISK_BYTES as u64, None).expect("read").concat();
+        assert!(said.contains("internal snapshots") && said.contains("monday"), "{said}");
+    }
+}
+
+/// A disk of `len` bytes with the signature of a GPT in its second sector.
+async fn gpt_image(sector: u32, len: usize) -> Image {
+    let mut bytes = vec![0; len];
+    bytes[sector as usize..][..8].copy_from_slice(b"EFI PART");
+    let file = tempfile::NamedTempFile::new_in("/var/tmp").expect("a file");
+    std::fs::write(file.path(), bytes).expect("written");
+    open(file.path()).await.expect("an image")
+}
+
+#[tokio::test]
+async fn a_gpt_disk_of_an_odd_size_gets_a_warning() {
+    for (len, warns) in [(DISK_BYTES - 512, true), (DISK_BYTES, false)] {
+        let image = gpt_image(512, len).await;
+        let said = warnings(&image, DISK_BYTES as u64, None).expect("read").concat();
+        assert_eq!(said.contains("sgdisk -e"), warns, "{said}");
+    }
+}
+
+#[tokio::test]
+async fn a_sector_size_that_hides_the_gpt_is_refused() {
+    for (made_for, other) in [(512, 4096), (4096, 512)] {
+        let image = gpt_image(made_for, 1 << 20).await;
+        for wanted in [None, Some(made_for)] {
+            assert_eq!(sector_bytes(&image, wanted).expect("fits"), made_for);
+        }
+        let error = sector_bytes(&image, Some(other)).expect_err("no partitions");
+        assert_eq!(error.kind(), ErrorKind::Usage);
     }
 }

@@ -175,6 +175,8 @@ fn only_disk(input: &mut dyn Read, layers: u32) -> Result<File, CliError> {
         let disk = layer(&mut Cursor::new(&head).chain(&mut entry), layers);
         found = Some((name.clone(), disk.map_err(|e| e.within(format!("{name:?}")))?));
     }
+    // A decoder verifies its checksum only at its own end, which lies behind the end of the tar.
+    io::copy(archive.into_inner(), &mut io::sink()).map_err(not_read)?;
     let none = || {
         CliError::new(ErrorKind::Usage, format!("no file in it is known as a disk image; {PIPE}"))
     };

@@ -62,11 +62,9 @@ pub(crate) async fn run(context: &Context, args: &UnmapArgs) -> Result<(), CliEr
     };
     let name = target.strip_prefix('/').unwrap_or(target);
     let by_volume = mapped.iter().position(|record| record.volume == *name);
-    let by_device = || {
-        device_index(target)
-            .ok()
-            .and_then(|index| mapped.iter().position(|record| record.index == index))
-    };
+    let is_attached =
+        |r: &MappingRecord| System::default().is_attached_to(r.index, &backend(&r.volume));
+    let by_device = || record_of_device(&mapped, device_index(target).ok()?, is_attached);
     let Some(found) = by_volume.or_else(by_device) else {
         let text = format!("{target}: not mapped by ogee; see: ogee nbd ls");
         return Err(CliError::new(ErrorKind::NotFound, text));
@@ -77,6 +75,19 @@ pub(crate) async fn run(context: &Context, args: &UnmapArgs) -> Result<(), CliEr
         .ok_or_else(|| CliError::new(ErrorKind::NotFound, "not mapped"))?;
     let unmapped = unmap(args, record).await?;
     context.out.result(&unmapped, |one| format!("{} is unmapped", one.unmapped.display()))
+}
+
+/// The position of a device's record. Stale records may name the same device, so this prefers the
+/// one that the kernel confirms, and then one whose keeper runs.
+fn record_of_device(
+    mapped: &[MappingRecord],
+    index: u32,
+    is_attached: impl Fn(&MappingRecord) -> bool,
+) -> Option<usize> {
+    (0..mapped.len()).filter(|at| mapped[*at].index == index).max_by_key(|at| {
+        let record = &mapped[*at];
+        (is_attached(record), child::find_keeper(record.keeper_pid, &record.volume).is_some())
+    })
 }
 
 /// Unmaps all devices in reverse order. Tries every one and then returns the first error.
@@ -175,4 +186,27 @@ fn flushed(
         CliError::file("flush", &path, e).with_advice("--force loses what is not written")
     })?;
     Ok(device)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stale_record_does_not_hide_the_mapping_of_a_device() {
+        let record = |volume: &str, index| MappingRecord {
+            volume: volume.to_owned(),
+            volume_id: None,
+            index,
+            size_bytes: 1 << 20,
+            read_only: false,
+            connections: 1,
+            live: 1,
+            keeper_pid: std::process::id(),
+            server_pid: None,
+        };
+        let mapped = [record("a", 0), record("live", 0), record("b", 0), record("c", 1)];
+        let find = |index| record_of_device(&mapped, index, |r| r.volume == "live");
+        assert_eq!([0, 1, 2].map(find), [Some(1), Some(3), None]);
+    }
 }

@@ -2,6 +2,7 @@
 
 use ogee_common::clock::{Instant, now};
 use std::fmt::Write as _;
+use std::time::Duration;
 
 /// A Unix time in milliseconds as a date in UTC; `-` for 0.
 #[must_use]
@@ -43,8 +44,11 @@ const fn civil(days: u64) -> (u64, u64, u64) {
 /// Milliseconds since `start`, with microsecond resolution.
 #[must_use]
 pub(crate) fn elapsed_ms(start: Instant) -> f64 {
-    let micros = now().duration_since(start).as_micros();
-    f64::from(u32::try_from(micros).unwrap_or(u32::MAX)) / 1000.0
+    milliseconds(now().duration_since(start))
+}
+
+fn milliseconds(time: Duration) -> f64 {
+    time.as_micros() as f64 / 1000.0
 }
 
 /// Returns 0 if no time has passed.
@@ -72,5 +76,10 @@ mod tests {
     fn rates_do_not_divide_by_zero() {
         assert_eq!(bytes_per_second(10, 0.0), 0);
         assert_eq!(bytes_per_second(3000, 1.5), 2000);
+    }
+
+    #[test]
+    fn a_day_is_measured_to_the_microsecond() {
+        assert_eq!(milliseconds(Duration::from_micros(86_400_000_001)).to_string(), "86400000.001");
     }
 }

@@ -159,3 +159,15 @@ fn a_daemon_without_a_good_configuration_says_so() {
         assert!(line.contains("missing.toml"), "{line}");
     }
 }
+
+#[test]
+fn a_drill_that_cannot_begin_replaces_the_last_report() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let file = dir.path().join("drill.json");
+    std::fs::write(&file, r#"{"result":"passed"}"#).expect("written");
+    let repo = format!("file://{}/none", dir.path().display());
+    let args = ["backup", "drill", "vm", "--repo", &repo, "--report", "drill.json"];
+    let said = one_line(&ogee(dir.path(), &args).output().expect("ogee runs"), &args, 3);
+    let report: Value = serde_json::from_slice(&std::fs::read(&file).expect("read")).expect("JSON");
+    assert!(report["result"] == "failed" && report["error"].is_string(), "{said}: {report}");
+}

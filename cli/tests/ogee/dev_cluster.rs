@@ -386,6 +386,8 @@ fn exports_are_equal(cluster: &Cluster) {
     let (raw, qcow2) = (raw.to_str().expect("UTF-8"), qcow2.to_str().expect("UTF-8"));
     qemu_img(&["check", "-f", "qcow2", qcow2]);
     qemu_img(&["compare", "-f", "raw", "-F", "qcow2", raw, qcow2]);
+    let out = cluster.path("out.raw");
+    qemu_img(&["compare", "-f", "raw", "-F", "raw", raw, out.to_str().expect("UTF-8")]);
     cluster.refused(&["export", "golden@v9", "none.raw"], 3);
     assert!(!cluster.path("none.raw").exists() && !cluster.path("none.raw.partial").exists());
 }

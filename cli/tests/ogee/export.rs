@@ -74,6 +74,7 @@ fn a_disk_goes_wherever_it_is_sent() {
     pipes_get_the_disk_and_nothing_else(&cluster, &raw);
     a_reader_that_leaves_is_told_in_one_line(&cluster);
     block_devices_are_overwritten_only_when_forced(&cluster, &raw);
+    a_block_device_is_imported(&cluster, &raw);
     other_formats_hold_the_same_disk(&cluster);
     a_copy_follows_by_differences(&cluster, raw);
     empty_tebibytes_cost_nothing(&cluster);
@@ -174,6 +175,12 @@ fn block_devices_are_overwritten_only_when_forced(cluster: &Cluster, raw: &[u8])
     let refused = cluster.run(&["export", "vm@s1", &device.0, "--force"]);
     assert!(Command::new("umount").arg(&mount).status().expect("umount runs").success());
     assert_eq!(refused.status.code(), Some(4), "{}", String::from_utf8_lossy(&refused.stderr));
+}
+
+fn a_block_device_is_imported(cluster: &Cluster, raw: &[u8]) {
+    let Some(device) = Loop::over(&cluster.path("a.raw")) else { return };
+    cluster.json(&["image", "import", &device.0, "from-device", "--format", "raw"]);
+    assert_eq!(cluster.checksum("from-device"), sha256(raw));
 }
 
 fn other_formats_hold_the_same_disk(cluster: &Cluster) {

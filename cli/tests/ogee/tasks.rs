@@ -26,6 +26,20 @@ fn tasks_come_to_the_same_end_whoever_dies() {
     killed_at_every_step(&cluster);
     cancelled(&cluster);
     scheduled(&cluster);
+    a_group_takes_no_second_cut(&cluster);
+}
+
+/// As if an owner had failed, deleted its snapshots, and died before it ended the task.
+fn a_group_takes_no_second_cut(cluster: &Cluster) {
+    let mut first = cluster.snapclone("group-noted");
+    let task = cluster.leave(&["backup", "create", "golden", "other"]);
+    first.died("group-noted", cluster);
+    for volume in ["golden", "other"] {
+        cluster.json(&["snapshot", "rm", &format!("{volume}@backup-task-{task}"), "--now"]);
+    }
+    let _second = cluster.snapclone("");
+    let ended = cluster.until("the group to end", &task, |t| t["ended_unix_ms"] != 0);
+    assert_eq!(ended["state"], "failed", "{ended}");
 }
 
 fn wrong_wishes(cluster: &Cluster) {

@@ -39,7 +39,7 @@ impl Drop for Cluster {
         let dir = self.path("cluster");
         let done = self
             .run_with(&["dev", "destroy", "--yes"], &[("OGEE_DIR", dir.to_str().expect("text"))]);
-        if !done.status.success() {
+        if !done.status.success() && dir.exists() {
             eprintln!("---- {}", String::from_utf8_lossy(&done.stderr));
         }
     }
@@ -101,6 +101,8 @@ fn a_cluster_with_certificates_serves_its_clients_and_nobody_else() {
     });
     assert!(why.contains("is not of an authority"), "it does not say why: {why}");
     speak_plainly(up["daemons"].as_array().expect("daemons"));
+    cluster.json(&["dev", "destroy", "--yes"]);
+    assert!(!cluster.path("cluster").exists(), "the keys go with the cluster");
 }
 
 /// The start of a plain hello gets no frame back from any daemon.

@@ -165,8 +165,11 @@ impl Daemon {
         {
             let is_kept = {
                 let table = self.table();
-                attachment.is_for(guest.clone());
-                table.is_kept(attachment)
+                let is_kept = table.is_kept(attachment);
+                if is_kept {
+                    attachment.is_for(guest.clone());
+                }
+                is_kept
             };
             if !is_kept {
                 return Err(ControlRefusal::new(

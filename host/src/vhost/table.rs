@@ -207,7 +207,8 @@ impl AttachmentTable {
         !self.left.is_empty()
     }
 
-    /// Returns the state file's entries. A kept attachment replaces a conflicting pending detach.
+    /// Returns the state file's entries. The next daemon rejects conflicts and too many entries, so
+    /// a pending detach gives way to kept attachments and to newer pending detaches.
     pub(super) fn kept(&self) -> Vec<SavedAttachment> {
         let mut all: Vec<SavedAttachment> = self
             .entries
@@ -215,13 +216,11 @@ impl AttachmentTable {
             .filter(|entry| entry.is_kept)
             .map(|entry| entry.attachment.kept())
             .collect();
-        let left: Vec<SavedAttachment> = self
-            .left
-            .iter()
-            .filter(|left| !all.iter().any(|kept| kept.conflicts_with(left)))
-            .cloned()
-            .collect();
-        all.extend(left);
+        for left in self.left.iter().rev() {
+            if all.len() < VHOST_VOLUMES_MAX && !all.iter().any(|kept| kept.conflicts_with(left)) {
+                all.push(left.clone());
+            }
+        }
         all
     }
 
@@ -381,5 +380,19 @@ mod tests {
             table.add(&attachment(spec("last", "/last"))).expect_err("full").kind,
             ErrorKind::NoSpace
         );
+    }
+
+    #[test]
+    fn pending_detaches_never_make_the_state_file_invalid() {
+        let mut table = AttachmentTable::default();
+        let left = |volume: &str, socket: &str| attachment(spec(volume, socket)).kept();
+        for (volume, socket) in [("a", "/b"), ("b", "/a"), ("a", "/a")] {
+            table.leave(left(volume, socket));
+        }
+        assert_eq!(table.kept(), [left("a", "/a")]);
+        for i in 0..VHOST_VOLUMES_MAX {
+            table.leave(left(&format!("v{i}"), &format!("/{i}")));
+        }
+        assert_eq!(table.kept().len(), VHOST_VOLUMES_MAX);
     }
 }

@@ -124,6 +124,9 @@ pub(crate) fn reconcile(
     }
     copysets(tx, facts, &mut found)?;
     let known = known_layers(facts);
+    // Skip first: the steps below create layers, snapshots and tasks.
+    let highest = known.keys().map(|id| id.0).max().unwrap_or(0);
+    skip_numbers(tx, highest)?;
     // Volumes whose clients may have cached placements that are lost. They must attach again.
     let mut ended = BTreeSet::new();
     for (id, known) in &known {
@@ -143,8 +146,6 @@ pub(crate) fn reconcile(
     heads_left_behind(tx, &known, &mut found)?;
     trash(tx, &known, now_unix_ms, &mut found)?;
     attaches(tx, &known, &ended, &mut found)?;
-    let highest = known.keys().map(|id| id.0).max().unwrap_or(0);
-    skip_numbers(tx, highest)?;
     Ok(found)
 }
 
@@ -332,6 +333,13 @@ fn layer(
     }
     let seq = known.min_seq.max(known.newest_seq);
     if row.head && seq > row.seq {
+        let older = (seq.0 - row.seq.0).saturating_sub(LOST_SNAPSHOTS_MAX);
+        if older > 0 {
+            found.unknown.push(format!(
+                "{name}: up to {older} snapshots that were made after the copy are not restored; \
+                 only the newest {LOST_SNAPSHOTS_MAX} can be"
+            ));
+        }
         let lost = lost_snapshots(tx, id, (&mut row, known), seq, now_unix_ms)?;
         found.changes.push(format!(
             "{name}: {} snapshots were made after the copy; their names are {}",

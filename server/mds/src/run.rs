@@ -266,7 +266,7 @@ impl Node {
                 Err(panic) => return Err(MdsError::at(MdsErrorStage::Serve)(panic)),
             },
         };
-        self.hand_over().await;
+        self.hand_over(&core).await;
         drop(stop);
         core.hub.leave();
         if tokio::time::timeout(STOP_TIMEOUT, &mut server).await.is_err() {
@@ -280,9 +280,14 @@ impl Node {
     }
 
     /// Transfers leadership, so that clients need not wait for an election. A no-op on a follower.
-    async fn hand_over(&self) {
+    async fn hand_over(&self, core: &Core) {
         let own = self.group.replica();
-        let Some(next) = self.group.members().into_keys().find(|id| *id != own) else { return };
+        let others = self.group.members().into_iter().filter(|(id, _)| *id != own);
+        let fittest = others.min_by_key(|(id, node)| {
+            let seen = core.watch.seen(*node);
+            (!seen.is_up(), self.group.behind(*id).unwrap_or(u64::MAX), seen.silent)
+        });
+        let Some((next, _)) = fittest else { return };
         self.group.transfer_leader(next).await;
         let mut state = self.group.state();
         let handed = state.wait_for(|s| !s.is_leader);

@@ -8,7 +8,7 @@
 //! | delete the snapshots | idempotent |
 //!
 //! Invariants: a task that ends as done has made one backup of each volume, all from the same cut.
-//! It takes no second cut while it backs up a volume from the first. Deleting a volume fails the
+//! It takes no second cut once it has begun a backup of the first. Deleting a volume fails the
 //! task; the finished backups remain as bases for the next one.
 
 use super::backup::{self, bury_and_forget, delete_taken, remove_old, unscheduled};
@@ -55,7 +55,9 @@ fn made(job: &Job<'_>) -> usize {
 pub(super) async fn make(job: &Job<'_>, task: &GroupTask) -> Result<Value, TaskFailure> {
     let repo = job.open().await?;
     let cut = name_of(job, task);
-    if made(job) < task.volumes.len() {
+    // An owner that failed may have deleted the cut and died before it ended the task. Then the
+    // next backup fails, because a new cut would not match what is already backed up.
+    if made(job) == 0 && job.lease.noted().runs.is_empty() {
         take(job, task, &cut).await?;
         step("group-cut");
     }

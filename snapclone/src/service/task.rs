@@ -292,10 +292,10 @@ mod tests {
     }
 
     #[test]
-    fn a_note_fits_whoever_took_the_task_how_often() {
+    fn a_note_fits_a_run_of_every_owner_and_the_retries_of_one() {
         let name = format!("{}-{:016x}/{:016x}-{:016x}", "ab".repeat(16), 1, u64::MAX, u64::MAX);
         let run = RunName::try_from(name).expect("a name");
-        // Each owner opens one run, plus one per retry.
+        // If many owners retry, the MDS refuses the note at about 48 runs and the task fails.
         let runs = vec![
             run;
             usize::try_from(SERVICE_TASK_TAKES_MAX).expect("few")

@@ -464,3 +464,19 @@ async fn a_volume_that_is_too_small_is_refused() {
     assert!(refused.expect_err("refused").to_string().contains("smaller"));
     assert_eq!(small.info().size_bytes, BLOCK as u64);
 }
+
+#[tokio::test]
+async fn a_volume_named_like_the_start_of_an_id_never_gets_that_backup() {
+    let folder = folder();
+    let repo = repository(folder.path(), None).await;
+    let disk = device(&patterned(BLOCK, 1));
+    let other = back_up(&repo, &disk, 1, "s").await.index;
+    let name = &other.id[..8];
+    assert_eq!(repo.find(name).await.expect("by prefix"), other);
+    let mut named = source(2, "s");
+    named.volume = name.to_owned();
+    let own = export(&repo, &disk, named, &Throttle::default(), |_| ()).await.expect("backed up");
+    assert_eq!(repo.find(name).await.expect_err("ambiguous").kind, RepoErrorKind::Unusable);
+    assert_eq!(repo.find(&format!("{name}@s")).await.expect("by snapshot"), own.index);
+    assert_eq!(repo.find(&other.id).await.expect("by id"), other);
+}

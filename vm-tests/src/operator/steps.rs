@@ -533,12 +533,20 @@ impl Operator {
             if replaces { " --replace" } else { "" }
         );
         let done = self.command("restore", &text, expected(can), |_| ()).await?;
-        let Some(answer) = done else { return Ok(()) };
-        if let (Some(disk), Some(aside)) = (
-            old.and_then(|number| self.model.volumes.get_mut(&number)),
-            answer["replaced"].as_str(),
-        ) {
-            disk.path = aside.to_owned();
+        if !can {
+            return Ok(());
+        }
+        let aside = if let Some(answer) = done.filter(|answer| !answer.is_null()) {
+            answer["replaced"].as_str().map(str::to_owned)
+        } else {
+            // The reply was lost. A restore adds one name: `path`, or that of the replaced volume.
+            let Some(added) = self.model.unknown_path(&self.sdk).await? else { return Ok(()) };
+            Some(added)
+        };
+        if let (Some(disk), Some(aside)) =
+            (old.and_then(|number| self.model.volumes.get_mut(&number)), aside)
+        {
+            disk.path = aside;
         }
         self.model.add(&path, content);
         Ok(())

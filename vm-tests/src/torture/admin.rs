@@ -444,9 +444,11 @@ impl Admin {
         let mds = self.cluster.mds();
         let order = mds.order_scrub(m::OrderScrubRequest::default()).await?.order;
         loop {
+            // A missing report counts as one of order 0, so the loop waits for it.
+            let scrubs = mds.list_scrubs().await?.scrubs;
             let reports: Vec<m::ScrubReport> =
-                mds.list_scrubs().await?.scrubs.into_iter().filter_map(|s| s.report).collect();
-            if reports.iter().all(|r| r.order >= order && !r.running) {
+                scrubs.into_iter().map(|s| s.report.unwrap_or_default()).collect();
+            if !reports.is_empty() && reports.iter().all(|r| r.order >= order && !r.running) {
                 let sum = |of: fn(&m::ScrubReport) -> u64| reports.iter().map(of).sum::<u64>();
                 let (pages, bad, mended, skipped) =
                     (sum(|r| r.pages), sum(|r| r.bad), sum(|r| r.mended), sum(|r| r.skipped));

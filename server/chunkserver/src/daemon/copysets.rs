@@ -83,6 +83,14 @@ struct Replicas {
     dropping: HashSet<CopysetId>,
 }
 
+impl Replicas {
+    /// Removes this broken replica, but no other one of the copyset. Returns whether it was there.
+    fn remove_broken(&mut self, copyset: CopysetId, replica: ReplicaId) -> bool {
+        self.broken.get(&copyset).is_some_and(|b| b.replica == replica)
+            && self.broken.remove(&copyset).is_some()
+    }
+}
+
 /// All hosted replicas.
 pub(super) struct Copysets {
     process: Arc<RaftProcess>,
@@ -355,7 +363,7 @@ impl Copysets {
         let hosted = {
             let mut table = self.table();
             let is_open = table.open.get(&copyset).is_some_and(|h| h.replica == replica);
-            if !is_open && table.broken.remove(&copyset).is_none_or(|b| b.replica != replica) {
+            if !is_open && !table.remove_broken(copyset, replica) {
                 return;
             }
             table.dropping.insert(copyset);
@@ -507,5 +515,14 @@ mod tests {
         );
         assert_eq!(decode_row(&key, &value[..8]), None);
         assert_eq!(decode_row(&key, &[9; 9]), None);
+    }
+
+    #[test]
+    fn an_order_to_delete_another_replica_keeps_the_broken_one() {
+        let (mut table, copyset, replica) = (Replicas::default(), CopysetId(1), ReplicaId(7));
+        table.broken.insert(copyset, BrokenReplica { replica, why: String::new() });
+        assert!(!table.remove_broken(copyset, ReplicaId(6)));
+        assert!(table.remove_broken(copyset, replica));
+        assert!(table.broken.is_empty());
     }
 }

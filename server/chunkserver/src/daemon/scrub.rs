@@ -148,6 +148,12 @@ impl Scrub {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The progress, unless a newer order has restarted or cancelled the scrub. A step of the old
+    /// scrub must not move the position of the new one.
+    fn progress_of(&self, order: u64) -> Option<MutexGuard<'_, ScrubProgress>> {
+        Some(self.progress()).filter(|p| p.order == order)
+    }
+
     /// The progress report for a heartbeat.
     pub(super) fn report(&self) -> mds::ScrubReport {
         let p = self.progress();
@@ -241,7 +247,9 @@ impl Scrub {
                     continue;
                 }
             }
-            match self.step().await {
+            let order = self.progress().order;
+            match self.step(order).await {
+                _ if self.progress_of(order).is_none() => waiting = None,
                 ScrubStep::Done => waiting = None,
                 ScrubStep::Wait if waiting.get_or_insert_with(clock::now).elapsed() < PATIENCE => {
                     tokio::time::sleep(LOOK).await
@@ -307,10 +315,10 @@ impl Scrub {
     }
 
     /// Scrubs a few rows of one replica.
-    async fn step(&self) -> ScrubStep {
+    async fn step(&self, order: u64) -> ScrubStep {
         let Some((hosted, after)) = self.turn() else { return ScrubStep::End };
         if hosted.has_failed() {
-            let mut p = self.progress();
+            let Some(mut p) = self.progress_of(order) else { return ScrubStep::Done };
             p.skipped += 1;
             (p.copyset, p.after) = (next(hosted.copyset), None);
             return ScrubStep::Done;
@@ -321,7 +329,7 @@ impl Scrub {
         hosted.store.caught_up();
         let (after, rows) = self.rows_after(&hosted, after);
         if rows.is_empty() {
-            let mut p = self.progress();
+            let Some(mut p) = self.progress_of(order) else { return ScrubStep::Done };
             (p.copyset, p.after) = (next(hosted.copyset), None);
             return if p.copyset == u32::MAX { ScrubStep::End } else { ScrubStep::Done };
         }
@@ -330,13 +338,13 @@ impl Scrub {
         }
         if self.depth == Depth::Light {
             self.pace.pass(rows.len() * ROW_MEMORY_BYTES).await;
-            let mut p = self.progress();
+            let Some(mut p) = self.progress_of(order) else { return ScrubStep::Done };
             (p.copyset, p.after) = (hosted.copyset.0, rows.last().copied().map(place_of));
             p.done_rows += rows.len() as u64;
             return ScrubStep::Done;
         }
         for row in rows {
-            if !self.progress().running {
+            if self.progress_of(order).is_none() {
                 return ScrubStep::Done;
             }
             let portion = self.pace.work(&hosted.store.process().guests);
@@ -350,7 +358,7 @@ impl Scrub {
             };
             drop(portion);
             {
-                let mut p = self.progress();
+                let Some(mut p) = self.progress_of(order) else { return ScrubStep::Done };
                 (p.copyset, p.after) = (hosted.copyset.0, Some(place_of(row)));
                 p.done_rows += 1;
                 p.pages += u64::from(done.pages);

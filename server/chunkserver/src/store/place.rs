@@ -624,7 +624,7 @@ impl CopysetStore {
             if is_needed {
                 // A later writer finds the file and assumes that its name is durable.
                 let store = Arc::clone(self);
-                blocking(move || Ok(store.flush_names()?)).await?;
+                blocking(move || Ok(store.flush_names()?)).await.inspect_err(|e| self.note(e))?;
             }
             self.state().orphans.retain(|orphan| *orphan != version);
             if !is_needed {
@@ -733,7 +733,8 @@ impl CopysetStore {
             }
             Ok(())
         })
-        .await?;
+        .await
+        .inspect_err(|e| self.note(e))?;
         Ok(needed.is_empty())
     }
 }

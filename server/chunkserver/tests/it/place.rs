@@ -384,3 +384,18 @@ fn the_name_of_a_file_that_a_killed_process_made_is_flushed() {
         assert_eq!(replica.faults.struck() - before, 3, "the file alone");
     });
 }
+
+#[test]
+fn a_disk_error_while_a_plane_is_freed_ends_the_replica() {
+    run(async {
+        let mut replica = Replica::new(tiny()).await;
+        replica.apply(&open()).await;
+        for byte in 1..3 {
+            replica.append_and_apply(&write(1, 0, content(byte))).await.expect("placed");
+            replica.checkpoint().await;
+        }
+        replica.faults.add(FaultRule { op: DiskOp::Punch, ..flushes(1, Fault::Errno(libc::EIO)) });
+        replica.store().free_planes(usize::MAX).await.expect_err("the disk fails");
+        assert!(replica.store().fault().is_some());
+    });
+}

@@ -70,10 +70,11 @@ impl Core {
         let client = names::id("client", r.client)?;
         let mut attempts = ATTEMPTS;
         loop {
-            let takes_over = if r.resume {
-                Some(self.own(&which, client)?)
+            let (takes_over, expected) = if r.resume {
+                let (own, next) = self.own(&which, client)?;
+                (Some(own), Some(next))
             } else {
-                self.takes_over(&which, client, r.steal)?
+                (self.takes_over(&which, client, r.steal)?, None)
             };
             let description = description.clone();
             // Prefer the older command, which older builds can decode.
@@ -93,14 +94,19 @@ impl Core {
             match self.propose(None, command).await {
                 Ok(CommandOutcome::Attached(grant)) => {
                     self.hub.attached(grant.volume.id, grant.epoch);
-                    let Some(refusal) = unreadable(&grant, r.reads_backups) else {
+                    let error = if expected.is_some_and(|epoch| epoch != grant.epoch) {
+                        // A rollback or another writer came between the check and the command.
+                        CallError::NotHeld
+                    } else if let Some(refusal) = unreadable(&grant, r.reads_backups) {
+                        // Another volume took this name after the check above.
+                        refusal.into()
+                    } else {
                         return self.granted(*grant);
                     };
-                    // Another volume took this name after the check above.
                     let (volume, epoch) = (grant.volume.id, grant.epoch);
                     self.propose(None, Command::DetachVolume { volume, epoch }).await?;
                     self.hub.detached(volume, epoch);
-                    return Err(refusal.into());
+                    return Err(error);
                 }
                 Ok(_) => {
                     return Err(CallError::Answer(crate::machine::command::DecodeError::Trailing));
@@ -123,12 +129,16 @@ impl Core {
         })
     }
 
-    /// The epoch of this client's own attach. Only this client ends it and leaves the volume free,
-    /// so a command that names this epoch cannot succeed after another attach.
-    fn own(&self, which: &VolumeSelector, client: u64) -> Result<AttachEpoch, CallError> {
+    /// The epoch of this client's own attach, and the epoch that the next attach gets.
+    fn own(
+        &self,
+        which: &VolumeSelector,
+        client: u64,
+    ) -> Result<(AttachEpoch, AttachEpoch), CallError> {
         let (_, row) = self.read(|tx| which.find(tx))?;
+        let next = AttachEpoch(row.epoch.0 + 1);
         match row.attached {
-            Some(AttachRow { epoch, client: holder, .. }) if holder == client => Ok(epoch),
+            Some(AttachRow { epoch, client: holder, .. }) if holder == client => Ok((epoch, next)),
             Some(AttachRow { epoch, description, .. }) => {
                 Err(CommandRefusal::Attached { by: description, epoch }.into())
             }

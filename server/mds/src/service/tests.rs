@@ -311,3 +311,35 @@ async fn a_full_disk_empties_the_trash_step_by_step() {
         assert_eq!(left(), expected);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_resume_fails_if_another_writer_came_and_went_after_the_check() {
+    let mut bench = Bench::with_pool(1);
+    bench.create("a", GIB).expect("create");
+    let (own, volume) = (bench.attach("a", 1), bench.row("a").0);
+    let (core, log) = service(bench);
+    let steal = Command::AttachVolume {
+        path: "a".into(),
+        client: 2,
+        description: String::new(),
+        takes_over: Some(own),
+    };
+    let detach = Command::DetachVolume { volume, epoch: ogee_common::id::AttachEpoch(own.0 + 1) };
+    let resume = ogee_proto::mds::AttachVolumeRequest {
+        path: "a".into(),
+        client: 1,
+        resume: true,
+        ..Default::default()
+    };
+    // The log applies nothing until all three commands are proposed.
+    let stalled = log.machine.lock().await;
+    let (stolen, detached, resumed, ()) = tokio::join!(
+        core.propose(None, steal),
+        core.propose(None, detach),
+        core.attach_volume(resume),
+        async move { drop(stalled) },
+    );
+    assert!(stolen.is_ok() && detached.is_ok());
+    assert!(matches!(resumed, Err(CallError::NotHeld)));
+    assert!(core.current(volume).is_none(), "a second resume must fail too");
+}

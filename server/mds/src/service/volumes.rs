@@ -103,6 +103,7 @@ impl Core {
         let (path, new_path) =
             (names::path("path", &r.path)?, names::path("new path", &r.new_path)?);
         let create_parents = r.create_parents;
+        self.lead().await?;
         // With the older command, schedules would apply to the next volume that gets the old name.
         let is_needed = r.with_schedules && (self.level()? > 0 || self.is_scheduled(&path)?);
         let command = if is_needed {

@@ -205,6 +205,7 @@ fn a_volume_that_was_rolled_back_after_the_copy_stands_on_its_newest_snapshot() 
         "{unknown}"
     );
     let head = bench.row("a").1.layer;
+    assert!(head.0 > b.0 + 1000, "the next ids belong to the heads that the copy lacks");
     let row: LayerRow = bench.read(|tx| Ok(tx.expect(&head)?));
     assert_eq!(row.parent.map(|parent| (parent.layer, parent.seq)), Some((a, VolumeSeq(2))));
     bench.attach("a", 8);
@@ -308,4 +309,14 @@ fn recovered_rows_take_the_place_of_all_at_once() {
         bench.run(install(77, parts)).expect_err("done already"),
         CommandRefusal::RecoveryGone
     );
+}
+
+#[test]
+fn snapshots_that_are_too_many_to_restore_are_reported() {
+    let mut bench = Bench::with_pool(1);
+    let layer = bench.create("a", GIB).expect("a volume").layer;
+    let newest_seq = VolumeSeq(71);
+    let known = Layer { copyset: CopysetId(1), layer, newest_seq, ..Layer::default() };
+    let found = corrected(&bench, &reports(&MEMBERS, &[known]));
+    assert!(found.unknown.concat().contains("a: up to 6 snapshots"), "{found:?}");
 }
