@@ -14,7 +14,7 @@ UNIT_FILES := $(foreach dir,$(UNIT_FOLDERS),$(notdir $(basename $(wildcard $(dir
 UNIT_TREES := $(foreach dir,$(UNIT_FOLDERS),$(notdir $(patsubst %/main.rs,%,$(wildcard $(dir)*/main.rs))))
 UNIT_TESTS := $(addprefix --test ,$(sort $(UNIT_FILES) $(UNIT_TREES)))
 
-.PHONY: help deps rocksdb moto build dist install install-units deb demo test lint test-unit test-sim test-process test-vm test-radosgw test-s3-servers test-postgres test-alerts compat torture operator sim stalls fuzz bench bench-quick bench-nbd bench-scale bench-lists bench-recovery bench-boots bench-backups
+.PHONY: help deps rocksdb moto build dist install install-units deb demo test lint test-unit test-sim test-process test-vm test-radosgw test-s3-servers test-postgres test-operations test-host in-turn browser old-build compat torture operator sim stalls fuzz bench bench-quick bench-nbd bench-scale bench-lists bench-recovery bench-boots bench-backups
 
 help: ## what there is
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -29,7 +29,7 @@ moto: deps ## install the S3 server that tests of backups talk to
 	@scripts/moto.sh
 
 build: rocksdb ## build everything, the command `ogee` among it
-	cargo build $(CARGO_FLAGS) --all-targets
+	cargo build $(CARGO_FLAGS) --bins --tests --timings
 
 dist: rocksdb ## build the command `ogee` as it is meant to be run: optimised whole and by a profile; 25 minutes, later ones 10
 	scripts/dist.sh
@@ -59,29 +59,44 @@ deb: $(if $(OGEE_BINARY),,dist) ## make the Debian package: $(CARGO_TARGET_DIR)/
 	scripts/deb.sh "$(or $(OGEE_BINARY),$(CARGO_TARGET_DIR)/dist/ogee)" "$(CARGO_TARGET_DIR)/deb"
 
 demo: rocksdb ## boot a VM from a lazy clone on an embedded cluster, snapshot, damage, roll back, kill a chunkserver
-	CARGO_INCREMENTAL=0 cargo build $(CARGO_FLAGS) --bin ogee --bin demo
+	cargo build $(CARGO_FLAGS) --bin ogee --bin demo
 	@scripts/demo.sh
 
 lint: rocksdb ## rustfmt, and clippy with the workspace lints
 	cargo fmt --all --check
 	cargo clippy $(CARGO_FLAGS) --all-targets -- -D warnings
 
-# The simulation computes while the other tests wait. Its output comes last.
-test: lint build moto ## everything the gate runs
-	@said=$$(mktemp); nice -n 10 $(MAKE) test-sim >"$$said" 2>&1 & sim=$$!; trap 'kill $$sim' INT TERM; \
-	$(MAKE) -k test-unit test-process test-vm; failed=$$?; \
-	wait $$sim || failed=$$?; cat "$$said"; rm "$$said"; exit $$failed
+test: lint build moto browser old-build ## everything the gate runs
+	cargo test $(CARGO_FLAGS) --example bench
+	$(MAKE) -k -j 4 --output-sync=target $(addprefix -o ,$^) test-sim test-process test-operations in-turn
+
+# Most tests wait, so four suites run side by side. These share one place, as they compute more.
+in-turn:
+	$(MAKE) -k -j 1 -o build -o moto test-vm test-host test-unit
+
+browser: deps ## install what the test of the console needs
+	@.ci/install-deps.sh --tests && scripts/playwright.sh
+
+# The build that tests of upgrades begin with. Without it they say that they were left out.
+BASELINE ?= $(wildcard ../shared/baseline/ogee-2026-12-23.zst)
+ifneq ($(BASELINE),)
+export OGEE_OLD_BIN ?= $(CARGO_TARGET_DIR)/$(notdir $(basename $(BASELINE)))
+endif
+old-build: deps
+	$(if $(BASELINE),@[ -x "$(OGEE_OLD_BIN)" ] || zstd -dc $(BASELINE) | install -D /dev/stdin "$(OGEE_OLD_BIN)")
 
 # Most of these wait: for timers, disks and each other.
 test-unit: build moto ## unit, property, golden and component tests
-	cargo test --no-fail-fast $(CARGO_FLAGS) --lib --bins --example bench $(UNIT_TESTS) -- --test-threads 4
+	cargo test --no-fail-fast $(CARGO_FLAGS) --lib --bins $(UNIT_TESTS) -- --test-threads 4
 
 # Network namespaces and mounts need root.
 HOST_TRIPLE := $(shell rustc -vV 2>/dev/null | sed -n 's/^host: //p' | tr a-z- A-Z_)
 AS_ROOT := $(if $(filter-out 0,$(shell id -u)),CARGO_TARGET_$(HOST_TRIPLE)_RUNNER="sudo -E")
 # Tests of real processes wait most of the time, for a third of a core each. Guests are emulated and need a core.
-test-process: build moto ## real processes killed with kill -9 and stopped (OGEE_CRASH_ROUNDS=15)
+test-process: build moto old-build ## real processes killed with kill -9 and stopped (OGEE_CRASH_ROUNDS=15)
 	cargo test --no-fail-fast $(CARGO_FLAGS) --test ogee --test process -- --test-threads 4
+
+test-host: build ## mounts, small disks and a short torture (root)
 	$(AS_ROOT) cargo test --no-fail-fast $(CARGO_FLAGS) --test host --test torture -- --nocapture --test-threads 2
 
 test-vm: build ## real QEMU guests
@@ -99,11 +114,11 @@ test-s3-servers: rocksdb moto ## the same against MinIO, SeaweedFS, Garage and r
 test-postgres: build ## PostgreSQL on a mounted volume through kill -9 (root; apt-get install postgresql), no part of `make test`
 	$(AS_ROOT) cargo test --no-fail-fast $(CARGO_FLAGS) --test postgres -- --nocapture
 
-PROMTOOL := $(or $(shell command -v promtool),$(CARGO_TARGET_DIR)/prometheus/usr/bin/promtool)
-test-alerts: ## the alerts for Prometheus, tested by its own tool (Debian package), no part of `make test`
-	@command -v "$(PROMTOOL)" >/dev/null || { mkdir -p "$(CARGO_TARGET_DIR)/prometheus" && cd "$(CARGO_TARGET_DIR)/prometheus" && \
-		apt-get -q download prometheus && dpkg-deb -x prometheus_*.deb .; }
-	"$(PROMTOOL)" test rules packaging/prometheus/ogee.rules.test.yml
+# make test-operations SCENARIOS=first_year SCENARIO_ARGS=--bars also holds the guest's p99 to its bar.
+SCENARIOS ?= first_year full_disk alerts console why
+test-operations: build browser old-build ## an operator's days on several hosts: growth, alerts, the console, `why` (root)
+	failed=0; for name in $(SCENARIOS); do OGEE_BIN="$(CARGO_TARGET_DIR)/release/ogee" $(if $(AS_ROOT),sudo -E) \
+		python3 -B vm-tests/operations/$$name.py $(SCENARIO_ARGS) || failed=1; done; exit $$failed
 
 # make compat ROWS='qemu-sid nbd' runs some; OGEE_BINARY=path tests that binary, and nothing is compiled.
 compat: $(if $(OGEE_BINARY),,build) ## QEMU, libvirt and NBD clients of three Debian releases on volumes: docs/guide/compatibility.md (root)
@@ -127,7 +142,7 @@ stalls: build ## how long IO stands still when a chunkserver dies or hangs, held
 
 # 200 seeds, one of them twice, and every canary within 200 seeds.
 test-sim: build ## the whole cluster simulated in one thread, by seed; planted bugs must be found
-	cargo test --no-fail-fast $(CARGO_FLAGS) --test sim
+	CARGO_TARGET_$(HOST_TRIPLE)_RUNNER="chrt --idle 0" cargo test $(CARGO_FLAGS) --test sim
 
 # make sim SEEDS=2000 FROM=1 JOBS=2; make sim SEED=7 replays one (with RUST_LOG=debug it talks); CANARY=skip-fence plants a bug.
 # PROFILE=disasters: replicas that move, old metadata, lost and cloned disks (vm-tests/tests/sim/disasters.rs).

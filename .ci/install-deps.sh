@@ -2,6 +2,7 @@
 # Installs what `make test` and `make demo` need on a fresh Debian 12 machine: Debian packages only.
 #
 #   .ci/install-deps.sh           install what is missing (with sudo when not root)
+#   .ci/install-deps.sh --tests   also what only tests need: a browser
 #   .ci/install-deps.sh --check   only say what is missing; exit code 1 when something is
 #
 # When everything is there it asks dpkg once and touches neither the network nor apt's locks. A Rust toolchain is not
@@ -12,7 +13,7 @@ set -euo pipefail
 # To build: bindgen (RocksDB) needs libclang, the tonic build scripts need protoc.
 build=(gcc g++ make cmake clang libclang-dev pkg-config protobuf-compiler curl ca-certificates python3)
 # To make guest images without root: partition table, FAT, ext4, boot loader, initial RAM disk, and an assembler for the MBR.
-image=(fdisk dosfstools mtools syslinux syslinux-common e2fsprogs cpio gzip xz-utils binutils)
+image=(fdisk dosfstools mtools syslinux syslinux-common e2fsprogs cpio gzip xz-utils zstd binutils)
 # To run guests. setpriv (util-linux) ties the life of a QEMU to the test that started it.
 qemu=(qemu-system-x86 qemu-utils util-linux)
 # libvirtd alone, without its services, firewall and network: 20 MB. The whole (libvirt-daemon-system) pulls in systemd.
@@ -23,6 +24,7 @@ s3=(python3-venv)
 nbd=(libnbd-bin python3-libnbd nbd-client fio xfsprogs acl attr)
 # For the torture: network namespaces, clocks that jump. (unshare, nsenter, fsfreeze and mkfs.ext4 come with util-linux and e2fsprogs.)
 torture=(iproute2 mount libfaketime)
+[ "${1:-}" != --tests ] || torture+=(chromium)
 
 die() { echo "install-deps: $*" >&2; exit 1; }
 

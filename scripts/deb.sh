@@ -45,6 +45,7 @@ install -d "$share/man/man1"
 gzip -9n "$work"/manual/man1/*
 mv "$work"/manual/man1/* "$share/man/man1/"
 install -D -m 644 packaging/prometheus/ogee.rules.yml "$share/ogee/prometheus/ogee.rules.yml"
+install -D -m 644 packaging/grafana/ogee.json "$share/ogee/grafana/ogee.json"
 install -D -m 644 "$work/manual/ogee.bash" "$share/bash-completion/completions/ogee"
 install -D -m 644 "$work/manual/_ogee" "$share/zsh/vendor-completions/_ogee"
 install -D -m 644 "$work/manual/ogee.fish" "$share/fish/vendor_completions.d/ogee.fish"

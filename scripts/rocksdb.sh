@@ -34,14 +34,20 @@ mkdir "$build"
   echo "$sys/build_version.cc"; } | grep '\.cc$' |
     awk -v dir="$build" '{ printf "#include \"%s\"\n", $1 > sprintf("%s/group-%02d.cc", dir, (NR - 1) / 12) }'
 
-flags=(-std=c++20 -O1 -fPIC -ffunction-sections -fdata-sections -w -include cstdint
+flags=(-std=c++20 -fPIC -ffunction-sections -fdata-sections -w -include cstdint -pipe
+    -fno-semantic-interposition
     -DNDEBUG=1 -DLZ4=1 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX
     -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX -DROCKSDB_SCHED_GETCPU_PRESENT
     -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT -DROCKSDB_RANGESYNC_PRESENT
     -I"$sys/rocksdb/include" -I"$sys/rocksdb" -I"$sys" -I"$lz4/liblz4/lib")
-# A compiler needs up to 1.2 GB here.
-jobs=$(awk -v cores="$(nproc)" '/^MemAvailable/ { fit = int($2 / 1300000); print fit < 1 ? 1 : fit < cores ? fit : cores }' /proc/meminfo)
-printf '%s\0' "$build"/group-*.cc | xargs -0 -P "$jobs" -I{} "${CXX:-g++}" "${flags[@]}" -c {} -o {}.o
+# A compiler needs up to 2 GB here, because it collects garbage rarely.
+flags+=(--param ggc-min-heapsize=1000000)
+jobs=$(awk -v cores="$(nproc)" '/^MemAvailable/ { fit = int($2 / 2100000); print fit < 1 ? 1 : fit < cores ? fit : cores }' /proc/meminfo)
+for group in "$build"/group-*.cc; do
+    # Ogee calls nothing in utilities/: transactions, backups, blob stores.
+    grep -qv /rocksdb/utilities/ "$group" && level=-O1 || level=-O0
+    printf '%s\0' "$level" "$group" -o "$group.o"
+done | GLIBC_TUNABLES=glibc.malloc.hugetlb=1 xargs -0 -n 4 -P "$jobs" "${CXX:-g++}" "${flags[@]}" -c
 ar crs "$dir/librocksdb.a.new" "$build"/*.o
 mv "$dir/librocksdb.a.new" "$dir/librocksdb.a"
 rm -rf "$build"

@@ -1,4 +1,4 @@
-# Each alert fires when its fault is there, and none does while all is well: `make test-alerts`.
+# The rules with their real durations, on made-up series. vm-tests/operations/alerts.py runs this.
 rule_files: [ogee.rules.yml]
 evaluation_interval: 1m
 tests:
@@ -12,19 +12,27 @@ tests:
       - {series: 'ogee_mds_chunkservers{instance="a"}', values: '6x180'}
       - {series: 'ogee_mds_chunkservers{instance="b"}', values: '6x180'}
       - {series: 'ogee_mds_chunkservers_up{instance="a"}', values: '6x180'}
+      - {series: 'ogee_disk_up{chunkserver="1"}', values: '1x180'}
+      - {series: 'ogee_disk_slow{chunkserver="1"}', values: '0x60 1x2 0x120'}
+      - {series: 'ogee_disk_capacity_bytes{chunkserver="1"}', values: '100x180'}
+      - {series: 'ogee_disk_free_bytes{chunkserver="1"}', values: '16x180'}
+      - {series: 'ogee_backup_age_seconds{schedule="vm1"}', values: '0+60x110 0+60x70'}
+      - {series: 'ogee_backup_interval_seconds{schedule="vm1"}', values: '3600x180'}
       - {series: 'ogee_mds_chunkservers_full{instance="a"}', values: '0x180'}
       - {series: 'ogee_mds_replicas_stuck{instance="a"}', values: '0x180'}
       - {series: 'ogee_mds_nodes_down{instance="a"}', values: '0x180'}
       - {series: 'ogee_mds_outdated{instance="a"}', values: '0x180'}
-      - {series: 'ogee_mds_capacity_bytes{instance="a"}', values: '1000x180'}
-      - {series: 'ogee_mds_free_bytes{instance="a"}', values: '700-0.01x180'}
+      - {series: 'ogee_mds_used_bytes{instance="a"}', values: '300+1x180'}
+      - {series: 'ogee_mds_free_bytes{instance="a"}', values: '700-1x180'}
       - {series: 'ogee_store_corrupt_pages_total{instance="c"}', values: '3x180'}
       - {series: 'ogee_scrub_bad_pages_total{instance="c"}', values: '3x180'}
       - {series: 'ogee_snapclone_tasks_ended_total{kind="backup",end="failed"}', values: '2x180'}
       - {series: 'ogee_snapclone_tasks_ended_total{kind="backup",end="done"}', values: '0+1x180'}
       - {series: 'ogee_snapclone_repository_usable{repository="main"}', values: '1x180'}
     promql_expr_test:
-      - {expr: 'count(ALERTS) or vector(0)', eval_time: 3h, exp_samples: [{value: 0}]}
+      - expr: 'count(count_over_time(ALERTS{alertstate="firing"}[3h])) or vector(0)'
+        eval_time: 3h
+        exp_samples: [{value: 0}]
 
   - name: two of three hosts are dead
     interval: 1m
@@ -33,6 +41,8 @@ tests:
       - {series: 'ogee_mds_copysets_stopped', values: '0x9 16x50'}
       - {series: 'ogee_mds_chunkservers', values: '6x60'}
       - {series: 'ogee_mds_chunkservers_up', values: '6x9 2x50'}
+      - {series: 'ogee_disk_up{chunkserver="1"}', values: '1x9 0x8 stale'}
+      - {series: 'ogee_disk_slow{chunkserver="1"}', values: '0x8 1x51'}
     alert_rule_test:
       - {alertname: OgeeIoStandsStill, eval_time: 5m}
       - alertname: OgeeIoStandsStill
@@ -40,10 +50,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page}
             exp_annotations:
-              summary: "IO of some guests waits: 16 copysets have no leader or no majority of replicas"
-              action: "ogee status, then start the chunkservers that are down: ogee cluster chunkservers"
+              summary: >-
+                IO of some guests waits: 16 copysets have no leader or no majority of replicas
+              action: >-
+                ogee cluster outage names the volumes. Start the chunkservers that are down: ogee
+                cluster chunkservers
     promql_expr_test:
-      - {expr: 'count(ALERTS{alertname="OgeeChunkserverDown",alertstate="firing"})', eval_time: 20m, exp_samples: [{value: 1}]}
+      - expr: 'count(ALERTS{alertname="OgeeChunkserverDown",alertstate="firing"})'
+        eval_time: 20m
+        exp_samples: [{value: 1}]
       - {expr: 'count(ALERTS{alertstate="firing"})', eval_time: 20m, exp_samples: [{value: 2}]}
 
   - name: nobody leads the MDS, and nobody answers at all
@@ -51,8 +66,12 @@ tests:
     input_series:
       - {series: 'ogee_mds_leader{instance="a"}', values: '1x5 0x10 _x20'}
     promql_expr_test:
-      - {expr: 'count(ALERTS{alertname="OgeeNoMdsLeader",alertstate="firing"})', eval_time: 10m, exp_samples: [{value: 1}]}
-      - {expr: 'count(ALERTS{alertname="OgeeNoMdsLeader",alertstate="firing"})', eval_time: 30m, exp_samples: [{value: 1}]}
+      - expr: 'count(ALERTS{alertname="OgeeNoMdsLeader",alertstate="firing"})'
+        eval_time: 10m
+        exp_samples: [{value: 1}]
+      - expr: 'count(ALERTS{alertname="OgeeNoMdsLeader",alertstate="firing"})'
+        eval_time: 30m
+        exp_samples: [{value: 1}]
 
   - name: everything else that can be wrong
     interval: 1m
@@ -63,10 +82,17 @@ tests:
       - {series: 'ogee_mds_replicas_stuck', values: '1x180'}
       - {series: 'ogee_mds_nodes_down', values: '1x180'}
       - {series: 'ogee_mds_outdated', values: '1x180'}
-      - {series: 'ogee_mds_capacity_bytes', values: '1000x180'}
+      - {series: 'ogee_disk_up{chunkserver="1"}', values: '1x180'}
+      - {series: 'ogee_disk_slow{chunkserver="1"}', values: '1x180'}
+      - {series: 'ogee_disk_capacity_bytes{chunkserver="1"}', values: '100x180'}
+      - {series: 'ogee_disk_free_bytes{chunkserver="1"}', values: '14x180'}
+      - {series: 'ogee_backup_age_seconds{schedule="vm1"}', values: '0+60x180'}
+      - {series: 'ogee_backup_interval_seconds{schedule="vm1"}', values: '3600x180'}
+      - {series: 'ogee_mds_used_bytes', values: '750+0.1x180'}
       - {series: 'ogee_mds_free_bytes', values: '250-0.1x180'}
       - {series: 'ogee_store_corrupt_pages_total', values: '0x150 2x30'}
-      - {series: 'ogee_snapclone_tasks_ended_total{kind="backup",end="failed"}', values: '0x150 1x30'}
+      - series: 'ogee_snapclone_tasks_ended_total{kind="backup",end="failed"}'
+        values: '0x150 1x30'
       - {series: 'ogee_snapclone_repository_usable{repository="main"}', values: '0x180'}
     promql_expr_test:
       - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
@@ -81,3 +107,40 @@ tests:
           - {labels: '{alertname="OgeeReplicasStuck"}', value: 1}
           - {labels: '{alertname="OgeeRepositoryUnusable"}', value: 1}
           - {labels: '{alertname="OgeeSpaceEndsSoon"}', value: 1}
+          - {labels: '{alertname="OgeeBackupOverdue"}', value: 1}
+          - {labels: '{alertname="OgeeDiskNearlyFull"}', value: 1}
+          - {labels: '{alertname="OgeeDiskSlow"}', value: 1}
+
+  - name: the forecast and its alert survive a change of the MDS leader
+    interval: 1m
+    input_series:
+      # A byte a minute. Nobody leads in minute 101. In minute 102, b has heard of no disk yet.
+      - {series: 'ogee_mds_used_bytes{instance="a"}', values: '9000+1x100 stale'}
+      - {series: 'ogee_mds_free_bytes{instance="a"}', values: '1000-1x100 stale'}
+      - {series: 'ogee_mds_used_bytes{instance="b"}', values: '_x102 0 9103+1x20'}
+      - {series: 'ogee_mds_free_bytes{instance="b"}', values: '_x102 0 897-1x20'}
+      - {series: 'ogee_disk_up{instance="b"}', values: '_x102 1x21'}
+      - {series: 'ogee_disk_free_bytes{instance="b"}', values: '_x103 897-1x20'}
+    promql_expr_test:
+      - {expr: 'round(ogee:days_until_full * 1440)', eval_time: 102m, exp_samples: [{value: 900}]}
+      - {expr: 'round(ogee:days_until_full * 1440)', eval_time: 110m, exp_samples: [{value: 890}]}
+      - expr: 'count(ALERTS{alertname="OgeeSpaceEndsSoon",alertstate="firing"})'
+        eval_time: 103m
+        exp_samples: [{value: 1}]
+
+  - name: a new disk does not hide the growth
+    interval: 1m
+    input_series:
+      - {series: 'ogee_mds_used_bytes', values: '9000+1x60'}
+      - {series: 'ogee_mds_free_bytes', values: '1000-1x29 5970-1x30'}
+    promql_expr_test:
+      - {expr: 'round(ogee:days_until_full * 1440)', eval_time: 1h, exp_samples: [{value: 5940}]}
+
+  - name: a cluster that does not grow lasts a year or more
+    interval: 1m
+    input_series:
+      - {series: 'ogee_mds_used_bytes', values: '9000x30 9000-1x30'}
+      - {series: 'ogee_mds_free_bytes', values: '1000x30 1000+1x30'}
+    promql_expr_test:
+      - {expr: 'max(ogee:days_until_full)', eval_time: 30m, exp_samples: [{value: 365}]}
+      - {expr: 'max(ogee:days_until_full)', eval_time: 1h, exp_samples: [{value: 365}]}

@@ -1,15 +1,33 @@
-# Alerts for Prometheus. `make test-alerts` tests them; docs/guide/monitoring.md says how to use them.
+# Alerts for Prometheus; docs/guide/monitoring.md says how to use them.
+# vm-tests/operations/alerts.py makes the fault of every alert. Every action is safe to follow.
 # "page": somebody gets up. "ticket": somebody looks at it today.
 groups:
   - name: ogee
     rules:
+      # Without the label `instance`, the history goes on when another MDS node leads. A new
+      # leader's sums are too small until all disks have reported, so these rules skip them.
+      - record: ogee:used_bytes
+        expr: max(ogee_mds_used_bytes) unless on () (ogee_disk_up == 1 unless ogee_disk_free_bytes)
+      - record: ogee:free_bytes
+        expr: max(ogee_mds_free_bytes) unless on () (ogee_disk_up == 1 unless ogee_disk_free_bytes)
+      # At the pace of the last day; 365 means a year or more. The pace is that of the used bytes,
+      # because the free bytes jump when a disk is added.
+      - record: ogee:days_until_full
+        expr: >-
+          clamp_max(
+            last_over_time(ogee:free_bytes[1h]) / clamp_min(deriv(ogee:used_bytes[1d]) * 86400, 1),
+            365)
+
       - alert: OgeeIoStandsStill
         expr: max(ogee_mds_copysets_stopped) > 0
         for: 30s
         labels: {severity: page}
         annotations:
-          summary: "IO of some guests waits: {{ $value }} copysets have no leader or no majority of replicas"
-          action: "ogee status, then start the chunkservers that are down: ogee cluster chunkservers"
+          summary: >-
+            IO of some guests waits: {{ $value }} copysets have no leader or no majority of replicas
+          action: >-
+            ogee cluster outage names the volumes. Start the chunkservers that are down: ogee
+            cluster chunkservers
       - alert: OgeeNoMdsLeader
         expr: (max(ogee_mds_leader) or vector(0)) < 1
         for: 1m
@@ -21,44 +39,72 @@ groups:
         expr: max(ogee_mds_outdated) > 0
         labels: {severity: page}
         annotations:
-          summary: "The metadata is older than the cluster: guests go on, but nothing can be attached or made"
+          summary: >-
+            The metadata is older than the cluster: guests go on, but nothing can be attached or
+            made
           action: "ogee mds recover --dry-run"
       - alert: OgeeNextFailureStopsIo
         expr: max(ogee_mds_copysets_at_risk) > 0
         for: 20m
         labels: {severity: page}
         annotations:
-          summary: "{{ $value }} copysets stop if they lose one more replica, and nobody rebuilds them"
-          action: "ogee status, ogee cluster moves"
+          summary: "{{ $value }} copysets stop if they lose one more replica"
+          action: >-
+            Stop no chunkserver. ogee cluster outage names the volumes; ogee cluster moves shows
+            whether a rebuild runs
       - alert: OgeeDiskFull
         expr: max(ogee_mds_chunkservers_full) > 0
         labels: {severity: page}
         annotations:
           summary: "{{ $value }} chunkservers are full: guests get ENOSPC for new data"
-          action: "Add a disk, or delete what nobody needs any more: ogee trash ls"
+          action: >-
+            ogee cluster outage names the volumes. Add disks, or delete what nobody needs any more:
+            ogee trash ls
+      # From 85 % on, a disk gives replicas away by itself. That has an hour to help.
+      - alert: OgeeDiskNearlyFull
+        expr: max by (chunkserver) (1 - ogee_disk_free_bytes / ogee_disk_capacity_bytes) >= 0.85
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: "Chunkserver {{ $labels.chunkserver }} is {{ $value | humanizePercentage }} full"
+          action: "ogee cluster rebalance shows whether replicas move away. If not, add disks"
+      # Only above 70 % used, so that an import into an empty cluster raises no alert.
       - alert: OgeeSpaceEndsSoon
         expr: >-
-          max(ogee_mds_free_bytes) < 0.3 * max(ogee_mds_capacity_bytes)
-          and max(predict_linear(ogee_mds_free_bytes[1d], 7 * 86400)) < 0
+          ogee:days_until_full < 7
+          and last_over_time(ogee:free_bytes[1h]) / last_over_time(ogee:used_bytes[1h]) < 30 / 70
         for: 1h
         labels: {severity: ticket}
         annotations:
           summary: "All disks together are full within a week"
           action: "ogee status shows what takes the space; add disks"
+      - alert: OgeeDiskSlow
+        expr: max by (chunkserver) (ogee_disk_slow and ogee_disk_up == 1) > 0
+        # The MDS forgets slow reads after ten minutes without any, so this must be shorter.
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Chunkserver {{ $labels.chunkserver }} is much slower than its peers"
+          action: >-
+            ogee cluster chunkservers says what is slow. ogee why VOLUME says whether a guest feels
+            it
       - alert: OgeeReplicasStuck
         expr: max(ogee_mds_replicas_stuck) > 0
         for: 15m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value }} replicas do not catch up"
-          action: "ogee status; ask ogee cluster ok-to-stop, then restart their chunkserver"
+          action: >-
+            ogee status. Check the network between the chunkservers. Restart one only if
+            ogee cluster ok-to-stop ID agrees
+      # Not ogee_disk_up: that series ends when the MDS gives a silent disk up.
       - alert: OgeeChunkserverDown
         expr: max(ogee_mds_chunkservers) - max(ogee_mds_chunkservers_up) > 0
         for: 5m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value }} chunkservers are down"
-          action: "ogee cluster chunkservers"
+          action: "ogee cluster chunkservers names them. Start them, or replace their disks"
       - alert: OgeeMdsNodeDown
         expr: max(ogee_mds_nodes_down) > 0
         for: 5m
@@ -67,10 +113,12 @@ groups:
           summary: "{{ $value }} nodes of the MDS are down"
           action: "ogee mds ls"
       - alert: OgeeDataDamaged
-        expr: sum(increase(ogee_store_corrupt_pages_total[1h])) > 0 or sum(increase(ogee_scrub_bad_pages_total[1h])) > 0
+        expr: >-
+          increase(ogee_store_corrupt_pages_total[1h]) > 0
+          or increase(ogee_scrub_bad_pages_total[1h]) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "Pages were damaged on a disk; they are mended from other replicas"
+          summary: "The chunkserver at {{ $labels.instance }} found damaged pages on its disk"
           action: "ogee scrub status, and look at the health of the disk"
       - alert: OgeeRepositoryUnusable
         expr: min by (repository) (ogee_snapclone_repository_usable) < 1
@@ -85,3 +133,12 @@ groups:
         annotations:
           summary: "Backups or other tasks failed"
           action: "ogee task ls"
+      # The age counts from the end of a backup, so the next one has a whole interval to run.
+      - alert: OgeeBackupOverdue
+        expr: max by (schedule) (ogee_backup_age_seconds > 2 * ogee_backup_interval_seconds)
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: >-
+            Schedule {{ $labels.schedule }} made no backup for {{ $value | humanizeDuration }}
+          action: "ogee backup schedule ls says why. Does snapclone run?"

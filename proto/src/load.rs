@@ -77,7 +77,8 @@ impl DiskLoad {
     /// One of its counters as a rate.
     #[must_use]
     pub fn per_second(&self, count: u64) -> u64 {
-        count.saturating_mul(1000) / (self.micros / 1000).max(1)
+        let millis = (self.micros / 1000).max(1);
+        count.saturating_mul(1000).saturating_add(millis / 2) / millis
     }
 }
 

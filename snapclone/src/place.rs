@@ -52,8 +52,8 @@ impl Place {
     ///
     /// # Errors
     /// [`RepoErrorKind::Unusable`] if the location is invalid; see also [`Repository::create`].
-    pub async fn create(&self) -> Result<Repository, RepoError> {
-        let new = NewRepository { key: self.key()?, block_bytes: None };
+    pub async fn create(&self, block_bytes: Option<u32>) -> Result<Repository, RepoError> {
+        let new = NewRepository { key: self.key()?, block_bytes };
         Repository::create(self.backend()?, new).await
     }
 

@@ -18,14 +18,14 @@ use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
 
 /// Default block size; see `docs/internals/formats/backup.md`.
-const BLOCK_BYTES: u32 = 256 << 10;
+const BLOCK_BYTES: u32 = 1 << 20;
 
 /// Options for a new repository.
 #[derive(Debug, Clone, Default)]
 pub struct NewRepository {
     /// The key, if it is to be encrypted.
     pub key: Option<KeyFile>,
-    /// Bytes of a block, a power of two from 256 KiB to 1 MiB; 256 KiB unless given.
+    /// Bytes of a block, a power of two from 256 KiB to 1 MiB; 1 MiB unless given.
     pub block_bytes: Option<u32>,
 }
 

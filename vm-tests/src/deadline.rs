@@ -41,13 +41,15 @@ pub fn wait_for<T>(
 ) -> Result<T> {
     let deadline = Deadline::after(limit);
     loop {
+        let began = clock::now();
         if let Some(found) = look()? {
             return Ok(found);
         }
         if deadline.passed() {
             bail!("{what}: not within {limit:?}");
         }
-        std::thread::sleep(LOOK_AGAIN);
+        // A look that runs a command must not take a whole core.
+        std::thread::sleep((began.elapsed() * 8).clamp(LOOK_AGAIN, 25 * LOOK_AGAIN));
     }
 }
 

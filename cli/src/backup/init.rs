@@ -8,6 +8,8 @@ use crate::connect::Context;
 use crate::error::CliError;
 use crate::task;
 use clap::Args;
+use ogee_common::limits::{BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN};
+use ogee_common::size::parse_bytes;
 use ogee_snapclone::service::{InitTask, Work};
 
 /// Arguments of `backup init`.
@@ -16,6 +18,10 @@ pub(crate) struct InitArgs {
     /// Run in the background as a snapclone task; --repo names a repository in its configuration
     #[arg(long)]
     detach: bool,
+    /// 256K, 512K or 1M (the default). Smaller blocks compress about 4 % worse, but make backups of
+    /// scattered changes smaller
+    #[arg(long, value_name = "BYTES", value_parser = block_size)]
+    block_size: Option<u32>,
     #[command(flatten)]
     repo: RepoArgs,
 }
@@ -23,9 +29,20 @@ pub(crate) struct InitArgs {
 /// Runs `backup init`. Fails if a repository already exists or the storage is unsuitable.
 pub(crate) async fn run(context: &Context, args: &InitArgs) -> Result<(), CliError> {
     if args.detach {
-        return task::leave(context, &Work::Init(InitTask {}), args.repo.name()?).await;
+        return task::leave(
+            context,
+            &Work::Init(InitTask { block_bytes: args.block_size }),
+            args.repo.name()?,
+        )
+        .await;
     }
-    let repo = args.repo.place().create().await.map_err(repo_failed)?;
+    let repo = args.repo.place().create(args.block_size).await.map_err(repo_failed)?;
     let view = serde_json::json!({"repository": args.repo.shown(), "id": repo.id()});
     context.out.result(&view, |_| format!("made repository {}", args.repo.shown()))
+}
+
+fn block_size(text: &str) -> Result<u32, &'static str> {
+    let bytes = parse_bytes(text).ok().and_then(|bytes| u32::try_from(bytes).ok());
+    let sizes = BACKUP_BLOCK_BYTES_MIN..=BACKUP_BLOCK_BYTES_MAX;
+    bytes.filter(|n| n.is_power_of_two() && sizes.contains(n)).ok_or("give 256K, 512K or 1M")
 }

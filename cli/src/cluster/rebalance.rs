@@ -34,6 +34,8 @@ struct RebalanceView {
     bytes: u64,
     /// Running moves of any kind.
     running: u32,
+    /// Lost or drained replicas without a move. They come first.
+    waiting: u32,
     /// A disk is down or has just started, so its pool has no plan yet.
     waits: bool,
     /// Of running and planned moves.
@@ -62,6 +64,7 @@ impl RebalanceView {
             moves: r.moves,
             bytes: r.bytes,
             running: r.running,
+            waiting: running.waiting,
             waits: r.waits,
             bytes_left: r.bytes + running.bytes_left,
             bytes_per_second: running.bytes_per_second,
@@ -94,6 +97,12 @@ impl RebalanceView {
             ));
             parts.push(moves::outlook(self.bytes_left, self.bytes_per_second));
         }
+        if self.waiting > 0 {
+            parts.push(format!(
+                "{} to rebuild first: ogee cluster moves",
+                counted(self.waiting as usize, "replica")
+            ));
+        }
         if self.waits {
             parts.push("waiting until every disk has been up for a while: ogee status".to_owned());
         }
@@ -124,7 +133,9 @@ pub(super) async fn run(context: &Context, args: RebalanceArgs) -> Result<(), Cl
     }
     let mut view = RebalanceView::ask(&mds).await?;
     let progress = Progress::new("balance", view.bytes_left, context.global.json || !args.watch);
-    while args.watch && (view.running > 0 || !view.paused && (view.waits || view.moves > 0)) {
+    while args.watch
+        && (view.running + view.waiting > 0 || !view.paused && (view.waits || view.moves > 0))
+    {
         tokio::time::sleep(LOOK).await;
         view = RebalanceView::ask(&mds).await?;
         progress.set_left(view.bytes_left);

@@ -171,7 +171,7 @@ fn repository_is_made_by_one_command(cluster: &Cluster, repo: &str) {
         assert!(error.trim_end().ends_with(&format!("ogee backup init --repo {repo}")), "{error}");
     }
     assert!(!cluster.path("repo").exists(), "nothing was made");
-    cluster.json(&["backup", "init", "--repo", repo]);
+    cluster.json(&["backup", "init", "--block-size=256K", "--repo", repo]);
     assert!(cluster.refused(&["backup", "init", "--repo", repo], 4).contains("already"));
 }
 
@@ -181,7 +181,7 @@ fn repository_is_made_by_one_command(cluster: &Cluster, repo: &str) {
 fn ten_clones(cluster: &Cluster, write: impl Fn(&str, [(u64, usize); 5])) {
     let folder = cluster.path("clones");
     let repo = format!("file://{}", folder.display());
-    cluster.json(&["backup", "init", "--repo", &repo]);
+    cluster.json(&["backup", "init", "--block-size=256K", "--repo", &repo]);
     cluster.json(&["backup", "create", "golden@one", "--repo", &repo]);
     let image = count_bytes(&folder);
     for i in 0..10 {

@@ -73,7 +73,7 @@ fn repository_is_made(cluster: &Cluster) {
         "{failed}"
     );
     assert!(!cluster.path("repo").exists(), "nothing was made");
-    let init = cluster.leave(&["backup", "init"]);
+    let init = cluster.leave(&["backup", "init", "--block-size=256K"]);
     first.died("init-made", cluster);
     let second = cluster.snapclone("");
     assert_eq!(cluster.json(&["task", "watch", &init])["state"], "done");

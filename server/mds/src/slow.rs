@@ -83,6 +83,8 @@ pub(crate) struct LoadHistory {
     pub(crate) total: DiskLoad,
     /// The last complete window.
     pub(crate) window: Option<DiskLoad>,
+    /// Bytes per second that it fetches for moves, smoothed for a steady ETA.
+    pub(crate) copy_rate: u64,
     window_start: DiskLoad,
     pool: String,
     verdicts: [SlowVerdict; 3],
@@ -116,6 +118,9 @@ impl LoadBook {
         own.total = total;
         if let Some(window) = total.since(&own.window_start).filter(|w| w.micros >= WINDOW_MICROS) {
             (own.window, own.window_start) = (Some(window), total);
+            let rate = window.per_second(window.copied_in_bytes);
+            own.copy_rate =
+                if own.copy_rate < rate / 4 { rate } else { (3 * own.copy_rate + rate) / 4 };
             let before = own.slow().is_some();
             for (symptom, verdict) in Symptom::ALL.into_iter().zip(&mut own.verdicts) {
                 let peers = self.0.iter().filter(|(id, peer)| peer.pool == pool && up(**id));

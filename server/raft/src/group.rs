@@ -224,6 +224,22 @@ impl RaftGroup {
         Ok(())
     }
 
+    /// Purges the first entries, so that a new member gets a snapshot instead of the whole log. The
+    /// state machine can pace a snapshot and report its progress; a replay runs at full speed.
+    /// Best effort: a replay is correct too.
+    pub async fn cut_log_start(&self) {
+        if self.purged_index() > 0 || self.checkpoint().await.is_err() {
+            return;
+        }
+        // openraft ignores the request until it has heard of the checkpoint.
+        for _ in 0..10 {
+            if self.purged_index() > 0 || self.0.raft.trigger().purge_log(1).await.is_err() {
+                return;
+            }
+            tokio::time::sleep(self.0.tuning.tick).await;
+        }
+    }
+
     /// Transfers leadership to `to`. Does nothing unless this replica leads. It then refuses reads
     /// and proposals for the rest of the term, even if the transfer fails.
     pub async fn transfer_leader(&self, to: ReplicaId) {

@@ -313,7 +313,7 @@ impl Job<'_> {
             Work::Remove(task) => upkeep::remove(self, task).await,
             Work::Verify(task) => upkeep::check(self, task).await,
             Work::Gc(task) => upkeep::gc(self, task).await,
-            Work::Init(InitTask {}) => upkeep::init(self).await,
+            Work::Init(InitTask { block_bytes }) => upkeep::init(self, *block_bytes).await,
         }
     }
 

@@ -118,7 +118,11 @@ pub struct GcTask {
 /// Create the repository. No other task does so.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct InitTask {}
+pub struct InitTask {
+    /// See [`crate::NewRepository::block_bytes`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub block_bytes: Option<u32>,
+}
 
 /// A task's kind and arguments.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -277,7 +281,7 @@ mod tests {
             Work::Remove(OneTask { backup: backup.clone() }),
             Work::Verify(VerifyTask { backup, sample: 2 }),
             Work::Gc(GcTask { abandon_after_seconds: 3600 }),
-            Work::Init(InitTask {}),
+            Work::Init(InitTask { block_bytes: None }),
         ];
         assert_eq!(all.each_ref().map(Work::kind), KINDS);
         for work in all {

@@ -111,9 +111,9 @@ pub(super) async fn check(job: &Job<'_>, task: &VerifyTask) -> Result<Value, Tas
 }
 
 /// Creates the repository. Fails if it already exists.
-pub(super) async fn init(job: &Job<'_>) -> Result<Value, TaskFailure> {
+pub(super) async fn init(job: &Job<'_>, block_bytes: Option<u32>) -> Result<Value, TaskFailure> {
     job.lease.check().await?;
-    let repo = match job.place()?.create().await {
+    let repo = match job.place()?.create(block_bytes).await {
         // An earlier owner of the task may have made it.
         Err(e) if e.kind == RepoErrorKind::RepositoryExists && job.lease.fence() > 1 => {
             job.open().await?

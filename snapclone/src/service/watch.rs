@@ -83,7 +83,7 @@ mod tests {
         let place = Place { url: format!("file://{}", repo.display()), ..Place::default() };
         let mut watched = WatchedRepository::from(("main".to_owned(), place.clone()));
         assert!(!watched.look().await && !repo.exists());
-        place.create().await.expect("made");
+        place.create(None).await.expect("made");
         assert!(watched.look().await);
         std::fs::rename(&repo, &away).expect("taken away");
         assert!(!watched.look().await);

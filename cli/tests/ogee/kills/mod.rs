@@ -72,7 +72,7 @@ impl World {
         // What groups have besides; it holds nothing.
         cluster.json(&["volume", "create", "log", "--size", "1M"]);
         let sum = cluster.checksum("golden");
-        cluster.json(&["backup", "init", "--repo", &cluster.url()]);
+        cluster.json(&["backup", "init", "--block-size=256K", "--repo", &cluster.url()]);
         let base = by_hand(&cluster);
         let blocks = count_files(&cluster.path("repo/blocks"));
         Self { cluster, sum, base, blocks }

@@ -108,7 +108,10 @@ async fn take(
     process: u32,
 ) -> Result<(), MembershipError> {
     match step {
-        MoveStep::Add => hosted.group.add_learner(added, process).await,
+        MoveStep::Add => {
+            hosted.group.cut_log_start().await;
+            hosted.group.add_learner(added, process).await
+        }
         MoveStep::Vote(voters) => hosted.group.change_voters(voters).await,
         MoveStep::Remove => hosted.group.remove_learner(added).await,
         MoveStep::Wait => Ok(()),

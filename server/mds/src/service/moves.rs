@@ -411,11 +411,12 @@ impl Core {
         moves.sort_by_key(|m| (m.started_unix_ms, m.copyset));
         let queued = scene.copysets.iter().filter(|(id, _)| !scene.moves.contains_key(id));
         let queued = queued.map(|(id, row)| sizes(*id) * scene.to_replace(row).count() as u64);
-        let loads = scene.chunkservers.keys().filter_map(|id| self.live.load(*id)?.window);
+        let loads = scene.chunkservers.keys().filter_map(|id| self.live.load(*id));
+        let rate = loads.map(|load| load.copy_rate).sum();
         mds::MoveList {
             waiting: u32::try_from(scene.waiting()).unwrap_or(u32::MAX),
             bytes_left: moves.iter().map(|m| m.bytes - m.copied_bytes).chain(queued).sum(),
-            bytes_per_second: loads.map(|load| load.per_second(load.copied_in_bytes)).sum(),
+            bytes_per_second: if moves.is_empty() { 0 } else { rate },
             moves,
         }
     }

@@ -19,8 +19,11 @@ pub(crate) const BLOCK: usize = 256 << 10;
 /// Opens or makes.
 pub(crate) async fn open(backend: Backend, key: Option<[u8; 32]>) -> Result<Repository, RepoError> {
     let key = key.map(|k| KeyFile::new(&k));
-    match Repository::create(backend.clone(), NewRepository { key: key.clone(), block_bytes: None })
-        .await
+    match Repository::create(
+        backend.clone(),
+        NewRepository { key: key.clone(), block_bytes: u32::try_from(BLOCK).ok() },
+    )
+    .await
     {
         Err(e) if e.kind == RepoErrorKind::RepositoryExists => Repository::open(backend, key).await,
         made => made,

@@ -1,0 +1,50 @@
+// Arranges volumes, snapshots and clones as the rows of a tree. Pure.
+//
+// A volume's `parent` is a name from the past. It may be gone, or belong to another volume by now,
+// even to the volume itself. Invariant: each volume has exactly one place.
+// Only an older volume (a lower id) counts as a parent, so there are no cycles.
+
+const byName = new Intl.Collator("en", { numeric: true }).compare;
+
+/** Maps each path to `{key, volume, above, clones}`. `above` is the parent's entry, if any. */
+export function lineage(listing) {
+  const volumes = listing.filter((v) => !v.folder).sort((a, b) => byName(a.path, b.path));
+  const nodes = new Map(volumes.map((v) => [v.path, { key: v.path, volume: v, clones: [] }]));
+  for (const node of nodes.values()) {
+    const above = nodes.get(node.volume.parent.split("@")[0]);
+    if (above?.volume.id < node.volume.id) {
+      node.above = above;
+      above.clones.push(node);
+    }
+  }
+  return nodes;
+}
+
+/** A volume's snapshots, including those that only its clones name. Then its direct clones. */
+function below(volume, clones, snapshots) {
+  const groups = Map.groupBy(clones, (clone) => clone.volume.parent.split("@")[1] ?? "");
+  const listed = new Map(snapshots?.map((snapshot) => [snapshot.name, snapshot]));
+  const names = [...new Set([...listed.keys(), ...groups.keys()])].filter(Boolean);
+  return names.map((name) => ({
+    key: `${volume.path}@${name}`, volume, name, clones: groups.get(name) ?? [],
+    snapshot: listed.get(name), gone: snapshots && !listed.has(name),
+  })).concat(groups.get("") ?? []);
+}
+
+/**
+ * The rows to show; those of snapshots have a `name`. `snapshots` has the lists loaded so far, by
+ * volume id. A search puts all matching volumes on the top level.
+ */
+export function visibleRows(nodes, snapshots, opened, search) {
+  const rows = [], text = search.trim().toLowerCase();
+  const add = (siblings, up) => siblings.forEach((node, i) => {
+    const { key, volume, name } = node, clones = text ? [] : node.clones;
+    const opens = clones.length > 0 || (!name && volume.snapshots > 0);
+    const open = opens ? opened.has(key) : undefined, level = (up?.level ?? 0) + 1;
+    const row = { key, node, up, open, level, position: i + 1, siblings: siblings.length };
+    rows.push(row);
+    if (open) add(name ? clones : below(volume, clones, snapshots[volume.id]?.list), row);
+  });
+  add([...nodes.values()].filter((n) => (text ? n.key.toLowerCase().includes(text) : !n.above)));
+  return rows;
+}

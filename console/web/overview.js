@@ -1,0 +1,115 @@
+// The first page: health, capacity, IO and moves. A stale status never shows as healthy.
+
+import { RARELY, usePoll } from "./api.js";
+import {
+  Bar, bytes, Card, counted, Facts, html, Live, number, outlook, Table, Tag, time,
+} from "./ui.js";
+
+const { useEffect, useState } = preactHooks;
+const HEADLINES = {
+  served: ["good", "OK: all guests are served"],
+  "at-risk": ["warn", "At risk: guests are served"],
+  "standing-still": ["bad", "Standing still: some guests wait"],
+};
+const AFFECTED_MAX = 20;
+/** The charts' longest span, and the time without a sample that breaks a line, in ms. */
+const SPAN = 300000, GAP = 10000;
+
+function Health({ data: s, stale }) {
+  const [tone, headline] = stale ? ["", "Health unknown"] : HEADLINES[s.health];
+  const mds = s.mds.filter((node) => node.role !== "removed");
+  return html`
+    <section class="card health ${tone}">
+      <h1 aria-live="polite">${headline}</h1>
+      ${s.reasons.length > 0 && html`<ul>${s.reasons.map((text) => html`<li>${text}</li>`)}</ul>`}
+      <${Facts} of=${{
+        Volumes: number(s.volumes),
+        "Disks up": `${s.chunkservers_up} of ${s.chunkservers}`,
+        "MDS nodes up": `${mds.filter((node) => node.up).length} of ${mds.length}`,
+        "Degraded copysets": `${s.copysets_degraded} of ${s.copysets}`,
+      }} />
+    </section>`;
+}
+
+function Outage() {
+  const outage = usePoll("outage", RARELY), hit = outage.data ?? [];
+  const rows = hit.slice(0, AFFECTED_MAX).map((v) => [
+    v.volume, v.volume,
+    html`<${Tag} tone=${v.state === "at-risk" ? "warn" : "bad"}>${v.effect}<//>`,
+    `${v.percent} %`, v.attached_by || "–",
+  ]);
+  return html`
+    <${Card} title="Affected volumes"><${Live} polls=${[outage]}>
+      ${hit.length === 0 ? "No volume is affected."
+        : html`<${Table} head=${["Volume", "Effect", "Part", "Attached by"]} rows=${rows} />`}
+      ${hit.length > rows.length && `${number(hit.length - rows.length)} more: ogee cluster outage`}
+    <//><//>`;
+}
+
+function Capacity({ capacity_bytes: all, free_bytes: free, promised_bytes: promised }) {
+  const share = (part) => `${number(Math.round((100 * part) / (all || Infinity)))} %`;
+  const used = all - free;
+  return html`
+    <${Card} title="Capacity" aside="replicas included">
+      <${Facts} big of=${{ Used: bytes(used), Free: bytes(free), Promised: bytes(promised) }} />
+      <${Bar} value=${used} max=${all}
+        label="${share(used)} of ${bytes(all)} used; full volumes would take ${share(promised)}" />
+    <//>`;
+}
+
+/** Draws the sums of the disks' `read_<field>` and `write_<field>` since the page opened. */
+function Chart({ title, disks: { data, at }, field, format, base }) {
+  const [samples, setSamples] = useState([]);
+  const sum = (kind) =>
+    data.reduce((n, disk) => n + (disk.state === "up" ? disk[`${kind}_${field}`] : 0), 0);
+  const now = { at, read: sum("read"), write: sum("write") };
+  useEffect(() => setSamples((old) => [...old.filter((s) => at - s.at <= SPAN), now]), [at]);
+  const peak = 1.1 * Math.max(9, ...samples.flatMap((s) => [s.read, s.write]));
+  const step = base ** Math.floor(Math.log(peak) / Math.log(base));
+  const top = Math.ceil(peak / step) * step, span = Math.max(GAP, at - (samples[0]?.at ?? at));
+  const line = (kind) => samples.map((s, i) => {
+    const pen = i > 0 && s.at - samples[i - 1].at < GAP ? "L" : "M";
+    return `${pen}${100 - (100 * (at - s.at)) / span} ${100 - (100 * s[kind]) / top}h0`;
+  }).join("");
+  const legend = html`<div class="buttons">${["read", "write"].map((kind) => html`
+    <span class="legend ${kind}">${kind} <b>${format(now[kind])}</b></span>`)}</div>`;
+  return html`
+    <${Card} title=${title} aside=${legend}><div class="chart">
+      ${format(top)}
+      <svg viewBox="0 0 100 100" preserveAspectRatio="none" aria-hidden="true">
+        <path d="M0 0h100M0 50h100M0 100h100" />
+        <path class="read" d=${line("read")} /><path class="write" d=${line("write")} />
+      </svg>
+      <footer><span>−${Math.round(span / 1000)} s</span>${time(at)}</footer>
+    </div><//>`;
+}
+
+function Moves({ data }) {
+  const { moves, waiting } = data;
+  return html`
+    <${Card} title="Moves" aside=${waiting > 0 && `${counted(waiting, "replica")} waiting`}>
+      ${moves.length + waiting > 0 ? html`<b>${outlook(data)}</b>`
+        : html`<p class="empty">No replica is being moved or rebuilt.</p>`}
+      ${moves.map((m) => html`<${Bar} value=${m.copied_bytes} max=${m.bytes} label=${html`
+        <span>Copyset ${m.copyset}, disk ${m.from} → ${m.to}, ${m.state}</span>
+        <span>${bytes(m.copied_bytes)} of ${bytes(m.bytes)}</span>`} />`)}
+    <//>`;
+}
+
+export function Overview() {
+  const status = usePoll("status"), disks = usePoll("chunkservers"), moves = usePoll("moves");
+  const polls = [status, disks, moves], health = status.data?.health;
+  return html`
+    <${Live} polls=${polls}>
+      <${Health} data=${status.data} stale=${status.stale} />
+      ${health !== "served" && html`<${Outage} key=${health} />`}
+      <div class="columns">
+        ${disks.data && html`
+          <${Chart} title="IOPS" disks=${disks} field="iops" base=${10} format=${number} />
+          <${Chart} title="Throughput" disks=${disks} field="bytes_per_second" base=${2}
+            format=${(n) => `${bytes(n)}/s`} />`}
+        <${Capacity} ...${status.data} />
+        ${moves.data && html`<${Moves} data=${moves.data} />`}
+      </div>
+    <//>`;
+}

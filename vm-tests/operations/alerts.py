@@ -1,0 +1,258 @@
+"""Debian's Prometheus watches a real cluster, with the shipped rules and shorter durations.
+
+Every alert must fire after its fault and at no other time. Every query of the dashboard must
+return data. The repair of one fault overlaps with the wait for the next, to save time.
+"""
+
+import json
+import math
+import os
+import re
+import shutil
+import signal
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+from urllib.parse import urlencode
+from urllib.request import ProxyHandler, build_opener
+
+from hosts import DISK_METRICS, DISK_PORT, MDS_METRICS, OGEE, ROOT
+from hosts import Guest, cluster, ogee, say, scenario, sh, spawn, text, wait_for
+
+CACHE = Path(os.environ.get("CARGO_TARGET_DIR", Path.home() / ".cache/ogee-target")) / "prometheus"
+TOOLS = CACHE / "usr/bin"
+RULES = ROOT / "packaging/prometheus/ogee.rules.yml"
+PROMETHEUS, GUEST, SNAPCLONE = "127.0.0.1:9090", "127.0.0.1:9200", "127.0.0.1:9300"
+FIRING = 'ALERTS{alertstate="firing"}'
+# In seconds: what becomes of every `for`, and of an hour and a day in expressions.
+PENDING, HOUR, DAY = 4, 15, 30
+
+
+def unpack_prometheus():
+    """Needs the network, so it runs before the scenario. Installing would start a service."""
+    if (TOOLS / "promtool").exists():
+        return
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=CACHE) as folder:
+        # Since Debian 13, promtool is a package of its own.
+        sh(f"""cd '{folder}'
+            unpack() {{ apt-get -qq download $1; dpkg-deb -x $1_*.deb .; }}
+            unpack prometheus; [ -e usr/bin/promtool ] || unpack promtool; mv usr ..""")
+
+
+def get(address, path):
+    with build_opener(ProxyHandler({})).open(f"http://{address}/{path}", timeout=60) as reply:
+        return reply.read().decode()
+
+
+def query(expression, **options):
+    path = "api/v1/query?" + urlencode({"query": expression, **options})
+    return json.loads(get(PROMETHEUS, path))["data"]["result"]
+
+
+def names(alerts):
+    return {alert["metric"]["alertname"].removeprefix("Ogee") for alert in alerts}
+
+
+class Alerts:
+    """Runs Prometheus, and checks its whole history of alerts, one stage after the other."""
+
+    def __init__(self, targets):
+        rules = re.sub(r"(?m)^( +for:) \w+", rf"\1 {PENDING}s", RULES.read_text())
+        rules = rules.replace("[1h]", f"[{HOUR}s]").replace("[1d]", f"[{DAY}s]")
+        Path("rules.yml").write_text(rules.replace("86400", str(DAY)))
+        Path("prometheus.yml").write_text(json.dumps({
+            "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
+            "scrape_configs": [{"job_name": "ogee", "static_configs": [{"targets": targets}]}],
+            "rule_files": ["rules.yml"]}))
+        spawn("prometheus", [TOOLS / "prometheus", "--config.file=prometheus.yml",
+                             "--storage.tsdb.path=tsdb", f"--web.listen-address={PROMETHEUS}"])
+        wait_for("Prometheus", lambda: "Server is ready" in Path("prometheus.log").read_text())
+        # Before its first scrape, Prometheus rightly misses the MDS leader.
+        wait_for("scrapes", lambda: len(query("up == 1")) == len(targets)
+                 and query("ogee:days_until_full") and "NoMdsLeader" not in names(query("ALERTS")))
+        self.unseen = set(re.findall(r"alert: Ogee(\w+)", rules))
+        self.before, self.since = set(), time.time()
+
+    def expect(self, wanted, may="", **labels):
+        """Waits until the `wanted` alerts have fired and those of the last stage have ended.
+
+        Any other alert fails the test, unless it is in `may`. New alerts must carry `labels`.
+        """
+        wanted, allowed = set(wanted.split()), set(f"{wanted} {may}".split())
+
+        def reached():
+            now = time.time()
+            history = query(f"{FIRING}[{math.ceil((now - self.since) * 1000)}ms]", time=now)
+            assert names(history) <= allowed | self.before, f"{names(history)}, not {wanted}"
+            for alert in history:
+                assert names([alert]) <= self.before or labels.items() <= alert["metric"].items()
+            pending_or_firing = names(query("ALERTS", time=now))
+            return wanted <= names(history) and pending_or_firing <= allowed and now
+
+        self.since = wait_for(f"just the alerts {wanted}", reached, 120)
+        self.before = allowed
+        self.unseen -= wanted
+        for alert in json.loads(get(PROMETHEUS, "api/v1/alerts"))["data"]["alerts"]:
+            assert not re.search("<error|  ", alert["annotations"]["summary"]), alert
+        say(" ".join(sorted(wanted)) or "no alert")
+
+
+def check_metrics(address):
+    """promtool reads only the older text format, which names a counter with its `_total`."""
+    page = get(address, "metrics")
+    # promtool wants seconds. This one name is older than the check.
+    page = page.replace("nbd_request_microseconds", "nbd_request_seconds")
+    for name in re.findall(r"# TYPE (\w+) counter", page):
+        page = re.sub(rf"(# \w+ {name}) ", r"\1_total ", page)
+    subprocess.run([TOOLS / "promtool", "check", "metrics"], input=page, text=True, check=True)
+
+
+def check_dashboard():
+    dashboard = json.loads((ROOT / "packaging/grafana/ogee.json").read_text())
+    volume = next(v for v in dashboard["templating"]["list"] if v["name"] == "volume")
+    metric, label = re.fullmatch(r"label_values\((\w+), (\w+)\)", volume["query"]).groups()
+    wait_for("the list of volumes", lambda: query(f'{metric}{{{label}="vm1"}}'), 60)
+    queries = [t["expr"] for panel in dashboard["panels"] for t in panel.get("targets", [])]
+    for chosen in {q.replace("$volume", v) for q in queries for v in ("vm1", volume["allValue"])}:
+        chosen = chosen.replace("$__rate_interval", "1m")
+        wait_for(chosen, lambda: any(math.isfinite(float(s["value"][1])) for s in query(chosen)))
+    say(f"all {len(queries)} queries of the dashboard return data")
+
+
+def start_snapclone():
+    Path("snapclone.toml").write_text(f"""mds = {json.dumps(os.environ["OGEE_MDS"].split(","))}
+        metrics = "{SNAPCLONE}"
+        repository = [{{ name = "main", url = "file://{Path.cwd()}/backups" }}]\n""")
+    return spawn("snapclone", [OGEE, "snapclone", "--config", "snapclone.toml"])
+
+
+def disk_faults(alerts, host, chunks):
+    for chunk in chunks:
+        with chunk.open("r+b") as file:
+            os.pwrite(file.fileno(), b"rotten bytes", os.lseek(file.fileno(), 0, os.SEEK_DATA))
+    disk = str(host.listed()["id"])
+    text(f"scrub start {disk}")
+    alerts.expect("DataDamaged", instance=f"{host.ip}:{DISK_METRICS}")
+    host.disk.faults.write_text("sync segment- 0 always delay:300")
+    alerts.expect("DiskSlow", chunkserver=disk)
+    host.disk.faults.unlink()
+
+
+def backup_faults(alerts, snapclone):
+    """The backup host dies, and comes back without its disk."""
+    snapclone.kill()
+    alerts.expect("BackupOverdue", schedule="archive")
+    os.rename("backups", "unmounted")
+    snapclone = start_snapclone()
+    alerts.expect("BackupOverdue RepositoryUnusable BackupsFail")
+    text("backup schedule rm archive")
+    snapclone.kill()
+
+
+def host_faults(alerts, hosts):
+    follower, other, _ = sorted(hosts, key=lambda host: host.listed()["leaders"])
+    # The follower still reaches the MDS and the guest, but not its peers.
+    cut = [f"to 10.0.0.0/30 {port} {DISK_PORT} blackhole" for port in ("sport", "dport")]
+    for rule in cut:
+        sh(f"ip -n {follower.name} rule add {rule}")
+    alerts.expect("ReplicasStuck NextFailureStopsIo")
+    follower.disk.stop(signal.SIGKILL)
+    alerts.expect("ChunkserverDown NextFailureStopsIo")
+    other.disk.stop(signal.SIGKILL)
+    alerts.expect("ChunkserverDown IoStandsStill")
+    for rule in cut:
+        sh(f"ip -n {follower.name} rule del {rule}")
+    other.disk.start()
+    follower.disk.start()
+    alerts.expect("", may="NextFailureStopsIo ReplicasStuck")  # While they catch up.
+    alerts.expect("")
+
+
+def fill(host, percent):
+    disk = shutil.disk_usage(host.disk.data)
+    sh(f"fallocate -l {disk.total * percent // 100 - disk.used} {host.disk.data}/ballast{percent}")
+
+
+def space_faults(alerts, hosts):
+    for host in hosts:
+        fill(host, 75)
+    alerts.expect("SpaceEndsSoon")
+    # The forecast calms down a DAY after the growth ends.
+    fill(hosts[0], 88)
+    alerts.expect("DiskNearlyFull", may="SpaceEndsSoon", chunkserver=str(hosts[0].listed()["id"]))
+    fill(hosts[0], 97)
+    alerts.expect("DiskNearlyFull DiskFull", may="SpaceEndsSoon")
+    sh("rm */ballast*")
+
+
+def mds_faults(alerts, hosts):
+    def stop_all():
+        for host in hosts:
+            host.mds.stop(signal.SIGKILL)
+
+    def start_all():
+        for host in hosts:
+            host.mds.start()
+
+    leader = wait_for("a leader", lambda: query("ogee_mds_leader == 1"))[0]["metric"]["instance"]
+    next(h for h in hosts if leader == f"{h.ip}:{MDS_METRICS}").mds.stop(signal.SIGKILL)
+    alerts.expect("MdsNodeDown", may="NoMdsLeader")  # An election can outlast PENDING.
+    assert len(query("ogee:days_until_full[10m]")) == 1, "the forecast began anew"
+    wait_for("the new leader's forecast", lambda: query("ogee:days_until_full and ogee:used_bytes"))
+    stop_all()
+    alerts.expect("NoMdsLeader")
+
+    sh("mkdir yesterday; cp -a --sparse=always node?-mds yesterday")
+    copies = {path: path.read_bytes() for path in Path().glob("*-chunkserver/metadata-copy")}
+    start_all()
+    alerts.expect("", may="MdsNodeDown")
+    ogee("volume create today --size 1M")
+    wait_for("newer copies", lambda: all(path.read_bytes() != old for path, old in copies.items()))
+    stop_all()
+    sh("rm -r node?-mds; mv yesterday/* .")
+    start_all()
+    alerts.expect("MetadataOutdated", may="NoMdsLeader MdsNodeDown")
+    alerts.expect("MetadataOutdated")
+    text("mds recover --dry-run")
+
+
+def story():
+    sh(f"'{TOOLS}/promtool' test rules '{RULES.with_suffix('.test.yml')}'")
+    # All in memory: a disk that other tests keep busy would be a real fault.
+    sh('mount -t tmpfs none "$PWD"')
+    os.chdir(os.getcwd())
+    hosts = cluster(mds_nodes=3, size="512M", copysets=1)
+    one = hosts[0]
+    ogee("volume create archive --size 1M")
+    ogee("bench archive --prefill --rw read --bs 1M --runtime 1")
+    # No guest writes to these, so damage stays until the scrub finds it.
+    chunks = wait_for("data", lambda: [p for p in one.disk.data.glob("chunks/**/*") if p.is_file()])
+    text(f"backup init --repo file://{Path.cwd()}/backups")
+    snapclone = start_snapclone()
+    text("backup schedule set archive --repo main --every 10s --keep-last 100")
+    ogee("volume create vm1 --size 16M")
+    guest = Guest("vm1", "--metrics", GUEST).start(iops=10)
+
+    targets = [f"{host.ip}:{port}" for host in hosts for port in (MDS_METRICS, DISK_METRICS)]
+    targets += [GUEST, SNAPCLONE]
+    alerts = Alerts(targets)
+    for target in targets:
+        check_metrics(target)
+    check_dashboard()
+    wait_for("a backup", lambda: query('ogee_snapclone_tasks_ended_total{kind="backup"} > 0'))
+    wait_for("quiet time", lambda: query(f"count_over_time(ogee:used_bytes[1h]) > {2 * PENDING}"))
+    alerts.expect("")
+
+    disk_faults(alerts, one, chunks)
+    backup_faults(alerts, snapclone)
+    host_faults(alerts, hosts)
+    guest.stop()
+    space_faults(alerts, hosts)
+    mds_faults(alerts, hosts)
+    assert not alerts.unseen, f"no stage makes these alerts fire: {alerts.unseen}"
+
+
+unpack_prometheus()
+scenario(story)

@@ -1,0 +1,38 @@
+"""A disk that other files fill gives replicas away before it is full, and a full cluster takes
+writes again when it gets new hosts."""
+
+from hosts import Host, attempt, cluster, ogee, say, scenario, sh, text, wait_for
+
+
+def fill(host, free_percent):
+    disk = host.listed()
+    size = disk["free_bytes"] - disk["capacity_bytes"] * free_percent // 100
+    sh(f"fallocate -l {size} {host.disk.data}/ballast")
+
+
+def story():
+    hosts = cluster(size="1G", copysets=8)
+    ogee("volume create data --size 384M")
+    ogee("bench data --prefill --rw read --bs 1M --runtime 1")
+    content = ogee("checksum data")["sha256"]
+    for host in hosts:
+        fill(host, 3)
+    wait_for("full disks", lambda: ogee("status")["chunkservers_full"] == 3)
+    assert [v["state"] for v in ogee("cluster outage")] == ["full"]
+    ogee("volume create more --size 16M")
+    write = "bench more --prefill --rw read --runtime 1 --bs 1M"
+    assert attempt(write).returncode != 0
+
+    hosts += [Host(number, 1, "1G").start() for number in (4, 5)]
+    wait_for("room everywhere", lambda: not ogee("status")["reasons"])
+    say(text("cluster rebalance --watch"))
+    ogee(write)
+
+    before = hosts[3].listed()["copysets"]
+    fill(hosts[3], 14)
+    wait_for("relief", lambda: hosts[3].listed()["copysets"] < before)
+    say(text("cluster rebalance --watch"))
+    assert ogee("checksum data")["sha256"] == content
+
+
+scenario(story)

@@ -1,0 +1,70 @@
+"""One fault at a time: `ogee why` names it, a slow chunkserver loses its leaders, and
+`ogee cluster outage` names the volumes that wait."""
+
+import time
+
+from hosts import Guest, cluster, ogee, say, scenario, sh, starved, text, wait_for
+
+
+def blames(causes, host=None):
+    """The first answer must be right."""
+    time.sleep(1)  # Heartbeats from before the fault.
+    found = ogee("why vm1")
+    say(found["answer"])
+    culprit = found["culprit"] or {}
+    assert culprit.get("cause") in causes.split(), found
+    assert culprit.get("chunkserver") == (host and host.listed()["id"]), found
+
+
+def story():
+    one, two, three = hosts = cluster(size="2G", copysets=6)
+    ogee("volume create vm1 --size 1G")
+    ogee("volume create never-written --size 1G")
+    assert "No client" in text("why vm1")
+    guest = Guest("vm1")
+    wait_for("an idle guest", lambda: "no IO" in text("why vm1 --seconds 1"))
+    guest.start()
+    wait_for("even leaders", lambda: all(host.listed()["leaders"] == 2 for host in hosts))
+    say(text("why vm1"))
+
+    ogee("volume set vm1 --iops 5")
+    blames("limits")
+    ogee("volume set vm1 --iops none")
+
+    # Only what the client sends is slow; replication has another way.
+    sh(f"""ip link add slow type veth peer name slow netns {two.name}; ip link set slow up
+        ip -n {two.name} link set slow up; ip route add {two.ip} dev slow src 10.0.0.254
+        tc qdisc add dev slow root tbf rate 100kbit burst 1600 latency 2s""")
+    blames("network", two)
+    sh("ip link del slow")
+
+    with starved(three.disk.process):
+        blames("host", three)
+        wait_for("relief", lambda: three.listed()["leaders"] == 0)
+        assert "its process reacts" in three.listed()["slow"]
+        assert "slower than peers" in text("status").splitlines()[0]
+    wait_for("its leaders to come back", lambda: three.listed()["leaders"] == 2)
+
+    # The two fast disks are a majority: the slow one is reported, but guests do not wait for it.
+    two.disk.faults.write_text("sync segment- 0 always delay:150")
+    wait_for("relief", lambda: two.listed()["leaders"] == 0 and two.listed()["slow"])
+    found = ogee("why vm1")
+    assert found["culprit"] != {"cause": "disk", "chunkserver": two.listed()["id"]}, found
+    assert any("node2 is slow: its disk flushes" in note for note in found["notes"]), found
+    assert ogee("cluster outage") == []
+    three.disk.stop()
+    assert wait_for("the risk", lambda: ogee("cluster outage"))[0]["state"] == "at-risk"
+    blames("disk", two)
+    say(text("why vm1"))
+
+    two.disk.stop()
+    two.disk.faults.unlink()
+    wait_for("the outage", lambda: ogee("status")["copysets_with_leader"] == 0)
+    hit = [(v["volume"], v["state"], v["percent"]) for v in ogee("cluster outage")]
+    assert hit == [("vm1", "stopped", 100)], hit
+    assert "IO stands still" in text("why vm1 --seconds 1")
+    two.disk.start()
+    guest.stop()
+
+
+scenario(story)
