@@ -14,7 +14,7 @@ UNIT_FILES := $(foreach dir,$(UNIT_FOLDERS),$(notdir $(basename $(wildcard $(dir
 UNIT_TREES := $(foreach dir,$(UNIT_FOLDERS),$(notdir $(patsubst %/main.rs,%,$(wildcard $(dir)*/main.rs))))
 UNIT_TESTS := $(addprefix --test ,$(sort $(UNIT_FILES) $(UNIT_TREES)))
 
-.PHONY: help deps rocksdb moto build dist install install-units deb demo test lint test-unit test-sim test-process test-vm test-radosgw test-s3-servers test-postgres test-operations test-host in-turn browser old-build compat torture operator sim stalls fuzz bench bench-quick bench-nbd bench-scale bench-lists bench-recovery bench-boots bench-backups
+.PHONY: help deps rocksdb moto build dist install install-units deb demo test lint test-unit test-sim test-process test-vm test-radosgw test-s3-servers test-postgres test-operations test-host in-turn browser old-build compat torture operator sim stalls fuzz bench bench-quick bench-nbd bench-scale bench-lists bench-recovery bench-boots bench-backups bench-balance
 
 help: ## what there is
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -190,6 +190,10 @@ bench-recovery: dist ## how long `ogee mds recover` takes after all metadata is 
 
 bench-backups: dist ## `ogee backup` beside restic and borg, which must be installed: its part of BENCHMARKS.md
 	OGEE_BIN="$(CARGO_TARGET_DIR)/dist/ogee" scripts/bench/backups.sh $(BENCH_ARGS)
+
+bench-balance: dist ## a fifth disk is filled, by Ogee and by Ceph: its part of BENCHMARKS.md
+	scripts/bench/install-deps.sh
+	OGEE_BIN="$(CARGO_TARGET_DIR)/dist/ogee" python3 scripts/bench/balance.py
 
 # Each read of the repository takes 25 ms longer, as from a server over a network.
 bench-boots: dist ## guests that boot from a backup, with and without a boot profile, beside a local clone: its part of BENCHMARKS.md

@@ -79,7 +79,7 @@ const OF_VOLUME: [Counter<VolumeStats>; 6] = [
 /// The gauge's name and help text.
 const IN_FLIGHT: (&str, &str) = ("volume_ios_in_flight", "IOs that have not ended");
 
-/// Writes the metrics summed over all volumes, without volume names.
+/// Writes counters summed over all volumes, and latencies by volume.
 pub fn fill(volumes: &[Volume], page: &mut Page<'_>) -> std::fmt::Result {
     let stats: Vec<VolumeStats> = volumes.iter().map(Volume::stats).collect();
     let sum = |value: fn(&VolumeStats) -> u64| stats.iter().map(value).sum::<u64>();

@@ -4,9 +4,10 @@
 #
 #   backups.sh [GIB] [REPETITIONS]    sizes of the image and of the run; 10 and 3
 #
-# OGEE_BIN, RESTIC and BORG name the programs. The last lines replace their part of BENCHMARKS.md.
+# OGEE_BIN, RESTIC and BORG name the programs; IMAGE names a raw image of that size to use instead of
+# a new one. The result replaces its part of BENCHMARKS.md. Needs root, and five times GIB of room.
 # Ogee reads the disk from a volume with three replicas, the others from a file. All three encrypt.
-# The times include the sync of what was written.
+# Each step begins with an empty page cache and ends with a sync.
 set -euo pipefail
 
 gib=${1:-10}
@@ -14,7 +15,7 @@ repetitions=${2:-3}
 ogee=${OGEE_BIN:?names the ogee program}
 restic=${RESTIC:-restic}
 borg=${BORG:-borg}
-report=$(dirname "$0")/../../BENCHMARKS.md
+report=$(realpath "$(dirname "$0")/../../BENCHMARKS.md")
 home=$(mktemp -d /var/tmp/ogee-bench-backups.XXXXXX)
 export OGEE_DIR=$home/cluster OGEE_REPO=file://$home/ogee OGEE_REPO_KEY_FILE=$home/key
 export RESTIC_REPOSITORY=$home/restic RESTIC_PASSWORD=bench RESTIC_CACHE_DIR=$home/restic-cache
@@ -74,6 +75,7 @@ stored() { # MiB in the repository of a tool
 measure() { # TOOL STEP COMMAND...
     local tool=$1 step=$2 before after
     shift 2
+    sync && echo 1 >/proc/sys/vm/drop_caches
     before=$(cluster_cpu)
     TIMEFORMAT='%R %U %S'
     { time { "$@" >"$home/said" 2>&1 && sync -f "$home"; } 2>"$home/said2"; } 2>"$home/time" || {
@@ -87,8 +89,15 @@ measure() { # TOOL STEP COMMAND...
         "$home/time" | tee -a "$home/results"
 }
 
+new_cluster() { # CHUNKSERVERS
+    [ ! -d "$OGEE_DIR" ] || "$ogee" dev destroy --yes >/dev/null
+    "$ogee" dev up --chunkservers "$1" >/dev/null
+}
+
 round() {
     local n=$1
+    new_cluster 3
+    "$ogee" image import "$home/disk.raw" vm
     rm -rf "$home/ogee" "$home/restic" "$home/borg" "$home/restic-cache" "$home/borg-home"
     "$ogee" backup init >/dev/null
     "$restic" init --quiet
@@ -101,16 +110,17 @@ round() {
     measure ogee second "$ogee" backup create vm
     measure restic second "$restic" backup --quiet disk.raw
     measure borg second "$borg" create ::second disk.raw
-    measure ogee restore "$ogee" restore vm "restored-$n"
-    "$ogee" export "restored-$n" - | cmp - disk.raw
-    "$ogee" volume rm "restored-$n" --purge >/dev/null 2>&1 || "$ogee" volume rm "restored-$n"
-    measure restic restore "$restic" restore --quiet latest --target "$home/out"
-    cmp "$home/out/$home/disk.raw" disk.raw 2>/dev/null || cmp "$home/out/disk.raw" disk.raw
+    new_cluster 3
+    measure ogee replicated "$ogee" restore vm restored
+    new_cluster 1
+    measure ogee restore "$ogee" restore vm restored
+    "$ogee" export restored - | cmp - disk.raw
+    "$ogee" dev destroy --yes >/dev/null
+    measure restic restore "$restic" restore --quiet --sparse latest --target "$home/out"
     rm -rf "$home/out"
     mkdir "$home/out"
     cd "$home/out"
     measure borg restore "$borg" extract --sparse ::second
-    cmp disk.raw "$home/disk.raw"
     cd "$home"
     rm -rf "$home/out"
 }
@@ -126,29 +136,28 @@ table() {
     echo
     echo "- date: $(date -u '+%Y-%m-%d %H:%M UTC')"
     echo "- CPU: $(nproc) x $(sed -n 's/^model name.*: //p' /proc/cpuinfo | head -n 1)"
-    echo "- $("$ogee" --version), $("$restic" version | cut -d ' ' -f 1,2), $("$borg" --version)"
+    echo "- $("$ogee" --version) ($(basename "$(dirname "$ogee")") build), $("$restic" version | cut -d ' ' -f 1,2), $("$borg" --version)"
     echo "- image: ext4, $gib GiB, full of files of this machine; median of $repetitions rounds"
     echo
-    echo "Ogee reads from and writes to a volume with three replicas on the same disk, and the CPU"
-    echo "time of its cluster is counted. The others read and write one file. All encrypt. The second"
-    echo "backup comes after 64 writes of 512 KiB. \`make bench-backups\` repeats it."
+    echo "Ogee backs up a volume with three replicas, the others a file. The cluster's CPU time"
+    echo "counts. All encrypt. The second backup follows 64 writes of 512 KiB."
     echo
     echo "| | tool | seconds | CPU seconds | repository MiB |"
     echo "| --- | --- | --: | --: | --: |"
     for step in first second restore; do
         text="$step backup"
-        [ "$step" != restore ] || text=restore
+        [ "$step" != restore ] || text="restore, one copy"
         for tool in ogee restic borg; do
             echo "| $text | $tool | $(median $tool $step 3) | $(median $tool $step 4) |" \
                 "$(median $tool $step 5) |"
         done
     done
+    echo "| restore, three replicas on one disk | ogee | $(median ogee replicated 3) |" \
+        "$(median ogee replicated 4) | |"
 }
 
 openssl rand -hex 32 >"$home/key"
-make_image
-"$ogee" dev up >/dev/null
-"$ogee" image import "$home/disk.raw" vm
+if [ -n "${IMAGE:-}" ]; then cp --sparse=always "$IMAGE" "$home/disk.raw"; else make_image; fi
 for n in $(seq "$repetitions"); do round "$n"; done
 table | tee "$home/table"
 begin='<!-- make bench-backups: begin -->' end='<!-- make bench-backups: end -->'

@@ -5,6 +5,7 @@
 #   ceph.sh run DIR        start it (making it in DIR the first time), print `ready`, and stop it at the end of standard
 #                          input; so it ends with its caller, however that ends. The data stays
 #   ceph.sh up DIR         start it and leave it running: for trying things by hand
+#   ceph.sh add DIR        add an OSD to the running cluster
 #   ceph.sh stop DIR       stop it; the data stays
 #   ceph.sh purge DIR      stop it and remove DIR
 #
@@ -78,6 +79,7 @@ mgr_data = $DIR/mgr
 keyring = $DIR/mgr/keyring
 mgr_initial_modules =
 [osd]
+crush_location = root=default host=failure-domain-\$id
 osd_data = $DIR/osd\$id
 keyring = $DIR/osd\$id/keyring
 bluestore_block_size = $((OSD_GIB << 30))
@@ -88,7 +90,6 @@ bluestore_debug_enforce_settings = ssd
 osd_op_num_shards = 8
 osd_op_num_threads_per_shard = 2
 CONF
-    for ((i = 0; i < OSDS; i++)); do printf '[osd.%d]\ncrush_location = root=default host=failure-domain-%d\n' $i $i; done >>"$DIR/ceph.conf"
     { cat "$DIR/ceph.conf"; printf '[client]\nrbd_cache = false\n'; } >"$DIR/ceph-nocache.conf"
 }
 
@@ -96,8 +97,20 @@ start_mon() { ceph-mon -c "$DIR/ceph.conf" -i m >"$DIR/log/mon.start" 2>&1; }
 start_mgr() { ceph-mgr -c "$DIR/ceph.conf" -i x >"$DIR/log/mgr.start" 2>&1; }
 start_osd() { ceph-osd -c "$DIR/ceph.conf" -i "$1" >"$DIR/log/osd$1.start" 2>&1; }
 
+add_osd() { # ID
+    local i=$1 uuid secret
+    mkdir "$DIR/osd$i"
+    uuid=$(</proc/sys/kernel/random/uuid)
+    secret=$(ceph-authtool --gen-print-key)
+    printf '{"cephx_secret": "%s"}' "$secret" | ceph_ osd new "$uuid" "$i" -i - >/dev/null
+    ceph-authtool --create-keyring "$DIR/osd$i/keyring" -n "osd.$i" --add-key "$secret" >/dev/null
+    dd if=/dev/zero of="$DIR/osd$i/block" bs=4M count=$((OSD_GIB * 256)) oflag=direct conv=fsync status=none
+    ceph-osd -c "$DIR/ceph.conf" -i "$i" --mkfs --osd-uuid "$uuid" >"$DIR/log/mkfs$i" 2>&1 || die "mkfs of OSD $i: $(tail -n 3 "$DIR/log/mkfs$i")"
+    start_osd "$i"
+}
+
 make_cluster() {
-    local fsid mon i uuid secret
+    local fsid mon i
     empty_ours
     mkdir -p "$DIR"/{run,log,mon,mgr}
     : >"$DIR/$MARK"
@@ -112,16 +125,7 @@ make_cluster() {
     start_mon
     ceph_ auth get-or-create mgr.x mon 'allow profile mgr' osd 'allow *' mds 'allow *' -o "$DIR/mgr/keyring"
     start_mgr
-    for ((i = 0; i < OSDS; i++)); do
-        mkdir "$DIR/osd$i"
-        uuid=$(</proc/sys/kernel/random/uuid)
-        secret=$(ceph-authtool --gen-print-key)
-        printf '{"cephx_secret": "%s"}' "$secret" | ceph_ osd new "$uuid" $i -i - >/dev/null
-        ceph-authtool --create-keyring "$DIR/osd$i/keyring" -n "osd.$i" --add-key "$secret" >/dev/null
-        dd if=/dev/zero of="$DIR/osd$i/block" bs=4M count=$((OSD_GIB * 256)) oflag=direct conv=fsync status=none
-        ceph-osd -c "$DIR/ceph.conf" -i $i --mkfs --osd-uuid "$uuid" >"$DIR/log/mkfs$i" 2>&1 || die "mkfs of OSD $i: $(tail -n 3 "$DIR/log/mkfs$i")"
-        start_osd $i
-    done
+    for ((i = 0; i < OSDS; i++)); do add_osd $i; done
     ceph_ osd pool create rbd $PGS $PGS replicated >/dev/null 2>&1
     ceph_ osd pool application enable rbd rbd >/dev/null 2>&1
     wait_clean
@@ -207,14 +211,16 @@ run_cluster() {
 
 command=${1:-}
 case $command in
-    run | up | stop | purge) [ -n "${2:-}" ] || die "which DIR?" ;;
-    *) sed -n '2,13p' "$0" >&2; exit 2 ;;
+    run | up | add | stop | purge) [ -n "${2:-}" ] || die "which DIR?" ;;
+    *) sed -n '2,14p' "$0" >&2; exit 2 ;;
 esac
 mkdir -p "$2"
 DIR=$(cd "$2" && pwd -P)
+while [ -d "$DIR/osd$OSDS" ]; do OSDS=$((OSDS + 1)); done
 case $command in
     run) trap stop_cluster EXIT; run_cluster ;;
     up) start_cluster; echo "ready; try: rbd -c $DIR/ceph.conf ls" ;;
+    add) [ -n "$(live_pids)" ] || die "nothing runs in $DIR"; add_osd $OSDS ;;
     stop) stop_cluster ;;
     purge) stop_cluster; empty_ours; rmdir "$DIR" ;;
 esac

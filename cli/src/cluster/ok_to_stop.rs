@@ -7,13 +7,17 @@ use crate::output::counted;
 use crate::sdk_error::call_failed;
 use ogee_proto::mds as m;
 use serde::Serialize;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 #[derive(Debug, Serialize)]
 struct OkToStopView {
     ok: bool,
     chunkservers: Vec<u32>,
     mds: Vec<u32>,
+}
+
+fn ip(addr: &str) -> Option<IpAddr> {
+    addr.parse::<SocketAddr>().ok().map(|addr| addr.ip())
 }
 
 impl OkToStopView {
@@ -23,17 +27,17 @@ impl OkToStopView {
         disks: &[m::Chunkserver],
         nodes: &[m::MdsPeer],
     ) -> Result<(), CliError> {
-        let ip = |addr: &str| addr.parse::<SocketAddr>().ok().map(|addr| addr.ip());
         let given = host.parse().ok();
-        let named = |c: &&m::Chunkserver| c.host == host || given.is_some() && ip(&c.addr) == given;
+        let at = disks.iter().filter(|c| given.is_some() && ip(&c.addr) == given);
+        let names: Vec<&str> = at.map(|c| &c.host[..]).chain([host]).collect();
+        let named = |c: &&m::Chunkserver| names.contains(&&c.host[..]);
         let ips: Vec<_> =
             disks.iter().filter(named).filter_map(|c| ip(&c.addr)).chain(given).collect();
         let nodes = nodes.iter().filter(|node| ip(&node.addr).is_some_and(|ip| ips.contains(&ip)));
-        let before = self.chunkservers.len() + self.mds.len();
         self.chunkservers.extend(disks.iter().filter(named).map(|c| c.id));
         self.mds.extend(nodes.map(|node| node.id));
-        if self.chunkservers.len() + self.mds.len() == before {
-            let text = format!("no daemon is known on {host}: ogee cluster chunkservers");
+        if !disks.iter().any(|c| named(&c)) {
+            let text = format!("no chunkserver is on {host}: ogee cluster chunkservers");
             return Err(CliError::new(ErrorKind::NotFound, text));
         }
         Ok(())
@@ -86,8 +90,17 @@ pub(super) async fn run(context: &Context, args: OkToStopArgs) -> Result<(), Cli
     if !args.host.is_empty() {
         let failed = |e| call_failed("list the daemons", &e);
         let disks = mds.list_chunkservers().await.map_err(failed)?.chunkservers;
-        let nodes = mds.cluster_status().await.map_err(failed)?.mds;
+        let m::ClusterStatusReply { mds: nodes, mds_may_fail, .. } =
+            mds.cluster_status().await.map_err(failed)?;
         args.host.iter().try_for_each(|host| view.add_host(host, &disks, &nodes))?;
+        // A node on another network than the disks may be on any host, so assume the worst.
+        let is_elsewhere =
+            |n: &m::MdsPeer| n.up && disks.iter().all(|c| ip(&c.addr) != ip(&n.addr));
+        if args.host.len() > mds_may_fail as usize && nodes.iter().any(is_elsewhere) {
+            let text = "an MDS node that must not stop may be on that host; ask with chunkserver \
+                ids and --mds-node instead: ogee mds ls";
+            return Err(CliError::new(ErrorKind::Conflict, text));
+        }
     }
     for ids in [&mut view.chunkservers, &mut view.mds] {
         ids.sort_unstable();

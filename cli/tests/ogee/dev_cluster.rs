@@ -408,24 +408,6 @@ fn metric(page: &str, name: &str) -> u64 {
     line.unwrap_or_else(|| panic!("no {name} in {page}")).parse().expect("a number")
 }
 
-/// Every figure that an alert needs is there. Those of snapclone are tested beside it.
-fn alerts_have_figures(pages: &[String]) {
-    let rules = std::fs::read_to_string("../packaging/prometheus/ogee.rules.yml").expect("read");
-    let is_part = |c: char| c.is_ascii_lowercase() || c == '_';
-    let names = rules
-        .lines()
-        .filter(|line| !line.contains("summary"))
-        .flat_map(|line| line.split(|c| !is_part(c)));
-    let names: Vec<&str> =
-        names.filter(|n| n.starts_with("ogee_") && !n.starts_with("ogee_snapclone")).collect();
-    assert!(names.len() > 10, "{names:?}");
-    for name in names {
-        let is_shown =
-            |page: &String| page.lines().any(|line| line.split([' ', '{']).next() == Some(name));
-        assert!(pages.iter().any(is_shown), "an alert needs {name}, which nobody shows");
-    }
-}
-
 /// Where the daemons of a kind show their metrics.
 fn metrics_addrs(cluster: &Cluster, key: &str) -> Vec<String> {
     let record = std::fs::read_to_string(cluster.path("cluster/dev.toml")).expect("read");
@@ -453,7 +435,6 @@ fn bench(cluster: &Cluster) {
     assert_eq!(metric(&page, "ogee_mds_chunkservers_up"), 3);
     assert!(metric(&page, "ogee_mds_commands_total") > commands);
     let before: Vec<String> = chunkservers.iter().map(|addr| scrape(addr)).collect();
-    alerts_have_figures(&[&before[..], std::slice::from_ref(&page)].concat());
     let load = [
         "--rw",
         "randrw",

@@ -1,4 +1,4 @@
-//! Nodes of the MDS are added, listed and removed with the commands of `docs/guide/operations.md`,
+//! Nodes of the MDS are added, listed and removed with the commands of `docs/guide/mds-nodes.md`,
 //! under a cluster that serves.
 
 use super::cluster::{Cluster, LIMIT};

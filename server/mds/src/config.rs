@@ -40,7 +40,7 @@ pub struct MdsConfig {
     #[serde(default)]
     pub bootstrap: bool,
     /// Where to serve `GET /metrics` for Prometheus: `ip:port`. Default: off. The endpoint is
-    /// unauthenticated and exposes no volume names.
+    /// unauthenticated and names the volumes that have backup schedules.
     #[serde(default)]
     pub metrics: Option<SocketAddr>,
     /// Seconds of silence after which the MDS marks a chunkserver out and rebuilds its replicas

@@ -217,11 +217,13 @@ impl ClusterScene {
         }
         // Move from the fullest disk to the emptiest one that can take a replica.
         let sizes = self.sizes();
-        for giver in disks.iter().rev() {
+        // A disk that receives a replica looks fuller than it is: the copied part counts twice.
+        let receives = |id| self.moves.values().any(|moving| moving.added.chunkserver == id);
+        for giver in disks.iter().rev().filter(|disk| !receives(disk.id)) {
             for taker in disks.iter().filter(|taker| taker.pool == giver.pool) {
-                let has_more = giver.cmp(giver.replicas, taker, taker.replicas).is_gt();
+                // No replica fits if the smallest possible one does not.
                 let holds_most = taker.replicas >= u64::from(self.copysets_max);
-                if holds_most || !(has_more || giver.room.is_nearly_full()) {
+                if holds_most || !giver.should_give(1, taker) {
                     continue;
                 }
                 let own = hosted.get(&giver.id).into_iter().flatten();
@@ -370,6 +372,9 @@ mod tests {
         };
         grown.moves.insert(CopysetId(1), row);
         assert_eq!(grown.rebalance(), None);
+        assert!(!grown.lacks_replicas(), "the operator's limit holds");
+        grown.moves.get_mut(&CopysetId(1)).expect("moving").added.chunkserver = ChunkserverId(1);
+        assert!(grown.lacks_replicas(), "but not for a rebuild in place");
     }
 
     #[test]

@@ -110,6 +110,15 @@ impl ClusterScene {
             .count()
     }
 
+    /// Whether a copyset has a replica that is down, damaged, or being rebuilt in place.
+    pub(crate) fn lacks_replicas(&self) -> bool {
+        self.copysets.iter().any(|(id, row)| {
+            let target = self.moves.get(id).map(|moving| moving.added.chunkserver);
+            self.working(row) < row.replicas.len()
+                || row.replicas.iter().any(|r| Some(r.chunkserver) == target)
+        })
+    }
+
     /// Number of replicas that need replacing, in copysets without a move.
     pub(crate) fn waiting(&self) -> usize {
         let without = self.copysets.iter().filter(|(id, _)| !self.moves.contains_key(id));

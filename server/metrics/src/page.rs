@@ -66,7 +66,8 @@ impl Page<'_> {
         let mut family = self.0.encode_descriptor(name, meaning, None, MetricType::Histogram)?;
         for (value, Latencies { sum_micros, log2 }) in values {
             let labels: [(&str, &str); N] = std::array::from_fn(|i| (labels[i], value[i]));
-            let bounds = LATENCY_BOUNDS_LOG2.map(|power| seconds(1 << power)).chain([f64::MAX]);
+            let bounds =
+                LATENCY_BOUNDS_LOG2.map(|power| seconds(1 << power)).chain([f64::INFINITY]);
             let mut buckets: Vec<(f64, u64)> = bounds.map(|bound| (bound, 0)).collect();
             let last = buckets.len() - 1;
             for (power, count) in log2.iter().enumerate() {

@@ -125,7 +125,10 @@ impl<S: SnapshotSource> Install<'_, S> {
         for counter in [&self.store.copied_bytes, &self.store.process().counters.copied_in_bytes] {
             counter.fetch_add(answer.len() as u64, Ordering::Relaxed);
         }
-        self.store.move_pace.pass(answer.len()).await;
+        // Later passes fetch what guests wrote meanwhile. With a limit they might never catch up.
+        if self.from_index == 0 {
+            self.store.move_pace.pass(answer.len()).await;
+        }
         self.store.process().pace.pass(answer.len()).await;
         Ok(answer)
     }

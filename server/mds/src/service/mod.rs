@@ -65,6 +65,7 @@ use ogee_common::clock;
 use ogee_common::id::VolumeId;
 use ogee_raft::{AddressBook as _, LeaderHint, RaftError};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -105,6 +106,8 @@ pub(crate) struct Core {
     pub(crate) spaces: Spaces,
     /// Reported replica locations, used while the metadata is outdated.
     sightings: Sightings,
+    /// Each move's share of the operator's limit, in bytes per second; 0 means no limit.
+    move_limit: AtomicU64,
 }
 
 impl Core {
@@ -130,6 +133,7 @@ impl Core {
             leases: Leases::default(),
             progress: watch::Sender::new(0),
             sightings: Sightings::default(),
+            move_limit: AtomicU64::new(0),
             spaces: Spaces::default(),
             trash,
             chains: Chains::default(),

@@ -25,6 +25,7 @@ use ogee_common::limits::MOVE_BYTES_PER_SECOND_MIN;
 use ogee_proto::data::PASTE_SINCE;
 use ogee_proto::mds;
 use std::collections::{BTreeSet, HashMap};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Minimum uptime before a chunkserver takes part in leadership transfers or rebalancing.
@@ -113,6 +114,11 @@ impl Core {
         if actions.is_empty() {
             actions.extend(scene.rebalance());
         }
+        let limit = self.read(|tx| Ok(tx.get::<RebalanceLimitRow>(&())?))?;
+        // Lift it for all moves, because rebuilds may wait for their slots.
+        let limit = limit.filter(|_| !scene.lacks_replicas()).map_or(0, |row| row.0);
+        let moves = (scene.moves.len() + actions.len()).max(1);
+        self.move_limit.store(limit / moves as u64, Ordering::Relaxed);
         for action in actions {
             tracing::info!(target: "controlpath", ?action, "replica move");
             let command = match action {
@@ -240,7 +246,7 @@ impl Core {
                 own.insert((copyset.0, moving.added.replica.0));
                 if moving.state == MoveState::Adding {
                     let (replica, create) = (moving.added.replica.0, !moving.added.created);
-                    let bytes_per_second = self.move_limit(tx, row)?;
+                    let bytes_per_second = self.move_limit.load(Ordering::Relaxed);
                     orders.join.push(mds::Join {
                         copyset: copyset.0,
                         replica,
@@ -322,17 +328,6 @@ impl Core {
         Ok(mds::Empty {})
     }
 
-    /// One move's share of the operator's limit. A copyset that lacks a replica has no limit (0).
-    fn move_limit(&self, tx: &Tx<'_>, row: &CopysetRow) -> Step<u64> {
-        let is_whole = row.replicas.iter().all(|r| {
-            let vitals = self.live.vitals(r.chunkserver).0;
-            self.live.health(r.chunkserver) == Health::Up
-                && vitals.is_none_or(|v| !v.failed.contains(&r.replica))
-        });
-        let limit = tx.get::<RebalanceLimitRow>(&())?.filter(|_| is_whole).map_or(0, |row| row.0);
-        Ok(limit / tx.scan::<MoveRow>(&(), None, usize::MAX)?.len().max(1) as u64)
-    }
-
     pub(crate) async fn limit_rebalance(
         &self,
         r: mds::LimitRebalanceRequest,
@@ -359,7 +354,8 @@ impl Core {
     pub(crate) async fn show_rebalance(&self) -> Result<mds::Rebalance, CallError> {
         self.lead_at_any_age().await?;
         let scene = self.scene()?;
-        let planned = scene.rebalance_preview();
+        let preview = ogee_common::sim::spawn_blocking(move || (scene.rebalance_preview(), scene));
+        let (planned, scene) = preview.await.map_err(|_| CallError::Ending)?;
         let disk = |(id, replicas): (ChunkserverId, u64)| {
             let count = |of: fn(&Transfer) -> ChunkserverId| {
                 planned.iter().filter(|t| of(t) == id).count() as u64
