@@ -66,13 +66,15 @@ lint: rocksdb ## rustfmt, and clippy with the workspace lints
 	cargo fmt --all --check
 	cargo clippy $(CARGO_FLAGS) --all-targets -- -D warnings
 
+# The simulation computes and the scenarios sleep while the other tests take turns. With more side by
+# side, emulated guests time out. Huge pages cost the many short processes more than they save.
+test: export MIMALLOC_ALLOW_THP = 0
 test: lint build moto browser old-build ## everything the gate runs
 	cargo test $(CARGO_FLAGS) --example bench
-	$(MAKE) -k -j 4 --output-sync=target $(addprefix -o ,$^) test-sim test-process test-operations in-turn
+	$(MAKE) -k -j 3 --output-sync=target $(addprefix -o ,$^) test-sim test-operations in-turn
 
-# Most tests wait, so four suites run side by side. These share one place, as they compute more.
 in-turn:
-	$(MAKE) -k -j 1 -o build -o moto test-vm test-host test-unit
+	$(MAKE) -k -j 1 -o build -o moto -o old-build test-unit test-process test-host test-vm
 
 browser: deps ## install what the test of the console needs
 	@.ci/install-deps.sh --tests && scripts/playwright.sh
@@ -126,10 +128,12 @@ compat: $(if $(OGEE_BINARY),,build) ## QEMU, libvirt and NBD clients of three De
 
 # TORTURE_ARGS is for the torture: `make torture TORTURE_ARGS='--seconds 90 --runs 20 --seed 7'`. It needs root.
 TORTURE_ARGS ?= --minutes 20
-torture: rocksdb ## real processes under kills, stops, partitions and full disks, the whole history checked; then the random operator
+torture: rocksdb ## real processes under kills, stops, partitions and full disks, the whole history checked; then the long searches
 	cargo build $(CARGO_FLAGS) --bin ogee --example torture --example operator
 	$(if $(AS_ROOT),sudo -E) "$(CARGO_TARGET_DIR)/release/examples/torture" $(TORTURE_ARGS)
 	"$(CARGO_TARGET_DIR)/release/examples/operator" $(or $(SEED),1) $(STEPS)
+	$(MAKE) sim SEEDS=500
+	OGEE_FUZZ_ROUNDS=20 cargo test $(CARGO_FLAGS) --test process fuzz_smoke::
 
 # make operator SEED=7 STEPS=2000; the same seed types the same commands.
 STEPS ?= 2000
@@ -140,9 +144,9 @@ operator: build ## all volume commands in random order at a real cluster under k
 stalls: build ## how long IO stands still when a chunkserver dies or hangs, held to its bars: on a quiet machine
 	OGEE_STALL_BARS=1 cargo test $(CARGO_FLAGS) --test process stall:: -- --nocapture
 
-# 200 seeds, one of them twice, and every canary within 200 seeds.
+# 60 seeds, one of them twice, and every canary within 200 seeds.
 test-sim: build ## the whole cluster simulated in one thread, by seed; planted bugs must be found
-	CARGO_TARGET_$(HOST_TRIPLE)_RUNNER="chrt --idle 0" cargo test $(CARGO_FLAGS) --test sim
+	CARGO_TARGET_$(HOST_TRIPLE)_RUNNER="nice -n 10" cargo test $(CARGO_FLAGS) --test sim
 
 # make sim SEEDS=2000 FROM=1 JOBS=2; make sim SEED=7 replays one (with RUST_LOG=debug it talks); CANARY=skip-fence plants a bug.
 # PROFILE=disasters: replicas that move, old metadata, lost and cloned disks (vm-tests/tests/sim/disasters.rs).

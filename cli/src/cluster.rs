@@ -607,7 +607,9 @@ async fn set_out(context: &Context, id: u32, out: bool) -> Result<(), CliError> 
         .map_err(|e| call_failed(&doing(), &e))?;
     context.out.result(&OutView { chunkserver: id, out }, |_| {
         if out {
-            format!("chunkserver {id} is given up; its replicas are rebuilt elsewhere: ogee cluster moves --watch")
+            format!(
+                "chunkserver {id} is out; its replicas move elsewhere: ogee cluster moves --watch"
+            )
         } else {
             format!("chunkserver {id} is in use again")
         }

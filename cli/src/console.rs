@@ -58,7 +58,8 @@ pub(crate) async fn run(context: &Context, args: ConsoleArgs) -> Result<(), CliE
             return Err(CliError::new(ErrorKind::Usage, text));
         }
     };
-    let tokens = tokens.map_err(|e| CliError::caused(ErrorKind::Usage, "--tokens", e))?;
+    let path = args.tokens.unwrap_or_default().display().to_string();
+    let tokens = tokens.map_err(|e| CliError::caused(ErrorKind::Usage, path, e))?;
     crate::logging::start_for_daemon();
     let mut signals = StopSignals::listen()?;
     let listener = HttpListener::open(&listen, args.https_dir.as_deref())

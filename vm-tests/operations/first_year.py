@@ -77,6 +77,7 @@ def story():
     for program, what in [(OGEE, "upgraded"), (OLD, "went back"), (OGEE, "upgraded again")]:
         change_version(hosts, program)
         say(what)
+    assert attempt("cluster ok-to-stop 1 2 3").returncode != 0, "a new MDS leader agrees to anything"
     wait_for("finalising", lambda: attempt("cluster upgrade --finalize").returncode == 0)
     assert wait_for("the client", lambda: ogee("cluster upgrade")["clients"])[0]["version"]
     grow(hosts)

@@ -11,8 +11,6 @@ use std::path::Path;
 
 /// Bytes of an input.
 const INPUT_MAX: usize = 4096;
-/// The runs of a target take place so many times.
-const ROUNDS: u32 = 10;
 /// Values that decoders stumble over.
 const EDGES: [&[u8]; 8] =
     [&[0], &[0xff], &[0x7f], &[0x80], &[0xff; 4], &[0xff; 8], &[0, 0, 0, 0x80], &[0, 0, 1, 0]];
@@ -49,6 +47,8 @@ fn change(input: &mut Vec<u8>, other: &[u8], rng: &mut StdRng) {
 
 #[test]
 fn no_target_breaks_a_promise() {
+    // `make torture` asks for more.
+    let rounds: u32 = std::env::var("OGEE_FUZZ_ROUNDS").map_or(2, |n| n.parse().expect("a number"));
     let mut broken = vec![];
     for target in TARGETS {
         let (corpus, mut rng) = (corpus(&target), StdRng::seed_from_u64(1));
@@ -59,7 +59,7 @@ fn no_target_breaks_a_promise() {
             broken.len() < 5
         };
         let mut goes_on = corpus.iter().all(|input| feed(input));
-        for _ in 0..target.smoke_runs * ROUNDS {
+        for _ in 0..target.smoke_runs * rounds {
             let mut input = corpus.choose(&mut rng).expect("some").clone();
             let other = corpus.choose(&mut rng).expect("some").clone();
             (0..rng.random_range(1..6)).for_each(|_| change(&mut input, &other, &mut rng));
@@ -69,7 +69,7 @@ fn no_target_breaks_a_promise() {
             "{}: {} inputs of the corpus, {} changes of them",
             target.name,
             corpus.len(),
-            target.smoke_runs * ROUNDS
+            target.smoke_runs * rounds
         );
     }
     assert!(broken.is_empty(), "targets broke on:\n{}", broken.join("\n"));

@@ -15,8 +15,10 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-/// Seeds of a run in CI, and those within which each canary must be found.
+/// A canary must be found within so many seeds.
 const SEEDS: u64 = 200;
+/// Worlds with faults in the gate; `make torture` runs more.
+const GATE_SEEDS: u64 = 60;
 /// Worlds with disasters in CI; each takes five seconds.
 const DISASTERS: u64 = 12;
 /// The canaries: name, and the profile in which they are looked for.
@@ -78,7 +80,7 @@ pub(crate) fn main() -> Result<()> {
         })
     };
     let jobs = number("--jobs", 2)?;
-    let (from, seeds) = (number("--from", 1)?, number("--seeds", SEEDS)?);
+    let (from, seeds) = (number("--from", 1)?, number("--seeds", GATE_SEEDS)?);
     let after = |name: &str| {
         words.iter().position(|w| w == name).and_then(|i| words.get(i + 1)).map(String::as_str)
     };

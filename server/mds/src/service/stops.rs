@@ -49,7 +49,10 @@ impl Core {
             let (now, then) = (2 * good.len() > row.replicas.len(), 2 * left > row.replicas.len());
             reply.copysets += 1;
             reply.stopped_now += u32::from(!now);
-            reply.stopped_then += u32::from(!then && good.len() > left);
+            // A replica that is up may be serving guests, even if this leader cannot vouch for it yet.
+            let is_hit = |id| stopped.contains(&id) && scene.chunkservers[&id].up;
+            reply.stopped_then +=
+                u32::from(!then && row.replicas.iter().any(|r| is_hit(r.chunkserver)));
         }
         Ok(reply)
     }

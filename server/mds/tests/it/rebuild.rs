@@ -203,6 +203,7 @@ async fn a_silent_chunkserver_is_given_up_and_told_to_delete_when_it_is_back() {
     let victim = play.players[1].id;
     let others: Vec<u32> = play.players.iter().map(|p| p.id).filter(|id| *id != victim).collect();
     assert_eq!(check(&mut c, &[]).await, (8, false), "nobody has been up for long");
+    assert_eq!(check(&mut c, &others).await, (8, true), "which is no reason to say yes");
     play.until("everybody to be up for a while", &mut c, async |_, c| {
         check(c, &[victim]).await == (0, false)
     })
