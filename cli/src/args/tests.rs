@@ -233,8 +233,9 @@ fn calls_in(line: &str) -> impl Iterator<Item = Vec<&str>> {
 fn every_command_that_the_guide_prints_is_understood() {
     let guide = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guide");
     let (mut count, mut wrong) = (0, vec![]);
-    for page in std::fs::read_dir(guide).expect("the guide") {
-        let text = std::fs::read_to_string(page.expect("a page").path()).expect("text");
+    let files = std::fs::read_dir(guide).expect("the guide").map(|f| f.expect("a file").path());
+    for page in files.filter(|file| file.extension() == Some("md".as_ref())) {
+        let text = std::fs::read_to_string(page).expect("text");
         let text = text.replace("\\\n", "");
         for call in text.split("```").skip(1).step_by(2).flat_map(str::lines).flat_map(calls_in) {
             count += 1;

@@ -62,16 +62,20 @@ impl DiskShare {
     }
 
     /// Whether moving a replica of this size to `taker` improves things.
+    ///
+    /// Above 80 %, data never moves to a fuller disk, not even a slightly fuller one. Otherwise
+    /// small steps would bring back what a nearly full disk gave away. Equally full disks may
+    /// trade, as they may share a file system.
     fn should_give(&self, bytes: u64, taker: &Self) -> bool {
         let (own, other) = (self.room.without(bytes), taker.room.with(bytes));
         if other.free_bytes <= other.capacity_bytes / 50 {
             return false;
         }
-        let (own, other) = (own.used_percent(), other.used_percent());
-        let relieves = self.room.is_nearly_full() && bytes > 0 && other + MARGIN_PERCENT <= own;
+        let has_gap = other.used_percent() + MARGIN_PERCENT <= own.used_percent();
+        let relieves = self.room.is_nearly_full() && bytes > 0 && has_gap;
         let evens = taker.cmp(taker.replicas + 1, self, self.replicas.saturating_sub(1)).is_le();
-        let crowds =
-            other + MARGIN_PERCENT > NEARLY_FULL_PERCENT && other > own + MARGIN_PERCENT / 2;
+        let crowds = other.used_percent() + MARGIN_PERCENT >= NEARLY_FULL_PERCENT
+            && other.used_percent() > own.used_percent();
         relieves || evens && !crowds
     }
 }

@@ -11,6 +11,7 @@ use ogee_vm_tests::places;
 use ogee_vm_tests::process::{kill_now, tied};
 use ogee_vm_tests::qemu::{Accelerator, Qemu};
 use ogee_vm_tests::vm::Vm;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -67,8 +68,16 @@ fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
         (folder.join("repo"), folder.join("away"), folder.join("snapclone.toml"));
     let url = format!("file://{}", repo.display());
 
+    // A boot reads nearly all of the small image. Add data that it never reads, not even ahead.
+    let disk = folder.join("golden.raw");
+    let length = std::fs::copy(&image.raw, &disk).context("copy the image")?;
+    let file = std::fs::File::options().write(true).open(&disk)?;
+    for gap_mib in [31, 63] {
+        file.write_all_at(&vec![gap_mib; 1 << 20], length + (u64::from(gap_mib) << 20))?;
+    }
+
     let mut first = Cluster::start("lazy-restore-1", 3, 1)?;
-    first.ok(&["image", "import", &image.raw.to_string_lossy(), "golden"])?;
+    first.ok(&["image", "import", text(&disk)?, "golden"])?;
     first.ok(&["clone", "golden", "local"])?;
     first.ok(&["backup", "init", "--repo", &url])?;
     first.ok(&["backup", "create", "golden", "--repo", &url])?;

@@ -181,7 +181,7 @@ mod tests {
         let parse = |text: &str| Tokens::parse(text).expect_err("refused");
         assert!(matches!(parse("# none\n"), TokensError::Count(0)));
         assert!(matches!(parse("ops read-write short"), TokensError::Line(1)));
-        assert!(matches!(parse(&format!("\nops admin {A}")), TokensError::Line(2)));
+        assert!(matches!(parse(&format!("\nops root {A}")), TokensError::Line(2)));
         assert!(matches!(
             parse(&format!("ops read-only {A}\nops read-only {B}")),
             TokensError::Twice(2)
