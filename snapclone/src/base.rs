@@ -79,6 +79,7 @@ mod tests {
             seq,
             made_unix_ms: 2,
             size_bytes: 0,
+            sector_bytes: None,
             block_bytes: 256 << 10,
             data_bytes: 0,
             new_bytes: 0,

@@ -107,6 +107,7 @@ pub async fn export_guarded<D: BlockDevice>(
         seq: source.moments.first().map_or(0, |m| m.seq.0),
         made_unix_ms: 0,
         size_bytes: device.info().size_bytes,
+        sector_bytes: Some(device.info().sector_bytes),
         block_bytes: repo.block_bytes,
         data_bytes: 0,
         new_bytes: 0,

@@ -96,6 +96,9 @@ pub struct Index {
     pub made_unix_ms: u64,
     /// Size of the volume.
     pub size_bytes: u64,
+    /// The volume's logical sector size. Indexes written by older versions do not have it.
+    #[serde(default)]
+    pub sector_bytes: Option<u32>,
     /// Bytes of a block; the last may be shorter.
     pub block_bytes: u32,
     /// Bytes of blocks that are not all zeros.
@@ -290,6 +293,7 @@ mod tests {
             seq: 9,
             made_unix_ms: 2,
             size_bytes: 300 << 20,
+            sector_bytes: Some(4096),
             block_bytes: 256 << 10,
             data_bytes: 5,
             new_bytes: 4,

@@ -18,7 +18,7 @@ use crate::sdk_error::call_failed;
 use crate::signals::StopSignals;
 use crate::volume::sector_size;
 use clap::Args;
-use ogee_client::{Cluster, OpenMode, Volume};
+use ogee_client::{BlockDevice, Cluster, OpenMode, Volume};
 use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MIN};
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_common::size::ByteLen;
@@ -46,9 +46,9 @@ pub(crate) struct DrillArgs {
     /// The pool of chunkservers for the temporary volume
     #[arg(long, value_parser = names::plain, default_value = "default")]
     pool: String,
-    /// Logical sector size, 512 or 4096; use that of the original volume
-    #[arg(long, value_name = "BYTES", value_parser = sector_size, default_value_t = SECTOR_BYTES)]
-    sector_size: u32,
+    /// Logical sector size, 512 or 4096 [default: that of the backup]
+    #[arg(long, value_name = "BYTES", value_parser = sector_size)]
+    sector_size: Option<u32>,
     #[command(flatten)]
     boot: BootArgs,
     /// The repository, or its name in --repo-config
@@ -73,6 +73,8 @@ struct DrillReport {
     root: String,
     size_bytes: u64,
     data_bytes: u64,
+    /// Logical sector size of the temporary volume.
+    sector_bytes: u32,
     /// Time until the volume was usable.
     restore_ms: f64,
     /// Bytes read through the cluster that match the backup.
@@ -232,7 +234,7 @@ async fn try_out(
         size_bytes: index.size_bytes.next_multiple_of(u64::from(PAGE_BYTES)).max(VOLUME_BYTES_MIN),
         owner: None,
         pool: &args.pool,
-        sector_bytes: args.sector_size,
+        sector_bytes: args.sector_size.or(index.sector_bytes).unwrap_or(SECTOR_BYTES),
         limits: None,
     };
     create_on(cluster, &wish, parent_of(index, repository).map_err(repo_failed)?).await?;
@@ -242,6 +244,7 @@ async fn try_out(
     let name = VolumeRef { path: path.clone(), snapshot: None };
     let volume = open_volume(cluster, &name, OpenMode::ReadWrite { steal: false }).await?;
     report.restore_ms = elapsed_ms(start);
+    report.sector_bytes = volume.info().sector_bytes;
     check(context, &volume, (repo, index), (args.sample, &mut *report)).await?;
     if args.boot.boot {
         report.boot_seconds = Some(args.boot.run(&volume).await? / 1000.0);

@@ -47,9 +47,9 @@ pub(crate) struct RestoreArgs {
     /// The pool of chunkservers that holds it [default: default, or that of the replaced volume]
     #[arg(long, value_parser = names::plain)]
     pool: Option<String>,
-    /// Logical sector size, 512 or 4096; cannot be changed later
-    #[arg(long, value_name = "BYTES", value_parser = sector_size, default_value_t = SECTOR_BYTES)]
-    sector_size: u32,
+    /// Logical sector size, 512 or 4096; cannot be changed later [default: that of the backup]
+    #[arg(long, value_name = "BYTES", value_parser = sector_size)]
+    sector_size: Option<u32>,
     /// Maximum bytes per second read from the repository, e.g. 50MiB
     #[arg(long, value_parser = parse_bytes, value_name = "BYTES")]
     throttle: Option<u64>,
@@ -64,9 +64,8 @@ pub(crate) struct RestoreArgs {
     /// Run in the background as a snapclone task; --repo names a repository in its configuration
     #[arg(long)]
     detach: bool,
-    /// Roll a volume back: the new one inherits its name, owner, pool, sector size, limits and
-    /// trash time. The old one must not be in use; it is kept with its snapshots as
-    /// VOLUME.replaced-TIME
+    /// Roll a volume back: the new one inherits its name, owner, pool, limits and trash time. The
+    /// old one must not be in use; it is kept with its snapshots as VOLUME.replaced-TIME
     #[arg(long, conflicts_with_all = ["detach", "sector_size"])]
     replace: bool,
     #[command(flatten)]
@@ -85,7 +84,7 @@ struct RestoreView {
     replaced: Option<ReplacedVolume>,
 }
 
-/// Settings of the new volume, from the arguments or from the volume it replaces.
+/// Settings of the new volume, from the arguments, the backup or the volume it replaces.
 struct VolumeSettings {
     owner: Option<String>,
     pool: String,
@@ -94,13 +93,17 @@ struct VolumeSettings {
 }
 
 /// Checks the target name before copying gigabytes. The final rename is the authoritative check.
-async fn look_first(cluster: &Cluster, args: &RestoreArgs) -> Result<VolumeSettings, CliError> {
+async fn look_first(
+    cluster: &Cluster,
+    args: &RestoreArgs,
+    index: &Index,
+) -> Result<VolumeSettings, CliError> {
     if !args.replace {
         refuse_taken(cluster, &args.volume).await?;
         return Ok(VolumeSettings {
             owner: args.owner.clone(),
             pool: args.pool.as_deref().unwrap_or(DEFAULT_POOL).to_owned(),
-            sector_bytes: args.sector_size,
+            sector_bytes: args.sector_size.or(index.sector_bytes).unwrap_or(SECTOR_BYTES),
             limits: None,
         });
     }
@@ -117,7 +120,7 @@ async fn look_first(cluster: &Cluster, args: &RestoreArgs) -> Result<VolumeSetti
     Ok(VolumeSettings {
         owner,
         pool: inherited_pool(args.pool.as_deref(), old.pool, &list.pools).to_owned(),
-        sector_bytes: old.sector_bytes.max(SECTOR_BYTES),
+        sector_bytes: index.sector_bytes.unwrap_or(old.sector_bytes.max(SECTOR_BYTES)),
         limits: old.limits,
     })
 }
@@ -166,7 +169,7 @@ async fn act(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
     let repo = args.repo.open().await?;
     let index = repo.find(&args.backup).await.map_err(repo_failed)?;
     let cluster = context.copying_cluster()?;
-    let traits = look_first(&cluster, &args).await?;
+    let traits = look_first(&cluster, &args, &index).await?;
     let start = clock::now();
     let size_bytes = index.size_bytes.next_multiple_of(u64::from(PAGE_BYTES)).max(VOLUME_BYTES_MIN);
     let wish = VolumeSpec {
@@ -245,7 +248,7 @@ async fn lazily(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
         place.open().await.map_err(|e| repo_failed(e).within(format!("open repository {name}")))?;
     let index = repo.find(&args.backup).await.map_err(repo_failed)?;
     let cluster = context.cluster(Some(COMMAND_IO_TIMEOUT))?;
-    let traits = look_first(&cluster, &args).await?;
+    let traits = look_first(&cluster, &args, &index).await?;
     let size_bytes = index.size_bytes.next_multiple_of(u64::from(PAGE_BYTES)).max(VOLUME_BYTES_MIN);
     let wish = VolumeSpec {
         path: &args.volume,
@@ -308,7 +311,7 @@ async fn leave(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
         volume: args.volume.to_string(),
         owner: args.owner.unwrap_or_default(),
         pool: args.pool.unwrap_or_else(|| DEFAULT_POOL.to_owned()),
-        sector_bytes: args.sector_size,
+        sector_bytes: args.sector_size.unwrap_or(0),
         throttle: args.throttle.unwrap_or(0),
     });
     task::leave(context, &work, repository).await

@@ -1,16 +1,16 @@
 //! Overwrites a block device with a disk's content.
 //!
-//! Invariants: nothing is written until the device is opened with `O_EXCL`, which fails if it is
-//! mounted or another program holds it exclusively. Zero ranges are written or discarded, so no old
-//! data remains within the disk's size. The first block (partition table or superblock) is written
-//! last, so a partial copy does not look like a valid disk.
+//! Invariants: nothing is written to a device that is mounted, that QEMU has open, or that another
+//! program holds exclusively. Zero ranges are written or discarded, so no old data remains within
+//! the disk's size. The first block (partition table or superblock) is written last, so a partial
+//! copy does not look like a valid disk.
 
 use crate::copy_out::Sink;
 use crate::error::{CliError, ErrorKind};
+use crate::image::{claim_for_writing, open_exclusively};
 use ogee_client::{ReadData, ReadPiece};
 use ogee_common::size::ByteLen;
-use rustix::fs::{FallocateFlags, Mode, OFlags, fallocate, open};
-use rustix::io::Errno;
+use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
@@ -26,19 +26,8 @@ const ZEROS_MIN: u64 = 64 << 10;
 /// # Errors
 /// [`ErrorKind::Conflict`] if it is in use, [`ErrorKind::NoSpace`] if it is too small.
 pub(crate) fn open_device(path: &Path, size_bytes: u64) -> Result<File, CliError> {
-    let opened = open(path, OFlags::RDWR | OFlags::EXCL | OFlags::CLOEXEC, Mode::empty());
-    let mut file = match opened {
-        Ok(file) => File::from(file),
-        Err(Errno::BUSY) => {
-            let path = path.display();
-            let text = format!(
-                "{path} is in use: it or a partition of it is mounted, or a program has it; \
-                see: lsblk {path}"
-            );
-            return Err(CliError::new(ErrorKind::Conflict, text));
-        }
-        Err(e) => return Err(CliError::file("open", path, e.into())),
-    };
+    let mut file = open_exclusively(path, true)?;
+    claim_for_writing(&file, path)?;
     let has = file.seek(SeekFrom::End(0)).map_err(|e| CliError::file("measure", path, e))?;
     if has < size_bytes {
         let (has, needs) = (ByteLen(has), ByteLen(size_bytes));

@@ -5,6 +5,7 @@
 //! the same `.partial`.
 
 use crate::error::{CliError, ErrorKind};
+use crate::image::claim_for_writing;
 use ogee_common::file_lock;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
@@ -19,6 +20,8 @@ pub(crate) struct PartialFile {
     partial: PathBuf,
     target: PathBuf,
     replace: Replace,
+    /// The file that will be replaced, locked so that no VM starts on it.
+    _old: Option<File>,
     /// A scratch folder in which an external program writes the file.
     workshop: Option<PathBuf>,
     committed: bool,
@@ -28,7 +31,7 @@ impl PartialFile {
     /// Starts writing `target`. If `replace` allows it, the commit replaces an existing file.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`] if the target exists or another process is writing it.
+    /// [`ErrorKind::Conflict`] if the target exists or another process uses it.
     pub(crate) fn create(target: &Path, replace: Replace) -> Result<Self, CliError> {
         let exists = target.symlink_metadata().is_ok();
         if exists && replace == Replace::No {
@@ -37,6 +40,11 @@ impl PartialFile {
         if exists && !target.is_file() {
             let text = format!("{} is not a regular file", target.display());
             return Err(CliError::new(ErrorKind::Usage, text));
+        }
+        let old = exists.then(|| File::open(target)).transpose();
+        let old = old.map_err(|e| CliError::file("open", target, e))?;
+        if let Some(old) = &old {
+            claim_for_writing(old, target)?;
         }
         let mut name = target.as_os_str().to_owned();
         name.push(".partial");
@@ -53,7 +61,8 @@ impl PartialFile {
             Err(TryLockError::Error(e)) => return Err(CliError::file("lock", &partial, e)),
         }
         let target = target.to_owned();
-        let this = Self { file, partial, target, replace, workshop: None, committed: false };
+        let this =
+            Self { file, partial, target, replace, _old: old, workshop: None, committed: false };
         // Data from an earlier attempt must not show through the holes.
         this.file.set_len(0).map_err(|e| CliError::file("empty", &this.partial, e))?;
         Ok(this)

@@ -4,11 +4,12 @@
 //! descriptor (`-`, `/dev/stdout`, `/dev/fd/3`) means that descriptor, not the file on disk behind
 //! it. Classifying a target does not modify it.
 
+use super::device_sink::open_device;
 use super::partial_file::Replace;
 use crate::error::{CliError, ErrorKind};
 use std::fs::File;
 use std::io::IsTerminal;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -65,6 +66,12 @@ impl Target {
             let text =
                 "it is a terminal; name a file, or use a pipe: ogee export VOLUME - | COMMAND";
             return Err(CliError::new(ErrorKind::Usage, text));
+        }
+        if file.metadata().is_ok_and(|meta| meta.file_type().is_block_device())
+            && let Ok(device) = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))
+        {
+            // The shell has opened it without asking whether it is in use.
+            open_device(&device, 0)?;
         }
         Ok(Self::Stream(file))
     }

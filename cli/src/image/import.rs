@@ -50,7 +50,7 @@ pub(crate) enum ImageCommand {
 /// Arguments of `image import`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ImportArgs {
-    /// The image: a file, a block device, a URL (https://...), or - for standard input
+    /// The image: a file, a block device, a pipe, a URL (https://...), or - for standard input
     file: PathBuf,
     /// The new volume; missing folders are created
     #[arg(value_parser = VolumePath::parse)]
@@ -79,7 +79,7 @@ pub(crate) struct ImportArgs {
     /// images: an image can refer to any file on this host
     #[arg(long)]
     allow_references: bool,
-    /// Read an image that a running VM writes to; the copy may be damaged
+    /// Read a mounted device, or an image that a running VM writes to; the copy may be damaged
     #[arg(long)]
     force_share: bool,
 }
@@ -134,9 +134,10 @@ async fn import(context: &Context, args: ImportArgs) -> Result<(), CliError> {
         sector_bytes,
         limits: None,
     };
-    for warning in warnings(&image, size_bytes, args.size)? {
+    for warning in warnings(&image)? {
         context.out.warn(&warning);
     }
+    let has_gpt = gpt_sector_bytes(&image.head()?).is_some();
     let temporary = create(&cluster, &wish).await?;
     let (start, format) = (clock::now(), image.format_name());
     let filled = tokio::select! {
@@ -162,6 +163,11 @@ async fn import(context: &Context, args: ImportArgs) -> Result<(), CliError> {
         seconds,
         bytes_per_second: bytes_per_second(copied.image_bytes, seconds),
     };
+    // The size of a stream is known only now.
+    let rounded = rounded_up(report.image_bytes, report.size_bytes, has_gpt);
+    if let Some(warning) = rounded.filter(|_| args.size.is_none()) {
+        context.out.warn(&warning);
+    }
     context.out.result(&report, ImportView::text)
 }
 
@@ -236,11 +242,7 @@ pub(super) fn sector_bytes(image: &Image, wanted: Option<u32>) -> Result<u32, Cl
     }
 }
 
-pub(super) fn warnings(
-    image: &Image,
-    size_bytes: u64,
-    wanted_bytes: Option<u64>,
-) -> Result<Vec<String>, CliError> {
+pub(super) fn warnings(image: &Image) -> Result<Vec<String>, CliError> {
     let mut all = vec![];
     if let FileKind::Packed(_) = recognise(&image.head()?, &[]) {
         let what = "the disk begins like a compressed file, and is imported as it is";
@@ -251,15 +253,20 @@ pub(super) fn warnings(
         let what = "the image's internal snapshots are not imported, only its current state";
         all.push(format!("{what}: {snapshots:?}"));
     }
-    let image_bytes = image.size_bytes();
-    let has_gpt = gpt_sector_bytes(&image.head()?).is_some();
-    if has_gpt && wanted_bytes.is_none() && size_bytes != image_bytes {
-        all.push(format!(
-            "the volume has {size_bytes} bytes and the image {image_bytes}, so the second partition \
-             table (GPT) is not at the end; the disk works, and `sgdisk -e DISK` in the guest moves it"
-        ));
-    }
     Ok(all)
+}
+
+/// The warning for a volume that is larger than its image.
+pub(super) fn rounded_up(image_bytes: u64, size_bytes: u64, has_gpt: bool) -> Option<String> {
+    let effect = if has_gpt {
+        "the second partition table (GPT) is not at the end; the disk works, and `sgdisk -e DISK` \
+         in the guest moves it"
+    } else {
+        "zeros were added at the end"
+    };
+    (size_bytes != image_bytes).then(|| {
+        format!("the volume has {size_bytes} bytes and the image {image_bytes}, so {effect}")
+    })
 }
 
 /// Attaches, copies, flushes and detaches.

@@ -1,4 +1,4 @@
-//! Detects writes to an image during its import.
+//! Detects other users of an image that is imported, or of the target of an export.
 //!
 //! QEMU locks single bytes of the files that it uses (`block/file-posix.c`): byte 100 + n for
 //! permission n, byte 200 + n if it does not share that permission. We take a reader's locks, so
@@ -9,13 +9,18 @@ use crate::error::{CliError, ErrorKind};
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::SystemTime;
 
 /// A reader's locks: it reads, and does not share writing and resizing.
-const OWN_LOCKS: [libc::off_t; 3] = [100, 201, 203];
+const READER_LOCKS: [libc::off_t; 3] = [100, 201, 203];
 /// The locks of a process that writes, resizes, or does not share reading.
-const FOREIGN_LOCKS: [libc::off_t; 3] = [101, 103, 200];
+const AGAINST_READER: [libc::off_t; 3] = [101, 103, 200];
+/// A writer's locks: it writes, and shares nothing.
+const WRITER_LOCKS: [libc::off_t; 4] = [101, 200, 201, 203];
+/// The locks of a process that reads, writes, or does not share writing.
+const AGAINST_WRITER: [libc::off_t; 3] = [100, 101, 201];
 
 /// A file's size and modification time at the start of the copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +33,7 @@ impl FileStamp {
     /// Records the file's state. Unless `force` is set, fails with [`ErrorKind::Conflict`] if QEMU
     /// has it open for writing.
     pub(super) fn since_now(file: &File, path: &Path, force: bool) -> Result<Self, CliError> {
-        if !force && is_written(file) {
+        if !force && is_taken(file, &READER_LOCKS, &AGAINST_READER) {
             let text = format!(
                 "a running VM writes to {}; stop it first (--force-share reads the image all the \
                  same, and the copy may be damaged)",
@@ -57,14 +62,43 @@ impl FileStamp {
     }
 }
 
-/// Takes a reader's locks until the file is closed, and returns whether another process holds a
-/// writer's locks. Returns `false` on a file system without locks.
-fn is_written(file: &File) -> bool {
-    for byte in OWN_LOCKS {
+/// Keeps VMs from starting on `file` until it is closed. Fails with [`ErrorKind::Conflict`] if QEMU
+/// has it open, even as a backing file. `file` must be open for reading.
+pub(crate) fn claim_for_writing(file: &File, path: &Path) -> Result<(), CliError> {
+    if !is_taken(file, &WRITER_LOCKS, &AGAINST_WRITER) {
+        return Ok(());
+    }
+    let path = path.display();
+    let text = format!("a running VM or another program uses {path}; see which: fuser -v {path}");
+    Err(CliError::new(ErrorKind::Conflict, text))
+}
+
+/// Opens a block device so that nobody can mount it. Fails with [`ErrorKind::Conflict`] if it is
+/// mounted or another program holds it in the same way. QEMU does not.
+pub(crate) fn open_exclusively(path: &Path, write: bool) -> Result<File, CliError> {
+    let opened = File::options().read(true).write(write).custom_flags(libc::O_EXCL).open(path);
+    opened.map_err(|e| {
+        if e.kind() != std::io::ErrorKind::ResourceBusy {
+            return CliError::file("open", path, e);
+        }
+        let path = path.display();
+        let anyway = if write { "" } else { " (--force-share reads it; the copy may be damaged)" };
+        let text = format!(
+            "{path} is in use: it or a partition of it is mounted, or a program has it{anyway}; \
+             see: lsblk {path}"
+        );
+        CliError::new(ErrorKind::Conflict, text)
+    })
+}
+
+/// Takes the locks `own` until the file is closed, and returns whether another process holds one of
+/// `foreign`. Returns `false` on a file system without locks.
+fn is_taken(file: &File, own: &[libc::off_t], foreign: &[libc::off_t]) -> bool {
+    for &byte in own {
         // Fails only if a program other than QEMU holds a lock, or locks are unsupported.
         let _ = fcntl(file, FcntlArg::F_OFD_SETLK(&one_byte(libc::F_RDLCK, byte)));
     }
-    FOREIGN_LOCKS.into_iter().any(|byte| {
+    foreign.iter().any(|&byte| {
         let mut lock = one_byte(libc::F_WRLCK, byte);
         let asked = fcntl(file, FcntlArg::F_OFD_GETLK(&mut lock));
         asked.is_ok() && i32::from(lock.l_type) != libc::F_UNLCK

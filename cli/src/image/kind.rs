@@ -177,8 +177,26 @@ pub(super) fn gpt_sector_bytes(head: &[u8]) -> Option<u32> {
     }
 }
 
+/// The least size of the disk according to its partition table.
+pub(super) fn partitioned_bytes(head: &[u8]) -> Option<u64> {
+    gpt_disk_bytes(head).or_else(|| mbr_disk_bytes(head))
+}
+
+/// The end of the last partition in an MBR, which does not reveal its sector size: we assume 512.
+fn mbr_disk_bytes(head: &[u8]) -> Option<u64> {
+    let entries = head.get(446..512)?.strip_suffix(b"\x55\xaa")?.chunks(16);
+    // The boot sector of a file system has code or text here, and so no valid boot flags.
+    if entries.clone().any(|entry| !matches!(entry[0], 0 | 0x80)) {
+        return None;
+    }
+    let number = |b: &[u8]| u64::from(u32::from_le_bytes([b[0], b[1], b[2], b[3]]));
+    // Byte 4 is the type. 0 is unused; 0xee protects a GPT and may claim any size.
+    let used = entries.filter(|entry| !matches!(entry[4], 0 | 0xee));
+    used.map(|entry| (number(&entry[8..]) + number(&entry[12..])) * 512).max()
+}
+
 /// The disk's size according to its GPT, whose backup header is in the last sector.
-pub(super) fn gpt_disk_bytes(head: &[u8]) -> Option<u64> {
+fn gpt_disk_bytes(head: &[u8]) -> Option<u64> {
     let sector = gpt_sector_bytes(head)?;
     let header = head.get(usize::try_from(sector).ok()?..)?;
     let number = |at: usize| header.get(at..at + 8)?.try_into().ok().map(u64::from_le_bytes);
@@ -220,6 +238,17 @@ mod tests {
                 "{word}"
             );
         }
+    }
+
+    #[test]
+    fn an_mbr_says_where_its_last_partition_ends() {
+        let mut head = with(510, b"\x55\xaa");
+        assert_eq!(partitioned_bytes(&head), None);
+        head[446..462].copy_from_slice(&[0x80, 0, 0, 0, 0x83, 0, 0, 0, 8, 0, 0, 0, 0, 1, 0, 0]);
+        head[462..478].copy_from_slice(&[0, 0, 0, 0, 0xee, 0, 0, 0, 1, 0, 0, 0, 9, 9, 9, 9]);
+        assert_eq!(partitioned_bytes(&head), Some(264 * 512));
+        head[478..485].copy_from_slice(b"BOOTMGR");
+        assert_eq!(partitioned_bytes(&head), None);
     }
 
     #[test]

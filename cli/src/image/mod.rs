@@ -8,12 +8,14 @@
 //! | `input.rs` | streamed input, verified at its end |
 //! | `unpack.rs` | compressed files and tar archives |
 //! | `stream.rs` | copies a streamed raw disk as it arrives |
-//! | `in_use.rs` | detects concurrent writes to the image |
+//! | `in_use.rs` | detects other users of a file or device |
 //! | `source.rs`, `upload.rs` | built-in parallel copy of raw and qcow2 |
 //! | `qemu.rs` | all other formats, copied by `qemu-img` over NBD |
+//! | `data_map.rs` | detects that such an image is cut short |
 //! | `import.rs` | the command: create, copy, flush, and clean up on failure |
 
 mod checksum;
+mod data_map;
 mod import;
 mod in_use;
 mod input;
@@ -30,3 +32,4 @@ mod web;
 mod tests;
 
 pub(crate) use import::{ImageCommand, run};
+pub(crate) use in_use::{claim_for_writing, open_exclusively};

@@ -1,13 +1,13 @@
-//! Opens a file, a block device, standard input or a URL as a disk that can be copied.
+//! Opens a file, a block device, a pipe or a URL as a disk that can be copied.
 //!
 //! Opening is quick and rejects input that is not an image. Packed or streamed input is examined in
 //! a second step, after the caller has checked that the volume name is free. Invariant: an image
 //! cannot pull other files of this host into the volume unless the user allows it.
 
 use super::checksum::{Algorithm, Checksum, WantedChecksum, find_in_list};
-use super::in_use::FileStamp;
+use super::in_use::{FileStamp, open_exclusively};
 use super::input::Input;
-use super::kind::{Driver, FileKind, HEAD_BYTES, TAIL_BYTES, gpt_disk_bytes, recognise};
+use super::kind::{Driver, FileKind, HEAD_BYTES, TAIL_BYTES, partitioned_bytes, recognise};
 use super::qemu::{QemuImage, SafetyOverrides, refers_to};
 use super::source::{ImageSource, raw_size};
 use super::stream::{StreamedDisk, refuse_cut};
@@ -21,8 +21,8 @@ use clap::ValueEnum;
 use ogee_client::BlockDevice;
 use std::fs::File;
 use std::io::{IsTerminal, Seek};
-use std::os::fd::AsFd;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -75,9 +75,9 @@ impl OpenedImage {
     pub(super) async fn open(wanted: ImageRequest) -> Result<Self, CliError> {
         let checksum = expected_checksum(&wanted).await?;
         let path = &wanted.path;
-        if path == Path::new("-") {
+        if is_stdin(path) {
             let input = stdin()?;
-            if !input.metadata().is_ok_and(|m| m.is_file())
+            if !input.metadata().is_ok_and(|m| m.is_file() || m.file_type().is_block_device())
                 || (&input).stream_position().is_ok_and(|at| at != 0)
             {
                 let input = Input::file(input, None, checksum);
@@ -88,7 +88,15 @@ impl OpenedImage {
         if let Some(address) = path.to_str().filter(|p| web::is_address(p)).map(str::to_owned) {
             return Self::of_web(address, wanted, checksum).await;
         }
-        // Do not block on a FIFO without a writer; FIFOs are rejected below.
+        if path.metadata().is_ok_and(|m| m.file_type().is_fifo()) {
+            let path = path.clone();
+            // Waits for a writer.
+            let pipe =
+                blocking(move || File::open(&path).map_err(|e| CliError::file("open", &path, e)));
+            let input = Input::file(pipe.await?, None, checksum);
+            return Ok(Self::Packed(PackedImage { input, wanted }));
+        }
+        // Do not block on a character device; it is rejected below.
         let nonblock = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
         let file = File::options().read(true).custom_flags(nonblock).open(path);
         Self::of_file(file.map_err(|e| CliError::file("open", path, e))?, wanted, checksum).await
@@ -123,6 +131,12 @@ impl OpenedImage {
     ) -> Result<Self, CliError> {
         raw_size(&file, &wanted.path)?;
         let force = wanted.allowed.force_share;
+        if !force && file.metadata().is_ok_and(|m| m.file_type().is_block_device()) {
+            // Standard input has no path of its own.
+            let device = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
+            let device = device.map_err(|e| CliError::file("find", &wanted.path, e))?;
+            file = open_exclusively(&device, false)?;
+        }
         let unchanged = FileStamp::since_now(&file, &wanted.path, force)?;
         let (head, tail) = ends(&file, &wanted.path)?;
         let kind = recognise(&head, &tail);
@@ -156,7 +170,7 @@ async fn expected_checksum(wanted: &ImageRequest) -> Result<Option<Checksum>, Cl
         Some(WantedChecksum::Listed(place)) => place.clone(),
     };
     let path = wanted.path.to_string_lossy();
-    if path == "-" {
+    if is_stdin(&wanted.path) {
         let text = "a list of checksums has none of standard input; give the checksum itself: \
             --checksum sha256:HEX";
         return Err(CliError::new(ErrorKind::Usage, text));
@@ -244,10 +258,7 @@ impl Image {
         let (head, tail) = ends(&file, &path)?;
         let disk = match wanted.format {
             ImageFormat::Auto => match recognise(&head, &tail) {
-                FileKind::Raw => {
-                    refuse_cut(gpt_disk_bytes(&head), raw_size(&file, &path)?, &path)?;
-                    raw(file, &path)?
-                }
+                FileKind::Raw => raw(file, &path)?,
                 FileKind::Qcow2 => qcow2(file, &path, wanted.allowed).await?,
                 FileKind::Foreign(driver) => {
                     foreign(file, &path, (driver, &head, &tail), wanted.allowed).await?
@@ -282,7 +293,12 @@ impl Image {
                 foreign(file, &path, (Driver::Vdi, &head, &tail), wanted.allowed).await?
             }
         };
-        Ok(Self { path, watched, disk })
+        let image = Self { path, watched, disk };
+        if wanted.format == ImageFormat::Auto {
+            let whole_bytes = partitioned_bytes(&image.head()?);
+            refuse_cut(whole_bytes, image.size_bytes(), &image.path, image.format_name())?;
+        }
+        Ok(image)
     }
 
     /// Whether the disk is streamed, so that its size is known only at the end.
@@ -426,6 +442,11 @@ fn ends(file: &File, path: &Path) -> Result<(Vec<u8>, Vec<u8>), CliError> {
     Ok((read(0, HEAD_BYTES)?, read(size.saturating_sub(TAIL_BYTES as u64), TAIL_BYTES)?))
 }
 
+/// `/dev/stdin` cannot be opened by name if it is a socket, as under some SSH servers.
+fn is_stdin(path: &Path) -> bool {
+    path == Path::new("-") || path == Path::new("/dev/stdin")
+}
+
 fn stdin() -> Result<File, CliError> {
     let stdin = std::io::stdin();
     if stdin.is_terminal() {
@@ -438,5 +459,5 @@ fn stdin() -> Result<File, CliError> {
 
 /// The input's name in messages.
 fn shown(path: &Path) -> PathBuf {
-    if path == Path::new("-") { "standard input".into() } else { path.to_owned() }
+    if is_stdin(path) { "standard input".into() } else { path.to_owned() }
 }

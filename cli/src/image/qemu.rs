@@ -4,6 +4,7 @@
 //! untrusted, so its format is always explicit and never probed, no backing file is opened unless
 //! the user allows it, and `qemu-img` has a memory limit and a timeout for inspecting the image.
 
+use super::data_map::DataFiles;
 use super::kind::{Driver, HEAD_BYTES};
 use super::upload::UploadStats;
 use crate::error::{CliError, ErrorKind};
@@ -15,11 +16,11 @@ use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::{Value, json};
 use std::fs::{File, Permissions};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
 use tokio::process::{Child, Command};
 
 /// Inspecting an image takes milliseconds, unless it was crafted to hang `qemu-img`.
@@ -42,6 +43,7 @@ pub(super) struct QemuImage {
     node: String,
     force_share: bool,
     references: bool,
+    data_files: DataFiles,
     /// Virtual size of the disk.
     pub size_bytes: u64,
     /// Names of the internal snapshots.
@@ -69,7 +71,10 @@ impl QemuImage {
         allowed: SafetyOverrides,
     ) -> Result<Self, CliError> {
         let meta = file.metadata().map_err(|e| CliError::file("stat", path, e))?;
-        let seen_as = if allowed.references {
+        // If the image was piped or unpacked, `path` names another file or none.
+        let is_at_path =
+            path.metadata().is_ok_and(|m| (m.dev(), m.ino()) == (meta.dev(), meta.ino()));
+        let seen_as = if allowed.references && is_at_path {
             // Relative references are resolved against the image's folder.
             std::path::absolute(path)
                 .map_err(|e| CliError::file("find", path, e))?
@@ -99,6 +104,7 @@ impl QemuImage {
             node,
             force_share,
             references,
+            data_files: DataFiles::default(),
             size_bytes,
             snapshots,
             head,
@@ -113,11 +119,14 @@ impl QemuImage {
     }
 
     async fn describe(&mut self) -> Result<(), CliError> {
-        let answer = self.ask(&["info", "--output=json", &self.node]).await?;
-        let info: Value = serde_json::from_slice(&answer.stdout)
+        let mut args = vec!["info", "--output=json", &self.node];
+        args.extend(self.references.then_some("--backing-chain"));
+        let answer: Value = serde_json::from_slice(&self.ask(&args).await?.stdout)
             .map_err(|e| CliError::caused(ErrorKind::Failure, "read what qemu-img info says", e))?;
+        let chain = answer.as_array().map_or(std::slice::from_ref(&answer), Vec::as_slice);
+        let info = chain.first().unwrap_or(&answer);
         if !self.references
-            && let Some(other) = other_file(&info, &self.seen_as)
+            && let Some(other) = other_file(info, &self.seen_as)
         {
             return Err(refers_to(&self.path, &format!("{other:?}")));
         }
@@ -126,7 +135,39 @@ impl QemuImage {
             size.ok_or_else(|| CliError::new(ErrorKind::Failure, "qemu-img info names no size"))?;
         let snapshots = info["snapshots"].as_array().into_iter().flatten();
         self.snapshots = snapshots.filter_map(|s| s["name"].as_str().map(str::to_owned)).collect();
+        self.data_files = DataFiles::of(chain, &self.seen_as, self.folder());
         Ok(())
+    }
+
+    /// Where `qemu-img` runs. It resolves a relative data file there, not in the image's folder.
+    fn folder(&self) -> &Path {
+        Path::new(&self.seen_as).parent().filter(|_| self.references).unwrap_or(Path::new("/"))
+    }
+
+    /// Fails if a file ends before its data. The map can be long, so it is read line by line.
+    async fn refuse_cut_files(&self) -> Result<(), CliError> {
+        let failed = |e| CliError::caused(ErrorKind::Failure, "run qemu-img", e);
+        let mut child = self.start(&["map", "--output=json", &self.node])?;
+        let stdout = child.stdout.take();
+        let check = async {
+            let Some(stdout) = stdout else { return Ok(()) };
+            let mut lines = BufReader::new(stdout).lines();
+            while let Some(line) = lines.next_line().await.map_err(failed)? {
+                if let Some(file) = self.data_files.cut_file(&line)? {
+                    let file =
+                        if file == Path::new(&self.seen_as) { self.path.as_path() } else { file };
+                    let text = format!(
+                        "{} is cut short: some of its data lie beyond its end; get it again",
+                        file.display()
+                    );
+                    return Err(CliError::new(ErrorKind::Usage, text));
+                }
+            }
+            Ok(())
+        };
+        let ended = async { child.wait_with_output().await.map_err(failed) };
+        let ((), output) = tokio::try_join!(check, ended)?;
+        if output.status.success() { Ok(()) } else { Err(self.refused(&output.stderr)) }
     }
 
     async fn read_head(&self) -> Result<Vec<u8>, CliError> {
@@ -155,10 +196,7 @@ impl QemuImage {
         command.args(&args[..1]).args(self.force_share.then_some("-U")).args(&args[1..]);
         // Keep the terminal's SIGINT away from qemu-img: we stop it and then clean up.
         command.process_group(0).kill_on_drop(true).env("LC_ALL", "C");
-        // QEMU resolves a relative data file against its working directory, not the image's.
-        command.current_dir(
-            Path::new(&self.seen_as).parent().filter(|_| self.references).unwrap_or(Path::new("/")),
-        );
+        command.current_dir(self.folder());
         let child =
             command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let child = child.map_err(|e| {
@@ -202,6 +240,7 @@ impl QemuImage {
         device: &D,
         progress: &Progress,
     ) -> Result<UploadStats, CliError> {
+        self.refuse_cut_files().await?;
         let folder = private_folder()?;
         let socket = folder.path().join("nbd");
         let config =

@@ -118,7 +118,7 @@ pub(super) fn raw_size(file: &File, path: &Path) -> Result<u64, CliError> {
         return seek(file, SeekFrom::End(0)).map_err(|e| CliError::file("measure", path, e.into()));
     }
     let text = format!(
-        "{} is neither a regular file nor a block device; a pipe is read as -",
+        "{} is neither a regular file nor a block device nor a pipe; name an image",
         path.display()
     );
     Err(CliError::new(ErrorKind::Usage, text))

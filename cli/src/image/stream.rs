@@ -5,7 +5,7 @@
 //! requires.
 
 use super::input::{Input, not_read};
-use super::kind::{TAIL_BYTES, gpt_disk_bytes};
+use super::kind::{TAIL_BYTES, partitioned_bytes};
 use super::upload::{BLOCK_BYTES, BLOCKS_IN_FLIGHT, CELL_BYTES, UploadStats};
 use crate::error::{CliError, ErrorKind};
 use crate::sdk_error::io_failed;
@@ -50,9 +50,9 @@ impl StreamedDisk {
         (input, input_bytes): (Input, Option<u64>),
         is_plain: bool,
     ) -> Result<Self, CliError> {
-        let whole_bytes = gpt_disk_bytes(&head).filter(|_| !is_plain);
+        let whole_bytes = partitioned_bytes(&head).filter(|_| !is_plain);
         if let Some(bytes) = input_bytes {
-            refuse_cut(whole_bytes, bytes, path)?;
+            refuse_cut(whole_bytes, bytes, path, "raw")?;
         }
         // Round down to exclude a possible 512-byte VHD footer.
         let known = input_bytes.map_or(0, |b| b / u64::from(PAGE_BYTES) * u64::from(PAGE_BYTES));
@@ -128,7 +128,7 @@ impl StreamedDisk {
                 }
             }
             if next.is_empty() {
-                refuse_cut(self.whole_bytes, end, &self.path)?;
+                refuse_cut(self.whole_bytes, end, &self.path, "raw")?;
                 self.input.finish()?;
                 return Ok(end);
             }
@@ -155,12 +155,13 @@ pub(super) fn refuse_cut(
     whole_bytes: Option<u64>,
     size_bytes: u64,
     path: &Path,
+    format: &str,
 ) -> Result<(), CliError> {
     match whole_bytes {
         Some(whole) if whole > size_bytes => {
             let text = format!(
-                "{} is cut short: it has {size_bytes} bytes, and by its partition table the disk \
-                 has {whole}; get it again, or take it as it is: --format raw",
+                "{} is cut short: its disk has {size_bytes} bytes, and the partition table needs \
+                 {whole}; get all of it, or take it as it is (unpack it first): --format {format}",
                 path.display()
             );
             Err(CliError::new(ErrorKind::Usage, text))

@@ -2,7 +2,7 @@
 //! packing, files that are no disks, images of strangers, and images that somebody writes to.
 
 use super::checksum::WantedChecksum;
-use super::import::{sector_bytes, warnings};
+use super::import::{rounded_up, sector_bytes, warnings};
 use super::open::{Image, ImageFormat, ImageRequest, OpenedImage};
 use super::qemu::SafetyOverrides;
 use super::web::tests::{Server, whole};
@@ -185,6 +185,14 @@ async fn what_is_no_disk_is_refused() {
             "truncate -s 12M image; echo 'label: gpt' | sfdisk -q image; truncate -s 9M image",
             "cut short",
         ),
+        ("echo ,, | sfdisk -q disk.raw; head -c 9M disk.raw > image", "cut short"),
+        (
+            "echo ,, | sfdisk -q disk.raw; truncate -s 9M disk.raw; \
+             qemu-img convert -O vmdk disk.raw image",
+            "--format vmdk",
+        ),
+        ("truncate -s 2M blank; tar cf image disk.raw blank", "may be a disk"),
+        ("truncate -s 2M blank; tar --format=oldgnu -Scf image blank disk.raw", "may be a disk"),
         ("cp disk.raw b.raw; tar cf image disk.raw b.raw", "several disks"),
         ("fallocate -d disk.raw; tar --format=posix -Scf image disk.raw", "newer kind of tar"),
         (
@@ -243,11 +251,91 @@ async fn images_of_several_files_are_read_when_the_user_allows_it() {
         ("qemu-img create -q -f qcow2 -b disk.raw -F raw image", "qcow2"),
         ("qemu-img convert -O qcow2 -o data_file=data,data_file_raw=on disk.raw image", "qcow2"),
         ("qemu-img convert -O vmdk -o subformat=monolithicFlat disk.raw image", "vmdk"),
+        ("qemu-img convert -O vmdk -o subformat=twoGbMaxExtentSparse disk.raw image", "vmdk"),
     ] {
         let folder = folder();
         sh(folder.path(), way);
         assert_whole(folder.path(), allowed, "image", format).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_image_whose_file_is_cut_short_is_refused() {
+    let convert = |options: &str| format!("qemu-img convert -f raw -O {options} disk.raw image");
+    let backed =
+        "qemu-img convert -O vdi disk.raw base; qemu-img create -q -f qcow2 -b base -F vdi image";
+    let split = "qemu-img create -q -f vmdk -o subformat=twoGbMaxExtentSparse image 3G; \
+        qemu-io -c 'write 0 1M' -c 'write 2G 4M' image";
+    // How it is made, the file that loses its last 2 MiB, and what the error says.
+    let cases = [
+        (convert("vmdk"), "image", "image is cut short"),
+        (convert("vdi"), "image", "image is cut short"),
+        (convert("vdi -o static=on"), "image", "image is cut short"),
+        (convert("qcow2 -o compression_type=zstd"), "image", "image is cut short"),
+        (convert("qcow2 -o extended_l2=on"), "image", "image is cut short"),
+        (convert("qcow2 -o data_file=data"), "data", "data is cut short"),
+        (convert("vmdk -o subformat=monolithicFlat"), "image-flat", "image-flat is cut short"),
+        (backed.to_owned(), "base", "base is cut short"),
+        (split.to_owned(), "image-s002", "image-s002 is cut short"),
+        // Without its footer this is a raw disk, and its partition table tells.
+        (convert("vpc -o subformat=fixed,force_size=on"), "image", "image is cut short"),
+        // qemu-img notices these itself.
+        (convert("vmdk -o subformat=streamOptimized"), "image", "error while reading"),
+        (convert("vpc"), "image", "truncated"),
+        (convert("vhdx -o block_size=1M"), "image", "Could not open"),
+    ];
+    for (way, file, word) in cases {
+        let folder = folder();
+        let fill = "head -c 12M /dev/urandom > disk.raw; echo ,, | sfdisk -q disk.raw";
+        sh(folder.path(), &format!("{fill}; {way}; truncate -s -2M {file}"));
+        let allowed = SafetyOverrides { references: file != "image", force_share: false };
+        let copy = async {
+            let image = open_with(&folder.path().join("image"), ImageFormat::Auto, allowed).await?;
+            let (device, quiet) = (MemoryDevice::new(DISK_BYTES), Progress::new("test", 0, true));
+            image.upload(&device, &quiet, async |_| Ok(())).await
+        };
+        let said = copy.await.expect_err(&way).chain();
+        assert!(said.contains(word), "{way}: {said}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_whole_image_may_end_in_the_middle_of_a_cluster() {
+    for options in ["qcow2 -o extended_l2=on", "qcow2 -o compression_type=zstd", "vmdk", "vdi"] {
+        let folder = folder();
+        let make = format!(
+            "truncate -s +4K disk.raw; qemu-img convert -f raw -O {options} disk.raw image; \
+             qemu-io -c 'write 12M 4k' -c 'write 1M 4k' image"
+        );
+        sh(folder.path(), &make);
+        let image = open(&folder.path().join("image")).await.expect("an image");
+        let format = image.format_name();
+        assert_qemu_agrees(folder.path(), &content(image).await.expect(options), "image", format);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_fifo_is_streamed() {
+    // With references, qemu-img must still read the spooled image and not the path.
+    let allowed = SafetyOverrides { references: true, force_share: false };
+    for (file, format) in [("disk.raw", "raw"), ("disk.vmdk", "vmdk")] {
+        let folder = folder();
+        sh(folder.path(), "qemu-img convert -O vmdk disk.raw disk.vmdk; mkfifo image");
+        let bytes = std::fs::read(folder.path().join(file)).expect("read");
+        let fifo = folder.path().join("image");
+        let writer = std::thread::spawn(move || std::fs::write(fifo, bytes));
+        assert_whole(folder.path(), allowed, file, format).await;
+        writer.join().expect("ended").expect("written");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_iso_is_a_raw_disk() {
+    let folder = folder();
+    let sample = concat!(env!("CARGO_MANIFEST_DIR"), "/src/image/samples/genisoimage.iso.gz");
+    sh(folder.path(), &format!("gzip -dc {sample} > image"));
+    let image = open(&folder.path().join("image")).await.expect("an image");
+    assert_qemu_agrees(folder.path(), &content(image).await.expect("copied"), "image", "raw");
 }
 
 /// A QEMU program that has the image open for writing.
@@ -405,7 +493,7 @@ async fn a_compressed_file_that_is_called_raw_gets_a_warning() {
         let image = open_with(&folder.path().join(name), ImageFormat::Raw, NOTHING)
             .await
             .expect("the user said so");
-        let said = warnings(&image, DISK_BYTES as u64, None).expect("read").concat();
+        let said = warnings(&image).expect("read").concat();
         assert_eq!(said.contains("unpacks nothing"), warns, "{said}");
     }
 }
@@ -431,7 +519,7 @@ async fn internal_snapshots_get_a_warning() {
         sh(folder.path(), &format!("qemu-img convert -O qcow2 {options} disk.raw image"));
         sh(folder.path(), "qemu-img snapshot -c monday image");
         let image = open(&folder.path().join("image")).await.expect("an image");
-        let said = warnings(&image, DISK_BYTES as u64, None).expect("read").concat();
+        let said = warnings(&image).expect("read").concat();
         assert!(said.contains("internal snapshots") && said.contains("monday"), "{said}");
     }
 }
@@ -445,13 +533,11 @@ async fn gpt_image(sector: u32, len: usize) -> Image {
     open(file.path()).await.expect("an image")
 }
 
-#[tokio::test]
-async fn a_gpt_disk_of_an_odd_size_gets_a_warning() {
-    for (len, warns) in [(DISK_BYTES - 512, true), (DISK_BYTES, false)] {
-        let image = gpt_image(512, len).await;
-        let said = warnings(&image, DISK_BYTES as u64, None).expect("read").concat();
-        assert_eq!(said.contains("sgdisk -e"), warns, "{said}");
-    }
+#[test]
+fn a_disk_of_an_odd_size_gets_a_warning() {
+    assert!(rounded_up(512, 4096, true).is_some_and(|said| said.contains("sgdisk -e")));
+    assert!(rounded_up(512, 4096, false).is_some_and(|said| said.contains("zeros")));
+    assert_eq!(rounded_up(4096, 4096, true), None);
 }
 
 #[tokio::test]

@@ -26,6 +26,10 @@ const CELL_BYTES: usize = 64 << 10;
 /// Free space that unpacking must leave: this much, or 5 % of the file system if that is less.
 const ROOM_KEPT_BYTES: u64 = 1 << 30;
 
+/// A file of this size in a tar may be a disk, even if we do not recognise it. The other files of
+/// an OVA are smaller.
+const DISK_BYTES_MIN: u64 = 1 << 20;
+
 /// The folder for temporary unpacked images.
 fn folder() -> PathBuf {
     std::env::var_os("TMPDIR")
@@ -166,7 +170,13 @@ fn only_disk(input: &mut dyn Read, layers: u32) -> Result<File, CliError> {
         }
         let head = head_of(&mut entry)?;
         if matches!(recognise(&head, &[]), FileKind::NoDisk(_) | FileKind::Unknown) {
-            continue;
+            if entry.size() < DISK_BYTES_MIN {
+                continue;
+            }
+            let size = ByteLen(entry.size());
+            let text =
+                format!("{name:?} in it has {size} and may be a disk of unknown kind; {PIPE}");
+            return Err(CliError::new(ErrorKind::Usage, text));
         }
         if let Some((first, _)) = found {
             let text = format!("it has several disks, {first:?} and {name:?}; {PIPE}");

@@ -3,8 +3,9 @@
 
 use crate::cluster::Cluster;
 use serde_json::Value;
-use std::io::Read;
-use std::os::unix::fs::FileExt;
+use std::fs::File;
+use std::io::{Read, Write};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -41,7 +42,6 @@ fn ceph_diff(
 }
 
 fn sha256(bytes: &[u8]) -> String {
-    use std::io::Write;
     let mut child = Command::new("sha256sum")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -64,7 +64,7 @@ fn qemu_img(args: &[&str]) {
 #[test]
 fn a_disk_goes_wherever_it_is_sent() {
     let cluster = Cluster::up(&[]);
-    let file = std::fs::File::create(cluster.path("a.raw")).expect("created");
+    let file = File::create(cluster.path("a.raw")).expect("created");
     file.set_len(SIZE).expect("grown");
     file.write_all_at(&vec![7; 300 << 10], 17 << 20).expect("written");
     file.write_all_at(&vec![8; 4096], SIZE - 4096).expect("written");
@@ -75,6 +75,8 @@ fn a_disk_goes_wherever_it_is_sent() {
     a_reader_that_leaves_is_told_in_one_line(&cluster);
     block_devices_are_overwritten_only_when_forced(&cluster, &raw);
     a_block_device_is_imported(&cluster, &raw);
+    what_a_vm_uses_is_not_overwritten(&cluster, text(&cluster.path("a.raw")));
+    pipes_are_imported_under_any_name(&cluster, &raw);
     other_formats_hold_the_same_disk(&cluster);
     a_copy_follows_by_differences(&cluster, raw);
     empty_tebibytes_cost_nothing(&cluster);
@@ -117,7 +119,7 @@ fn a_reader_that_leaves_is_told_in_one_line(cluster: &Cluster) {
     assert!(said.contains("reader") && !said.contains("panic"), "{said}");
 }
 
-/// A loop device; `None`, with the reason, where there are none.
+/// A loop device; `None` if we are not root.
 struct Loop(String);
 
 impl Loop {
@@ -128,9 +130,8 @@ impl Loop {
                 Some(Self(String::from_utf8_lossy(&done.stdout).trim().to_owned()))
             }
             other => {
-                eprintln!(
-                    "skipped: block devices are not tested, because losetup does not work here: {other:?}"
-                );
+                assert!(!rustix::process::geteuid().is_root(), "losetup failed: {other:?}");
+                eprintln!("skipped: only root can test block devices");
                 None
             }
         }
@@ -161,20 +162,68 @@ fn block_devices_are_overwritten_only_when_forced(cluster: &Cluster, raw: &[u8])
     cluster.json(&["export", "vm@s1", &device.0, "--force"]);
     let now = std::fs::read(&old).expect("read");
     assert!(now[..raw.len()] == *raw && now[raw.len()..] == [9; 8192]);
-    let made = Command::new("mkfs.ext4").args(["-q", "-F", &device.0]).status();
+    what_a_vm_uses_is_not_overwritten(cluster, &device.0);
+    a_mounted_device_is_refused(cluster, &device.0);
+}
+
+fn what_a_vm_uses_is_not_overwritten(cluster: &Cluster, target: &str) {
+    // A VM only reads its backing file.
+    for mode in [&[][..], &["-r"]] {
+        let mut command = Command::new("qemu-io");
+        command.args(["-f", "raw"]).args(mode).arg(target);
+        let mut vm = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("runs");
+        // The prompt comes when the disk is open.
+        vm.stdout.as_mut().expect("a pipe").read_exact(&mut [0]).expect("a prompt");
+        let said = cluster.refused(&["export", "vm@s1", target, "--force"], 4);
+        assert!(said.contains("a running VM"), "{said}");
+        drop(vm.stdin.take());
+        assert!(vm.wait().expect("ended").success());
+    }
+    cluster.json(&["export", "vm@s1", target, "--force"]);
+}
+
+fn a_mounted_device_is_refused(cluster: &Cluster, device: &str) {
     let mount = cluster.path("mount");
     std::fs::create_dir(&mount).expect("a folder");
-    let mounted = made.is_ok_and(|s| s.success())
-        && Command::new("mount").arg(&device.0).arg(&mount).status().is_ok_and(|s| s.success());
-    if !mounted {
-        eprintln!(
-            "skipped: a mounted device is not tested, because mkfs.ext4 or mount does not work here"
-        );
-        return;
+    let run = |program, args: &[&str]| {
+        assert!(Command::new(program).args(args).status().expect(program).success(), "{program}");
+    };
+    let opened = || File::options().read(true).write(true).open(device).expect("opened");
+    let (input, output) = (opened(), opened());
+    run("mkfs.ext4", &["-q", "-F", device]);
+    run("mount", &[device, text(&mount)]);
+    let refused = [
+        cluster.run(&["export", "vm@s1", device, "--force"]),
+        cluster.command(&["export", "vm@s1", "-"]).stdout(output).output().expect("runs"),
+        cluster.run(&["image", "import", device, "mounted"]),
+        cluster.command(&["image", "import", "-", "mounted"]).stdin(input).output().expect("runs"),
+    ];
+    let forced = cluster.run(&["image", "import", device, "mounted", "--force-share"]);
+    run("umount", &[text(&mount)]);
+    for done in refused {
+        let said = String::from_utf8_lossy(&done.stderr);
+        assert!(done.status.code() == Some(4) && said.contains("is mounted"), "{said}");
     }
-    let refused = cluster.run(&["export", "vm@s1", &device.0, "--force"]);
-    assert!(Command::new("umount").arg(&mount).status().expect("umount runs").success());
-    assert_eq!(refused.status.code(), Some(4), "{}", String::from_utf8_lossy(&refused.stderr));
+    assert!(forced.status.success(), "{forced:?}");
+}
+
+fn pipes_are_imported_under_any_name(cluster: &Cluster, raw: &[u8]) {
+    // The image lacks its last sector, so the volume has zeros there.
+    let mut expected = raw[..raw.len() - 512].to_vec();
+    expected.resize(raw.len(), 0);
+    std::fs::write(cluster.path("-"), [9; 4096]).expect("written");
+    for (i, source) in ["-", "/dev/stdin", "/dev/fd/0"].into_iter().enumerate() {
+        let volume = format!("piped{i}");
+        let mut command = cluster.command(&["image", "import", source, &volume, "--format", "raw"]);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut import = command.spawn().expect("ogee runs");
+        let sent = import.stdin.take().expect("a pipe").write_all(&raw[..raw.len() - 512]);
+        let done = import.wait_with_output().expect("ended");
+        let said = String::from_utf8_lossy(&done.stderr);
+        assert!(sent.is_ok() && done.status.success(), "{source}: {said}");
+        assert!(said.contains("zeros were added"), "{source}: {said}");
+        assert_eq!(cluster.checksum(&volume), sha256(&expected), "{source}");
+    }
 }
 
 fn a_block_device_is_imported(cluster: &Cluster, raw: &[u8]) {
@@ -276,19 +325,41 @@ fn what_does_not_fit_changes_nothing(cluster: &Cluster, diff: &[u8]) {
 /// Each of these took a step for every MiB, or a question for every 16 MiB: minutes in this build.
 fn empty_tebibytes_cost_nothing(cluster: &Cluster) {
     cluster.json(&["volume", "create", "big", "--size", "16T"]);
-    cluster.json(&["snapshot", "create", "big@s"]);
-    let sum = cluster.json(&["checksum", "big@s", "--tree"])["sha256_tree"].clone();
+    cluster.json(&["snapshot", "create", "big@empty"]);
+    let sum = |volume| cluster.json(&["checksum", volume, "--tree"])["sha256_tree"].clone();
     // The tree hash of 2^24 parts of zeros, by the definition.
-    assert_eq!(sum, "c4956bd82f66f03f3ff22f8a96d60c5be8f735df97063332bd28a539d84ca39d");
     assert_eq!(
-        cluster.json(&["export", "big@s", "big.qcow2", "--format", "qcow2"])["data_bytes"],
-        0
+        sum("big@empty"),
+        "c4956bd82f66f03f3ff22f8a96d60c5be8f735df97063332bd28a539d84ca39d"
     );
+    let (size, at, len) = (16u64 << 40, 9u64 << 40, 128u64 << 10);
+    let diff = ceph_diff(Some("empty"), Some("s"), size, &[(at, len, 7)]);
+    std::fs::write(cluster.path("big.diff"), diff).expect("written");
+    cluster.json(&["import-diff", "big", "big.diff"]);
+    let is_little = |said: &Value, field: &str| {
+        let bytes = said[field].as_u64().expect("a number");
+        assert!((1..=1 << 20).contains(&bytes), "{field}: {said}");
+    };
+    is_little(&cluster.json(&["export", "big@s", "big.qcow2", "--format", "qcow2"]), "data_bytes");
+    // The largest file of ext4 is 4 KiB short of 16 TiB.
+    let source = if File::create(cluster.path("probe")).and_then(|f| f.set_len(size)).is_ok() {
+        "big@s"
+    } else {
+        let diff = ceph_diff(None, None, 15 << 40, &[(at, len, 7)]);
+        std::fs::write(cluster.path("less.diff"), diff).expect("written");
+        cluster.json(&["volume", "create", "less", "--size", "15T"]);
+        cluster.json(&["import-diff", "less", "less.diff"]);
+        "less"
+    };
+    assert_eq!(cluster.json(&["export", source, "big.raw"])["data_bytes"], len);
+    let (file, mut read) =
+        (File::open(cluster.path("big.raw")).expect("opened"), vec![0; 128 << 10]);
+    file.read_exact_at(&mut read, at).expect("read");
+    assert!(read.iter().all(|b| *b == 7) && file.metadata().expect("stat").blocks() < 2048);
     let url = cluster.url();
     cluster.json(&["backup", "init", "--repo", &url]);
-    cluster.json(&["backup", "create", "big@s", "--repo", &url]);
-    assert_eq!(
-        cluster.json(&["restore", "big@s", "big2", "--repo", &url])["size_bytes"],
-        16u64 << 40
-    );
+    is_little(&cluster.json(&["backup", "create", "big@s", "--repo", &url]), "read_bytes");
+    let restored = cluster.json(&["restore", "big@s", "big2", "--repo", &url]);
+    is_little(&restored, "read_bytes");
+    assert!(restored["size_bytes"] == size && sum("big2") == sum("big@s"), "{restored}");
 }

@@ -27,6 +27,27 @@ fn tasks_come_to_the_same_end_whoever_dies() {
     cancelled(&cluster);
     scheduled(&cluster);
     a_group_takes_no_second_cut(&cluster);
+    every_restore_keeps_the_sector_size(&cluster);
+}
+
+fn every_restore_keeps_the_sector_size(cluster: &Cluster) {
+    let url = cluster.url();
+    let in_repo = |args: &[&str]| cluster.json(&[args, &["--repo", &url]].concat());
+    let sector = |volume| cluster.json(&["volume", "info", volume])["sector_bytes"].clone();
+    cluster.json(&["volume", "create", "wide", "--size", "1M", "--sector-size", "4096"]);
+    in_repo(&["backup", "create", "wide"]);
+    assert_eq!(in_repo(&["backup", "drill", "wide"])["sector_bytes"], 4096);
+    in_repo(&["restore", "wide", "plain"]);
+    in_repo(&["restore", "wide", "narrow", "--sector-size", "512"]);
+    assert_eq!(sector("narrow"), 512);
+    in_repo(&["restore", "wide", "narrow", "--replace"]);
+    let lazily = ["--lazy", "--no-hydrate", "--repo", "main", "--repo-config", "snapclone.toml"];
+    cluster.json(&[&["restore", "wide", "lazy"][..], &lazily].concat());
+    let _snapclone = cluster.snapclone("");
+    cluster.json(&["task", "watch", &cluster.leave(&["restore", "wide", "by-task"])]);
+    for volume in ["plain", "narrow", "lazy", "by-task"] {
+        assert_eq!(sector(volume), 4096, "{volume}");
+    }
 }
 
 /// As if an owner had failed, deleted its snapshots, and died before it ended the task.

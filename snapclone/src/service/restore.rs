@@ -21,7 +21,7 @@ use crate::repository::Repository;
 use crate::restore::restore;
 use crate::throttle::Throttle;
 use ogee_client::{OpenMode, Volume};
-use ogee_common::limits::{PAGE_BYTES, VOLUME_BYTES_MIN};
+use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MIN};
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds as m;
@@ -41,9 +41,8 @@ pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value, Tas
     let repo = job.open().await?;
     let index = resolve(job, &repo, &task.backup).await?;
     step("restore-resolved");
-    let size_bytes = index.size_bytes.next_multiple_of(u64::from(PAGE_BYTES)).max(VOLUME_BYTES_MIN);
     let temporary = temporary(job, task)?;
-    create(job, task, &temporary, size_bytes).await?;
+    create(job, task, &temporary, &index).await?;
     step("restore-noted");
     fill(job, &temporary, (&repo, &index), &Throttle::new(task.throttle)).await?;
     step("restore-filled");
@@ -129,8 +128,13 @@ async fn create(
     job: &Job<'_>,
     task: &RestoreTask,
     temporary: &VolumePath,
-    size_bytes: u64,
+    index: &Index,
 ) -> Result<(), TaskFailure> {
+    let size_bytes = index.size_bytes.next_multiple_of(u64::from(PAGE_BYTES)).max(VOLUME_BYTES_MIN);
+    let sector_bytes = match task.sector_bytes {
+        0 => index.sector_bytes.unwrap_or(SECTOR_BYTES),
+        wanted => wanted,
+    };
     let id = match stat(job, temporary).await? {
         Some(volume) => volume.id,
         None => {
@@ -141,7 +145,7 @@ async fn create(
                 owner: task.owner.clone(),
                 create_parents: true,
                 pool: task.pool.clone(),
-                sector_bytes: task.sector_bytes,
+                sector_bytes,
                 limits: None,
             };
             match job.cluster.mds().create_volume(request).await {

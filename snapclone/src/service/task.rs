@@ -68,7 +68,7 @@ pub struct RestoreTask {
     pub owner: String,
     /// The pool of chunkservers that holds it.
     pub pool: String,
-    /// Logical sector size in bytes, 512 or 4096; 0 means 512.
+    /// Logical sector size in bytes, 512 or 4096; 0 means that of the backup.
     #[serde(default)]
     pub sector_bytes: u32,
     /// Download limit in bytes per second; 0 means no limit.

@@ -70,7 +70,7 @@ pub(super) struct NewRestore {
     /// The volume's chunkserver pool. Default: `default`.
     #[serde(default)]
     pool: Option<String>,
-    /// Logical sector size in bytes, 512 or 4096. Default: 512.
+    /// Logical sector size in bytes, 512 or 4096. Default: that of the backup.
     #[serde(default)]
     sector_bytes: Option<u32>,
     /// Download limit in bytes per second; 0 means no limit.
@@ -287,8 +287,7 @@ pub(super) async fn restore(
             "leave lazy out: the volume shows when all its data is there",
         ));
     }
-    let sector_bytes = new.sector_bytes.unwrap_or(512);
-    if !matches!(sector_bytes, 512 | 4096) {
+    if let Some(sector_bytes) = new.sector_bytes.filter(|bytes| !matches!(bytes, 512 | 4096)) {
         return Err(Problem::new(
             ProblemKind::InvalidArgument,
             format!("sector_bytes {sector_bytes}: 512 or 4096 are possible"),
@@ -305,7 +304,7 @@ pub(super) async fn restore(
         volume,
         owner: new.owner,
         pool,
-        sector_bytes,
+        sector_bytes: new.sector_bytes.unwrap_or(0),
         throttle: new.throttle,
     });
     make(&api, &work, repository, (&headers, &principal)).await
