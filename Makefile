@@ -14,7 +14,7 @@ UNIT_FILES := $(foreach dir,$(UNIT_FOLDERS),$(notdir $(basename $(wildcard $(dir
 UNIT_TREES := $(foreach dir,$(UNIT_FOLDERS),$(notdir $(patsubst %/main.rs,%,$(wildcard $(dir)*/main.rs))))
 UNIT_TESTS := $(addprefix --test ,$(sort $(UNIT_FILES) $(UNIT_TREES)))
 
-.PHONY: help deps rocksdb moto build dist install install-units deb demo test lint test-unit test-sim test-process test-vm test-radosgw test-s3-servers test-postgres test-operations test-host in-turn browser old-build compat torture operator sim stalls fuzz bench bench-quick bench-nbd bench-scale bench-lists bench-recovery bench-boots bench-backups bench-balance
+.PHONY: help deps rocksdb moto build dist install install-units deb test-deb demo test lint test-unit test-sim test-process test-vm test-radosgw test-s3-servers test-postgres test-operations test-host in-turn browser old-build compat torture operator sim stalls fuzz bench bench-quick bench-nbd bench-scale bench-lists bench-recovery bench-boots bench-backups bench-balance
 
 help: ## what there is
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -57,6 +57,10 @@ install-units: ## put the systemd units, their user, the folder of sockets and t
 # OGEE_BINARY=path packages that binary, and nothing is compiled.
 deb: $(if $(OGEE_BINARY),,dist) ## make the Debian package: $(CARGO_TARGET_DIR)/deb/ogee_*.deb
 	scripts/deb.sh "$(or $(OGEE_BINARY),$(CARGO_TARGET_DIR)/dist/ogee)" "$(CARGO_TARGET_DIR)/deb"
+
+test-deb: deb ## install the package in a fresh Debian: on three hosts in containers, and in a guest (root)
+	scripts/try-deb.sh "$(CARGO_TARGET_DIR)"/deb/ogee_*.deb
+	scripts/try-guest.sh "$(CARGO_TARGET_DIR)"/deb/ogee_*.deb
 
 demo: rocksdb ## boot a VM from a lazy clone on an embedded cluster, snapshot, damage, roll back, kill a chunkserver
 	cargo build $(CARGO_FLAGS) --bin ogee --bin demo
@@ -128,11 +132,12 @@ compat: $(if $(OGEE_BINARY),,build) ## QEMU, libvirt and NBD clients of three De
 
 # TORTURE_ARGS is for the torture: `make torture TORTURE_ARGS='--seconds 90 --runs 20 --seed 7'`. It needs root.
 TORTURE_ARGS ?= --minutes 20
-torture: rocksdb ## real processes under kills, stops, partitions and full disks, the whole history checked; then the long searches
+torture: rocksdb old-build ## real processes under kills, stops, partitions and full disks, the whole history checked; then the long searches
 	cargo build $(CARGO_FLAGS) --bin ogee --example torture --example operator
 	$(if $(AS_ROOT),sudo -E) "$(CARGO_TARGET_DIR)/release/examples/torture" $(TORTURE_ARGS)
 	"$(CARGO_TARGET_DIR)/release/examples/operator" $(or $(SEED),1) $(STEPS)
 	$(MAKE) sim SEEDS=500
+	OGEE_SEED=$$(date +%s) cargo test $(CARGO_FLAGS) --test process upgrade::
 	OGEE_FUZZ_ROUNDS=20 cargo test $(CARGO_FLAGS) --test process fuzz_smoke::
 
 # make operator SEED=7 STEPS=2000; the same seed types the same commands.

@@ -41,14 +41,21 @@ if [ ! -e installed ]; then
 		$0 == "## One host" { here = 1 }
 		here && /^```/ { if (inside) exit; inside = 1; next }
 		inside' install.md)
-	type_in "ogee volume create vm1 --size 1G"
+	type_in "head -c 8M /dev/urandom >image && ogee image import image vm1 --format raw"
+	type_in "echo admin admin $(od -An -N16 -tx8 /dev/urandom | tr -d ' ') >/etc/ogee/tokens"
+	type_in "chgrp ogee /etc/ogee/tokens && chmod 640 /etc/ogee/tokens"
 	touch installed
 	sync
 fi
 for i in $(seq 120); do ogee status --exit-code >/dev/null && break; sleep 1; done
 type_in "ogee status --exit-code"
-type_in "ogee volume info vm1"
-type_in "systemctl enable --now ogee-vhost-blk ogee-mds"
+type_in "ogee export vm1 - | cmp - image"
+type_in "systemctl enable --now ogee-vhost-blk ogee-mds ogee-console"
+# A unit that crashes again and again never counts as failed.
+sleep 15
+for unit in ogee-{mds,chunkserver@disk{1,2,3},vhost-blk,console}; do
+	type_in "systemctl is-active $unit && systemctl show -P NRestarts $unit | grep -x 0"
+done
 [ -z "$(systemctl list-units --failed --plain --no-legend | grep ogee)" ] || fail "a unit failed"
 systemctl list-units --plain --no-legend 'ogee-*'
 echo GUEST-DONE

@@ -600,11 +600,12 @@ struct OutView {
 
 async fn set_out(context: &Context, id: u32, out: bool) -> Result<(), CliError> {
     let doing = || format!("chunkserver {id}");
-    context
-        .mds()?
-        .set_out(m::SetOutRequest { chunkserver: id, out })
-        .await
-        .map_err(|e| call_failed(&doing(), &e))?;
+    let mds = context.mds()?;
+    let request = m::SetOutRequest { chunkserver: id, out };
+    mds.set_out(request).await.map_err(|e| call_failed(&doing(), &e))?;
+    if out && let Ok(list) = mds.list_moves().await {
+        moves::warn_of_stranded(context, list.stranded);
+    }
     context.out.result(&OutView { chunkserver: id, out }, |_| {
         if out {
             format!(

@@ -36,7 +36,7 @@ make_image() {
         mkdir -p "$home/files$(dirname "$path")"
         cp -al "$path" "$home/files$path" 2>/dev/null || cp -a "$path" "$home/files$path"
         left=$((left - size))
-    done < <(du -xsm /usr/*/* 2>/dev/null | sort -rn)
+    done < <(du -xsm /usr/*/* /opt/* ~/.rustup/* ~/.pyenv/* 2>/dev/null | sort -rn)
     truncate -s "${gib}G" "$home/disk.raw"
     mke2fs -q -t ext4 -d "$home/files" "$home/disk.raw"
     rm -rf "$home/files"
@@ -137,7 +137,8 @@ table() {
     echo "- date: $(date -u '+%Y-%m-%d %H:%M UTC')"
     echo "- CPU: $(nproc) x $(sed -n 's/^model name.*: //p' /proc/cpuinfo | head -n 1)"
     echo "- $("$ogee" --version) ($(basename "$(dirname "$ogee")") build), $("$restic" version | cut -d ' ' -f 1,2), $("$borg" --version)"
-    echo "- image: ext4, $gib GiB, full of files of this machine; median of $repetitions rounds"
+    echo "- image: ext4, $gib GiB, with $(du -m "$home/disk.raw" | cut -f 1) MiB of files of this" \
+        "machine; median of $repetitions rounds"
     echo
     echo "Ogee backs up a volume with three replicas, the others a file. The cluster's CPU time"
     echo "counts. All encrypt. The second backup follows 64 writes of 512 KiB."

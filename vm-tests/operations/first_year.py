@@ -1,7 +1,7 @@
 """The first year of a cluster, under a guest that verifies what it writes.
 
 It begins with the program in OGEE_OLD_BIN, if that is set. With --bars, on a quiet machine, the
-guest's p99 must stay within three times that of the quiet cluster.
+guest's p99 must stay within three times that of the quiet cluster, and no write may take 5 s.
 """
 
 import os
@@ -14,11 +14,12 @@ from hosts import OGEE, Guest, Host, attempt, cluster, ogee, say, scenario, sh, 
 OLD = os.environ.get("OGEE_OLD_BIN") or OGEE
 BARS = "--bars" in sys.argv
 MIB = 1 << 20
+UNKNOWN_QUESTION, NO = 2, 4  # Exit codes of ok-to-stop.
 
 
 def may_stop(host):
     done = attempt(f"cluster ok-to-stop --host {host.name}")
-    if done.returncode != 2:
+    if done.returncode != UNKNOWN_QUESTION:
         return done.returncode == 0
     status = ogee("status")  # The old MDS does not know the question.
     return status["copysets_with_leader"] == status["copysets"] and not status["copysets_degraded"]
@@ -30,7 +31,8 @@ def change_version(hosts, program):
         host.stop()
         host.start(program)
         wait_for("its replicas", lambda: 0 < host.listed()["free_bytes"])
-        time.sleep(2)  # The old MDS cannot tell whether a replica has caught up.
+        if attempt("cluster ok-to-stop 1").returncode == UNKNOWN_QUESTION:
+            time.sleep(2)  # The old MDS cannot tell whether a replica has caught up.
 
 
 def shares():
@@ -77,7 +79,7 @@ def story():
     for program, what in [(OGEE, "upgraded"), (OLD, "went back"), (OGEE, "upgraded again")]:
         change_version(hosts, program)
         say(what)
-    assert attempt("cluster ok-to-stop 1 2 3").returncode != 0, "a new MDS leader agrees to anything"
+    assert attempt("cluster ok-to-stop 1 2 3").returncode == NO, "a new MDS leader says yes"
     wait_for("finalising", lambda: attempt("cluster upgrade --finalize").returncode == 0)
     assert wait_for("the client", lambda: ogee("cluster upgrade")["clients"])[0]["version"]
     grow(hosts)
@@ -102,10 +104,11 @@ def story():
 
     writes, p99, longest = guest.stop()
     say(f"{writes} writes: p99 {p99:.1f} ms (quiet: {quiet:.1f} ms), longest {longest:.0f} ms")
+    guest.reread(writes)
     assert ogee("checksum archive")["sha256"] == archive
     text("verify volume vm1")
     assert ogee("status")["health"] == "served"
-    assert p99 <= 3 * quiet or not BARS
+    assert (p99 <= 3 * quiet and longest < 5000) or not BARS
 
 
 scenario(story)

@@ -7,6 +7,7 @@ addresses, and nothing outlives it. Each host has its own network namespace on a
 import contextlib
 import json
 import os
+import random
 import signal
 import subprocess
 import sys
@@ -165,10 +166,11 @@ class Guest:
         wait_for("the attach", lambda: ogee(f"volume info {volume}")["attached"] and socket.exists())
 
     def start(self, iops=100):
-        self.fio = spawn("fio", f"""fio --name=guest --ioengine=nbd --uri={self.uri} --thread
-            --rw=randwrite --bs=4k --rate_iops={iops} --time_based --runtime=1h --randrepeat=0
-            --verify=crc32c --verify_backlog=16 --verify_fatal=1 --verify_state_save=0
-            --output-format=json --output={self.name}.json""".split())
+        self.job = f"""fio --name=guest --ioengine=nbd --uri={self.uri} --thread --rw=randwrite
+            --bs=4k --randseed={random.getrandbits(31)} --verify=crc32c --verify_fatal=1
+            --verify_state_save=0 --output-format=json --output={self.name}.json""".split()
+        pace = f"--rate_iops={iops} --time_based --runtime=1h --verify_backlog=16"
+        self.fio = spawn("fio", self.job + pace.split())
         return self
 
     def stop(self):
@@ -181,6 +183,11 @@ class Guest:
         assert job["error"] == 0 and job["read"]["total_ios"] > 0, job
         times = job["write"]["clat_ns"]
         return times["N"], times["percentile"]["99.000000"] / 1e6, times["max"] / 1e6
+
+    def reread(self, writes):
+        """Verifies the writes of the last run once more. They must not have filled the volume."""
+        again = spawn("fio", self.job + ["--verify_only", f"--number_ios={writes}", "--iodepth=8"])
+        assert again.wait(300) == 0, "a write was lost"
 
 
 @contextlib.contextmanager

@@ -32,6 +32,8 @@ struct MovesView {
     moves: Vec<MoveView>,
     /// Replicas on chunkservers that are out, which have no move yet.
     waiting: u32,
+    /// Those of them that no disk can take.
+    stranded: u32,
     bytes_left: u64,
     bytes_per_second: u64,
 }
@@ -48,9 +50,10 @@ impl From<m::Move> for MoveView {
 }
 
 impl From<m::MoveList> for MovesView {
-    fn from(m::MoveList { moves, waiting, bytes_left, bytes_per_second }: m::MoveList) -> Self {
+    fn from(list: m::MoveList) -> Self {
+        let m::MoveList { moves, waiting, stranded, bytes_left, bytes_per_second } = list;
         let moves = moves.into_iter().map(MoveView::from).collect();
-        Self { moves, waiting, bytes_left, bytes_per_second }
+        Self { moves, waiting, stranded, bytes_left, bytes_per_second }
     }
 }
 
@@ -95,9 +98,21 @@ async fn list(mds: &Mds) -> Result<MovesView, CliError> {
     Ok(mds.list_moves().await.map_err(|e| call_failed("list moves", &e))?.into())
 }
 
+/// Says so if replicas wait in vain.
+pub(super) fn warn_of_stranded(context: &Context, replicas: u32) {
+    if replicas > 0 {
+        context.out.warn(&format!(
+            "no disk can take {}: each needs room in a zone that its copyset does not use; add a \
+             disk, or take one back with ogee cluster in",
+            counted(replicas as usize, "replica")
+        ));
+    }
+}
+
 pub(super) async fn run(context: &Context, watch: bool) -> Result<(), CliError> {
     let mds = context.mds()?;
     let mut view = list(&mds).await?;
+    warn_of_stranded(context, view.stranded);
     if watch {
         let progress = Progress::new("rebuild", view.bytes_left, context.global.json);
         while !view.is_done() {

@@ -9,6 +9,9 @@ use ogee_proto::mds as m;
 use serde::Serialize;
 use std::net::{IpAddr, SocketAddr};
 
+/// An MDS node counts only if it answers its leader within this time after the question.
+const NODES_AWAITED_MS: u64 = 1500;
+
 #[derive(Debug, Serialize)]
 struct OkToStopView {
     ok: bool,
@@ -70,17 +73,23 @@ fn objection(reply: &m::CheckStopReply) -> Option<String> {
 
 /// Returns the reason, if any, not to stop the MDS nodes. Fails if a node is unknown.
 fn mds_objection(status: &m::ClusterStatusReply, ids: &[u32]) -> Result<Option<String>, CliError> {
+    let votes = |node: &m::MdsPeer| node.up && matches!(&node.role[..], "leader" | "voter");
+    // A node that has just died still counts as up.
+    let is_doubtful = |node: &&m::MdsPeer| {
+        votes(node) && node.silent_ms >= NODES_AWAITED_MS && !ids.contains(&node.id)
+    };
+    let doubtful = status.mds.iter().filter(is_doubtful).count();
     let mut voters = 0;
     for id in ids {
         let node = status.mds.iter().find(|n| n.id == *id);
         let node = node.ok_or_else(|| {
             CliError::new(ErrorKind::NotFound, format!("there is no MDS node {id}: ogee mds ls"))
         })?;
-        voters += u32::from(node.up && matches!(&node.role[..], "leader" | "voter"));
+        voters += usize::from(votes(node));
     }
     let left =
         "the rest of the MDS would be no majority: nothing could be made, attached or changed";
-    Ok((voters > status.mds_may_fail).then(|| left.to_owned()))
+    Ok((voters > (status.mds_may_fail as usize).saturating_sub(doubtful)).then(|| left.to_owned()))
 }
 
 /// Fails with `Conflict` if stopping is unsafe.
@@ -114,6 +123,7 @@ pub(super) async fn run(context: &Context, args: OkToStopArgs) -> Result<(), Cli
         objections.extend(objection(&reply));
     }
     if !view.mds.is_empty() {
+        tokio::time::sleep(std::time::Duration::from_millis(NODES_AWAITED_MS)).await;
         let status = mds.cluster_status().await.map_err(|e| call_failed("look at the MDS", &e))?;
         objections.extend(mds_objection(&status, &view.mds)?);
     }
@@ -138,7 +148,7 @@ mod tests {
             node(3, true, "voter"),
             node(4, true, "standby"),
         ];
-        let status =
+        let mut status =
             m::ClusterStatusReply { mds, mds_may_fail: 1, ..m::ClusterStatusReply::default() };
         assert_eq!(mds_objection(&status, &[1]).expect("known"), None);
         assert_eq!(
@@ -148,5 +158,8 @@ mod tests {
         );
         assert!(mds_objection(&status, &[1, 2]).expect("known").is_some());
         assert!(mds_objection(&status, &[9]).is_err());
+        status.mds[2].silent_ms = NODES_AWAITED_MS;
+        assert!(mds_objection(&status, &[1]).expect("known").is_some(), "one has just died");
+        assert_eq!(mds_objection(&status, &[3]).expect("known"), None);
     }
 }

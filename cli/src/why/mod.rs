@@ -74,8 +74,19 @@ fn describe(cause: DelayCause, name: impl Fn(u32) -> String) -> String {
     }
 }
 
-fn advice(cause: DelayCause, volume: &m::Volume) -> String {
+/// Bytes per second that a chunkserver sends or fetches for rebuilds and moves.
+fn copy_rate(chunkserver: &m::Chunkserver) -> u64 {
+    let load = chunkserver.load.unwrap_or_default();
+    load.per_second(load.copied_in_bytes + load.copied_out_bytes)
+}
+
+fn advice(cause: DelayCause, sample: &m::IoSample, volume: &m::Volume) -> String {
+    let copies = |id| sample.chunkservers.iter().any(|c| c.id == id && copy_rate(c) > 0);
     match cause {
+        // A drain would only add to the copying.
+        DelayCause::Disk(id) | DelayCause::Host(id) if copies(id) => {
+            "It is copying replicas; ask again when that has ended: ogee cluster moves".to_owned()
+        }
         DelayCause::Limits => {
             let limits = qos::describe(&qos::view(volume_limits(volume.limits.as_ref())));
             format!("They are: {limits}. To change them: ogee volume set --help")
@@ -111,8 +122,7 @@ fn notes(sample: &m::IoSample, client: &m::ClientSample) -> Vec<String> {
         notes.push(format!("IO waits on {}: ogee cluster outage", counted(stopped, "copyset")));
     }
     for c in sample.chunkservers.iter().filter(|c| used.contains(&c.id)) {
-        let load = c.load.unwrap_or_default();
-        let copied = ByteLen(load.per_second(load.copied_in_bytes + load.copied_out_bytes));
+        let copied = ByteLen(copy_rate(c));
         let troubles = [
             (c.state != "up", format!("is {}", c.state)),
             (c.full, "is full".to_owned()),
@@ -157,14 +167,14 @@ impl WhyView {
             Some(c) if c.ios == 0 => {
                 format!("IO stands still: {} in flight, none ended.", c.in_flight)
             }
-            Some(_) => view.conclude(&volume),
+            Some(_) => view.conclude(sample, &volume),
         };
         view.causes.retain(|cause| cause.percent >= SHOWN_PERCENT);
         view
     }
 
     /// Names one chunkserver only if it has most of the time of its kind of cause.
-    fn conclude(&mut self, volume: &m::Volume) -> String {
+    fn conclude(&mut self, sample: &m::IoSample, volume: &m::Volume) -> String {
         let of_kind = |first: &CauseView| -> u64 {
             let same =
                 self.causes.iter().filter(|c| discriminant(&c.cause) == discriminant(&first.cause));
@@ -189,7 +199,7 @@ impl WhyView {
             "IO waits {} % of its time for {}. {}",
             first.percent,
             first.text,
-            advice(first.cause, volume)
+            advice(first.cause, sample, volume)
         )
     }
 
@@ -217,4 +227,35 @@ pub(crate) async fn run(context: &Context, args: WhyArgs) -> Result<(), CliError
     let sample = context.mds()?.sample_io(request).await;
     let sample = sample.map_err(|e| call_failed(&format!("watch volume {}", args.volume), &e))?;
     context.out.result(&WhyView::of(&sample), WhyView::text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The answer for one read that took 50 ms on a chunkserver that copies so many bytes.
+    fn answer(copied_in_bytes: u64) -> WhyView {
+        let load = m::DiskLoad { micros: 3_000_000, copied_in_bytes, ..Default::default() };
+        let read =
+            m::RequestTimes { chunkserver: 1, reads: 1, read_micros: 50_000, ..Default::default() };
+        let requests = vec![read];
+        let client = m::ClientSample { ios: 1, io_micros: 50_000, requests, ..Default::default() };
+        let disk =
+            m::Chunkserver { id: 1, state: "up".into(), load: Some(load), ..Default::default() };
+        let replicas = vec![m::Replica { chunkserver: 1, ..Default::default() }];
+        WhyView::of(&m::IoSample {
+            client: Some(client),
+            chunkservers: vec![disk],
+            copysets: vec![m::Copyset { replicas, ..Default::default() }],
+            ..Default::default()
+        })
+    }
+
+    #[test]
+    fn a_disk_that_is_busy_with_a_rebuild_is_not_to_be_drained() {
+        assert!(answer(0).answer.ends_with("ogee cluster out 1"));
+        let rebuilding = answer(30 << 20);
+        assert!(rebuilding.answer.contains("copying replicas"), "{rebuilding:?}");
+        assert!(rebuilding.notes[0].contains("10 MiB/s"), "{rebuilding:?}");
+    }
 }

@@ -172,6 +172,16 @@ impl Liveness {
         }
     }
 
+    /// Records that a chunkserver has started. It is not steady, however short its absence was.
+    pub(crate) fn restarted(&self, id: ChunkserverId) {
+        self.lock().steady.insert(id, clock::now());
+    }
+
+    /// Whether a heartbeat of the chunkserver arrived after this moment.
+    pub(crate) fn heard_after(&self, id: ChunkserverId, moment: Instant) -> bool {
+        self.lock().seen.get(&id).is_some_and(|(at, _)| *at > moment)
+    }
+
     /// Records a chunkserver's orphans.
     pub(crate) fn note_orphans(&self, id: ChunkserverId, orphans: &[(CopysetId, ReplicaId)]) {
         let mut state = self.lock();

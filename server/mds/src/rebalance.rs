@@ -1,5 +1,5 @@
 //! Plans replica moves so that every disk of a pool holds its share, by capacity, and so that a
-//! nearly full disk gets room. Pure; the leader calls it once a second if nothing needs a rebuild.
+//! nearly full disk gets room. Pure; the leader calls it once a second if no rebuild can start.
 //!
 //! Invariants:
 //! - A move starts only while every disk of the pool has been up for a while, and every replica of
@@ -68,7 +68,7 @@ impl DiskShare {
     /// trade, as they may share a file system.
     fn should_give(&self, bytes: u64, taker: &Self) -> bool {
         let (own, other) = (self.room.without(bytes), taker.room.with(bytes));
-        if other.free_bytes <= other.capacity_bytes / 50 {
+        if !taker.room.can_take(bytes) {
             return false;
         }
         let has_gap = other.used_percent() + MARGIN_PERCENT <= own.used_percent();
@@ -84,6 +84,11 @@ impl DiskRoom {
     fn used_percent(self) -> u64 {
         self.capacity_bytes.saturating_sub(self.free_bytes).saturating_mul(100)
             / self.capacity_bytes
+    }
+
+    /// Whether 2 % stay free after these bytes were added.
+    pub(crate) fn can_take(self, bytes: u64) -> bool {
+        self.free_bytes.saturating_sub(bytes) > self.capacity_bytes / 50
     }
 
     pub(crate) fn is_nearly_full(self) -> bool {
@@ -110,7 +115,7 @@ impl DiskRoom {
 impl ClusterScene {
     /// The next rebalancing move, if one should start now.
     pub(crate) fn rebalance(&self) -> Option<MoveAction> {
-        if self.rebalance_paused || self.moves.len() >= REBALANCE_MOVES_MAX || self.waiting() > 0 {
+        if self.rebalance_paused || self.moves.len() >= REBALANCE_MOVES_MAX {
             return None;
         }
         let Transfer { copyset, replica, to, .. } = self.next_transfer()?;
@@ -356,6 +361,16 @@ mod tests {
             None,
             "no room there"
         );
+    }
+
+    #[test]
+    fn a_replica_with_nowhere_to_go_does_not_hold_up_the_others() {
+        let copysets = [vec![vec![1, 2, 3]; 8], vec![vec![1, 2, 5]]].concat();
+        let mut grown = scene(&[(0, 1), (1, 1), (2, 1), (0, 1), (2, 1)], &copysets);
+        grown.chunkservers.get_mut(&ChunkserverId(5)).expect("known").out = true;
+        grown.copysets_max = 8;
+        assert_eq!((grown.plan(), grown.stranded()), (vec![], 1));
+        assert!(grown.rebalance().is_some());
     }
 
     #[test]

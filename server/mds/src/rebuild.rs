@@ -3,9 +3,10 @@
 //!
 //! A failed replica (damaged or missing on a working disk) is rebuilt in place, as a new replica on
 //! the same chunkserver. The most degraded copysets come first and go to the least loaded targets.
-//! A move is cancelled if its target goes away. Invariants:
+//! A move is cancelled if its target goes away or fills up. Invariants:
 //! - Any other replica moves only off a chunkserver that is out. The target is up, not out, in the
 //!   same pool, below its copyset limit, and in a zone that no other replica of the copyset uses.
+//!   It has room for the replica, because a full disk stops the writes of all its copysets.
 //! - A move starts only while a majority of the copyset's replicas is up and healthy.
 //! - The target's build understands every log entry in use.
 //! - At most [`MOVES_MAX`] moves run at once, [`MOVES_PER_TARGET_MAX`] per target, so that rebuilds
@@ -79,6 +80,23 @@ pub(crate) enum MoveAction {
     },
 }
 
+/// What a disk holds, and what is on its way there.
+#[derive(Debug, Clone, Copy, Default)]
+struct TargetLoad {
+    /// Including those on their way.
+    replicas: usize,
+    moves: usize,
+    incoming_bytes: u64,
+}
+
+impl TargetLoad {
+    fn add(&mut self, bytes: u64) {
+        self.replicas += 1;
+        self.moves += 1;
+        self.incoming_bytes += bytes;
+    }
+}
+
 impl ClusterScene {
     fn is_up(&self, id: ChunkserverId) -> bool {
         self.chunkservers.get(&id).is_some_and(|c| c.up)
@@ -125,19 +143,50 @@ impl ClusterScene {
         without.map(|(_, row)| self.missing(row)).sum()
     }
 
+    /// How many of the waiting replicas have no disk to go to.
+    pub(crate) fn stranded(&self) -> usize {
+        let mut loads = self.disk_loads();
+        // They do not merely wait for their turn.
+        loads.values_mut().for_each(|load| (load.moves, load.incoming_bytes) = (0, 0));
+        let without = self.copysets.iter().filter(|(id, _)| !self.moves.contains_key(id));
+        let count = |(id, row): &(CopysetId, CopysetRow)| {
+            self.to_replace(row)
+                .filter(|lost| self.target(*id, row, lost, &loads).is_none())
+                .count()
+        };
+        without.map(count).sum()
+    }
+
+    /// The size of a replica; 0 until it is counted, so that a guess never holds up a rebuild.
+    fn counted_bytes(&self, id: CopysetId) -> u64 {
+        self.replica_bytes.get(&id).copied().unwrap_or(0)
+    }
+
+    fn disk_loads(&self) -> HashMap<ChunkserverId, TargetLoad> {
+        let mut loads: HashMap<ChunkserverId, TargetLoad> = HashMap::new();
+        for replica in self.copysets.iter().flat_map(|(_, row)| &row.replicas) {
+            loads.entry(replica.chunkserver).or_default().replicas += 1;
+        }
+        for (copyset, moving) in &self.moves {
+            loads.entry(moving.added.chunkserver).or_default().add(self.counted_bytes(*copyset));
+        }
+        loads
+    }
+
     /// The moves to start or cancel now.
     pub(crate) fn plan(&self) -> Vec<MoveAction> {
         let mut actions: Vec<MoveAction> = vec![];
-        let mut load: HashMap<ChunkserverId, usize> = HashMap::new();
-        for replica in self.copysets.iter().flat_map(|(_, row)| &row.replicas) {
-            *load.entry(replica.chunkserver).or_default() += 1;
-        }
-        let mut onto: HashMap<ChunkserverId, usize> = HashMap::new();
-        for (copyset, moving) in &self.moves {
-            *onto.entry(moving.added.chunkserver).or_default() += 1;
-            *load.entry(moving.added.chunkserver).or_default() += 1;
+        let mut loads = self.disk_loads();
+        for (copyset, row) in &self.copysets {
+            let Some(moving) = self.moves.get(copyset) else { continue };
             let target = moving.added.chunkserver;
-            if moving.state == MoveState::Adding && (!self.is_up(target) || self.is_out(target)) {
+            let room = self.chunkservers.get(&target).and_then(|c| c.room);
+            // A rebuild in place has nowhere else to go.
+            let is_full = room.is_some_and(|room| room.free_bytes == 0)
+                && row.replicas.iter().all(|r| r.chunkserver != target);
+            if moving.state == MoveState::Adding
+                && (!self.is_up(target) || self.is_out(target) || is_full)
+            {
                 actions.push(MoveAction::Cancel { copyset: *copyset, added: moving.added.replica });
             }
         }
@@ -158,9 +207,8 @@ impl ClusterScene {
             else {
                 continue;
             };
-            let Some(to) = self.target(row, lost, &load, &onto) else { continue };
-            *load.entry(to).or_default() += 1;
-            *onto.entry(to).or_default() += 1;
+            let Some(to) = self.target(*copyset, row, lost, &loads) else { continue };
+            loads.entry(to).or_default().add(self.counted_bytes(*copyset));
             actions.push(MoveAction::Start {
                 copyset: *copyset,
                 conf_epoch: row.conf_epoch,
@@ -179,28 +227,30 @@ impl ClusterScene {
 
     fn target(
         &self,
+        copyset: CopysetId,
         row: &CopysetRow,
         lost: &ReplicaRow,
-        load: &HashMap<ChunkserverId, usize>,
-        onto: &HashMap<ChunkserverId, usize>,
+        loads: &HashMap<ChunkserverId, TargetLoad>,
     ) -> Option<ChunkserverId> {
+        let load = |id: ChunkserverId| loads.get(&id).copied().unwrap_or_default();
+        let room = |id: ChunkserverId| self.chunkservers.get(&id).and_then(|c| c.room);
         let own = lost.chunkserver;
         if self.failed.contains(&lost.replica) && self.is_up(own) && !self.is_out(own) {
-            let busy = onto.get(&own).is_some_and(|n| *n >= MOVES_PER_TARGET_MAX);
-            return (!busy).then_some(own);
+            return (load(own).moves < MOVES_PER_TARGET_MAX).then_some(own);
         }
-        let of = |map: &HashMap<ChunkserverId, usize>, id| map.get(&id).copied().unwrap_or(0);
         let fits = |id: &ChunkserverId| {
+            let bytes = load(*id).incoming_bytes + self.counted_bytes(copyset);
             self.may_hold(*id, row, lost)
-                && of(onto, *id) < MOVES_PER_TARGET_MAX
-                && of(load, *id) < self.copysets_max as usize
+                && load(*id).moves < MOVES_PER_TARGET_MAX
+                && load(*id).replicas < self.copysets_max as usize
+                && room(*id).is_none_or(|room| room.can_take(bytes))
         };
         let candidates = self.chunkservers.keys().copied().filter(fits);
         // Fewest replicas per byte first, and nearly full disks last.
         candidates.min_by_key(|id| {
-            let room = self.chunkservers.get(id).and_then(|c| c.room);
+            let room = room(*id);
             let capacity = u128::from(room.map_or(1, |room| room.capacity_bytes));
-            let density = ((of(load, *id) as u128 + 1) << 64) / capacity;
+            let density = ((load(*id).replicas as u128 + 1) << 64) / capacity;
             (room.is_some_and(|room| room.is_nearly_full()), density, *id)
         })
     }
@@ -229,7 +279,7 @@ impl ClusterScene {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_MAX;
     use proptest::prelude::*;
@@ -259,7 +309,12 @@ mod tests {
         (CopysetId(id), CopysetRow { pool: POOL, conf_epoch: 1, replicas })
     }
 
-    fn scene(zones: &[usize], copysets: &[&[u32]]) -> ClusterScene {
+    pub(crate) fn moving(copyset: u32, from: u32, to: u32) -> MoveRow {
+        let (removed, added) = (replica(copyset, from).replica, replica(copyset, to));
+        MoveRow { removed, added, state: MoveState::Adding, started_unix_ms: 0 }
+    }
+
+    pub(crate) fn scene(zones: &[usize], copysets: &[&[u32]]) -> ClusterScene {
         let chunkservers =
             (1u32..).zip(zones).map(|(id, z)| (ChunkserverId(id), candidate(*z))).collect();
         let copysets = (1u32..).zip(copysets).map(|(id, on)| copyset(id, on)).collect();
@@ -314,13 +369,8 @@ mod tests {
     fn a_move_onto_a_dead_target_is_given_up() {
         let mut s = scene(&[0, 1, 2, 1], &[&[1, 2, 3]]);
         change(&mut s, 2, |c| c.out = true);
-        let added = replica(1, 4);
-        let row = MoveRow {
-            removed: ReplicaId(102),
-            added,
-            state: MoveState::Adding,
-            started_unix_ms: 0,
-        };
+        let row = moving(1, 2, 4);
+        let added = row.added;
         s.moves.insert(CopysetId(1), row.clone());
         assert_eq!(s.plan(), vec![]);
         change(&mut s, 4, |c| c.up = false);
@@ -330,6 +380,36 @@ mod tests {
         );
         s.moves.insert(CopysetId(1), MoveRow { state: MoveState::Cancelling, ..row });
         assert_eq!(s.plan(), vec![]);
+    }
+
+    #[test]
+    fn a_drain_never_fills_a_disk() {
+        let mut s = scene(&[0, 1, 2, 1], &[&[1, 2, 3], &[1, 2, 3]]);
+        s.replica_bytes = HashMap::from([(CopysetId(1), 300), (CopysetId(2), 300)]);
+        change(&mut s, 2, |c| c.out = true);
+        let with_free = |s: &mut ClusterScene, free_bytes| {
+            let room = DiskRoom { capacity_bytes: 1000, free_bytes, data_bytes: 0 };
+            change(s, 4, |c| c.room = Some(room));
+            (s.plan().len(), s.stranded())
+        };
+        assert_eq!(with_free(&mut s, 700), (2, 0));
+        assert_eq!(with_free(&mut s, 500), (1, 0), "the first takes the room of the second");
+        assert_eq!(with_free(&mut s, 310), (0, 2), "a reserve stays free");
+        s.moves.insert(CopysetId(1), moving(1, 2, 4));
+        with_free(&mut s, 0);
+        assert!(matches!(s.plan()[..], [MoveAction::Cancel { .. }]), "guests have filled it");
+    }
+
+    #[test]
+    fn copysets_with_the_fewest_replicas_are_rebuilt_first() {
+        // Disk 2 is only drained. Disk 4 is dead, and there are not enough turns for all.
+        let mut s = scene(&[0, 1, 2, 1, 1], &[&[1, 2, 3], &[1, 2, 3], &[1, 4, 3], &[1, 4, 3]]);
+        change(&mut s, 2, |c| c.out = true);
+        change(&mut s, 4, |c| (c.out, c.up) = (true, false));
+        let copyset = |action: &MoveAction| match action {
+            MoveAction::Start { copyset, .. } | MoveAction::Cancel { copyset, .. } => copyset.0,
+        };
+        assert_eq!(s.plan().iter().map(copyset).collect::<Vec<_>>(), [3, 4]);
     }
 
     #[test]

@@ -15,6 +15,7 @@ use ogee_common::checksum::crc32c;
 use ogee_common::clock::{self, Instant};
 use ogee_common::sim::{self, Canary};
 use ogee_disk::{DataDir, DiskError};
+use ogee_proto::data::{PROTOCOL_MAX, PROTOCOL_MIN};
 use ogee_proto::{BUILD_VERSION, FEATURE_LEVEL, mds};
 use ogee_raft::AddressBook;
 use serde::{Deserialize, Serialize};
@@ -303,6 +304,8 @@ impl NodeBook {
             gone: state.gone.iter().copied().collect(),
             version: BUILD_VERSION.to_owned(),
             level: FEATURE_LEVEL,
+            protocol_min: PROTOCOL_MIN.into(),
+            protocol_max: PROTOCOL_MAX.into(),
         }
     }
 

@@ -221,11 +221,14 @@ impl Core {
                     own.id == node && instance.is_some_and(|i| own.instance[..] == i)
                 };
                 if reply.member && reply.own.as_ref().is_some_and(is_it) {
-                    self.watch.answered(
-                        node,
-                        book::roster_of(&reply.nodes),
-                        (reply.version, reply.level),
-                    );
+                    let build = ogee_proto::mds::DaemonVersion {
+                        version: reply.version,
+                        level: reply.level,
+                        protocol_min: reply.protocol_min,
+                        protocol_max: reply.protocol_max,
+                        ..Default::default()
+                    };
+                    self.watch.answered(node, book::roster_of(&reply.nodes), build);
                 }
             }
             ProbeResult::Older => self.watch.is_older(node),

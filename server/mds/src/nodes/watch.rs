@@ -6,6 +6,7 @@
 use crate::machine::nodes::Roster;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::Term;
+use ogee_proto::mds::DaemonVersion;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -39,8 +40,8 @@ struct WatchState {
     term: Term,
     since: Option<Instant>,
     answers: BTreeMap<u32, (Instant, Roster)>,
-    /// Version and level of their builds.
-    builds: BTreeMap<u32, (String, u32)>,
+    /// What they said about their builds.
+    builds: BTreeMap<u32, DaemonVersion>,
     /// Nodes known to run older builds, and when each last answered.
     older: BTreeMap<u32, Instant>,
 }
@@ -61,8 +62,8 @@ impl NodeWatch {
         }
     }
 
-    /// Records a node's answer: its roster, and its build's version and level.
-    pub(crate) fn answered(&self, node: u32, knows: Roster, build: (String, u32)) {
+    /// Records a node's answer: its roster and its build.
+    pub(crate) fn answered(&self, node: u32, knows: Roster, build: DaemonVersion) {
         let mut state = self.lock();
         state.older.remove(&node);
         state.builds.insert(node, build);
@@ -78,8 +79,8 @@ impl NodeWatch {
         state.older.insert(node, clock::now());
     }
 
-    /// Version and level of a node's build, if it has reported them.
-    pub(crate) fn build(&self, node: u32) -> Option<(String, u32)> {
+    /// A node's build, if it has reported it.
+    pub(crate) fn build(&self, node: u32) -> Option<DaemonVersion> {
         self.lock().builds.get(&node).cloned()
     }
 
@@ -123,7 +124,7 @@ mod tests {
         assert!(watch.seen(3).is_lost());
         watch.is_older(3);
         assert!(watch.seen(3).is_up(), "it works");
-        let build = ("2".to_owned(), 1);
+        let build = DaemonVersion { level: 1, ..DaemonVersion::default() };
         watch.answered(3, Roster::new(), build.clone());
         assert_eq!(watch.build(3), Some(build));
         assert!(watch.may_seed(&[2, 3]) && watch.seen(3).is_up());

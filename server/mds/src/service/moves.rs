@@ -411,6 +411,7 @@ impl Core {
         let rate = loads.map(|load| load.copy_rate).sum();
         mds::MoveList {
             waiting: u32::try_from(scene.waiting()).unwrap_or(u32::MAX),
+            stranded: u32::try_from(scene.stranded()).unwrap_or(u32::MAX),
             bytes_left: moves.iter().map(|m| m.bytes - m.copied_bytes).chain(queued).sum(),
             bytes_per_second: if moves.is_empty() { 0 } else { rate },
             moves,

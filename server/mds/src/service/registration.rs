@@ -81,6 +81,7 @@ impl Core {
         if let Some(reply) = self.judge(&new, &holder, &r)? {
             return Ok(reply);
         }
+        self.live.restarted(holder.id);
         if r.incarnation == 0 || level == 0 {
             return self.register_older_build(new).await;
         }

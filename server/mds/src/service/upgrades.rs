@@ -14,6 +14,7 @@ use crate::liveness::{Health, Vitals};
 use crate::machine::command::Command;
 use crate::machine::level;
 use crate::machine::row::{ChunkserverRow, VolumeRow};
+use ogee_proto::data::{PROTOCOL_MAX, PROTOCOL_MIN};
 use ogee_proto::{BUILD_VERSION, FEATURE_LEVEL, mds};
 use std::collections::BTreeMap;
 
@@ -47,21 +48,18 @@ impl Core {
         let own = self.nodes.own.number;
         let nodes =
             self.mds_nodes()?.0.into_iter().filter(|node| node.role != "removed").map(|node| {
-                let known = if node.id == own {
-                    Some((BUILD_VERSION.to_owned(), FEATURE_LEVEL))
+                let build = if node.id == own {
+                    mds::DaemonVersion {
+                        version: BUILD_VERSION.to_owned(),
+                        level: FEATURE_LEVEL,
+                        protocol_min: PROTOCOL_MIN.into(),
+                        protocol_max: PROTOCOL_MAX.into(),
+                        ..mds::DaemonVersion::default()
+                    }
                 } else {
-                    self.watch.build(node.id)
+                    self.watch.build(node.id).unwrap_or_default()
                 };
-                let (version, level) = known.unwrap_or_default();
-                mds::DaemonVersion {
-                    mds: true,
-                    id: node.id,
-                    addr: node.addr,
-                    version,
-                    level,
-                    up: node.up,
-                    ..mds::DaemonVersion::default()
-                }
+                mds::DaemonVersion { mds: true, id: node.id, addr: node.addr, up: node.up, ..build }
             });
         let rows = self.read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?))?;
         let chunkservers = rows.into_iter().map(|(id, row)| {

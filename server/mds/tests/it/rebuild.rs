@@ -107,7 +107,7 @@ impl Play {
                 uuid: player.uuid.clone().into(),
                 addr: player.addr.clone(),
                 capacity_bytes: 1 << 40,
-                free_bytes: 1 << 39,
+                free_bytes: 7 << 37,
                 copysets: player.held.iter().map(report).collect(),
                 held: player
                     .held
@@ -161,6 +161,17 @@ impl Play {
         }
     }
 
+    /// Asks while the players report. Returns the copysets that stand still now, and whether the
+    /// stop would hit any.
+    async fn check_stop(&mut self, c: &mut Client, stopped: &[u32]) -> (u32, bool) {
+        let (mut asker, request) =
+            (c.clone(), m::CheckStopRequest { chunkservers: stopped.into() });
+        let call = tokio::spawn(async move { asker.check_stop(request).await });
+        self.until("the answer", c, async |_, _| call.is_finished()).await;
+        let reply = call.await.expect("no panic").expect("known").into_inner();
+        (reply.stopped_now, reply.stopped_then > 0)
+    }
+
     async fn until(
         &mut self,
         what: &str,
@@ -191,30 +202,18 @@ async fn a_silent_chunkserver_is_given_up_and_told_to_delete_when_it_is_back() {
     let cluster = Cluster::start(1);
     let (mut play, mut c) = Play::start(&cluster, 8).await;
 
-    let check = async |c: &mut Client, stopped: &[u32]| {
-        let reply = c
-            .check_stop(m::CheckStopRequest { chunkservers: stopped.to_vec() })
-            .await
-            .expect("known")
-            .into_inner();
-        assert_eq!(reply.copysets, 8);
-        (reply.stopped_now, reply.stopped_then > 0)
-    };
     let victim = play.players[1].id;
     let others: Vec<u32> = play.players.iter().map(|p| p.id).filter(|id| *id != victim).collect();
-    assert_eq!(check(&mut c, &[]).await, (8, false), "nobody has been up for long");
-    assert_eq!(check(&mut c, &others).await, (8, true), "which is no reason to say yes");
-    play.until("everybody to be up for a while", &mut c, async |_, c| {
-        check(c, &[victim]).await == (0, false)
-    })
-    .await;
-    assert_eq!(check(&mut c, &others[..2]).await, (0, true), "two of four");
+    assert_eq!(play.check_stop(&mut c, &[]).await, (8, false), "nobody has been up for long");
+    assert_eq!(play.check_stop(&mut c, &others).await, (8, true), "no reason to say yes");
+    let patience = clock::now() + DEADLINE;
+    while play.check_stop(&mut c, &[victim]).await != (0, false) {
+        assert!(clock::now() < patience, "waited in vain for everybody to be up for a while");
+    }
+    assert_eq!(play.check_stop(&mut c, &others[..2]).await, (0, true), "two of four");
     let old: BTreeSet<(u32, u64)> = play.players[1].held.iter().map(|(c, r)| (*c, *r)).collect();
     play.silent = Some(victim);
-    play.until("the next not to be stopped", &mut c, async |_, c| {
-        check(c, &others[..1]).await == (0, true)
-    })
-    .await;
+    assert_eq!(play.check_stop(&mut c, &others[..1]).await, (0, true), "one has just stopped");
     play.until("the silent one to be given up", &mut c, async |_, c| {
         out(c, victim).await == "silent"
     })
@@ -250,7 +249,7 @@ async fn who_is_given_up_by_a_person_stays_so_and_is_forgotten_when_empty() {
     let (mut play, mut c) = Play::start(&cluster, 4).await;
     let victim = play.players[2].id;
     let remove = m::RemoveChunkserverRequest { chunkserver: victim };
-    assert!(cluster::refused(c.remove_chunkserver(remove).await).1.contains("give it up first"));
+    assert!(cluster::refused(c.remove_chunkserver(remove).await).1.contains("ogee cluster out"));
     c.set_out(m::SetOutRequest { chunkserver: victim, out: true }).await.expect("out");
     // It is there all the time, leads its groups, and hands everything over.
     play.until("it to be drained", &mut c, async |p, _| p.players[2].held.is_empty()).await;

@@ -35,6 +35,10 @@ fn what_was_placed_is_applied_after_restarts_and_sent_to_those_that_lack_it() {
         );
         assert!(node.wal.stats().placed_bytes > 900_000, "and are not in the log");
         assert!(node.wal.stats().bytes < 900_000, "{:?}", node.wal.stats());
+        // A follower may apply entries before they are on its disk.
+        wait("all entries to be flushed", || {
+            node.wal.stats().entries > node.group(1).applied_index()
+        });
     }
     cluster.all().into_iter().for_each(|p| cluster.kill(p));
     cluster.all().into_iter().for_each(|p| cluster.boot(p));
