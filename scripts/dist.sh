@@ -17,12 +17,7 @@ build() {
 }
 
 take_profile() {
-	local raw tools
-	tools=$(rustc --print sysroot)/lib/rustlib/$host/bin
-	[ -x "$tools/llvm-profdata" ] || rustup component add llvm-tools || {
-		echo "dist: no llvm-profdata, which rustup's component llvm-tools has; OGEE_PROFILE=none builds without a profile" >&2
-		exit 1
-	}
+	local raw
 	raw=$CARGO_TARGET_DIR/profile
 	rm -rf "$raw"
 	echo "dist: taking a profile (once; about 15 minutes on two cores)" >&2
@@ -35,6 +30,12 @@ take_profile() {
 	rm -rf "$raw"
 }
 
+tools=$(rustc --print sysroot)/lib/rustlib/$host/bin
+if [ "$kept" != none ] && ! compgen -G "$kept/*.profdata" >/dev/null && [ ! -x "$tools/llvm-profdata" ] &&
+	! rustup component add llvm-tools; then
+	echo "dist: rustup's llvm-tools are missing, so this build has no profile and is slower" >&2
+	kept=none
+fi
 if [ "$kept" = none ]; then
 	build ""
 else

@@ -81,6 +81,8 @@ impl Default for Timing {
 pub struct ClusterConfig {
     /// Addresses of the MDS nodes, `host:port`; at least one.
     pub mds: Vec<String>,
+    /// Do not adopt the addresses that the MDS reports for its nodes, as they would bypass a proxy.
+    pub is_behind_proxy: bool,
     /// The transport: plain TCP by default, or TLS.
     pub network: Network,
     /// Describes this client in `volume info`: host, program, pid.

@@ -176,7 +176,9 @@ impl AttachWatcher {
                 }
                 at.grow(state.size_bytes);
                 at.limit(volume_limits(state.limits.as_ref()));
-                at.cluster.mds.learn(&state.mds);
+                if !at.cluster.config.is_behind_proxy {
+                    at.cluster.mds.learn(&state.mds);
+                }
             }
             Event::Hold(token) => {
                 self.holding = None;

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 const SIZE: u64 = 64 << 20;
 /// Slow enough to be struck in the middle.
-const PACE: &str = "flatten_mib_per_second = 2";
+const PACE: &str = "flatten_mib_per_second = 1";
 
 /// Has the chunkservers flatten and merge slowly.
 pub(super) fn slow_down(cluster: &mut Cluster) -> Result<()> {
@@ -79,6 +79,15 @@ async fn a_flattened_clone_outlives_its_parent() -> Result<()> {
         started["flatten_total"].as_u64().is_some_and(|total| total > 0),
         "it did not start: {started}"
     );
+    load.goes_on(&running, 50).await?;
+    cluster.ok(&["volume", "flatten", "clone", "--cancel"])?;
+    ensure!(progress(&cluster)? == (0, 0), "it is cancelled");
+    let refused = cluster.refused(&["snapshot", "rm", "golden@s"])?;
+    ensure!(
+        refused.contains("clone"),
+        "the parent is in use as long as the flatten is not over: {refused}"
+    );
+    cluster.ok(&["volume", "flatten", "clone"])?;
     for victim in ["cs-2", "cs-1"] {
         let (done, total) = progress(&cluster)?;
         ensure!(done < total, "it was over before {victim} died: {done} of {total}; slow it down");
@@ -89,13 +98,6 @@ async fn a_flattened_clone_outlives_its_parent() -> Result<()> {
     }
     cluster.ok(&["snapshot", "create", "clone@middle"])?;
     let middle = cluster.checksum("clone@middle")?;
-    cluster.ok(&["volume", "flatten", "clone", "--cancel"])?;
-    ensure!(progress(&cluster)? == (0, 0), "it is cancelled");
-    let refused = cluster.refused(&["snapshot", "rm", "golden@s"])?;
-    ensure!(
-        refused.contains("clone"),
-        "the parent is in use as long as the flatten is not over: {refused}"
-    );
     let flat = cluster.json(&["volume", "flatten", "clone", "--wait", "--json"])?;
     ensure!(
         flat["depth"] == 0 && flat["parent"] == "" && flat["flatten_total"] == 0,

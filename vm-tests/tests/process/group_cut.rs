@@ -29,6 +29,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 async fn connect(addr: String) -> Result<Sdk> {
     let config = ClusterConfig {
         mds: vec![addr],
+        is_behind_proxy: true,
         description: "group cut".to_owned(),
         ..ClusterConfig::default()
     };

@@ -20,6 +20,7 @@ async fn open(mds: String) -> Result<Volume> {
     let config = ClusterConfig {
         mds: vec![mds],
         description: "rollback fence".to_owned(),
+        is_behind_proxy: true,
         ..ClusterConfig::default()
     };
     let sdk = Sdk::connect(config).await?;

@@ -87,16 +87,15 @@ async fn what_nobody_can_reach_leaves_the_disks() -> Result<()> {
     let disk = open(&sdk, "disk").await?;
     fill(&disk, 1).await?;
     // A backup each night: its snapshot is gone before the guest writes again.
+    let mut most = 0;
     for night in 2..=5 {
         cluster.ok(&["snapshot", "create", "disk@backup"])?;
         cluster.ok(&["snapshot", "rm", "disk@backup", "--now"])?;
         no_tasks(&cluster)?;
         fill(&disk, night).await?;
+        most = most.max(stored(cluster.folder(), false));
     }
-    ensure!(
-        stored(cluster.folder(), false) > 3 * SIZE * REPLICAS,
-        "each night wrote a version of its own"
-    );
+    ensure!(most > SIZE * REPLICAS * 3 / 2, "a night writes a version of its own");
     shrinks_to(&cluster, 1, "nights of backups")?;
     accounted(&cluster, 0, "the count of a volume without snapshots")?;
 

@@ -14,12 +14,13 @@ use crate::machine::command::Command;
 use crate::machine::moves::{self as machine_moves, ReplicaStatus, members_after};
 use crate::machine::row::{
     ChunkserverRow, CopysetRow, MoveRow, MoveState, OutReason, OutRow, PoolNameRow,
-    RebalanceLimitRow, RebalancePausedRow,
+    RebalanceLimitRow, RebalancePausedRow, ReplicaRow,
 };
 use crate::machine::tx::Tx;
 use crate::machine::{Step, backups, level};
 use crate::rebalance::{DiskRoom, Transfer};
 use crate::rebuild::{CandidateDisk, ClusterScene, MoveAction};
+use ogee_common::clock;
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 use ogee_common::limits::MOVE_BYTES_PER_SECOND_MIN;
 use ogee_proto::data::PASTE_SINCE;
@@ -196,20 +197,28 @@ impl Core {
         })
     }
 
-    /// Ends the moves whose copyset leader reports the final membership.
+    /// Ends the moves whose copyset leader reports the final membership. Cancels a rebuild in place
+    /// whose old replica works again, because an operator accepted it.
     pub(super) async fn settle_moves(
         &self,
         id: ChunkserverId,
         reports: &[mds::CopysetReport],
     ) -> Result<(), CallError> {
-        let led = reports.iter().filter(|r| r.leader == id.0 && !r.voters.is_empty());
+        let failed = self.live.vitals(id).0.map(|vitals| vitals.failed).unwrap_or_default();
         let commands = self.read(|tx| {
             let mut commands = vec![];
-            for report in led {
+            for report in reports {
                 let copyset = CopysetId(report.copyset);
                 let Some(moving) = tx.get::<MoveRow>(&copyset)? else { continue };
-                let row: CopysetRow = tx.expect(&copyset)?;
-                commands.extend(settled(copyset, &row, &moving, report));
+                let works_again = moving.added.chunkserver == id
+                    && moving.removed.0 == report.replica
+                    && !failed.contains(&moving.removed);
+                if works_again && moving.state == MoveState::Adding {
+                    commands.push(Command::CancelMove { copyset, added: moving.added.replica });
+                } else if report.leader == id.0 && !report.voters.is_empty() {
+                    let row: CopysetRow = tx.expect(&copyset)?;
+                    commands.extend(settled(copyset, &row, &moving, report));
+                }
             }
             Ok(commands)
         })?;
@@ -218,6 +227,21 @@ impl Core {
             self.propose(None, command).await?;
         }
         Ok(())
+    }
+
+    /// Whether the staying replicas are a majority that has reported in good health since the move
+    /// began. The planner cannot know that: a chunkserver counts as up for seconds after its death,
+    /// and after the start of the MDS.
+    fn majority_outlived(&self, row: &CopysetRow, moving: &MoveRow) -> bool {
+        let age = Duration::from_millis(clock::unix_ms().saturating_sub(moving.started_unix_ms));
+        let works = |r: &&ReplicaRow| {
+            let (vitals, silent) = self.live.vitals(r.chunkserver);
+            r.replica != moving.removed
+                && silent < age
+                && self.live.health(r.chunkserver) == Health::Up
+                && vitals.is_some_and(|vitals| !vitals.failed.contains(&r.replica))
+        };
+        2 * row.replicas.iter().filter(works).count() > row.replicas.len()
     }
 
     /// What to tell a chunkserver about moves.
@@ -233,8 +257,15 @@ impl Core {
         let mut own: BTreeSet<(u32, u64)> = BTreeSet::new();
         let mut rebuilt: BTreeSet<(u32, u64)> = BTreeSet::new();
         for (copyset, row) in hosted {
-            let moving = tx.get::<MoveRow>(copyset)?;
-            // For a rebuild in place, the old replica is deleted first.
+            // For a rebuild in place, the old replica is deleted first. It may be the last copy.
+            let must_wait = |moving: &MoveRow| {
+                let old = mds::HeldReplica { copyset: copyset.0, replica: moving.removed.0 };
+                moving.added.chunkserver == id
+                    && r.held.contains(&old)
+                    && (moving.state == MoveState::Cancelling
+                        || !self.majority_outlived(row, moving))
+            };
+            let moving = tx.get::<MoveRow>(copyset)?.filter(|moving| !must_wait(moving));
             let replaced = moving.as_ref().filter(|m| m.added.chunkserver == id).map(|m| m.removed);
             rebuilt.extend(replaced.map(|replica| (copyset.0, replica.0)));
             let of_row = row.replicas.iter().filter(|r| r.chunkserver == id).map(|r| r.replica);
@@ -472,7 +503,6 @@ fn settled(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::row::ReplicaRow;
     use ogee_common::id::PoolId;
 
     #[test]

@@ -11,11 +11,12 @@ use crate::liveness::Health;
 use crate::machine::command::{Command, CommandOutcome, DecodeError, Registration};
 use crate::machine::identity::{self, Claim, IdentityCommand};
 use crate::machine::row::{
-    ChunkserverRow, ChunkserverUuidRow, ClusterRow, Counter, CounterRow, IdentityRow, Mark, MoveRow,
+    ChunkserverRow, ChunkserverUuidRow, ClusterRow, CopysetRow, Counter, CounterRow, IdentityRow,
+    Mark, ReplicaRow,
 };
 use crate::machine::topology;
 use crate::refusal::CommandRefusal;
-use ogee_common::id::ChunkserverId;
+use ogee_common::id::{ChunkserverId, CopysetId};
 use ogee_common::limits::HEARTBEAT_INTERVAL;
 use ogee_common::sim::{self, Canary};
 use ogee_proto::mds;
@@ -283,25 +284,30 @@ impl Core {
     /// not a majority.
     fn without_majority(&self, id: ChunkserverId) -> Result<Vec<u32>, CallError> {
         let scene = self.scene()?;
-        let hosted = self.read(|tx| {
-            let mut hosted = topology::hosted(tx, id)?;
-            let mut moving = vec![];
-            for (copyset, _) in &hosted {
-                moving.push(tx.get::<MoveRow>(copyset)?.is_some());
-            }
-            let mut moving = moving.into_iter();
-            hosted.retain(|_| moving.next() == Some(false));
-            Ok(hosted)
-        })?;
-        let works = |r: &&crate::machine::row::ReplicaRow| {
-            r.chunkserver != id
-                && self.live.health(r.chunkserver) == Health::Up
-                && !scene.failed.contains(&r.replica)
+        let is_up = |id| self.live.health(id) == Health::Up;
+        let is_alone = |(copyset, row): &(CopysetId, CopysetRow)| {
+            let moving = scene.moves.get(copyset).filter(|moving| moving.added.created);
+            // Hosts come back one by one, so a rebuild may have begun that can never go on. But a
+            // new replica that has received anything may be a voter that the copies do not know.
+            let may_have_data = |target| {
+                !is_up(target)
+                    || !self.live.heard_of(target)
+                    || self.live.applied(*copyset, target) > 0
+            };
+            let is_deleted = |r: &ReplicaRow| {
+                moving.is_some_and(|moving| moving.added.chunkserver == r.chunkserver)
+            };
+            let works = |r: &&ReplicaRow| {
+                r.chunkserver != id
+                    && is_up(r.chunkserver)
+                    && !scene.failed.contains(&r.replica)
+                    && !is_deleted(r)
+            };
+            !moving.is_some_and(|moving| may_have_data(moving.added.chunkserver))
+                && 2 * row.replicas.iter().filter(works).count() <= row.replicas.len()
         };
-        let alone = hosted
-            .iter()
-            .filter(|(_, row)| 2 * row.replicas.iter().filter(works).count() <= row.replicas.len());
-        Ok(alone.map(|(copyset, _)| copyset.0).collect())
+        let hosted = self.read(|tx| topology::hosted(tx, id))?;
+        Ok(hosted.into_iter().filter(is_alone).map(|(copyset, _)| copyset.0).collect())
     }
 
     /// Returns `None` if the heartbeat comes from the identity's holder, or else the reply to send.

@@ -286,3 +286,48 @@ async fn an_older_copy_is_used_only_where_no_majority_has_anything_newer() {
     let reply = accepts(&first, &all[1..]).await;
     assert_eq!(reply.accepted, [copyset], "one of three is no majority");
 }
+
+/// The first disk comes back while the others, which are gone as well, still count as up.
+#[tokio::test]
+async fn a_rebuild_that_began_too_early_deletes_nothing_and_lets_older_copies_be_accepted() {
+    let cluster = Cluster::start(1);
+    let (_, mut c) = cluster.leader().await;
+    let mut all = vec![];
+    for n in 1..=3 {
+        all.push(Process::first(&mut c, n).await);
+    }
+    let pool = m::CreatePoolRequest { name: "default".into(), replicas: 3, copysets: 1 };
+    c.create_pool(pool).await.expect("pool");
+    for process in &mut all {
+        process.promised = 500;
+        process.beat(&mut c).await;
+        process.beat(&mut c).await;
+    }
+    let (copyset, replica) = all[0].held[0];
+    all[0].failed = vec![m::FailedReplica { copyset, replica, why: "older".into() }];
+    poll("a rebuild to begin", || {
+        let (mut first, mut c) = (all[0].clone(), c.clone());
+        async move {
+            first.beat(&mut c).await;
+            c.list_moves(m::Empty {}).await.expect("list").into_inner().moves.pop()
+        }
+    })
+    .await;
+    assert_eq!(all[0].beat(&mut c).await.drop, [], "it may be the last copy");
+
+    let mut older = all[1].again(all[1].claim.incarnation + 1, None);
+    (older.claim.accept_older, older.claim.promised) = (true, 400);
+    let reply = poll("an answer", || {
+        let (mut first, older, mut c) = (all[0].clone(), older.clone(), c.clone());
+        async move {
+            assert_eq!(first.beat(&mut c).await.drop, []);
+            Some(older.register(&mut c).await).filter(|reply| !reply.wait)
+        }
+    });
+    assert_eq!(reply.await.accepted, [copyset]);
+
+    all[0].failed.clear();
+    assert_eq!(all[0].beat(&mut c).await.drop, [], "it was accepted too");
+    let moves = c.list_moves(m::Empty {}).await.expect("list").into_inner().moves;
+    assert_eq!(moves[0].state, "cancelling");
+}
