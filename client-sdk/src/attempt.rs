@@ -285,7 +285,7 @@ impl<'a> DataPath<'a> {
         let path = *self;
         Box::pin(async move {
             let fence = path.at.fences.of(copyset);
-            let mut count = fence.opening.lock().await;
+            let mut opening = fence.opening.lock().await;
             if let Some(round) = fence.round(floor) {
                 return Ok(round);
             }
@@ -294,7 +294,7 @@ impl<'a> DataPath<'a> {
             let span = ChunkSpan { chunk: Default::default(), offset: 0, len: 0, buffer_offset: 0 };
             let mut request = Request { copyset, span, action: CopysetAction::Open };
             path.run(&mut request, None).await?;
-            Ok(fence.opened(&mut count, seq))
+            Ok(fence.opened(&mut opening, seq))
         })
     }
 

@@ -14,6 +14,7 @@ use ogee_common::id::{CopysetId, VolumeSeq};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use tokio::sync::MutexGuard;
 
 /// One copyset's fence.
 #[derive(Debug, Default)]
@@ -22,9 +23,13 @@ pub(crate) struct Fence {
     round: AtomicU64,
     /// A lower bound for the seq that this OpenLayer carried.
     seq: AtomicU64,
-    /// Held while opening; counts the successes.
-    pub(crate) opening: tokio::sync::Mutex<u64>,
+    /// Held while opening.
+    pub(crate) opening: tokio::sync::Mutex<Openings>,
 }
+
+/// How many OpenLayers have succeeded on a copyset.
+#[derive(Debug, Default)]
+pub(crate) struct Openings(u64);
 
 impl Fence {
     /// The round in which the layer was opened with a seq of at least `floor`, if it is open.
@@ -36,8 +41,9 @@ impl Fence {
         is_open.then_some(round)
     }
 
-    /// Records that the layer was opened with at least `seq`. `count` is the value in `opening`.
-    pub(crate) fn opened(&self, count: &mut u64, seq: VolumeSeq) -> u64 {
+    /// Records that the layer was opened with at least `seq`.
+    pub(crate) fn opened(&self, opening: &mut MutexGuard<'_, Openings>, seq: VolumeSeq) -> u64 {
+        let Openings(count) = &mut **opening;
         *count += 1;
         self.seq.fetch_max(seq.0, Ordering::AcqRel);
         self.round.store(*count, Ordering::Release);
@@ -72,11 +78,11 @@ mod tests {
         let fence = table.of(CopysetId(1));
         let (floor, seq) = (VolumeSeq(0), VolumeSeq(3));
         assert_eq!(fence.round(floor), None);
-        let mut count = 0;
-        let first = fence.opened(&mut count, seq);
+        let mut opening = fence.opening.try_lock().expect("nobody else");
+        let first = fence.opened(&mut opening, seq);
         fence.invalidate(first);
         assert_eq!(table.of(CopysetId(1)).round(floor), None);
-        let second = fence.opened(&mut count, seq);
+        let second = fence.opened(&mut opening, seq);
         fence.invalidate(first);
         assert_eq!(fence.round(floor), Some(second));
         assert_eq!(

@@ -185,7 +185,7 @@ impl CopysetStore {
         theirs: &FetchedRow,
         applied: u64,
     ) -> Result<(), ChunkStoreError> {
-        let _gate = self.gate.lock().await;
+        let gate = self.gate.lock().await;
         let first = first_page(theirs.row);
         let pages = first..first + PAGES_PER_ROW;
         let loaded = self.rows_to_change(version, pages.clone()).await?;
@@ -193,7 +193,7 @@ impl CopysetStore {
             RowLookup::Row(row) => row,
             RowLookup::Absent | RowLookup::Unknown => return Ok(()),
         };
-        let read = self.read_pages_gated(&ChunkView::Version(version), pages).await?;
+        let read = self.read_pages_gated(&gate, &ChunkView::Version(version), pages).await?;
         let mended = provable(&ours, theirs, applied, &read.sources, &read.bad);
         drop(ours);
         {
@@ -207,7 +207,7 @@ impl CopysetStore {
         let pieces = self.at_places(version, &loaded, &pieces);
         // Avoid `write_file`: it would wait for space under the gate and stall the copyset. A lost
         // file is recreated once there is space.
-        let file = self.file_to_write(version);
+        let file = self.file_to_write(&gate, version);
         match file.and_then(|file| {
             pieces.iter().try_for_each(|(offset, bytes)| Ok(file.write_at(bytes, *offset)?))
         }) {
@@ -226,7 +226,7 @@ impl CopysetStore {
             .collect();
         if !changed.is_empty() {
             // Index 0: the row keeps the index of its last change.
-            self.set_pages(0, version, &changed, &loaded);
+            self.set_pages(&gate, 0, version, &changed, &loaded);
         }
         self.process().counters.repaired_pages.fetch_add(mended.len() as u64, Ordering::Relaxed);
         tracing::warn!(

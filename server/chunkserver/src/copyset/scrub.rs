@@ -6,14 +6,38 @@
 //! legitimately be newer than the row. Only [`super::repair`] rewrites pages.
 //!
 //! Reads go through the page cache, so corruption under a cached page is found only after eviction.
+//!
+//! # Comparing replicas
+//!
+//! A scrub also compares the replicas' bitmaps and checksums row by row, while entries are applied.
+//!
+//! A row is a function of the log, so replicas that applied the same entries to it must agree. Log
+//! indexes decide which rows are comparable. Each side reports its applied index *before* and
+//! *after* reading its rows: they include all entries up to the first and none above the second.
+//! For each row it also reports an upper bound on the index of the last change.
+//!
+//! - Both have the row. The rows must be equal if each side's *before* covers the other's last
+//!   change, because then neither lacks an entry.
+//! - Only we have the row. The peer must have it too if its *before* covers our last change and our
+//!   *before* covers its *after*, because then we would have applied any removal as well.
+//! - Only the peer has the row. We read after the peer, so its own comparison handles this case.
+//!
+//! Other rows wait for the next round. Rows with damaged pages are left to [`super::repair`]. An
+//! empty row counts as missing.
+//!
+//! If at least two peers form a majority of the group and agree with each other but not with us,
+//! our records are damaged and this replica must be rebuilt. Other differences are only reported.
 
+use super::fetch::{DigestsAnswer, FetchRequest, RowDigest};
 use crate::store::CopysetStore;
+use crate::store::copyset_store::{LoadedRows, RowLookup};
 use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind};
 use crate::store::key::{RowKey, first_page};
 use crate::store::lookup::{ChunkView, PageSource};
 use ogee_common::id::LayerId;
-use ogee_common::limits::PAGES_PER_ROW;
+use ogee_common::limits::{COMPARE_ROWS_MAX, PAGES_PER_ROW, READ_REPAIR_PAUSE, READ_REPAIR_ROUNDS};
 use ogee_raft::api::SnapshotSource;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -26,6 +50,17 @@ pub struct RowScrubbed {
     pub bad: u32,
     /// Bad pages that were repaired.
     pub mended: u32,
+}
+
+/// The result of comparing a range of rows.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Comparison {
+    /// Pairs of rows that were compared.
+    pub judged: u64,
+    /// Rows in which this replica differs from another.
+    pub different: Vec<RowKey>,
+    /// The differing rows on which the peers agree, so this replica is wrong.
+    pub outvoted: Vec<RowKey>,
 }
 
 impl CopysetStore {
@@ -98,4 +133,122 @@ impl CopysetStore {
         counters.scrub_mended_pages.fetch_add(u64::from(done.mended), Ordering::Relaxed);
         Ok(Some(done))
     }
+
+    /// Computes the digests of a range of rows.
+    pub(crate) async fn digests(
+        self: &Arc<Self>,
+        after: Option<RowKey>,
+        to: Option<RowKey>,
+    ) -> Result<DigestsAnswer, ChunkStoreError> {
+        let before = self.state().applied_index();
+        let mut keys = self.rows_after(after, COMPARE_ROWS_MAX + 1);
+        let complete =
+            keys.len() <= COMPARE_ROWS_MAX || to.is_some_and(|to| keys[COMPARE_ROWS_MAX] > to);
+        keys.truncate(COMPARE_ROWS_MAX);
+        keys.retain(|key| to.is_none_or(|to| *key <= to));
+        let mut loaded = LoadedRows::new();
+        loop {
+            let (mut rows, mut missing) = (vec![], vec![]);
+            {
+                let state = self.state();
+                for key in &keys {
+                    match self.known_row(&state, &loaded, *key) {
+                        RowLookup::Absent => {}
+                        RowLookup::Unknown => missing.push(*key),
+                        RowLookup::Row(row) if row.held().is_empty() => {}
+                        RowLookup::Row(row) => rows.push(RowDigest {
+                            key: *key,
+                            last_index: row.last_index,
+                            crc: row.digest(),
+                        }),
+                    }
+                }
+                if missing.is_empty() {
+                    return Ok(DigestsAnswer {
+                        before,
+                        after: state.applied_index(),
+                        complete,
+                        rows,
+                    });
+                }
+            }
+            self.load_rows(missing, &mut loaded).await?;
+        }
+    }
+
+    /// Fails this replica because its peers outvoted it. It is then rebuilt from them.
+    pub fn give_up_outvoted(&self) {
+        self.note(&ChunkStoreError::Record { what: "a record that the other replicas agree on" });
+    }
+
+    /// Compares a range of at most [`COMPARE_ROWS_MAX`] local rows with the other replicas. Fails
+    /// only if a local row cannot be read.
+    pub async fn compare(
+        self: &Arc<Self>,
+        after: Option<RowKey>,
+        to: Option<RowKey>,
+        others: &[impl SnapshotSource],
+    ) -> Result<Comparison, ChunkStoreError> {
+        let mut answers = vec![];
+        for other in others {
+            let answer = other.fetch(FetchRequest::Digests { after, to }.encode()).await;
+            let answer = answer
+                .map_err(|e| e.to_string())
+                .and_then(|a| DigestsAnswer::decode(&a).map_err(|e| e.to_string()));
+            match answer {
+                Ok(answer) => answers.push(answer),
+                Err(error) => {
+                    tracing::debug!(target: "scrub", copyset = self.id().0, error, "a replica is not compared")
+                }
+            }
+        }
+        let mut own = self.digests(after, to).await?;
+        let newest = answers.iter().map(|a| a.after).max().unwrap_or(0);
+        for _ in 0..READ_REPAIR_ROUNDS {
+            if own.before >= newest {
+                break;
+            }
+            tokio::time::sleep(READ_REPAIR_PAUSE).await;
+            own = self.digests(after, to).await?;
+        }
+        Ok(judge(&own, &answers, others.len() + 1))
+    }
+}
+
+/// Checks our rows against the peers that replied. `replicas` is the size of the group.
+fn judge(own: &DigestsAnswer, others: &[DigestsAnswer], replicas: usize) -> Comparison {
+    let rows: Vec<BTreeMap<RowKey, RowDigest>> =
+        others.iter().map(|o| o.rows.iter().map(|r| (r.key, *r)).collect()).collect();
+    let mut result = Comparison::default();
+    for ours in &own.rows {
+        let Some(crc) = ours.crc else { continue };
+        // The digest from each comparable peer; `Some(None)` if the peer lacks the row.
+        let said = others.iter().zip(&rows).filter_map(|(other, rows)| match rows.get(&ours.key) {
+            Some(theirs) if own.before >= theirs.last_index && other.before >= ours.last_index => {
+                theirs.crc.map(Some)
+            }
+            Some(_) => None,
+            None => {
+                let covered =
+                    other.complete || other.rows.last().is_some_and(|last| last.key > ours.key);
+                (covered && other.before >= ours.last_index && own.before >= other.after)
+                    .then_some(None)
+            }
+        });
+        let said: Vec<Option<u32>> = said.collect();
+        result.judged += said.len() as u64;
+        let against: Vec<&Option<u32>> = said.iter().filter(|s| **s != Some(crc)).collect();
+        if against.is_empty() {
+            continue;
+        }
+        result.different.push(ours.key);
+        if against.len() == said.len()
+            && against.len() >= 2
+            && against.len() * 2 > replicas
+            && against.windows(2).all(|w| w[0] == w[1])
+        {
+            result.outvoted.push(ours.key);
+        }
+    }
+    result
 }

@@ -11,7 +11,7 @@
 //! repair. After a failed or abandoned checkpoint no other may succeed, because the kernel reports
 //! a failed flush only once (INV) and the gathered state is lost.
 
-use super::copyset_store::CopysetStore;
+use super::copyset_store::{CopysetStore, GateGuard};
 use super::error::{ChunkStoreError, blocking};
 use super::key::{
     KIND_APPLIED, KIND_RECOVERY, RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_ROW, TABLE_VERSION,
@@ -80,7 +80,7 @@ impl CopysetStore {
     pub(crate) async fn checkpoint(self: &Arc<Self>) -> Result<Applied, ChunkStoreError> {
         let turn = Arc::clone(&self.checkpointing).lock_owned().await;
         let gate = self.gate.lock().await;
-        let begun = self.gather(turn);
+        let begun = self.gather(&gate, turn);
         drop(gate);
         begun.finish().await
     }
@@ -89,11 +89,15 @@ impl CopysetStore {
     /// checkpoint finishes. Returns `None` if another checkpoint or a repair is in progress.
     pub(crate) fn begin_checkpoint(self: &Arc<Self>) -> Option<PendingCheckpoint> {
         let turn = Arc::clone(&self.checkpointing).try_lock_owned().ok()?;
-        let _gate = self.gate.try_lock().ok()?;
-        Some(self.gather(turn))
+        let gate = self.gate.try_lock().ok()?;
+        Some(self.gather(&gate, turn))
     }
 
-    fn gather(self: &Arc<Self>, turn: OwnedMutexGuard<()>) -> PendingCheckpoint {
+    fn gather(
+        self: &Arc<Self>,
+        _gate: &GateGuard<'_>,
+        turn: OwnedMutexGuard<()>,
+    ) -> PendingCheckpoint {
         let mut state = self.state();
         let work = state.is_dirty().then(|| Arc::new(CheckpointWork::take(&mut state)));
         PendingCheckpoint {
@@ -122,18 +126,18 @@ impl CopysetStore {
         count(&self.process.counters.checkpoints);
         {
             // The holder of the gate may rely on a dirty row staying dirty.
-            let _gate = self.gate.lock().await;
-            self.clean(&mut self.state(), work);
+            let gate = self.gate.lock().await;
+            self.clean(&gate, &mut self.state(), work);
         }
         for some in work.removed.chunks(UNLINK_TOGETHER) {
             // The version may have been recreated since, reusing the file.
-            let _gate = self.gate.lock().await;
+            let gate = self.gate.lock().await;
             let gone = some
                 .iter()
                 .map(|(key, _)| *key)
                 .filter(|key| self.state().version(*key).is_none())
                 .collect();
-            self.unlink(gone).await?;
+            self.unlink(&gate, gone).await?;
         }
         Ok(())
     }
@@ -205,7 +209,7 @@ impl CopysetStore {
     }
 
     /// Marks checkpointed rows and files as clean, unless they have changed since.
-    fn clean(&self, state: &mut CopysetState, work: &CheckpointWork) {
+    fn clean(&self, _gate: &GateGuard<'_>, state: &mut CopysetState, work: &CheckpointWork) {
         state.checkpointed = work.applied.clone();
         state.cleaned += 1;
         self.process.with_rows(|cache| {
@@ -254,6 +258,7 @@ impl CopysetStore {
     /// are unlinked later. After a crash, the next load removes leftovers.
     pub(crate) async fn unlink(
         self: &Arc<Self>,
+        _gate: &GateGuard<'_>,
         mut versions: Vec<VersionKey>,
     ) -> Result<(), ChunkStoreError> {
         {

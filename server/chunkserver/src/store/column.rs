@@ -1,7 +1,7 @@
 //! The store's part of installing a Raft snapshot: it marks the install, writes fetched data and
 //! replaces columns atomically. `crate::copyset::install` explains correctness and crash safety.
 
-use super::copyset_store::CopysetStore;
+use super::copyset_store::{CopysetStore, GateGuard};
 use super::error::{ChunkStoreError, blocking};
 use super::key::{RowKey, TABLE_LAYER, TABLE_ROW, TABLE_VERSION, VersionKey, first_page};
 use super::layers::LayerTable;
@@ -143,7 +143,7 @@ impl CopysetStore {
         version: VersionKey,
         row: &FetchedRow,
     ) -> Result<PageSet, ChunkStoreError> {
-        let _gate = self.gate.lock().await;
+        let gate = self.gate.lock().await;
         let first = first_page(row.row);
         let loaded = self.rows_to_change(version, first..first + PAGES_PER_ROW).await?;
         let second = self.second_plane(&self.state(), &loaded, version, row.row);
@@ -155,7 +155,7 @@ impl CopysetStore {
             data = rest;
         }
         if !pieces.is_empty() {
-            self.write_file(version, &self.at_places(version, &loaded, &pieces)).await?;
+            self.write_file(&gate, version, &self.at_places(version, &loaded, &pieces)).await?;
         }
         Ok(second)
     }
@@ -166,18 +166,18 @@ impl CopysetStore {
         self: &Arc<Self>,
         draft: ColumnDraft,
     ) -> Result<(), ChunkStoreError> {
-        let _gate = self.gate.lock().await;
-        let work = Arc::new((self.column_change(&draft), draft));
+        let gate = self.gate.lock().await;
+        let work = Arc::new((self.column_change(&gate, &draft), draft));
         let (store, flush) = (Arc::clone(self), Arc::clone(&work));
         blocking(move || store.flush_column(&flush.0)).await?;
         let (change, draft) = &*work;
         self.write_batch(self.column_batch(change, draft)).await?;
-        self.replace_column(change, draft);
-        self.unlink(change.removed.iter().map(|(key, _)| *key).collect()).await?;
-        self.punch_unused(draft).await
+        self.replace_column(&gate, change, draft);
+        self.unlink(&gate, change.removed.iter().map(|(key, _)| *key).collect()).await?;
+        self.punch_unused(&gate, draft).await
     }
 
-    fn column_change(&self, draft: &ColumnDraft) -> ColumnChange {
+    fn column_change(&self, _gate: &GateGuard<'_>, draft: &ColumnDraft) -> ColumnChange {
         let ours = self.column_versions(draft.chunk);
         let state = self.state();
         let record = |key: &VersionKey| state.version(*key).map(|v| v.record);
@@ -240,10 +240,10 @@ impl CopysetStore {
     }
 
     /// Updates the in-memory state to match the written batch.
-    fn replace_column(&self, change: &ColumnChange, draft: &ColumnDraft) {
+    fn replace_column(&self, gate: &GateGuard<'_>, change: &ColumnChange, draft: &ColumnDraft) {
         let mut state = self.state();
         for (key, _) in &change.removed {
-            self.forget_version(&mut state, *key);
+            self.forget_version(gate, &mut state, *key);
             state.removed.remove(key);
         }
         // Queue damaged pages for repair now: the sender may lose its disk before the next read.
@@ -270,7 +270,11 @@ impl CopysetStore {
 
     /// Frees the blocks of pages without data in the fetched rows. A crash before this step leaks
     /// the blocks until they are overwritten.
-    async fn punch_unused(self: &Arc<Self>, draft: &ColumnDraft) -> Result<(), ChunkStoreError> {
+    async fn punch_unused(
+        self: &Arc<Self>,
+        gate: &GateGuard<'_>,
+        draft: &ColumnDraft,
+    ) -> Result<(), ChunkStoreError> {
         for (key, row) in &draft.rows {
             if row.data().is_empty() {
                 continue;
@@ -282,7 +286,8 @@ impl CopysetStore {
             {
                 for run in plane.runs() {
                     let first = first_page(key.row);
-                    self.punch(key.version, first + run.start..first + run.end, second).await?;
+                    self.punch(gate, key.version, first + run.start..first + run.end, second)
+                        .await?;
                 }
             }
         }

@@ -37,7 +37,7 @@ pub struct CopysetStore {
     pub(crate) process: Arc<ChunkStore>,
     pub(crate) id: CopysetId,
     state: Mutex<CopysetState>,
-    pub(crate) gate: tokio::sync::Mutex<()>,
+    pub(crate) gate: tokio::sync::Mutex<Gate>,
     /// Notified when a placement completes or is abandoned.
     pub(crate) placed: tokio::sync::Notify,
     /// Held while a page is repaired from another replica.
@@ -57,6 +57,13 @@ pub struct CopysetStore {
     /// Bytes fetched from other replicas since this one was opened.
     pub(crate) copied_bytes: AtomicU64,
 }
+
+/// The right to change a copyset's data files and rows. Only [`CopysetStore::new`] makes one.
+#[derive(Debug)]
+pub(crate) struct Gate(());
+
+/// The locked gate. Every method that needs the gate takes this as its first argument.
+pub(crate) type GateGuard<'a> = tokio::sync::MutexGuard<'a, Gate>;
 
 /// Why a replica must stop. The state machine, a read, a repair or a scrub can raise it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,7 +107,7 @@ impl CopysetStore {
             process,
             id,
             state: Mutex::default(),
-            gate: tokio::sync::Mutex::default(),
+            gate: tokio::sync::Mutex::new(Gate(())),
             placed: tokio::sync::Notify::new(),
             repairing: tokio::sync::Mutex::default(),
             checkpointing: Arc::default(),
@@ -391,7 +398,12 @@ impl CopysetStore {
     }
 
     /// Removes a version from memory. The next checkpoint deletes its rows and file.
-    pub(crate) fn forget_version(&self, state: &mut CopysetState, key: VersionKey) {
+    pub(crate) fn forget_version(
+        &self,
+        _gate: &GateGuard<'_>,
+        state: &mut CopysetState,
+        key: VersionKey,
+    ) {
         let rows = state.version(key).map_or(0, |v| v.record.rows);
         state.remove_version(key);
         self.process.with_rows(|cache| {

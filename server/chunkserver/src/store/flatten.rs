@@ -159,7 +159,7 @@ impl CopysetStore {
         head: &FlattenHead,
     ) -> Result<(), ChunkStoreError> {
         let Some(above) = ancestors_view(&head.chain, head.chunk) else { return Ok(()) };
-        let _gate = self.gate.lock().await;
+        let gate = self.gate.lock().await;
         let target =
             VersionKey { at: ChunkKey { layer: head.layer, chunk: head.chunk }, seq: BASE_SEQ };
         let loaded = self.rows_to_change(target, pages_of_row(head.row)).await?;
@@ -170,7 +170,7 @@ impl CopysetStore {
         let mut pages = vec![];
         for run in PageSet::decode(&head.pages).minus(held).runs() {
             let run = first_page(head.row) + run.start..first_page(head.row) + run.end;
-            let read = self.read_pages_gated(&above, run.clone()).await?;
+            let read = self.read_pages_gated(&gate, &above, run.clone()).await?;
             for bad in &read.bad {
                 self.report_damage(
                     &read.sources[*bad],
@@ -181,7 +181,7 @@ impl CopysetStore {
             let pieces = data_pieces(&read, run.start);
             if !pieces.is_empty() {
                 self.state().ensure_version(target, VersionRecord::default());
-                self.write_file(target, &self.at_places(target, &loaded, &pieces)).await?;
+                self.write_file(&gate, target, &self.at_places(target, &loaded, &pieces)).await?;
             }
             pages.extend(
                 run.zip(&read.sources).filter_map(|(page, source)| Some((page, copy_of(source)?))),
@@ -189,7 +189,7 @@ impl CopysetStore {
         }
         if !pages.is_empty() {
             self.state().ensure_version(target, VersionRecord::default());
-            self.set_pages(index, target, &pages, &loaded);
+            self.set_pages(&gate, index, target, &pages, &loaded);
             self.process.counters.flattened_pages.fetch_add(pages.len() as u64, Ordering::Relaxed);
         }
         Ok(())

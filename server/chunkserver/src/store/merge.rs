@@ -13,7 +13,7 @@
 //! order are harmless. An entry contains only positions. Its effect depends only on earlier entries
 //! and is the same on every replica.
 
-use super::copyset_store::{CopysetStore, LoadedRows, RowLookup};
+use super::copyset_store::{CopysetStore, GateGuard, LoadedRows, RowLookup};
 use super::error::ChunkStoreError;
 use super::key::{ChunkKey, VersionKey, first_page, row_of};
 use super::lookup::{ChunkView, PageSource};
@@ -50,12 +50,12 @@ fn merging(
 impl CopysetStore {
     /// Deletes every version of a layer.
     pub(crate) async fn drop_layer(&self, layer: LayerId) {
-        let _gate = self.gate.lock().await;
+        let gate = self.gate.lock().await;
         let mut state = self.state();
         for at in state.chunks_of(layer) {
             let seqs: Vec<_> = state.versions(at).iter().map(|v| v.seq).collect();
             for seq in seqs {
-                self.forget_version(&mut state, VersionKey { at, seq });
+                self.forget_version(&gate, &mut state, VersionKey { at, seq });
             }
         }
         self.recount(&mut state);
@@ -149,9 +149,9 @@ impl CopysetStore {
             self.merge_row(index, giver, taker, row).await?;
             tokio::task::yield_now().await;
         }
-        let _gate = self.gate.lock().await;
+        let gate = self.gate.lock().await;
         let mut state = self.state();
-        self.forget_version(&mut state, giver);
+        self.forget_version(&gate, &mut state, giver);
         self.recount(&mut state);
         Ok(())
     }
@@ -163,7 +163,7 @@ impl CopysetStore {
         taker: VersionKey,
         row: u8,
     ) -> Result<(), ChunkStoreError> {
-        let _gate = self.gate.lock().await;
+        let gate = self.gate.lock().await;
         let first = first_page(row);
         let all = first..first + PAGES_PER_ROW;
         let loaded = self.rows_to_change(taker, all.clone()).await?;
@@ -181,27 +181,30 @@ impl CopysetStore {
         let mut pages: Vec<(u32, NewPage)> =
             zero.iter().map(|p| (first + p, NewPage::Zero)).collect();
         for run in data.runs() {
-            self.copy_run((giver, taker), &loaded, first + run.start..first + run.end, &mut pages)
-                .await?;
+            let run = first + run.start..first + run.end;
+            pages.extend(self.copy_run(&gate, giver, taker, &loaded, run).await?);
         }
         if !pages.is_empty() {
-            self.set_pages(index, taker, &pages, &loaded);
+            self.set_pages(&gate, index, taker, &pages, &loaded);
         }
         Ok(())
     }
 
-    /// Copies pages and their checksums from `giver` to `taker`.
+    /// Copies pages and their checksums from `giver` to `taker`. Returns their new states.
     async fn copy_run(
         self: &Arc<Self>,
-        (giver, taker): (VersionKey, VersionKey),
+        gate: &GateGuard<'_>,
+        giver: VersionKey,
+        taker: VersionKey,
         loaded: &LoadedRows,
         run: Range<u32>,
-        pages: &mut Vec<(u32, NewPage)>,
-    ) -> Result<(), ChunkStoreError> {
+    ) -> Result<Vec<(u32, NewPage)>, ChunkStoreError> {
         debug_assert_eq!(row_of(run.start).0, row_of(run.end - 1).0);
-        let read = self.read_pages_gated(&ChunkView::Version(giver), run.clone()).await?;
-        self.write_file(taker, &self.at_places(taker, loaded, &[(run.start, &read.bytes)])).await?;
+        let read = self.read_pages_gated(gate, &ChunkView::Version(giver), run.clone()).await?;
+        self.write_file(gate, taker, &self.at_places(taker, loaded, &[(run.start, &read.bytes)]))
+            .await?;
         debug_assert_eq!(read.bytes.len(), run.len() * PAGE);
+        let mut pages = Vec::with_capacity(run.len());
         for (i, page) in run.enumerate() {
             let new = match read.sources[i] {
                 // Mark the copy as damaged: a fresh checksum would hide the corruption.
@@ -214,6 +217,6 @@ impl CopysetStore {
             };
             pages.push((page, new));
         }
-        Ok(())
+        Ok(pages)
     }
 }

@@ -12,7 +12,7 @@
 //! | `write`, `merge`, `reclaim`, `flatten`, `paste` | the effects of log entries |
 //! | `place` | data of large writes, written before their entry is committed |
 //! | `checkpoint` | making them durable |
-//! | `space` | what the layers take on the disk |
+//! | `space` | what the layers hold, and take on the disk |
 //! | `column` | replacing what a Raft snapshot replaces |
 //!
 //! # What is durable when
@@ -79,7 +79,6 @@ pub(crate) mod column;
 pub(crate) mod copyset_store;
 pub mod error;
 pub mod flatten;
-mod inventory;
 pub mod key;
 pub mod layers;
 pub mod lookup;
@@ -102,7 +101,6 @@ pub use crate::copyset::reading::{ReadAnswer, ReadChain, ReadError, ReadOutcome,
 pub use copyset_store::{CopysetStore, ReplicaFault};
 pub use error::{ChunkStoreError, ChunkStoreErrorKind};
 pub use flatten::{BASE_SEQ, FlattenOrder};
-pub use inventory::LayerInventory;
 pub use key::{ChunkKey, RowKey, VersionKey};
 pub use layers::{LayerInfo, LayerRefusal, LayerTable};
 pub use lookup::{ChunkView, PageSource};
@@ -110,4 +108,4 @@ pub use merged::MergedSeqs;
 pub use pace::Pace;
 pub use place::CopysetPlacer;
 pub use process::{ChunkStore, SpaceState, StoreCounters, StoreTuning};
-pub use space::{LayerSpace, SpaceBook};
+pub use space::{LayerInventory, LayerSpace, SpaceBook};

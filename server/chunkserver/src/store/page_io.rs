@@ -3,7 +3,7 @@
 //! Invariant: [`CopysetStore::read_pages`] checks every page against a checksum that was current at
 //! some point during the call. Mismatches are listed in [`PagesRead::bad`] and never used as data.
 
-use super::copyset_store::{CopysetStore, LoadedRows, RowLookup};
+use super::copyset_store::{CopysetStore, GateGuard, LoadedRows, RowLookup};
 use super::error::{ChunkStoreError, ChunkStoreErrorKind, blocking};
 use super::key::{RowKey, VersionKey, first_page, row_of};
 use super::lookup::{ChunkView, PageSource, resolve};
@@ -58,14 +58,15 @@ impl CopysetStore {
         let gate = tokio::time::timeout(BUSY_READ_WAIT, self.gate.lock())
             .await
             .map_err(|_| ChunkStoreError::Busy)?;
-        let read = self.read_pages_gated(view, pages).await?;
+        let read = self.read_pages_gated(&gate, view, pages).await?;
         drop(gate);
         Ok(read)
     }
 
-    /// As [`CopysetStore::read_pages`] for a caller that holds the gate.
+    /// Like [`CopysetStore::read_pages`], but no write can race, so one read is enough.
     pub(crate) async fn read_pages_gated(
         self: &Arc<Self>,
+        _gate: &GateGuard<'_>,
         view: &ChunkView,
         pages: Range<u32>,
     ) -> Result<PagesRead, ChunkStoreError> {
@@ -245,10 +246,10 @@ impl CopysetStore {
         }
     }
 
-    /// The file of a version for writing, created if missing and marked dirty. Called with the gate
-    /// held.
+    /// The file of a version for writing, created if missing and marked dirty.
     pub(crate) fn file_to_write(
         &self,
+        gate: &GateGuard<'_>,
         version: VersionKey,
     ) -> Result<Arc<DataFile>, ChunkStoreError> {
         if let Some(file) = self.state().dirty_file_to_write(version) {
@@ -258,7 +259,7 @@ impl CopysetStore {
         let (file, created) = match cached {
             Some(file) => (file, false),
             None => {
-                let (file, created) = self.open_or_create(version)?;
+                let (file, created) = self.open_or_create(gate, version)?;
                 (Arc::new(file), created)
             }
         };
@@ -274,6 +275,7 @@ impl CopysetStore {
 
     pub(crate) fn open_or_create(
         &self,
+        _gate: &GateGuard<'_>,
         version: VersionKey,
     ) -> Result<(DataFile, bool), DiskError> {
         let dir = &self.process.dir;
@@ -334,15 +336,16 @@ impl CopysetStore {
     }
 
     /// Writes pieces of a version's file, waiting if the disk is full. Any other error is fatal for
-    /// the replica. Called with the gate held.
+    /// the replica.
     pub(crate) async fn write_file(
         &self,
+        gate: &GateGuard<'_>,
         version: VersionKey,
         pieces: &[(u64, &[u8])],
     ) -> Result<(), ChunkStoreError> {
         let mut pauses = 0;
         loop {
-            let result = self.file_to_write(version).and_then(|file| {
+            let result = self.file_to_write(gate, version).and_then(|file| {
                 pieces.iter().try_for_each(|(offset, bytes)| Ok(file.write_at(bytes, *offset)?))
             });
             match result {
@@ -362,9 +365,10 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// Frees the blocks of a range of pages in one plane. Called with the gate held.
+    /// Frees the blocks of a range of pages in one plane.
     pub(crate) async fn punch(
         &self,
+        gate: &GateGuard<'_>,
         version: VersionKey,
         pages: Range<u32>,
         second: bool,
@@ -375,7 +379,7 @@ impl CopysetStore {
         );
         let mut pauses = 0;
         loop {
-            let result = match self.file_to_write(version) {
+            let result = match self.file_to_write(gate, version) {
                 Ok(file) if len <= PUNCH_INLINE_BYTES => {
                     file.punch_hole(offset, len).map_err(ChunkStoreError::from)
                 }

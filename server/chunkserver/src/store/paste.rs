@@ -49,7 +49,7 @@ impl CopysetStore {
         if !head.pages.matches(data) {
             return Err(ChunkStoreError::Entry { index });
         }
-        let _gate = self.gate.lock().await;
+        let gate = self.gate.lock().await;
         let target = VersionKey::new(head.layer, head.chunk, BASE_SEQ);
         let (row, first) = (head.pages.row, first_page(head.pages.row));
         let loaded = self.rows_to_change(target, first..first + PAGES_PER_ROW).await?;
@@ -73,9 +73,9 @@ impl CopysetStore {
         }
         self.state().ensure_version(target, VersionRecord::default());
         if !pieces.is_empty() {
-            self.write_file(target, &self.at_places(target, &loaded, &pieces)).await?;
+            self.write_file(&gate, target, &self.at_places(target, &loaded, &pieces)).await?;
         }
-        self.set_pages(index, target, &pages, &loaded);
+        self.set_pages(&gate, index, target, &pages, &loaded);
         self.process.counters.pasted_pages.fetch_add(pages.len() as u64, Ordering::Relaxed);
         Ok(())
     }

@@ -28,7 +28,7 @@
 //! majority already has the entry. The inactive plane's blocks are freed once nothing was placed in
 //! the version for [`ogee_common::limits::PLANE_KEPT`], so repeated overwrites reuse them.
 
-use super::copyset_store::{CopysetStore, LoadedRows, RowLookup};
+use super::copyset_store::{CopysetStore, GateGuard, LoadedRows, RowLookup};
 use super::error::{ChunkStoreError, blocking};
 use super::key::{VersionKey, directory, first_page, row_of};
 use super::page_io::offset_of;
@@ -282,7 +282,7 @@ impl CopysetStore {
         let (mut jobs, mut files) = (vec![], PlacementFiles::default());
         {
             // An entry holds the gate while it waits for space. That must not block the shared log.
-            let Ok(_gate) = tokio::time::timeout(BUSY_READ_WAIT, self.gate.lock()).await else {
+            let Ok(gate) = tokio::time::timeout(BUSY_READ_WAIT, self.gate.lock()).await else {
                 let mut state = self.state();
                 for (reference, (pos, _)) in references.iter_mut().zip(&commands) {
                     let key = (pos.index, pos.term.0);
@@ -305,7 +305,7 @@ impl CopysetStore {
                     references[nth] = Some(placement.encode());
                     continue;
                 }
-                match self.claim(nth, pos, &command, &mut files).await {
+                match self.claim(&gate, nth, pos, &command, &mut files).await {
                     Ok(Some(job)) => jobs.push(job),
                     Ok(None) => drop(self.state().claims.remove(&key)),
                     Err(error) => {
@@ -339,9 +339,10 @@ impl CopysetStore {
     }
 
     /// Claims the slots for an entry's pages. Returns `None` if a slot is taken or the data is
-    /// corrupt; applying the entry reports the latter. Called with the gate held.
+    /// corrupt; applying the entry reports the latter.
     async fn claim(
         self: &Arc<Self>,
+        gate: &GateGuard<'_>,
         nth: usize,
         pos: LogPos,
         command: &Bytes,
@@ -371,7 +372,7 @@ impl CopysetStore {
                 return Ok(None);
             }
         }
-        self.open_to_place(version, files)?;
+        self.open_to_place(gate, version, files)?;
         let mut state = self.state();
         let mut second = SmallVec::new();
         for row in rows_touched(&head.at) {
@@ -394,17 +395,17 @@ impl CopysetStore {
         Ok(Some(PlacementJob { nth, pos, placement, data }))
     }
 
-    /// Opens a version's file and extends it to both planes. The caller holds the gate, so no other
-    /// task creates files.
+    /// Opens a version's file and extends it to both planes. No other task creates files meanwhile.
     fn open_to_place(
         &self,
+        gate: &GateGuard<'_>,
         version: VersionKey,
         files: &mut PlacementFiles,
     ) -> Result<(), ChunkStoreError> {
         if files.open.iter().any(|(known, _)| *known == version) {
             return Ok(());
         }
-        let (file, created) = self.open_or_create(version)?;
+        let (file, created) = self.open_or_create(gate, version)?;
         if file.size()? < 2 * u64::from(CHUNK_BYTES) {
             file.set_size(2 * u64::from(CHUNK_BYTES))?;
         }
@@ -498,7 +499,7 @@ impl CopysetStore {
         placement: &Placement,
         replayed: bool,
     ) -> Result<(), ChunkStoreError> {
-        let _gate = self.gate.lock().await;
+        let gate = self.gate.lock().await;
         let (at, target) = (&placement.head.at, placement.version());
         let loaded = self.rows_to_change(target, pages_of(at)).await?;
         self.state().ensure_version(target, VersionRecord::default());
@@ -515,7 +516,7 @@ impl CopysetStore {
                 },
             ));
         }
-        self.set_pages(index, target, &pages, &loaded);
+        self.set_pages(&gate, index, target, &pages, &loaded);
         self.state().turned_since.get_or_insert_with(clock::now);
         Ok(())
     }
@@ -616,7 +617,7 @@ impl CopysetStore {
         };
         due.truncate(most);
         for version in orphans {
-            let _gate = self.gate.lock().await;
+            let gate = self.gate.lock().await;
             let is_needed = {
                 let state = self.state();
                 state.version(version).is_some() || state.removed.contains_key(&version)
@@ -629,7 +630,7 @@ impl CopysetStore {
             self.state().orphans.retain(|orphan| *orphan != version);
             if !is_needed {
                 // `unlink` puts a claimed file back on the orphan list.
-                self.unlink(vec![version]).await?;
+                self.unlink(&gate, vec![version]).await?;
             }
         }
         drop(turn);

@@ -187,7 +187,7 @@ impl CopysetStore {
         index: u64,
         head: &ReclaimHead,
     ) -> Result<(), ChunkStoreError> {
-        let _gate = self.gate.lock().await;
+        let gate = self.gate.lock().await;
         let version = VersionKey::new(head.layer, head.chunk, head.seq);
         if self.state().version(version).is_none() {
             return Ok(());
@@ -195,7 +195,7 @@ impl CopysetStore {
         match &head.pages {
             ReclaimPages::Version => {
                 let mut state = self.state();
-                self.forget_version(&mut state, version);
+                self.forget_version(&gate, &mut state, version);
                 self.recount(&mut state);
             }
             ReclaimPages::Rows(rows) => {
@@ -204,7 +204,7 @@ impl CopysetStore {
                     let first = first_page(*row);
                     PageSet::decode(set).iter().map(move |page| (first + page, NewPage::Released))
                 });
-                self.set_pages(index, version, &pages.collect::<Vec<_>>(), &loaded);
+                self.set_pages(&gate, index, version, &pages.collect::<Vec<_>>(), &loaded);
                 self.state().spare_planes.insert(version, clock::now());
             }
         }

@@ -1,4 +1,5 @@
-//! Disk usage of a copyset by layer. It is measured from the files, so every byte is accounted for.
+//! What a copyset holds, by layer: its contents and its disk usage. Metadata recovery has no other
+//! source for the contents. The usage is measured from the files, so every byte is accounted for.
 //!
 //! | category | content |
 //! | --- | --- |
@@ -12,10 +13,11 @@
 use super::copyset_store::CopysetStore;
 use super::error::{ChunkStoreError, blocking};
 use super::key::{ChunkKey, VersionKey};
+use super::layers::LayerInfo;
 use super::pace::Pace;
 use super::pages::PageSet;
 use super::row::Row;
-use ogee_common::id::{LayerId, VolumeSeq};
+use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::{PAGE_BYTES, ROWS_PER_CHUNK};
 use std::collections::{BTreeMap, HashMap};
 use std::ops::AddAssign;
@@ -25,6 +27,17 @@ use std::sync::Arc;
 const FILES: usize = 256;
 /// Bytes charged to the throttle for reading the rows of a chunk with several versions.
 const CHUNK_COST_BYTES: usize = 32 << 10;
+
+/// One copyset's part of a layer.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LayerInventory {
+    /// Fence, minimum seq, parents; the default if nobody has opened the layer here.
+    pub info: LayerInfo,
+    /// The newest seq seen here, either in data or just after a deleted snapshot; 0 if none.
+    pub newest_seq: VolumeSeq,
+    /// Chunks with data, in order.
+    pub chunks: Vec<ChunkIndex>,
+}
 
 /// Bytes on the disk of one replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -57,6 +70,26 @@ fn pages(set: &[PageSet]) -> u64 {
 }
 
 impl CopysetStore {
+    /// Every layer that is known here or has data here.
+    #[must_use]
+    pub fn inventory(&self) -> BTreeMap<LayerId, LayerInventory> {
+        let state = self.state();
+        let known = |(id, info): (LayerId, &LayerInfo)| {
+            let newest_seq = info.merged.next();
+            (id, LayerInventory { info: info.clone(), newest_seq, ..LayerInventory::default() })
+        };
+        let mut layers: BTreeMap<LayerId, LayerInventory> =
+            state.layers.iter().map(known).collect();
+        for (key, _) in state.all_versions() {
+            let layer = layers.entry(key.at.layer).or_default();
+            layer.newest_seq = layer.newest_seq.max(key.seq);
+            if layer.chunks.last() != Some(&key.at.chunk) {
+                layer.chunks.push(key.at.chunk);
+            }
+        }
+        layers
+    }
+
     /// Measures the disk usage of each layer.
     pub async fn space(
         self: &Arc<Self>,

@@ -3,7 +3,7 @@
 //! Invariant: the file is written before the in-memory row is updated, both under the gate. After a
 //! crash, replay makes them consistent again (module docs of `store`).
 
-use super::copyset_store::{CopysetStore, LoadedRows, RowLookup};
+use super::copyset_store::{CopysetStore, GateGuard, LoadedRows, RowLookup};
 use super::error::ChunkStoreError;
 use super::key::{ChunkKey, VersionKey, first_page, row_of};
 use super::lookup::{ChunkView, PageSource};
@@ -72,10 +72,10 @@ impl CopysetStore {
         if fragments.len() != head.crcs.len() || !fragments.iter().zip(&head.crcs).all(good) {
             return Err(ChunkStoreError::Entry { index });
         }
-        let _gate = self.gate.lock().await;
+        let gate = self.gate.lock().await;
         let mut patched = vec![];
         for f in fragments.iter().filter(|f| !f.is_whole_page()) {
-            let mut page = self.old_page(index, at, f.page).await?.1;
+            let mut page = self.old_page(&gate, index, at, f.page).await?.1;
             page.bytes[f.offset..f.offset + f.range.len()].copy_from_slice(&data[f.range.clone()]);
             patched.push(page.seal());
         }
@@ -95,8 +95,8 @@ impl CopysetStore {
         let target = Self::target(at);
         let loaded = self.rows_to_change(target, pages_of(at)).await?;
         self.state().ensure_version(target, VersionRecord::default());
-        self.write_file(target, &self.at_places(target, &loaded, &pieces)).await?;
-        self.set_pages(index, target, &pages, &loaded);
+        self.write_file(&gate, target, &self.at_places(target, &loaded, &pieces)).await?;
+        self.set_pages(&gate, index, target, &pages, &loaded);
         Ok(())
     }
 
@@ -108,14 +108,14 @@ impl CopysetStore {
         head: &ZeroHead,
     ) -> Result<(), ChunkStoreError> {
         let at = &head.at;
-        let _gate = self.gate.lock().await;
+        let gate = self.gate.lock().await;
         let target = Self::target(at);
         let first_whole = at.offset.div_ceil(PAGE_BYTES);
         let whole = first_whole..((at.offset + at.len) / PAGE_BYTES).max(first_whole);
         let mut patched = vec![];
         let touched = pages_of(at);
         for page in touched.clone().filter(|p| !whole.contains(p)) {
-            let (source, mut old) = self.old_page(index, at, page).await?;
+            let (source, mut old) = self.old_page(&gate, index, at, page).await?;
             if !source.is_zero() {
                 let start = at.offset.max(page * PAGE_BYTES) - page * PAGE_BYTES;
                 let end = (at.offset + at.len).min((page + 1) * PAGE_BYTES) - page * PAGE_BYTES;
@@ -132,17 +132,17 @@ impl CopysetStore {
         let pieces: Vec<(u32, &[u8])> =
             patched.iter().map(|p| (p.page, p.bytes.as_slice())).collect();
         if !pieces.is_empty() {
-            self.write_file(target, &self.at_places(target, &loaded, &pieces)).await?;
+            self.write_file(&gate, target, &self.at_places(target, &loaded, &pieces)).await?;
         }
         let mut pages: Vec<(u32, NewPage)> = patched
             .iter()
             .map(|p| (p.page, p.crc.map_or(NewPage::Damaged, NewPage::Data)))
             .collect();
         if masks {
-            self.punch_data(target, whole.clone(), &loaded).await?;
+            self.punch_data(&gate, target, whole.clone(), &loaded).await?;
             pages.extend(whole.map(|p| (p, NewPage::Zero)));
         }
-        self.set_pages(index, target, &pages, &loaded);
+        self.set_pages(&gate, index, target, &pages, &loaded);
         Ok(())
     }
 
@@ -156,6 +156,7 @@ impl CopysetStore {
     /// Frees the blocks of pages that hold data.
     async fn punch_data(
         &self,
+        gate: &GateGuard<'_>,
         target: VersionKey,
         pages: Range<u32>,
         loaded: &LoadedRows,
@@ -184,7 +185,7 @@ impl CopysetStore {
             at = end;
         }
         for (hole, second) in holes {
-            self.punch(target, hole, second).await?;
+            self.punch(gate, target, hole, second).await?;
         }
         Ok(())
     }
@@ -192,11 +193,12 @@ impl CopysetStore {
     /// Reads the page that a partial write changes, and verifies it by the recovery horizon rule.
     async fn old_page(
         self: &Arc<Self>,
+        gate: &GateGuard<'_>,
         index: u64,
         at: &LayerHead,
         page: u32,
     ) -> Result<(PageSource, PatchedPage), ChunkStoreError> {
-        let read = self.read_pages_gated(&self.write_view(at), page..page + 1).await?;
+        let read = self.read_pages_gated(gate, &self.write_view(at), page..page + 1).await?;
         let source = read.sources[0];
         let mut crc = Some(0);
         if !read.bad.is_empty() {
@@ -262,9 +264,10 @@ impl CopysetStore {
         }
     }
 
-    /// Records the new page states. Only the apply task changes rows, so `loaded` is current.
+    /// Records the new page states. `loaded` must have been loaded under the same guard.
     pub(crate) fn set_pages(
         &self,
+        _gate: &GateGuard<'_>,
         index: u64,
         target: VersionKey,
         pages: &[(u32, NewPage)],

@@ -18,6 +18,7 @@
 use super::Core;
 use super::hold::{ATTEMPTS, Held};
 use super::names;
+use super::ops::VolumeOpGuard;
 use super::snapshots::detached;
 use super::status::CallError;
 use crate::machine::command::{Command, CommandOutcome, DecodeError, GroupPart, SnapshotInfo};
@@ -84,7 +85,7 @@ impl Core {
             for volume in &volumes {
                 turns.push(core.ops.wait(*volume).await);
             }
-            core.snapshot_group(&wanted, &volumes).await
+            core.snapshot_group(&wanted, &turns).await
         });
         let (group, snapshots) = taken.await?;
         Ok(mds::SnapshotGroup {
@@ -96,13 +97,13 @@ impl Core {
     async fn snapshot_group(
         &self,
         wanted: &[GroupVolume],
-        volumes: &[VolumeId],
+        turns: &[VolumeOpGuard],
     ) -> Result<Group, CallError> {
         let mut attempts = ATTEMPTS;
         let until = clock::now() + HOLD_RELEASE_AFTER;
         loop {
             self.lead().await?;
-            self.drop_leftovers(volumes).await?;
+            self.drop_leftovers(turns).await?;
             attempts -= 1;
             match self.group_once(wanted).await {
                 Err(e) if attempts > 0 && clock::now() < until && may_start_again(&e) => {
@@ -219,12 +220,12 @@ impl Core {
         }
     }
 
-    /// Drops unfinished groups of these volumes. The caller holds their operation locks, so no such
-    /// group is still in progress.
-    pub(super) async fn drop_leftovers(&self, volumes: &[VolumeId]) -> Result<(), CallError> {
+    /// Drops unfinished groups of the locked volumes. No such group can still be in progress.
+    pub(super) async fn drop_leftovers(&self, turns: &[VolumeOpGuard]) -> Result<(), CallError> {
+        let volumes: Vec<VolumeId> = turns.iter().map(VolumeOpGuard::volume).collect();
         let left = self.read(|tx| {
             let (mut left, mut may_be) = (BTreeSet::new(), false);
-            for volume in volumes {
+            for volume in &volumes {
                 // Fast check: the head counts unconfirmed snapshots. `duties` cleans up former
                 // heads.
                 let row = tx

@@ -17,6 +17,7 @@
 //! - Answers are not cached for retries, because a later hold must not confirm an earlier commit.
 
 use super::Core;
+use super::ops::VolumeOpGuard;
 use super::status::CallError;
 use crate::machine::attach;
 use crate::machine::command::{Command, CommandOutcome, ExpectedHead, SnapshotInfo};
@@ -61,23 +62,23 @@ pub(crate) fn snapshot(outcome: CommandOutcome) -> Result<SnapshotInfo, CallErro
 }
 
 impl Core {
-    /// Snapshots a volume's head. Without a name the snapshot is hidden. The caller holds the
-    /// volume's operation lock.
+    /// Snapshots the locked volume's head. Without a name the snapshot is hidden.
     pub(super) async fn snapshot_head(
         &self,
-        volume: VolumeId,
+        turn: &VolumeOpGuard,
         name: Option<&str>,
     ) -> Result<SnapshotInfo, CallError> {
+        let volume = turn.volume();
         let mut attempts = ATTEMPTS;
         loop {
             self.lead().await?;
-            self.drop_leftovers(&[volume]).await?;
+            self.drop_leftovers(std::slice::from_ref(turn)).await?;
             let expected = self.read(|tx| {
                 let row: VolumeRow = tx.get(&volume)?.ok_or(CommandRefusal::VolumeGone)?;
                 attach::expected(tx, &row)
             })?;
             attempts -= 1;
-            match self.snapshot_once(volume, name, expected).await {
+            match self.snapshot_once(turn, name, expected).await {
                 Err(e)
                     if attempts > 0
                         && e.is_refusal(|r| matches!(r, CommandRefusal::Moved { .. })) => {}
@@ -88,10 +89,11 @@ impl Core {
 
     async fn snapshot_once(
         &self,
-        volume: VolumeId,
+        turn: &VolumeOpGuard,
         name: Option<&str>,
         expected: ExpectedHead,
     ) -> Result<SnapshotInfo, CallError> {
+        let volume = turn.volume();
         let held = match expected.attached {
             Some(epoch) => self.hold_client(volume, epoch).await,
             None => None,

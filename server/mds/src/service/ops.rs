@@ -46,6 +46,13 @@ impl VolumeOps {
     }
 }
 
+impl VolumeOpGuard {
+    /// The volume that is locked.
+    pub(crate) const fn volume(&self) -> VolumeId {
+        self.volume
+    }
+}
+
 impl Drop for VolumeOpGuard {
     fn drop(&mut self) {
         self.guard = None;

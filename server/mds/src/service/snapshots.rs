@@ -40,8 +40,8 @@ impl Core {
         let volume = self.volume_at(&path)?;
         let core = self.clone();
         let info = detached(async move {
-            let _turn = core.ops.wait(volume).await;
-            core.snapshot_head(volume, Some(&name)).await
+            let turn = core.ops.wait(volume).await;
+            core.snapshot_head(&turn, Some(&name)).await
         });
         Ok(info.await?.into())
     }
@@ -96,8 +96,8 @@ impl Core {
         self.refuse_taken(&new_path)?;
         let core = self.clone();
         let info = detached(async move {
-            let _turn = core.ops.wait(volume).await;
-            let hidden = core.snapshot_head(volume, None).await?;
+            let turn = core.ops.wait(volume).await;
+            let hidden = core.snapshot_head(&turn, None).await?;
             core.wait_ready(hidden.id).await?;
             let command =
                 Command::CloneVolume { snapshot: hidden.id, new_path, owner, create_parents };

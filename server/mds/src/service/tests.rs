@@ -269,7 +269,8 @@ async fn a_snapshot_starts_again_when_the_volume_changes_under_it() {
             .expect_err("moved")
             .is_refusal(|r| r.kind() == MdsErrorKind::Unavailable)
     );
-    let info = core.snapshot_head(volume, Some("s")).await.expect("snapshot");
+    let turn = core.ops.wait(volume).await;
+    let info = core.snapshot_head(&turn, Some("s")).await.expect("snapshot");
     assert_eq!(info.hold, Hold::Bypassed, "the client never opened a stream");
 }
 
