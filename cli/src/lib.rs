@@ -16,9 +16,7 @@
 //! | `backup/`, `half_made.rs` | `backup`, `restore`; volumes that are being filled |
 //! | `vhost/` | `vhost-blk` and its commands |
 //! | `libvirt.rs` | `libvirt-xml` |
-//! | `nbd.rs`, `nbd_tls.rs`, `nbd_metrics.rs`, `socket_access.rs` | `nbd serve`; mode and group of sockets |
-//! | `file_device.rs` | the device of `nbd serve --file`, for measurements |
-//! | `nbd_map/` | `nbd map`, `unmap`, `ls`: `/dev/nbdN` |
+//! | `nbd/`, `socket_access.rs` | `nbd serve`, `map`, `unmap`, `ls`; mode and group of sockets |
 //! | `tls.rs` | `tls`: certificates |
 //! | `why/` | `why` |
 //! | `bench.rs`, `console.rs` | start the crates of the same names |
@@ -27,7 +25,7 @@
 //! | `task.rs` | `task`; submitting tasks to snapclone |
 //! | `output/`, `names.rs` | tables, JSON, progress; names |
 //!
-//! Errors and exit codes, logging, signals and opening volumes are in [`ogee_host`].
+//! The hosts' daemons, errors, logging, signals and opening volumes are in [`ogee_host`].
 //!
 //! Invariants: an error is exactly one line on standard error, with the exit code that `ogee
 //! --help` documents; a failing command prints nothing on standard output; names and sizes are
@@ -45,7 +43,6 @@ mod copy_out;
 mod daemon;
 mod dev;
 mod export;
-mod file_device;
 mod half_made;
 mod host_conf;
 mod image;
@@ -55,9 +52,6 @@ mod manual;
 mod mds;
 mod names;
 mod nbd;
-mod nbd_map;
-mod nbd_metrics;
-mod nbd_tls;
 mod output;
 pub mod qcow2;
 mod qos;
@@ -82,7 +76,7 @@ use args::{Cli, Command, Parsed};
 use connect::Context;
 use error::{CliError, ErrorKind};
 use mds::MdsArgs;
-use ogee_host::{claim, error, logging, open, sdk_error, signals, volume_metrics};
+use ogee_host::{error, logging, open, sdk_error, signals};
 use output::Output;
 use std::ffi::OsString;
 use std::future::Future;

@@ -1,17 +1,34 @@
-//! Code for hosts that use volumes. [`vhost`] is the daemon for virtual machines. It shares the
-//! other modules with the NBD server and the commands.
+//! Code for hosts that use volumes. [`vhost`] is the daemon for virtual machines. [`nbd`] is the
+//! NBD daemon and the keeper of `/dev/nbdN`. They share the other modules with the commands.
 //!
 //! This crate parses no arguments and prints no results: `cli` does both.
 
 pub mod claim;
 pub mod error;
 pub mod logging;
+pub mod nbd;
 pub mod open;
-mod process;
+pub mod process;
 pub mod sdk_error;
 pub mod signals;
 pub mod vhost;
 pub mod volume_metrics;
+
+use error::CliError;
+use std::fs::File;
+use std::io::Write;
+use std::path::Path;
+
+/// Replaces a file atomically.
+pub fn replace_file(path: &Path, text: &str) -> Result<(), CliError> {
+    let temporary = path.with_extension("new");
+    let written = File::create(&temporary).and_then(|mut file| {
+        file.write_all(text.as_bytes())?;
+        file.sync_all()
+    });
+    written.map_err(|e| CliError::file("write", &temporary, e))?;
+    std::fs::rename(&temporary, path).map_err(|e| CliError::file("write", path, e))
+}
 
 /// Joins `words` into a shell command line, with quotes where needed.
 pub fn shell_words(words: &[String]) -> String {

@@ -8,7 +8,6 @@
 use super::boot::BootArgs;
 use super::place::{RepoArgs, repo_failed, transfer_failed};
 use crate::connect::Context;
-use crate::dev;
 use crate::error::{CliError, ErrorKind};
 use crate::half_made::{VolumeSpec, create_on};
 use crate::names;
@@ -145,7 +144,7 @@ async fn drill_and_report(context: &Context, args: &DrillArgs) -> Result<(), Cli
     if let Some(file) = &args.report {
         let json = serde_json::to_string_pretty(&report)
             .map_err(|e| CliError::caused(ErrorKind::Failure, "write the report as JSON", e))?;
-        let written = dev::replace(file, &format!("{json}\n"));
+        let written = ogee_host::replace_file(file, &format!("{json}\n"));
         // The drill's own error takes precedence.
         if done.is_ok() {
             written?;

@@ -1,12 +1,13 @@
 //! `ogee chunkserver`.
 
-use super::{DaemonArgs, DevDaemon, allow_many_files, detach_if_asked};
+use super::{DaemonArgs, DevDaemon, allow_many_files};
 use crate::dev::NEW_DISK_VARIABLE;
 use crate::error::{CliError, ErrorKind};
 use crate::logging;
 use crate::signals::StopSignals;
 use clap::Args;
 use ogee_chunkserver::{ChunkserverConfig, LARGE_WRITE_KIB, StartOptions};
+use ogee_host::process::detach_if_asked;
 
 /// Arguments of `ogee chunkserver`.
 #[derive(Debug, Clone, Args)]

@@ -1,10 +1,11 @@
 //! `ogee mds`.
 
-use super::{DaemonArgs, DevDaemon, detach_if_asked};
+use super::{DaemonArgs, DevDaemon};
 use crate::error::{CliError, ErrorKind};
 use crate::logging;
 use crate::signals::StopSignals;
 use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_LIMIT;
+use ogee_host::process::detach_if_asked;
 use ogee_mds::{MdsConfig, PeerConfig};
 
 /// A chunkserver is marked out after this much silence. Same as the configuration default.

@@ -7,7 +7,6 @@ pub(crate) mod chunkserver;
 pub(crate) mod mds;
 pub(crate) mod snapclone;
 
-use crate::dev::DETACH_VARIABLE;
 use clap::Args;
 use ogee_proto::net::TlsConfig;
 use std::net::SocketAddr;
@@ -36,15 +35,6 @@ pub(crate) struct DevDaemon<'a> {
     pub mds: &'a [SocketAddr],
     /// Its certificates, if the cluster has any.
     pub tls: Option<&'a TlsConfig>,
-}
-
-/// Starts a new session if `ogee dev up` requested it, so that Ctrl-C or a terminal hangup does not
-/// stop the daemon.
-pub(crate) fn detach_if_asked() {
-    if std::env::var_os(DETACH_VARIABLE).is_some() {
-        // Fails only for a process group leader, which is detached enough.
-        let _ = rustix::process::setsid();
-    }
 }
 
 /// Raises the open file limit to the hard limit. A chunkserver keeps thousands of chunk files open,

@@ -2,12 +2,13 @@
 
 use super::certificates;
 use super::layout::{self, DaemonPlace};
-use super::process::{self, ProcessHandle};
+use super::process;
 use super::record::DevClusterRecord;
 use crate::connect::Context;
 use crate::error::{CliError, ErrorKind};
 use crate::output::counted;
 use clap::Args;
+use ogee_host::process::ProcessHandle;
 use serde::Serialize;
 use std::path::Path;
 use std::time::Duration;

@@ -11,6 +11,7 @@ use super::record::{self, DevClusterRecord};
 use crate::daemon::{self, DevDaemon};
 use crate::error::{CliError, ErrorKind};
 use ogee_common::file_lock;
+use ogee_host::replace_file;
 use ogee_proto::net::TlsConfig;
 use std::fs::{File, TryLockError};
 use std::net::SocketAddr;
@@ -100,7 +101,7 @@ impl DaemonPlace {
         let text = text.map_err(|e| {
             CliError::caused(ErrorKind::Failure, format!("write {}", config.display()), e)
         })?;
-        record::replace(&config, &text)
+        replace_file(&config, &text)
     }
 
     /// Called once the cluster has served. From then on, an MDS node that lost its data must not
@@ -112,8 +113,7 @@ impl DaemonPlace {
         let config = self.config();
         let text =
             std::fs::read_to_string(&config).map_err(|e| CliError::file("read", &config, e))?;
-        daemon::mds::settled_config(&text)
-            .map_or(Ok(()), |settled| record::replace(&config, &settled))
+        daemon::mds::settled_config(&text).map_or(Ok(()), |settled| replace_file(&config, &settled))
     }
 }
 

@@ -25,8 +25,8 @@ mod status;
 mod up;
 
 pub(crate) use certificates::client_tls;
-pub(crate) use process::{DETACH_VARIABLE, NEW_DISK_VARIABLE, ProcessHandle, program};
-pub(crate) use record::{is_dev_dir, mds_addrs, replace};
+pub(crate) use process::NEW_DISK_VARIABLE;
+pub(crate) use record::{is_dev_dir, mds_addrs};
 
 use crate::connect::Context;
 use crate::error::CliError;

@@ -5,35 +5,21 @@
 //! pid file or, if a crash lost the file, by scanning `/proc`.
 
 use super::layout::DaemonPlace;
-use super::record;
 use crate::error::{CliError, ErrorKind};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use ogee_host::process::{DETACH_VARIABLE, ProcessHandle, program};
+use ogee_host::replace_file;
 use std::ffi::OsStr;
 use std::fs::OpenOptions;
 use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
-/// Tells a daemon to detach by creating its own session.
-pub(crate) const DETACH_VARIABLE: &str = "OGEE_DETACH";
 /// The equivalent of a chunkserver's `--new-disk`. It is an environment variable because daemons
 /// are identified by their exact arguments.
 pub(crate) const NEW_DISK_VARIABLE: &str = "OGEE_NEW_DISK";
 /// How much of a log's tail is searched for its last line.
 const LOG_TAIL_BYTES: u64 = 4096;
-
-/// A handle to a running process.
-#[derive(Debug)]
-pub(crate) struct ProcessHandle {
-    /// Its process id.
-    pub pid: u32,
-    fd: OwnedFd,
-}
 
 /// The process that runs this daemon, if any.
 #[must_use]
@@ -73,17 +59,8 @@ pub(crate) fn start(daemon: &DaemonPlace, on_new_disk: bool) -> Result<Child, Cl
         .spawn();
     let child = spawned
         .map_err(|e| CliError::caused(ErrorKind::Failure, format!("start {}", daemon.name), e))?;
-    record::replace(&daemon.pid_file(), &format!("{}\n", child.id()))?;
+    replace_file(&daemon.pid_file(), &format!("{}\n", child.id()))?;
     Ok(child)
-}
-
-/// A path to this executable that works even if its file was replaced or removed.
-#[must_use]
-pub(crate) fn program() -> PathBuf {
-    std::env::current_exe()
-        .ok()
-        .filter(|path| path.exists())
-        .unwrap_or_else(|| PathBuf::from("/proc/self/exe"))
 }
 
 /// The last line of the daemon's log, for an error message.
@@ -107,88 +84,6 @@ pub(crate) fn last_log_line(daemon: &DaemonPlace) -> String {
         .to_owned()
 }
 
-impl ProcessHandle {
-    /// Opens the process if it is alive and `is_wanted` accepts its arguments (without `argv[0]`).
-    pub(crate) fn open(pid: u32, is_wanted: impl Fn(&[&[u8]]) -> bool) -> Option<Self> {
-        let raw = i32::try_from(pid).ok().and_then(Pid::from_raw)?;
-        // Open the pidfd first, so that it refers to the checked process or to a dead one.
-        let fd = pidfd_open(raw, PidfdFlags::empty()).ok()?;
-        let line = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-        let arguments: Vec<&[u8]> = line.strip_suffix(b"\0")?.split(|b| *b == 0).skip(1).collect();
-        (is_wanted(&arguments) && is_alive(pid)).then_some(Self { pid, fd })
-    }
-
-    /// Scans `/proc` for a process that `is_wanted` accepts.
-    pub(crate) fn search(is_wanted: impl Fn(&[&[u8]]) -> bool) -> Option<Self> {
-        let entries = std::fs::read_dir("/proc").ok()?;
-        let pids = entries.filter_map(|e| e.ok()?.file_name().to_str()?.parse::<u32>().ok());
-        pids.filter_map(|pid| Self::open(pid, &is_wanted)).next()
-    }
-
-    /// Readable when the process has ended (pidfd_open(2)).
-    pub(crate) fn pidfd(&self) -> BorrowedFd<'_> {
-        self.fd.as_fd()
-    }
-
-    /// Sends SIGTERM, then SIGKILL if the process has not exited within `limit`. Blocks.
-    pub(crate) fn end(&self, limit: Duration) -> Result<(), CliError> {
-        self.terminate()?;
-        let limit = Timespec::try_from(limit).unwrap_or(Timespec { tv_sec: i64::MAX, tv_nsec: 0 });
-        let failed =
-            |e| CliError::caused(ErrorKind::Failure, format!("watch process {}", self.pid), e);
-        if poll(&mut [PollFd::new(&self.fd, PollFlags::IN)], Some(&limit)).map_err(failed)? > 0 {
-            return Ok(());
-        }
-        self.kill()?;
-        // SIGKILL cannot be ignored, but the kernel may have to finish IO first.
-        poll(&mut [PollFd::new(&self.fd, PollFlags::IN)], Some(&limit)).map_err(failed)?;
-        Ok(())
-    }
-
-    /// Whether the process has ended, its threads and open files included.
-    #[must_use]
-    pub(crate) fn has_ended(&self) -> bool {
-        let now = Timespec { tv_sec: 0, tv_nsec: 0 };
-        // A failed poll says nothing about the process. The caller will check again.
-        poll(&mut [PollFd::new(&self.fd, PollFlags::IN)], Some(&now)).is_ok_and(|ready| ready > 0)
-    }
-
-    /// Sends SIGTERM. It is not an error if the process has already exited.
-    pub(crate) fn terminate(&self) -> Result<(), CliError> {
-        self.signal(Signal::TERM)
-    }
-
-    /// Sends SIGKILL. It is not an error if the process has already exited.
-    pub(crate) fn kill(&self) -> Result<(), CliError> {
-        self.signal(Signal::KILL)
-    }
-
-    fn signal(&self, signal: Signal) -> Result<(), CliError> {
-        match pidfd_send_signal(&self.fd, signal) {
-            Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
-            Err(e) => {
-                Err(CliError::caused(ErrorKind::Failure, format!("signal process {}", self.pid), e))
-            }
-        }
-    }
-
-    /// Waits for the process to exit. Returns false on timeout.
-    pub(crate) async fn wait_end(&self, limit: Duration) -> Result<bool, CliError> {
-        let failed = |e: std::io::Error| {
-            CliError::caused(ErrorKind::Failure, format!("watch process {}", self.pid), e)
-        };
-        let fd = self.fd.try_clone().map_err(failed)?;
-        let limit = Timespec::try_from(limit).unwrap_or(Timespec { tv_sec: i64::MAX, tv_nsec: 0 });
-        // A pidfd is readable when its process has ended (pidfd_open(2)).
-        let wait = move || poll(&mut [PollFd::new(&fd, PollFlags::IN)], Some(&limit));
-        match tokio::task::spawn_blocking(wait).await {
-            Ok(Ok(ready)) => Ok(ready > 0),
-            Ok(Err(e)) => Err(failed(e.into())),
-            Err(e) => Err(failed(e.into())),
-        }
-    }
-}
-
 /// Opens the process if it is the daemon and alive.
 fn open_checked(daemon: &DaemonPlace, pid: u32) -> Option<ProcessHandle> {
     ProcessHandle::open(pid, |arguments| is_daemon(daemon, arguments))
@@ -203,13 +98,6 @@ fn search(daemon: &DaemonPlace) -> Option<ProcessHandle> {
 fn is_daemon(daemon: &DaemonPlace, arguments: &[&[u8]]) -> bool {
     let config = daemon.config();
     arguments == [daemon.role.command().as_bytes(), b"--config", config.as_os_str().as_bytes()]
-}
-
-/// Whether the process exists and is not a zombie.
-fn is_alive(pid: u32) -> bool {
-    let Ok(stat) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else { return false };
-    // "pid (name) state ..." (proc(5)). The name may contain anything, so split at the last ")".
-    stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
 }
 
 #[cfg(test)]
@@ -255,29 +143,6 @@ mod tests {
             std::fs::write(daemon.pid_file(), text).expect("written");
             assert!(find(&daemon).is_none(), "{text}");
         }
-    }
-
-    #[tokio::test]
-    async fn a_process_is_stopped_and_its_end_is_seen() {
-        let mut child = process(&[]);
-        let raw = i32::try_from(child.id()).ok().and_then(Pid::from_raw).expect("a process id");
-        let running = ProcessHandle {
-            pid: child.id(),
-            fd: pidfd_open(raw, PidfdFlags::empty()).expect("a pidfd"),
-        };
-        assert!(
-            !running.wait_end(Duration::from_millis(20)).await.expect("watched"),
-            "still alive"
-        );
-        assert!(!running.has_ended());
-        running.terminate().expect("signalled");
-        assert!(
-            running.wait_end(Duration::from_secs(10)).await.expect("watched")
-                && running.has_ended()
-        );
-        assert!(!is_alive(child.id()), "a zombie is not alive");
-        assert!(child.wait().is_ok());
-        running.kill().expect("an ended process is no error");
     }
 
     #[test]

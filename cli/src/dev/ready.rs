@@ -6,13 +6,14 @@
 
 use super::layout::{DaemonPlace, Role};
 use super::ports;
-use super::process::{self, ProcessHandle, last_log_line};
+use super::process::{self, last_log_line};
 use crate::error::{CliError, ErrorKind};
 use crate::output::Output;
 use crate::sdk_error::call_failed;
 use ogee_client::MdsClient;
 use ogee_common::clock::{Instant, now};
 use ogee_common::limits::REPLICAS_DEFAULT;
+use ogee_host::process::ProcessHandle;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds as m;
 use std::process::Child;

@@ -11,9 +11,8 @@
 //! The file is replaced atomically by rename. The rest of the folder layout derives from it.
 
 use crate::error::{CliError, ErrorKind};
+use ogee_host::replace_file;
 use serde::{Deserialize, Serialize};
-use std::fs::File;
-use std::io::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -69,23 +68,12 @@ impl DevClusterRecord {
         let body = body.map_err(|e| {
             CliError::caused(ErrorKind::Failure, format!("write {}", path.display()), e)
         })?;
-        replace(&path, &format!("{HEADER}{body}"))
+        replace_file(&path, &format!("{HEADER}{body}"))
     }
 }
 
 fn file_of(dir: &Path) -> PathBuf {
     dir.join(FILE)
-}
-
-/// Replaces a file atomically.
-pub(crate) fn replace(path: &Path, text: &str) -> Result<(), CliError> {
-    let temporary = path.with_extension("new");
-    let written = File::create(&temporary).and_then(|mut file| {
-        file.write_all(text.as_bytes())?;
-        file.sync_all()
-    });
-    written.map_err(|e| CliError::file("write", &temporary, e))?;
-    std::fs::rename(&temporary, path).map_err(|e| CliError::file("write", path, e))
 }
 
 /// Whether the folder holds a dev cluster.

@@ -1,17 +1,12 @@
 //! `ogee nbd ls`: lists the mappings of this host and their current state.
 
-use super::DirArgs;
 use super::child;
-use super::device::System;
+use super::device::{System, device_path};
 use super::keeper::backend;
-use super::options::device_path;
 use super::place::{MappingRecord, records};
-use crate::connect::Context;
 use crate::error::CliError;
-use crate::output::Table;
-use ogee_common::size::ByteLen;
 use serde::Serialize;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// The state of a mapping.
 ///
@@ -21,7 +16,7 @@ use std::path::PathBuf;
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum MappingState {
+pub enum MappingState {
     /// All connections are up.
     Mapped,
     /// Some connections are down. IO uses the others, or waits.
@@ -42,7 +37,8 @@ impl MappingState {
         }
     }
 
-    const fn word(self) -> &'static str {
+    /// The name used in tables and JSON.
+    pub const fn word(self) -> &'static str {
         match self {
             Self::Mapped => "mapped",
             Self::Reconnecting => "reconnecting",
@@ -52,25 +48,33 @@ impl MappingState {
     }
 }
 
+/// A mapping as it is now.
 #[derive(Debug, Serialize)]
-struct MappingRow {
-    device: PathBuf,
-    volume: String,
-    size_bytes: u64,
-    read_only: bool,
-    state: MappingState,
-    connections: u16,
-    live_connections: u16,
-    server_pid: Option<u32>,
-    keeper_pid: Option<u32>,
+pub struct MappingRow {
+    /// `/dev/nbdN`.
+    pub device: PathBuf,
+    /// The volume's name when it was mapped.
+    pub volume: String,
+    /// The device size.
+    pub size_bytes: u64,
+    /// Whether writes are refused.
+    pub read_only: bool,
+    /// Its state.
+    pub state: MappingState,
+    /// Configured number of connections.
+    pub connections: u16,
+    /// Number of live connections.
+    pub live_connections: u16,
+    /// Process id of the server, as last recorded.
+    pub server_pid: Option<u32>,
+    /// Process id of the keeper, if it runs.
+    pub keeper_pid: Option<u32>,
 }
 
-/// Runs `ogee nbd ls`.
-pub(crate) fn run(context: &Context, args: &DirArgs) -> Result<(), CliError> {
+/// The mappings recorded in `dir`, sorted by device.
+pub fn list(dir: &Path) -> Result<Vec<MappingRow>, CliError> {
     let system = System::default();
-    let lines: Vec<MappingRow> =
-        records(&args.socket_dir)?.into_iter().map(|record| line(&system, record)).collect();
-    context.out.result(&lines, |lines| table(lines))
+    Ok(records(dir)?.into_iter().map(|record| line(&system, record)).collect())
 }
 
 fn line(system: &System, record: MappingRecord) -> MappingRow {
@@ -88,33 +92,6 @@ fn line(system: &System, record: MappingRecord) -> MappingRow {
         keeper_pid: keeper.map(|keeper| keeper.pid),
         volume: record.volume,
     }
-}
-
-fn table(lines: &[MappingRow]) -> String {
-    let mut table = Table::new(&[
-        "DEVICE",
-        "VOLUME",
-        "SIZE",
-        "MODE",
-        "STATE",
-        "CONNECTIONS",
-        "SERVER",
-        "KEEPER",
-    ]);
-    let pid = |pid: Option<u32>| pid.map_or_else(|| "-".to_owned(), |pid| pid.to_string());
-    for line in lines {
-        table.row([
-            line.device.display().to_string(),
-            line.volume.clone(),
-            ByteLen(line.size_bytes).to_string(),
-            if line.read_only { "ro" } else { "rw" }.to_owned(),
-            line.state.word().to_owned(),
-            format!("{}/{}", line.live_connections, line.connections),
-            pid(line.server_pid),
-            pid(line.keeper_pid),
-        ]);
-    }
-    table.to_string()
 }
 
 #[cfg(test)]

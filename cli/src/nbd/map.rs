@@ -1,49 +1,22 @@
 //! `ogee nbd map`, `unmap` and `ls`: expose volumes as `/dev/nbdN` through the kernel's NBD client.
-//!
-//! | file | what |
-//! | --- | --- |
-//! | `options.rs`, `table.rs` | options of a mapping; `/etc/ogee/nbdtab` |
-//! | `place.rs` | sockets, records, locks, logs |
-//! | `keeper.rs` | the process that keeps a mapping (drawing) |
-//! | `child.rs` | starting and finding keeper and server |
-//! | `device.rs` | what `/sys` and `/proc` say of a device |
-//! | `unmap.rs`, `list.rs` | the other two commands |
-//!
-//! If the *server* (`ogee nbd serve`) dies, the *keeper* restarts it while the kernel holds the IO.
-//! If the keeper dies, the device and the server keep working, and another `map` starts a new
-//! keeper. Invariant: a device in use is detached only with `--force`.
+//! The keeper and the records of mappings are in [`ogee_host::nbd::map`].
 
-mod child;
-mod device;
-mod keeper;
-mod list;
-mod options;
-mod place;
-mod table;
-mod unmap;
-
-pub(crate) use list::run as ls;
-pub(crate) use unmap::{UnmapArgs, run as unmap};
-
-use crate::connect::Context;
-use crate::daemon::detach_if_asked;
+use super::options::{MapOptions, device_index};
+use super::table::{self, NbdtabEntry, TABLE_DEFAULT};
+use crate::connect::{Context, GlobalArgs};
 use crate::error::{CliError, ErrorKind};
-use crate::signals::StopSignals;
-use child::ChildSession;
+use crate::output::Table;
 use clap::Args;
-use device::System;
-use keeper::{MappingPlan, kernel_failed};
 use ogee_common::name::VolumeRef;
 use ogee_common::size::ByteLen;
-use ogee_nbd::kernel::KernelNbd;
+use ogee_host::nbd::map::{
+    self as mapping, DIR_DEFAULT, Mapped, MappingFiles, MappingPlan, MappingRecord, MappingRow,
+    records,
+};
+use ogee_host::process::DETACH_VARIABLE;
 use ogee_proto::mds::StatVolumeRequest;
-use options::{DIR_DEFAULT, MapOptions, device_path};
-use place::{MappingFiles, MappingRecord};
-use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use table::{NbdtabEntry, TABLE_DEFAULT};
 
 pub(crate) const MAP_EXAMPLES: &str = "\
 Examples:
@@ -84,36 +57,29 @@ pub(crate) struct MapArgs {
     dir: DirArgs,
 }
 
+/// Arguments of `ogee nbd unmap`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct UnmapArgs {
+    /// The device or volume to unmap
+    #[arg(value_name = "DEVICE|VOLUME", required_unless_present = "all")]
+    target: Option<String>,
+    /// Unmap everything that is mapped here
+    #[arg(long, conflicts_with = "target")]
+    all: bool,
+    /// Unmap even if the device is in use or its server does not answer; unwritten data is lost,
+    /// and IO fails
+    #[arg(short, long)]
+    force: bool,
+    #[command(flatten)]
+    dir: DirArgs,
+}
+
 /// Where mappings are recorded.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DirArgs {
     /// Folder of sockets, records and logs of mappings
     #[arg(long, value_name = "DIR", default_value = DIR_DEFAULT)]
     socket_dir: PathBuf,
-}
-
-/// The output of `ogee nbd map`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-struct Mapped {
-    device: PathBuf,
-    volume: String,
-    size_bytes: u64,
-    read_only: bool,
-    /// Whether the mapping already existed.
-    was_mapped: bool,
-}
-
-impl Mapped {
-    fn of(record: &MappingRecord, was_mapped: bool) -> Self {
-        let MappingRecord { volume, index, size_bytes, read_only, .. } = record;
-        Self {
-            device: device_path(*index),
-            volume: volume.clone(),
-            size_bytes: *size_bytes,
-            read_only: *read_only,
-            was_mapped,
-        }
-    }
 }
 
 /// Runs `ogee nbd map`. With `--all`, tries every entry and then returns the first error.
@@ -128,22 +94,41 @@ pub(crate) async fn map(context: &Context, args: MapArgs) -> Result<(), CliError
     let plan = plan(context, &args.dir, NbdtabEntry { volume, options: args.options });
     let out = context.out;
     if args.foreground {
-        let kept = keep(context, plan).await;
+        let ready = move |mapped: &Mapped| {
+            out.result(mapped, |mapped| {
+                format!("ready: {} on {}", mapped.volume, mapped.device.display())
+            })
+        };
+        let kept = mapping::keep(plan, ready).await;
         // In the background, the parent command adds this context.
-        let is_background = std::env::var_os(crate::dev::DETACH_VARIABLE).is_some();
+        let is_background = std::env::var_os(DETACH_VARIABLE).is_some();
         return kept.map_err(|e| if is_background { e } else { e.within(within) });
     }
     let mapped = map_one(context, plan).await.map_err(|e| e.within(within))?;
     out.result(&mapped, |mapped| mapped.device.display().to_string())
 }
 
-fn plan(
-    context: &Context,
-    dir: &DirArgs,
-    NbdtabEntry { volume, options }: NbdtabEntry,
-) -> MappingPlan {
+fn plan(context: &Context, dir: &DirArgs, entry: NbdtabEntry) -> MappingPlan {
+    let (volume, options) = (entry.volume, entry.options.into());
     let place = MappingFiles::of(&dir.socket_dir, &volume.to_string());
-    MappingPlan { volume, options, place, cluster: child::cluster_arguments(&context.global) }
+    MappingPlan { volume, options, place, cluster: cluster_arguments(&context.global) }
+}
+
+/// The options that point a child process at the same cluster.
+fn cluster_arguments(global: &GlobalArgs) -> Vec<OsString> {
+    let mut words: Vec<OsString> = vec![];
+    if !global.mds.is_empty() {
+        words.extend([OsString::from("--mds"), global.mds.join(",").into()]);
+    }
+    for (name, dir) in [
+        ("--dir", &global.dir),
+        ("--tls-dir", &global.tls_dir),
+        ("--repo-config", &global.repo_config),
+    ] {
+        words.extend(dir.iter().flat_map(|dir| [OsString::from(name), dir.into()]));
+    }
+    words.extend(global.tls_loopback.then(|| OsString::from("--tls-loopback")));
+    words
 }
 
 /// Maps the table's entries in order. Existing mappings stay as they are.
@@ -184,7 +169,7 @@ async fn map_all(context: &Context, args: &MapArgs) -> Result<(), CliError> {
 /// Maps in the background, unless it is mapped.
 async fn map_one(context: &Context, plan: MappingPlan) -> Result<Mapped, CliError> {
     let (path, place) = (plan.volume.path.to_string(), plan.place.clone());
-    let work = tokio::task::spawn_blocking(move || start_keeper(&plan));
+    let work = tokio::task::spawn_blocking(move || mapping::start_keeper(&plan));
     let mapped =
         work.await.map_err(|e| CliError::caused(ErrorKind::Failure, "start the keeper", e))??;
     if mapped.was_mapped
@@ -210,59 +195,86 @@ fn check_same(device: &Path, mapped: u64, named: u64) -> Result<(), CliError> {
     Err(CliError::new(ErrorKind::Conflict, text).with_advice(&advice))
 }
 
-fn start_keeper(plan: &MappingPlan) -> Result<Mapped, CliError> {
-    let volume = plan.volume.to_string();
-    if let Some(record) = plan.place.record()
-        && System::default().is_attached_to(record.index, &plan.backend())
-        && child::find_keeper(record.keeper_pid, &volume).is_some()
-    {
-        return match plan.options.device {
-            Some(wanted) if wanted != record.index => {
-                let text =
-                    format!("it is mapped already, on {}", device_path(record.index).display());
-                Err(CliError::new(ErrorKind::Conflict, text))
-            }
-            _ => Ok(Mapped::of(&record, true)),
-        };
-    }
-    // Report the most common mistakes directly instead of in a log.
-    KernelNbd::open().map_err(kernel_failed)?;
-    plan.place.make_dir()?;
-    let mut arguments: Vec<OsString> =
-        vec!["nbd".into(), "map".into(), volume.into(), "--foreground".into()];
-    arguments.extend(plan.options.arguments().into_iter().map(OsString::from));
-    arguments.extend([OsString::from("--socket-dir"), plan.place.dir().into()]);
-    arguments.extend(plan.cluster.iter().cloned());
-    let ready = child::start(&plan.place, &arguments, ChildSession::Own, None)?;
-    let ready = ready.ok_or_else(|| CliError::new(ErrorKind::Failure, "the keeper was stopped"))?;
-    serde_json::from_value(ready.line)
-        .map_err(|e| CliError::caused(ErrorKind::Failure, "read what the keeper says", e))
+/// Runs `ogee nbd unmap`.
+///
+/// # Errors
+/// The target is not mapped ([`ErrorKind::NotFound`]), is in use ([`ErrorKind::Conflict`]), or
+/// cannot be flushed.
+pub(crate) async fn unmap(context: &Context, args: &UnmapArgs) -> Result<(), CliError> {
+    let mapped = records(&args.dir.socket_dir)?;
+    let Some(target) = &args.target else {
+        return unmap_all(context, args, mapped).await;
+    };
+    let name = target.strip_prefix('/').unwrap_or(target);
+    let by_volume = mapped.iter().position(|record| record.volume == *name);
+    let by_device = || mapping::find_device(&mapped, device_index(target).ok()?);
+    let Some(found) = by_volume.or_else(by_device) else {
+        let text = format!("{target}: not mapped by ogee; see: ogee nbd ls");
+        return Err(CliError::new(ErrorKind::NotFound, text));
+    };
+    let record = mapped
+        .into_iter()
+        .nth(found)
+        .ok_or_else(|| CliError::new(ErrorKind::NotFound, "not mapped"))?;
+    let unmapped = mapping::unmap(&args.dir.socket_dir, record, args.force).await?;
+    context.out.result(&unmapped, |one| format!("{} is unmapped", one.unmapped.display()))
 }
 
-/// Runs the keeper in this process.
-async fn keep(context: &Context, plan: MappingPlan) -> Result<(), CliError> {
-    detach_if_asked();
-    let mut signals = StopSignals::listen()?;
-    plan.place.make_dir()?;
-    let (stop, stopped) = UnixStream::pair()
-        .map_err(|e| CliError::caused(ErrorKind::Failure, "make a pair of sockets", e))?;
-    let out = context.out;
-    let mut keeping = tokio::task::spawn_blocking(move || {
-        keeper::keep(&plan, &stopped, |record| {
-            let mapped = Mapped::of(record, false);
-            out.result(&mapped, |mapped| {
-                format!("ready: {} on {}", mapped.volume, mapped.device.display())
-            })
-        })
-    });
-    let ended = tokio::select! {
-        ended = &mut keeping => ended,
-        () = signals.wait() => {
-            drop(stop);
-            keeping.await
+/// Unmaps all devices in reverse order. Tries every one and then returns the first error.
+async fn unmap_all(
+    context: &Context,
+    args: &UnmapArgs,
+    mapped: Vec<MappingRecord>,
+) -> Result<(), CliError> {
+    let (mut unmapped, mut failed) = (vec![], None);
+    for record in mapped.into_iter().rev() {
+        match mapping::unmap(&args.dir.socket_dir, record, args.force).await {
+            Ok(one) => unmapped.push(one),
+            Err(error) if failed.is_some() => context.out.warn(&error.chain()),
+            Err(error) => failed = Some(error),
         }
-    };
-    ended.map_err(|e| CliError::caused(ErrorKind::Failure, "keep the mapping", e))?
+    }
+    match failed {
+        Some(error) => Err(error),
+        None => context.out.result(&unmapped, |all| {
+            all.iter()
+                .map(|one| format!("{} is unmapped", one.unmapped.display()))
+                .collect::<Vec<_>>()
+                .join("\n")
+        }),
+    }
+}
+
+/// Runs `ogee nbd ls`.
+pub(crate) fn ls(context: &Context, args: &DirArgs) -> Result<(), CliError> {
+    context.out.result(&mapping::list(&args.socket_dir)?, |lines| ls_table(lines))
+}
+
+fn ls_table(lines: &[MappingRow]) -> String {
+    let mut table = Table::new(&[
+        "DEVICE",
+        "VOLUME",
+        "SIZE",
+        "MODE",
+        "STATE",
+        "CONNECTIONS",
+        "SERVER",
+        "KEEPER",
+    ]);
+    let pid = |pid: Option<u32>| pid.map_or_else(|| "-".to_owned(), |pid| pid.to_string());
+    for line in lines {
+        table.row([
+            line.device.display().to_string(),
+            line.volume.clone(),
+            ByteLen(line.size_bytes).to_string(),
+            if line.read_only { "ro" } else { "rw" }.to_owned(),
+            line.state.word().to_owned(),
+            format!("{}/{}", line.live_connections, line.connections),
+            pid(line.server_pid),
+            pid(line.keeper_pid),
+        ]);
+    }
+    table.to_string()
 }
 
 #[cfg(test)]
@@ -276,5 +288,24 @@ mod tests {
         let refused = check_same(device, 7, 8).expect_err("another one");
         assert_eq!(refused.kind(), ErrorKind::Conflict);
         assert!(refused.chain().contains("/dev/nbd3 is volume 7"), "{}", refused.chain());
+    }
+
+    #[test]
+    fn the_cluster_is_handed_on() {
+        let global = GlobalArgs {
+            mds: vec!["a:1".to_owned(), "b:2".to_owned()],
+            dir: None,
+            tls_dir: Some("/etc/ogee/tls".into()),
+            tls_loopback: true,
+            repo_config: Some("/etc/ogee/snapclone.toml".into()),
+            json: false,
+        };
+        let repositories = ["--repo-config", "/etc/ogee/snapclone.toml"];
+        let tls = ["--tls-dir", "/etc/ogee/tls"];
+        assert_eq!(
+            cluster_arguments(&global),
+            [&["--mds", "a:1,b:2"][..], &tls, &repositories, &["--tls-loopback"]].concat()
+        );
+        assert!(cluster_arguments(&GlobalArgs::default()).is_empty());
     }
 }

@@ -1,13 +1,7 @@
 //! How a volume is mapped: options of `ogee nbd map`, on the command line and in the table.
 
 use clap::{Args, Parser};
-use std::path::{Path, PathBuf};
-use std::time::Duration;
-
-/// Where sockets, records and logs of mappings are.
-pub(crate) const DIR_DEFAULT: &str = "/run/ogee/nbd";
-/// Stands for "wait forever", because the kernel needs a finite timeout.
-const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 86_400);
+use ogee_host::nbd::map::MappingOptions;
 
 /// Options of one mapping.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -50,32 +44,13 @@ impl MapOptions {
         MapOptionsParser::try_parse_from(std::iter::once("options".to_owned()).chain(words))
             .map(|alone| alone.options)
     }
+}
 
-    /// The arguments that reproduce these options.
-    #[must_use]
-    pub(crate) fn arguments(&self) -> Vec<String> {
-        let mut words = vec![
-            format!("--connections={}", self.connections),
-            format!("--timeout={}", self.timeout),
-        ];
-        words.extend(self.block_size.map(|bytes| format!("--block-size={bytes}")));
-        words.extend(self.device.map(|index| format!("--device=/dev/nbd{index}")));
-        words.extend(self.dead_timeout.map(|seconds| format!("--dead-timeout={seconds}")));
-        words.extend(self.read_only.then(|| "--read-only".to_owned()));
-        words.extend(self.steal.then(|| "--steal".to_owned()));
-        words
-    }
-
-    /// The timeout after which the kernel resends a request.
-    #[must_use]
-    pub(crate) const fn resend_after(&self) -> Duration {
-        Duration::from_secs(self.timeout)
-    }
-
-    /// The time without a server after which the kernel fails IO.
-    #[must_use]
-    pub(crate) fn dead_limit(&self) -> Duration {
-        self.dead_timeout.map_or(FOR_EVER, Duration::from_secs)
+impl From<MapOptions> for MappingOptions {
+    fn from(options: MapOptions) -> Self {
+        let MapOptions { device, connections, read_only, steal, block_size, timeout, dead_timeout } =
+            options;
+        Self { device, connections, read_only, steal, block_size, timeout, dead_timeout }
     }
 }
 
@@ -89,12 +64,6 @@ pub(crate) fn device_index(text: &str) -> Result<u32, String> {
     index
         .filter(|index| *index < 1 << 16)
         .ok_or_else(|| "write an NBD device, for example /dev/nbd0".to_owned())
-}
-
-/// The path of a device.
-#[must_use]
-pub(crate) fn device_path(index: u32) -> PathBuf {
-    Path::new("/dev").join(format!("nbd{index}"))
 }
 
 fn block_size(text: &str) -> Result<u64, String> {
@@ -126,7 +95,8 @@ mod tests {
         let (none, one): (&[&str], &[&str]) = (&[], &["--read-only"]);
         for words in [none, one, &all] {
             let options = parse(words).expect("good");
-            assert_eq!(MapOptions::parse(options.arguments().into_iter()).expect("good"), options);
+            let arguments = MappingOptions::from(options.clone()).arguments();
+            assert_eq!(MapOptions::parse(arguments.into_iter()).expect("good"), options);
         }
         assert_eq!(parse(&all).expect("good").device, Some(7));
     }

@@ -1,29 +1,24 @@
 //! `ogee nbd serve`: serves volumes and snapshots over NBD, in the foreground.
 //!
-//! The command listens, checks every volume, opens them all, prints `ready` and serves. On SIGINT
+//! The daemon listens, checks every volume, opens them all, reports `ready` and serves. On SIGINT
 //! or SIGTERM it completes the requests in flight, detaches and exits with 0. A second signal exits
 //! immediately, still without losing acknowledged writes. Invariant: every opened volume is
 //! detached again, even if a later step fails.
 
+use super::figures;
+use super::file_device::FileDevice;
+use super::tls::{self, Schemes, TlsOptions};
 use crate::claim::Claim;
-use crate::connect::Context;
 use crate::error::{CliError, ErrorKind};
-use crate::file_device::FileDevice;
 use crate::logging;
-use crate::nbd_map;
-use crate::nbd_metrics;
-use crate::nbd_tls::{NbdTlsArgs, Schemes};
 use crate::open::{close_volume, look_up_incoming, look_up_known, look_up_served, open_same};
 use crate::sdk_error::call_failed;
 use crate::signals::StopSignals;
-use crate::socket_access::socket_mode;
 use crate::volume_metrics::OpenVolumes;
-use clap::{Args, Subcommand};
 use ogee_client::{BlockDevice, Cluster, Moment, OpenMode, Volume};
 use ogee_common::id::{LayerId, VolumeId, VolumeSeq};
-use ogee_common::limits::{NBD_CHANGED_CONTEXTS_MAX, NBD_CONNECTIONS_DEFAULT};
+use ogee_common::limits::NBD_CHANGED_CONTEXTS_MAX;
 use ogee_common::name::{VolumePath, VolumeRef};
-use ogee_common::size::ByteLen;
 use ogee_metrics::MetricsServer;
 use ogee_nbd::{Export, ListenError, ListenOn, NbdConfig, NbdListening, NbdTls, ServeError};
 use ogee_proto::mds::{ListSnapshotsRequest, Snapshot};
@@ -32,83 +27,46 @@ use serde::Serialize;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-const SERVE_EXAMPLES: &str = "\
-Examples:
-  ogee nbd serve vm1 --socket /run/ogee/nbd.sock
-  ogee nbd serve vm1 golden@v1 --listen 127.0.0.1:10809
-  ogee nbd serve team/db --listen 10.0.0.5:10809 --tls /etc/ogee/tls
+/// What the daemon needs from the program that runs it.
+pub trait NbdLauncher {
+    /// Connects to the cluster as this client.
+    fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster, CliError>;
 
-An export has the name it has here: nbd://127.0.0.1:10809/golden@v1. With one volume the empty name is that one too.
-Snapshots are read-only, volumes with --read-only. What changed since an earlier snapshot of the volume, as of the start, is in
-the metadata context ogee:changed:SNAPSHOT, with dirty bits as in qemu:dirty-bitmap. Without --socket and --listen the sockets come from systemd (LISTEN_FDS).
-Without --tls whoever can connect can read and write: then serve on a UNIX socket, on loopback or in a private network.
-
-It prints `ready` and the addresses. SIGTERM and SIGINT end it: requests in flight are answered first.";
-
-/// `ogee nbd`.
-#[derive(Debug, Subcommand)]
-pub(crate) enum NbdCommand {
-    /// Serve volumes and snapshots, in the foreground
-    #[command(after_help = SERVE_EXAMPLES)]
-    Serve(ServeArgs),
-    /// Map a volume or snapshot to a local block device (/dev/nbdN) and keep it connected
-    #[command(after_help = nbd_map::MAP_EXAMPLES)]
-    Map(nbd_map::MapArgs),
-    /// Flush a mapped device and detach it
-    #[command(after_help = nbd_map::UNMAP_EXAMPLES)]
-    Unmap(nbd_map::UnmapArgs),
-    /// List the devices mapped on this host
-    #[command(after_help = "Example:\n  ogee nbd ls --json")]
-    Ls(nbd_map::DirArgs),
+    /// Reports that the exports are served. An error stops the daemon.
+    fn ready(&self, ready: &NbdReadyView) -> Result<(), CliError>;
 }
 
-/// Arguments of `ogee nbd serve`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct ServeArgs {
-    /// What to export
-    #[arg(required_unless_present = "file", value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
-    volumes: Vec<VolumeRef>,
-    /// Export a local file instead of volumes, for benchmarks: a write is durable only after a
-    /// flush; needs no cluster
-    #[arg(long, value_name = "PATH", hide = true, conflicts_with_all = ["volumes", "read_only", "steal", "io_timeout"])]
-    file: Option<PathBuf>,
-    /// Find the single named volume by this id, even if it was renamed; for reconnecting clients
-    #[arg(long, value_name = "N", hide = true, conflicts_with = "file")]
-    number: Option<u64>,
-    /// A UNIX socket to serve; at most 107 bytes
-    #[arg(long, value_name = "PATH")]
-    socket: Option<PathBuf>,
-    /// Permissions of the UNIX socket, octal; by default set by the umask
-    #[arg(long, value_name = "MODE", value_parser = socket_mode, requires = "socket")]
-    socket_mode: Option<u32>,
-    /// A TCP address to serve, ip:port; port 0 picks a free one
-    #[arg(long, value_name = "ADDR")]
-    listen: Option<SocketAddr>,
-    /// Refuse writes
-    #[arg(long)]
-    read_only: bool,
-    /// Take the volumes from the clients that have them attached
-    #[arg(long, conflicts_with = "read_only")]
-    steal: bool,
-    /// Fail an IO after this many seconds; by default the client waits forever
-    #[arg(long, value_name = "SECONDS")]
-    io_timeout: Option<u64>,
-    /// Threads, each with its own connections to the cluster; by default as many as CPUs, at most 4
-    #[arg(long, value_name = "N")]
-    threads: Option<usize>,
-    /// Maximum concurrent connections; further ones are refused
-    #[arg(long, value_name = "N", default_value_t = NBD_CONNECTIONS_DEFAULT)]
-    connections: usize,
-    #[command(flatten)]
-    tls: NbdTlsArgs,
-    /// Serve Prometheus metrics (GET /metrics) on this address; off by default
-    #[arg(long, value_name = "ADDR")]
-    metrics: Option<SocketAddr>,
+/// Options of `ogee nbd serve`.
+#[derive(Debug, Clone)]
+pub struct NbdServeConfig {
+    /// What to export.
+    pub volumes: Vec<VolumeRef>,
+    /// A local file to export instead, for benchmarks.
+    pub file: Option<PathBuf>,
+    /// The id of the single volume, which may have been renamed.
+    pub number: Option<u64>,
+    /// A UNIX socket to serve. Without this and `listen`, the sockets come from systemd.
+    pub socket: Option<PathBuf>,
+    /// Permission bits of the UNIX socket.
+    pub socket_mode: Option<u32>,
+    /// A TCP address to serve.
+    pub listen: Option<SocketAddr>,
+    /// Whether writes are refused.
+    pub read_only: bool,
+    /// Whether to take a volume from the client that has it attached.
+    pub steal: bool,
+    /// Threads that serve; `None` for the default of [`NbdConfig`].
+    pub threads: Option<usize>,
+    /// Maximum concurrent connections.
+    pub connections: usize,
+    /// Without this, traffic is unencrypted.
+    pub tls: Option<TlsOptions>,
+    /// Where to answer `GET /metrics`.
+    pub metrics: Option<SocketAddr>,
 }
 
-impl ServeArgs {
+impl NbdServeConfig {
     /// The exports' names, for messages.
     fn subject(&self) -> String {
         let volumes =
@@ -138,42 +96,36 @@ impl ServeArgs {
     }
 }
 
+/// An export that is served.
 #[derive(Debug, Serialize)]
-struct ReadyExport {
-    name: String,
+pub struct ReadyExport {
+    /// Its name.
+    pub name: String,
     /// The volume's permanent id.
     #[serde(skip_serializing_if = "Option::is_none")]
     volume_id: Option<u64>,
-    size_bytes: u64,
-    read_only: bool,
+    /// Its size.
+    pub size_bytes: u64,
+    /// Whether writes are refused.
+    pub read_only: bool,
     /// One URI per listener.
-    uris: Vec<String>,
+    pub uris: Vec<String>,
     /// NBD metadata contexts for the changes since each snapshot.
     contexts: Vec<String>,
 }
 
+/// What the daemon serves, and where. The keeper of a mapping reads this as JSON.
 #[derive(Debug, Serialize)]
-struct NbdReadyView {
+pub struct NbdReadyView {
     ready: bool,
     socket: Option<PathBuf>,
     /// TCP addresses with their ports.
     listen: Vec<SocketAddr>,
-    exports: Vec<ReadyExport>,
+    /// The exports, in the order of the configuration.
+    pub exports: Vec<ReadyExport>,
     /// Where `/metrics` is.
     #[serde(skip_serializing_if = "Option::is_none")]
-    metrics: Option<SocketAddr>,
-}
-
-impl NbdReadyView {
-    fn text(&self) -> String {
-        let line = |export: &ReadyExport| {
-            let (name, size) = (&export.name, ByteLen(export.size_bytes));
-            let mode = if export.read_only { ", read-only" } else { "" };
-            format!("ready: {name} ({size}{mode}) on {}", export.uris.join(" and "))
-        };
-        let metrics = self.metrics.map(|addr| format!("metrics: http://{addr}/metrics"));
-        self.exports.iter().map(line).chain(metrics).collect::<Vec<_>>().join("\n")
-    }
+    pub metrics: Option<SocketAddr>,
 }
 
 /// The URI of an export (NBD's doc/uri.md). Names need no quoting in a path; a socket's path may.
@@ -190,31 +142,26 @@ fn uris(name: &str, schemes: Schemes, socket: Option<&Path>, listen: &[SocketAdd
     unix.into_iter().chain(tcp).collect()
 }
 
-pub(crate) async fn run(context: &Context, command: NbdCommand) -> Result<(), CliError> {
-    let args = match command {
-        NbdCommand::Serve(args) => args,
-        NbdCommand::Map(args) => return nbd_map::map(context, args).await,
-        NbdCommand::Unmap(args) => return nbd_map::unmap(context, &args).await,
-        NbdCommand::Ls(args) => return nbd_map::ls(context, &args),
-    };
-    let doing = format!("serve {} over NBD", args.subject());
-    serve(context, &args).await.map_err(|e| e.within(doing))
+/// Serves until a signal, and detaches the volumes.
+pub async fn run(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<(), CliError> {
+    let doing = format!("serve {} over NBD", config.subject());
+    serve(launcher, config).await.map_err(|e| e.within(doing))
 }
 
-async fn serve(context: &Context, args: &ServeArgs) -> Result<(), CliError> {
+async fn serve(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<(), CliError> {
     let mut signals = StopSignals::listen()?;
-    let tls = args.tls.load()?;
-    if let Some(path) = &args.file {
+    let tls = config.tls.as_ref().map(TlsOptions::load).transpose()?;
+    if let Some(path) = &config.file {
         let export = file_export(path)?;
-        let place = NbdListeners::open(args, &[&export.name], tls)?;
-        return serve_open(context, args, vec![export], place, &mut signals).await;
+        let place = NbdListeners::open(config, &[&export.name], tls)?;
+        return serve_open(launcher, config, vec![export], place, &mut signals).await;
     }
-    let mut claim = args.claim()?;
+    let mut claim = config.claim()?;
     let mut volumes = vec![];
-    let opened = open_all(context, args, (tls, claim.as_mut()), &mut volumes).await;
+    let opened = open_all(launcher, config, tls, claim.as_mut(), &mut volumes).await;
     let was_opened = opened.is_ok();
     let served = match opened {
-        Ok((place, exports)) => serve_open(context, args, exports, place, &mut signals).await,
+        Ok((place, exports)) => serve_open(launcher, config, exports, place, &mut signals).await,
         Err(error) => Err(error),
     };
     let closed = tokio::select! {
@@ -239,16 +186,20 @@ struct NbdListeners {
 }
 
 impl NbdListeners {
-    fn open(args: &ServeArgs, names: &[&str], tls: Option<NbdTls>) -> Result<Self, CliError> {
-        let mut config = NbdConfig::new(args.places());
-        config.connections_max = args.connections;
-        config.threads = args.threads.unwrap_or(config.threads);
-        config.tls = tls;
-        let listening = NbdListening::open(names, config).map_err(serve_failed)?;
+    fn open(
+        config: &NbdServeConfig,
+        names: &[&str],
+        tls: Option<NbdTls>,
+    ) -> Result<Self, CliError> {
+        let mut server = NbdConfig::new(config.places());
+        server.connections_max = config.connections;
+        server.threads = config.threads.unwrap_or(server.threads);
+        server.tls = tls;
+        let listening = NbdListening::open(names, server).map_err(serve_failed)?;
         let volumes = OpenVolumes::default();
-        let metrics = args
+        let metrics = config
             .metrics
-            .map(|addr| nbd_metrics::serve(addr, listening.stats(), volumes.clone()))
+            .map(|addr| figures::serve(addr, listening.stats(), volumes.clone()))
             .transpose()?;
         Ok(Self { listening, metrics, volumes })
     }
@@ -266,25 +217,26 @@ struct CheckedVolume<'a> {
 /// Opens the sockets, checks every volume, and attaches last: `--steal` must not take a volume from
 /// a client and then fail. `volumes` collects the attached volumes, even on error.
 async fn open_all(
-    context: &Context,
-    args: &ServeArgs,
-    (tls, claim): (Option<NbdTls>, Option<&mut Claim>),
+    launcher: &dyn NbdLauncher,
+    config: &NbdServeConfig,
+    tls: Option<NbdTls>,
+    claim: Option<&mut Claim>,
     volumes: &mut Vec<Volume>,
 ) -> Result<(NbdListeners, Vec<Export<Volume>>), CliError> {
-    let names: Vec<String> = args.volumes.iter().map(ToString::to_string).collect();
+    let names: Vec<String> = config.volumes.iter().map(ToString::to_string).collect();
     let place =
-        NbdListeners::open(args, &names.iter().map(String::as_str).collect::<Vec<_>>(), tls)?;
+        NbdListeners::open(config, &names.iter().map(String::as_str).collect::<Vec<_>>(), tls)?;
     let client = claim.as_ref().and_then(|claim| NonZeroU64::new(claim.client()));
-    let cluster = context.cluster_as(client, args.io_timeout.map(Duration::from_secs))?;
+    let cluster = launcher.connect(client)?;
     let before = claim.as_ref().and_then(|claim| claim.served_before());
     let mut looked = vec![];
-    for name in &args.volumes {
-        looked.push(look(&cluster, args, name, before).await?);
+    for name in &config.volumes {
+        looked.push(look(&cluster, config, name, before).await?);
     }
     if let (Some(claim), [only]) = (claim, &looked[..]) {
         claim.identify_nameless(only.volume_id)?;
     }
-    let mut opened = attach_all(&cluster, args, &looked, volumes).await?;
+    let mut opened = attach_all(&cluster, config, &looked, volumes).await?;
     opened.sort_by_key(|(index, _)| *index);
     place.volumes.are(opened.iter().map(|(_, volume)| volume.clone()).collect());
     let export = |(index, volume): (usize, Volume)| Export {
@@ -301,7 +253,7 @@ async fn open_all(
 /// disk for nothing.
 async fn attach_all(
     cluster: &Cluster,
-    args: &ServeArgs,
+    config: &NbdServeConfig,
     looked: &[CheckedVolume<'_>],
     volumes: &mut Vec<Volume>,
 ) -> Result<Vec<(usize, Volume)>, CliError> {
@@ -310,17 +262,17 @@ async fn attach_all(
     let mut free_first: Vec<_> = looked.iter().enumerate().collect();
     free_first.sort_by_key(|(_, one)| one.takes);
     for (index, CheckedVolume { name, volume_id, takes, .. }) in free_first {
-        if args.steal && *takes && one_is_attached {
+        if config.steal && *takes && one_is_attached {
             in_use.push(index);
             continue;
         }
         // This also succeeds for a volume attached by a dead client.
-        match open_same(cluster, name, args.mode(name), *volume_id).await {
+        match open_same(cluster, name, config.mode(name), *volume_id).await {
             Ok(volume) => {
                 volumes.push(volume.clone());
                 opened.push((index, volume));
             }
-            Err(error) if args.steal && error.kind() == ErrorKind::Conflict => in_use.push(index),
+            Err(error) if config.steal && error.kind() == ErrorKind::Conflict => in_use.push(index),
             Err(error) => return Err(error),
         }
     }
@@ -345,15 +297,15 @@ async fn attach_all(
 /// Checks that a volume exists and that this process can serve it, without attaching.
 async fn look<'a>(
     cluster: &Cluster,
-    args: &ServeArgs,
+    config: &NbdServeConfig,
     name: &'a VolumeRef,
     before: Option<VolumeId>,
 ) -> Result<CheckedVolume<'a>, CliError> {
-    let found = match args.number {
+    let found = match config.number {
         Some(number) => look_up_known(cluster, name, VolumeId(number)).await?,
         None => look_up_served(cluster, name, before).await?,
     };
-    let (path, writes) = (found.path.clone(), args.mode(name) != OpenMode::ReadOnly);
+    let (path, writes) = (found.path.clone(), config.mode(name) != OpenMode::ReadOnly);
     if writes && let Ok(path) = VolumePath::parse(&path) {
         // For a lazily restored volume, also check that its backup is readable.
         look_up_incoming(cluster, &VolumeRef { path, snapshot: None }, None).await?;
@@ -414,8 +366,8 @@ fn file_export(path: &Path) -> Result<Export<FileDevice>, CliError> {
 
 /// Serves until a signal.
 async fn serve_open<D: BlockDevice>(
-    context: &Context,
-    args: &ServeArgs,
+    launcher: &dyn NbdLauncher,
+    config: &NbdServeConfig,
     exports: Vec<Export<D>>,
     place: NbdListeners,
     signals: &mut StopSignals,
@@ -423,11 +375,11 @@ async fn serve_open<D: BlockDevice>(
     let NbdListeners { listening, metrics, volumes } = place;
     let server = listening.serve(exports.clone()).map_err(serve_failed)?;
     let at = metrics.as_ref().map(MetricsServer::addr);
-    say_ready(context, args, &exports, (&server.tcp_addrs(), at, volumes.get()))?;
+    launcher.ready(&ready_view(config, &exports, &server.tcp_addrs(), at, volumes.get()))?;
     drop(exports);
     // Switch to daemon logging only now, so that a startup error is a single line.
     logging::start_for_daemon();
-    args.tls.warn_of_open_addresses(&server.tcp_addrs());
+    tls::warn_of_open_addresses(config.tls.as_ref(), &server.tcp_addrs());
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let running = server.run(async {
         // A dropped sender also stops the server.
@@ -447,18 +399,21 @@ async fn serve_open<D: BlockDevice>(
     }
 }
 
-fn say_ready<D: BlockDevice>(
-    context: &Context,
-    args: &ServeArgs,
+fn ready_view<D: BlockDevice>(
+    config: &NbdServeConfig,
     exports: &[Export<D>],
-    (listen, metrics, volumes): (&[SocketAddr], Option<SocketAddr>, &[Volume]),
-) -> Result<(), CliError> {
+    listen: &[SocketAddr],
+    metrics: Option<SocketAddr>,
+    volumes: &[Volume],
+) -> NbdReadyView {
     // Clients may have a different working directory.
-    let socket =
-        args.socket.as_ref().map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()));
+    let socket = config
+        .socket
+        .as_ref()
+        .map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()));
     let export = |(index, export): (usize, &Export<D>)| {
         let (name, info) = (export.name.clone(), export.device.info());
-        let uris = uris(&name, args.tls.schemes(), socket.as_deref(), listen);
+        let uris = uris(&name, tls::schemes(config.tls.as_ref()), socket.as_deref(), listen);
         let contexts = export.changed_since.iter().map(|(name, _)| name.clone()).collect();
         let volume_id = volumes.get(index).map(|volume| volume.attach_info().volume.0);
         ReadyExport {
@@ -471,14 +426,7 @@ fn say_ready<D: BlockDevice>(
         }
     };
     let exports = exports.iter().enumerate().map(export).collect();
-    let ready = NbdReadyView {
-        ready: true,
-        socket: socket.clone(),
-        listen: listen.to_vec(),
-        exports,
-        metrics,
-    };
-    context.out.result(&ready, NbdReadyView::text)
+    NbdReadyView { ready: true, socket: socket.clone(), listen: listen.to_vec(), exports, metrics }
 }
 
 fn serve_failed(error: ServeError) -> CliError {

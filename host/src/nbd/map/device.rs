@@ -9,6 +9,12 @@ use crate::error::CliError;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+/// The path of a device.
+#[must_use]
+pub(crate) fn device_path(index: u32) -> PathBuf {
+    Path::new("/dev").join(format!("nbd{index}"))
+}
+
 /// The roots of `/sys` and `/proc`.
 #[derive(Debug, Clone)]
 pub(crate) struct System {

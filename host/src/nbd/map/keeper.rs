@@ -21,11 +21,12 @@
 //! reads from them. It runs on a dedicated blocking thread.
 
 use super::child::{self, ChildSession, END_LIMIT, ReadyChild};
-use super::device::System;
-use super::options::{MapOptions, device_path};
+use super::device::{System, device_path};
+use super::options::MappingOptions;
 use super::place::{MappingFiles, MappingRecord};
 use crate::error::{CliError, ErrorKind};
 use crate::logging;
+use crate::process::ProcessHandle;
 use ogee_common::name::VolumeRef;
 use ogee_nbd::client::{self, Negotiated};
 use ogee_nbd::kernel::{Attach, KernelError, KernelNbd, is_taken};
@@ -50,11 +51,11 @@ const EINVAL: i32 = 22;
 
 /// The configuration of a mapping.
 #[derive(Debug, Clone)]
-pub(crate) struct MappingPlan {
+pub struct MappingPlan {
     /// The volume or snapshot.
     pub volume: VolumeRef,
     /// The options of `ogee nbd map`.
-    pub options: MapOptions,
+    pub options: MappingOptions,
     /// Its files.
     pub place: MappingFiles,
     /// Arguments that select the cluster.
@@ -316,7 +317,7 @@ impl Keeper<'_> {
     /// Waits for a stop request, server exit, hangup or timeout, and forgets whatever died.
     fn wait(&mut self, limit: Option<Duration>) -> Result<WakeReason, CliError> {
         let pid = self.server.as_ref().map(|server| server.child.id());
-        let server = pid.and_then(|pid| crate::dev::ProcessHandle::open(pid, |_| true));
+        let server = pid.and_then(|pid| ProcessHandle::open(pid, |_| true));
         // A server that has already exited has no pidfd, so do not wait.
         let limit = if pid.is_some() && server.is_none() { Some(Duration::ZERO) } else { limit };
         let mut waits = vec![PollFd::new(self.stop, PollFlags::IN)];

@@ -6,75 +6,36 @@
 //! 4. Disconnect the device.
 //! 5. Stop the server, which drains its requests and detaches the volume.
 
-use super::DirArgs;
 use super::child::{self, END_LIMIT};
-use super::device::System;
+use super::device::{System, device_path};
 use super::keeper::{backend, kernel_failed};
-use super::options::{device_index, device_path};
-use super::place::{MappingFiles, MappingRecord, records};
-use crate::connect::Context;
+use super::place::{MappingFiles, MappingRecord};
 use crate::error::{CliError, ErrorKind};
-use clap::Args;
 use ogee_nbd::kernel::KernelNbd;
 use rustix::fs::OFlags;
 use serde::Serialize;
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// How often to check a device that a process has open. udev briefly opens every new device.
 const LOOKS: u32 = 10;
 const LOOK_PAUSE: Duration = Duration::from_millis(200);
 
-/// Arguments of `ogee nbd unmap`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct UnmapArgs {
-    /// The device or volume to unmap
-    #[arg(value_name = "DEVICE|VOLUME", required_unless_present = "all")]
-    target: Option<String>,
-    /// Unmap everything that is mapped here
-    #[arg(long, conflicts_with = "target")]
-    all: bool,
-    /// Unmap even if the device is in use or its server does not answer; unwritten data is lost,
-    /// and IO fails
-    #[arg(short, long)]
-    force: bool,
-    #[command(flatten)]
-    dir: DirArgs,
-}
-
+/// A mapping that was taken down.
 #[derive(Debug, Serialize)]
-struct Unmapped {
-    unmapped: PathBuf,
+pub struct Unmapped {
+    /// The device.
+    pub unmapped: PathBuf,
     volume: String,
 }
 
-/// Runs `ogee nbd unmap`.
-///
-/// # Errors
-/// The target is not mapped ([`ErrorKind::NotFound`]), is in use ([`ErrorKind::Conflict`]), or
-/// cannot be flushed.
-pub(crate) async fn run(context: &Context, args: &UnmapArgs) -> Result<(), CliError> {
-    let mapped = records(&args.dir.socket_dir)?;
-    let Some(target) = &args.target else {
-        return unmap_all(context, args, mapped).await;
-    };
-    let name = target.strip_prefix('/').unwrap_or(target);
-    let by_volume = mapped.iter().position(|record| record.volume == *name);
+/// The position of the record of `/dev/nbd<index>`.
+pub fn find_device(mapped: &[MappingRecord], index: u32) -> Option<usize> {
     let is_attached =
         |r: &MappingRecord| System::default().is_attached_to(r.index, &backend(&r.volume));
-    let by_device = || record_of_device(&mapped, device_index(target).ok()?, is_attached);
-    let Some(found) = by_volume.or_else(by_device) else {
-        let text = format!("{target}: not mapped by ogee; see: ogee nbd ls");
-        return Err(CliError::new(ErrorKind::NotFound, text));
-    };
-    let record = mapped
-        .into_iter()
-        .nth(found)
-        .ok_or_else(|| CliError::new(ErrorKind::NotFound, "not mapped"))?;
-    let unmapped = unmap(args, record).await?;
-    context.out.result(&unmapped, |one| format!("{} is unmapped", one.unmapped.display()))
+    record_of_device(mapped, index, is_attached)
 }
 
 /// The position of a device's record. Stale records may name the same device, so this prefers the
@@ -90,35 +51,11 @@ fn record_of_device(
     })
 }
 
-/// Unmaps all devices in reverse order. Tries every one and then returns the first error.
-async fn unmap_all(
-    context: &Context,
-    args: &UnmapArgs,
-    mapped: Vec<MappingRecord>,
-) -> Result<(), CliError> {
-    let (mut unmapped, mut failed) = (vec![], None);
-    for record in mapped.into_iter().rev() {
-        match unmap(args, record).await {
-            Ok(one) => unmapped.push(one),
-            Err(error) if failed.is_some() => context.out.warn(&error.chain()),
-            Err(error) => failed = Some(error),
-        }
-    }
-    match failed {
-        Some(error) => Err(error),
-        None => context.out.result(&unmapped, |all| {
-            all.iter()
-                .map(|one| format!("{} is unmapped", one.unmapped.display()))
-                .collect::<Vec<_>>()
-                .join("\n")
-        }),
-    }
-}
-
-async fn unmap(args: &UnmapArgs, record: MappingRecord) -> Result<Unmapped, CliError> {
+/// Takes down a mapping recorded in `dir`. Without `force`, refuses a device that is in use.
+pub async fn unmap(dir: &Path, record: MappingRecord, force: bool) -> Result<Unmapped, CliError> {
     let device = device_path(record.index);
     let within = format!("unmap {} ({})", device.display(), record.volume);
-    let (place, force) = (MappingFiles::of(&args.dir.socket_dir, &record.volume), args.force);
+    let place = MappingFiles::of(dir, &record.volume);
     let work = tokio::task::spawn_blocking(move || {
         take_down(&place, &record, force)?;
         Ok(Unmapped { unmapped: device, volume: record.volume })

@@ -12,7 +12,6 @@
 //! atomically. It may be stale, so callers check the process or device before they act on it. Only
 //! root may access the folder, because its sockets give write access to the volumes.
 
-use crate::dev;
 use crate::error::{CliError, ErrorKind};
 use ogee_common::file_lock;
 use serde::{Deserialize, Serialize};
@@ -21,6 +20,8 @@ use std::fs::{DirBuilder, File, TryLockError};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+/// Where sockets, records and logs of mappings are.
+pub const DIR_DEFAULT: &str = "/run/ogee/nbd";
 /// How much of a volume's name goes into a file name. A socket path is limited to 107 bytes.
 const READABLE_BYTES_MAX: usize = 32;
 /// A longer log is truncated when a keeper or server starts.
@@ -28,7 +29,7 @@ const LOG_BYTES_MAX: u64 = 4 << 20;
 
 /// The file paths of one mapping.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct MappingFiles {
+pub struct MappingFiles {
     dir: PathBuf,
     name: String,
 }
@@ -36,7 +37,7 @@ pub(crate) struct MappingFiles {
 /// The state of a mapping, as saved by its keeper.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct MappingRecord {
+pub struct MappingRecord {
     /// The volume's name when it was mapped.
     pub volume: String,
     /// The volume's permanent id; `None` in records of older keepers.
@@ -61,7 +62,7 @@ pub(crate) struct MappingRecord {
 impl MappingFiles {
     /// The files of a volume's mapping.
     #[must_use]
-    pub(crate) fn of(dir: &Path, volume: &str) -> Self {
+    pub fn of(dir: &Path, volume: &str) -> Self {
         let digest = Sha256::digest(volume.as_bytes());
         let hex: String = digest.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
         let readable: String = volume
@@ -134,7 +135,7 @@ impl MappingFiles {
 
     /// The record, if there is a readable one.
     #[must_use]
-    pub(crate) fn record(&self) -> Option<MappingRecord> {
+    pub fn record(&self) -> Option<MappingRecord> {
         read(&self.file("json"))
     }
 
@@ -144,7 +145,7 @@ impl MappingFiles {
         let text = text.map_err(|e| {
             CliError::caused(ErrorKind::Failure, "write the record of a mapping", e)
         })?;
-        dev::replace(&self.file("json"), &text)
+        crate::replace_file(&self.file("json"), &text)
     }
 
     /// Removes the record: nothing is mapped any more.
@@ -159,7 +160,7 @@ fn read(path: &Path) -> Option<MappingRecord> {
 }
 
 /// Reads all records in `dir`, sorted by device. A missing folder is not an error.
-pub(crate) fn records(dir: &Path) -> Result<Vec<MappingRecord>, CliError> {
+pub fn records(dir: &Path) -> Result<Vec<MappingRecord>, CliError> {
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(vec![]),
@@ -194,7 +195,7 @@ mod tests {
 
     #[test]
     fn names_are_apart_and_short() {
-        let dir = Path::new(DIR);
+        let dir = Path::new(DIR_DEFAULT);
         let names: std::collections::BTreeSet<PathBuf> = ["a/b", "a-b", "a/b@c"]
             .iter()
             .map(|volume| MappingFiles::of(dir, volume).socket())
@@ -204,8 +205,6 @@ mod tests {
         assert!(long.as_os_str().len() <= 80, "{long:?}");
         assert!(long.starts_with(dir));
     }
-
-    const DIR: &str = super::super::options::DIR_DEFAULT;
 
     #[test]
     fn records_are_listed_by_device_and_damaged_ones_are_left_out() {

@@ -3,13 +3,12 @@
 //! with one line of JSON on stdout.
 //!
 //! Invariants: a child that exits before it is ready is reaped, and its message becomes the error.
-//! Processes are identified as in `dev/process.rs`, so an unrelated one is never signalled. A child
+//! Processes are identified by [`ProcessHandle`], so an unrelated one is never signalled. A child
 //! outlives its parent.
 
 use super::place::MappingFiles;
-use crate::connect::GlobalArgs;
-use crate::dev::{self, DETACH_VARIABLE, ProcessHandle};
 use crate::error::{CliError, ErrorKind};
+use crate::process::{DETACH_VARIABLE, ProcessHandle, program};
 use rustix::event::{PollFd, PollFlags, poll};
 use std::ffi::OsString;
 use std::fs::File;
@@ -47,24 +46,6 @@ pub(crate) enum ChildSession {
     Parents,
 }
 
-/// The options that point a child process at the same cluster.
-#[must_use]
-pub(crate) fn cluster_arguments(global: &GlobalArgs) -> Vec<OsString> {
-    let mut words: Vec<OsString> = vec![];
-    if !global.mds.is_empty() {
-        words.extend([OsString::from("--mds"), global.mds.join(",").into()]);
-    }
-    for (name, dir) in [
-        ("--dir", &global.dir),
-        ("--tls-dir", &global.tls_dir),
-        ("--repo-config", &global.repo_config),
-    ] {
-        words.extend(dir.iter().flat_map(|dir| [OsString::from(name), dir.into()]));
-    }
-    words.extend(global.tls_loopback.then(|| OsString::from("--tls-loopback")));
-    words
-}
-
 /// Starts a process and blocks until it is ready. If `stop` becomes readable or is closed, stops
 /// the process and returns `Ok(None)`.
 ///
@@ -78,7 +59,7 @@ pub(crate) fn start(
 ) -> Result<Option<ReadyChild>, CliError> {
     let log = place.open_log()?;
     let logged = log.metadata().map_or(0, |log| log.len());
-    let mut command = Command::new(dev::program());
+    let mut command = Command::new(program());
     command
         .arg0("ogee")
         .args(arguments)
@@ -223,24 +204,5 @@ mod tests {
         let log = "INFO something\n{\"error\":{\"kind\":\"x\",\"exit_code\":1,\"message\":\"open a: no\"}}\nlast words\n";
         assert_eq!(error_in(log).as_deref(), Some("open a: no"));
         assert_eq!(error_in("INFO something\n{}\n"), None);
-    }
-
-    #[test]
-    fn the_cluster_is_handed_on() {
-        let global = GlobalArgs {
-            mds: vec!["a:1".to_owned(), "b:2".to_owned()],
-            dir: None,
-            tls_dir: Some("/etc/ogee/tls".into()),
-            tls_loopback: true,
-            repo_config: Some("/etc/ogee/snapclone.toml".into()),
-            json: false,
-        };
-        let repositories = ["--repo-config", "/etc/ogee/snapclone.toml"];
-        let tls = ["--tls-dir", "/etc/ogee/tls"];
-        assert_eq!(
-            cluster_arguments(&global),
-            [&["--mds", "a:1,b:2"][..], &tls, &repositories, &["--tls-loopback"]].concat()
-        );
-        assert!(cluster_arguments(&GlobalArgs::default()).is_empty());
     }
 }

@@ -1,0 +1,184 @@
+//! `ogee nbd`. This file has `serve`, which starts the daemon ([`serve`]) and prints that it is
+//! ready. `map.rs` has the other commands, `options.rs` and `table.rs` the options of a mapping.
+
+mod map;
+mod options;
+mod table;
+
+use crate::connect::Context;
+use crate::error::CliError;
+use crate::socket_access::socket_mode;
+use clap::{Args, Subcommand, ValueEnum};
+use ogee_client::Cluster;
+use ogee_common::limits::NBD_CONNECTIONS_DEFAULT;
+use ogee_common::name::VolumeRef;
+use ogee_common::size::ByteLen;
+use ogee_host::nbd::TlsOptions;
+use ogee_host::nbd::serve::{self, NbdLauncher, NbdReadyView, NbdServeConfig, ReadyExport};
+use ogee_nbd::TlsMode;
+use std::net::SocketAddr;
+use std::num::NonZeroU64;
+use std::path::PathBuf;
+use std::time::Duration;
+
+const SERVE_EXAMPLES: &str = "\
+Examples:
+  ogee nbd serve vm1 --socket /run/ogee/nbd.sock
+  ogee nbd serve vm1 golden@v1 --listen 127.0.0.1:10809
+  ogee nbd serve team/db --listen 10.0.0.5:10809 --tls /etc/ogee/tls
+
+An export has the name it has here: nbd://127.0.0.1:10809/golden@v1. With one volume the empty name is that one too.
+Snapshots are read-only, volumes with --read-only. What changed since an earlier snapshot of the volume, as of the start, is in
+the metadata context ogee:changed:SNAPSHOT, with dirty bits as in qemu:dirty-bitmap. Without --socket and --listen the sockets come from systemd (LISTEN_FDS).
+Without --tls whoever can connect can read and write: then serve on a UNIX socket, on loopback or in a private network.
+
+It prints `ready` and the addresses. SIGTERM and SIGINT end it: requests in flight are answered first.";
+
+/// `ogee nbd`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum NbdCommand {
+    /// Serve volumes and snapshots, in the foreground
+    #[command(after_help = SERVE_EXAMPLES)]
+    Serve(ServeArgs),
+    /// Map a volume or snapshot to a local block device (/dev/nbdN) and keep it connected
+    #[command(after_help = map::MAP_EXAMPLES)]
+    Map(map::MapArgs),
+    /// Flush a mapped device and detach it
+    #[command(after_help = map::UNMAP_EXAMPLES)]
+    Unmap(map::UnmapArgs),
+    /// List the devices mapped on this host
+    #[command(after_help = "Example:\n  ogee nbd ls --json")]
+    Ls(map::DirArgs),
+}
+
+/// Arguments of `ogee nbd serve`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ServeArgs {
+    /// What to export
+    #[arg(required_unless_present = "file", value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
+    volumes: Vec<VolumeRef>,
+    /// Export a local file instead of volumes, for benchmarks: a write is durable only after a
+    /// flush; needs no cluster
+    #[arg(long, value_name = "PATH", hide = true, conflicts_with_all = ["volumes", "read_only", "steal", "io_timeout"])]
+    file: Option<PathBuf>,
+    /// Find the single named volume by this id, even if it was renamed; for reconnecting clients
+    #[arg(long, value_name = "N", hide = true, conflicts_with = "file")]
+    number: Option<u64>,
+    /// A UNIX socket to serve; at most 107 bytes
+    #[arg(long, value_name = "PATH")]
+    socket: Option<PathBuf>,
+    /// Permissions of the UNIX socket, octal; by default set by the umask
+    #[arg(long, value_name = "MODE", value_parser = socket_mode, requires = "socket")]
+    socket_mode: Option<u32>,
+    /// A TCP address to serve, ip:port; port 0 picks a free one
+    #[arg(long, value_name = "ADDR")]
+    listen: Option<SocketAddr>,
+    /// Refuse writes
+    #[arg(long)]
+    read_only: bool,
+    /// Take the volumes from the clients that have them attached
+    #[arg(long, conflicts_with = "read_only")]
+    steal: bool,
+    /// Fail an IO after this many seconds; by default the client waits forever
+    #[arg(long, value_name = "SECONDS")]
+    io_timeout: Option<u64>,
+    /// Threads, each with its own connections to the cluster; by default as many as CPUs, at most 4
+    #[arg(long, value_name = "N")]
+    threads: Option<usize>,
+    /// Maximum concurrent connections; further ones are refused
+    #[arg(long, value_name = "N", default_value_t = NBD_CONNECTIONS_DEFAULT)]
+    connections: usize,
+    #[command(flatten)]
+    tls: NbdTlsArgs,
+    /// Serve Prometheus metrics (GET /metrics) on this address; off by default
+    #[arg(long, value_name = "ADDR")]
+    metrics: Option<SocketAddr>,
+}
+
+/// Options of `ogee nbd serve`.
+#[derive(Debug, Clone, Args)]
+struct NbdTlsArgs {
+    /// Serve with TLS: a folder with ca.pem, cert.pem and key.pem from `ogee tls daemon`. Clients
+    /// must present a certificate issued by an authority in ca.pem
+    #[arg(long, value_name = "DIR")]
+    tls: Option<PathBuf>,
+    /// Which clients must use TLS [default: required]
+    #[arg(long, value_name = "MODE", value_enum, requires = "tls")]
+    tls_mode: Option<TlsModeArg>,
+    /// Accept clients without a certificate; they can still verify the server
+    #[arg(long, requires = "tls")]
+    tls_anonymous: bool,
+}
+
+/// Which clients must use TLS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum TlsModeArg {
+    /// All clients
+    Required,
+    /// TCP clients; the UNIX socket relies on its permissions
+    Tcp,
+    /// None: TLS is optional and provides no access control
+    Allowed,
+}
+
+pub(crate) async fn run(context: &Context, command: NbdCommand) -> Result<(), CliError> {
+    match command {
+        NbdCommand::Serve(args) => {
+            let io_timeout = args.io_timeout.map(Duration::from_secs);
+            serve::run(&NbdServeLauncher { context, io_timeout }, &args.into()).await
+        }
+        NbdCommand::Map(args) => map::map(context, args).await,
+        NbdCommand::Unmap(args) => map::unmap(context, &args).await,
+        NbdCommand::Ls(args) => map::ls(context, &args),
+    }
+}
+
+impl From<ServeArgs> for NbdServeConfig {
+    fn from(args: ServeArgs) -> Self {
+        let mode = match args.tls.tls_mode {
+            Some(TlsModeArg::Required) | None => TlsMode::Required,
+            Some(TlsModeArg::Tcp) => TlsMode::RequiredOnTcp,
+            Some(TlsModeArg::Allowed) => TlsMode::Allowed,
+        };
+        let anonymous = args.tls.tls_anonymous;
+        Self {
+            volumes: args.volumes,
+            file: args.file,
+            number: args.number,
+            socket: args.socket,
+            socket_mode: args.socket_mode,
+            listen: args.listen,
+            read_only: args.read_only,
+            steal: args.steal,
+            threads: args.threads,
+            connections: args.connections,
+            tls: args.tls.tls.map(|dir| TlsOptions { dir, mode, anonymous }),
+            metrics: args.metrics,
+        }
+    }
+}
+
+struct NbdServeLauncher<'a> {
+    context: &'a Context,
+    io_timeout: Option<Duration>,
+}
+
+impl NbdLauncher for NbdServeLauncher<'_> {
+    fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster, CliError> {
+        self.context.cluster_as(client, self.io_timeout)
+    }
+
+    fn ready(&self, ready: &NbdReadyView) -> Result<(), CliError> {
+        self.context.out.result(ready, ready_text)
+    }
+}
+
+fn ready_text(ready: &NbdReadyView) -> String {
+    let line = |export: &ReadyExport| {
+        let (name, size) = (&export.name, ByteLen(export.size_bytes));
+        let mode = if export.read_only { ", read-only" } else { "" };
+        format!("ready: {name} ({size}{mode}) on {}", export.uris.join(" and "))
+    };
+    let metrics = ready.metrics.map(|addr| format!("metrics: http://{addr}/metrics"));
+    ready.exports.iter().map(line).chain(metrics).collect::<Vec<_>>().join("\n")
+}

@@ -1,0 +1,120 @@
+//! Keeps volumes mapped to `/dev/nbdN` through the kernel's NBD client.
+//!
+//! | file | what |
+//! | --- | --- |
+//! | `options.rs` | options of a mapping |
+//! | `place.rs` | sockets, records, locks, logs |
+//! | `keeper.rs` | the process that keeps a mapping (drawing) |
+//! | `child.rs` | starting and finding keeper and server |
+//! | `device.rs` | what `/sys` and `/proc` say of a device |
+//! | `unmap.rs`, `list.rs` | taking a mapping down; the state of each |
+//!
+//! If the *server* (`ogee nbd serve`) dies, the *keeper* restarts it while the kernel holds the IO.
+//! If the keeper dies, the device and the server keep working, and another `map` starts a new
+//! keeper. Invariant: a device in use is detached only with `--force`.
+
+mod child;
+mod device;
+mod keeper;
+mod list;
+mod options;
+mod place;
+mod unmap;
+
+pub use keeper::MappingPlan;
+pub use list::{MappingRow, MappingState, list};
+pub use options::MappingOptions;
+pub use place::{DIR_DEFAULT, MappingFiles, MappingRecord, records};
+pub use unmap::{Unmapped, find_device, unmap};
+
+use crate::error::{CliError, ErrorKind};
+use crate::process::detach_if_asked;
+use crate::signals::StopSignals;
+use child::ChildSession;
+use device::{System, device_path};
+use keeper::kernel_failed;
+use ogee_nbd::kernel::KernelNbd;
+use serde::{Deserialize, Serialize};
+use std::ffi::OsString;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+
+/// A mapping that is ready. A keeper in the background sends this to its parent as JSON.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Mapped {
+    /// `/dev/nbdN`.
+    pub device: PathBuf,
+    /// The volume or snapshot.
+    pub volume: String,
+    /// The device size.
+    pub size_bytes: u64,
+    read_only: bool,
+    /// Whether the mapping already existed.
+    pub was_mapped: bool,
+}
+
+impl Mapped {
+    fn of(record: &MappingRecord, was_mapped: bool) -> Self {
+        let MappingRecord { volume, index, size_bytes, read_only, .. } = record;
+        Self {
+            device: device_path(*index),
+            volume: volume.clone(),
+            size_bytes: *size_bytes,
+            read_only: *read_only,
+            was_mapped,
+        }
+    }
+}
+
+/// Starts a keeper in the background, unless one runs. Blocks until the mapping is ready.
+pub fn start_keeper(plan: &MappingPlan) -> Result<Mapped, CliError> {
+    let volume = plan.volume.to_string();
+    if let Some(record) = plan.place.record()
+        && System::default().is_attached_to(record.index, &plan.backend())
+        && child::find_keeper(record.keeper_pid, &volume).is_some()
+    {
+        return match plan.options.device {
+            Some(wanted) if wanted != record.index => {
+                let text =
+                    format!("it is mapped already, on {}", device_path(record.index).display());
+                Err(CliError::new(ErrorKind::Conflict, text))
+            }
+            _ => Ok(Mapped::of(&record, true)),
+        };
+    }
+    // Report the most common mistakes directly instead of in a log.
+    KernelNbd::open().map_err(kernel_failed)?;
+    plan.place.make_dir()?;
+    let mut arguments: Vec<OsString> =
+        vec!["nbd".into(), "map".into(), volume.into(), "--foreground".into()];
+    arguments.extend(plan.options.arguments().into_iter().map(OsString::from));
+    arguments.extend([OsString::from("--socket-dir"), plan.place.dir().into()]);
+    arguments.extend(plan.cluster.iter().cloned());
+    let ready = child::start(&plan.place, &arguments, ChildSession::Own, None)?;
+    let ready = ready.ok_or_else(|| CliError::new(ErrorKind::Failure, "the keeper was stopped"))?;
+    serde_json::from_value(ready.line)
+        .map_err(|e| CliError::caused(ErrorKind::Failure, "read what the keeper says", e))
+}
+
+/// Runs the keeper in this process. Calls `ready` once with the mapping.
+pub async fn keep(
+    plan: MappingPlan,
+    ready: impl FnOnce(&Mapped) -> Result<(), CliError> + Send + 'static,
+) -> Result<(), CliError> {
+    detach_if_asked();
+    let mut signals = StopSignals::listen()?;
+    plan.place.make_dir()?;
+    let (stop, stopped) = UnixStream::pair()
+        .map_err(|e| CliError::caused(ErrorKind::Failure, "make a pair of sockets", e))?;
+    let mut keeping = tokio::task::spawn_blocking(move || {
+        keeper::keep(&plan, &stopped, |record| ready(&Mapped::of(record, false)))
+    });
+    let ended = tokio::select! {
+        ended = &mut keeping => ended,
+        () = signals.wait() => {
+            drop(stop);
+            keeping.await
+        }
+    };
+    ended.map_err(|e| CliError::caused(ErrorKind::Failure, "keep the mapping", e))?
+}

@@ -1,0 +1,54 @@
+//! How a volume is mapped. The command line and `/etc/ogee/nbdtab` set these options.
+
+use std::time::Duration;
+
+/// Stands for "wait forever", because the kernel needs a finite timeout.
+const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 86_400);
+
+/// Options of one mapping.
+#[derive(Debug, Clone)]
+pub struct MappingOptions {
+    /// The `N` of `/dev/nbdN`; `None` for the first free device.
+    pub device: Option<u32>,
+    /// Number of connections from the kernel to the server.
+    pub connections: u16,
+    /// Whether writes are refused.
+    pub read_only: bool,
+    /// Whether to take the volume from the client that has it attached.
+    pub steal: bool,
+    /// Bytes of a block of the device; `None` for the volume's logical sector.
+    pub block_size: Option<u64>,
+    /// Seconds after which the kernel resends a request.
+    pub timeout: u64,
+    /// Seconds without a server after which IO fails; `None` waits forever.
+    pub dead_timeout: Option<u64>,
+}
+
+impl MappingOptions {
+    /// The arguments that reproduce these options.
+    #[must_use]
+    pub fn arguments(&self) -> Vec<String> {
+        let mut words = vec![
+            format!("--connections={}", self.connections),
+            format!("--timeout={}", self.timeout),
+        ];
+        words.extend(self.block_size.map(|bytes| format!("--block-size={bytes}")));
+        words.extend(self.device.map(|index| format!("--device=/dev/nbd{index}")));
+        words.extend(self.dead_timeout.map(|seconds| format!("--dead-timeout={seconds}")));
+        words.extend(self.read_only.then(|| "--read-only".to_owned()));
+        words.extend(self.steal.then(|| "--steal".to_owned()));
+        words
+    }
+
+    /// The timeout after which the kernel resends a request.
+    #[must_use]
+    pub(crate) const fn resend_after(&self) -> Duration {
+        Duration::from_secs(self.timeout)
+    }
+
+    /// The time without a server after which the kernel fails IO.
+    #[must_use]
+    pub(crate) fn dead_limit(&self) -> Duration {
+        self.dead_timeout.map_or(FOR_EVER, Duration::from_secs)
+    }
+}
