@@ -11,7 +11,7 @@ use ogee_client::MdsClient;
 use ogee_common::rng;
 use ogee_common::size::ByteLen;
 use ogee_proto::mds as m;
-use ogee_snapclone::service::{HydrateTask, Work};
+use ogee_snapclone::service::{HydrateTask, Work, json_or_text};
 use serde::Serialize;
 use serde_json::Value;
 use std::time::Duration;
@@ -71,11 +71,6 @@ struct TaskView {
     created_unix_ms: u64,
     started_unix_ms: u64,
     ended_unix_ms: u64,
-}
-
-/// Parses the text as JSON, falling back to a plain string.
-pub(crate) fn json_or_text(text: String) -> Value {
-    serde_json::from_str(&text).unwrap_or(Value::String(text))
 }
 
 impl From<m::ServiceTask> for TaskView {

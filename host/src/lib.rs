@@ -30,6 +30,15 @@ pub fn replace_file(path: &Path, text: &str) -> Result<(), CliError> {
     std::fs::rename(&temporary, path).map_err(|e| CliError::file("write", path, e))
 }
 
+/// Opens a file for appending, and creates it if it is missing.
+pub fn open_to_append(path: &Path) -> Result<File, CliError> {
+    File::options()
+        .create(true)
+        .append(true)
+        .open(path)
+        .map_err(|e| CliError::file("open", path, e))
+}
+
 /// Joins `words` into a shell command line, with quotes where needed.
 pub fn shell_words(words: &[String]) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_=,./:@+%".contains(c);

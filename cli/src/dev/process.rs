@@ -9,7 +9,6 @@ use crate::error::{CliError, ErrorKind};
 use ogee_host::process::{DETACH_VARIABLE, ProcessHandle, program};
 use ogee_host::replace_file;
 use std::ffi::OsStr;
-use std::fs::OpenOptions;
 use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
@@ -37,11 +36,7 @@ pub(crate) fn recorded_pid(daemon: &DaemonPlace) -> Option<u32> {
 /// `on_new_disk`, a chunkserver treats an empty folder as a new disk.
 pub(crate) fn start(daemon: &DaemonPlace, on_new_disk: bool) -> Result<Child, CliError> {
     let log = daemon.log();
-    let out = OpenOptions::new()
-        .create(true)
-        .append(true)
-        .open(&log)
-        .map_err(|e| CliError::file("open", &log, e))?;
+    let out = ogee_host::open_to_append(&log)?;
     let err = out.try_clone().map_err(|e| CliError::file("open", &log, e))?;
     let spawned = Command::new(program())
         .arg0("ogee")

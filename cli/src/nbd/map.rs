@@ -201,7 +201,7 @@ fn check_same(device: &Path, mapped: u64, named: u64) -> Result<(), CliError> {
 /// The target is not mapped ([`ErrorKind::NotFound`]), is in use ([`ErrorKind::Conflict`]), or
 /// cannot be flushed.
 pub(crate) async fn unmap(context: &Context, args: &UnmapArgs) -> Result<(), CliError> {
-    let mapped = records(&args.dir.socket_dir)?;
+    let mut mapped = records(&args.dir.socket_dir)?;
     let Some(target) = &args.target else {
         return unmap_all(context, args, mapped).await;
     };
@@ -212,10 +212,7 @@ pub(crate) async fn unmap(context: &Context, args: &UnmapArgs) -> Result<(), Cli
         let text = format!("{target}: not mapped by ogee; see: ogee nbd ls");
         return Err(CliError::new(ErrorKind::NotFound, text));
     };
-    let record = mapped
-        .into_iter()
-        .nth(found)
-        .ok_or_else(|| CliError::new(ErrorKind::NotFound, "not mapped"))?;
+    let record = mapped.swap_remove(found);
     let unmapped = mapping::unmap(&args.dir.socket_dir, record, args.force).await?;
     context.out.result(&unmapped, |one| format!("{} is unmapped", one.unmapped.display()))
 }

@@ -41,7 +41,7 @@ mod task;
 mod upkeep;
 mod watch;
 
-pub use api::{TokenRole, Tokens, TokensError, openapi_json};
+pub use api::{TokenRole, Tokens, TokensError, json_or_text, openapi_json};
 pub use config::{
     ApiConfig, ConfigError, ConfigProblem, CurveConfig, RepositoryConfig, SnapcloneConfig,
 };

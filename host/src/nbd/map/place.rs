@@ -104,11 +104,7 @@ impl MappingFiles {
     /// Opens the log for appending.
     pub(crate) fn open_log(&self) -> Result<File, CliError> {
         let path = self.log();
-        let file = File::options()
-            .create(true)
-            .append(true)
-            .open(&path)
-            .map_err(|e| CliError::file("open", &path, e))?;
+        let file = crate::open_to_append(&path)?;
         if file.metadata().is_ok_and(|log| log.len() > LOG_BYTES_MAX) {
             file.set_len(0).map_err(|e| CliError::file("shorten", &path, e))?;
         }
@@ -119,11 +115,7 @@ impl MappingFiles {
     /// [`ErrorKind::Conflict`] if there is another one.
     pub(crate) fn lock(&self) -> Result<File, CliError> {
         let path = self.file("lock");
-        let file = File::options()
-            .create(true)
-            .append(true)
-            .open(&path)
-            .map_err(|e| CliError::file("open", &path, e))?;
+        let file = crate::open_to_append(&path)?;
         match file_lock::take(&file, file_lock::BRIEF) {
             Ok(()) => Ok(file),
             Err(TryLockError::WouldBlock) => {

@@ -103,7 +103,12 @@ impl CopysetStore {
         let (mut data, mut zero, mut changed) =
             (ChunkPages::none(), ChunkPages::none(), ChunkPages::none());
         for row in (0..16u8).take(ROWS_PER_CHUNK as usize) {
-            let map = self.row_map(view, newer.as_ref(), row).await?;
+            let map = self
+                .with_loaded_rows(|state, loaded| {
+                    self.plan_row_map(state, loaded, view, newer.as_ref(), row)
+                })
+                .await
+                .map_err(ReadError::of_store)?;
             data.set_row(row, &map.data.encode());
             zero.set_row(row, &map.zero.encode());
             changed.set_row(row, &map.changed.encode());
@@ -117,28 +122,13 @@ impl CopysetStore {
         Ok(PageMapReply { data, zero, changed })
     }
 
-    async fn row_map(
-        self: &Arc<Self>,
-        view: &ChunkView,
-        newer: Option<&NewerVersions>,
-        row: u8,
-    ) -> Result<RowMap, ReadError> {
-        let mut loaded = LoadedRows::new();
-        loop {
-            let missing = match self.plan_row_map(&self.state(), &loaded, (view, newer), row) {
-                Ok(map) => return Ok(map),
-                Err(missing) => missing,
-            };
-            self.load_rows(missing, &mut loaded).await.map_err(ReadError::of_store)?;
-        }
-    }
-
     /// Returns the map of a row, or the metadata rows to load first.
     fn plan_row_map(
         &self,
         state: &CopysetState,
         loaded: &LoadedRows,
-        (view, newer): (&ChunkView, Option<&NewerVersions>),
+        view: &ChunkView,
+        newer: Option<&NewerVersions>,
         row: u8,
     ) -> Result<RowMap, Vec<RowKey>> {
         let (mut map, mut missing) = (RowMap::default(), vec![]);

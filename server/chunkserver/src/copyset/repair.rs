@@ -19,15 +19,14 @@
 use super::fetch::{FetchRequest, FetchedRow, RowsAnswer, pages_sent};
 use super::reading::{ReadAnswer, ReadError};
 use crate::store::CopysetStore;
-use crate::store::copyset_store::RowLookup;
 use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind};
-use crate::store::key::{VersionKey, first_page, row_of};
+use crate::store::key::{VersionKey, first_page, pages_of_row, row_of};
 use crate::store::lookup::{ChunkView, PageSource};
 use crate::store::row::{PageState, Row};
 use crate::store::write::NewPage;
 use bytes::Bytes;
 use ogee_common::checksum::PAGE;
-use ogee_common::limits::{PAGES_PER_ROW, READ_REPAIR_PAUSE, READ_REPAIR_ROUNDS, READ_REPAIRS_MAX};
+use ogee_common::limits::{READ_REPAIR_PAUSE, READ_REPAIR_ROUNDS, READ_REPAIRS_MAX};
 use ogee_proto::data::ReadHead;
 use ogee_raft::api::SnapshotSource;
 use std::error::Error;
@@ -168,8 +167,7 @@ impl CopysetStore {
             return Ok(None);
         }
         let first = first_page(row);
-        let read =
-            self.read_pages(&ChunkView::Version(version), first..first + PAGES_PER_ROW).await?;
+        let read = self.read_pages(&ChunkView::Version(version), pages_of_row(row)).await?;
         Ok(Some(
             read.bad
                 .into_iter()
@@ -187,12 +185,10 @@ impl CopysetStore {
     ) -> Result<(), ChunkStoreError> {
         let gate = self.gate.lock().await;
         let first = first_page(theirs.row);
-        let pages = first..first + PAGES_PER_ROW;
+        let pages = pages_of_row(theirs.row);
         let loaded = self.rows_to_change(version, pages.clone()).await?;
-        let ours = match self.known_row(&self.state(), &loaded, version.row(theirs.row)) {
-            RowLookup::Row(row) => row,
-            RowLookup::Absent | RowLookup::Unknown => return Ok(()),
-        };
+        let ours = self.known_row(&self.state(), &loaded, version.row(theirs.row)).loaded();
+        let Some(ours) = ours else { return Ok(()) };
         let read = self.read_pages_gated(&gate, &ChunkView::Version(version), pages).await?;
         let mended = provable(&ours, theirs, applied, &read.sources, &read.bad);
         drop(ours);

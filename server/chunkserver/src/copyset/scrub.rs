@@ -30,12 +30,12 @@
 
 use super::fetch::{DigestsAnswer, FetchRequest, RowDigest};
 use crate::store::CopysetStore;
-use crate::store::copyset_store::{LoadedRows, RowLookup};
+use crate::store::copyset_store::RowLookup;
 use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind};
-use crate::store::key::{RowKey, first_page};
+use crate::store::key::{RowKey, first_page, pages_of_row};
 use crate::store::lookup::{ChunkView, PageSource};
 use ogee_common::id::LayerId;
-use ogee_common::limits::{COMPARE_ROWS_MAX, PAGES_PER_ROW, READ_REPAIR_PAUSE, READ_REPAIR_ROUNDS};
+use ogee_common::limits::{COMPARE_ROWS_MAX, READ_REPAIR_PAUSE, READ_REPAIR_ROUNDS};
 use ogee_raft::api::SnapshotSource;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -92,13 +92,11 @@ impl CopysetStore {
             return Ok(None);
         }
         let first = first_page(key.row);
-        let read = match self
-            .read_pages(&ChunkView::Version(key.version), first..first + PAGES_PER_ROW)
-            .await
-        {
-            Err(e) if e.kind() == ChunkStoreErrorKind::Busy => return Ok(None),
-            other => other?,
-        };
+        let read =
+            match self.read_pages(&ChunkView::Version(key.version), pages_of_row(key.row)).await {
+                Err(e) if e.kind() == ChunkStoreErrorKind::Busy => return Ok(None),
+                other => other?,
+            };
         let pages = read
             .sources
             .iter()
@@ -146,34 +144,24 @@ impl CopysetStore {
             keys.len() <= COMPARE_ROWS_MAX || to.is_some_and(|to| keys[COMPARE_ROWS_MAX] > to);
         keys.truncate(COMPARE_ROWS_MAX);
         keys.retain(|key| to.is_none_or(|to| *key <= to));
-        let mut loaded = LoadedRows::new();
-        loop {
+        self.with_loaded_rows(|state, loaded| {
             let (mut rows, mut missing) = (vec![], vec![]);
-            {
-                let state = self.state();
-                for key in &keys {
-                    match self.known_row(&state, &loaded, *key) {
-                        RowLookup::Absent => {}
-                        RowLookup::Unknown => missing.push(*key),
-                        RowLookup::Row(row) if row.held().is_empty() => {}
-                        RowLookup::Row(row) => rows.push(RowDigest {
-                            key: *key,
-                            last_index: row.last_index,
-                            crc: row.digest(),
-                        }),
-                    }
-                }
-                if missing.is_empty() {
-                    return Ok(DigestsAnswer {
-                        before,
-                        after: state.applied_index(),
-                        complete,
-                        rows,
-                    });
+            for key in &keys {
+                match self.known_row(state, loaded, *key) {
+                    RowLookup::Absent => {}
+                    RowLookup::Unknown => missing.push(*key),
+                    RowLookup::Row(row) if row.held().is_empty() => {}
+                    RowLookup::Row(row) => rows.push(RowDigest {
+                        key: *key,
+                        last_index: row.last_index,
+                        crc: row.digest(),
+                    }),
                 }
             }
-            self.load_rows(missing, &mut loaded).await?;
-        }
+            let answer = DigestsAnswer { before, after: state.applied_index(), complete, rows };
+            if missing.is_empty() { Ok(answer) } else { Err(missing) }
+        })
+        .await
     }
 
     /// Fails this replica because its peers outvoted it. It is then rebuilt from them.

@@ -14,9 +14,8 @@
 
 use super::fetch::{Column, FetchRequest, FetchedRow, ListAnswer, RowsAnswer, encode_manifest};
 use crate::store::CopysetStore;
-use crate::store::copyset_store::RowLookup;
 use crate::store::error::ChunkStoreError;
-use crate::store::key::{VersionKey, first_page};
+use crate::store::key::{VersionKey, first_page, pages_of_row};
 use crate::store::lookup::{ChunkView, PageSource};
 use crate::store::pages::PageSet;
 use crate::store::row::Row;
@@ -116,8 +115,8 @@ impl CopysetStore {
                 let process = self.process();
                 process.serving.pass(0).await;
                 let _portion = process.serving.work(&process.guests);
-                let since = (from_index, self.ahead(takes_ahead));
-                let rows = self.rows_since(version, from_row, since).await?.encode();
+                let ahead = self.ahead(takes_ahead);
+                let rows = self.rows_since(version, from_row, from_index, ahead).await?.encode();
                 process.counters.copied_out_bytes.fetch_add(rows.len() as u64, Ordering::Relaxed);
                 Ok(rows)
             }
@@ -167,7 +166,8 @@ impl CopysetStore {
         self: &Arc<Self>,
         version: VersionKey,
         from_row: u8,
-        wanted: (u64, AheadPolicy),
+        from_index: u64,
+        ahead: AheadPolicy,
     ) -> Result<RowsAnswer, ChunkStoreError> {
         let last = u8::try_from(ROWS_PER_CHUNK).expect("a chunk has few rows");
         let mut answer = RowsAnswer { next_row: last, ..RowsAnswer::default() };
@@ -179,7 +179,7 @@ impl CopysetStore {
                 answer.next_row = row;
                 break;
             }
-            if let Some(fetched) = self.fetched_row(version, row, wanted).await? {
+            if let Some(fetched) = self.fetched_row(version, row, from_index, ahead).await? {
                 bytes += ROW_ANSWER_BYTES_MAX.min(fetched.data.len() + 2048);
                 answer.rows.push(fetched);
             }
@@ -205,7 +205,7 @@ impl CopysetStore {
         }
         let applied = self.state().applied_index();
         let rows =
-            self.fetched_row(version, row, (0, AheadPolicy::Refused)).await?.into_iter().collect();
+            self.fetched_row(version, row, 0, AheadPolicy::Refused).await?.into_iter().collect();
         let gone = self.state().version(version).is_none();
         Ok(RowsAnswer { applied, gone, next_row: row + 1, rows, ..RowsAnswer::default() })
     }
@@ -215,9 +215,10 @@ impl CopysetStore {
         self: &Arc<Self>,
         version: VersionKey,
         row: u8,
-        (from_index, ahead): (u64, AheadPolicy),
+        from_index: u64,
+        ahead: AheadPolicy,
     ) -> Result<Option<FetchedRow>, ChunkStoreError> {
-        let pages = first_page(row)..first_page(row) + PAGES_PER_ROW;
+        let pages = pages_of_row(row);
         let Some(before) = self.last_index(version, row).await? else { return Ok(None) };
         if before < from_index {
             return Ok(None);
@@ -278,10 +279,7 @@ impl CopysetStore {
     ) -> Result<Option<u64>, ChunkStoreError> {
         let first = first_page(row);
         let loaded = self.rows_to_change(version, first..first + 1).await?;
-        let state = self.state();
-        match self.known_row(&state, &loaded, version.row(row)) {
-            RowLookup::Row(row) => Ok(Some(row.last_index)),
-            _ => Ok(None),
-        }
+        let known = self.known_row(&self.state(), &loaded, version.row(row)).loaded();
+        Ok(known.map(|row| row.last_index))
     }
 }

@@ -120,14 +120,14 @@ impl Copying {
         let _turn = self.flattens.lock().await;
         let goes_on = || self.is_ordered(task, hosted.copyset.0) && hosted.group.is_leader();
         // Once this empty entry is applied, all earlier ones are too, and the ancestors are sealed.
-        if !goes_on() || !propose(hosted, order, (ChunkIndex(0), 0), PageSet::EMPTY).await {
+        if !goes_on() || !propose(hosted, order, ChunkIndex(0), 0, PageSet::EMPTY).await {
             return CopyOutcome::Broken;
         }
-        for at in hosted.store.flatten_rows(order) {
+        for (chunk, row) in hosted.store.flatten_rows(order) {
             while !hosted.store.may_flatten() && goes_on() {
                 tokio::time::sleep(PAUSE).await;
             }
-            let Some(pages) = self.pages(hosted, order, at, &goes_on).await else {
+            let Some(pages) = self.pages(hosted, order, chunk, row, &goes_on).await else {
                 return CopyOutcome::Broken;
             };
             if pages.is_empty() {
@@ -135,7 +135,7 @@ impl Copying {
                 continue;
             }
             let portion = self.pace.work(&hosted.store.process().guests);
-            if !goes_on() || !propose(hosted, order, at, pages).await {
+            if !goes_on() || !propose(hosted, order, chunk, row, pages).await {
                 return CopyOutcome::Broken;
             }
             drop(portion);
@@ -218,11 +218,12 @@ impl Copying {
         &self,
         hosted: &HostedReplica,
         order: &FlattenOrder,
-        at: (ChunkIndex, u8),
+        chunk: ChunkIndex,
+        row: u8,
         goes_on: &impl Fn() -> bool,
     ) -> Option<PageSet> {
         while goes_on() {
-            match hosted.store.flatten_pages(order, at, &hosted.group.others()).await {
+            match hosted.store.flatten_pages(order, chunk, row, &hosted.group.others()).await {
                 Ok(pages) => return Some(pages),
                 Err(error) if is_passing(&error) => tokio::time::sleep(PAUSE).await,
                 Err(error) => {
@@ -250,7 +251,8 @@ fn is_passing(error: &ChunkStoreError) -> bool {
 async fn propose(
     hosted: &HostedReplica,
     order: &FlattenOrder,
-    (chunk, row): (ChunkIndex, u8),
+    chunk: ChunkIndex,
+    row: u8,
     pages: PageSet,
 ) -> bool {
     proposed(hosted, Command::Flatten(order.head(chunk, row, pages))).await

@@ -3,7 +3,9 @@
 
 use super::copyset_store::{CopysetStore, GateGuard};
 use super::error::{ChunkStoreError, blocking};
-use super::key::{RowKey, TABLE_LAYER, TABLE_ROW, TABLE_VERSION, VersionKey, first_page};
+use super::key::{
+    RowKey, TABLE_LAYER, TABLE_ROW, TABLE_VERSION, VersionKey, first_page, pages_of_row,
+};
 use super::layers::LayerTable;
 use super::pages::PageSet;
 use super::record::{RecoveryRecord, VersionRecord};
@@ -145,7 +147,7 @@ impl CopysetStore {
     ) -> Result<PageSet, ChunkStoreError> {
         let gate = self.gate.lock().await;
         let first = first_page(row.row);
-        let loaded = self.rows_to_change(version, first..first + PAGES_PER_ROW).await?;
+        let loaded = self.rows_to_change(version, pages_of_row(row.row)).await?;
         let second = self.second_plane(&self.state(), &loaded, version, row.row);
         let mut data = row.data.as_ref();
         let mut pieces: Vec<(u32, &[u8])> = vec![];
@@ -155,7 +157,7 @@ impl CopysetStore {
             data = rest;
         }
         if !pieces.is_empty() {
-            self.write_file(&gate, version, &self.at_places(version, &loaded, &pieces)).await?;
+            self.write_file(&gate, version, &loaded, &pieces).await?;
         }
         Ok(second)
     }

@@ -86,6 +86,16 @@ pub(crate) enum RowLookup {
     Unknown,
 }
 
+impl RowLookup {
+    /// The row, if the version has it. The caller must have loaded it.
+    pub(crate) fn loaded(self) -> Option<Arc<Row>> {
+        match self {
+            Self::Row(row) => Some(row),
+            Self::Absent | Self::Unknown => None,
+        }
+    }
+}
+
 /// Purges the copyset from the process-wide counters and caches. The next replica of this copyset
 /// may be a different one whose rows and files have the same names.
 impl Drop for CopysetStore {
@@ -352,6 +362,22 @@ impl CopysetStore {
         self.process
             .with_rows(|rows| rows.get(&(self.id, key)))
             .map_or(RowLookup::Unknown, RowLookup::Row)
+    }
+
+    /// Runs `look` on the locked state until it has an answer. Otherwise `look` returns the rows
+    /// that it lacks, which are loaded before the next attempt.
+    pub(crate) async fn with_loaded_rows<T>(
+        self: &Arc<Self>,
+        look: impl Fn(&CopysetState, &LoadedRows) -> Result<T, Vec<RowKey>>,
+    ) -> Result<T, ChunkStoreError> {
+        let mut loaded = LoadedRows::new();
+        loop {
+            let missing = match look(&self.state(), &loaded) {
+                Ok(answer) => return Ok(answer),
+                Err(missing) => missing,
+            };
+            self.load_rows(missing, &mut loaded).await?;
+        }
     }
 
     /// Reads rows into the cache and into `loaded`. Skips rows that may have changed meanwhile,

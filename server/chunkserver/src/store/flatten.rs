@@ -34,9 +34,9 @@
 //! replicas have. Their rows stay equal, and the bad copy is later detected and repaired, as the
 //! source would have been. The leader repairs its own source first.
 
-use super::copyset_store::{CopysetStore, RowLookup};
+use super::copyset_store::CopysetStore;
 use super::error::ChunkStoreError;
-use super::key::{ChunkKey, VersionKey, first_page};
+use super::key::{ChunkKey, VersionKey, first_page, pages_of_row};
 use super::lookup::{ChunkView, PageSource};
 use super::page_io::PagesRead;
 use super::pages::PageSet;
@@ -45,11 +45,9 @@ use super::record::VersionRecord;
 use super::write::NewPage;
 use ogee_common::checksum::PAGE;
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
-use ogee_common::limits::PAGES_PER_ROW;
 use ogee_proto::data::{Ancestor, FlattenHead};
 use ogee_raft::api::SnapshotSource;
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -91,10 +89,6 @@ fn ancestors_view(chain: &[Ancestor], chunk: ChunkIndex) -> Option<ChunkView> {
     })
 }
 
-fn pages_of_row(row: u8) -> Range<u32> {
-    first_page(row)..first_page(row) + PAGES_PER_ROW
-}
-
 impl CopysetStore {
     /// The rows that the layer inherits from its ancestors, in order. The list is complete once
     /// this replica has applied the order's entry without pages.
@@ -118,7 +112,8 @@ impl CopysetStore {
     pub async fn flatten_pages(
         self: &Arc<Self>,
         order: &FlattenOrder,
-        (chunk, row): (ChunkIndex, u8),
+        chunk: ChunkIndex,
+        row: u8,
         others: &[impl SnapshotSource],
     ) -> Result<PageSet, ChunkStoreError> {
         let Some(above) = ancestors_view(&order.chain, chunk) else { return Ok(PageSet::EMPTY) };
@@ -163,10 +158,8 @@ impl CopysetStore {
         let target =
             VersionKey { at: ChunkKey { layer: head.layer, chunk: head.chunk }, seq: BASE_SEQ };
         let loaded = self.rows_to_change(target, pages_of_row(head.row)).await?;
-        let held = match self.known_row(&self.state(), &loaded, target.row(head.row)) {
-            RowLookup::Row(row) => row.held(),
-            RowLookup::Absent | RowLookup::Unknown => PageSet::EMPTY,
-        };
+        let known = self.known_row(&self.state(), &loaded, target.row(head.row)).loaded();
+        let held = known.map_or(PageSet::EMPTY, |row| row.held());
         let mut pages = vec![];
         for run in PageSet::decode(&head.pages).minus(held).runs() {
             let run = first_page(head.row) + run.start..first_page(head.row) + run.end;
@@ -181,7 +174,7 @@ impl CopysetStore {
             let pieces = data_pieces(&read, run.start);
             if !pieces.is_empty() {
                 self.state().ensure_version(target, VersionRecord::default());
-                self.write_file(&gate, target, &self.at_places(target, &loaded, &pieces)).await?;
+                self.write_file(&gate, target, &loaded, &pieces).await?;
             }
             pages.extend(
                 run.zip(&read.sources).filter_map(|(page, source)| Some((page, copy_of(source)?))),

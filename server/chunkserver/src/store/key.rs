@@ -8,6 +8,7 @@
 use ogee_common::id::{ChunkIndex, CopysetId, LayerId, VolumeSeq};
 use ogee_common::limits::{PAGES_PER_ROW, ROWS_PER_CHUNK};
 use ogee_disk::Table;
+use std::ops::Range;
 
 /// Per copyset: [`KIND_APPLIED`] and [`KIND_RECOVERY`].
 pub const TABLE_COPYSET: Table = Table::new(16, "copyset");
@@ -159,6 +160,11 @@ pub fn row_of(page: u32) -> (u8, u32) {
 #[must_use]
 pub fn first_page(row: u8) -> u32 {
     u32::from(row) * PAGES_PER_ROW
+}
+
+/// The pages of a row, relative to the chunk.
+pub(crate) fn pages_of_row(row: u8) -> Range<u32> {
+    first_page(row)..first_page(row) + PAGES_PER_ROW
 }
 
 #[cfg(test)]

@@ -13,12 +13,11 @@
 //! order are harmless. An entry contains only positions. Its effect depends only on earlier entries
 //! and is the same on every replica.
 
-use super::copyset_store::{CopysetStore, GateGuard, LoadedRows, RowLookup};
+use super::copyset_store::{CopysetStore, GateGuard, LoadedRows};
 use super::error::ChunkStoreError;
-use super::key::{ChunkKey, VersionKey, first_page, row_of};
+use super::key::{ChunkKey, VersionKey, first_page, pages_of_row, row_of};
 use super::lookup::{ChunkView, PageSource};
 use super::pages::PageSet;
-use super::row::Row;
 use super::state::{CopysetState, rows_of};
 use super::write::NewPage;
 use ogee_common::checksum::PAGE;
@@ -120,7 +119,7 @@ impl CopysetStore {
         let merging = merging(&self.state(), at, &head.order);
         let Some((givers, taker)) = merging else { return Ok(None) };
         let Some(row) = head.row else { return Ok(Some(0)) };
-        let pages = first_page(row)..first_page(row) + PAGES_PER_ROW;
+        let pages = pages_of_row(row);
         let mut lacking: Vec<bool> = self
             .sources_of(&ChunkView::Version(taker), pages.clone())
             .await?
@@ -165,14 +164,12 @@ impl CopysetStore {
     ) -> Result<(), ChunkStoreError> {
         let gate = self.gate.lock().await;
         let first = first_page(row);
-        let all = first..first + PAGES_PER_ROW;
-        let loaded = self.rows_to_change(taker, all.clone()).await?;
-        let from = self.rows_to_change(giver, all).await?;
+        let loaded = self.rows_to_change(taker, pages_of_row(row)).await?;
+        let from = self.rows_to_change(giver, pages_of_row(row)).await?;
         let (zero, data) = {
             let state = self.state();
-            let get = |loaded, key: VersionKey| match self.known_row(&state, loaded, key.row(row)) {
-                RowLookup::Row(row) => row,
-                _ => Arc::new(Row::default()),
+            let get = |loaded, key: VersionKey| {
+                self.known_row(&state, loaded, key.row(row)).loaded().unwrap_or_default()
             };
             let (from, to) = (get(&from, giver), get(&loaded, taker));
             let lacking = PageSet::range(0..PAGES_PER_ROW).minus(to.held());
@@ -201,8 +198,7 @@ impl CopysetStore {
     ) -> Result<Vec<(u32, NewPage)>, ChunkStoreError> {
         debug_assert_eq!(row_of(run.start).0, row_of(run.end - 1).0);
         let read = self.read_pages_gated(gate, &ChunkView::Version(giver), run.clone()).await?;
-        self.write_file(gate, taker, &self.at_places(taker, loaded, &[(run.start, &read.bytes)]))
-            .await?;
+        self.write_file(gate, taker, loaded, &[(run.start, &read.bytes)]).await?;
         debug_assert_eq!(read.bytes.len(), run.len() * PAGE);
         let mut pages = Vec::with_capacity(run.len());
         for (i, page) in run.enumerate() {

@@ -80,14 +80,7 @@ impl CopysetStore {
         view: &ChunkView,
         pages: Range<u32>,
     ) -> Result<Vec<PageSource>, ChunkStoreError> {
-        let mut loaded = LoadedRows::new();
-        loop {
-            let missing = match self.plan(&self.state(), &loaded, view, pages.clone()) {
-                Ok(sources) => return Ok(sources),
-                Err(missing) => missing,
-            };
-            self.load_rows(missing, &mut loaded).await?;
-        }
+        self.with_loaded_rows(|state, loaded| self.plan(state, loaded, view, pages.clone())).await
     }
 
     /// The sources, or the rows to load first.
@@ -329,20 +322,21 @@ impl CopysetStore {
         version: VersionKey,
         row: u8,
     ) -> PageSet {
-        match self.known_row(state, loaded, version.row(row)) {
-            RowLookup::Row(row) => row.second(),
-            RowLookup::Absent | RowLookup::Unknown => PageSet::EMPTY,
-        }
+        self.known_row(state, loaded, version.row(row))
+            .loaded()
+            .map_or(PageSet::EMPTY, |row| row.second())
     }
 
-    /// Writes pieces of a version's file, waiting if the disk is full. Any other error is fatal for
-    /// the replica.
+    /// Writes page-aligned pieces to a version's file ([`CopysetStore::at_places`]), waiting if the
+    /// disk is full. Any other error is fatal for the replica.
     pub(crate) async fn write_file(
         &self,
         gate: &GateGuard<'_>,
         version: VersionKey,
-        pieces: &[(u64, &[u8])],
+        loaded: &LoadedRows,
+        pieces: &[(u32, &[u8])],
     ) -> Result<(), ChunkStoreError> {
+        let pieces = self.at_places(version, loaded, pieces);
         let mut pauses = 0;
         loop {
             let result = self.file_to_write(gate, version).and_then(|file| {

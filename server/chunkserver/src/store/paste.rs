@@ -25,15 +25,14 @@
 //! same result: a client writes part of a page only if the page is already present (then this entry
 //! changes nothing) or the backup has zeros there.
 
-use super::copyset_store::{CopysetStore, RowLookup};
+use super::copyset_store::CopysetStore;
 use super::error::ChunkStoreError;
 use super::flatten::BASE_SEQ;
-use super::key::{VersionKey, first_page};
+use super::key::{VersionKey, first_page, pages_of_row};
 use super::pages::PageSet;
 use super::record::VersionRecord;
 use super::write::NewPage;
 use ogee_common::checksum::PAGE;
-use ogee_common::limits::PAGES_PER_ROW;
 use ogee_proto::data::PasteHead;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -52,11 +51,9 @@ impl CopysetStore {
         let gate = self.gate.lock().await;
         let target = VersionKey::new(head.layer, head.chunk, BASE_SEQ);
         let (row, first) = (head.pages.row, first_page(head.pages.row));
-        let loaded = self.rows_to_change(target, first..first + PAGES_PER_ROW).await?;
-        let held = match self.known_row(&self.state(), &loaded, target.row(row)) {
-            RowLookup::Row(row) => row.held(),
-            RowLookup::Absent | RowLookup::Unknown => PageSet::EMPTY,
-        };
+        let loaded = self.rows_to_change(target, pages_of_row(row)).await?;
+        let known = self.known_row(&self.state(), &loaded, target.row(row)).loaded();
+        let held = known.map_or(PageSet::EMPTY, |row| row.held());
         let carried = PageSet::decode(&head.pages.data)
             .iter()
             .zip(data.chunks_exact(PAGE))
@@ -73,7 +70,7 @@ impl CopysetStore {
         }
         self.state().ensure_version(target, VersionRecord::default());
         if !pieces.is_empty() {
-            self.write_file(&gate, target, &self.at_places(target, &loaded, &pieces)).await?;
+            self.write_file(&gate, target, &loaded, &pieces).await?;
         }
         self.set_pages(&gate, index, target, &pages, &loaded);
         self.process.counters.pasted_pages.fetch_add(pages.len() as u64, Ordering::Relaxed);

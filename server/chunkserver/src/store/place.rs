@@ -28,9 +28,9 @@
 //! majority already has the entry. The inactive plane's blocks are freed once nothing was placed in
 //! the version for [`ogee_common::limits::PLANE_KEPT`], so repeated overwrites reuse them.
 
-use super::copyset_store::{CopysetStore, GateGuard, LoadedRows, RowLookup};
+use super::copyset_store::{CopysetStore, GateGuard, RowLookup};
 use super::error::{ChunkStoreError, blocking};
-use super::key::{VersionKey, directory, first_page, row_of};
+use super::key::{VersionKey, directory, first_page, pages_of_row, row_of};
 use super::page_io::offset_of;
 use super::pages::PageSet;
 use super::process::SpaceState;
@@ -701,7 +701,7 @@ impl CopysetStore {
             return Ok(false);
         };
         let first = first_page(row);
-        let loaded: LoadedRows = self.rows_to_change(version, first..first + PAGES_PER_ROW).await?;
+        let loaded = self.rows_to_change(version, pages_of_row(row)).await?;
         let (data, second, needed) = {
             let state = self.state();
             let RowLookup::Row(known) = self.known_row(&state, &loaded, version.row(row)) else {

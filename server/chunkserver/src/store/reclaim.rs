@@ -27,7 +27,7 @@
 //! an earlier flatten or partial write that reads the page. Released pages therefore count as
 //! *turned* in their row, and [`CopysetStore::free_planes`] frees them later.
 
-use super::copyset_store::{CopysetStore, LoadedRows, RowLookup};
+use super::copyset_store::{CopysetStore, RowLookup};
 use super::error::ChunkStoreError;
 use super::flatten::BASE_SEQ;
 use super::key::{ChunkKey, VersionKey, first_page};
@@ -142,27 +142,21 @@ impl CopysetStore {
         versions: &[VersionKey],
         of: impl Fn(&Row) -> PageSet,
     ) -> Result<ChunkSet, ChunkStoreError> {
-        let mut loaded = LoadedRows::new();
-        loop {
+        self.with_loaded_rows(|state, loaded| {
             let (mut found, mut missing) = (vec![PageSet::EMPTY; ROWS_PER_CHUNK as usize], vec![]);
-            {
-                let state = self.state();
-                for key in versions {
-                    for row in rows_of(state.version(*key).map_or(0, |v| v.record.rows)) {
-                        let all = &mut found[usize::from(row)];
-                        match self.known_row(&state, &loaded, key.row(row)) {
-                            RowLookup::Row(row) => *all = all.union(of(&row)),
-                            RowLookup::Absent => {}
-                            RowLookup::Unknown => missing.push(key.row(row)),
-                        }
+            for key in versions {
+                for row in rows_of(state.version(*key).map_or(0, |v| v.record.rows)) {
+                    let all = &mut found[usize::from(row)];
+                    match self.known_row(state, loaded, key.row(row)) {
+                        RowLookup::Row(row) => *all = all.union(of(&row)),
+                        RowLookup::Absent => {}
+                        RowLookup::Unknown => missing.push(key.row(row)),
                     }
                 }
             }
-            if missing.is_empty() {
-                return Ok(found);
-            }
-            self.load_rows(missing, &mut loaded).await?;
-        }
+            if missing.is_empty() { Ok(found) } else { Err(missing) }
+        })
+        .await
     }
 
     /// The entries that free all versions above the last seq that is still read.

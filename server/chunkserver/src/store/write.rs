@@ -95,7 +95,7 @@ impl CopysetStore {
         let target = Self::target(at);
         let loaded = self.rows_to_change(target, pages_of(at)).await?;
         self.state().ensure_version(target, VersionRecord::default());
-        self.write_file(&gate, target, &self.at_places(target, &loaded, &pieces)).await?;
+        self.write_file(&gate, target, &loaded, &pieces).await?;
         self.set_pages(&gate, index, target, &pages, &loaded);
         Ok(())
     }
@@ -132,7 +132,7 @@ impl CopysetStore {
         let pieces: Vec<(u32, &[u8])> =
             patched.iter().map(|p| (p.page, p.bytes.as_slice())).collect();
         if !pieces.is_empty() {
-            self.write_file(&gate, target, &self.at_places(target, &loaded, &pieces)).await?;
+            self.write_file(&gate, target, &loaded, &pieces).await?;
         }
         let mut pages: Vec<(u32, NewPage)> = patched
             .iter()

@@ -186,7 +186,7 @@ pub(super) struct TaskView {
 }
 
 /// Parses `text` as JSON, falling back to a string.
-fn json_or_text(text: String) -> Value {
+pub fn json_or_text(text: String) -> Value {
     serde_json::from_str(&text).unwrap_or(Value::String(text))
 }
 
