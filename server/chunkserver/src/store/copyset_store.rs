@@ -37,7 +37,7 @@ pub struct CopysetStore {
     pub(crate) process: Arc<ChunkStore>,
     pub(crate) id: CopysetId,
     state: Mutex<CopysetState>,
-    pub(crate) gate: tokio::sync::Mutex<()>,
+    pub(crate) gate: tokio::sync::Mutex<Gate>,
     /// Notified when a placement completes or is abandoned.
     pub(crate) placed: tokio::sync::Notify,
     /// Held while a page is repaired from another replica.
@@ -58,6 +58,13 @@ pub struct CopysetStore {
     pub(crate) copied_bytes: AtomicU64,
 }
 
+/// The right to change a copyset's data files and rows. Only [`CopysetStore::new`] makes one.
+#[derive(Debug)]
+pub(crate) struct Gate(());
+
+/// The locked gate. Every method that needs the gate takes this as its first argument.
+pub(crate) type GateGuard<'a> = tokio::sync::MutexGuard<'a, Gate>;
+
 /// Why a replica must stop. The state machine, a read, a repair or a scrub can raise it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplicaFault {
@@ -77,6 +84,16 @@ pub(crate) enum RowLookup {
     Row(Arc<Row>),
     /// The row must be read from the metadata store.
     Unknown,
+}
+
+impl RowLookup {
+    /// The row, if the version has it. The caller must have loaded it.
+    pub(crate) fn loaded(self) -> Option<Arc<Row>> {
+        match self {
+            Self::Row(row) => Some(row),
+            Self::Absent | Self::Unknown => None,
+        }
+    }
 }
 
 /// Purges the copyset from the process-wide counters and caches. The next replica of this copyset
@@ -100,7 +117,7 @@ impl CopysetStore {
             process,
             id,
             state: Mutex::default(),
-            gate: tokio::sync::Mutex::default(),
+            gate: tokio::sync::Mutex::new(Gate(())),
             placed: tokio::sync::Notify::new(),
             repairing: tokio::sync::Mutex::default(),
             checkpointing: Arc::default(),
@@ -347,6 +364,22 @@ impl CopysetStore {
             .map_or(RowLookup::Unknown, RowLookup::Row)
     }
 
+    /// Runs `look` on the locked state until it has an answer. Otherwise `look` returns the rows
+    /// that it lacks, which are loaded before the next attempt.
+    pub(crate) async fn with_loaded_rows<T>(
+        self: &Arc<Self>,
+        look: impl Fn(&CopysetState, &LoadedRows) -> Result<T, Vec<RowKey>>,
+    ) -> Result<T, ChunkStoreError> {
+        let mut loaded = LoadedRows::new();
+        loop {
+            let missing = match look(&self.state(), &loaded) {
+                Ok(answer) => return Ok(answer),
+                Err(missing) => missing,
+            };
+            self.load_rows(missing, &mut loaded).await?;
+        }
+    }
+
     /// Reads rows into the cache and into `loaded`. Skips rows that may have changed meanwhile,
     /// because the stored copy may be stale.
     pub(crate) async fn load_rows(
@@ -391,7 +424,12 @@ impl CopysetStore {
     }
 
     /// Removes a version from memory. The next checkpoint deletes its rows and file.
-    pub(crate) fn forget_version(&self, state: &mut CopysetState, key: VersionKey) {
+    pub(crate) fn forget_version(
+        &self,
+        _gate: &GateGuard<'_>,
+        state: &mut CopysetState,
+        key: VersionKey,
+    ) {
         let rows = state.version(key).map_or(0, |v| v.record.rows);
         state.remove_version(key);
         self.process.with_rows(|cache| {

@@ -3,7 +3,7 @@
 //! Invariant: [`CopysetStore::read_pages`] checks every page against a checksum that was current at
 //! some point during the call. Mismatches are listed in [`PagesRead::bad`] and never used as data.
 
-use super::copyset_store::{CopysetStore, LoadedRows, RowLookup};
+use super::copyset_store::{CopysetStore, GateGuard, LoadedRows, RowLookup};
 use super::error::{ChunkStoreError, ChunkStoreErrorKind, blocking};
 use super::key::{RowKey, VersionKey, first_page, row_of};
 use super::lookup::{ChunkView, PageSource, resolve};
@@ -58,14 +58,15 @@ impl CopysetStore {
         let gate = tokio::time::timeout(BUSY_READ_WAIT, self.gate.lock())
             .await
             .map_err(|_| ChunkStoreError::Busy)?;
-        let read = self.read_pages_gated(view, pages).await?;
+        let read = self.read_pages_gated(&gate, view, pages).await?;
         drop(gate);
         Ok(read)
     }
 
-    /// As [`CopysetStore::read_pages`] for a caller that holds the gate.
+    /// Like [`CopysetStore::read_pages`], but no write can race, so one read is enough.
     pub(crate) async fn read_pages_gated(
         self: &Arc<Self>,
+        _gate: &GateGuard<'_>,
         view: &ChunkView,
         pages: Range<u32>,
     ) -> Result<PagesRead, ChunkStoreError> {
@@ -79,14 +80,7 @@ impl CopysetStore {
         view: &ChunkView,
         pages: Range<u32>,
     ) -> Result<Vec<PageSource>, ChunkStoreError> {
-        let mut loaded = LoadedRows::new();
-        loop {
-            let missing = match self.plan(&self.state(), &loaded, view, pages.clone()) {
-                Ok(sources) => return Ok(sources),
-                Err(missing) => missing,
-            };
-            self.load_rows(missing, &mut loaded).await?;
-        }
+        self.with_loaded_rows(|state, loaded| self.plan(state, loaded, view, pages.clone())).await
     }
 
     /// The sources, or the rows to load first.
@@ -245,10 +239,10 @@ impl CopysetStore {
         }
     }
 
-    /// The file of a version for writing, created if missing and marked dirty. Called with the gate
-    /// held.
+    /// The file of a version for writing, created if missing and marked dirty.
     pub(crate) fn file_to_write(
         &self,
+        gate: &GateGuard<'_>,
         version: VersionKey,
     ) -> Result<Arc<DataFile>, ChunkStoreError> {
         if let Some(file) = self.state().dirty_file_to_write(version) {
@@ -258,7 +252,7 @@ impl CopysetStore {
         let (file, created) = match cached {
             Some(file) => (file, false),
             None => {
-                let (file, created) = self.open_or_create(version)?;
+                let (file, created) = self.open_or_create(gate, version)?;
                 (Arc::new(file), created)
             }
         };
@@ -274,6 +268,7 @@ impl CopysetStore {
 
     pub(crate) fn open_or_create(
         &self,
+        _gate: &GateGuard<'_>,
         version: VersionKey,
     ) -> Result<(DataFile, bool), DiskError> {
         let dir = &self.process.dir;
@@ -327,22 +322,24 @@ impl CopysetStore {
         version: VersionKey,
         row: u8,
     ) -> PageSet {
-        match self.known_row(state, loaded, version.row(row)) {
-            RowLookup::Row(row) => row.second(),
-            RowLookup::Absent | RowLookup::Unknown => PageSet::EMPTY,
-        }
+        self.known_row(state, loaded, version.row(row))
+            .loaded()
+            .map_or(PageSet::EMPTY, |row| row.second())
     }
 
-    /// Writes pieces of a version's file, waiting if the disk is full. Any other error is fatal for
-    /// the replica. Called with the gate held.
+    /// Writes page-aligned pieces to a version's file ([`CopysetStore::at_places`]), waiting if the
+    /// disk is full. Any other error is fatal for the replica.
     pub(crate) async fn write_file(
         &self,
+        gate: &GateGuard<'_>,
         version: VersionKey,
-        pieces: &[(u64, &[u8])],
+        loaded: &LoadedRows,
+        pieces: &[(u32, &[u8])],
     ) -> Result<(), ChunkStoreError> {
+        let pieces = self.at_places(version, loaded, pieces);
         let mut pauses = 0;
         loop {
-            let result = self.file_to_write(version).and_then(|file| {
+            let result = self.file_to_write(gate, version).and_then(|file| {
                 pieces.iter().try_for_each(|(offset, bytes)| Ok(file.write_at(bytes, *offset)?))
             });
             match result {
@@ -362,9 +359,10 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// Frees the blocks of a range of pages in one plane. Called with the gate held.
+    /// Frees the blocks of a range of pages in one plane.
     pub(crate) async fn punch(
         &self,
+        gate: &GateGuard<'_>,
         version: VersionKey,
         pages: Range<u32>,
         second: bool,
@@ -375,7 +373,7 @@ impl CopysetStore {
         );
         let mut pauses = 0;
         loop {
-            let result = match self.file_to_write(version) {
+            let result = match self.file_to_write(gate, version) {
                 Ok(file) if len <= PUNCH_INLINE_BYTES => {
                     file.punch_hole(offset, len).map_err(ChunkStoreError::from)
                 }
