@@ -211,11 +211,12 @@ impl CopysetStore {
     }
 
     fn flush_column(&self, change: &ColumnChange) -> Result<(), ChunkStoreError> {
-        if self.checkpoint_failed.load(Ordering::SeqCst) {
-            return Err(ChunkStoreError::CheckpointFailed);
-        }
         for file in &change.files {
             file.sync_data()?;
+        }
+        // An earlier or concurrent flush may have taken the write-back error of one of these files.
+        if self.checkpoint_failed.load(Ordering::SeqCst) {
+            return Err(ChunkStoreError::CheckpointFailed);
         }
         if change.created {
             self.flush_names()?;
