@@ -14,7 +14,7 @@ UNIT_FILES := $(foreach dir,$(UNIT_FOLDERS),$(notdir $(basename $(wildcard $(dir
 UNIT_TREES := $(foreach dir,$(UNIT_FOLDERS),$(notdir $(patsubst %/main.rs,%,$(wildcard $(dir)*/main.rs))))
 UNIT_TESTS := $(addprefix --test ,$(sort $(UNIT_FILES) $(UNIT_TREES)))
 
-.PHONY: help deps rocksdb moto build dist install install-units deb test-deb demo test lint test-unit test-sim test-process test-vm test-radosgw test-s3-servers test-postgres test-operations test-host in-turn browser old-build compat torture operator sim stalls fuzz bench bench-quick bench-nbd bench-scale bench-lists bench-recovery bench-boots bench-backups bench-balance
+.PHONY: help deps rocksdb moto build dist install install-units deb test-deb demo test lint test-unit test-sim test-process test-vm test-radosgw test-s3-servers test-postgres test-operations test-host test-commands lane-1 lane-2 lane-3 browser old-build compat torture operator sim stalls fuzz bench bench-quick bench-nbd bench-scale bench-lists bench-recovery bench-boots bench-backups bench-balance
 
 help: ## what there is
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -70,20 +70,24 @@ lint: rocksdb ## rustfmt, and clippy with the workspace lints
 	cargo fmt --all --check
 	cargo clippy $(CARGO_FLAGS) --all-targets -- -D warnings
 
-# The simulation computes and the scenarios sleep while the other tests take turns. With more side by
-# side, emulated guests time out. Huge pages cost the many short processes more than they save.
+# Three lanes keep both cores busy. The short ones end before the guests boot, which time out on a
+# busy machine. Huge pages cost the many short processes more than they save.
 test: export MIMALLOC_ALLOW_THP = 0
 test: lint build moto browser old-build ## everything the gate runs
 	cargo test $(CARGO_FLAGS) --example bench
-	$(MAKE) -k -j 3 --output-sync=target $(addprefix -o ,$^) test-sim test-operations in-turn
+	$(MAKE) -k -j 3 --output-sync=recurse lane-1 lane-2 lane-3
 
-in-turn:
-	$(MAKE) -k -j 1 -o build -o moto -o old-build test-unit test-process test-host test-vm
+lane-1: SUITES = test-unit test-process test-vm
+lane-2: SUITES = test-sim test-commands
+lane-3: SUITES = test-operations test-host
+lane-1 lane-2 lane-3:
+	$(MAKE) -k -j 1 -o build -o moto -o browser -o old-build $(SUITES)
 
 browser: deps ## install what the test of the console needs
 	@.ci/install-deps.sh --tests && scripts/playwright.sh
 
-# The build that tests of upgrades begin with. Without it they say that they were left out.
+# The build that benchmarks compare with, and that tests of upgrades begin with.
+# Without it, those tests say that they were left out.
 BASELINE ?= $(wildcard ../shared/baseline/ogee-2026-12-23.zst)
 ifneq ($(BASELINE),)
 export OGEE_OLD_BIN ?= $(CARGO_TARGET_DIR)/$(notdir $(basename $(BASELINE)))
@@ -100,7 +104,10 @@ HOST_TRIPLE := $(shell rustc -vV 2>/dev/null | sed -n 's/^host: //p' | tr a-z- A
 AS_ROOT := $(if $(filter-out 0,$(shell id -u)),CARGO_TARGET_$(HOST_TRIPLE)_RUNNER="sudo -E")
 # Tests of real processes wait most of the time, for a third of a core each. Guests are emulated and need a core.
 test-process: build moto old-build ## real processes killed with kill -9 and stopped (OGEE_CRASH_ROUNDS=15)
-	cargo test --no-fail-fast $(CARGO_FLAGS) --test ogee --test process -- --test-threads 4
+	cargo test --no-fail-fast $(CARGO_FLAGS) --test process -- --test-threads 4
+
+test-commands: build moto ## every command of `ogee` on real clusters
+	cargo test --no-fail-fast $(CARGO_FLAGS) --test ogee -- --test-threads 3
 
 test-host: build ## mounts, small disks and a short torture (root)
 	$(AS_ROOT) cargo test --no-fail-fast $(CARGO_FLAGS) --test host --test torture -- --nocapture --test-threads 2
@@ -166,12 +173,12 @@ fuzz: rocksdb ## libFuzzer on each decoder for a minute (the gate replays what i
 
 # BENCH_ARGS is for the driver: `make bench BENCH_ARGS='--only ogee/ --reps 3 --keep'`; vm-tests/examples/bench says what there is.
 BENCH_ARGS ?=
-bench: dist ## measure Ogee beside Ceph, qemu-storage-daemon and the raw disk: BENCHMARKS.md, target/bench.json
+bench: dist old-build ## measure Ogee beside its earlier build, Ceph, qemu-storage-daemon and the raw disk: BENCHMARKS.md, target/bench.json
 	scripts/bench/install-deps.sh
 	cargo build $(CARGO_FLAGS) --examples
 	OGEE_BIN="$(CARGO_TARGET_DIR)/dist/ogee" "$(CARGO_TARGET_DIR)/release/examples/bench" $(BENCH_ARGS)
 
-bench-quick: dist ## the Ogee and raw-disk rows alone, in under five minutes
+bench-quick: dist old-build ## Ogee, its earlier build and the raw disk alone, in about five minutes
 	scripts/bench/install-deps.sh --quick
 	cargo build $(CARGO_FLAGS) --examples
 	OGEE_BIN="$(CARGO_TARGET_DIR)/dist/ogee" "$(CARGO_TARGET_DIR)/release/examples/bench" --quick $(BENCH_ARGS)

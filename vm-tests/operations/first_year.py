@@ -50,13 +50,14 @@ def grow(hosts):
     plan = wait_for("a plan", lambda: ogee("cluster rebalance")["plan"])
     assert [move["to"] for move in plan] == [hosts[3].listed()["id"]] * 7, plan
     assert hosts[3].listed()["copysets"] == 0, "it was paused"
-    ogee("cluster rebalance --resume")
-    rates = []
-    while len(set(rates)) < 3:
-        rates.append(wait_for("progress", lambda: ogee("cluster moves")["bytes_per_second"]))
-        time.sleep(1)
+    wait_for("counted sizes", lambda: ogee("cluster rebalance")["bytes_left"] < 1024 * MIB)
+    began, planned = time.monotonic(), ogee("cluster rebalance --resume")["bytes_left"]
+    wait_for("an estimate", lambda: "ETA" in text("cluster rebalance"))
     say(text("cluster rebalance"))
-    assert max(rates) < 6 * MIB, rates
+    time.sleep(15)
+    moved = planned - ogee("cluster rebalance")["bytes_left"]
+    # Short bursts exceed the limit, and sizes are counted only now and then.
+    assert moved < 4 * MIB * (time.monotonic() - began) + 48 * MIB, (planned, moved)
     ogee("cluster rebalance --limit 0 --watch")
     assert shares() == [7, 7, 8, 8]
     hosts.append(Host(5, 3).start())

@@ -9,10 +9,11 @@ use crate::aligned::AlignedBuf;
 use bytes::BytesMut;
 use io_uring::{IoUring, opcode, types};
 use std::fs::File;
-use std::io::{self, Read as _};
+use std::io;
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
+use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 fn offset_of(value: u64) -> io::Result<libc::off64_t> {
@@ -88,16 +89,14 @@ pub(crate) fn watched_uring(entries: u32) -> io::Result<(IoUring, AsyncFd<File>)
     ring.submitter().register_eventfd(event.as_raw_fd())?;
     // SAFETY: the `File` owns a valid descriptor that is neither replaced nor closed while
     // `AsyncFd` owns it.
-    let event = unsafe { AsyncFd::register(event) }?;
+    let event = unsafe { AsyncFd::register_with_interest(event, Interest::READABLE) }?;
     Ok((ring, event))
 }
 
-/// Waits for the eventfd and resets it. Later completions signal it again; the caller must reap the
-/// earlier ones.
+/// Waits for the eventfd. Later completions signal it again; the caller must reap the earlier ones.
+/// Its counter is never read, because tokio's edge-triggered epoll reports every signal anyway.
 pub(crate) async fn rung(event: &AsyncFd<File>) -> io::Result<()> {
-    let mut ready = event.readable().await?;
-    let _ = event.get_ref().read(&mut [0u8; 8]);
-    ready.clear_ready();
+    event.readable().await?.clear_ready();
     Ok(())
 }
 

@@ -6,7 +6,7 @@ use crate::load::{
     SEQREAD, SEQWRITE,
 };
 use crate::nbd::{OGEE_NBD_FILE, QEMU_NBD_DIRECT, QEMU_NBD_FILE};
-use crate::ogee::{OGEE, OGEE_NBD, OGEE_VHOST};
+use crate::ogee::{BASELINE, OGEE, OGEE_NBD, OGEE_VHOST};
 use crate::raw::RAW;
 use crate::row::Row;
 use crate::vhost::{OGEE_NULL, QSD_NULL};
@@ -36,6 +36,8 @@ pub(crate) enum Figure {
     Flushes,
     /// Bytes to disk for each byte and replica.
     WriteAmplification,
+    /// Resident memory of all daemons.
+    Memory,
     /// One of the row's own.
     Named(&'static str),
 }
@@ -55,6 +57,7 @@ impl Figure {
             Self::ServerEfficiency => row.server_cpu().and_then(positive).map(|us| 1e6 / us),
             Self::Flushes => row.flushes_per_1000,
             Self::WriteAmplification => row.write_amplification,
+            Self::Memory => row.rss_bytes.map(|bytes| bytes as f64),
             Self::Named(name) => row.figures.get(name).copied(),
         }
     }
@@ -162,7 +165,27 @@ fn all() -> Vec<Bar> {
         bar: 1.0,
         aim: 1.5,
     }));
+    bars.extend(beside_baseline());
     bars
+}
+
+/// Writes at twice the speed and half the cost of the build of 2026-12-23.
+fn beside_baseline() -> [Bar; 11] {
+    use Figure::{Cpu, Iops, Memory, P99};
+    [
+        ("IOPS", RANDWRITE_D1, Iops, 1.8),
+        ("CPU per IO", RANDWRITE_D1, Cpu, 0.5),
+        ("p99", RANDWRITE_D1, P99, 0.5),
+        ("IOPS", RANDWRITE_D32, Iops, 1.8),
+        ("CPU per IO", RANDWRITE_D32, Cpu, 0.55),
+        ("p99", RANDWRITE_D32, P99, 0.6),
+        ("IOPS", SEQWRITE, Iops, 1.2),
+        ("CPU per IO", SEQWRITE, Cpu, 0.5),
+        ("IOPS", RANDREAD_D1, Iops, 1.3),
+        ("CPU per IO", RANDREAD_D1, Cpu, 0.8),
+        ("memory", SEQREAD, Memory, 0.35),
+    ]
+    .map(|(what, load, figure, bar)| against(what, load, BASELINE, figure, (bar, bar)))
 }
 
 /// NBD within 1.2 times of vhost-blk for large requests, and as good as qemu-nbd for small ones.

@@ -276,6 +276,9 @@ fn has_scale(only: &[String]) -> bool {
 /// All groups that this run measures.
 fn groups(quick: bool, only: &[String]) -> Vec<Box<dyn Group>> {
     let mut all: Vec<Box<dyn Group>> = vec![Box::new(raw::Raw), Box::new(ogee::Ogee::default())];
+    if let Some(baseline) = ogee::Ogee::of_baseline() {
+        all.push(Box::new(baseline));
+    }
     if !quick {
         all.push(Box::new(ceph::Ceph::default()));
         for kind in [vhost::Kind::QsdFile, vhost::Kind::OgeeNull, vhost::Kind::QsdNull] {

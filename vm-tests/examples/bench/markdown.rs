@@ -55,6 +55,7 @@ the worst run's share of the machine's CPU that others took; a run above 25 % is
 | --- | --- | --- |
 | ogee | durable on a majority of 3 replicas | `ogee bench`, SDK |
 | ogee-vhost | the same, through `ogee vhost-blk` and a virtqueue | `ogee bench --vhost-socket` |
+| baseline | the same, by the build of 2026-12-23 | its `ogee bench`, SDK |
 | ceph-nocache | durable on 3 replicas (`rbd_cache = false`) | fio, librbd |
 | ceph-default | possibly only in the client's memory until a flush (`rbd_cache` as installed) | fio, librbd |
 | qsd-file | durable in one file (`writethrough=on`, direct IO) | `ogee bench --vhost-socket` |

@@ -23,6 +23,8 @@ pub(crate) const OGEE: &str = "ogee";
 pub(crate) const OGEE_VHOST: &str = "ogee-vhost";
 /// Through an NBD connection.
 pub(crate) const OGEE_NBD: &str = "ogee-nbd";
+/// An earlier build, through the SDK.
+pub(crate) const BASELINE: &str = "baseline";
 const VOLUME: &str = "bench";
 
 /// A daemon that serves the volume.
@@ -38,12 +40,20 @@ struct FrontEnd {
 /// The cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Ogee {
+    /// The program of an earlier build, which is then its own load generator too.
+    baseline: Option<PathBuf>,
     front_end: Option<FrontEnd>,
     cluster: Option<Cluster>,
     up: bool,
 }
 
 impl Ogee {
+    /// The cluster of the earlier build that `OGEE_OLD_BIN` names, if there is one.
+    pub(crate) fn of_baseline() -> Option<Self> {
+        let baseline = Some(std::env::var_os("OGEE_OLD_BIN")?.into());
+        Some(Self { baseline, front_end: None, cluster: None, up: false })
+    }
+
     fn cluster(&self) -> Result<&Cluster> {
         self.cluster.as_ref().context("the cluster was not started")
     }
@@ -102,7 +112,7 @@ impl Ogee {
         if self.front_end.as_ref().is_some_and(|front_end| front_end.system != point.system) {
             self.end_front_end()?;
         }
-        if point.system == OGEE {
+        if [OGEE, BASELINE].contains(&point.system) {
             // From the folder `ogee bench` knows the daemons, and asks them what they flushed and
             // wrote.
             return Ok(vec![VOLUME.to_owned(), "--dir".to_owned(), self.data()?]);
@@ -122,10 +132,13 @@ impl Ogee {
 
 impl Group for Ogee {
     fn what(&self) -> &'static str {
-        "Ogee: 1 MDS, 3 chunkservers"
+        if self.baseline.is_some() { "Ogee's earlier build" } else { "Ogee: 1 MDS, 3 chunkservers" }
     }
 
     fn points(&self) -> Vec<Point> {
+        if self.baseline.is_some() {
+            return points(BASELINE, &DISK_LOADS);
+        }
         let mut all = points(OGEE, &DISK_LOADS);
         all.extend(points(OGEE_VHOST, &DISK_LOADS));
         // What is compared runs one after the other, and the reads come before the writes.
@@ -140,7 +153,10 @@ impl Group for Ogee {
         if let Some(cluster) = &mut self.cluster {
             cluster.revive()?;
         } else {
-            let cluster = self.cluster.insert(Cluster::start("bench", 3, 1)?);
+            let cluster = self.cluster.insert(match &self.baseline {
+                Some(program) => Cluster::start_of(program, "bench-baseline", 3, 1)?,
+                None => Cluster::start("bench", 3, 1)?,
+            });
             let size = settings.size.to_string();
             cluster.ok(&["volume", "create", VOLUME, "--size", &size])?;
             // The reads after the filling are of no interest.
@@ -166,6 +182,7 @@ impl Group for Ogee {
     fn run(&mut self, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
         let target = self.target(settings, point)?;
         let processes = self.processes()?;
+        let settings = Settings { ogee: self.cluster()?.program().to_owned(), ..settings.clone() };
         settings.ogee_bench(
             &point.load,
             seed,

@@ -26,8 +26,8 @@ fn commands(range: std::ops::Range<u8>) -> Vec<Bytes> {
 fn what_was_placed_is_applied_after_restarts_and_sent_to_those_that_lack_it() {
     let mut cluster = Cluster::start(forgetful());
     let leader = cluster.leader(1);
-    propose_all(&cluster, leader, &commands(0..20));
-    cluster.converged(1, &commands(0..20));
+    propose_all(&cluster, leader, &commands(0..21));
+    cluster.converged(1, &commands(0..21));
     for node in cluster.nodes.values() {
         assert!(
             node.watched[&1].placed.load(Ordering::Relaxed) >= 10,
@@ -43,8 +43,9 @@ fn what_was_placed_is_applied_after_restarts_and_sent_to_those_that_lack_it() {
     cluster.all().into_iter().for_each(|p| cluster.kill(p));
     cluster.all().into_iter().for_each(|p| cluster.boot(p));
     let leader = cluster.leader(1);
-    propose_all(&cluster, leader, &commands(20..21));
-    cluster.converged(1, &commands(0..21));
+    // A small one: the leader may have to read a large one back for a slow follower.
+    propose_all(&cluster, leader, &commands(21..22));
+    cluster.converged(1, &commands(0..22));
     let recalled = |cluster: &Cluster| {
         cluster
             .nodes
@@ -55,7 +56,7 @@ fn what_was_placed_is_applied_after_restarts_and_sent_to_those_that_lack_it() {
     assert_eq!(recalled(&cluster), 0, "the new leader read back what the others have");
     let behind = cluster.all().into_iter().find(|p| *p != leader).expect("three");
     cluster.kill(behind);
-    propose_all(&cluster, leader, &commands(21..40));
+    propose_all(&cluster, leader, &commands(22..40));
     cluster.boot(behind);
     cluster.converged(1, &commands(0..40));
     assert!(recalled(&cluster) > 0);
