@@ -41,7 +41,7 @@ if [ ! -e installed ]; then
 		$0 == "## One host" { here = 1 }
 		here && /^```/ { if (inside) exit; inside = 1; next }
 		inside' install.md)
-	type_in "head -c 8M /dev/urandom >image && ogee image import image vm1 --format raw"
+	type_in "head -c 1M /dev/urandom >image && ogee image import image vm1 --format raw"
 	type_in "echo admin admin $(od -An -N16 -tx8 /dev/urandom | tr -d ' ') >/etc/ogee/tokens"
 	type_in "chgrp ogee /etc/ogee/tokens && chmod 640 /etc/ogee/tokens"
 	touch installed
