@@ -25,7 +25,11 @@ impl Qmp {
             wait_for("QEMU's QMP socket", ANSWER_LIMIT, || Ok(UnixStream::connect(socket).ok()))?;
         stream.set_read_timeout(Some(ANSWER_LIMIT)).context("set QMP timeout")?;
         let mut qmp = Self { reader: BufReader::new(stream) };
-        let greeting = qmp.receive()?;
+        let mut greeting = qmp.receive()?;
+        // An event that occurs just as we connect may overtake the greeting.
+        while greeting.get("event").is_some() {
+            greeting = qmp.receive()?;
+        }
         if greeting.get("QMP").is_none() {
             bail!("QMP greeting is {greeting}");
         }
