@@ -22,6 +22,7 @@ use aws_sdk_s3::config::{
 };
 use aws_sdk_s3::error::{ProvideErrorMetadata, SdkError};
 use aws_sdk_s3::operation::list_objects_v2::ListObjectsV2Output;
+use aws_sdk_s3::operation::put_object::PutObjectError;
 use aws_sdk_s3::primitives::ByteStream;
 use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
 use aws_smithy_http_client::tls::{Provider, TlsContext, TrustStore};
@@ -123,7 +124,24 @@ impl S3Backend {
 
     pub(crate) async fn create(&self, key: &str, object: Vec<u8>) -> Result<bool, RepoError> {
         self.sound().await?;
-        self.put(key, object, true).await
+        let body = Bytes::from(object);
+        let attempt = || async {
+            match self.put_once(key, body.clone(), true).await {
+                // A server may refuse before it has read the body, and reset the connection
+                // (SeaweedFS and MinIO do). The reset can destroy the refusal in every attempt.
+                Err(e) if matches!(status(&e), None | Some(502)) && self.is_listed(key).await => {
+                    Ok(false)
+                }
+                done => done.map_err(|e| failed("write", key, *e)),
+            }
+        };
+        self.patience.call("write", key, attempt).await
+    }
+
+    /// Whether one attempt finds the object. A key sorts before all keys that start with it.
+    async fn is_listed(&self, key: &str) -> bool {
+        let (name, page) = (self.name(key), self.page(key, None).await);
+        page.is_ok_and(|page| page.contents().iter().any(|o| o.key() == Some(&name)))
     }
 
     pub(crate) async fn replace(&self, key: &str, object: Vec<u8>) -> Result<(), RepoError> {
@@ -133,21 +151,26 @@ impl S3Backend {
 
     /// Returns `false` if `if_absent` is set and the object exists.
     async fn put(&self, key: &str, object: Vec<u8>, if_absent: bool) -> Result<bool, RepoError> {
-        let (body, condition) = (Bytes::from(object), if_absent.then(|| "*".to_owned()));
+        let body = Bytes::from(object);
         let attempt = || async {
-            let put = self
-                .client
-                .put_object()
-                .bucket(&self.bucket)
-                .key(self.name(key))
-                .set_if_none_match(condition.clone());
-            match put.body(ByteStream::from(body.clone())).send().await {
-                Ok(_) => Ok(true),
-                Err(e) if if_absent && status(&e) == Some(412) => Ok(false),
-                Err(e) => Err(failed("write", key, e)),
-            }
+            self.put_once(key, body.clone(), if_absent).await.map_err(|e| failed("write", key, *e))
         };
         self.patience.call("write", key, attempt).await
+    }
+
+    async fn put_once(
+        &self,
+        key: &str,
+        body: Bytes,
+        if_absent: bool,
+    ) -> Result<bool, Box<SdkError<PutObjectError, HttpResponse>>> {
+        let put = self.client.put_object().bucket(&self.bucket).key(self.name(key));
+        let put = put.set_if_none_match(if_absent.then(|| "*".to_owned()));
+        match put.body(ByteStream::from(body)).send().await {
+            Ok(_) => Ok(true),
+            Err(e) if if_absent && status(&e) == Some(412) => Ok(false),
+            Err(e) => Err(Box::new(e)),
+        }
     }
 
     /// Checks that the server supports create-if-absent. Each writing process probes once, because

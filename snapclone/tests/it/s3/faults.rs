@@ -57,6 +57,7 @@ async fn what_passes_is_waited_out() {
     let (real, folder) = (&real, folder.path());
     tokio::join!(
         Box::pin(single_faults(real, folder)),
+        Box::pin(refusals_that_never_arrive(real, folder)),
         Box::pin(storms(real, folder)),
         Box::pin(lasting_failures(real, folder))
     );
@@ -99,6 +100,17 @@ async fn single_faults(real: &Server, folder: &Path) {
         })
     });
     join_all(lives).await;
+}
+
+/// Each block is stored and the answer lost. Later attempts are reset before their body is read.
+async fn refusals_that_never_arrive(real: &Server, folder: &Path) {
+    let at = Setting::new(real, folder, "early-refusal").await;
+    at.server.does(|r| match (r.line.starts_with("PUT") && r.line.contains("/blocks/"), r.same) {
+        (false, _) => Fault::None,
+        (true, 0) => Fault::LostAnswer,
+        (true, _) => Fault::Reset,
+    });
+    lived(&at, "early-refusal").await;
 }
 
 /// A backup, one on it, the first removed, collected; what is left is whole.
