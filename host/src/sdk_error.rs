@@ -33,9 +33,10 @@ const fn advice(kind: MdsErrorKind) -> (ErrorKind, &'static str) {
         | MdsErrorKind::Fenced => (ErrorKind::Conflict, ""),
         MdsErrorKind::InvalidArgument => (ErrorKind::Usage, ""),
         MdsErrorKind::NoSpace | MdsErrorKind::Limit => (ErrorKind::NoSpace, ""),
-        MdsErrorKind::NotLeader | MdsErrorKind::Unavailable => {
-            (ErrorKind::Unavailable, " (is the cluster running? see: ogee dev status)")
-        }
+        MdsErrorKind::NotLeader | MdsErrorKind::Unavailable => (
+            ErrorKind::Unavailable,
+            " (is the cluster running? see: systemctl status ogee-mds, or ogee dev status)",
+        ),
         MdsErrorKind::Outdated => (ErrorKind::Unavailable, ""),
         MdsErrorKind::WrongCluster => (ErrorKind::Failure, ""),
     }

@@ -171,6 +171,14 @@ impl BootArgs {
             Ok(Err(e)) => {
                 return Err(CliError::caused(ErrorKind::Failure, "read the guest's console", e));
             }
+            Err(_) if self.accel.is_none() && heard.text().is_empty() => {
+                let why = format!(
+                    "not even the guest's firmware spoke within {} s; if KVM does not work on \
+                     this machine, add --accel tcg",
+                    limit.as_secs()
+                );
+                return Err(CliError::new(ErrorKind::Failure, why));
+            }
             Err(_) => format!("the guest did not say {expected:?} within {} s", limit.as_secs()),
         };
         Err(CliError::new(

@@ -4,6 +4,7 @@ use super::{DaemonArgs, DevDaemon, allow_many_files};
 use crate::dev::NEW_DISK_VARIABLE;
 use crate::error::{CliError, ErrorKind};
 use crate::logging;
+use crate::setup::refuse_root_on;
 use crate::signals::StopSignals;
 use clap::Args;
 use ogee_chunkserver::{ChunkserverConfig, LARGE_WRITE_KIB, StartOptions};
@@ -89,6 +90,12 @@ pub(crate) fn run(args: &ChunkserverArgs) -> Result<(), CliError> {
     };
     let config = ChunkserverConfig::load(file)
         .map_err(|e| CliError::caused(ErrorKind::Usage, doing(), e))?;
+    let flags = [(args.new_disk, " --new-disk"), (args.accept_older_copy, " --accept-older-copy")];
+    let flags: String = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| *flag).collect();
+    refuse_root_on(
+        &config.data_dir,
+        &format!("ogee chunkserver --config {}{flags}", file.display()),
+    )?;
     logging::start_for_daemon();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime =

@@ -3,6 +3,7 @@
 use super::{DaemonArgs, DevDaemon};
 use crate::error::{CliError, ErrorKind};
 use crate::logging;
+use crate::setup::refuse_root_on;
 use crate::signals::StopSignals;
 use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_LIMIT;
 use ogee_host::process::detach_if_asked;
@@ -58,6 +59,7 @@ pub(crate) fn run(args: &DaemonArgs) -> Result<(), CliError> {
     let doing = || format!("mds {}", args.config.display());
     let config = MdsConfig::load(&args.config)
         .map_err(|e| CliError::caused(ErrorKind::Usage, doing(), e))?;
+    refuse_root_on(&config.data_dir, &format!("ogee mds --config {}", args.config.display()))?;
     logging::start_for_daemon();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime =

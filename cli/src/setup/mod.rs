@@ -15,7 +15,7 @@ use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use serde::Serialize;
 use std::io::{self, Write};
 use std::net::{IpAddr, TcpListener};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, chown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -178,6 +178,20 @@ fn owner(root: &Path) -> Result<(u32, u32), CliError> {
         let text = format!("there is no user {USER}: install Ogee's package, which makes it");
         CliError::new(ErrorKind::NotFound, text)
     })
+}
+
+/// Refuses to run a daemon as root on a folder of the package's user. The unit could not open the
+/// files that it would leave. `command` starts the daemon.
+pub(crate) fn refuse_root_on(data_dir: &Path, command: &str) -> Result<(), CliError> {
+    let Ok((user, _)) = owner(Path::new("/")) else { return Ok(()) };
+    let is_theirs = data_dir.metadata().is_ok_and(|found| found.uid() == user);
+    if user == 0 || !is_theirs || !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    let folder = data_dir.display();
+    let text =
+        format!("{folder} belongs to {USER}, not to root; type: runuser -u {USER} -- {command}");
+    Err(CliError::new(ErrorKind::Usage, text))
 }
 
 /// Creates a daemon's folder and any missing parents. Leaves existing folders unchanged.
