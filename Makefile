@@ -71,8 +71,7 @@ lint: rocksdb ## rustfmt, and clippy with the workspace lints
 	cargo clippy $(CARGO_FLAGS) --all-targets -- -D warnings
 
 # Three lanes keep both cores busy. The short ones end before the guests boot, which time out on a
-# busy machine. Huge pages cost the many short processes more than they save.
-test: export MIMALLOC_ALLOW_THP = 0
+# busy machine.
 test: lint build moto browser old-build ## everything the gate runs
 	cargo test $(CARGO_FLAGS) --example bench
 	$(MAKE) -k -j 3 --output-sync=recurse lane-1 lane-2 lane-3

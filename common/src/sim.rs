@@ -29,6 +29,8 @@ pub enum Canary {
     EmptyVoter,
     /// A second process with the same chunkserver identity is accepted.
     ClonedIdentity,
+    /// A follower votes before its Raft core has seen all entries that it acknowledged.
+    StaleVote,
 }
 
 /// Voters that [`Seen::Members`] has room for: two memberships of five.

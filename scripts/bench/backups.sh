@@ -112,12 +112,15 @@ round() {
     measure borg second "$borg" create ::second disk.raw
     new_cluster 3
     measure ogee replicated "$ogee" restore vm restored
-    new_cluster 1
-    measure ogee restore "$ogee" restore vm restored
-    "$ogee" export restored - | cmp - disk.raw
-    "$ogee" dev destroy --yes >/dev/null
-    measure restic restore "$restic" restore --quiet --sparse latest --target "$home/out"
-    rm -rf "$home/out"
+    # These two run at the disk's speed, which changes from minute to minute.
+    for turn in 1 2 3; do
+        new_cluster 1
+        measure ogee restore "$ogee" restore vm restored
+        [ "$turn" != 1 ] || "$ogee" export restored - | cmp - disk.raw
+        "$ogee" dev destroy --yes >/dev/null
+        measure restic restore "$restic" restore --quiet --sparse latest --target "$home/out"
+        rm -rf "$home/out"
+    done
     mkdir "$home/out"
     cd "$home/out"
     measure borg restore "$borg" extract --sparse ::second
@@ -142,6 +145,7 @@ table() {
     echo
     echo "Ogee backs up a volume with three replicas, the others a file. The cluster's CPU time"
     echo "counts. All encrypt. The second backup follows 64 writes of 512 KiB."
+    echo "In each round Ogee and restic restore one copy three times, taking turns."
     echo
     echo "| | tool | seconds | CPU seconds | repository MiB |"
     echo "| --- | --- | --: | --: | --: |"

@@ -13,10 +13,15 @@ use crate::throttle::Throttle;
 use bytes::Bytes;
 use futures_util::{TryStreamExt, stream};
 use ogee_client::BlockDevice;
-use ogee_common::limits::BACKUP_BLOCKS_PARALLEL;
+use ogee_common::limits::{BACKUP_BLOCKS_PARALLEL, CHUNK_BYTES};
+use tokio::sync::Semaphore;
 
 /// Shorter runs of zeros are written with their neighbours, which is cheaper than another request.
 const CELL_BYTES: usize = 64 << 10;
+
+/// Bytes of blocks in flight. A chunk's copyset writes one batch at a time, so it takes several
+/// chunks to keep a disk busy.
+const WINDOW_BYTES: u32 = 4 * CHUNK_BYTES;
 
 /// The result of [`restore`].
 #[derive(Debug, Clone, Copy, Default)]
@@ -43,6 +48,9 @@ pub async fn restore<D: BlockDevice>(
         );
     }
     let mut report = RestoreReport::default();
+    let window_blocks = (WINDOW_BYTES / index.block_bytes).max(1) as usize;
+    // More reads at once would time out on a slow line.
+    let reads = Semaphore::new(BACKUP_BLOCKS_PARALLEL);
     let mut merkle = Merkle::new(&repo.sealer);
     let leaves = repo.leaves(index);
     let mut leaves = std::pin::pin!(leaves);
@@ -53,10 +61,14 @@ pub async fn restore<D: BlockDevice>(
             continue;
         }
         let copy = |(i, block): (u64, BlockRef)| {
-            let progress = &progress;
+            let (progress, reads) = (&progress, &reads);
             async move {
                 if !block.is_zeros() {
-                    copy_block(repo, index, device, (i, block), throttle).await?;
+                    let (len, turn) = (index.block_len(i), reads.acquire().await);
+                    throttle.pass(u64::from(len)).await;
+                    let content = repo.block(block, len as usize).await?;
+                    drop(turn);
+                    write_data(device, i * u64::from(index.block_bytes), content.into()).await?;
                 }
                 progress(u64::from(index.block_len(i)));
                 Ok::<_, TransferError>(())
@@ -68,7 +80,7 @@ pub async fn restore<D: BlockDevice>(
         };
         report.read_bytes += numbered.iter().map(len).sum::<u64>();
         stream::iter(numbered.into_iter().map(Ok))
-            .try_for_each_concurrent(BACKUP_BLOCKS_PARALLEL, copy)
+            .try_for_each_concurrent(window_blocks, copy)
             .await?;
     }
     if merkle.root(index.size_bytes) != index.root {
@@ -80,17 +92,12 @@ pub async fn restore<D: BlockDevice>(
     Ok(report)
 }
 
-async fn copy_block<D: BlockDevice>(
-    repo: &Repository,
-    index: &Index,
-    device: &D,
-    (i, block): (u64, BlockRef),
-    throttle: &Throttle,
+/// Writes `content` at byte `at`, without its longer runs of zeros.
+async fn write_data(
+    device: &impl BlockDevice,
+    at: u64,
+    content: Bytes,
 ) -> Result<(), TransferError> {
-    let len = index.block_len(i);
-    throttle.pass(u64::from(len)).await;
-    let content = Bytes::from(repo.block(block, usize::try_from(len).unwrap_or(usize::MAX)).await?);
-    let at = i * u64::from(index.block_bytes);
     let mut from = 0;
     while from < content.len() {
         let cell = |at: usize| at..(at + CELL_BYTES).min(content.len());

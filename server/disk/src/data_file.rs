@@ -170,6 +170,11 @@ impl DataFile {
         Ok(())
     }
 
+    /// Frees the page cache of a flushed range, as far as the kernel agrees.
+    pub fn drop_cached(&self, offset: u64, len: u64) {
+        crate::io::drop_cached(&self.file, offset, len);
+    }
+
     /// Starts writeback of a range without waiting. This makes nothing durable.
     pub fn start_writeback(&self, offset: u64, len: u64) -> Result<(), DiskError> {
         crate::io::start_writeback(&self.file, offset, len)

@@ -40,6 +40,14 @@ pub(crate) fn start_writeback(file: &File, offset: u64, len: u64) -> io::Result<
     if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
+/// Advises the kernel to drop the clean cached pages of a range. The content stays the same.
+pub(crate) fn drop_cached(file: &File, offset: u64, len: u64) {
+    if let (Ok(offset), Ok(len @ 1..)) = (offset_of(offset), offset_of(len)) {
+        // SAFETY: posix_fadvise takes no pointers; the descriptor is open for the life of `file`.
+        unsafe { libc::posix_fadvise64(file.as_raw_fd(), offset, len, libc::POSIX_FADV_DONTNEED) };
+    }
+}
+
 /// Appends up to `len` bytes from the page cache and returns their number. Fails with `WouldBlock`
 /// if the first byte is not cached.
 pub(crate) fn append_nowait(

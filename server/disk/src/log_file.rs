@@ -139,7 +139,10 @@ fn write_zeros(file: &File, bytes: u64) -> io::Result<()> {
         file.write_all_at(&zeros[..step], at)?;
         at += step as u64;
     }
-    file.sync_all()
+    file.sync_all()?;
+    // The log uses direct IO, so these pages would only displace useful ones.
+    crate::io::drop_cached(file, 0, bytes);
+    Ok(())
 }
 
 /// How log writes reach the disk.

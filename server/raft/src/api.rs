@@ -122,6 +122,9 @@ pub trait Placer: Send + Sync + 'static {
     /// if it could not be placed and stays in the log. Calls never overlap and are never cancelled.
     fn place(&self, commands: Vec<(LogPos, Bytes)>) -> BoxFuture<'_, Vec<Option<Bytes>>>;
 
+    /// Says before each [`Placer::place`] whether this replica leads, and so serves reads.
+    fn leads(&self, _is_leader: bool) {}
+
     /// Bytes of the command that a reference stands for.
     fn command_bytes(&self, reference: &Bytes) -> usize;
 

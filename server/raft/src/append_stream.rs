@@ -7,13 +7,15 @@
 //! A large request is split into several frames, each with its own reply. openraft allows this
 //! because a reply only says how far the logs match. Entries stored by reference first go through
 //! [`crate::recall`]. Each reply costs openraft's core a loop iteration, so a reply for entries
-//! that are already committed is held back in case the next one supersedes it.
+//! that are already committed is held back in case the next one supersedes it. The follower
+//! then trails ([`crate::trailing`]).
 
 use crate::alias::{AppendRequest, AppendResponse, RpcError};
 use crate::codec::{self, AppendFrame};
 use crate::links::LiveLink;
 use crate::network::{PeerCall, PeerRefused, answer, unreachable};
 use crate::recall;
+use crate::trailing::{ROUND, fills_round};
 use crate::types::TypeConfig;
 use futures_util::{Stream, StreamExt};
 use ogee_common::clock::{self, Instant};
@@ -65,6 +67,11 @@ pub(crate) struct AppendStream<'a, S> {
     recalled: Option<Recalled<'a>>,
     /// Frames of the last request that wait for room.
     waiting: SmallVec<[AppendFrame; 1]>,
+    /// The last reply to entries came after their commit.
+    is_trailing: bool,
+    /// The round that `waiting` waits for, and its latest end. Meanwhile openraft collects further
+    /// entries into its next request.
+    round: Option<(u64, Pin<Box<tokio::time::Sleep>>)>,
     /// A frame that only updates the commit index. The first frame of a stream is never held, so
     /// heartbeats are not delayed.
     held: Option<AppendFrame>,
@@ -101,6 +108,8 @@ where
             requests: Some(requests),
             recalled,
             waiting,
+            is_trailing: false,
+            round: None,
             held: None,
             hold_timer: None,
             under_way: VecDeque::new(),
@@ -128,7 +137,14 @@ where
     }
 
     fn queue(&mut self, request: AppendRequest) {
+        let entries = request.entries.len();
         self.waiting = recall::frames_of(request);
+        let bytes = self.waiting.iter().map(|frame| frame.payload_bytes).sum();
+        let is_small = entries > 0 && !fills_round(entries, bytes);
+        if self.is_trailing && is_small && !self.call.rounds.is_in_step() {
+            let end = tokio::time::sleep_until(self.call.links().next_multiple(ROUND));
+            self.round = Some((self.call.rounds.join(), Box::pin(end)));
+        }
         // This request supersedes any held frame. openraft does not need a reply to each request.
         self.held = if self.waiting.iter().any(|frame| frame.has_entries) {
             None
@@ -140,6 +156,13 @@ where
     /// Sends openraft's pending requests while the pipeline has room.
     fn fill(&mut self, cx: &mut Context<'_>) {
         while self.has_room() {
+            if let Some((number, end)) = &mut self.round {
+                let ended = self.call.rounds.poll_ended(*number, cx);
+                if ended.is_pending() && end.as_mut().poll(cx).is_pending() {
+                    return;
+                }
+                (self.round, self.is_trailing) = (None, false);
+            }
             if !self.waiting.is_empty() {
                 let frame = self.waiting.remove(0);
                 self.send(frame);
@@ -256,9 +279,16 @@ where
                 };
             };
             let Poll::Ready(result) = first.answer.as_mut().poll(cx) else { break };
+            let has_entries = first.frame.has_entries;
             let item = self.finish(result);
             self.failed = item.is_err();
-            if self.is_spare(&item) {
+            let is_spare = self.is_spare(&item);
+            if has_entries {
+                self.is_trailing = is_spare;
+                // The next commit may need this follower too.
+                self.round.take_if(|_| !is_spare);
+            }
+            if is_spare {
                 self.spare = Some(item);
                 continue;
             }

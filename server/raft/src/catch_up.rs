@@ -40,6 +40,11 @@ impl CatchUp {
         SnapshotSendGuard(Arc::clone(self))
     }
 
+    /// Whether this replica leads, as far as its core has said.
+    pub(crate) fn is_leader(&self) -> bool {
+        self.published.get().is_some_and(|core| core.borrow_watched().state.is_leader())
+    }
+
     /// Whether a member is still catching up, and so will read new entries late.
     pub(crate) fn is_under_way(&self) -> bool {
         if self.sending.load(Ordering::Relaxed) > 0 {

@@ -87,7 +87,7 @@ impl RaftGroup {
         let replica = self.0.clone();
         async move {
             let (answer, _spent) = queued?;
-            match answer.await {
+            match replica.rounds.watch(answer).await {
                 Ok(result) => replica.proposed(result),
                 // The core stopped while the command was pending.
                 Err(_) => Err(RaftError::Unknown),
@@ -112,6 +112,7 @@ impl RaftGroup {
             Err(_) => return Err(RaftError::Stopped),
         }
         let spent = self.0.budget.take(command.len()).ok_or(RaftError::Overloaded)?;
+        self.0.rounds.proposed(command.len());
         let (responder, answer) = ProgressResponder::complete_only();
         let mut request = self.0.raft.write(Command::from(command)).responder(responder);
         if let Some(term) = expected_term {
@@ -121,14 +122,9 @@ impl RaftGroup {
             Some(Ok(())) => Ok((answer, spent)),
             Some(Err(_)) => Err(RaftError::Stopped),
             // The core's queue is full, or the core has stopped and openraft is awaiting its error.
-            None if self.is_stopped() => Err(RaftError::Stopped),
+            None if !self.0.is_running() => Err(RaftError::Stopped),
             None => Err(RaftError::Overloaded),
         }
-    }
-
-    fn is_stopped(&self) -> bool {
-        self.0.metrics.borrow_watched().running_state.is_err()
-            || self.0.state.borrow().status != GroupStatus::Running
     }
 
     /// Waits until a read that starts now is linearizable, and returns the leader's term. With a
@@ -252,6 +248,7 @@ impl RaftGroup {
         {
             // Give up the lease first: followers vote for the new leader despite it.
             self.0.handed_over.store(term, Ordering::Release);
+            self.0.rounds.end();
             // An error means that the replica has stopped, so it no longer leads anyway.
             let _ = self.0.raft.trigger().transfer_leader(to.0).await;
         }
@@ -263,7 +260,7 @@ impl RaftGroup {
         if clock::now() < self.0.votes_from {
             return;
         }
-        let Some(_doubt) = self.0.promise.ballot(clock::now(), self.0.tuning.lease()) else {
+        let Some(_doubt) = self.0.ballot(clock::now()) else {
             return;
         };
         // An error means that the replica has stopped.

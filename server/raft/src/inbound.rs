@@ -1,5 +1,6 @@
 //! Handles requests from other replicas, in arrival order, on the connection's task. Invariants:
-//! - AppendEntries reach openraft in that order: each is queued before the call returns.
+//! - AppendEntries reach openraft in that order: each is queued or deferred
+//!   ([`crate::deferred`]) before the call returns.
 //! - A frame for another replica of the group is refused, so a stale address never reaches a new
 //!   incarnation.
 //! - No vote request reaches openraft while a leader may rely on a promise that openraft does not
@@ -74,6 +75,13 @@ fn append(replica: &Arc<Replica>, request: AppendRequest, responder: Responder) 
         return responder.status(Status::DiskFailed);
     }
     let (term, arrival) = (request.vote.leader_id.term, replica.heard(&request.vote));
+    if !replica.is_running() {
+        return responder.status(Status::DiskFailed);
+    }
+    let follows = || !replica.rounds.is_in_step() && replica.promise.renew(term, clock::now());
+    let Some((request, responder)) = replica.deferred.receive(request, follows, responder) else {
+        return;
+    };
     let (raft, promise) = (replica.raft.clone(), replica.promise.clone());
     let reply = move |result: Result<AppendResponse, _>, responder: Responder| match result {
         Ok(reply) => {
@@ -143,12 +151,12 @@ fn vote(replica: &Arc<Replica>, message: &[u8], ballot: Ballot, responder: Respo
 /// Admits a vote request to the core, unless a lease that the core does not know is still valid.
 fn let_through(replica: &Arc<Replica>, request: &VoteRequest, now: Instant) -> Option<Doubt> {
     if request.leadership_transfer {
-        return Some(replica.promise.authorized());
+        return Some(replica.authorized());
     }
     if replica.leads_surely(now) {
         return None;
     }
-    replica.promise.ballot(now, replica.tuning.lease())
+    replica.ballot(now)
 }
 
 fn transfer(replica: &Arc<Replica>, message: &[u8], responder: Responder) {
@@ -157,7 +165,7 @@ fn transfer(replica: &Arc<Replica>, message: &[u8], responder: Responder) {
         Err(error) => return refuse(replica, Opcode::RaftTransfer, &error, responder),
     };
     let raft = replica.raft.clone();
-    let doubt = replica.promise.authorized();
+    let doubt = replica.authorized();
     tokio::spawn(async move {
         let result = raft.handle_transfer_leader(request).await;
         drop(doubt);
@@ -171,6 +179,8 @@ fn transfer(replica: &Arc<Replica>, message: &[u8], responder: Responder) {
 }
 
 fn fetch(replica: &Arc<Replica>, request: Bytes, responder: Responder) {
+    replica.rounds.keep_in_step();
+    replica.deferred.deliver();
     let replica = replica.clone();
     tokio::spawn(async move {
         match replica.fetch.fetch(request).await {

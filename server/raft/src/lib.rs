@@ -16,6 +16,7 @@ mod beat_count;
 mod budget;
 mod catch_up;
 mod codec;
+mod deferred;
 #[doc(hidden)]
 pub mod fuzzing;
 mod group;
@@ -37,6 +38,7 @@ mod short_logs;
 mod snapshot;
 mod state;
 mod ticker;
+mod trailing;
 mod tuning;
 pub mod types;
 pub mod wal;

@@ -156,6 +156,12 @@ impl Links {
         self.identity.process
     }
 
+    /// The next multiple of `period` on a clock that all groups of this process share.
+    pub(crate) fn next_multiple(&self, period: Duration) -> Instant {
+        let period = u64::try_from(period.as_millis()).unwrap_or(u64::MAX).max(1);
+        self.epoch + Duration::from_millis((since_ms(self.epoch) / period + 1) * period)
+    }
+
     fn peer(&self, process: u32) -> Arc<Peer> {
         let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         let new = || {

@@ -14,11 +14,12 @@ use crate::catch_up::CatchUp;
 use crate::placing::{HeldEntry, Placing};
 use crate::settled::AppliedPrefix;
 use crate::types::{Command, Entry, LogId, Membership, TypeConfig, Vote};
-use crate::wal::{EntryKind, LogEntry, LogPoint, SavedVote, Wal, WalError, completion};
+use crate::wal::{Completion, EntryKind, LogEntry, LogPoint, SavedVote, Wal, WalError, completion};
 use bytes::Bytes;
 use futures_util::{Stream, stream};
 use ogee_common::id::Term;
 use ogee_common::limits::WAL_READ_BYTES_MAX;
+use ogee_common::sim::{self, Canary};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::type_config::alias::EntryOf;
 use openraft::{EntryPayload, OptionalSend};
@@ -27,6 +28,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The log of one group. Clones share it.
 #[derive(Debug, Clone)]
@@ -35,7 +37,14 @@ pub struct LogStore {
     group: u64,
     placing: Option<Placing>,
     settled: Arc<AppliedPrefix>,
+    /// Entries at the end of the log that openraft has not appended yet ([`crate::deferred`]).
+    deferred: Arc<AtomicUsize>,
 }
+
+/// openraft wants to change a log whose end it does not know. This is a bug of ours.
+#[derive(Debug, thiserror::Error)]
+#[error("raft wants to {0} and has not seen all logged entries")]
+struct StaleCore(&'static str);
 
 fn log_id(point: LogPoint) -> LogId {
     LogId { leader_id: point.term.into(), index: point.index }
@@ -91,7 +100,7 @@ fn indexes(range: &impl RangeBounds<u64>) -> Range<u64> {
 
 impl LogStore {
     pub(crate) fn new(wal: Wal, group: u64) -> Self {
-        Self { wal, group, placing: None, settled: Arc::default() }
+        Self { wal, group, placing: None, settled: Arc::default(), deferred: Arc::default() }
     }
 
     /// Enables placing for large commands. Call this before using the log.
@@ -131,6 +140,62 @@ impl LogStore {
 
     pub(crate) fn placer(&self) -> Option<Arc<dyn Placer>> {
         self.placing.as_ref().map(|placing| Arc::clone(&placing.placer))
+    }
+
+    /// The number of logged entries that openraft has yet to append.
+    pub(crate) fn deferred_entries(&self) -> usize {
+        self.deferred.load(Ordering::Acquire)
+    }
+
+    /// Appends commands that openraft will append later. `done` runs once they and all earlier
+    /// entries are durable. If the log has ended, `done` is dropped, and so is the replica.
+    pub(crate) fn append_deferred(&self, entries: &[Entry], done: Completion) {
+        let entries: Vec<LogEntry> = entries.iter().cloned().flat_map(encode).collect();
+        self.deferred.fetch_add(entries.len(), Ordering::AcqRel);
+        let written = if entries.is_empty() {
+            let last = self.wal.group(self.group).last.map_or(0, |last| last.index);
+            self.wal.when_durable(self.group, last, done)
+        } else {
+            self.write(entries, done)
+        };
+        if let Err(error) = written {
+            tracing::debug!(target: "datapath", group = self.group, %error, "append entries");
+        }
+    }
+
+    /// Fails unless openraft knows the whole log.
+    fn check_known(&self, verb: &'static str) -> Result<(), io::Error> {
+        if self.deferred_entries() == 0 || sim::planted(Canary::StaleVote) {
+            return Ok(());
+        }
+        Err(io::Error::other(StaleCore(verb)))
+    }
+
+    /// Appends entries to the log, and has the data of large ones placed.
+    fn write(&self, entries: Vec<LogEntry>, done: Completion) -> Result<(), WalError> {
+        let Some(placing) =
+            self.placing.as_ref().filter(|placing| !placing.catch_up.is_under_way())
+        else {
+            return self.wal.append(self.group, entries, done);
+        };
+        let mut held = vec![];
+        for entry in entries.iter().filter(|e| e.kind == EntryKind::Command) {
+            let pos = LogPos { term: Term(entry.term), index: entry.index };
+            if placing.placer.expect(pos, &entry.payload) {
+                held.push(HeldEntry { pos, command: entry.payload.clone(), stamp: 0 });
+            }
+        }
+        if held.is_empty() {
+            return self.wal.append(self.group, entries, done);
+        }
+        let indexes: Vec<u64> = held.iter().map(|h| h.pos.index).collect();
+        let appended = self.wal.append_held(self.group, entries, &indexes, done);
+        held.iter_mut()
+            .zip(appended.iter().flatten())
+            .for_each(|(held, stamp)| held.stamp = *stamp);
+        // Submit even if the append failed, because the placer expects these entries.
+        placing.submit(&self.wal, self.group, held);
+        appended.map(drop)
     }
 
     /// The size of an entry on the wire.
@@ -240,6 +305,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        self.check_known("vote")?;
         let saved = SavedVote {
             term: vote.leader_id.term,
             replica: vote.leader_id.voted_for,
@@ -259,37 +325,28 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let entries: Vec<LogEntry> = entries.into_iter().map(encode).collect::<Result<_, _>>()?;
-        self.wal.queue_room().await?;
+        let mut entries: Vec<LogEntry> =
+            entries.into_iter().map(encode).collect::<Result<_, _>>()?;
         let done = Box::new(move |result: Result<(), WalError>| {
             callback.io_completed(result.map_err(io::Error::from))
         });
-        let Some(placing) =
-            self.placing.as_ref().filter(|placing| !placing.catch_up.is_under_way())
-        else {
-            return Ok(self.wal.append(self.group, entries, done)?);
-        };
-        let mut held = vec![];
-        for entry in entries.iter().filter(|e| e.kind == EntryKind::Command) {
-            let pos = LogPos { term: Term(entry.term), index: entry.index };
-            if placing.placer.expect(pos, &entry.payload) {
-                held.push(HeldEntry { pos, command: entry.payload.clone(), stamp: 0 });
+        let logged = self.deferred_entries().min(entries.len());
+        if let Some(last) = entries[..logged].last() {
+            if !self.wal.holds(self.group, last.point()) {
+                return Err(io::Error::other(StaleCore("append")));
             }
+            self.deferred.fetch_sub(logged, Ordering::AcqRel);
+            if logged == entries.len() {
+                return Ok(self.wal.when_durable(self.group, last.index, done)?);
+            }
+            entries.drain(..logged);
         }
-        if held.is_empty() {
-            return Ok(self.wal.append(self.group, entries, done)?);
-        }
-        let indexes: Vec<u64> = held.iter().map(|h| h.pos.index).collect();
-        let appended = self.wal.append_held(self.group, entries, &indexes, done);
-        held.iter_mut()
-            .zip(appended.iter().flatten())
-            .for_each(|(held, stamp)| held.stamp = *stamp);
-        // Submit even if the append failed, because the placer expects these entries.
-        placing.submit(&self.wal, self.group, held);
-        Ok(appended.map(drop)?)
+        self.wal.queue_room().await?;
+        Ok(self.write(entries, done)?)
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
+        self.check_known("truncate")?;
         self.settled.check_cut(last_log_id.map_or(0, |id| id.index)).map_err(io::Error::other)?;
         Ok(self.wal.truncate_from(self.group, last_log_id.map_or(0, |id| id.index + 1))?)
     }

@@ -18,6 +18,7 @@ use crate::links::{Links, LiveLink};
 use crate::machine::{SharedMachine, SnapshotMarker};
 use crate::short_logs::ShortLogs;
 use crate::ticker::ElectionTimer;
+use crate::trailing::TrailingRounds;
 use crate::types::{PeerNode, TypeConfig};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
@@ -86,6 +87,7 @@ pub(crate) struct GroupNetwork {
     pub(crate) gone: Arc<AtomicU64>,
     pub(crate) short: Arc<ShortLogs>,
     pub(crate) catch_up: Arc<CatchUp>,
+    pub(crate) rounds: Arc<TrailingRounds>,
     /// Reads back commands that the log stores by reference.
     pub(crate) placer: Option<Arc<dyn Placer>>,
 }
@@ -106,6 +108,7 @@ impl GroupNetwork {
             gone: self.gone.clone(),
             short: self.short.clone(),
             catch_up: self.catch_up.clone(),
+            rounds: self.rounds.clone(),
             placer: self.placer.clone(),
         };
         PeerClient { call, machine: self.machine.clone(), timer: self.timer.clone(), fresh }
@@ -139,6 +142,7 @@ pub(crate) struct PeerCall {
     pub(crate) gone: Arc<AtomicU64>,
     short: Arc<ShortLogs>,
     catch_up: Arc<CatchUp>,
+    pub(crate) rounds: Arc<TrailingRounds>,
     pub(crate) placer: Option<Arc<dyn Placer>>,
 }
 

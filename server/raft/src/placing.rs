@@ -66,6 +66,7 @@ impl Placing {
         while let Some(held) = self.next() {
             let (stamps, commands): (Vec<u64>, Vec<_>) =
                 held.into_iter().map(|h| (h.stamp, (h.pos, h.command))).unzip();
+            self.placer.leads(self.catch_up.is_leader());
             let mut placed = self.placer.place(commands).await;
             placed.resize(stamps.len(), None);
             wal.settle(group, stamps.into_iter().zip(placed).collect());

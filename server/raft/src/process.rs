@@ -10,6 +10,7 @@ use crate::beat;
 use crate::beat_count::BeatCount;
 use crate::budget::ProposalBudget;
 use crate::catch_up::CatchUp;
+use crate::deferred::DeferredAppends;
 use crate::group::RaftGroup;
 use crate::inbound;
 use crate::lease::LeaseClock;
@@ -23,6 +24,7 @@ use crate::replica::Replica;
 use crate::short_logs::ShortLogs;
 use crate::state::{FailureCause, GroupState, GroupStatus};
 use crate::ticker::{self, ElectionTimer, ReplicaStart};
+use crate::trailing::TrailingRounds;
 use crate::tuning::{RaftTuning, TuningError};
 use crate::types::TypeConfig;
 use crate::wal::{Wal, WalError, WalErrorKind};
@@ -94,6 +96,8 @@ pub struct RaftProcess {
     groups: RwLock<HashMap<u64, Option<Arc<Replica>>>>,
     /// A peer disconnected, so the ticker must check all election timers.
     hurry: AtomicBool,
+    /// AppendEntries requests that have arrived.
+    appends: AtomicU64,
 }
 
 impl std::fmt::Debug for RaftProcess {
@@ -122,6 +126,7 @@ impl RaftProcess {
                 tuning: tuning.clone(),
                 groups: RwLock::default(),
                 hurry: AtomicBool::new(false),
+                appends: AtomicU64::new(0),
             }
         });
         if tuning.validate().is_ok() {
@@ -184,6 +189,7 @@ impl RaftProcess {
         let published = CoreMetrics::default();
         let gone: Arc<AtomicU64> = Arc::default();
         let short: Arc<ShortLogs> = Arc::default();
+        let rounds: Arc<TrailingRounds> = Arc::default();
         let catch_up = CatchUp::new(published.clone());
         log.whole_during(catch_up.clone());
         let network = GroupNetwork {
@@ -199,9 +205,10 @@ impl RaftProcess {
             gone: gone.clone(),
             short: short.clone(),
             catch_up,
+            rounds: rounds.clone(),
             placer: log.placer(),
         };
-        let adapter = MachineAdapter(machine.clone());
+        let (adapter, deferred_log) = (MachineAdapter(machine.clone()), log.clone());
         let raft =
             Raft::<TypeConfig, MachineAdapter>::new(id.0, Arc::new(config), network, log, adapter)
                 .await
@@ -221,6 +228,8 @@ impl RaftProcess {
             id,
             metrics: raft.metrics(),
             state,
+            deferred: DeferredAppends::new(raft.clone(), deferred_log, timer.clone()),
+            rounds,
             raft,
             machine,
             fetch,
@@ -249,6 +258,7 @@ impl RaftProcess {
         if opcode == Opcode::RaftBeat {
             return beat::receive(self, frame.head(), responder);
         }
+        self.appends.fetch_add(u64::from(opcode == Opcode::RaftAppend), Ordering::Relaxed);
         let head = frame.body.slice(..frame.head().len());
         let head = match RaftHead::decode(&head) {
             Ok(head) => head,
@@ -285,6 +295,11 @@ impl RaftProcess {
     /// Whether a connection has ended since the last call.
     pub(crate) fn take_hurry(&self) -> bool {
         self.hurry.swap(false, Ordering::AcqRel)
+    }
+
+    /// A number that grows whenever a replica gets entries or learns of a commit.
+    pub(crate) fn activity(&self) -> u64 {
+        self.appends.load(Ordering::Relaxed) + self.wal.stats().entries
     }
 
     /// The group of this number, if it is open.

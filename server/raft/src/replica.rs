@@ -9,14 +9,16 @@ use crate::api::{FetchHandler, LeaderHint, Proposed, RaftError};
 use crate::beat_count::BeatCount;
 use crate::budget::ProposalBudget;
 use crate::codec::Beat;
+use crate::deferred::DeferredAppends;
 use crate::lease::LeaseClock;
 use crate::links::Links;
 use crate::machine::{MachineAdapter, SharedMachine};
 use crate::poll_once;
-use crate::promise::{Arrival, Promise};
+use crate::promise::{Arrival, Doubt, Promise};
 use crate::short_logs::ShortLogs;
 use crate::state::{FailureCause, GroupFailure, GroupState, GroupStatus};
 use crate::ticker::{ElectionTimer, Tick};
+use crate::trailing::TrailingRounds;
 use crate::tuning::RaftTuning;
 use crate::types::TypeConfig;
 use crate::wal::Wal;
@@ -46,6 +48,8 @@ pub(crate) struct Replica {
     pub(crate) timer: Arc<ElectionTimer>,
     pub(crate) lease: Arc<LeaseClock>,
     pub(crate) promise: Arc<Promise>,
+    pub(crate) deferred: DeferredAppends,
+    pub(crate) rounds: Arc<TrailingRounds>,
     /// Beats accepted in the current term.
     pub(crate) beats: BeatCount,
     /// The highest index that another replica needed after its data was overwritten; 0 for none.
@@ -71,6 +75,38 @@ impl Replica {
         self.state.send_if_modified(|known| known.stop(GroupStatus::Failed(GroupFailure(why))));
         // An error means that its task panicked; it has ended either way.
         let _ = self.raft.shutdown().await;
+    }
+
+    /// Whether the replica takes part in its group.
+    pub(crate) fn is_running(&self) -> bool {
+        self.metrics.borrow_watched().running_state.is_ok()
+            && self.state.borrow().status == GroupStatus::Running
+    }
+
+    /// Call this before passing the core a vote request or an election that no leader authorized.
+    /// The core then gets that request after all logged entries. `None` while a promise is valid.
+    pub(crate) fn ballot(&self, now: Instant) -> Option<Doubt> {
+        self.promise.ballot(now, self.tuning.lease()).inspect(|_| self.deferred.deliver())
+    }
+
+    /// Like [`Self::ballot`], for a leader's transfer or snapshot. Ignores the promise.
+    pub(crate) fn authorized(&self) -> Doubt {
+        let doubt = self.promise.authorized();
+        self.deferred.deliver();
+        doubt
+    }
+
+    /// Follows up on recent entries: delivers deferred ones, and tells the log which ones this
+    /// replica has applied and, if it leads, no follower lacks.
+    pub(crate) fn tidy(&self, now: Instant) {
+        self.deferred.tick(now);
+        let metrics = self.metrics.borrow_watched();
+        let followers = metrics.replication.iter().flatten().filter(|(id, _)| **id != self.id.0);
+        let done = followers.map(|(_, matching)| *matching).fold(metrics.last_applied, Ord::min);
+        drop(metrics);
+        if let Some(done) = done {
+            self.wal.set_consumed(self.group, done.index);
+        }
     }
 
     /// The last durable vote of this replica.
@@ -171,7 +207,7 @@ impl Replica {
                 if !tick.stood_still && self.timer.due(tick.now) =>
             {
                 // Hold the doubt until the request is in the core's queue.
-                if let Some(_doubt) = self.promise.ballot(tick.now, self.tuning.lease()) {
+                if let Some(_doubt) = self.ballot(tick.now) {
                     let _ = poll_once::ready(self.raft.trigger().elect(true));
                 }
             }
@@ -191,6 +227,8 @@ impl Replica {
         let mut voters: Vec<u64> =
             metrics.membership_config.voter_ids().filter(|id| *id != leader).collect();
         drop(metrics);
+        // A delivery renews the core's lease, so a later one would delay the election.
+        self.deferred.deliver();
         voters.sort_unstable();
         let count = voters.len() as u64;
         if let Some(mine) = voters.iter().position(|id| *id == self.id.0) {

@@ -14,6 +14,7 @@ use crate::links::Links;
 use crate::machine::{InstallOutcome, MachineFault, SnapshotMarker};
 use crate::replica::Replica;
 use crate::state::{GroupState, GroupStatus};
+use crate::trailing::TrailingRounds;
 use bytes::Bytes;
 use ogee_common::id::{ReplicaId, Term};
 use ogee_common::limits::{RAFT_FETCH_REQUEST_BYTES_MAX, RAFT_FETCH_TIMEOUT};
@@ -30,6 +31,7 @@ pub struct ReplicaSource {
     process: u32,
     group: u64,
     replica: u64,
+    rounds: Arc<TrailingRounds>,
     /// For a snapshot: the sending leader's term, and a watch to detect a later term.
     reign: Option<(Term, watch::Receiver<GroupState>)>,
 }
@@ -41,6 +43,7 @@ impl ReplicaSource {
             process,
             group: own.group,
             replica: replica.0,
+            rounds: own.rounds.clone(),
             reign: None,
         }
     }
@@ -94,6 +97,7 @@ impl SnapshotSource for ReplicaSource {
         if request.len() > RAFT_FETCH_REQUEST_BYTES_MAX {
             return Err(failed(FetchError::TooLong(request.len())));
         }
+        self.rounds.keep_in_step();
         let live = self.links.acquire(self.process).await.map_err(failed)?;
         let head = RaftHead { group: self.group, target: self.replica, message: request }.encode();
         let call = live.long_call(Opcode::FetchPages, &head, SmallVec::new());
@@ -199,6 +203,9 @@ async fn install(
     }
     let meta = SnapshotMeta { last_log_id: Some(last), last_membership: membership };
     let confirmed = Snapshot { meta, snapshot: SnapshotMarker };
+    let _doubt = replica.authorized();
+    // Snapshots reach the core on a channel of their own and would overtake the delivery.
+    replica.raft.with_raft_state(|_| ()).await.map_err(InstallError::Raft)?;
     let answer = replica
         .raft
         .install_full_snapshot(head.vote, confirmed)

@@ -26,6 +26,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 
+/// Replicas are tidied on each tick for this long after the last entry. Deferred entries are due
+/// much sooner.
+const TIDY_FOR: Duration = Duration::from_millis(200);
+
 struct TimerState {
     /// Time of the last contact with a leader.
     heard: Instant,
@@ -88,6 +92,12 @@ impl ElectionTimer {
             (inner.suspect, inner.attempts) = (false, 0);
             inner.patience = self.random();
         }
+    }
+
+    /// Records that the core starts its lease anew, as it does with each delivery. It would
+    /// silently ignore an election before that lease ends.
+    pub(crate) fn core_renewed(&self) {
+        self.inner().heard = clock::now();
     }
 
     /// Postpones this replica's election, so that a candidate that asked for its vote can win.
@@ -154,12 +164,20 @@ pub(crate) async fn run(process: Weak<RaftProcess>, tuning: RaftTuning) {
     let (mut last, mut beat_at) = (clock::now(), clock::now());
     // Between beats, skip the scan until a timer can be due: each timer costs a cache miss.
     let mut quiet_until = last;
+    let (mut activity, mut active_at) = (0, last);
     loop {
         ticks.tick().await;
         let Some(process) = process.upgrade() else { return };
         let now = clock::now();
         // After this process stalls, the leader's heartbeats may still be unread in the sockets.
         let stood_still = now.saturating_duration_since(last) > tuning.heartbeat;
+        if activity != process.activity() {
+            (activity, active_at) = (process.activity(), now);
+        }
+        // Judged by the previous tick, so that one scan follows even a long stall.
+        if last < active_at + TIDY_FOR {
+            process.for_each(|replica| replica.tidy(now));
+        }
         last = now;
         let beat = now >= beat_at;
         if beat {

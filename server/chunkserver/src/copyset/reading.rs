@@ -147,6 +147,7 @@ impl CopysetStore {
     /// Serves a verified client read. The caller has just taken a read barrier on this replica.
     pub async fn read(self: &Arc<Self>, head: &ReadHead) -> Result<ReadAnswer, ReadError> {
         self.process().guests.served();
+        self.process().unread.read(head.at.layer);
         self.caught_up();
         self.admit_read(&head.at).map_err(ReadError::Refused)?;
         let range = ReadRange::of(head);

@@ -95,6 +95,7 @@ pub mod record;
 pub mod row;
 mod space;
 pub(crate) mod state;
+mod unread;
 pub(crate) mod write;
 
 pub use crate::copyset::reading::{ReadAnswer, ReadChain, ReadError, ReadOutcome, ReadRange};

@@ -48,7 +48,7 @@ use ogee_raft::api::{LogPos, Placer};
 use smallvec::SmallVec;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// A checkpoint becomes due this long after a page is turned.
@@ -92,6 +92,19 @@ struct PlacementFiles {
     open: Vec<(VersionKey, DataFile)>,
     /// At least one file's name may not be durable.
     is_new: bool,
+}
+
+impl PlacementFiles {
+    fn of(&self, placement: &Placement) -> &DataFile {
+        let found = self.open.iter().find(|(known, _)| *known == placement.version());
+        &found.expect("opened with the claim").1
+    }
+
+    fn drop_cached(&self, placement: &Placement) {
+        for (run, second) in placement.runs() {
+            self.of(placement).drop_cached(offset_of(run.start, second), (run.len() * PAGE) as u64);
+        }
+    }
 }
 
 impl PlacementClaim {
@@ -226,13 +239,14 @@ impl CopysetState {
 #[derive(Debug)]
 pub struct CopysetPlacer {
     store: Arc<CopysetStore>,
+    is_leader: AtomicBool,
 }
 
 impl CopysetPlacer {
     /// Creates a placer. `store` must be the one that the replica's state machine uses.
     #[must_use]
     pub const fn new(store: Arc<CopysetStore>) -> Self {
-        Self { store }
+        Self { store, is_leader: AtomicBool::new(true) }
     }
 }
 
@@ -263,7 +277,11 @@ impl Placer for CopysetPlacer {
     }
 
     fn place(&self, commands: Vec<(LogPos, Bytes)>) -> BoxFuture<'_, Vec<Option<Bytes>>> {
-        Box::pin(self.store.place(commands))
+        Box::pin(self.store.place(commands, self.is_leader.load(Ordering::Relaxed)))
+    }
+
+    fn leads(&self, is_leader: bool) {
+        self.is_leader.store(is_leader, Ordering::Relaxed);
     }
 
     fn command_bytes(&self, reference: &Bytes) -> usize {
@@ -276,8 +294,13 @@ impl Placer for CopysetPlacer {
 }
 
 impl CopysetStore {
-    /// See [`Placer::place`].
-    async fn place(self: &Arc<Self>, commands: Vec<(LogPos, Bytes)>) -> Vec<Option<Bytes>> {
+    /// See [`Placer::place`]. Only a leader keeps the data in the page cache: nobody reads it from
+    /// a follower, and filling the cache is half of a large write's CPU time.
+    async fn place(
+        self: &Arc<Self>,
+        commands: Vec<(LogPos, Bytes)>,
+        is_leader: bool,
+    ) -> Vec<Option<Bytes>> {
         let mut references = vec![None; commands.len()];
         let (mut jobs, mut files) = (vec![], PlacementFiles::default());
         {
@@ -318,9 +341,18 @@ impl CopysetStore {
         if !jobs.is_empty() {
             let (store, jobs) = (Arc::clone(self), Arc::new(jobs));
             let work = Arc::clone(&jobs);
-            let written = blocking(move || store.write_placed(&work, &files))
-                .await
-                .inspect_err(|error| self.note(error));
+            let written = blocking(move || {
+                store.write_placed(&work, &files)?;
+                for job in work.iter() {
+                    let at = &job.placement.head.at;
+                    if !(is_leader && store.process.unread.placed(at.layer, at.len)) {
+                        files.drop_cached(&job.placement);
+                    }
+                }
+                Ok(())
+            })
+            .await
+            .inspect_err(|error| self.note(error));
             let mut state = self.state();
             for job in jobs.iter() {
                 let key = (job.pos.index, job.pos.term.0);
@@ -428,12 +460,7 @@ impl CopysetStore {
             self.flush_names()?;
         }
         for job in jobs {
-            let version = job.placement.version();
-            let (_, file) = files
-                .open
-                .iter()
-                .find(|(known, _)| *known == version)
-                .expect("opened with the claim");
+            let file = files.of(&job.placement);
             let first = pages_of(&job.placement.head.at).start;
             for (run, second) in job.placement.runs() {
                 let at = (run.start - first) as usize * PAGE;

@@ -14,6 +14,7 @@ use super::layers::LayerInfo;
 use super::merged::MergedSeqs;
 use super::pace::{GuestActivity, Pace};
 use super::row::Row;
+use super::unread::UnreadBytes;
 use ogee_common::id::CopysetId;
 use ogee_common::{limits, sim};
 use ogee_disk::{Batch, ColdReads, DataDir, DataFile, Durability, MetaStore};
@@ -150,6 +151,7 @@ pub struct ChunkStore {
     pub(crate) serving: Pace,
     /// The guest activity that both throttles yield to.
     pub(crate) guests: GuestActivity,
+    pub(crate) unread: UnreadBytes,
     /// Set once the metadata store itself was found damaged.
     damage: watch::Sender<Option<Arc<str>>>,
     /// Set on the first fatal disk error.
@@ -175,6 +177,7 @@ impl ChunkStore {
             dir,
             meta,
             cold_reads: ColdReads::default(),
+            unread: UnreadBytes::default(),
             tuning,
             rows,
             files,

@@ -249,3 +249,26 @@ async fn a_long_stream_is_read_in_parts() {
     }
     wal.close().await.expect("close");
 }
+
+#[tokio::test]
+async fn nobody_votes_or_truncates_before_openraft_has_all_logged_entries() {
+    let temp = tempfile::tempdir().expect("temp dir");
+    let mut store = open(temp.path()).await;
+    let entry = |index| Entry {
+        log_id: LogId { leader_id: 1.into(), index },
+        payload: EntryPayload::Normal(Command::from(Bytes::from_static(b"x"))),
+    };
+    let (done, durable) = completion();
+    store.append_deferred(&[entry(0), entry(1)], done);
+    durable.wait("append").await.expect("durable");
+    let vote = Vote::new(2, 7);
+    for known in 0..2 {
+        store.save_vote(&vote).await.expect_err("an entry is unknown");
+        store.truncate_after(None).await.expect_err("an entry is unknown");
+        // openraft may merge deferred entries with new ones.
+        store.append((known..=known * 2).map(entry), IOFlushed::noop()).await.expect("append");
+    }
+    store.save_vote(&vote).await.expect("all are known");
+    assert_eq!(store.wal().stats().entries, 3, "each entry is written once");
+    assert_eq!(store.try_get_log_entries(..).await.expect("read").len(), 3);
+}

@@ -9,6 +9,9 @@ use std::collections::{HashMap, VecDeque};
 
 /// This many stale items in `order` are not worth a sweep.
 const SWEEP_MIN: usize = 1024;
+/// Entries that are applied and sent get one part in this many of the limit. Only a change of
+/// leader needs them; the rest of the limit is for followers that lag.
+const CONSUMED_SHARE: usize = 8;
 
 pub(super) struct PayloadCache {
     limit: usize,
@@ -47,10 +50,12 @@ impl PayloadCache {
     /// Drops the oldest durable payloads until the limit holds.
     pub(super) fn trim(&mut self, groups: &mut HashMap<u64, GroupLog>, durable_stamp: u64) {
         while let Some(&(group, index, stamp)) = self.order.front() {
-            let slot =
-                groups.get_mut(&group).and_then(|g| g.slot_mut(index)).filter(|s| s.stamp == stamp);
+            let log = groups.get_mut(&group);
+            let is_consumed = log.as_ref().is_some_and(|log| log.consumed >= Some(index));
+            let limit = if is_consumed { self.limit / CONSUMED_SHARE } else { self.limit };
+            let slot = log.and_then(|log| log.slot_mut(index)).filter(|s| s.stamp == stamp);
             if let Some(slot) = slot {
-                if self.bytes <= self.limit || stamp > durable_stamp {
+                if self.bytes <= limit || stamp > durable_stamp {
                     break;
                 }
                 // A held entry is not written yet. It rejoins `order` when it is released.
@@ -114,6 +119,19 @@ mod tests {
         assert_eq!(cache.bytes(), 200);
         let held: Vec<bool> = groups[&1].slots.iter().map(|s| s.cached.is_some()).collect();
         assert_eq!(held, [false, false, false, true, true]);
+    }
+
+    #[test]
+    fn consumed_payloads_leave_early_until_one_is_still_needed() {
+        let (mut cache, mut groups) = (PayloadCache::new(200 * CONSUMED_SHARE), HashMap::new());
+        for i in 0..6 {
+            push(&mut cache, &mut groups, 1, i, i + 1);
+        }
+        for (consumed, bytes) in [(None, 600), (Some(1), 400), (Some(5), 200)] {
+            groups.get_mut(&1).expect("group").consumed = consumed;
+            cache.trim(&mut groups, 6);
+            assert_eq!(cache.bytes(), bytes, "{consumed:?}");
+        }
     }
 
     #[test]

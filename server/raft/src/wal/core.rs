@@ -43,6 +43,19 @@ pub(super) struct Segment {
     pub(super) file: Arc<LogFile>,
     /// Live entries in it.
     pub(super) live: u64,
+    /// Bytes of placed data that its entries refer to; 0 after a restart.
+    pub(super) placed: u64,
+}
+
+/// A segment is full when it refers to this many times its size in placed data. With less, large
+/// writes would mostly create segments that stay empty.
+const PLACED_PER_BYTE: u64 = 8;
+
+impl Segment {
+    /// The bytes of commands that the segment stands for, at least its size.
+    pub(super) fn weight(&self) -> u64 {
+        self.file.bytes() + self.placed - self.placed / PLACED_PER_BYTE
+    }
 }
 
 /// Whether the log accepts work.
@@ -76,9 +89,9 @@ pub(super) struct Tail {
 }
 
 impl Tail {
-    /// Whether the segment's content and its placed data add up to at least `bytes`.
+    /// Whether the segment's content and the share of its placed data add up to at least `bytes`.
     pub(super) fn covers(&self, bytes: u64) -> bool {
-        self.offset + self.outside >= bytes
+        self.offset + self.outside / PLACED_PER_BYTE >= bytes
     }
 }
 
@@ -364,7 +377,7 @@ impl WalCore {
 
     /// Makes an empty segment the tail.
     pub(super) fn roll(&mut self, number: u64, file: Arc<LogFile>) {
-        self.segments.push_back(Segment { number, file: Arc::clone(&file), live: 0 });
+        self.segments.push_back(Segment { number, file: Arc::clone(&file), live: 0, placed: 0 });
         self.tail = Some(Tail { number, file, offset: 0, outside: 0 });
     }
 
@@ -448,11 +461,13 @@ impl WalCore {
             // live.
             if let Some(slot) = slot.filter(|s| s.stamp == item.stamp) {
                 slot.location = Some(location);
+                let placed = slot.len.saturating_sub(slot.stored) as u64;
                 if let Some(tail) = &mut self.tail {
-                    tail.outside += slot.len.saturating_sub(slot.stored) as u64;
+                    tail.outside += placed;
                 }
                 if let Some(segment) = self.segments.back_mut() {
                     segment.live += 1;
+                    segment.placed += placed;
                 }
             }
         }
@@ -487,6 +502,13 @@ impl WalCore {
                 self.freed.push_back((oldest.number, oldest.file));
             }
         }
+    }
+
+    /// Whether the entry is live and durable, and so are the group's earlier records.
+    pub(super) fn is_durable(&self, group: u64, index: u64) -> bool {
+        let slot = self.groups.get(&group).and_then(|log| log.slot(index));
+        // A held entry has an old stamp but no location yet.
+        slot.is_some_and(|slot| slot.location.is_some() && slot.stamp <= self.durable_stamp)
     }
 
     /// Payload bytes held for reads.

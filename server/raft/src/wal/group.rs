@@ -51,6 +51,8 @@ pub(super) struct GroupLog {
     pub(super) hole: Option<u64>,
     /// An entry failed verification when it was read back.
     pub(super) damaged: bool,
+    /// Entries up to this index are applied and sent.
+    pub(super) consumed: Option<u64>,
 }
 
 impl GroupLog {

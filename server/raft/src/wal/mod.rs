@@ -313,6 +313,43 @@ impl Wal {
         self.change(|core| core.append(group, entries, &[], done)).map(drop)
     }
 
+    /// Whether the group's log ends at `last` and an append need not wait for room.
+    pub(crate) fn takes_after(&self, group: u64, last: LogPoint) -> bool {
+        let core = self.shared().lock();
+        matches!(core.phase, WalPhase::Open)
+            && core.queue_bytes <= WAL_QUEUE_BYTES_MAX
+            && core.groups.get(&group).is_some_and(|log| log.last() == Some(last))
+    }
+
+    /// Whether the group's log has a live entry at `point`.
+    pub(crate) fn holds(&self, group: u64, point: LogPoint) -> bool {
+        let core = self.shared().lock();
+        let slot = core.groups.get(&group).and_then(|log| log.slot(point.index));
+        slot.is_some_and(|slot| slot.term == point.term)
+    }
+
+    /// Runs `done` once the group's entries up to `index` are durable: now, if they are.
+    pub(crate) fn when_durable(
+        &self,
+        group: u64,
+        index: u64,
+        done: Completion,
+    ) -> Result<(), WalError> {
+        if !self.shared().lock().is_durable(group, index) {
+            return self.append(group, vec![], done);
+        }
+        done(Ok(()));
+        Ok(())
+    }
+
+    /// Says that nobody is expected to read the group's entries up to `index` again. They leave the
+    /// cache earlier, and stay readable.
+    pub(crate) fn set_consumed(&self, group: u64, index: u64) {
+        if let Some(log) = self.shared().lock().groups.get_mut(&group) {
+            log.consumed = Some(index);
+        }
+    }
+
     /// Like [`Wal::append`], but entries with an index in `held` wait for [`Wal::settle`]. Returns
     /// their stamps, in order.
     pub(crate) fn append_held(
@@ -377,13 +414,13 @@ impl Wal {
 
     /// Returns each group with live entries outside the newest `keep_bytes` of segments, and the
     /// index of its last such entry. Purging up to these indexes frees the older segments. The tail
-    /// segment always counts as inside.
+    /// segment always counts as inside. Placed data counts for the segment that refers to it.
     #[must_use]
     pub fn outside(&self, keep_bytes: u64) -> Vec<(u64, u64)> {
         let core = self.shared().lock();
         let mut bytes = 0;
         let inside = core.segments.iter().rev().take_while(|segment| {
-            bytes += segment.file.bytes();
+            bytes += segment.weight();
             bytes <= keep_bytes
         });
         let Some(first) = inside.last().or(core.segments.back()).map(|segment| segment.number)

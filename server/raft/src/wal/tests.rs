@@ -249,17 +249,17 @@ async fn a_group_that_purges_nothing_is_named() {
 async fn a_segment_answers_for_what_its_references_name() {
     let temp = temp();
     let wal = open(temp.path()).await;
-    for index in 0..12 {
+    for index in 0..48 {
         let (done, durable) = completion();
         let stamps =
             wal.append_held(1, vec![entry(index, 1, 30_000)], &[index], done).expect("append");
         wal.settle(1, vec![(stamps[0], Some(Bytes::from_static(b"there")))]);
         durable.wait("append").await.expect("durable");
-        until("the next segment to be prepared", || wal.pressure().room_bytes >= SEGMENT).await;
     }
-    assert!(wal.stats().bytes < SEGMENT, "{:?}", wal.stats());
-    assert!((5..=7).contains(&wal.pressure().segments), "{:?}", wal.pressure());
-    assert!((6..=8).contains(&wal.outside(2 * SEGMENT)[0].1), "{:?}", wal.outside(2 * SEGMENT));
+    assert!(wal.pressure().bytes < 10 * SEGMENT, "{:?}", wal.pressure());
+    // The files are smaller than this, but they refer to more than twice as much.
+    let outside = wal.outside(10 * SEGMENT);
+    assert!((22..47).contains(&outside[0].1), "{outside:?}");
     // What a process that is killed now leaves behind: segments that were given up half empty, one
     // after the other.
     let killed = self::temp();
@@ -271,7 +271,7 @@ async fn a_segment_answers_for_what_its_references_name() {
     let found = all(&open(killed.path()).await, 1).await;
     assert_eq!(
         found.iter().map(|entry| entry.index).collect::<Vec<_>>(),
-        (0..12).collect::<Vec<_>>()
+        (0..48).collect::<Vec<_>>()
     );
     assert!(found.iter().all(|entry| entry.kind == EntryKind::Placed && entry.payload == "there"));
 }
@@ -662,4 +662,22 @@ async fn the_number_of_durable_batches_never_goes_back() {
     drop(wal);
     let wal = open(temp.path()).await;
     assert!(wal.durable_batches() >= said, "{} after {said}", wal.durable_batches());
+}
+
+#[tokio::test]
+async fn when_durable_waits_only_for_entries_that_are_not() {
+    let temp = temp();
+    let wal = open(temp.path()).await;
+    let entries: Vec<LogEntry> = (0..4).map(|index| entry(index, 1, 100)).collect();
+    put_durably(&wal, 1, entries[..2].to_vec()).await;
+    // The writer does not run before this task waits.
+    drop(put(&wal, 1, entries[2..].to_vec()));
+    let ((early, is_early), (late, is_late)) = (completion(), completion());
+    wal.when_durable(1, 1, early).expect("open");
+    wal.when_durable(1, 2, late).expect("open");
+    let mut is_late = Box::pin(is_late.wait("append"));
+    assert!(crate::poll_once::ready(is_early.wait("append")).is_some());
+    assert!(crate::poll_once::ready(&mut is_late).is_none());
+    is_late.await.expect("durable");
+    assert_eq!(all(&wal, 1).await, entries);
 }

@@ -3,7 +3,7 @@
 use crate::cluster::{CLUSTER, Cluster, Setup, replica};
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::id::{ConnectionGeneration, SessionId};
-use ogee_proto::data::{HelloHead, Opcode, RaftHead, Role, Status};
+use ogee_proto::data::{Frame, HelloHead, Opcode, RaftHead, Role, Status};
 use ogee_proto::link::Link;
 use ogee_proto::net::Network;
 use ogee_raft::AddressBook as _;
@@ -12,18 +12,27 @@ use smallvec::SmallVec;
 /// A vote that the leader itself would have authorized, so that no lease stands in its way, from an
 /// address that has everything (`docs/internals/formats/raft.md`).
 fn vote(term: u64, candidate: u64) -> Bytes {
+    vote_with_log(term, candidate, (term - 1, 1_000_000))
+}
+
+/// The same from a candidate whose log ends at this term and index.
+fn vote_with_log(term: u64, candidate: u64, last: (u64, u64)) -> Bytes {
     let mut message = BytesMut::new();
     message.put_u64_le(term);
     message.put_u64_le(candidate);
     message.put_u8(0);
     message.put_u8(1);
-    message.put_u64_le(term - 1);
-    message.put_u64_le(1_000_000);
+    message.put_u64_le(last.0);
+    message.put_u64_le(last.1);
     message.put_u8(1);
     message.freeze()
 }
 
 fn ask(cluster: &Cluster, process: u32, opcode: Opcode, target: u64, message: Bytes) -> Status {
+    Status::parse(call(cluster, process, opcode, target, message).header.status)
+}
+
+fn call(cluster: &Cluster, process: u32, opcode: Opcode, target: u64, message: Bytes) -> Frame {
     let addr = cluster.net.addr(process).expect("it runs");
     let hello = HelloHead {
         version_min: 1,
@@ -38,8 +47,7 @@ fn ask(cluster: &Cluster, process: u32, opcode: Opcode, target: u64, message: By
     let head = RaftHead { group: 1, target, message }.encode();
     cluster.node(process).run(async move {
         let link = Link::connect(&Network::default(), addr, &hello).await.expect("connect");
-        let frame = link.call(opcode, &head, SmallVec::new()).await.expect("an answer");
-        Status::parse(frame.header.status)
+        link.call(opcode, &head, SmallVec::new()).await.expect("an answer")
     })
 }
 
@@ -67,4 +75,26 @@ fn a_frame_for_another_replica_of_the_group_is_refused() {
         ask(&cluster, leader, Opcode::RaftVote, replica(1, leader).0, vote(term.0 + 1000, foreign));
     assert_eq!(status, Status::Ok);
     assert!(cluster.node(leader).group(1).leader().term > term);
+}
+
+/// The follower's core has usually not seen the entry yet when the request arrives.
+#[test]
+fn a_follower_gives_no_vote_to_a_candidate_that_lacks_what_it_has_just_acknowledged() {
+    /// The reply starts with the voter's own vote.
+    const GRANTED_AT: usize = 17;
+    let mut cluster = Cluster::start(Setup::default());
+    let leader = cluster.leader(1);
+    let (follower, candidate) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    cluster.kill(candidate);
+    for round in 0..20 {
+        let pos = cluster.node(leader).propose(1, &[round], None).expect("committed").pos;
+        if round % 4 < 3 {
+            continue;
+        }
+        let term = pos.term.0;
+        let stale = vote_with_log(term + 1, replica(1, candidate).0, (term, pos.index - 1));
+        let reply = call(&cluster, follower, Opcode::RaftVote, replica(1, follower).0, stale);
+        assert_eq!(Status::parse(reply.header.status), Status::Ok);
+        assert_eq!(reply.head()[GRANTED_AT], 0, "round {round}");
+    }
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use ogee_common::id::Term;
 use ogee_common::limits::RAFT_COMMAND_BYTES_MAX;
-use ogee_raft::RaftError;
+use ogee_raft::{RaftError, WalOptions};
 
 #[test]
 fn a_group_elects_and_replicates() {
@@ -128,4 +128,18 @@ fn one_process_alone_is_a_group() {
     node.propose(1, b"alone", None).expect("a majority of one");
     node.read(1).expect("reads");
     cluster.converged(1, &[Bytes::from_static(b"alone")]);
+}
+
+#[test]
+fn a_burst_reaches_every_state_machine_and_then_leaves_memory() {
+    let wal = WalOptions { cache_bytes: 512 << 10, ..Setup::default().wal };
+    let cluster = Cluster::start(Setup { wal, ..Setup::default() });
+    let commands: Vec<Bytes> = (0..100u8).map(|i| Bytes::from(vec![i; 4096])).collect();
+    crate::cluster::propose_all(&cluster, cluster.leader(1), &commands);
+    cluster.converged(1, &commands);
+    // The cache is trimmed after each write.
+    wait("the log's cache to shrink", || {
+        cluster.node(cluster.leader(1)).propose(1, b"x", None).expect("committed");
+        cluster.nodes.values().all(|node| node.wal.pressure().cached_bytes <= 64 << 10)
+    });
 }

@@ -1,0 +1,55 @@
+//! Recognises bulk writers, such as a restore, whose data should not fill the page cache.
+//!
+//! A layer that takes a gigabyte of large writes without one read is being filled. Caching more of
+//! it costs CPU time and evicts what other guests read. This only steers the cache, never the data.
+
+use ogee_common::id::LayerId;
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Unread bytes of a layer that one chunkserver caches.
+const CACHED_BYTES_MAX: u64 = 1 << 30;
+/// Beyond this many layers, all counts start again.
+const LAYERS_MAX: usize = 1024;
+
+/// For each layer, the bytes placed as a leader since its last read here.
+#[derive(Debug, Default)]
+pub(crate) struct UnreadBytes(Mutex<HashMap<LayerId, u64>>);
+
+impl UnreadBytes {
+    fn layers(&self) -> MutexGuard<'_, HashMap<LayerId, u64>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Counts a large write. Returns whether it is worth caching.
+    pub(crate) fn placed(&self, layer: LayerId, bytes: u32) -> bool {
+        let mut layers = self.layers();
+        if layers.len() > LAYERS_MAX {
+            layers.clear();
+        }
+        let unread = layers.entry(layer).or_default();
+        *unread += u64::from(bytes);
+        *unread <= CACHED_BYTES_MAX
+    }
+
+    pub(crate) fn read(&self, layer: LayerId) {
+        let mut layers = self.layers();
+        if !layers.is_empty() {
+            layers.remove(&layer);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_layer_that_is_only_written_leaves_the_cache_until_it_is_read() {
+        let (unread, filled) = (UnreadBytes::default(), LayerId(1));
+        assert!((0..1024).all(|_| unread.placed(filled, 1 << 20)));
+        assert!(!unread.placed(filled, 1 << 20) && unread.placed(LayerId(2), 1 << 20));
+        unread.read(filled);
+        assert!(unread.placed(filled, 1 << 20));
+    }
+}

@@ -1,0 +1,154 @@
+//! Lets a follower that commits do not wait for get its entries in batches (ADR 0021).
+//!
+//! Two of three replicas commit an entry, and the third costs as much as the second. So a follower
+//! whose last reply came after the commit *trails*: [`crate::append_stream`] delays its next
+//! entries until a round ends. It stops trailing as soon as one of its replies comes first.
+//!
+//! Invariant: this only delays messages, which Raft tolerates, and by at most [`ROUND`]. A round
+//! ends early if a proposal is late, so a slow or dead follower costs a few milliseconds.
+
+use ogee_common::clock::{self, Instant};
+use std::future::Future;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+/// The longest delay. Rounds end together in all groups, so that they share a frame and a flush.
+pub(crate) const ROUND: Duration = Duration::from_millis(20);
+/// A round ends at this many entries or bytes, because larger batches save little more.
+const ROUND_ENTRIES: usize = 32;
+const ROUND_BYTES: usize = 128 << 10;
+/// A proposal is late after this time plus twice the usual one.
+const LATE_AFTER: Duration = Duration::from_millis(1);
+
+/// How long replicas stay in step after one has fetched from another.
+const IN_STEP_FOR: Duration = Duration::from_secs(1);
+
+/// Whether so much is worth sending at once.
+pub(crate) const fn fills_round(entries: usize, bytes: usize) -> bool {
+    entries >= ROUND_ENTRIES || bytes >= ROUND_BYTES
+}
+
+#[derive(Debug, Default)]
+struct RoundState {
+    number: u64,
+    /// What was proposed since a follower began to wait.
+    entries: usize,
+    bytes: usize,
+    waiting: Vec<Waker>,
+    /// Moving average of the time from proposal to reply.
+    usual: Duration,
+    in_step_until: Option<Instant>,
+}
+
+/// Ends the rounds of one leader early.
+#[derive(Debug, Default)]
+pub(crate) struct TrailingRounds(Mutex<RoundState>);
+
+impl TrailingRounds {
+    fn state(&self) -> MutexGuard<'_, RoundState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Starts to wait. Returns the number for [`Self::poll_ended`].
+    pub(crate) fn join(&self) -> u64 {
+        let mut state = self.state();
+        (state.entries, state.bytes) = (0, 0);
+        state.number
+    }
+
+    /// Ready once round `number` has ended early.
+    pub(crate) fn poll_ended(&self, number: u64, cx: &Context<'_>) -> Poll<()> {
+        let mut state = self.state();
+        if state.number != number {
+            return Poll::Ready(());
+        }
+        if !state.waiting.iter().any(|known| known.will_wake(cx.waker())) {
+            state.waiting.push(cx.waker().clone());
+        }
+        Poll::Pending
+    }
+
+    /// Sends all delayed entries now.
+    pub(crate) fn end(&self) {
+        let mut state = self.state();
+        (state.number, state.entries, state.bytes) = (state.number + 1, 0, 0);
+        state.waiting.drain(..).for_each(Waker::wake);
+    }
+
+    /// Suspends trailing and [`crate::deferred`] for a moment. Replicas that repair or compare busy
+    /// rows need to have applied the same entries.
+    pub(crate) fn keep_in_step(&self) {
+        self.state().in_step_until = Some(clock::now() + IN_STEP_FOR);
+        self.end();
+    }
+
+    /// Whether [`Self::keep_in_step`] is in force.
+    pub(crate) fn is_in_step(&self) -> bool {
+        self.state().in_step_until.is_some_and(|until| clock::now() < until)
+    }
+
+    /// Counts a proposed command of `bytes`.
+    pub(crate) fn proposed(&self, bytes: usize) {
+        let mut state = self.state();
+        (state.entries, state.bytes) = (state.entries + 1, state.bytes + bytes);
+        if fills_round(state.entries, state.bytes) {
+            drop(state);
+            self.end();
+        }
+    }
+
+    /// Waits for a proposal's reply, and ends the round if it is late.
+    pub(crate) async fn watch<F: Future + Unpin>(&self, mut reply: F) -> F::Output {
+        let (began, patience) = (clock::now(), LATE_AFTER + 2 * self.state().usual);
+        let output = match tokio::time::timeout_at(began + patience, &mut reply).await {
+            Ok(output) => output,
+            Err(_) => {
+                self.end();
+                reply.await
+            }
+        };
+        // One stall must not raise the average much, or the next would be noticed late.
+        let took = began.elapsed().min(patience).min(ROUND);
+        let mut state = self.state();
+        state.usual = (state.usual * 7 + took) / 8;
+        output
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn has_ended(rounds: &TrailingRounds, number: u64) -> bool {
+        rounds.poll_ended(number, &Context::from_waker(Waker::noop())).is_ready()
+    }
+
+    #[test]
+    fn many_or_large_proposals_end_a_round() {
+        let rounds = TrailingRounds::default();
+        let round = rounds.join();
+        (1..ROUND_ENTRIES).for_each(|_| rounds.proposed(1));
+        assert!(!has_ended(&rounds, round));
+        rounds.proposed(1);
+        assert!(has_ended(&rounds, round));
+        let round = rounds.join();
+        rounds.proposed(ROUND_BYTES);
+        assert!(has_ended(&rounds, round));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_an_unusually_late_reply_ends_a_round() {
+        let rounds = TrailingRounds::default();
+        let reply_after =
+            |ms| rounds.watch(Box::pin(tokio::time::sleep(Duration::from_millis(ms))));
+        for _ in 0..50 {
+            reply_after(4).await;
+        }
+        let round = rounds.join();
+        reply_after(5).await;
+        assert!(!has_ended(&rounds, round));
+        reply_after(15).await;
+        assert!(has_ended(&rounds, round));
+    }
+}
