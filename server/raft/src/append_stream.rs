@@ -141,7 +141,7 @@ where
         self.waiting = recall::frames_of(request);
         let bytes = self.waiting.iter().map(|frame| frame.payload_bytes).sum();
         let is_small = entries > 0 && !fills_round(entries, bytes);
-        if self.is_trailing && is_small && !self.call.rounds.is_in_step() {
+        if self.is_trailing && is_small && self.call.rounds.may_trail() {
             let end = tokio::time::sleep_until(self.call.links().next_multiple(ROUND));
             self.round = Some((self.call.rounds.join(), Box::pin(end)));
         }

@@ -8,6 +8,7 @@
 //! ends early if a proposal is late, so a slow or dead follower costs a few milliseconds.
 
 use ogee_common::clock::{self, Instant};
+use ogee_common::sim;
 use std::future::Future;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
@@ -21,6 +22,9 @@ const ROUND_BYTES: usize = 128 << 10;
 /// A proposal is late after this time plus twice the usual one.
 const LATE_AFTER: Duration = Duration::from_millis(1);
 
+/// Nobody trails if proposals usually take longer. Under such load entries travel in batches
+/// anyway, and on slow disks the faster of two followers is worth more than the CPU time.
+const USUAL_MAX: Duration = Duration::from_millis(2);
 /// How long replicas stay in step after one has fetched from another.
 const IN_STEP_FOR: Duration = Duration::from_secs(1);
 
@@ -88,6 +92,11 @@ impl TrailingRounds {
         self.state().in_step_until.is_some_and(|until| clock::now() < until)
     }
 
+    /// Whether a follower may trail now. Simulated disks are slow, and must not prevent it.
+    pub(crate) fn may_trail(&self) -> bool {
+        !self.is_in_step() && (self.state().usual <= USUAL_MAX || sim::running())
+    }
+
     /// Counts a proposed command of `bytes`.
     pub(crate) fn proposed(&self, bytes: usize) {
         let mut state = self.state();
@@ -145,6 +154,7 @@ mod tests {
         for _ in 0..50 {
             reply_after(4).await;
         }
+        assert!(!rounds.may_trail() && TrailingRounds::default().may_trail());
         let round = rounds.join();
         reply_after(5).await;
         assert!(!has_ended(&rounds, round));
