@@ -43,19 +43,6 @@ pub(super) struct Segment {
     pub(super) file: Arc<LogFile>,
     /// Live entries in it.
     pub(super) live: u64,
-    /// Bytes of placed data that its entries refer to; 0 after a restart.
-    pub(super) placed: u64,
-}
-
-/// A segment is full when it refers to this many times its size in placed data. With less, large
-/// writes would mostly create segments that stay empty.
-const PLACED_PER_BYTE: u64 = 8;
-
-impl Segment {
-    /// The bytes of commands that the segment stands for, at least its size.
-    pub(super) fn weight(&self) -> u64 {
-        self.file.bytes() + self.placed - self.placed / PLACED_PER_BYTE
-    }
 }
 
 /// Whether the log accepts work.
@@ -89,9 +76,9 @@ pub(super) struct Tail {
 }
 
 impl Tail {
-    /// Whether the segment's content and the share of its placed data add up to at least `bytes`.
+    /// Whether the segment's content and its placed data add up to at least `bytes`.
     pub(super) fn covers(&self, bytes: u64) -> bool {
-        self.offset + self.outside / PLACED_PER_BYTE >= bytes
+        self.offset + self.outside >= bytes
     }
 }
 
@@ -377,7 +364,7 @@ impl WalCore {
 
     /// Makes an empty segment the tail.
     pub(super) fn roll(&mut self, number: u64, file: Arc<LogFile>) {
-        self.segments.push_back(Segment { number, file: Arc::clone(&file), live: 0, placed: 0 });
+        self.segments.push_back(Segment { number, file: Arc::clone(&file), live: 0 });
         self.tail = Some(Tail { number, file, offset: 0, outside: 0 });
     }
 
@@ -461,13 +448,11 @@ impl WalCore {
             // live.
             if let Some(slot) = slot.filter(|s| s.stamp == item.stamp) {
                 slot.location = Some(location);
-                let placed = slot.len.saturating_sub(slot.stored) as u64;
                 if let Some(tail) = &mut self.tail {
-                    tail.outside += placed;
+                    tail.outside += slot.len.saturating_sub(slot.stored) as u64;
                 }
                 if let Some(segment) = self.segments.back_mut() {
                     segment.live += 1;
-                    segment.placed += placed;
                 }
             }
         }

@@ -414,13 +414,13 @@ impl Wal {
 
     /// Returns each group with live entries outside the newest `keep_bytes` of segments, and the
     /// index of its last such entry. Purging up to these indexes frees the older segments. The tail
-    /// segment always counts as inside. Placed data counts for the segment that refers to it.
+    /// segment always counts as inside.
     #[must_use]
     pub fn outside(&self, keep_bytes: u64) -> Vec<(u64, u64)> {
         let core = self.shared().lock();
         let mut bytes = 0;
         let inside = core.segments.iter().rev().take_while(|segment| {
-            bytes += segment.weight();
+            bytes += segment.file.bytes();
             bytes <= keep_bytes
         });
         let Some(first) = inside.last().or(core.segments.back()).map(|segment| segment.number)

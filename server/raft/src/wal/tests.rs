@@ -249,17 +249,17 @@ async fn a_group_that_purges_nothing_is_named() {
 async fn a_segment_answers_for_what_its_references_name() {
     let temp = temp();
     let wal = open(temp.path()).await;
-    for index in 0..48 {
+    for index in 0..12 {
         let (done, durable) = completion();
         let stamps =
             wal.append_held(1, vec![entry(index, 1, 30_000)], &[index], done).expect("append");
         wal.settle(1, vec![(stamps[0], Some(Bytes::from_static(b"there")))]);
         durable.wait("append").await.expect("durable");
+        until("the next segment to be prepared", || wal.pressure().room_bytes >= SEGMENT).await;
     }
-    assert!(wal.pressure().bytes < 10 * SEGMENT, "{:?}", wal.pressure());
-    // The files are smaller than this, but they refer to more than twice as much.
-    let outside = wal.outside(10 * SEGMENT);
-    assert!((22..47).contains(&outside[0].1), "{outside:?}");
+    assert!(wal.stats().bytes < SEGMENT, "{:?}", wal.stats());
+    assert!((5..=7).contains(&wal.pressure().segments), "{:?}", wal.pressure());
+    assert!((6..=8).contains(&wal.outside(2 * SEGMENT)[0].1), "{:?}", wal.outside(2 * SEGMENT));
     // What a process that is killed now leaves behind: segments that were given up half empty, one
     // after the other.
     let killed = self::temp();
@@ -271,7 +271,7 @@ async fn a_segment_answers_for_what_its_references_name() {
     let found = all(&open(killed.path()).await, 1).await;
     assert_eq!(
         found.iter().map(|entry| entry.index).collect::<Vec<_>>(),
-        (0..48).collect::<Vec<_>>()
+        (0..12).collect::<Vec<_>>()
     );
     assert!(found.iter().all(|entry| entry.kind == EntryKind::Placed && entry.payload == "there"));
 }
