@@ -303,7 +303,8 @@ fn a_follower_with_a_full_disk_goes_on_with_the_segments_it_has() {
         fault: Fault::Errno(28),
     });
     propose(100);
-    wait("the follower's log to be full", || full.wal.admit(10 << 10).is_err());
+    // Entries arrive in batches. The log refuses one while a single entry would still fit.
+    wait("the follower's log to be full", || full.wal.admit(1000 << 10).is_err());
     let held = full.commands(1).len();
     assert!((100..200).contains(&held), "{held} of 200 entries in a log that cannot grow");
     wait("the follower to go on", || {
