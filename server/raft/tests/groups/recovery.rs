@@ -302,9 +302,13 @@ fn a_follower_with_a_full_disk_goes_on_with_the_segments_it_has() {
         times: u64::MAX,
         fault: Fault::Errno(28),
     });
-    propose(100);
-    // Entries arrive in batches. The log refuses one while a single entry would still fit.
-    wait("the follower's log to be full", || full.wal.admit(1000 << 10).is_err());
+    // One at a time: the log would refuse a batch while a single entry still fits.
+    let is_full = || full.wal.admit(10 << 10).is_err();
+    for sent in 101..=200 {
+        propose(1);
+        wait("the follower to have it or be full", || full.commands(1).len() == sent || is_full());
+    }
+    assert!(is_full());
     let held = full.commands(1).len();
     assert!((100..200).contains(&held), "{held} of 200 entries in a log that cannot grow");
     wait("the follower to go on", || {
