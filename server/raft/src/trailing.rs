@@ -1,4 +1,4 @@
-//! Lets a follower that commits do not wait for get its entries in batches (ADR 0021).
+//! Sends entries in batches to the follower that a commit does not need (ADR 0021).
 //!
 //! Two of three replicas commit an entry, and the third costs as much as the second. So a follower
 //! whose last reply came after the commit *trails*: [`crate::append_stream`] delays its next

@@ -294,8 +294,8 @@ impl Placer for CopysetPlacer {
 }
 
 impl CopysetStore {
-    /// See [`Placer::place`]. Only a leader keeps the data in the page cache: nobody reads it from
-    /// a follower, and filling the cache is half of a large write's CPU time.
+    /// See [`Placer::place`]. The data stays in the page cache only if a guest is likely to read
+    /// it here: on a leader, and not during a bulk write ([`super::unread`]).
     async fn place(
         self: &Arc<Self>,
         commands: Vec<(LogPos, Bytes)>,
