@@ -63,17 +63,39 @@ pub fn send(pid: u32, signal: Signal) -> Result<()> {
     kill_process(raw, signal).with_context(|| format!("send {signal:?} to process {pid}"))
 }
 
-/// Whether process `pid` exists and is not a zombie.
+/// Whether any thread of process `pid` exists and is not a zombie. The main thread of a killed
+/// process may be a zombie while another one finishes its IO, and keeps all ports and locks.
 #[must_use]
 pub fn is_alive(pid: u32) -> bool {
-    let Ok(stat) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else { return false };
+    let Ok(threads) = std::fs::read_dir(format!("/proc/{pid}/task")) else { return false };
     // "pid (name) state ..." (proc(5)). The name may contain anything, so split at the last ")".
-    stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
+    threads
+        .flatten()
+        .filter_map(|t| std::fs::read_to_string(t.path().join("stat")).ok())
+        .any(|stat| stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X'])))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_process_lives_as_long_as_its_last_thread() {
+        let program = "import ctypes, threading, time
+threading.Thread(target=time.sleep, args=(600,)).start()
+ctypes.CDLL(None).pthread_exit(None)";
+        let mut child = tied("python3").args(["-c", program]).spawn().unwrap();
+        let (pid, limit) = (child.id(), Duration::from_secs(30));
+        wait_for("the main thread's end", limit, || {
+            let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
+            Ok(stat.contains(") Z").then_some(()))
+        })
+        .unwrap();
+        assert!(is_alive(pid));
+        child.kill().unwrap();
+        wait_for("the last thread's end", limit, || Ok((!is_alive(pid)).then_some(()))).unwrap();
+        child.wait().unwrap();
+    }
 
     #[test]
     fn a_tied_child_dies_with_the_thread_that_started_it() {

@@ -205,7 +205,7 @@ async fn an_older_chunkserver_is_not_asked_and_everything_counts() {
 
 #[tokio::test]
 async fn trouble_is_not_felt_and_what_makes_no_sense_is_an_error() {
-    let f = Fixture::new().await;
+    let f = Fixture::with(crate::impatient).await;
     let v = f.open().await;
     write(&v, PAGE, pattern(1, 4096)).await;
     let expected = map(&v, None).await;

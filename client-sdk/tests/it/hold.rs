@@ -97,7 +97,7 @@ async fn a_hold_waits_for_the_write_in_flight_and_reads_go_on() {
 /// the copysets.
 #[tokio::test]
 async fn an_unacknowledged_hold_ends_by_itself_and_the_stale_seq_is_refreshed() {
-    let f = Fixture::new().await;
+    let f = Fixture::with(crate::impatient).await;
     let v = f.open_watched().await;
     write(&v, 0, pattern(0, 4096)).await;
     f.data.script(Opcode::Write, 1, Reaction::Stall);

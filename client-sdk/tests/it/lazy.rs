@@ -296,7 +296,7 @@ async fn what_a_guest_wrote_wins_and_the_rest_of_its_pages_is_the_backups() {
 
 #[tokio::test]
 async fn a_write_that_was_repeated_keeps_the_rest_of_its_page() {
-    let (f, _repo) = lazy(|_| ()).await;
+    let (f, _repo) = lazy(crate::impatient).await;
     let v = f.open().await;
     f.data.script(Opcode::Paste, 1, Reaction::CloseAfter);
     f.data.script(Opcode::Write, 1, Reaction::SilentAfter);

@@ -23,12 +23,12 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Short times, so that what waits for a timeout does not wait long.
+/// Short pauses. Requests do not time out: on a busy machine their retries would spoil the counts.
 fn timing() -> Timing {
     let ms = Duration::from_millis;
     Timing {
-        attempt_timeout: ms(200),
-        status_timeout: ms(100),
+        attempt_timeout: ms(60_000),
+        status_timeout: ms(60_000),
         backoff_min: ms(1),
         backoff_max: ms(20),
         hold_timeout: ms(200),
@@ -36,6 +36,12 @@ fn timing() -> Timing {
         live_layout_ttl: ms(30),
         replicas_interval: ms(50),
     }
+}
+
+/// For tests in which a chunkserver does not answer.
+fn impatient(config: &mut ClusterConfig) {
+    config.timing.attempt_timeout = Duration::from_millis(200);
+    config.timing.status_timeout = Duration::from_millis(100);
 }
 
 /// Three chunkservers, one MDS node, and a client.

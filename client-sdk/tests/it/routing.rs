@@ -38,7 +38,7 @@ async fn a_leader_unknown_to_the_redirect_is_found_by_asking() {
 
 #[tokio::test]
 async fn broken_connections_and_lost_answers_are_not_felt() {
-    let f = Fixture::new().await;
+    let f = Fixture::with(crate::impatient).await;
     let v = f.open().await;
     for (i, reaction) in
         [Reaction::Close, Reaction::CloseAfter, Reaction::SilentAfter].into_iter().enumerate()
@@ -133,7 +133,7 @@ async fn the_fence_is_raised_once_per_copyset_and_again_when_forgotten() {
 #[tokio::test]
 async fn zeroing_what_was_never_written_asks_nobody() {
     // The fake is slow at zeroing a quarter of a million pages, and no retry shall be counted here.
-    let f = Fixture::with(|c| c.timing.attempt_timeout = std::time::Duration::from_secs(20)).await;
+    let f = Fixture::new().await;
     let v = f.open().await;
     within(v.discard(0, 2 * GIB.min(v.info().size_bytes / 2))).await.expect("discards");
     within(v.write_zeroes(4096, 4096)).await.expect("writes zeroes");

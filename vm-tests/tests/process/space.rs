@@ -24,6 +24,12 @@ async fn fill(disk: &Volume, byte: u8) -> Result<()> {
     Ok(())
 }
 
+/// Whether `bytes` are those of files with `data` bytes. A file in more than four pieces also takes
+/// a block for ext4's extent tree.
+fn is_about(bytes: u64, data: u64) -> bool {
+    (data..=data + data / 100).contains(&bytes)
+}
+
 /// Bytes that the data files of all chunkservers take.
 fn stored(folder: &Path, in_chunks: bool) -> u64 {
     let Ok(entries) = std::fs::read_dir(folder) else { return 0 };
@@ -63,8 +69,8 @@ fn accounted(cluster: &Cluster, trash: u64, what: &str) -> Result<()> {
     let looked = wait_for(what, LIMIT, || {
         let all = told(&["status", "--json"])?;
         let same = told(&["volume", "info", "disk", "--json"])? == all;
-        let right = all[0] == SIZE * REPLICAS
-            && all[2] == trash
+        let right = is_about(all[0], SIZE * REPLICAS)
+            && is_about(all[2], trash)
             && all.iter().sum::<u64>() == stored(cluster.folder(), false);
         seen = Some((all, same));
         Ok((same && right).then_some(()))
@@ -111,7 +117,8 @@ async fn what_nobody_can_reach_leaves_the_disks() -> Result<()> {
     );
     accounted(&cluster, SIZE * REPLICAS, "the count of what can be taken back")?;
     let listed = cluster.json(&["trash", "ls", "--json"])?;
-    ensure!(listed[0]["held_bytes"] == SIZE * REPLICAS, "{listed}");
+    let held = listed[0]["held_bytes"].as_u64();
+    ensure!(held.is_some_and(|held| is_about(held, SIZE * REPLICAS)), "{listed}");
     cluster.ok(&["trash", "empty"])?;
     shrinks_to(&cluster, 1, "a rollback")?;
 

@@ -25,6 +25,8 @@ const QUIET_TURNS: u32 = 8;
 const PLANES_SPREAD: usize = 32;
 /// Maximum planes freed per turn, even on a full disk: freeing delays checkpoints and space checks.
 const PLANES_AT_ONCE: usize = 64;
+/// A disk has plenty of space while this many whole logs would fit on it.
+const PLENTY_OF_SPACE_LOGS: u64 = 8;
 /// Table and key of the address book, a postcard list of (chunkserver id, address).
 const TABLE_BOOK: Table = Table::new(33, "address_book");
 const BOOK_KEY: &[u8] = b"book";
@@ -100,6 +102,8 @@ impl Upkeep {
 
     /// The copysets that need a checkpoint now; the log is trimmed to `log_bytes`.
     async fn due(&self, schedule: &mut Schedule, log_bytes: u64) -> Vec<CopysetId> {
+        let free_bytes = self.control.dir.usage().map_or(0, |usage| usage.free_bytes);
+        self.wal.set_plenty_of_space(free_bytes >= PLENTY_OF_SPACE_LOGS * log_bytes);
         let pressure = self.wal.pressure();
         // On a full disk, free the oldest segment however short the log is.
         let keep = if pressure.no_space { pressure.bytes.saturating_sub(1) } else { u64::MAX };

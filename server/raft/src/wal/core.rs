@@ -43,7 +43,13 @@ pub(super) struct Segment {
     pub(super) file: Arc<LogFile>,
     /// Live entries in it.
     pub(super) live: u64,
+    /// Bytes of placed data that its entries refer to beyond [`Tail::outside`]; 0 after a restart.
+    pub(super) excess: u64,
 }
+
+/// With plenty of space, a segment is full when it refers to this many times its size in placed
+/// data. Otherwise large writes mostly create segments that stay empty.
+const PLACED_PER_BYTE: u64 = 8;
 
 /// Whether the log accepts work.
 #[derive(Debug, Clone)]
@@ -71,7 +77,7 @@ pub(super) struct Tail {
     pub(super) number: u64,
     pub(super) file: Arc<LogFile>,
     pub(super) offset: u64,
-    /// Bytes of placed data that this segment's entries refer to.
+    /// Bytes of placed data that count as this segment's content.
     pub(super) outside: u64,
 }
 
@@ -107,6 +113,7 @@ pub(super) struct WalCore {
     cache: PayloadCache,
     /// The disk was full when the log last tried to grow.
     pub(super) no_space: bool,
+    pub(super) has_plenty_of_space: bool,
     /// Bytes of a segment that was prepared for the next roll.
     pub(super) prepared_bytes: u64,
 }
@@ -131,6 +138,7 @@ impl WalCore {
             durable_stamp: 0,
             cache: PayloadCache::new(cache_limit),
             no_space: false,
+            has_plenty_of_space: false,
             prepared_bytes: 0,
         }
     }
@@ -364,7 +372,7 @@ impl WalCore {
 
     /// Makes an empty segment the tail.
     pub(super) fn roll(&mut self, number: u64, file: Arc<LogFile>) {
-        self.segments.push_back(Segment { number, file: Arc::clone(&file), live: 0 });
+        self.segments.push_back(Segment { number, file: Arc::clone(&file), live: 0, excess: 0 });
         self.tail = Some(Tail { number, file, offset: 0, outside: 0 });
     }
 
@@ -448,11 +456,15 @@ impl WalCore {
             // live.
             if let Some(slot) = slot.filter(|s| s.stamp == item.stamp) {
                 slot.location = Some(location);
+                let placed = slot.len.saturating_sub(slot.stored) as u64;
+                let counted =
+                    if self.has_plenty_of_space { placed / PLACED_PER_BYTE } else { placed };
                 if let Some(tail) = &mut self.tail {
-                    tail.outside += slot.len.saturating_sub(slot.stored) as u64;
+                    tail.outside += counted;
                 }
                 if let Some(segment) = self.segments.back_mut() {
                     segment.live += 1;
+                    segment.excess += placed - counted;
                 }
             }
         }

@@ -277,6 +277,12 @@ impl Wal {
         Ok(())
     }
 
+    /// Lets large writes use fewer segments. Turn this off well before the disk is full: the log
+    /// must reach its whole size by then, or small writes would grow it into the disk's reserve.
+    pub fn set_plenty_of_space(&self, has_plenty: bool) {
+        self.shared().lock().has_plenty_of_space = has_plenty;
+    }
+
     /// Waits until the queue has room for more appends.
     ///
     /// # Errors
@@ -414,13 +420,13 @@ impl Wal {
 
     /// Returns each group with live entries outside the newest `keep_bytes` of segments, and the
     /// index of its last such entry. Purging up to these indexes frees the older segments. The tail
-    /// segment always counts as inside.
+    /// segment always counts as inside. Placed data counts for the segment that refers to it.
     #[must_use]
     pub fn outside(&self, keep_bytes: u64) -> Vec<(u64, u64)> {
         let core = self.shared().lock();
         let mut bytes = 0;
         let inside = core.segments.iter().rev().take_while(|segment| {
-            bytes += segment.file.bytes();
+            bytes += segment.file.bytes() + segment.excess;
             bytes <= keep_bytes
         });
         let Some(first) = inside.last().or(core.segments.back()).map(|segment| segment.number)

@@ -90,7 +90,12 @@ pub(super) fn recover(
         last.file.flush().map_err(disk)?;
     }
     for f in found {
-        core.segments.push_back(super::core::Segment { number: f.number, file: f.file, live: 0 });
+        core.segments.push_back(super::core::Segment {
+            number: f.number,
+            file: f.file,
+            live: 0,
+            excess: 0,
+        });
     }
     core.recovered().map_err(|group| {
         tracing::error!(target: "controlpath", group, "log has a hole");

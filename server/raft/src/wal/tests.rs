@@ -246,6 +246,24 @@ async fn a_group_that_purges_nothing_is_named() {
 
 /// Else a gigabyte of log would stand for more data than the disk has.
 #[tokio::test]
+async fn with_plenty_of_space_large_writes_take_fewer_segments_and_are_trimmed_as_early() {
+    let temp = temp();
+    let wal = open(temp.path()).await;
+    wal.set_plenty_of_space(true);
+    for index in 0..48 {
+        let (done, durable) = completion();
+        let stamps =
+            wal.append_held(1, vec![entry(index, 1, 30_000)], &[index], done).expect("append");
+        wal.settle(1, vec![(stamps[0], Some(Bytes::from_static(b"there")))]);
+        durable.wait("append").await.expect("durable");
+    }
+    assert!(wal.pressure().bytes < 10 * SEGMENT, "{:?}", wal.pressure());
+    // The files are smaller than this, but they refer to more than twice as much.
+    let outside = wal.outside(10 * SEGMENT);
+    assert!((22..47).contains(&outside[0].1), "{outside:?}");
+}
+
+#[tokio::test]
 async fn a_segment_answers_for_what_its_references_name() {
     let temp = temp();
     let wal = open(temp.path()).await;
