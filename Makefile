@@ -170,7 +170,7 @@ sim: rocksdb ## simulate seed after seed, without end unless SEEDS= is given
 fuzz: rocksdb ## libFuzzer on each decoder for a minute (the gate replays what it found)
 	scripts/fuzz.sh
 
-# BENCH_ARGS is for the driver: `make bench BENCH_ARGS='--only ogee/ --reps 3 --keep'`; vm-tests/examples/bench says what there is.
+# BENCH_ARGS is for the driver: `make bench BENCH_ARGS='--only ogee/ --reps 3 --keep'`; bench/examples/bench says what there is.
 BENCH_ARGS ?=
 bench: dist old-build ## measure Ogee beside its earlier build, Ceph, qemu-storage-daemon and the raw disk: BENCHMARKS.md, target/bench.json
 	scripts/bench/install-deps.sh

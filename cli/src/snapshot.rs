@@ -7,7 +7,7 @@ use crate::names::{self, SnapshotRef};
 use crate::output::{Table, counted, date, elapsed_ms};
 use crate::sdk_error::call_failed;
 use crate::trash::how_to_restore;
-use crate::volume::VolumeView;
+use crate::volume::VolumeDetails;
 use clap::{Args, Subcommand};
 use ogee_client::{Cluster, Moment};
 use ogee_common::clock;
@@ -154,7 +154,7 @@ struct Timed<T> {
 #[derive(Debug, Serialize)]
 struct RollbackView {
     #[serde(flatten)]
-    result: VolumeView,
+    result: VolumeDetails,
     /// The previous size, if the rollback changed it.
     #[serde(skip_serializing_if = "Option::is_none")]
     size_bytes_before: Option<u64>,
@@ -277,7 +277,7 @@ pub(crate) async fn clone_volume(context: &Context, args: CloneArgs) -> Result<(
     let start = clock::now();
     let reply = mds.clone_volume(request).await;
     let reply = reply.map_err(|e| call_failed(&format!("clone {source} to {target}"), &e))?;
-    let timed = Timed { result: VolumeView::from(reply), elapsed_ms: elapsed_ms(start) };
+    let timed = Timed { result: VolumeDetails::from(reply), elapsed_ms: elapsed_ms(start) };
     context.out.result(&timed, |t| format!("cloned {source} to {target} in {:.1} ms", t.elapsed_ms))
 }
 
@@ -297,12 +297,12 @@ pub(crate) async fn rollback(context: &Context, args: RollbackArgs) -> Result<()
         if e.kind == ogee_proto::MdsErrorKind::Attached { error.with_advice("stop that client first; --detach is for a client that is gone: a guest that runs there loses its disk") } else { error }
     })?;
     let resized = Some(before).filter(|before| *before != reply.size_bytes);
-    let done = RollbackView { size_bytes_before: resized, result: VolumeView::from(reply) };
+    let done = RollbackView { size_bytes_before: resized, result: VolumeDetails::from(reply) };
     let timed = Timed { result: done, elapsed_ms: elapsed_ms(start) };
     let (volume, name) = (&snapshot.volume, &snapshot.name);
     context.out.result(&timed, |t| {
         let done = format!("rolled {volume} back to {name} in {:.1} ms", t.elapsed_ms);
-        let (now, before) = (t.result.result.size_bytes, t.result.size_bytes_before);
+        let (now, before) = (t.result.result.view.size_bytes, t.result.size_bytes_before);
         let resized = before.map(|before| {
             format!(
                 "\nits size is that of the snapshot, too: {}, was {}",

@@ -11,8 +11,7 @@ use ogee_client::MdsClient;
 use ogee_common::rng;
 use ogee_common::size::ByteLen;
 use ogee_proto::mds as m;
-use ogee_snapclone::service::{HydrateTask, Work, json_or_text};
-use serde::Serialize;
+use ogee_snapclone::service::{HydrateTask, TaskView, Work};
 use serde_json::Value;
 use std::time::Duration;
 
@@ -52,110 +51,65 @@ pub(crate) struct TaskArg {
     task: u64,
 }
 
-/// JSON output for a task.
-#[derive(Debug, Serialize)]
-struct TaskView {
-    task: u64,
-    kind: String,
-    repository: String,
-    arguments: Value,
-    state: String,
-    /// Hex id of the latest owner; empty if there is none.
-    owner: String,
-    /// How many times the task was claimed.
-    takes: u64,
-    done_bytes: u64,
-    total_bytes: u64,
-    /// A result object, or an error message.
-    result: Value,
-    created_unix_ms: u64,
-    started_unix_ms: u64,
-    ended_unix_ms: u64,
-}
-
-impl From<m::ServiceTask> for TaskView {
-    fn from(t: m::ServiceTask) -> Self {
-        Self {
-            task: t.id,
-            kind: t.kind,
-            repository: t.repository,
-            arguments: json_or_text(t.arguments),
-            state: t.state,
-            owner: if t.owner == 0 { String::new() } else { format!("{:016x}", t.owner) },
-            takes: t.fence,
-            done_bytes: t.done,
-            total_bytes: t.total,
-            result: json_or_text(t.result),
-            created_unix_ms: t.created_unix_ms,
-            started_unix_ms: t.started_unix_ms,
-            ended_unix_ms: t.ended_unix_ms,
+/// What the task is about, in a few words.
+fn about(task: &TaskView) -> String {
+    let word = |name: &str| task.arguments[name].as_str().unwrap_or_default().to_owned();
+    match task.kind.as_str() {
+        "backup" if task.arguments["snapshot"].is_string() => {
+            format!("{}@{}", word("volume"), word("snapshot"))
         }
+        "backup" => word("volume"),
+        "group" => {
+            let volumes = task.arguments["volumes"].as_array().map_or(&[][..], Vec::as_slice);
+            volumes.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(", ")
+        }
+        "restore" => format!("{} as {}", word("backup"), word("volume")),
+        "hydrate" => word("volume"),
+        _ => word("backup"),
     }
 }
 
-impl TaskView {
-    /// What the task is about, in a few words.
-    fn about(&self) -> String {
-        let word = |name: &str| self.arguments[name].as_str().unwrap_or_default().to_owned();
-        match self.kind.as_str() {
-            "backup" if self.arguments["snapshot"].is_string() => {
-                format!("{}@{}", word("volume"), word("snapshot"))
-            }
-            "backup" => word("volume"),
-            "group" => {
-                let volumes = self.arguments["volumes"].as_array().map_or(&[][..], Vec::as_slice);
-                volumes.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(", ")
-            }
-            "restore" => format!("{} as {}", word("backup"), word("volume")),
-            "hydrate" => word("volume"),
-            _ => word("backup"),
-        }
+fn percent_done(task: &TaskView) -> String {
+    let is_open = matches!(task.state.as_str(), "running" | "cancelling");
+    if is_open && task.total_bytes > 0 {
+        format!("{}%", task.done_bytes.min(task.total_bytes) * 100 / task.total_bytes)
+    } else {
+        String::new()
     }
+}
 
-    fn far(&self) -> String {
-        let is_open = matches!(self.state.as_str(), "running" | "cancelling");
-        if is_open && self.total_bytes > 0 {
-            format!("{}%", self.done_bytes.min(self.total_bytes) * 100 / self.total_bytes)
-        } else {
-            String::new()
-        }
-    }
+fn why(task: &TaskView) -> &str {
+    task.result.as_str().unwrap_or_default()
+}
 
-    fn why(&self) -> &str {
-        self.result.as_str().unwrap_or_default()
-    }
-
-    fn text(&self) -> String {
-        let result = match &self.result {
-            Value::String(text) => text.clone(),
-            other => other.to_string(),
-        };
-        format!(
-            "task        {}\nkind        {}\nrepository  {}\narguments   {}\nstate       {}\nowner       {}, taken {}\n\
-             progress    {} of {}\ncreated     {}\nstarted     {}\nended       {}\nresult      {result}",
-            self.task,
-            self.kind,
-            self.repository,
-            self.arguments,
-            self.state,
-            if self.owner.is_empty() { "-" } else { &self.owner },
-            counted(usize::try_from(self.takes).unwrap_or(usize::MAX), "time"),
-            ByteLen(self.done_bytes),
-            ByteLen(self.total_bytes),
-            date(self.created_unix_ms),
-            date(self.started_unix_ms),
-            date(self.ended_unix_ms),
-        )
-    }
+fn text(task: &TaskView) -> String {
+    let result = match &task.result {
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    };
+    format!(
+        "task        {}\nkind        {}\nrepository  {}\narguments   {}\nstate       {}\nowner       {}, taken {}\n\
+         progress    {} of {}\ncreated     {}\nstarted     {}\nended       {}\nresult      {result}",
+        task.task,
+        task.kind,
+        task.repository,
+        task.arguments,
+        task.state,
+        if task.owner.is_empty() { "-" } else { &task.owner },
+        counted(usize::try_from(task.takes).unwrap_or(usize::MAX), "time"),
+        ByteLen(task.done_bytes),
+        ByteLen(task.total_bytes),
+        date(task.created_unix_ms),
+        date(task.started_unix_ms),
+        date(task.ended_unix_ms),
+    )
 }
 
 pub(crate) async fn run(context: &Context, command: TaskCommand) -> Result<(), CliError> {
     let mds = context.mds()?;
     match command {
         TaskCommand::Ls(args) => ls(context, &mds, args.open).await,
-        TaskCommand::Show(TaskArg { task }) => {
-            context.out.result(&stat(&mds, task).await?, TaskView::text)
-        }
+        TaskCommand::Show(TaskArg { task }) => context.out.result(&stat(&mds, task).await?, text),
         TaskCommand::Watch(TaskArg { task }) => watch(context, &mds, task).await,
         TaskCommand::Cancel(TaskArg { task }) => {
             let done = mds.cancel_service_task(m::ServiceTaskRequest { id: task }).await;
@@ -240,11 +194,11 @@ async fn ls(context: &Context, mds: &Mds, open: bool) -> Result<(), CliError> {
                 t.task.to_string(),
                 t.kind.clone(),
                 t.repository.clone(),
-                t.about(),
+                about(t),
                 t.state.clone(),
-                t.far(),
+                percent_done(t),
                 date(t.created_unix_ms),
-                t.why().to_owned(),
+                why(t).to_owned(),
             ]);
         }
         format!("{table}{}", counted(tasks.len(), "task"))
@@ -272,6 +226,6 @@ async fn watch(context: &Context, mds: &Mds, id: u64) -> Result<(), CliError> {
     match view.state.as_str() {
         "done" => context.out.result(&view, |v| format!("task {} is done: {}", v.task, v.result)),
         "cancelled" => Err(CliError::new(ErrorKind::Conflict, format!("task {id} was cancelled"))),
-        _ => Err(CliError::new(ErrorKind::Failure, format!("task {id} failed: {}", view.why()))),
+        _ => Err(CliError::new(ErrorKind::Failure, format!("task {id} failed: {}", why(&view)))),
     }
 }

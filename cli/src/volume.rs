@@ -16,6 +16,7 @@ use ogee_common::name::VolumePath;
 use ogee_common::size::{ByteLen, parse_bytes};
 use ogee_proto::mds as m;
 use ogee_proto::{MdsErrorKind, volume_limits};
+use ogee_snapclone::service::VolumeView;
 use serde::Serialize;
 use std::time::Duration;
 
@@ -194,31 +195,19 @@ pub(crate) fn sector_size(text: &str) -> Result<u32, String> {
     }
 }
 
-/// JSON output for a volume.
+/// JSON output for a volume: what the REST API tells, and what only an administrator needs.
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct VolumeView {
-    id: u64,
-    path: String,
-    owner: String,
-    pub(crate) size_bytes: u64,
+pub(crate) struct VolumeDetails {
+    #[serde(flatten)]
+    pub(crate) view: VolumeView,
     pool: u32,
-    created_unix_ms: u64,
-    /// The parent's `path@snapshot` when it became the parent; empty if there is none.
-    parent: String,
-    /// Number of ancestor layers.
-    depth: u32,
-    snapshots: u32,
     layer: u64,
     seq: u64,
     allocated_segments: u64,
-    attached: bool,
     attached_by: String,
     attach_epoch: u64,
     /// If set, the entry is a folder and only `path` is meaningful.
     folder: bool,
-    /// Flatten progress in copysets. Both are 0 if none is running or the reply omits it.
-    flatten_done: u32,
-    flatten_total: u32,
     /// Bytes of a logical sector.
     sector_bytes: u32,
     limits: LimitsView,
@@ -228,39 +217,30 @@ pub(crate) struct VolumeView {
     backup_repository: String,
 }
 
-impl VolumeView {
+impl VolumeDetails {
     /// Whether the volume has parent layers, from a clone or a rollback.
     pub(crate) const fn is_on_others(&self) -> bool {
-        self.depth > 0
+        self.view.depth > 0
     }
 }
 
-impl From<m::Volume> for VolumeView {
-    fn from(v: m::Volume) -> Self {
+impl From<m::Volume> for VolumeDetails {
+    fn from(mut volume: m::Volume) -> Self {
+        let backup = volume.backup.take();
         Self {
-            id: v.id,
-            path: v.path,
-            owner: v.owner,
-            size_bytes: v.size_bytes,
-            pool: v.pool,
-            created_unix_ms: v.created_unix_ms,
-            parent: v.parent,
-            depth: v.depth,
-            snapshots: v.snapshots,
-            layer: v.layer,
-            seq: v.seq,
-            allocated_segments: v.allocated_segments,
-            attached: v.attached,
-            attached_by: v.attached_by,
-            attach_epoch: v.attach_epoch,
-            folder: v.directory,
-            flatten_done: v.flatten_done,
-            flatten_total: v.flatten_total,
+            pool: volume.pool,
+            layer: volume.layer,
+            seq: volume.seq,
+            allocated_segments: volume.allocated_segments,
+            attached_by: std::mem::take(&mut volume.attached_by),
+            attach_epoch: volume.attach_epoch,
+            folder: volume.directory,
             // An older MDS sends 0 and supports only the default.
-            sector_bytes: if v.sector_bytes == 0 { SECTOR_BYTES } else { v.sector_bytes },
-            limits: qos::view(volume_limits(v.limits.as_ref())),
-            backup: v.backup.as_ref().map_or_else(String::new, |b| format!("{:016x}", b.backup)),
-            backup_repository: v.backup.map_or_else(String::new, |b| b.repository),
+            sector_bytes: if volume.sector_bytes == 0 { SECTOR_BYTES } else { volume.sector_bytes },
+            limits: qos::view(volume_limits(volume.limits.as_ref())),
+            backup: backup.as_ref().map_or_else(String::new, |b| format!("{:016x}", b.backup)),
+            backup_repository: backup.map_or_else(String::new, |b| b.repository),
+            view: volume.into(),
         }
     }
 }
@@ -277,14 +257,14 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<(),
             let request = m::ExtendVolumeRequest { path: path.clone(), size_bytes: args.size };
             let done = mds.extend_volume(request).await;
             let volume = done.map_err(|e| call_failed(&format!("resize volume {path}"), &e))?;
-            out.result(&VolumeView::from(volume), |v| {
-                format!("{path} has {}", ByteLen(v.size_bytes))
+            out.result(&VolumeDetails::from(volume), |v| {
+                format!("{path} has {}", ByteLen(v.view.size_bytes))
             })
         }
         VolumeCommand::Set(args) => {
             let volume = qos::set(&mds, &args).await?;
-            out.result(&VolumeView::from(volume), |v| {
-                format!("limits of {}: {}", v.path, qos::describe(&v.limits))
+            out.result(&VolumeDetails::from(volume), |v| {
+                format!("limits of {}: {}", v.view.path, qos::describe(&v.limits))
             })
         }
         VolumeCommand::Flatten(args) => flatten(&mds, out, &args).await,
@@ -299,8 +279,8 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<(),
             };
             let done = mds.rename_volume(request).await;
             let volume = done.map_err(|e| call_failed(&format!("rename volume {path}"), &e))?;
-            out.result(&VolumeView::from(volume), |v| {
-                format!("{path} is now {}, also in its backup schedule if it has one", v.path)
+            out.result(&VolumeDetails::from(volume), |v| {
+                format!("{path} is now {}, also in its backup schedule if it has one", v.view.path)
             })
         }
     }
@@ -324,8 +304,8 @@ async fn create(mds: &MdsClient, out: Output, args: CreateArgs) -> Result<(), Cl
     };
     let reply = mds.create_volume(request).await;
     let volume = reply.map_err(|e| call_failed(&format!("create volume {path}"), &e))?;
-    out.result(&VolumeView::from(volume), |v| {
-        format!("created {} with {}", v.path, ByteLen(v.size_bytes))
+    out.result(&VolumeDetails::from(volume), |v| {
+        format!("created {} with {}", v.view.path, ByteLen(v.view.size_bytes))
     })
 }
 
@@ -378,13 +358,15 @@ async fn flatten(mds: &MdsClient, out: Output, args: &FlattenArgs) -> Result<(),
             ));
         }
     }
-    out.result(&VolumeView::from(volume), |v| match (args.cancel, v.flatten_total, v.depth) {
-        (_, total, _) if total > 0 => {
-            format!("{path} is being flattened; see: ogee volume info {path}")
+    out.result(&VolumeDetails::from(volume), |v| {
+        match (args.cancel, v.view.flatten_total, v.view.depth) {
+            (_, total, _) if total > 0 => {
+                format!("{path} is being flattened; see: ogee volume info {path}")
+            }
+            (true, ..) => format!("{path} is not being flattened"),
+            (_, _, 0) => format!("{path} stands on nothing"),
+            (..) => format!("{path} is not being flattened any more"),
         }
-        (true, ..) => format!("{path} is not being flattened"),
-        (_, _, 0) => format!("{path} stands on nothing"),
-        (..) => format!("{path} is not being flattened any more"),
     })
 }
 
@@ -429,26 +411,26 @@ pub(crate) async fn list(
 
 async fn ls(mds: &MdsClient, out: Output, args: &LsArgs) -> Result<(), CliError> {
     let volumes = list(mds, &args.folder, args.recursive).await?;
-    let volumes: Vec<_> = volumes.into_iter().map(VolumeView::from).collect();
+    let volumes: Vec<_> = volumes.into_iter().map(VolumeDetails::from).collect();
     out.result(&volumes, |volumes| listing(volumes))
 }
 
-fn listing(volumes: &[VolumeView]) -> String {
+fn listing(volumes: &[VolumeDetails]) -> String {
     let mut table =
         Table::new(&["NAME", "SIZE", "OWNER", "SNAPSHOTS", "ATTACHED", "PARENT", "CREATED"]);
     for v in volumes {
         if v.folder {
-            table.row([format!("{}/", v.path)]);
+            table.row([format!("{}/", v.view.path)]);
             continue;
         }
         table.row([
-            v.path.clone(),
-            ByteLen(v.size_bytes).to_string(),
-            v.owner.clone(),
-            v.snapshots.to_string(),
-            if v.attached { "yes" } else { "no" }.to_owned(),
-            v.parent.clone(),
-            date(v.created_unix_ms),
+            v.view.path.clone(),
+            ByteLen(v.view.size_bytes).to_string(),
+            v.view.owner.clone(),
+            v.view.snapshots.to_string(),
+            if v.view.attached { "yes" } else { "no" }.to_owned(),
+            v.view.parent.clone(),
+            date(v.view.created_unix_ms),
         ]);
     }
     let count = volumes.iter().filter(|v| !v.folder).count();
@@ -456,29 +438,32 @@ fn listing(volumes: &[VolumeView]) -> String {
 }
 
 /// The lines of `volume info`.
-pub(crate) fn describe(v: &VolumeView) -> String {
+pub(crate) fn describe(v: &VolumeDetails) -> String {
     let or_dash = |text: &str| if text.is_empty() { "-".to_owned() } else { text.to_owned() };
-    let attached =
-        if v.attached { format!("yes, by {}", or_dash(&v.attached_by)) } else { "no".to_owned() };
-    let flatten = match v.flatten_total {
+    let attached = if v.view.attached {
+        format!("yes, by {}", or_dash(&v.attached_by))
+    } else {
+        "no".to_owned()
+    };
+    let flatten = match v.view.flatten_total {
         0 => "-".to_owned(),
-        total => format!("under way, {} of {total} copysets done", v.flatten_done),
+        total => format!("under way, {} of {total} copysets done", v.view.flatten_done),
     };
     let backup = match v.backup.as_str() {
         "" => "-".to_owned(),
         id => format!("stands on {id} of {}, until its hydrate task is done", v.backup_repository),
     };
     let lines = [
-        ("name", v.path.clone()),
-        ("id", v.id.to_string()),
-        ("size", format!("{} ({} bytes)", ByteLen(v.size_bytes), v.size_bytes)),
+        ("name", v.view.path.clone()),
+        ("id", v.view.id.to_string()),
+        ("size", format!("{} ({} bytes)", ByteLen(v.view.size_bytes), v.view.size_bytes)),
         ("sector size", format!("{} bytes", v.sector_bytes)),
         ("limits", qos::describe(&v.limits)),
-        ("owner", or_dash(&v.owner)),
-        ("created", date(v.created_unix_ms)),
-        ("snapshots", v.snapshots.to_string()),
-        ("parent", or_dash(&v.parent)),
-        ("layers below", v.depth.to_string()),
+        ("owner", or_dash(&v.view.owner)),
+        ("created", date(v.view.created_unix_ms)),
+        ("snapshots", v.view.snapshots.to_string()),
+        ("parent", or_dash(&v.view.parent)),
+        ("layers below", v.view.depth.to_string()),
         ("flatten", flatten),
         ("backup", backup),
         ("segments", format!("{} placed (1 GiB each)", v.allocated_segments)),

@@ -10,7 +10,7 @@ use crate::output::Progress;
 use crate::sdk_error::io_failed;
 use crate::space::SpaceView;
 use crate::trash::describe_time;
-use crate::volume::{VolumeView, describe, stat};
+use crate::volume::{VolumeDetails, describe, stat};
 use clap::Args;
 use ogee_client::{BlockDevice, MdsClient, OpenMode, VolumeSpace};
 use ogee_common::limits::SEGMENT_BYTES;
@@ -34,7 +34,7 @@ pub(crate) struct InfoArgs {
 #[derive(Debug, Serialize)]
 struct InfoView {
     #[serde(flatten)]
-    volume: VolumeView,
+    volume: VolumeDetails,
     /// Trash retention time; `None` means the cluster default.
     #[serde(skip_serializing_if = "Option::is_none")]
     trash_hours: Option<u32>,

@@ -4,20 +4,21 @@
 //! gate (seq, lifecycle), the caches and the size do, and the size only grows. Sessions are not
 //! shared: each handle has its own.
 
+use crate::backed::profile::ProfileRecorder;
 use crate::block_device::{IoErrorKind, Moment};
 use crate::cluster::{ClusterInner, LimitsPolicy};
-use crate::fence::FenceTable;
-use crate::gate::Gate;
-use crate::layout::LayoutCache;
-use crate::lazy::LazyBackup;
-use crate::profile::ProfileRecorder;
+use crate::limits::throttle::{self, Throttle};
+use crate::path::attempt::IoFailure;
+use crate::path::fence::FenceTable;
+use crate::path::gate::Gate;
+use crate::path::layout::LayoutCache;
+use crate::path::write_order::WriteOrder;
 use crate::stats::Stats;
-use crate::throttle::{self, Throttle};
-use crate::write_order::WriteOrder;
-use ogee_common::id::{AttachEpoch, LayerId, VolumeId};
+use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSeq};
 use ogee_common::name::VolumeRef;
 use ogee_common::qos::VolumeLimits;
 use ogee_proto::data::Ancestor;
+use std::future::Future;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
@@ -43,8 +44,6 @@ pub(crate) struct Attachment {
     pub(crate) info: AttachInfo,
     /// Parents of the layer, nearest first.
     pub(crate) chain: Vec<Ancestor>,
-    /// The backup below the oldest ancestor, or below the layer if it has no ancestors.
-    pub(crate) lazy: Option<Arc<LazyBackup>>,
     /// Records the boot profile, if enabled.
     pub(crate) recorder: OnceLock<ProfileRecorder>,
     pub(crate) gate: Gate,
@@ -56,10 +55,56 @@ pub(crate) struct Attachment {
     pub(crate) stats: Arc<Stats>,
     /// Wakes the control task to ask the MDS for the current state.
     pub(crate) resubscribe: Arc<Notify>,
-    pub(crate) tasks: Mutex<Vec<JoinHandle<()>>>,
+    tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
 impl Attachment {
+    /// An attach of `size_bytes` whose requests carry `seq`, without limits or tasks.
+    pub(crate) fn new(
+        cluster: Arc<ClusterInner>,
+        info: AttachInfo,
+        chain: Vec<Ancestor>,
+        layout: LayoutCache,
+        seq: VolumeSeq,
+        size_bytes: u64,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            cluster,
+            info,
+            chain,
+            recorder: OnceLock::new(),
+            gate: Gate::new(seq),
+            throttle: Throttle::default(),
+            order: Arc::default(),
+            layout,
+            fences: FenceTable::default(),
+            size: watch::Sender::new(size_bytes),
+            stats: Arc::default(),
+            resubscribe: Arc::default(),
+            tasks: Mutex::default(),
+        })
+    }
+
+    /// Runs a task on the control thread until [`Self::stop_tasks`].
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let task = self.cluster.control().spawn(task);
+        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).push(task);
+    }
+
+    /// Runs an IO under the cluster's IO timeout.
+    pub(crate) async fn in_time<T>(
+        &self,
+        io: impl Future<Output = Result<T, IoFailure>>,
+    ) -> Result<T, IoFailure> {
+        match self.cluster.config.io_timeout {
+            None => io.await,
+            Some(limit) => match tokio::time::timeout(limit, io).await {
+                Ok(result) => result,
+                Err(_) => Err(IoErrorKind::TimedOut.into()),
+            },
+        }
+    }
+
     pub(crate) fn is_read_only(&self) -> bool {
         self.info.epoch.0 == 0
     }
@@ -89,8 +134,7 @@ impl Attachment {
     /// Applies limits reported by the MDS, unless this client ignores limits.
     pub(crate) fn limit(self: &Arc<Self>, limits: VolumeLimits) {
         if self.cluster.config.limits == LimitsPolicy::Obey && self.throttle.set(limits) {
-            let task = self.cluster.control().spawn(throttle::run(Arc::downgrade(self)));
-            self.tasks.lock().unwrap_or_else(PoisonError::into_inner).push(task);
+            self.spawn(throttle::run(Arc::downgrade(self)));
         }
     }
 

@@ -2,14 +2,14 @@
 //!
 //! Every front end creates one before it opens a volume. Invariants: a [`Cluster`] has one client
 //! identity. All volumes and threads share one table of copyset leaders, in which terms never
-//! decrease (`routing.rs`).
+//! decrease (`path/routing.rs`).
 
-use crate::backup::BackupOpener;
-use crate::block_cache::BlockCache;
+use crate::backed::block_cache::BlockCache;
+use crate::backed::source::BackupOpener;
 use crate::control::ControlThread;
 use crate::mds_client::{MdsCallError, MdsClient};
-use crate::resolve;
-use crate::routing::RouteTable;
+use crate::path::resolve;
+use crate::path::routing::RouteTable;
 use ogee_common::limits as l;
 use ogee_common::rng;
 use ogee_proto::MdsErrorKind;

@@ -11,7 +11,7 @@
 //!   Standby ─────────────────► Attached
 //! ```
 //!
-//! Invariants: IO before the grant fails with [`IoErrorKind::Closed`], so the fence (`fence.rs`)
+//! Invariants: IO before the grant fails with [`IoErrorKind::Closed`], so the fence (`path/fence.rs`)
 //! covers every IO. Only immutable state (placements) carries over from the read-only attach. The
 //! caller decides when the other process is done (docs/adr/0015-upgrade-without-reconnection.md).
 

@@ -1,30 +1,30 @@
 //! An open volume: attach, IO through handles, detach.
 //!
 //! A write from a front end passes through [`Volume`] (limits, checks, ticket, order, statistics)
-//! -> `io.rs` (split by chunk, placement) -> `attempt.rs` (fence, leader, retries) -> `session.rs`
+//! -> `path/io.rs` (split by chunk, placement) -> `path/attempt.rs` (fence, leader, retries) -> `path/session.rs`
 //! (connection). Invariants: no IO is sent after the detach request. All handles of a volume share
 //! its lifecycle, seq and statistics, but each has its own connections.
 
 use crate::attachment::{AttachInfo, Attachment};
-use crate::attempt::{DataPath, IoFailure};
-use crate::backup::UnknownRepository;
-use crate::below::{self, AttachedBackupError};
+use crate::backed::attach::{self as backup_attach, AttachedBackupError};
+use crate::backed::device::BackedDevice;
+use crate::backed::fetch::LazyBackup;
+use crate::backed::profile::{PageRun, ProfileRecorder};
+use crate::backed::source::UnknownRepository;
 use crate::block_device::{
     BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, Moment, ReadData,
 };
 use crate::cluster::Cluster;
-use crate::gate::Gate;
-use crate::io::{LEN_MAX, check_range};
-use crate::layout::{LayoutCache, LiveVolume};
-use crate::lazy::LazyBackup;
+use crate::limits::token_bucket::Lane;
 use crate::mds_client::MdsCallError;
-use crate::profile::{PageRun, ProfileRecorder};
+use crate::path::attempt::{DataPath, IoFailure};
+use crate::path::extents::extents;
+use crate::path::io::{self, LEN_MAX, check_range};
+use crate::path::layout::{LayoutCache, LiveVolume};
+use crate::path::session::ClientSession;
+use crate::path::space::VolumeSpace;
 use crate::renew;
-use crate::session::ClientSession;
-use crate::space::VolumeSpace;
 use crate::stats::{OpTimer, Verb, VolumeStats};
-use crate::throttle::Throttle;
-use crate::token_bucket::Lane;
 use crate::watch as control;
 use bytes::Bytes;
 use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSeq};
@@ -35,7 +35,7 @@ use ogee_proto::data::{Ancestor, LIVE_READ_SEQ};
 use ogee_proto::mds::{AttachGrant, AttachVolumeRequest, DetachVolumeRequest};
 use ogee_proto::{MdsErrorKind, volume_limits};
 use std::future::Future;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use tokio::sync::watch;
 
 /// Maximum number of copysets to connect to before the first IO. This many leaders cover nearly
@@ -123,6 +123,8 @@ pub struct DetachError(#[source] pub MdsCallError);
 #[derive(Debug, Clone)]
 pub struct Volume {
     at: Arc<Attachment>,
+    /// The backup below the oldest layer, if the volume is being restored lazily.
+    backup: Option<Arc<LazyBackup>>,
     session: Arc<ClientSession>,
     /// Overrides the volume's serial for this handle.
     serial: Option<Arc<str>>,
@@ -173,7 +175,7 @@ impl Volume {
             volume: number.map_or(0, |number| number.0),
         };
         if mode != OpenMode::ReadOnly {
-            Box::pin(below::look_first(cluster, number, volume)).await?;
+            Box::pin(backup_attach::look_first(cluster, number, volume)).await?;
         }
         let attach = cluster.mds().attach_volume(request);
         let grant =
@@ -181,7 +183,7 @@ impl Volume {
         let granted = grant.volume.as_ref().map_or(0, |volume| volume.id);
         if let Some(wanted) = number.filter(|wanted| wanted.0 != granted) {
             // An older MDS ignores the id and attaches by path.
-            below::give_back(cluster, &grant).await;
+            backup_attach::give_back(cluster, &grant).await;
             return Err(OpenError::OtherVolume {
                 volume: name,
                 wanted,
@@ -190,24 +192,25 @@ impl Volume {
         }
         let volume = &called_now(volume, &grant);
         let bad = |field| OpenError::BadGrant { volume: name.clone(), field };
-        let below = match below::of(cluster, &grant) {
+        let below = match backup_attach::of(cluster, &grant) {
             Ok(below) => below,
             Err(AttachedBackupError::Field(field)) => return Err(bad(field)),
             Err(AttachedBackupError::NoAccess(source)) => {
-                below::give_back(cluster, &grant).await;
+                backup_attach::give_back(cluster, &grant).await;
                 return Err(OpenError::NoRepository { volume: name, source });
             }
         };
-        let lazy = below.as_ref().map(|below| below.lazy.clone());
-        let volume = Self::with_grant(cluster, volume, (mode, lazy), &grant).map_err(bad)?;
+        let mut volume = Self::with_grant(cluster, volume, mode, &grant).map_err(bad)?;
         if let Some(below) = below {
+            volume.backup = Some(below.lazy.clone());
             below.start(&volume.at, &volume.session);
         }
         volume.at.limit(volume_limits(grant.volume.as_ref().and_then(|v| v.limits.as_ref())));
         if !volume.at.is_read_only() {
-            control::start(&volume.at);
+            control::start(&volume.at, volume.backup.as_ref());
         }
-        control::warm_up(&volume.at);
+        // With the whole layout, a later MDS outage does not affect IO.
+        volume.at.spawn(control::load_layout(Arc::downgrade(&volume.at)));
         Ok(volume)
     }
 
@@ -215,7 +218,7 @@ impl Volume {
     fn with_grant(
         cluster: &Cluster,
         name: &VolumeRef,
-        (mode, lazy): (OpenMode, Option<Arc<LazyBackup>>),
+        mode: OpenMode,
         grant: &AttachGrant,
     ) -> Result<Self, &'static str> {
         let volume = grant.volume.as_ref().filter(|v| v.id != 0).ok_or("volume")?;
@@ -247,30 +250,18 @@ impl Volume {
             volume: VolumeId(volume.id),
             absent_ttl: cluster.0.config.timing.live_layout_ttl,
         };
-        let at = Attachment {
-            cluster: cluster.0.clone(),
-            info: AttachInfo {
-                name: name.clone(),
-                volume: VolumeId(volume.id),
-                layer,
-                epoch: AttachEpoch(grant.epoch),
-                sector_bytes,
-            },
-            chain: grant.ancestry.iter().map(parent).collect(),
-            lazy,
-            recorder: OnceLock::new(),
-            gate: Gate::new(seq),
-            throttle: Throttle::default(),
-            order: Arc::default(),
-            layout: LayoutCache::new(layer, live_reader.then_some(live)),
-            fences: Default::default(),
-            size: watch::Sender::new(grant.size_bytes),
-            stats: Arc::default(),
-            resubscribe: Arc::default(),
-            tasks: Default::default(),
+        let info = AttachInfo {
+            name: name.clone(),
+            volume: VolumeId(volume.id),
+            layer,
+            epoch: AttachEpoch(grant.epoch),
+            sector_bytes,
         };
+        let chain = grant.ancestry.iter().map(parent).collect();
+        let layout = LayoutCache::new(layer, live_reader.then_some(live));
+        let at = Attachment::new(cluster.0.clone(), info, chain, layout, seq, grant.size_bytes);
         let session = ClientSession::new(identity, cluster.0.config.network.clone());
-        Ok(Self { at: Arc::new(at), session, serial: None })
+        Ok(Self { at, backup: None, session, serial: None })
     }
 
     /// The identity of this attach.
@@ -323,13 +314,7 @@ impl Volume {
             let _ticket = self.at.gate.enter_read()?;
             self.path().space(size, told).await
         };
-        counted.await.map_err(|IoFailure { kind, source }| IoError {
-            kind,
-            verb: "space",
-            offset: 0,
-            len: size,
-            source,
-        })
+        counted.await.map_err(|failure| failure.during("space", 0, size))
     }
 
     /// Starts recording the order in which pages are first read through any handle, up to
@@ -387,7 +372,7 @@ impl Volume {
 
     /// Combines the attach of `granted` with this handle's connections and serial.
     pub(crate) fn with_attach_of(&self, granted: &Self) -> Self {
-        Self { at: granted.at.clone(), session: self.session.clone(), serial: self.serial.clone() }
+        Self { at: granted.at.clone(), backup: granted.backup.clone(), ..self.clone() }
     }
 
     /// Whether another attach has taken the volume. If so, this one never serves IO again.
@@ -402,6 +387,13 @@ impl Volume {
 
     fn path(&self) -> DataPath<'_> {
         DataPath { at: &self.at, session: &self.session }
+    }
+
+    /// The device on top of [`Self::path`], while the volume needs its backup. Its IO is boxed, so
+    /// that the futures of plain volumes stay small.
+    fn backed(&self) -> Option<BackedDevice<'_>> {
+        let backup = self.backup.as_deref().filter(|backup| !backup.is_complete())?;
+        Some(BackedDevice { plain: self.path(), backup })
     }
 
     fn size(&self) -> u64 {
@@ -424,23 +416,12 @@ impl Volume {
             // Take the ticket first, so that flush, hold and detach wait for writes queued here.
             let place = self.at.order.enter(offset..offset + len);
             place.turn().await;
-            self.path().zero(&ticket, offset, len).await
+            match self.backed() {
+                None => io::zero(&self.path(), &ticket, offset, len).await,
+                Some(backed) => Box::pin(io::zero(&backed, &ticket, offset, len)).await,
+            }
         };
         self.timed(verb, offset, len, io).await
-    }
-
-    /// Runs an IO under the IO timeout.
-    async fn limited<T>(
-        &self,
-        io: impl Future<Output = Result<T, IoFailure>>,
-    ) -> Result<T, IoFailure> {
-        match self.at.cluster.config.io_timeout {
-            None => io.await,
-            Some(limit) => match tokio::time::timeout(limit, io).await {
-                Ok(result) => result,
-                Err(_) => Err(IoErrorKind::TimedOut.into()),
-            },
-        }
     }
 
     /// Applies the rate limits, even to IO that will be refused. Zeroing unplaced segments is
@@ -472,15 +453,10 @@ impl Volume {
     ) -> Result<T, IoError> {
         let timer = self.at.stats.start(verb);
         self.throttle(&timer, verb, offset, len).await;
-        match self.limited(io).await {
-            Ok(value) => {
-                timer.done(len);
-                Ok(value)
-            }
-            Err(IoFailure { kind, source }) => {
-                Err(IoError { kind, verb: verb.as_str(), offset, len, source })
-            }
-        }
+        let done = self.at.in_time(io).await;
+        let value = done.map_err(|failure| failure.during(verb.as_str(), offset, len))?;
+        timer.done(len);
+        Ok(value)
     }
 }
 
@@ -504,7 +480,7 @@ impl BlockDevice for Volume {
     }
 
     fn for_thread(&self) -> Self {
-        Self { at: self.at.clone(), session: self.session.another(), serial: self.serial.clone() }
+        Self { session: self.session.another(), ..self.clone() }
     }
 
     async fn read(&self, offset: u64, len: u32) -> Result<ReadData, IoError> {
@@ -514,7 +490,10 @@ impl BlockDevice for Volume {
                 recorder.touch(offset, len);
             }
             let _ticket = self.at.gate.enter_read()?;
-            self.path().read(offset, len).await
+            match self.backed() {
+                None => io::read(&self.path(), offset, len).await,
+                Some(backed) => Box::pin(io::read(&backed, offset, len)).await,
+            }
         };
         self.timed(Verb::Read, offset, u64::from(len), io).await
     }
@@ -527,7 +506,10 @@ impl BlockDevice for Volume {
             // Take the ticket first, so that flush, hold and detach wait for writes queued here.
             let place = self.at.order.enter(offset..offset + len);
             place.turn().await;
-            self.path().write(&ticket, offset, data).await
+            match self.backed() {
+                None => io::write(&self.path(), &ticket, offset, data).await,
+                Some(backed) => Box::pin(io::write(&backed, &ticket, offset, data)).await,
+            }
         };
         self.timed(Verb::Write, offset, len, io).await
     }
@@ -560,11 +542,12 @@ impl BlockDevice for Volume {
         let io = async {
             self.check(offset, len, u64::MAX)?;
             let _ticket = self.at.gate.enter_read()?;
-            self.path().extents(offset, len, since).await
+            match self.backed() {
+                None => extents(&self.path(), offset, len, since).await,
+                Some(backed) => Box::pin(extents(&backed, offset, len, since)).await,
+            }
         };
-        let failed =
-            |IoFailure { kind, source }| IoError { kind, verb: "extents", offset, len, source };
-        self.limited(io).await.map_err(failed)
+        self.at.in_time(io).await.map_err(|failure| failure.during("extents", offset, len))
     }
 
     /// Finds the leaders of the copysets that the layout names and connects to them.

@@ -11,8 +11,9 @@
 //! tokens must not repeat across MDS leaders.
 
 use crate::attachment::Attachment;
-use crate::gate::DrainOutcome;
+use crate::backed::fetch::LazyBackup;
 use crate::mds_client::{MdsClient, refusal};
+use crate::path::gate::DrainOutcome;
 use crate::stats::bump;
 use ogee_common::clock;
 use ogee_common::limits::IO_SAMPLE_MAX;
@@ -22,7 +23,7 @@ use ogee_proto::mds::{
     AckHoldRequest, AttachEvent, Build, ClientSample, WatchAttachRequest, attach_event::Event,
 };
 use ogee_proto::{BUILD_VERSION, MdsErrorKind, volume_limits};
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
@@ -37,7 +38,7 @@ impl Drop for HoldTask {
 }
 
 /// Starts the control task of a write attach.
-pub(crate) fn start(at: &Arc<Attachment>) {
+pub(crate) fn start(at: &Arc<Attachment>, backup: Option<&Arc<LazyBackup>>) {
     let request = WatchAttachRequest {
         volume: at.info.volume.0,
         epoch: at.info.epoch.0,
@@ -50,20 +51,14 @@ pub(crate) fn start(at: &Arc<Attachment>) {
     };
     let watcher = AttachWatcher {
         at: Arc::downgrade(at),
+        backup: backup.map(Arc::downgrade).unwrap_or_default(),
         mds: at.cluster.mds.clone(),
         request,
         resubscribe: at.resubscribe.clone(),
         backoff: (at.cluster.config.timing.backoff_min, at.cluster.config.timing.backoff_max),
         holding: None,
     };
-    let task = at.cluster.control().spawn(watcher.run());
-    at.tasks.lock().unwrap_or_else(PoisonError::into_inner).push(task);
-}
-
-/// Loads the layout in the background, so that a later MDS outage does not affect IO.
-pub(crate) fn warm_up(at: &Arc<Attachment>) {
-    let task = at.cluster.control().spawn(load_layout(Arc::downgrade(at)));
-    at.tasks.lock().unwrap_or_else(PoisonError::into_inner).push(task);
+    at.spawn(watcher.run());
 }
 
 /// Loads the whole layout and its copysets' replicas. Parts that fail are fetched later on demand.
@@ -86,6 +81,8 @@ pub(crate) async fn load_layout(weak: Weak<Attachment>) {
 
 struct AttachWatcher {
     at: Weak<Attachment>,
+    /// The backup below the volume, if any.
+    backup: Weak<LazyBackup>,
     mds: MdsClient,
     request: WatchAttachRequest,
     resubscribe: Arc<Notify>,
@@ -171,8 +168,8 @@ impl AttachWatcher {
                 // Abort the task first, so that it cannot acknowledge a hold that has ended.
                 self.holding = None;
                 at.gate.release(ogee_common::id::VolumeSeq(state.seq));
-                if let Some(lazy) = at.lazy.as_ref().filter(|_| state.complete) {
-                    lazy.complete();
+                if let Some(backup) = self.backup.upgrade().filter(|_| state.complete) {
+                    backup.complete();
                 }
                 at.grow(state.size_bytes);
                 at.limit(volume_limits(state.limits.as_ref()));
@@ -207,7 +204,7 @@ impl AttachWatcher {
     }
 }
 
-/// One hold from its announcement to its end. See the drawing in `gate.rs`.
+/// One hold from its announcement to its end. See the drawing in `path/gate.rs`.
 async fn drain_and_acknowledge(at: Weak<Attachment>, token: u64) {
     let Some(strong) = at.upgrade() else { return };
     let timing = strong.cluster.config.timing;

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 /// Production lines of a file; more than this no one holds in the head.
 const FILE_LINES_MAX: usize = 800;
 /// Folders whose paths documents name.
-const FOLDERS: [&str; 14] = [
+const FOLDERS: [&str; 16] = [
+    "bench",
+    "console",
     "common",
     "proto",
     "client-sdk",

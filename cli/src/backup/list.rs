@@ -10,9 +10,8 @@ use clap::Args;
 use ogee_client::MdsClient;
 use ogee_common::clock;
 use ogee_common::size::ByteLen;
-use ogee_snapclone::service::{GcTask, OneTask, VerifyTask, Work};
-use ogee_snapclone::{BackupId, Index, collect, standing_on};
-use serde::Serialize;
+use ogee_snapclone::service::{BackupView, GcTask, OneTask, VerifyTask, Work};
+use ogee_snapclone::{BackupId, collect, standing_on};
 use std::time::Duration;
 
 /// A run sends a heartbeat every 30 s. After an hour without one it counts as dead.
@@ -73,46 +72,6 @@ pub(crate) struct GcArgs {
     detach: bool,
     #[command(flatten)]
     repo: RepoArgs,
-}
-
-/// JSON output for a backup.
-#[derive(Debug, Serialize)]
-struct BackupView {
-    backup: String,
-    volume: String,
-    snapshot: String,
-    generation: u64,
-    cluster: String,
-    volume_id: u64,
-    snapshot_unix_ms: u64,
-    made_unix_ms: u64,
-    size_bytes: u64,
-    data_bytes: u64,
-    new_bytes: u64,
-    stored_bytes: u64,
-    block_bytes: u32,
-    root: String,
-}
-
-impl From<Index> for BackupView {
-    fn from(i: Index) -> Self {
-        Self {
-            backup: i.id,
-            volume: i.volume,
-            snapshot: i.snapshot,
-            generation: i.generation,
-            cluster: i.cluster,
-            volume_id: i.volume_id,
-            snapshot_unix_ms: i.snapshot_unix_ms,
-            made_unix_ms: i.made_unix_ms,
-            size_bytes: i.size_bytes,
-            data_bytes: i.data_bytes,
-            new_bytes: i.new_bytes,
-            stored_bytes: i.stored_bytes,
-            block_bytes: i.block_bytes,
-            root: i.root,
-        }
-    }
 }
 
 /// Runs `backup ls`. Warns about damaged indexes and lists the rest.

@@ -9,9 +9,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use ogee_common::name::VolumePath;
 use ogee_common::size::parse_bytes;
 use ogee_proto::mds as m;
-use ogee_snapclone::service::{BackupTask, GroupTask, Keep, Work, json_or_text};
-use serde::Serialize;
-use serde_json::Value;
+use ogee_snapclone::service::{BackupTask, GroupTask, Keep, ScheduleView, Work};
 use std::time::Duration;
 
 /// The commands of `ogee backup schedule`.
@@ -76,71 +74,14 @@ pub(crate) struct RmArgs {
     name: VolumePath,
 }
 
-/// JSON output for a schedule.
-#[derive(Debug, Serialize)]
-struct ScheduleView {
-    /// The volume's path or the group's name.
-    volume: String,
-    volumes: Vec<String>,
-    repository: String,
-    every_seconds: u64,
-    keep_last: u32,
-    keep_hourly: u32,
-    keep_daily: u32,
-    keep_weekly: u32,
-    last_due_unix_ms: u64,
-    next_due_unix_ms: u64,
-    /// 0: none yet.
-    last_task: u64,
-    /// State of the last task; empty if its record is gone.
-    last_state: String,
-    last_result: Value,
-    /// The last task failed, or no worker claimed it before the next one was due.
-    failing: bool,
-    created_unix_ms: u64,
-}
-
-impl ScheduleView {
-    /// Explains a failing schedule.
-    fn trouble(&self) -> Option<String> {
-        let why = match self.last_result.as_str() {
-            Some(why) if !why.is_empty() => why,
-            _ => {
-                "no snapclone took the task: is one running whose configuration has the repository?"
-            }
-        };
-        self.failing.then(|| {
-            format!("{}: task {} {}: {why}\n", self.volume, self.last_task, self.last_state)
-        })
-    }
-}
-
-impl From<m::Schedule> for ScheduleView {
-    fn from(s: m::Schedule) -> Self {
-        let (volumes, keep) = match Work::parse(&s.kind, &s.arguments) {
-            Ok(Work::Backup(task)) => (vec![task.volume], task.keep),
-            Ok(Work::Group(task)) => (task.volumes, task.keep),
-            _ => (vec![], None),
-        };
-        let keep = keep.unwrap_or_default();
-        Self {
-            volume: s.name,
-            volumes,
-            repository: s.repository,
-            every_seconds: s.every_ms / 1000,
-            keep_last: keep.last,
-            keep_hourly: keep.hourly,
-            keep_daily: keep.daily,
-            keep_weekly: keep.weekly,
-            last_due_unix_ms: s.last_due_unix_ms,
-            next_due_unix_ms: s.last_due_unix_ms.saturating_add(s.every_ms),
-            last_task: s.last_task,
-            last_state: s.last_state,
-            last_result: json_or_text(s.last_result),
-            failing: s.failing,
-            created_unix_ms: s.created_unix_ms,
-        }
-    }
+/// Explains a failing schedule.
+fn trouble(view: &ScheduleView) -> Option<String> {
+    let why = match view.last_result.as_str() {
+        Some(why) if !why.is_empty() => why,
+        _ => "no snapclone took the task: is one running whose configuration has the repository?",
+    };
+    let ScheduleView { volume, last_task, last_state, .. } = view;
+    view.failing.then(|| format!("{volume}: task {last_task} {last_state}: {why}\n"))
 }
 
 /// Parses a group name. The length limit leaves room to derive snapshot names from it.
@@ -298,7 +239,7 @@ async fn ls(context: &Context, mds: &Mds) -> Result<(), CliError> {
                 },
             ]);
         }
-        let troubles: String = list.iter().filter_map(ScheduleView::trouble).collect();
+        let troubles: String = list.iter().filter_map(trouble).collect();
         format!("{table}{troubles}{}", counted(list.len(), "schedule"))
     })
 }

@@ -39,9 +39,10 @@ mod retention;
 mod step;
 mod task;
 mod upkeep;
+mod views;
 mod watch;
 
-pub use api::{TokenRole, Tokens, TokensError, json_or_text, openapi_json};
+pub use api::{TokenRole, Tokens, TokensError, openapi_json};
 pub use config::{
     ApiConfig, ConfigError, ConfigProblem, CurveConfig, RepositoryConfig, SnapcloneConfig,
 };
@@ -53,5 +54,6 @@ pub use task::{
     BackupTask, GcTask, GroupTask, HydrateTask, InitTask, KINDS, OneTask, RestoreTask, TaskError,
     VerifyTask, Work,
 };
+pub use views::{BackupView, ScheduleView, TaskView, VolumeView};
 
 use step::step;

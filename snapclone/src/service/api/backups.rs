@@ -7,7 +7,7 @@ use super::answer::{Answer, Json};
 use super::input::{Body, Filter, Parted, after, cursor, name, page_limit, volume_path};
 use super::problem::{Problem, ProblemKind, ProblemView};
 use super::tasks::make;
-use super::views::{BackupView, PageView, RepositoriesView, TaskView};
+use super::views::{PageView, RepositoriesView};
 use super::{Api, Principal};
 use crate::error::RepoErrorKind;
 use crate::repository::Repository;
@@ -15,6 +15,7 @@ use crate::service::failure::{chain, not_opened};
 use crate::service::task::{
     ABANDON_AFTER_SECONDS, BackupTask, GcTask, OneTask, RestoreTask, VerifyTask, Work,
 };
+use crate::service::{BackupView, TaskView};
 use axum::Extension;
 use axum::extract::State;
 use axum::http::HeaderMap;

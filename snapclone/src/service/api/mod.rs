@@ -30,7 +30,6 @@ mod volumes;
 pub use openapi::openapi_json;
 pub(super) use router::router;
 pub use tokens::{TokenRole, Tokens, TokensError};
-pub use views::json_or_text;
 
 use self::problem::{Problem, ProblemKind};
 use super::metrics::ServiceFigures;

@@ -4,8 +4,9 @@
 use super::answer::{Answer, Json};
 use super::input::{Filter, Parted, after, cursor, page_limit, task_key};
 use super::problem::{Problem, ProblemKind, ProblemView};
-use super::views::{PageView, TaskView};
+use super::views::PageView;
 use super::{Api, Principal};
+use crate::service::TaskView;
 use crate::service::task::{KINDS, Work};
 use axum::extract::State;
 use axum::http::HeaderMap;

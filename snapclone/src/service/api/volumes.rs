@@ -4,8 +4,9 @@
 use super::answer::{Answer, Json};
 use super::input::{Body, Filter, Parted, after, cursor, name, page_limit, volume_path};
 use super::problem::{Problem, ProblemKind, ProblemView};
-use super::views::{PageView, SnapshotView, VolumeView};
+use super::views::{PageView, SnapshotView};
 use super::{Api, Principal, TokenRole};
+use crate::service::VolumeView;
 use axum::Extension;
 use axum::extract::State;
 use axum::http::StatusCode;

@@ -12,7 +12,7 @@
 //! client of a volume enforces them separately.
 
 use crate::attachment::Attachment;
-use crate::token_bucket::{Lane, ThrottleQueues};
+use crate::limits::token_bucket::{Lane, ThrottleQueues};
 use ogee_common::clock::{self, Instant};
 use ogee_common::qos::VolumeLimits;
 use smallvec::SmallVec;

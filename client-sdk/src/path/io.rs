@@ -1,21 +1,21 @@
-//! Validates one IO, splits it at chunk boundaries and runs the parts concurrently.
+//! Splits one IO at chunk boundaries and runs the parts concurrently on a [`ChunkDevice`].
 //!
-//! Called by `volume.rs`; `attempt.rs` sends each part. Invariants:
+//! Called by `volume.rs`. The plain device hands each part to `attempt.rs`. Invariants:
 //! - A request's payload is a slice of the caller's buffer, never a copy.
 //! - An IO with a single part is a plain future, without a `FuturesUnordered`.
 //! - All parts of a write finish even if one fails, so none is still running when the call returns.
 //! - A part counts against the session's limits while it is in flight.
 
 use crate::attachment::Attachment;
-use crate::attempt::{CopysetAction, DataPath, IoFailure, Request};
-use crate::block_device::{IoErrorKind, ReadData, ReadPiece};
+use crate::block_device::{IoErrorKind, Moment, ReadData, ReadPiece};
 use crate::cluster::NoSpacePolicy;
-use crate::gate::WriteTicket;
-use crate::layout::LayoutLookup;
 use crate::mds_client::MdsCallError;
+use crate::path::attempt::{CopysetAction, DataPath, IoFailure, Request};
+use crate::path::gate::WriteTicket;
+use crate::path::layout::LayoutLookup;
 use bytes::Bytes;
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use ogee_common::geometry::{ChunkSpan, chunk_spans, segment_of};
 use ogee_common::id::{ChunkIndex, CopysetId, SegmentIndex};
 use ogee_common::limits::{
@@ -24,8 +24,10 @@ use ogee_common::limits::{
 };
 use ogee_common::rng;
 use ogee_proto::MdsErrorKind;
+use ogee_proto::data::PageMapReply;
 use ogee_proto::mds::GetCopysetsRequest;
 use smallvec::SmallVec;
+use std::future::Future;
 use std::time::Duration;
 
 /// Checks that an IO is sector-aligned, inside the device and at most `len_max` bytes long.
@@ -55,149 +57,200 @@ pub(crate) enum Unplaced {
     Place,
 }
 
-impl DataPath<'_> {
-    /// Reads a validated range.
-    pub(crate) async fn read(&self, offset: u64, len: u32) -> Result<ReadData, IoFailure> {
-        let mut spans = chunk_spans(offset, u64::from(len), REQUEST_BYTES_MAX);
-        let Some(first) = spans.next() else { return Ok(ReadData::default()) };
-        if first.len == len {
-            let piece = self.read_span(first).await?;
-            return Ok(ReadData { pieces: smallvec::smallvec![piece] });
-        }
-        let mut parts: FuturesUnordered<_> = std::iter::once(first)
-            .chain(spans)
-            .enumerate()
-            .map(|(i, span)| async move { (i, self.read_span(span).await) })
-            .collect();
-        let mut pieces: SmallVec<[ReadPiece; 2]> =
-            smallvec::smallvec![ReadPiece::Zeros(0); parts.len()];
-        while let Some((i, piece)) = parts.next().await {
-            pieces[i] = piece?;
-        }
-        Ok(ReadData { pieces })
-    }
+/// IO on one span of a chunk whose copyset is known. [`DataPath`] is the plain device. A device on
+/// top of it may add data from elsewhere.
+pub(crate) trait ChunkDevice: Sync {
+    /// The plain device at the bottom.
+    fn plain(&self) -> DataPath<'_>;
 
-    async fn read_span(&self, span: ChunkSpan) -> Result<ReadPiece, IoFailure> {
-        let Some(copyset) = self.copyset(span.chunk, Unplaced::Fine).await? else {
-            return Ok(ReadPiece::Zeros(span.len));
-        };
-        if let Some(lazy) = self.lazy_at(span.chunk, span.offset) {
-            return Box::pin(self.read_thin(lazy, copyset, span)).await;
-        }
-        self.read_plain(copyset, span).await
-    }
+    fn read_span(&self, copyset: CopysetId, span: ChunkSpan) -> impl SpanIo<ReadPiece>;
 
-    /// Reads a span that needs no data from a backup.
-    pub(crate) async fn read_plain(
-        &self,
-        copyset: CopysetId,
-        span: ChunkSpan,
-    ) -> Result<ReadPiece, IoFailure> {
-        let _in_flight = self.session.admit(span.len).await;
-        let outcome =
-            self.run(&mut Request { copyset, span, action: CopysetAction::Read }, None).await?;
-        Ok(outcome.into_piece(span.len))
-    }
-
-    /// Writes to a validated range.
-    pub(crate) async fn write(
+    fn write_span(
         &self,
         ticket: &WriteTicket<'_>,
-        offset: u64,
+        copyset: CopysetId,
+        span: ChunkSpan,
         data: Bytes,
-    ) -> Result<(), IoFailure> {
-        let mut spans = chunk_spans(offset, data.len() as u64, REQUEST_BYTES_MAX);
-        let Some(first) = spans.next() else { return Ok(()) };
-        if first.len as usize == data.len() {
-            return self.write_span(ticket, first, data).await;
+    ) -> impl SpanIo<()>;
+
+    fn zero_span(
+        &self,
+        ticket: &WriteTicket<'_>,
+        copyset: CopysetId,
+        span: ChunkSpan,
+    ) -> impl SpanIo<()>;
+
+    /// The chunk's pages with data and with zeros, and those that may have changed `since`.
+    fn page_map(
+        &self,
+        copyset: CopysetId,
+        chunk: ChunkIndex,
+        since: Option<Moment>,
+    ) -> impl SpanIo<PageMapReply>;
+}
+
+/// The future of a [`ChunkDevice`]'s IO.
+pub(crate) trait SpanIo<T>: Future<Output = Result<T, IoFailure>> + Send {}
+impl<T, F: Future<Output = Result<T, IoFailure>> + Send> SpanIo<T> for F {}
+
+/// Reads a validated range.
+pub(crate) async fn read(
+    device: &impl ChunkDevice,
+    offset: u64,
+    len: u32,
+) -> Result<ReadData, IoFailure> {
+    let part = |span: ChunkSpan| async move {
+        match device.plain().copyset(span.chunk, Unplaced::Fine).await? {
+            Some(copyset) => device.read_span(copyset, span).await,
+            None => Ok(ReadPiece::Zeros(span.len)),
         }
-        let mut parts: FuturesUnordered<_> = std::iter::once(first)
-            .chain(spans)
-            .map(|span| {
-                let start =
-                    usize::try_from(span.buffer_offset).expect("an IO is bounded by IO_BYTES_MAX");
-                self.write_span(ticket, span, data.slice(start..start + span.len as usize))
-            })
-            .collect();
-        let mut result = Ok(());
-        while let Some(part) = parts.next().await {
-            result = result.and(part);
+    };
+    let mut spans = chunk_spans(offset, u64::from(len), REQUEST_BYTES_MAX);
+    let Some(first) = spans.next() else { return Ok(ReadData::default()) };
+    if first.len == len {
+        return Ok(ReadData { pieces: smallvec::smallvec![part(first).await?] });
+    }
+    let mut parts: FuturesUnordered<_> = std::iter::once(first)
+        .chain(spans)
+        .enumerate()
+        .map(|(i, span)| part(span).map(move |piece| (i, piece)))
+        .collect();
+    let mut pieces: SmallVec<[ReadPiece; 2]> =
+        smallvec::smallvec![ReadPiece::Zeros(0); parts.len()];
+    while let Some((i, piece)) = parts.next().await {
+        pieces[i] = piece?;
+    }
+    Ok(ReadData { pieces })
+}
+
+/// Writes to a validated range.
+pub(crate) async fn write(
+    device: &impl ChunkDevice,
+    ticket: &WriteTicket<'_>,
+    offset: u64,
+    data: Bytes,
+) -> Result<(), IoFailure> {
+    let part = |span: ChunkSpan, data: Bytes| async move {
+        let copyset = device.plain().place(span.chunk).await?;
+        device.write_span(ticket, copyset, span, data).await
+    };
+    let mut spans = chunk_spans(offset, data.len() as u64, REQUEST_BYTES_MAX);
+    let Some(first) = spans.next() else { return Ok(()) };
+    if first.len as usize == data.len() {
+        return part(first, data).await;
+    }
+    let mut parts: FuturesUnordered<_> = std::iter::once(first)
+        .chain(spans)
+        .map(|span| {
+            let start =
+                usize::try_from(span.buffer_offset).expect("an IO is bounded by IO_BYTES_MAX");
+            part(span, data.slice(start..start + span.len as usize))
+        })
+        .collect();
+    let mut result = Ok(());
+    while let Some(part) = parts.next().await {
+        result = result.and(part);
+    }
+    result
+}
+
+/// Zeroes a validated range. Unplaced segments already read as zeros and need no request. The MDS
+/// is still asked about them, so that a fenced client cannot succeed here (ADR 0014).
+pub(crate) async fn zero(
+    device: &impl ChunkDevice,
+    ticket: &WriteTicket<'_>,
+    offset: u64,
+    len: u64,
+) -> Result<(), IoFailure> {
+    let plain = device.plain();
+    let part = |span: ChunkSpan| async move {
+        device.zero_span(ticket, plain.place(span.chunk).await?, span).await
+    };
+    let mut parts = FuturesUnordered::new();
+    let mut result = Ok(());
+    let (mut at, end) = (offset, offset + len);
+    // The MDS has confirmed the segments below this index during this request.
+    let mut asked = SegmentIndex(0);
+    while at < end && result.is_ok() {
+        let chunk = chunk_at(at);
+        let segment = segment_of(chunk);
+        let stop = ((u64::from(segment.0) + 1) * SEGMENT_BYTES).min(end);
+        if matches!(plain.at.layout.lookup(chunk), LayoutLookup::At(_)) {
+            for span in chunk_spans(at, stop - at, ZERO_BYTES_MAX) {
+                if parts.len() >= ZERO_SPANS_PARALLEL {
+                    result = result.and(parts.next().await.unwrap_or(Ok(())));
+                }
+                parts.push(part(span));
+            }
+        } else if segment >= asked {
+            let segments = u32::try_from(end.div_ceil(SEGMENT_BYTES)).expect("volumes are bounded");
+            match plain.confirm_layout(segment, segments - segment.0).await {
+                Ok(behind) => asked = behind,
+                Err(failure) => result = Err(failure),
+            }
+            continue;
         }
-        result
+        at = stop;
+    }
+    while let Some(part) = parts.next().await {
+        result = result.and(part);
+    }
+    result
+}
+
+/// The chunk that holds a byte of a volume.
+pub(crate) fn chunk_at(offset: u64) -> ChunkIndex {
+    ChunkIndex(u32::try_from(offset / u64::from(CHUNK_BYTES)).expect("volumes are bounded"))
+}
+
+impl ChunkDevice for DataPath<'_> {
+    fn plain(&self) -> DataPath<'_> {
+        *self
+    }
+
+    async fn read_span(&self, copyset: CopysetId, span: ChunkSpan) -> Result<ReadPiece, IoFailure> {
+        let _in_flight = self.session.admit(span.len).await;
+        let mut request = Request { copyset, span, action: CopysetAction::Read };
+        Ok(self.run(&mut request, None).await?.into_piece(span.len))
     }
 
     async fn write_span(
         &self,
         ticket: &WriteTicket<'_>,
+        copyset: CopysetId,
         span: ChunkSpan,
         data: Bytes,
     ) -> Result<(), IoFailure> {
-        let Some(copyset) = self.copyset(span.chunk, Unplaced::Place).await? else {
-            return Err(IoErrorKind::ReadOnly.into());
-        };
-        if self.lazy_at(span.chunk, 0).is_some() {
-            Box::pin(self.make_present(copyset, &span)).await?;
-        }
         let _in_flight = self.session.admit(span.len).await;
         let mut request =
             Request { copyset, span, action: CopysetAction::write(span.offset, data) };
         self.run(&mut request, Some(&mut ticket.part())).await.map(drop)
     }
 
-    /// Zeroes a validated range. Unplaced segments already read as zeros and need no request. The
-    /// MDS is still asked about them, so that a fenced client cannot succeed here (ADR 0014).
-    pub(crate) async fn zero(
+    async fn zero_span(
         &self,
         ticket: &WriteTicket<'_>,
-        offset: u64,
-        len: u64,
+        copyset: CopysetId,
+        span: ChunkSpan,
     ) -> Result<(), IoFailure> {
-        let mut parts = FuturesUnordered::new();
-        let mut result = Ok(());
-        let (mut at, end) = (offset, offset + len);
-        // The MDS has confirmed the segments below this index during this request.
-        let mut asked = SegmentIndex(0);
-        while at < end && result.is_ok() {
-            let chunk = ChunkIndex(
-                u32::try_from(at / u64::from(CHUNK_BYTES)).expect("volumes are bounded"),
-            );
-            let segment = segment_of(chunk);
-            let stop = ((u64::from(segment.0) + 1) * SEGMENT_BYTES).min(end);
-            if matches!(self.at.layout.lookup(chunk), LayoutLookup::At(_)) {
-                for span in chunk_spans(at, stop - at, ZERO_BYTES_MAX) {
-                    if parts.len() >= ZERO_SPANS_PARALLEL {
-                        result = result.and(parts.next().await.unwrap_or(Ok(())));
-                    }
-                    parts.push(self.zero_span(ticket, span));
-                }
-            } else if segment >= asked {
-                let segments =
-                    u32::try_from(end.div_ceil(SEGMENT_BYTES)).expect("volumes are bounded");
-                match self.confirm_layout(segment, segments - segment.0).await {
-                    Ok(behind) => asked = behind,
-                    Err(failure) => result = Err(failure),
-                }
-                continue;
-            }
-            at = stop;
-        }
-        while let Some(part) = parts.next().await {
-            result = result.and(part);
-        }
-        result
+        self.send_zero(ticket, copyset, span, false).await
     }
 
-    async fn zero_span(&self, ticket: &WriteTicket<'_>, span: ChunkSpan) -> Result<(), IoFailure> {
-        let Some(copyset) = self.copyset(span.chunk, Unplaced::Place).await? else {
-            return Err(IoErrorKind::ReadOnly.into());
-        };
-        let masks = self.lazy_at(span.chunk, span.offset).is_some();
-        if masks {
-            Box::pin(self.make_present(copyset, &span)).await?;
-        }
-        let _in_flight = self.session.admit(0).await;
-        let mut request = Request { copyset, span, action: CopysetAction::Zero { masks } };
-        self.run(&mut request, Some(&mut ticket.part())).await.map(drop)
+    async fn page_map(
+        &self,
+        copyset: CopysetId,
+        chunk: ChunkIndex,
+        since: Option<Moment>,
+    ) -> Result<PageMapReply, IoFailure> {
+        let map = self.ask_pages(copyset, chunk, CopysetAction::PageMap(since)).await?;
+        Ok(map.unwrap_or_else(PageMapReply::unknown))
+    }
+}
+
+impl DataPath<'_> {
+    /// The copyset of a chunk that is about to be changed. Places its segment if necessary.
+    async fn place(self, chunk: ChunkIndex) -> Result<CopysetId, IoFailure> {
+        self.copyset(chunk, Unplaced::Place).await?.ok_or_else(|| IoErrorKind::ReadOnly.into())
     }
 
     /// Fetches up to `count` segments from `first` and confirms that this client is still the

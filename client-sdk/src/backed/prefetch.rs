@@ -1,7 +1,7 @@
 //! Prefetches the backup blocks that the guest is likely to read next: first the boot profile, in
-//! order, then the neighbours of recent reads.
+//! order, then the neighbours of recent reads. A second task pastes the blocks that reads fetched.
 //!
-//! `below.rs` starts one task per writable, lazily restored volume. The task pastes each block it
+//! `attach.rs` starts one task per writable, lazily restored volume. The task pastes each block it
 //! fetches, which saves the hydrator work and lets the cache stay small. It is best effort: reads
 //! and the hydrator cover any failure. It ends with the volume, or when the layer is complete.
 //!
@@ -10,22 +10,22 @@
 //! block that is in flight shares that fetch (`block_cache.rs`).
 
 use crate::attachment::Attachment;
-use crate::attempt::{DataPath, IoFailure};
-use crate::backup_layer::is_present;
-use crate::io::Unplaced;
-use crate::lazy::{BackupAnswer, LazyBackup};
-use crate::session::ClientSession;
-use futures_util::StreamExt;
+use crate::backed::device::BackedDevice;
+use crate::backed::fetch::{BackupAnswer, LazyBackup};
+use crate::backed::layer::is_present;
+use crate::path::attempt::{DataPath, IoFailure};
+use crate::path::io::{ChunkDevice, Unplaced, chunk_at};
+use crate::path::session::ClientSession;
 use futures_util::stream::FuturesUnordered;
-use ogee_common::id::ChunkIndex;
+use futures_util::{StreamExt, stream};
 use ogee_common::limits::{
-    CHUNK_BYTES, LAZY_AHEAD_PARALLEL, LAZY_AHEAD_YIELDING, LAZY_NEAR_MAX, LAZY_NEAR_SEQUENTIAL,
-    LAZY_PASTE_TIMEOUT,
+    LAZY_AHEAD_PARALLEL, LAZY_AHEAD_YIELDING, LAZY_NEAR_MAX, LAZY_NEAR_SEQUENTIAL,
+    LAZY_PASTE_TIMEOUT, LAZY_PASTES_PARALLEL,
 };
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, mpsc};
 
 /// Hints from a volume's reads to its prefetch task.
 #[derive(Debug, Default)]
@@ -118,21 +118,48 @@ async fn one(at: &Weak<Attachment>, lazy: &LazyBackup, session: &ClientSession, 
 }
 
 async fn fill(path: DataPath<'_>, lazy: &LazyBackup, block: u64) -> Result<(), IoFailure> {
-    let chunk = ChunkIndex(
-        u32::try_from(lazy.parent.block_start(block) / u64::from(CHUNK_BYTES))
-            .expect("volumes are bounded"),
-    );
+    let chunk = chunk_at(lazy.parent.block_start(block));
     let Some(copyset) = path.copyset(chunk, Unplaced::Fine).await? else { return Ok(()) };
-    let map = path.ask_page_map(copyset, chunk, None).await?;
+    let map = path.page_map(copyset, chunk, None).await?;
     if is_present(&lazy.parent, &map.data.union(&map.zero), block) {
         return Ok(());
     }
     match lazy.fetch(path.at, block).await? {
         BackupAnswer::Held(Some(content)) => {
-            path.paste(lazy, copyset, (block, &content), |_| true).await
+            BackedDevice { plain: path, backup: lazy }
+                .paste(copyset, (block, &content), |_| true)
+                .await
         }
         BackupAnswer::Held(None) | BackupAnswer::Complete => Ok(()),
     }
+}
+
+/// Pastes the blocks that reads have offered, while the volume is open.
+pub(crate) async fn paste_offers(
+    at: Weak<Attachment>,
+    backup: Weak<LazyBackup>,
+    session: Arc<ClientSession>,
+    mut offers: mpsc::Receiver<u64>,
+) {
+    let (at, backup, session) = (&at, &backup, &*session);
+    let paste_one = |block| async move {
+        let (Some(at), Some(backup)) = (at.upgrade(), backup.upgrade()) else { return };
+        let Some(Some(content)) = backup.cached(block) else { return };
+        let device = BackedDevice { plain: DataPath { at: &at, session }, backup: &backup };
+        let paste = async {
+            let chunk = chunk_at(backup.parent.block_start(block));
+            match device.plain.copyset(chunk, Unplaced::Fine).await? {
+                Some(copyset) => device.paste(copyset, (block, &content), |_| true).await,
+                None => Ok(()),
+            }
+        };
+        // The timeout stops a copyset without quorum from keeping an unused volume alive.
+        if !matches!(tokio::time::timeout(LAZY_PASTE_TIMEOUT, paste).await, Ok(Ok(()))) {
+            tracing::debug!(target: "datapath", block, "an offered block was not pasted");
+        }
+    };
+    let offers = stream::poll_fn(move |cx| offers.poll_recv(cx));
+    offers.for_each_concurrent(LAZY_PASTES_PARALLEL, paste_one).await;
 }
 
 #[cfg(test)]

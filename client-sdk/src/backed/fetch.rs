@@ -1,6 +1,6 @@
 //! Fetches blocks of the backup below an open volume and offers them for pasting.
 //!
-//! Created by `below.rs`, used by `thin.rs` and `ahead.rs`. Invariants:
+//! Created by `attach.rs`, used by `device.rs` and `prefetch.rs`. Invariants:
 //! - The source has verified all content. Volumes share content and fetches via `block_cache.rs`.
 //! - The front ends' IO in flight bounds the blocks in flight.
 //! - Offers are dropped when their queue is full; the hydrator pastes those blocks later.
@@ -19,13 +19,15 @@
 //! loses the record at once and its content later. So we ask for the record first and then for that
 //! layer. If it exists, so does the backup's layer below it, and no deletion removed the record.
 
-use crate::ahead::PrefetchHints;
 use crate::attachment::Attachment;
-use crate::attempt::IoFailure;
-use crate::backup::{BackupError, BackupErrorKind, BackupParent, BackupSource, BlockDigest};
-use crate::block_cache::{BlockCache, BlockKey};
+use crate::backed::block_cache::{BlockCache, BlockKey};
+use crate::backed::prefetch::PrefetchHints;
+use crate::backed::source::{
+    BackupError, BackupErrorKind, BackupParent, BackupSource, BlockDigest,
+};
 use crate::block_device::IoErrorKind;
 use crate::cluster::ClusterInner;
+use crate::path::attempt::IoFailure;
 use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{

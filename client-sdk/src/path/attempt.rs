@@ -10,14 +10,14 @@
 //! no earlier attempt can be applied after the new one.
 
 use crate::attachment::Attachment;
-use crate::block_device::{IoErrorKind, Moment, ReadPiece};
+use crate::block_device::{IoError, IoErrorKind, Moment, ReadPiece};
 use crate::cluster::NoSpacePolicy;
-use crate::gate::UnsettledAttempts;
-use crate::resolve::resolve;
-use crate::routing::{HintSource, LeaderTarget};
-use crate::session::{ClientSession, Connection};
+use crate::path::gate::UnsettledAttempts;
+use crate::path::resolve::resolve;
+use crate::path::routing::{HintSource, LeaderTarget};
+use crate::path::session::{ClientSession, Connection};
+use crate::path::verdict::{AttemptVerdict, judge, settle};
 use crate::stats::bump;
-use crate::verdict::{AttemptVerdict, judge, settle};
 use bytes::Bytes;
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::clock::{self, Instant};
@@ -47,6 +47,13 @@ const QUICK_RETRIES_MAX: u32 = 4;
 pub(crate) struct IoFailure {
     pub(crate) kind: IoErrorKind,
     pub(crate) source: Option<Box<dyn Error + Send + Sync>>,
+}
+
+impl IoFailure {
+    /// The error of the whole IO, which is `verb` on `len` bytes at `offset`.
+    pub(crate) fn during(self, verb: &'static str, offset: u64, len: u64) -> IoError {
+        IoError { kind: self.kind, verb, offset, len, source: self.source }
+    }
 }
 
 impl From<IoErrorKind> for IoFailure {

@@ -6,8 +6,8 @@
 //! MDS does not delay a round if the replicas are already known.
 
 use crate::cluster::ClusterInner;
-use crate::routing::{HintSource, LeaderTarget, ReplicaAddr};
-use crate::session::ClientSession;
+use crate::path::routing::{HintSource, LeaderTarget, ReplicaAddr};
+use crate::path::session::ClientSession;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ogee_common::clock;

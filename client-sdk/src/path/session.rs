@@ -31,7 +31,7 @@
 //! of an abandoned write (IO timeout, dropped future) stays unknown forever; `gate.rs` explains the
 //! effect on snapshots.
 
-use crate::routing::{LeaderTarget, ReplicaAddr};
+use crate::path::routing::{LeaderTarget, ReplicaAddr};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, ConnectionGeneration, CopysetId, SessionId};
 use ogee_common::limits::{INFLIGHT_BYTES_MAX, INFLIGHT_REQUESTS_MAX};

@@ -1,6 +1,6 @@
 //! Traits through which a lazily restored volume reads its missing pages from a backup.
 //!
-//! `snapclone` implements them, since it knows the formats, keys and servers. `lazy.rs` calls them
+//! `snapclone` implements them, since it knows the formats, keys and servers. `fetch.rs` calls them
 //! and adds caching and retries. Invariants: a source returns verified content or an error. Backups
 //! are immutable, so a block's content never changes.
 

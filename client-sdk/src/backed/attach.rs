@@ -1,21 +1,20 @@
 //! Validates and opens the backup below a newly attached volume, and starts its background tasks.
 //!
-//! Used by `volume.rs`; the IO is in `thin.rs`. Invariants: a grant is rejected unless its backup
+//! Used by `volume.rs`; the IO is in `device.rs`. Invariants: a grant is rejected unless its backup
 //! belongs to the bottom layer of its ancestry. If this process cannot read the backup, it does not
 //! attach. If it finds out only from the grant, it detaches before doing any IO.
 
-use crate::ahead;
 use crate::attachment::Attachment;
-use crate::backup::{BackupParent, UnknownRepository, can_read};
+use crate::backed::fetch::LazyBackup;
+use crate::backed::prefetch;
+use crate::backed::source::{BackupParent, UnknownRepository, can_read};
 use crate::cluster::Cluster;
-use crate::lazy::LazyBackup;
-use crate::session::ClientSession;
-use crate::thin;
+use crate::path::session::ClientSession;
 use crate::volume::OpenError;
 use ogee_common::id::VolumeId;
 use ogee_common::name::VolumeRef;
 use ogee_proto::mds::{AttachGrant, DetachVolumeRequest, StatVolumeRequest};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use tokio::sync::mpsc;
 
 /// The backup below an attach, and the queue of blocks offered for pasting.
@@ -75,15 +74,11 @@ impl AttachedBackup {
     /// Starts pasting offered blocks in a new session. Prefetches only for writers, which are
     /// guests; other clients read a volume once from start to end.
     pub(crate) fn start(self, at: &Arc<Attachment>, session: &ClientSession) {
-        let control = at.cluster.control();
-        let pasting =
-            control.spawn(thin::run_offers(Arc::downgrade(at), session.another(), self.offers));
-        let fetch = || control.spawn(ahead::run(Arc::downgrade(at), self.lazy, session.another()));
-        let fetching = (!at.is_read_only()).then(fetch);
-        at.tasks
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .extend(std::iter::once(pasting).chain(fetching));
+        let (weak, backup) = (Arc::downgrade(at), Arc::downgrade(&self.lazy));
+        at.spawn(prefetch::paste_offers(weak.clone(), backup, session.another(), self.offers));
+        if !at.is_read_only() {
+            at.spawn(prefetch::run(weak, self.lazy, session.another()));
+        }
     }
 }
 

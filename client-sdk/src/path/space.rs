@@ -4,9 +4,9 @@
 //! replica and excludes data kept only by a backup or by snapshots. It is not atomic with respect
 //! to concurrent writes. A failed query is an error, not a guess.
 
-use crate::attempt::{DataPath, IoFailure};
 use crate::block_device::Moment;
-use crate::io::Unplaced;
+use crate::path::attempt::{DataPath, IoFailure};
+use crate::path::io::{ChunkDevice, Unplaced};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_common::id::ChunkIndex;
 use ogee_common::limits::{
@@ -73,7 +73,7 @@ impl DataPath<'_> {
         since: Option<Moment>,
     ) -> Result<PageMapReply, IoFailure> {
         match self.copyset(chunk, Unplaced::Fine).await? {
-            Some(copyset) => self.ask_page_map(copyset, chunk, since).await,
+            Some(copyset) => self.page_map(copyset, chunk, since).await,
             None => Ok(PageMapReply {
                 data: ChunkPages::none(),
                 zero: ChunkPages::none(),

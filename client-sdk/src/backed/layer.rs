@@ -7,33 +7,26 @@
 //! counts, which holds pasted and flattened pages and is never touched by a merge.
 
 use crate::attachment::{AttachInfo, Attachment};
-use crate::attempt::{CopysetAction, DataPath, IoFailure, Request, RequestOutcome};
-use crate::backup::BackupParent;
+use crate::backed::source::BackupParent;
 use crate::block_device::{IoError, IoErrorKind};
 use crate::cluster::Cluster;
-use crate::gate::Gate;
-use crate::io::Unplaced;
-use crate::layout::LayoutCache;
-use crate::session::ClientSession;
-use crate::thin::paste_of;
-use crate::throttle::Throttle;
+use crate::path::attempt::{CopysetAction, DataPath, IoFailure};
+use crate::path::io::{Unplaced, chunk_at};
+use crate::path::layout::LayoutCache;
+use crate::path::pages::Paste;
+use crate::path::session::ClientSession;
 use bytes::Bytes;
-use ogee_common::geometry::ChunkSpan;
 use ogee_common::id::{AttachEpoch, ChunkIndex, CopysetId, VolumeId, VolumeSeq};
 use ogee_common::limits::{CHUNK_BYTES, PAGE_BYTES, SECTOR_BYTES};
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_proto::data::ChunkPages;
-use std::future::Future;
 use std::ops::Range;
-use std::sync::{Arc, OnceLock};
-use tokio::sync::watch;
+use std::sync::Arc;
 
 /// The lowest seq that a write can carry.
 const FIRST_SEQ: VolumeSeq = VolumeSeq(1);
 /// The seq of the base version, below all writes.
 const BASE_SEQ: VolumeSeq = VolumeSeq(0);
-/// A page map query counts as this many bytes in flight, for its reply.
-const ANSWER_BYTES: u32 = 4096;
 
 /// The hydrator's view of a lazily restored layer. Clones share the connections.
 #[derive(Debug, Clone)]
@@ -50,13 +43,13 @@ impl BackupLayer {
     /// Creates a view of `parent`'s layer in the cluster with this identity. Does no IO.
     #[must_use]
     pub fn new(cluster: &Cluster, identity: [u8; 16], parent: BackupParent) -> Self {
-        let first = Arc::new(Self::attachment(cluster, &parent, FIRST_SEQ));
-        let base = Arc::new(Self::attachment(cluster, &parent, BASE_SEQ));
+        let first = Self::attachment(cluster, &parent, FIRST_SEQ);
+        let base = Self::attachment(cluster, &parent, BASE_SEQ);
         let session = ClientSession::new(identity, cluster.0.config.network.clone());
         Self { parent, first, base, session }
     }
 
-    fn attachment(cluster: &Cluster, parent: &BackupParent, seq: VolumeSeq) -> Attachment {
+    fn attachment(cluster: &Cluster, parent: &BackupParent, seq: VolumeSeq) -> Arc<Attachment> {
         let path = VolumePath::parse(&format!("layer-{}", parent.layer.0))
             .expect("letters and digits are a name");
         let info = AttachInfo {
@@ -66,22 +59,8 @@ impl BackupLayer {
             epoch: AttachEpoch(0),
             sector_bytes: SECTOR_BYTES,
         };
-        Attachment {
-            cluster: cluster.0.clone(),
-            info,
-            chain: vec![],
-            lazy: None,
-            recorder: OnceLock::new(),
-            gate: Gate::new(seq),
-            throttle: Throttle::default(),
-            order: Arc::default(),
-            layout: LayoutCache::new(parent.layer, None),
-            fences: Default::default(),
-            size: watch::Sender::new(parent.size_bytes),
-            stats: Arc::default(),
-            resubscribe: Arc::default(),
-            tasks: Default::default(),
-        }
+        let layout = LayoutCache::new(parent.layer, None);
+        Attachment::new(cluster.0.clone(), info, vec![], layout, seq, parent.size_bytes)
     }
 
     /// The backup below the layer.
@@ -104,9 +83,7 @@ impl BackupLayer {
     /// `Gone` if the layer no longer exists; `TimedOut` according to the cluster's policy.
     pub async fn lacking(&self, block: u64) -> Result<Vec<u64>, IoError> {
         let blocks = self.neighbours(block);
-        let chunk = u32::try_from(self.parent.block_start(blocks.start) / u64::from(CHUNK_BYTES))
-            .expect("volumes are bounded");
-        let present = self.present(ChunkIndex(chunk)).await?;
+        let present = self.present(chunk_at(self.parent.block_start(blocks.start))).await?;
         Ok(blocks.filter(|block| !is_present(&self.parent, &present, *block)).collect())
     }
 
@@ -124,23 +101,12 @@ impl BackupLayer {
             let path = DataPath { at, session: &self.session };
             at.gate.check()?;
             let copyset = self.copyset(chunk).await?;
-            let _in_flight = self.session.admit(ANSWER_BYTES).await;
-            let span = ChunkSpan { chunk, offset: 0, len: CHUNK_BYTES, buffer_offset: 0 };
-            let mut request = Request { copyset, span, action: CopysetAction::Present };
-            match path.run(&mut request, None).await? {
-                RequestOutcome::PageMap(map) => Ok::<_, IoFailure>(map.data.union(&map.zero)),
-                RequestOutcome::Done | RequestOutcome::Read(_) | RequestOutcome::Thin(..) => {
-                    Err(IoErrorKind::InvalidInput.into())
-                }
-            }
+            let map = path.ask_pages(copyset, chunk, CopysetAction::Present).await?;
+            let map = map.ok_or(IoErrorKind::InvalidInput)?;
+            Ok(map.data.union(&map.zero))
         };
-        self.limited(
-            "look at",
-            u64::from(chunk.0) * u64::from(CHUNK_BYTES),
-            u64::from(CHUNK_BYTES),
-            ask,
-        )
-        .await
+        let len = u64::from(CHUNK_BYTES);
+        at.in_time(ask).await.map_err(|e| e.during("look at", u64::from(chunk.0) * len, len))
     }
 
     /// Pastes a backup block into the pages that the layer is missing.
@@ -150,18 +116,11 @@ impl BackupLayer {
     pub async fn paste(&self, block: u64, content: &Bytes) -> Result<(), IoError> {
         let start = self.parent.block_start(block);
         let paste = async {
-            let Some((chunk, pages, data)) = paste_of(start, content, |_| true) else {
-                return Ok(());
-            };
-            let copyset = self.copyset(chunk).await?;
-            let _in_flight =
-                self.session.admit(u32::try_from(data.len()).unwrap_or(u32::MAX)).await;
-            let span = ChunkSpan { chunk, offset: 0, len: CHUNK_BYTES, buffer_offset: 0 };
-            let action =
-                CopysetAction::Paste { layer: self.parent.layer, pages: Box::new(pages), data };
-            self.path().run(&mut Request { copyset, span, action }, None).await.map(drop)
+            let Some(paste) = Paste::new(start, content, |_| true) else { return Ok(()) };
+            let copyset = self.copyset(paste.chunk).await?;
+            self.path().paste(copyset, self.parent.layer, paste).await
         };
-        self.limited("paste", start, content.len() as u64, paste).await
+        self.base.in_time(paste).await.map_err(|e| e.during("paste", start, content.len() as u64))
     }
 
     fn path(&self) -> DataPath<'_> {
@@ -171,22 +130,6 @@ impl BackupLayer {
     /// Every segment of the backup was placed when the layer was made.
     async fn copyset(&self, chunk: ChunkIndex) -> Result<CopysetId, IoFailure> {
         self.path().copyset(chunk, Unplaced::Fine).await?.ok_or(IoErrorKind::InvalidInput.into())
-    }
-
-    async fn limited<T>(
-        &self,
-        verb: &'static str,
-        offset: u64,
-        len: u64,
-        io: impl Future<Output = Result<T, IoFailure>>,
-    ) -> Result<T, IoError> {
-        let done = match self.base.cluster.config.io_timeout {
-            None => io.await,
-            Some(limit) => {
-                tokio::time::timeout(limit, io).await.unwrap_or(Err(IoErrorKind::TimedOut.into()))
-            }
-        };
-        done.map_err(|IoFailure { kind, source }| IoError { kind, verb, offset, len, source })
     }
 }
 

@@ -5,7 +5,7 @@
 //! `NotReady` show neither, because a leader can lose its leadership or quorum after proposing.
 
 use crate::block_device::IoErrorKind;
-use crate::gate::UnsettledAttempts;
+use crate::path::gate::UnsettledAttempts;
 use ogee_common::id::VolumeSeq;
 use ogee_proto::data::{Redirect, Status};
 
@@ -98,7 +98,7 @@ mod tests {
         let seq = VolumeSeq(3);
         // Whether a write whose only attempt got this answer may still land.
         let may_land = |next: AttemptVerdict| {
-            let gate = crate::gate::Gate::new(seq);
+            let gate = crate::path::gate::Gate::new(seq);
             let ticket = gate.enter_write().now_or_never().expect("open").expect("running");
             let mut part = ticket.part();
             let before = part.sending(seq);
@@ -106,7 +106,7 @@ mod tests {
             drop(part);
             drop(ticket);
             gate.hold(1);
-            gate.drained(1).now_or_never() == Some(crate::gate::DrainOutcome::Never)
+            gate.drained(1).now_or_never() == Some(crate::path::gate::DrainOutcome::Never)
         };
         for status in Status::ALL {
             let unsure = matches!(

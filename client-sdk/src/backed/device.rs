@@ -1,0 +1,306 @@
+//! [`BackedDevice`]: shows the backup wherever the plain device has a missing page (`path/pages.rs`).
+//!
+//! Used by `volume.rs`. Invariants:
+//! - **A read takes effect when the chunkserver replies.** A page reported as missing had the
+//!   backup's content then. Writes and pastes during the fetch are ordered after the read.
+//! - **A missing page is never partially changed if the backup has data there.** The copyset would
+//!   treat the rest of the page as zeros. So a partial write or zeroing is sent only once the page
+//!   is known to be present, pasted, or zero in the backup. A present page stays present
+//!   (`ogee_chunkserver::store::paste`), whatever happens in between, including retries.
+//! - Zeroing sets `masks`. Otherwise a copyset with nothing below the pages would record nothing.
+//! - If the layer becomes complete, we ask the copyset again (`fetch.rs`) and never turn a stale
+//!   "missing" into zeros. A partial write needs no second check: by then the page is present, or
+//!   zero in the backup.
+//! - Reads never depend on pasting, so background pastes may fail or be dropped.
+
+use crate::backed::fetch::{BackupAnswer, LazyBackup};
+use crate::block_device::{Moment, ReadPiece};
+use crate::path::attempt::{DataPath, IoFailure};
+use crate::path::gate::WriteTicket;
+use crate::path::io::ChunkDevice;
+use crate::path::pages::Paste;
+use bytes::{Bytes, BytesMut};
+use ogee_common::geometry::ChunkSpan;
+use ogee_common::id::{ChunkIndex, CopysetId};
+use ogee_common::limits::{CHUNK_BYTES, PAGE_BYTES, PAGES_PER_ROW};
+use ogee_proto::data::PageMapReply;
+use std::ops::Range;
+
+/// First byte of a chunk in its volume.
+fn chunk_start(chunk: ChunkIndex) -> u64 {
+    u64::from(chunk.0) * u64::from(CHUNK_BYTES)
+}
+
+/// Pages that a range of a chunk covers in part: none, one or two. Pure.
+fn partial_pages(offset: u32, len: u32) -> impl Iterator<Item = u32> {
+    let end = offset + len;
+    let first = (!offset.is_multiple_of(PAGE_BYTES)).then_some(offset / PAGE_BYTES);
+    let last = (!end.is_multiple_of(PAGE_BYTES))
+        .then_some(end / PAGE_BYTES)
+        .filter(|page| Some(*page) != first);
+    first.into_iter().chain(last)
+}
+
+/// Byte ranges of the span, relative to it, whose pages are missing. Pure.
+fn missing_ranges(span: &ChunkSpan, missing: &[bool]) -> Vec<Range<usize>> {
+    let mut ranges: Vec<Range<usize>> = vec![];
+    let first = span.offset / PAGE_BYTES;
+    for (page, _) in (first..).zip(missing).filter(|(_, is_missing)| **is_missing) {
+        let start = (page * PAGE_BYTES).max(span.offset) - span.offset;
+        let end = ((page + 1) * PAGE_BYTES).min(span.offset + span.len) - span.offset;
+        match ranges.last_mut().filter(|last| last.end == start as usize) {
+            Some(last) => last.end = end as usize,
+            None => ranges.push(start as usize..end as usize),
+        }
+    }
+    ranges
+}
+
+/// Read data, copied only if missing pages must be filled in.
+enum FilledRead {
+    AsRead(ReadPiece),
+    Changed(BytesMut),
+}
+
+impl FilledRead {
+    fn put(&mut self, at: usize, bytes: &[u8]) {
+        if let Self::AsRead(piece) = self {
+            let buffer = match piece {
+                ReadPiece::Data(read) => BytesMut::from(&read[..]),
+                ReadPiece::Zeros(len) => BytesMut::zeroed(*len as usize),
+            };
+            *self = Self::Changed(buffer);
+        }
+        if let Self::Changed(buffer) = self {
+            buffer[at..at + bytes.len()].copy_from_slice(bytes);
+        }
+    }
+
+    fn into_piece(self) -> ReadPiece {
+        match self {
+            Self::AsRead(piece) => piece,
+            Self::Changed(buffer) => ReadPiece::Data(buffer.freeze()),
+        }
+    }
+}
+
+/// The plain device with a backup below it.
+#[derive(Clone, Copy)]
+pub(crate) struct BackedDevice<'a> {
+    pub(crate) plain: DataPath<'a>,
+    pub(crate) backup: &'a LazyBackup,
+}
+
+impl ChunkDevice for BackedDevice<'_> {
+    fn plain(&self) -> DataPath<'_> {
+        self.plain
+    }
+
+    async fn read_span(&self, copyset: CopysetId, span: ChunkSpan) -> Result<ReadPiece, IoFailure> {
+        if !self.reaches(span.chunk, span.offset) {
+            return self.plain.read_span(copyset, span).await;
+        }
+        let (piece, missing) = self.plain.read_sparse(copyset, span).await?;
+        let mut filled = FilledRead::AsRead(piece);
+        for range in missing_ranges(&span, &missing) {
+            if self.fill(&span, range, &mut filled).await? == BackupAnswer::Complete {
+                return self.plain.read_span(copyset, span).await;
+            }
+        }
+        Ok(filled.into_piece())
+    }
+
+    async fn write_span(
+        &self,
+        ticket: &WriteTicket<'_>,
+        copyset: CopysetId,
+        span: ChunkSpan,
+        data: Bytes,
+    ) -> Result<(), IoFailure> {
+        self.make_present(copyset, &span).await?;
+        self.plain.write_span(ticket, copyset, span, data).await
+    }
+
+    async fn zero_span(
+        &self,
+        ticket: &WriteTicket<'_>,
+        copyset: CopysetId,
+        span: ChunkSpan,
+    ) -> Result<(), IoFailure> {
+        let masks = self.reaches(span.chunk, span.offset);
+        if masks {
+            self.make_present(copyset, &span).await?;
+        }
+        self.plain.send_zero(ticket, copyset, span, masks).await
+    }
+
+    async fn page_map(
+        &self,
+        copyset: CopysetId,
+        chunk: ChunkIndex,
+        since: Option<Moment>,
+    ) -> Result<PageMapReply, IoFailure> {
+        // Check before fetching the map. If the layer became complete after the fetch, the map's
+        // holes would hide the pages pasted in between.
+        let reaches = self.reaches(chunk, 0);
+        let mut map = self.plain.page_map(copyset, chunk, since).await?;
+        if reaches && self.add_backup_pages(chunk, &mut map).await? == BackupAnswer::Complete {
+            return self.plain.page_map(copyset, chunk, since).await;
+        }
+        Ok(map)
+    }
+}
+
+impl BackedDevice<'_> {
+    /// Whether a byte of a chunk may be in the backup and nowhere else.
+    fn reaches(&self, chunk: ChunkIndex, offset: u32) -> bool {
+        self.backup.reaches(chunk_start(chunk) + u64::from(offset))
+    }
+
+    /// Fills one range of the span from the backup.
+    async fn fill(
+        &self,
+        span: &ChunkSpan,
+        range: Range<usize>,
+        filled: &mut FilledRead,
+    ) -> Result<BackupAnswer<()>, IoFailure> {
+        let parent = &self.backup.parent;
+        let start = chunk_start(span.chunk) + u64::from(span.offset);
+        let (mut at, end) =
+            (start + range.start as u64, (start + range.end as u64).min(parent.size_bytes));
+        while at < end {
+            let block = parent.block_of(at);
+            let stop = end.min(parent.block_start(block + 1));
+            let BackupAnswer::Held(content) = self.backup.block(self.plain.at, block).await? else {
+                return Ok(BackupAnswer::Complete);
+            };
+            if let Some(content) = content {
+                let within =
+                    |offset: u64| usize::try_from(offset).expect("spans and blocks are bounded");
+                let from = within(at - parent.block_start(block));
+                filled.put(within(at - start), &content[from..from + within(stop - at)]);
+                self.backup.offer(block);
+            }
+            at = stop;
+        }
+        Ok(BackupAnswer::Held(()))
+    }
+
+    /// Pastes any missing page that `span` covers only partially. Call it before changing the span.
+    async fn make_present(&self, copyset: CopysetId, span: &ChunkSpan) -> Result<(), IoFailure> {
+        for page in partial_pages(span.offset, span.len) {
+            if self.reaches(span.chunk, page * PAGE_BYTES) {
+                self.make_page_present(copyset, span.chunk, page).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn make_page_present(
+        &self,
+        copyset: CopysetId,
+        chunk: ChunkIndex,
+        page: u32,
+    ) -> Result<(), IoFailure> {
+        let span =
+            ChunkSpan { chunk, offset: page * PAGE_BYTES, len: PAGE_BYTES, buffer_offset: 0 };
+        let (_, missing) = self.plain.read_sparse(copyset, span).await?;
+        if missing.first() != Some(&true) {
+            return Ok(());
+        }
+        let at = chunk_start(chunk) + u64::from(span.offset);
+        let block = self.backup.parent.block_of(at);
+        // Zeros need no paste: the copyset treats a missing page as zeros.
+        let BackupAnswer::Held(Some(content)) = self.backup.block(self.plain.at, block).await?
+        else {
+            return Ok(());
+        };
+        self.paste(copyset, (block, &content), |p| p == page % PAGES_PER_ROW).await
+    }
+
+    /// Pastes the pages of a block that `wanted` selects by their index in the row.
+    pub(crate) async fn paste(
+        &self,
+        copyset: CopysetId,
+        (block, content): (u64, &Bytes),
+        wanted: impl Fn(u32) -> bool,
+    ) -> Result<(), IoFailure> {
+        let parent = &self.backup.parent;
+        match Paste::new(parent.block_start(block), content, wanted) {
+            Some(paste) => self.plain.paste(copyset, parent.layer, paste).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Marks missing pages as data where the backup may have data. `Complete` means that the layer
+    /// has since become complete, so `map` is stale.
+    async fn add_backup_pages(
+        &self,
+        chunk: ChunkIndex,
+        map: &mut PageMapReply,
+    ) -> Result<BackupAnswer<()>, IoFailure> {
+        let parent = &self.backup.parent;
+        let end = (chunk_start(chunk) + u64::from(CHUNK_BYTES)).min(parent.size_bytes);
+        for block in parent.block_of(chunk_start(chunk))..=parent.block_of(end - 1) {
+            let first = page_in_chunk(chunk, parent.block_start(block));
+            let pages = first
+                ..page_in_chunk(
+                    chunk,
+                    parent.block_start(block + 1).min(end.next_multiple_of(u64::from(PAGE_BYTES))),
+                );
+            let is_missing =
+                |map: &PageMapReply, page| !map.data.contains(page) && !map.zero.contains(page);
+            if !pages.clone().any(|page| is_missing(map, page)) {
+                continue;
+            }
+            let BackupAnswer::Held(holds_data) =
+                self.backup.holds_data(self.plain.at, block).await?
+            else {
+                return Ok(BackupAnswer::Complete);
+            };
+            for page in pages.filter(|_| holds_data) {
+                if is_missing(map, page) {
+                    map.data.insert(page);
+                }
+            }
+        }
+        Ok(BackupAnswer::Held(()))
+    }
+}
+
+/// Converts a volume offset inside `chunk`, or at its end, to a page index.
+fn page_in_chunk(chunk: ChunkIndex, offset: u64) -> u32 {
+    u32::try_from((offset - chunk_start(chunk)) / u64::from(PAGE_BYTES))
+        .expect("a chunk has few pages")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn span(offset: u32, len: u32) -> ChunkSpan {
+        ChunkSpan { chunk: ChunkIndex(0), offset, len, buffer_offset: 0 }
+    }
+
+    #[test]
+    fn pages_that_are_covered_in_part() {
+        let pages = |offset, len| partial_pages(offset, len).collect::<Vec<_>>();
+        assert!(pages(0, 4096).is_empty() && pages(8192, 1 << 20).is_empty());
+        assert_eq!(pages(512, 512), [0], "one page, both ends");
+        assert_eq!(pages(512, 3584), [0]);
+        assert_eq!(pages(4096, 512), [1]);
+        assert_eq!(pages(512, 4096), [0, 1]);
+        assert_eq!(pages(3584, 8192 + 1024), [0, 3]);
+    }
+
+    #[test]
+    fn missing_pages_are_cut_to_the_span_and_joined() {
+        assert_eq!(missing_ranges(&span(512, 8192), &[true, false, true]), [0..3584, 7680..8192]);
+        assert_eq!(
+            missing_ranges(&span(4096, 12288), &[true, true, false]).first(),
+            Some(&(0..8192))
+        );
+        assert_eq!(missing_ranges(&span(4096, 12288), &[true, true, false]).len(), 1);
+        assert!(missing_ranges(&span(0, 4096), &[false]).is_empty());
+    }
+}

@@ -1,0 +1,136 @@
+//! Reports which pages of a volume hold data, and which may have changed since an earlier moment.
+//!
+//! Called by `volume.rs`. Unplaced segments are holes; every other chunk costs one page map query.
+//! Invariants: a result starts at the requested offset, has no gaps, and may end early
+//! (`EXTENT_CHUNKS_MAX`). Unknown ranges count as changed data. Chunks are queried in parallel only
+//! while the first extent continues, so a short first extent costs one or two queries.
+
+use crate::block_device::{Extent, ExtentKind, Moment};
+use crate::path::attempt::IoFailure;
+use crate::path::io::{ChunkDevice, Unplaced, chunk_at};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use ogee_common::geometry::{ChunkSpan, chunk_spans, segment_of};
+use ogee_common::limits::{
+    CHUNK_BYTES, EXTENT_CHUNKS_MAX, EXTENT_CHUNKS_PARALLEL, EXTENT_SEGMENTS_MAX, PAGE_BYTES,
+    SEGMENT_BYTES,
+};
+use ogee_proto::data::{ChunkPages, PageMapReply};
+
+/// A list of extents that merges neighbours of the same kind.
+#[derive(Debug, Default)]
+struct ExtentList(Vec<Extent>);
+
+impl ExtentList {
+    fn push(&mut self, len: u64, kind: ExtentKind, changed: bool) {
+        match self.0.last_mut().filter(|last| last.kind == kind && last.changed == changed) {
+            Some(last) => last.len += len,
+            None => self.0.push(Extent { len, kind, changed }),
+        }
+    }
+
+    /// Appends a span of the chunk that `map` describes. Unless `is_compared`, it counts as
+    /// changed.
+    fn push_span(&mut self, span: &ChunkSpan, map: &PageMapReply, is_compared: bool) {
+        let all = ChunkPages::all();
+        let changed = map.changed.as_ref().filter(|_| is_compared).unwrap_or(&all);
+        let (mut at, end) = (span.offset, span.offset + span.len);
+        while at < end {
+            let page = at / PAGE_BYTES;
+            let stop = end.min((page + 1) * PAGE_BYTES);
+            let kind = match (map.data.contains(page), map.zero.contains(page)) {
+                (true, _) => ExtentKind::Data,
+                (false, true) => ExtentKind::Zero,
+                (false, false) => ExtentKind::Hole,
+            };
+            self.push(u64::from(stop - at), kind, changed.contains(page));
+            at = stop;
+        }
+    }
+}
+
+/// Extents from the start of a validated range. They may not cover all of it.
+pub(crate) async fn extents(
+    device: &impl ChunkDevice,
+    offset: u64,
+    len: u64,
+    since: Option<Moment>,
+) -> Result<Vec<Extent>, IoFailure> {
+    let plain = device.plain();
+    let since = since.filter(|moment| plain.at.can_compare(*moment));
+    let mut runs = ExtentList::default();
+    let (mut at, end) = (offset, offset + len);
+    let (mut segments, mut chunks, mut ahead) = (0, 0, 1);
+    while at < end
+        && runs.0.len() < 2
+        && segments < EXTENT_SEGMENTS_MAX
+        && chunks < EXTENT_CHUNKS_MAX
+    {
+        let chunk = chunk_at(at);
+        let segment_end = end.min((u64::from(segment_of(chunk).0) + 1) * SEGMENT_BYTES);
+        if plain.copyset(chunk, Unplaced::Fine).await?.is_none() {
+            runs.push(segment_end - at, ExtentKind::Hole, since.is_none());
+            (at, segments) = (segment_end, segments + 1);
+            continue;
+        }
+        let stop = segment_end.min((u64::from(chunk.0) + ahead as u64) * u64::from(CHUNK_BYTES));
+        let ask = |span: ChunkSpan| async move {
+            let map = match plain.copyset(span.chunk, Unplaced::Fine).await? {
+                Some(copyset) => device.page_map(copyset, span.chunk, since).await?,
+                None => PageMapReply::unknown(),
+            };
+            Ok::<_, IoFailure>((span, map))
+        };
+        let maps = stream::iter(chunk_spans(at, stop - at, CHUNK_BYTES))
+            .map(ask)
+            .buffered(EXTENT_CHUNKS_PARALLEL);
+        let maps: Vec<(ChunkSpan, PageMapReply)> = maps.try_collect().await?;
+        maps.iter().for_each(|(span, map)| runs.push_span(span, map, since.is_some()));
+        (at, chunks, ahead) = (stop, chunks + maps.len(), EXTENT_CHUNKS_PARALLEL.min(ahead * 2));
+    }
+    Ok(runs.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ogee_common::id::ChunkIndex;
+
+    fn pages(row: u8, first_byte: u8) -> ChunkPages {
+        let mut set = ChunkPages::none();
+        let mut bytes = [0; 32];
+        bytes[0] = first_byte;
+        set.set_row(row, &bytes);
+        set
+    }
+
+    #[test]
+    fn extents_are_cut_at_pages_and_joined_where_they_are_alike() {
+        // Pages 0 and 1 data, 2 zero, then nothing; 1 and 2 changed.
+        let map = PageMapReply {
+            data: pages(0, 0b011),
+            zero: pages(0, 0b100),
+            changed: Some(pages(0, 0b110)),
+        };
+        let span = |offset, len| ChunkSpan { chunk: ChunkIndex(0), offset, len, buffer_offset: 0 };
+        let told = |span: ChunkSpan, is_compared| {
+            let mut runs = ExtentList::default();
+            runs.push_span(&span, &map, is_compared);
+            runs.0.into_iter().map(|e| (e.len, e.kind, e.changed)).collect::<Vec<_>>()
+        };
+        use ExtentKind::{Data, Hole, Zero};
+        assert_eq!(
+            told(span(512, CHUNK_BYTES - 512), true),
+            [
+                (3584, Data, false),
+                (4096, Data, true),
+                (4096, Zero, true),
+                (u64::from(CHUNK_BYTES) - 12288, Hole, false)
+            ]
+        );
+        assert_eq!(told(span(0, 8192), false), [(8192, Data, true)], "nothing was compared");
+        let silent = PageMapReply { changed: None, ..map.clone() };
+        let mut runs = ExtentList::default();
+        runs.push_span(&span(8192, 8192), &silent, true);
+        assert!(runs.0.iter().all(|e| e.changed), "{runs:?}");
+    }
+}

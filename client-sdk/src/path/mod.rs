@@ -1,0 +1,23 @@
+//! The plain device: the way of an IO from [`crate::Volume`] to the leader of a copyset.
+//!
+//! ```text
+//!  gate ──> write_order ──> io ──────────> attempt ────────────> session
+//!  holds    overlaps        splits it      sends and retries     connections
+//!                           └ layout       ├ fence, verdict
+//!                                          └ routing, resolve
+//! ```
+//! Nothing here reads a backup; [`crate::backed`] lies on top.
+
+pub(crate) mod attempt;
+pub(crate) mod extents;
+pub(crate) mod fence;
+pub(crate) mod gate;
+pub(crate) mod io;
+pub(crate) mod layout;
+pub(crate) mod pages;
+pub(crate) mod resolve;
+pub(crate) mod routing;
+pub(crate) mod session;
+pub(crate) mod space;
+pub(crate) mod verdict;
+pub(crate) mod write_order;

@@ -1,0 +1,128 @@
+//! Requests of the plain device that deal with *missing* pages: those that no version of the layer
+//! or its ancestors has as data or zeros. A plain read returns zeros for them.
+//!
+//! A device on top uses these to show other data there, and to store it. Invariant: a paste fills
+//! only missing pages and changes nothing else, so it needs no fence, no seq and no write ticket.
+
+use crate::block_device::ReadPiece;
+use crate::path::attempt::{CopysetAction, DataPath, IoFailure, Request, RequestOutcome};
+use crate::path::gate::WriteTicket;
+use crate::path::io::chunk_at;
+use bytes::{Bytes, BytesMut};
+use ogee_common::geometry::ChunkSpan;
+use ogee_common::id::{ChunkIndex, CopysetId, LayerId};
+use ogee_common::limits::{CHUNK_BYTES, PAGE_BYTES, PAGES_PER_ROW};
+use ogee_proto::data::{PageMapReply, PastePages};
+
+/// A page map query counts as this many bytes in flight, for its reply.
+const PAGE_MAP_BYTES: u32 = 4096;
+
+const fn whole(chunk: ChunkIndex) -> ChunkSpan {
+    ChunkSpan { chunk, offset: 0, len: CHUNK_BYTES, buffer_offset: 0 }
+}
+
+/// Data for the missing pages of one row of a chunk.
+pub(crate) struct Paste {
+    pub(crate) chunk: ChunkIndex,
+    pages: PastePages,
+    data: Bytes,
+}
+
+impl Paste {
+    /// The pages of `content` that `wanted` selects by their index in the row, or `None` if there
+    /// are none. `start` is the content's offset in the volume.
+    pub(crate) fn new(start: u64, content: &Bytes, wanted: impl Fn(u32) -> bool) -> Option<Self> {
+        let first = u32::try_from(start % u64::from(CHUNK_BYTES) / u64::from(PAGE_BYTES))
+            .expect("a chunk has few pages");
+        let row = u8::try_from(first / PAGES_PER_ROW).expect("a chunk has few rows");
+        let mut content = content.clone();
+        let padded_len = content.len().next_multiple_of(PAGE_BYTES as usize);
+        if padded_len > content.len() {
+            let mut padded = BytesMut::from(&content[..]);
+            padded.resize(padded_len, 0);
+            content = padded.freeze();
+        }
+        let (pages, data) = PastePages::of(row, first % PAGES_PER_ROW, &content, wanted);
+        (!pages.is_empty()).then_some(Self { chunk: chunk_at(start), pages, data })
+    }
+}
+
+impl DataPath<'_> {
+    /// Reads a span, and tells for each of its pages whether it is missing.
+    pub(crate) async fn read_sparse(
+        &self,
+        copyset: CopysetId,
+        span: ChunkSpan,
+    ) -> Result<(ReadPiece, Vec<bool>), IoFailure> {
+        let _in_flight = self.session.admit(span.len).await;
+        let mut request = Request { copyset, span, action: CopysetAction::ReadThin };
+        Ok(match self.run(&mut request, None).await? {
+            RequestOutcome::Thin(piece, missing) => (piece, missing),
+            other => (other.into_piece(span.len), vec![]),
+        })
+    }
+
+    /// Zeroes a span. Unless it `masks`, missing pages may stay missing.
+    pub(crate) async fn send_zero(
+        &self,
+        ticket: &WriteTicket<'_>,
+        copyset: CopysetId,
+        span: ChunkSpan,
+        masks: bool,
+    ) -> Result<(), IoFailure> {
+        let _in_flight = self.session.admit(0).await;
+        let mut request = Request { copyset, span, action: CopysetAction::Zero { masks } };
+        self.run(&mut request, Some(&mut ticket.part())).await.map(drop)
+    }
+
+    /// Fills those pages of `layer` that are still missing.
+    pub(crate) async fn paste(
+        &self,
+        copyset: CopysetId,
+        layer: LayerId,
+        Paste { chunk, pages, data }: Paste,
+    ) -> Result<(), IoFailure> {
+        let _in_flight = self.session.admit(u32::try_from(data.len()).unwrap_or(u32::MAX)).await;
+        let action = CopysetAction::Paste { layer, pages: Box::new(pages), data };
+        self.run(&mut Request { copyset, span: whole(chunk), action }, None).await.map(drop)
+    }
+
+    /// Sends an `action` whose reply is a page map.
+    pub(crate) async fn ask_pages(
+        &self,
+        copyset: CopysetId,
+        chunk: ChunkIndex,
+        action: CopysetAction,
+    ) -> Result<Option<PageMapReply>, IoFailure> {
+        let _in_flight = self.session.admit(PAGE_MAP_BYTES).await;
+        Ok(match self.run(&mut Request { copyset, span: whole(chunk), action }, None).await? {
+            RequestOutcome::PageMap(map) => Some(*map),
+            RequestOutcome::Done | RequestOutcome::Read(_) | RequestOutcome::Thin(..) => None,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_block_becomes_pages_of_its_row() {
+        let content = Bytes::from([vec![1; 4096], vec![0; 4096], vec![2; 100]].concat());
+        let start = (5 << 24) + (3 << 20) + (256 << 10);
+        let Paste { chunk, pages, data } = Paste::new(start, &content, |_| true).expect("pages");
+        assert_eq!((chunk, pages.row, pages.crcs.len()), (ChunkIndex(5), 3, 2));
+        assert_eq!(
+            (pages.data[8], pages.zero[8]),
+            (0b101, 0b010),
+            "64 pages are 8 bytes of the set"
+        );
+        assert!(
+            pages.matches(&data) && data[4096 + 99] == 2 && data[4096 + 100] == 0,
+            "the last page is filled up with zeros"
+        );
+        let one = Paste::new(start, &content, |page| page == 65).expect("a page");
+        assert_eq!((one.pages.zero[8], one.data.len()), (0b010, 0));
+        assert!(Paste::new(start, &content, |_| false).is_none());
+    }
+}

@@ -1,0 +1,237 @@
+//! Volumes, backups, tasks and schedules as JSON, for both the REST API and `ogee --json`. Sizes
+//! are in bytes, times in milliseconds since 1970 (0 means not yet). No IO.
+
+use crate::index::Index;
+use crate::service::task::Work;
+use ogee_proto::mds as m;
+use serde::Serialize;
+use serde_json::Value;
+use utoipa::ToSchema;
+
+/// A volume.
+#[derive(Debug, Clone, Serialize, ToSchema)]
+#[schema(as = Volume)]
+pub struct VolumeView {
+    /// The volume's id.
+    pub id: u64,
+    /// The volume's path.
+    pub path: String,
+    /// The owner, who may delete the volume. If empty, anyone may.
+    pub owner: String,
+    /// The volume's size.
+    pub size_bytes: u64,
+    /// When it was created.
+    pub created_unix_ms: u64,
+    /// The `volume@snapshot` it was cloned from, as named at the time, or empty.
+    pub parent: String,
+    /// Number of ancestor layers; 0 if it has no parent.
+    pub depth: u32,
+    /// Number of snapshots.
+    pub snapshots: u32,
+    /// Whether a client has it attached for writing.
+    pub attached: bool,
+    /// Completed parts of the current flatten.
+    pub flatten_done: u32,
+    /// Total parts of the current flatten; 0 if none is running.
+    pub flatten_total: u32,
+}
+
+impl From<m::Volume> for VolumeView {
+    fn from(v: m::Volume) -> Self {
+        Self {
+            id: v.id,
+            path: v.path,
+            owner: v.owner,
+            size_bytes: v.size_bytes,
+            created_unix_ms: v.created_unix_ms,
+            parent: v.parent,
+            depth: v.depth,
+            snapshots: v.snapshots,
+            attached: v.attached,
+            flatten_done: v.flatten_done,
+            flatten_total: v.flatten_total,
+        }
+    }
+}
+
+/// A backup in a repository.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = Backup)]
+pub struct BackupView {
+    /// The backup's id, 16 hexadecimal digits.
+    pub backup: String,
+    /// The path that the volume had.
+    pub volume: String,
+    /// The snapshot that was copied.
+    pub snapshot: String,
+    /// Counts the backups of the volume.
+    pub generation: u64,
+    /// The cluster it comes from.
+    pub cluster: String,
+    /// The volume's id in that cluster.
+    pub volume_id: u64,
+    /// When the snapshot was taken.
+    pub snapshot_unix_ms: u64,
+    /// When the backup was made.
+    pub made_unix_ms: u64,
+    /// The volume's size at the time of the snapshot.
+    pub size_bytes: u64,
+    /// Bytes of blocks that hold data.
+    pub data_bytes: u64,
+    /// Bytes that this backup added to the repository.
+    pub new_bytes: u64,
+    /// Size of the added data after compression.
+    pub stored_bytes: u64,
+    /// Bytes of one block.
+    pub block_bytes: u32,
+    /// Merkle root of the content, hexadecimal.
+    pub root: String,
+}
+
+impl From<Index> for BackupView {
+    fn from(i: Index) -> Self {
+        Self {
+            backup: i.id,
+            volume: i.volume,
+            snapshot: i.snapshot,
+            generation: i.generation,
+            cluster: i.cluster,
+            volume_id: i.volume_id,
+            snapshot_unix_ms: i.snapshot_unix_ms,
+            made_unix_ms: i.made_unix_ms,
+            size_bytes: i.size_bytes,
+            data_bytes: i.data_bytes,
+            new_bytes: i.new_bytes,
+            stored_bytes: i.stored_bytes,
+            block_bytes: i.block_bytes,
+            root: i.root,
+        }
+    }
+}
+
+/// A task.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = Task)]
+pub struct TaskView {
+    /// The task's id.
+    pub task: u64,
+    /// `backup`, `group`, `restore`, `hydrate`, `remove`, `verify`, `gc` or `init`.
+    pub kind: String,
+    /// The repository's name.
+    pub repository: String,
+    /// The arguments, which depend on the kind.
+    #[schema(value_type = Object)]
+    pub arguments: Value,
+    /// `queued`, `running`, `cancelling`, `done`, `failed` or `cancelled`.
+    pub state: String,
+    /// The instance that took it last, 16 hexadecimal digits; empty if none has.
+    pub owner: String,
+    /// How many times an instance has taken the task.
+    pub takes: u64,
+    /// Bytes processed so far.
+    pub done_bytes: u64,
+    /// Total bytes to process; 0 if unknown.
+    pub total_bytes: u64,
+    /// The result object, or an error message.
+    #[schema(value_type = Object)]
+    pub result: Value,
+    /// When it was created.
+    pub created_unix_ms: u64,
+    /// When an instance first took it.
+    pub started_unix_ms: u64,
+    /// When it ended.
+    pub ended_unix_ms: u64,
+}
+
+/// Parses `text` as JSON, falling back to a string.
+fn json_or_text(text: String) -> Value {
+    serde_json::from_str(&text).unwrap_or(Value::String(text))
+}
+
+impl From<m::ServiceTask> for TaskView {
+    fn from(t: m::ServiceTask) -> Self {
+        Self {
+            task: t.id,
+            kind: t.kind,
+            repository: t.repository,
+            arguments: json_or_text(t.arguments),
+            state: t.state,
+            owner: if t.owner == 0 { String::new() } else { format!("{:016x}", t.owner) },
+            takes: t.fence,
+            done_bytes: t.done,
+            total_bytes: t.total,
+            result: json_or_text(t.result),
+            created_unix_ms: t.created_unix_ms,
+            started_unix_ms: t.started_unix_ms,
+            ended_unix_ms: t.ended_unix_ms,
+        }
+    }
+}
+
+/// A schedule of periodic backups.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = Schedule)]
+pub struct ScheduleView {
+    /// The volume's path, or the group's name.
+    pub volume: String,
+    /// The volumes to back up. A group's volumes share one cut.
+    pub volumes: Vec<String>,
+    /// The repository's name.
+    pub repository: String,
+    /// Seconds between two backups.
+    pub every_seconds: u64,
+    /// Number of newest backups to keep.
+    pub keep_last: u32,
+    /// Number of hours for which to keep the newest backup.
+    pub keep_hourly: u32,
+    /// Number of days for which to keep the newest backup.
+    pub keep_daily: u32,
+    /// Number of weeks for which to keep the newest backup.
+    pub keep_weekly: u32,
+    /// Upload limit in bytes per second; 0 means no limit.
+    pub throttle: u64,
+    /// When the last backup was due.
+    pub last_due_unix_ms: u64,
+    /// When the next backup is due.
+    pub next_due_unix_ms: u64,
+    /// The last backup's task; 0 if there is none yet.
+    pub last_task: u64,
+    /// The state of that task; empty if its record is gone.
+    pub last_state: String,
+    /// The result object of that task, or an error message.
+    #[schema(value_type = Object)]
+    pub last_result: Value,
+    /// The last task failed, or no instance took it before the next one was due.
+    pub failing: bool,
+    /// When the schedule was created.
+    pub created_unix_ms: u64,
+}
+
+impl From<m::Schedule> for ScheduleView {
+    fn from(s: m::Schedule) -> Self {
+        let (volumes, keep, throttle) = match Work::parse(&s.kind, &s.arguments) {
+            Ok(Work::Backup(task)) => (vec![task.volume], task.keep, task.throttle),
+            Ok(Work::Group(task)) => (task.volumes, task.keep, task.throttle),
+            _ => (vec![], None, 0),
+        };
+        let keep = keep.unwrap_or_default();
+        Self {
+            volume: s.name,
+            volumes,
+            repository: s.repository,
+            every_seconds: s.every_ms / 1000,
+            keep_last: keep.last,
+            keep_hourly: keep.hourly,
+            keep_daily: keep.daily,
+            keep_weekly: keep.weekly,
+            throttle,
+            last_due_unix_ms: s.last_due_unix_ms,
+            next_due_unix_ms: s.last_due_unix_ms.saturating_add(s.every_ms),
+            last_task: s.last_task,
+            last_state: s.last_state,
+            last_result: json_or_text(s.last_result),
+            failing: s.failing,
+            created_unix_ms: s.created_unix_ms,
+        }
+    }
+}
