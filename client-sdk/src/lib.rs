@@ -2,8 +2,8 @@
 //! [`BlockDevice`] trait that front ends are written against.
 //!
 //! Used by vhost-blk, nbd, snapclone and the command line. `docs/internals/invariants.md` lists the
-//! invariants. The arguments for them are in `path/session.rs` (order of retries), `path/gate.rs` (exact
-//! snapshots), `path/fence.rs` (one writer) and `limits/token_bucket.rs` (limits).
+//! invariants. The arguments for them are in `path/session.rs` (order of retries), `path/gate.rs`
+//! (exact snapshots), `path/fence.rs` (one writer) and `limits/token_bucket.rs` (limits).
 
 mod attachment;
 mod backed;

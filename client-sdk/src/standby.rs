@@ -11,9 +11,10 @@
 //!   Standby ─────────────────► Attached
 //! ```
 //!
-//! Invariants: IO before the grant fails with [`IoErrorKind::Closed`], so the fence (`path/fence.rs`)
-//! covers every IO. Only immutable state (placements) carries over from the read-only attach. The
-//! caller decides when the other process is done (docs/adr/0015-upgrade-without-reconnection.md).
+//! Invariants: IO before the grant fails with [`IoErrorKind::Closed`], so the fence
+//! (`path/fence.rs`) covers every IO. Only immutable state (placements) carries over from the
+//! read-only attach. The caller decides when the other process is done
+//! (docs/adr/0015-upgrade-without-reconnection.md).
 
 use crate::block_device::{
     BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, Moment, ReadData,

@@ -1,9 +1,9 @@
 //! An open volume: attach, IO through handles, detach.
 //!
 //! A write from a front end passes through [`Volume`] (limits, checks, ticket, order, statistics)
-//! -> `path/io.rs` (split by chunk, placement) -> `path/attempt.rs` (fence, leader, retries) -> `path/session.rs`
-//! (connection). Invariants: no IO is sent after the detach request. All handles of a volume share
-//! its lifecycle, seq and statistics, but each has its own connections.
+//! -> `path/io.rs` (split by chunk, placement) -> `path/attempt.rs` (fence, leader, retries) ->
+//! `path/session.rs` (connection). Invariants: no IO is sent after the detach request. All handles
+//! of a volume share its lifecycle, seq and statistics, but each has its own connections.
 
 use crate::attachment::{AttachInfo, Attachment};
 use crate::backed::attach::{self as backup_attach, AttachedBackupError};

@@ -1,4 +1,4 @@
-//! An LRU cache of backup blocks, shared by all volumes of a [`crate::Cluster`]. Used by `fetch.rs`.
+//! An LRU cache of backup blocks, shared by all volumes of a [`crate::Cluster`].
 //!
 //! Blocks are keyed by repository and digest, so volumes share equal blocks, even across backups.
 //! Invariants:

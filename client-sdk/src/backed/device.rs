@@ -1,6 +1,6 @@
-//! [`BackedDevice`]: shows the backup wherever the plain device has a missing page (`path/pages.rs`).
+//! [`BackedDevice`]: shows the backup wherever the plain device has a missing page.
 //!
-//! Used by `volume.rs`. Invariants:
+//! Used by `volume.rs`; `path/pages.rs` defines *missing*. Invariants:
 //! - **A read takes effect when the chunkserver replies.** A page reported as missing had the
 //!   backup's content then. Writes and pastes during the fetch are ordered after the read.
 //! - **A missing page is never partially changed if the backup has data there.** The copyset would
