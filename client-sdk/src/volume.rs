@@ -414,8 +414,8 @@ impl Volume {
             self.check_write(offset, len, u64::MAX)?;
             let ticket = self.at.gate.enter_write().await?;
             // Take the ticket first, so that flush, hold and detach wait for writes queued here.
-            let place = self.at.order.enter(offset..offset + len);
-            place.turn().await;
+            let queued = self.at.order.enter(offset..offset + len);
+            queued.turn().await;
             match self.backed() {
                 None => io::zero(&self.path(), &ticket, offset, len).await,
                 Some(backed) => Box::pin(io::zero(&backed, &ticket, offset, len)).await,
@@ -504,8 +504,8 @@ impl BlockDevice for Volume {
             self.check_write(offset, len, LEN_MAX)?;
             let ticket = self.at.gate.enter_write().await?;
             // Take the ticket first, so that flush, hold and detach wait for writes queued here.
-            let place = self.at.order.enter(offset..offset + len);
-            place.turn().await;
+            let queued = self.at.order.enter(offset..offset + len);
+            queued.turn().await;
             match self.backed() {
                 None => io::write(&self.path(), &ticket, offset, data).await,
                 Some(backed) => Box::pin(io::write(&backed, &ticket, offset, data)).await,

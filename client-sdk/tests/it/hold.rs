@@ -232,7 +232,11 @@ async fn an_abandoned_write_is_not_acknowledged_away() {
 }
 
 async fn abandoned_write(io_timeout: Duration) {
-    let f = Fixture::with(|c| c.io_timeout = Some(io_timeout)).await;
+    let f = Fixture::with(|config| {
+        crate::impatient(config);
+        config.io_timeout = Some(io_timeout);
+    })
+    .await;
     let v = f.open_watched().await;
     write(&v, 0, pattern(0, 4096)).await;
     f.data.script(Opcode::Write, 1, Reaction::Stall);

@@ -157,8 +157,8 @@ async fn detach_waits_for_io_in_flight_and_then_tells_the_mds() {
         let v = v.clone();
         async move { v.detach().await }
     });
-    // A write that is refused shows that the detach has begun.
-    while within(v.write(0, pattern(2, 4096))).await.is_ok() {}
+    // A write that is refused shows that the detach has begun. It must not queue behind `slow`.
+    while within(v.write(8192, pattern(2, 4096))).await.is_ok() {}
     assert!(!detach.is_finished() && !flush.is_finished());
     assert_eq!(f.mds.calls("detach_volume"), 0);
     release.notify_one();

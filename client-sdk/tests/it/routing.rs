@@ -132,7 +132,6 @@ async fn the_fence_is_raised_once_per_copyset_and_again_when_forgotten() {
 
 #[tokio::test]
 async fn zeroing_what_was_never_written_asks_nobody() {
-    // The fake is slow at zeroing a quarter of a million pages, and no retry shall be counted here.
     let f = Fixture::new().await;
     let v = f.open().await;
     within(v.discard(0, 2 * GIB.min(v.info().size_bytes / 2))).await.expect("discards");

@@ -51,4 +51,4 @@ pub use settled::TakenBack;
 pub use snapshot::ReplicaSource;
 pub use state::{GroupFailure, GroupState, GroupStatus, InitializeError, MembershipError};
 pub use tuning::{RaftTuning, TuningError};
-pub use wal::{Wal, WalError, WalErrorKind, WalOptions};
+pub use wal::{Wal, WalError, WalErrorKind, WalOptions, WalPressure};

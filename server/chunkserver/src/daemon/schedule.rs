@@ -9,10 +9,12 @@
 //!
 //! Invariant: age alone never triggers a checkpoint of a copyset without new entries.
 
+use crate::store::SpaceState;
 use ogee_common::clock::Instant;
 use ogee_common::id::CopysetId;
 use ogee_common::limits::WAL_SEGMENT_BYTES;
 use ogee_common::sim;
+use ogee_raft::WalPressure;
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -31,12 +33,44 @@ const LOG_BYTES_MAX: u64 = 1 << 30;
 /// The same in a simulation.
 const LOG_BYTES_MAX_SIMULATED: u64 = 4 << 20;
 
-/// Log bytes that are kept on a disk of this size; what is older is purged.
-pub(super) fn log_bytes_max(disk_bytes: u64) -> u64 {
-    if sim::running() {
-        LOG_BYTES_MAX_SIMULATED
-    } else {
-        (disk_bytes / 16).clamp(4 * WAL_SEGMENT_BYTES, LOG_BYTES_MAX)
+/// The log may always have this size.
+const LOG_BYTES_MIN: u64 = 4 * WAL_SEGMENT_BYTES;
+
+/// How much log is kept; what is older is purged.
+#[derive(Debug)]
+pub(super) struct LogBudget {
+    bytes_max: u64,
+    /// The size of the log's files when the disk became full.
+    bytes_when_full: Option<u64>,
+}
+
+impl LogBudget {
+    pub(super) fn new(disk_bytes: u64) -> Self {
+        let bytes_max = if sim::running() {
+            LOG_BYTES_MAX_SIMULATED
+        } else {
+            (disk_bytes / 16).clamp(LOG_BYTES_MIN, LOG_BYTES_MAX)
+        };
+        Self { bytes_max, bytes_when_full: None }
+    }
+
+    /// Whether trimming in large steps still leaves a follower enough log to catch up from.
+    pub(super) const fn is_large(&self) -> bool {
+        self.bytes_max == LOG_BYTES_MAX
+    }
+
+    /// The bytes to keep now, as [`ogee_raft::Wal::outside`] counts them. On a full disk the log
+    /// stops growing, because it would eat the reserve that checkpoints need.
+    pub(super) fn keep_bytes(&mut self, log: &WalPressure, space: SpaceState) -> u64 {
+        self.bytes_when_full =
+            (space == SpaceState::Full).then(|| self.bytes_when_full.unwrap_or(log.bytes));
+        let file_bytes = match self.bytes_when_full {
+            // Free the oldest segment, however short the log is.
+            _ if log.no_space => log.bytes.saturating_sub(1),
+            Some(bytes) => bytes.max(LOG_BYTES_MIN),
+            None => self.bytes_max,
+        };
+        self.bytes_max.min(file_bytes + log.excess_bytes)
     }
 }
 
@@ -112,6 +146,28 @@ mod tests {
     use ogee_common::clock;
 
     const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn the_log_stops_growing_while_the_disk_is_full() {
+        let log = |mib, excess_mib| WalPressure {
+            segments: 1,
+            bytes: mib * MIB,
+            excess_bytes: excess_mib * MIB,
+            room_bytes: 0,
+            queued_bytes: 0,
+            cached_bytes: 0,
+            no_space: false,
+        };
+        let mut budget = LogBudget::new(1 << 40);
+        assert!(budget.is_large() && !LogBudget::new(4 << 30).is_large());
+        assert_eq!(budget.keep_bytes(&log(160, 672), SpaceState::Roomy), 1024 * MIB);
+        assert_eq!(budget.keep_bytes(&log(160, 672), SpaceState::Full), 832 * MIB);
+        assert_eq!(budget.keep_bytes(&log(192, 0), SpaceState::Full), 160 * MIB);
+        assert_eq!(budget.keep_bytes(&log(32, 0), SpaceState::Roomy), 1024 * MIB);
+        assert_eq!(budget.keep_bytes(&log(32, 0), SpaceState::Full), 128 * MIB);
+        let stuck = WalPressure { no_space: true, ..log(64, 224) };
+        assert_eq!(budget.keep_bytes(&stuck, SpaceState::Full), 288 * MIB - 1);
+    }
 
     fn copyset(id: u32, applied: u64) -> CheckpointCandidate {
         CheckpointCandidate { copyset: CopysetId(id), applied, asks: false, holds: false }

@@ -6,7 +6,7 @@
 
 use super::control::{Control, PeerBook};
 use super::copysets::{Copysets, HostedReplica};
-use super::schedule::{CheckpointCandidate, Schedule, log_bytes_max};
+use super::schedule::{CheckpointCandidate, LogBudget, Schedule};
 use crate::store::SpaceState;
 use ogee_common::clock;
 use ogee_common::id::CopysetId;
@@ -25,8 +25,6 @@ const QUIET_TURNS: u32 = 8;
 const PLANES_SPREAD: usize = 32;
 /// Maximum planes freed per turn, even on a full disk: freeing delays checkpoints and space checks.
 const PLANES_AT_ONCE: usize = 64;
-/// A disk has plenty of space while this many whole logs would fit on it.
-const PLENTY_OF_SPACE_LOGS: u64 = 8;
 /// Table and key of the address book, a postcard list of (chunkserver id, address).
 const TABLE_BOOK: Table = Table::new(33, "address_book");
 const BOOK_KEY: &[u8] = b"book";
@@ -46,8 +44,8 @@ impl Upkeep {
     pub(super) async fn run(self) {
         let mut schedule = Schedule::default();
         let mut saved = self.book.all();
-        let log_bytes =
-            log_bytes_max(self.control.dir.usage().map_or(u64::MAX, |usage| usage.total_bytes));
+        let mut budget =
+            LogBudget::new(self.control.dir.usage().map_or(u64::MAX, |usage| usage.total_bytes));
         let (mut written, mut quiet) = (0, 0u32);
         loop {
             tokio::time::sleep(TURN).await;
@@ -68,6 +66,8 @@ impl Upkeep {
                 SpaceState::Roomy => PLANES_SPREAD,
             };
             self.free_planes(part).await;
+            self.wal.set_plenty_of_space(budget.is_large() && space == SpaceState::Roomy);
+            let log_bytes = budget.keep_bytes(&self.wal.pressure(), space);
             for copyset in self.due(&mut schedule, log_bytes).await {
                 let Some(hosted) = self.copysets.get(copyset) else { continue };
                 checkpoint(&hosted).await;
@@ -102,12 +102,7 @@ impl Upkeep {
 
     /// The copysets that need a checkpoint now; the log is trimmed to `log_bytes`.
     async fn due(&self, schedule: &mut Schedule, log_bytes: u64) -> Vec<CopysetId> {
-        let free_bytes = self.control.dir.usage().map_or(0, |usage| usage.free_bytes);
-        self.wal.set_plenty_of_space(free_bytes >= PLENTY_OF_SPACE_LOGS * log_bytes);
-        let pressure = self.wal.pressure();
-        // On a full disk, free the oldest segment however short the log is.
-        let keep = if pressure.no_space { pressure.bytes.saturating_sub(1) } else { u64::MAX };
-        let held = self.raft.trim_log(keep.min(log_bytes)).await;
+        let held = self.raft.trim_log(log_bytes).await;
         let now = |hosted: &HostedReplica| CheckpointCandidate {
             copyset: hosted.copyset,
             applied: hosted.group.applied_index(),

@@ -277,8 +277,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Lets large writes use fewer segments. Turn this off well before the disk is full: the log
-    /// must reach its whole size by then, or small writes would grow it into the disk's reserve.
+    /// Lets large writes use fewer segments. The log is then trimmed in steps of eight segments'
+    /// worth, and later small writes may grow it.
     pub fn set_plenty_of_space(&self, has_plenty: bool) {
         self.shared().lock().has_plenty_of_space = has_plenty;
     }
@@ -456,6 +456,7 @@ impl Wal {
         WalPressure {
             segments: core.segments.len(),
             bytes: core.segments.iter().map(|s| s.file.bytes()).sum(),
+            excess_bytes: core.segments.iter().map(|s| s.excess).sum(),
             room_bytes: room_bytes(&core),
             queued_bytes: core.queue_bytes,
             cached_bytes: core.cached_bytes(),

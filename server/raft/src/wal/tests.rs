@@ -244,7 +244,6 @@ async fn a_group_that_purges_nothing_is_named() {
     assert!(files.len() <= 4, "tail, next, spare and one being deleted: {files:?}");
 }
 
-/// Else a gigabyte of log would stand for more data than the disk has.
 #[tokio::test]
 async fn with_plenty_of_space_large_writes_take_fewer_segments_and_are_trimmed_as_early() {
     let temp = temp();
@@ -258,11 +257,15 @@ async fn with_plenty_of_space_large_writes_take_fewer_segments_and_are_trimmed_a
         durable.wait("append").await.expect("durable");
     }
     assert!(wal.pressure().bytes < 10 * SEGMENT, "{:?}", wal.pressure());
+    let WalPressure { bytes, excess_bytes, .. } = wal.pressure();
+    let (oldest, most) = (wal.outside(bytes + excess_bytes - 1), wal.outside(bytes - 1));
+    assert!(oldest[0].1 < most[0].1 && wal.outside(bytes + excess_bytes).is_empty());
     // The files are smaller than this, but they refer to more than twice as much.
     let outside = wal.outside(10 * SEGMENT);
     assert!((22..47).contains(&outside[0].1), "{outside:?}");
 }
 
+/// Else a gigabyte of log would stand for more data than the disk has.
 #[tokio::test]
 async fn a_segment_answers_for_what_its_references_name() {
     let temp = temp();

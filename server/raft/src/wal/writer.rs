@@ -38,12 +38,15 @@ pub(super) struct PreparedWal {
 }
 
 impl PreparedWal {
-    pub(super) async fn prepare(place: SegmentDir, options: WalOptions) -> Result<Self, WalError> {
+    pub(super) async fn prepare(
+        segments: SegmentDir,
+        options: WalOptions,
+    ) -> Result<Self, WalError> {
         let io = LogWriter::new(options.engine);
         let task = ogee_common::sim::spawn_blocking(move || {
-            prepare_blocking(&place, &options).map(|r| (r, place, options))
+            prepare_blocking(&segments, &options).map(|r| (r, segments, options))
         });
-        let (recovered, place, options) =
+        let (recovered, segments, options) =
             task.await.map_err(|_| WalError::new(WalErrorKind::Closed, "open log"))??;
         let RecoveredWal { mut core, identity, next_number, empty } = recovered;
         core.prepared_bytes = empty.as_ref().map_or(0, |f| f.bytes());
@@ -52,7 +55,7 @@ impl PreparedWal {
         let mark_at = core.is_used().then(|| clock::now() + WAL_MARK_AFTER);
         let writer = WalWriter {
             shared: None,
-            place,
+            segments,
             options,
             io,
             buf,
@@ -71,16 +74,16 @@ impl PreparedWal {
     }
 }
 
-fn prepare_blocking(place: &SegmentDir, options: &WalOptions) -> Result<RecoveredWal, WalError> {
+fn prepare_blocking(segments: &SegmentDir, options: &WalOptions) -> Result<RecoveredWal, WalError> {
     let new_core =
         |log| WalCore::new(log, entry_bytes_max(options.segment_bytes), options.cache_bytes);
-    let mut recovered = recovery::recover(&place.dir, &place.sub, new_core)?;
+    let mut recovered = recovery::recover(&segments.dir, &segments.sub, new_core)?;
     if recovered.empty.take_if(|f| f.bytes() != options.segment_bytes).is_some() {
         // Prepared under another configuration; nothing was written to it.
-        place.remove(recovered.next_number).map_err(|e| WalError::disk("remove segment", e))?;
+        segments.remove(recovered.next_number).map_err(|e| WalError::disk("remove segment", e))?;
     }
     if recovered.empty.is_none() {
-        let made = place.prepare(recovered.next_number, options.segment_bytes, None);
+        let made = segments.prepare(recovered.next_number, options.segment_bytes, None);
         recovered.empty = Some(made.map_err(|e| WalError::disk("create segment", e))?);
     }
     Ok(recovered)
@@ -95,7 +98,7 @@ enum JobResult {
 pub(super) struct WalWriter {
     /// Set by `run`.
     shared: Option<Arc<WalShared>>,
-    place: SegmentDir,
+    segments: SegmentDir,
     options: WalOptions,
     io: LogWriter,
     buf: AlignedBuf,
@@ -175,6 +178,7 @@ impl WalWriter {
         let buf = std::mem::replace(&mut self.buf, AlignedBuf::with_capacity(0));
         let bytes = buf.len() as u64;
         let began = clock::now();
+        // Durable when this returns (`RWF_DSYNC`, or `fdatasync`). `tell` then runs the callbacks.
         let (result, buf) = self.io.write(&file, offset, buf).await;
         WalCounters::add(&shared.counters.flush_micros, clock::micros(began.elapsed()));
         self.buf = buf;
@@ -305,10 +309,10 @@ impl WalWriter {
         } else if freed > self.options.spare_segments {
             let oldest = shared.lock().freed.pop_front();
             if let Some((number, file)) = oldest {
-                let place = self.place.clone();
+                let segments = self.segments.clone();
                 self.job = Some(ogee_common::sim::spawn_blocking(move || {
                     drop(file);
-                    JobResult::Removed(place.remove(number))
+                    JobResult::Removed(segments.remove(number))
                 }));
             }
         }
@@ -317,11 +321,11 @@ impl WalWriter {
 
     fn start_prepare(&mut self, shared: &WalShared) {
         let freed = shared.lock().freed.pop_front();
-        let (place, number, bytes) =
-            (self.place.clone(), self.next_number, self.options.segment_bytes);
+        let (segments, number, bytes) =
+            (self.segments.clone(), self.next_number, self.options.segment_bytes);
         self.job = Some(ogee_common::sim::spawn_blocking(move || {
             let reused = freed.as_ref().is_some_and(|(_, f)| f.bytes() == bytes);
-            JobResult::Prepared { file: place.prepare(number, bytes, freed), reused }
+            JobResult::Prepared { file: segments.prepare(number, bytes, freed), reused }
         }));
     }
 
@@ -361,9 +365,9 @@ impl WalWriter {
             return Ok(());
         }
         self.identity.used = true;
-        let (identity, place) = (self.identity, self.place.clone());
+        let (identity, segments) = (self.identity, self.segments.clone());
         let task = ogee_common::sim::spawn_blocking(move || {
-            identity.write(&place.dir, &place.path(IDENTITY_NAME))
+            identity.write(&segments.dir, &segments.path(IDENTITY_NAME))
         });
         let written =
             task.await.map_err(|_| WalError::new(WalErrorKind::Closed, "mark log used"))?;
