@@ -330,6 +330,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let done = Box::new(move |result: Result<(), WalError>| {
             callback.io_completed(result.map_err(io::Error::from))
         });
+        // Followers only: skip what `deferred.rs` has already logged.
         let logged = self.deferred_entries().min(entries.len());
         if let Some(last) = entries[..logged].last() {
             if !self.wal.holds(self.group, last.point()) {
