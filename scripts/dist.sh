@@ -13,7 +13,7 @@ kept=${OGEE_PROFILE:-$HOME/.cache/ogee-profile/$( (rustc -vV; cat Cargo.lock) | 
 
 build() {
 	# With --target the flags are not those of build scripts.
-	RUSTFLAGS=$1 cargo build --profile dist --locked --workspace --bins --target "$host"
+	RUSTFLAGS=$1 cargo build --profile dist --locked --workspace --bin ogee --target "$host"
 }
 
 take_profile() {
