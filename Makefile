@@ -31,7 +31,7 @@ moto: deps ## install the S3 server that tests of backups talk to
 build: rocksdb ## build everything, the command `ogee` among it
 	cargo build $(CARGO_FLAGS) --bins --tests --timings
 
-dist: rocksdb ## build the command `ogee` as it is meant to be run: optimised whole and by a profile; 25 minutes, later ones 10
+dist: rocksdb ## build the command `ogee` as it is meant to be run: optimised whole and by a profile; 35 minutes, later ones 10
 	scripts/dist.sh
 
 PREFIX ?= /usr/local

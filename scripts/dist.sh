@@ -20,7 +20,7 @@ take_profile() {
 	local raw
 	raw=$CARGO_TARGET_DIR/profile
 	rm -rf "$raw"
-	echo "dist: taking a profile (once; about 15 minutes on two cores)" >&2
+	echo "dist: taking a profile (once; about 20 minutes on two cores)" >&2
 	build "-Cprofile-generate=$raw"
 	scripts/dist-loads.sh "$CARGO_TARGET_DIR/$host/dist/ogee"
 	mkdir -p "$kept"

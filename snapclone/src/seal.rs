@@ -21,8 +21,6 @@ use crate::layout::Address;
 use ogee_common::rng;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::digest::{Context, SHA256};
-use std::cell::RefCell;
-use zstd::bulk::Compressor;
 
 const MAGIC: [u8; 4] = *b"OGEB";
 const VERSION: u8 = 1;
@@ -31,20 +29,8 @@ const ENCRYPTED: u8 = 2;
 const HEAD: usize = 16;
 const SALT: usize = 32;
 const TAG: usize = 16;
-/// Level 3 compresses twice as fast, and stores 3.6 % more of a Debian system. That can be more
-/// than restic stores, whose chunks also match data that has moved.
-const LEVEL: i32 = 5;
-
-/// Compresses with a context that each thread keeps, because its tables take megabytes.
-fn compress(content: &[u8]) -> std::io::Result<Vec<u8>> {
-    thread_local! {
-        static CONTEXT: RefCell<Option<Compressor<'static>>> = const { RefCell::new(None) };
-    }
-    CONTEXT.with_borrow_mut(|context| match context {
-        Some(context) => context.compress(content),
-        None => context.insert(Compressor::new(LEVEL)?).compress(content),
-    })
-}
+/// zstd's default. Level 1 saves a third of the CPU, and stores 6 % more of a Debian system.
+const LEVEL: i32 = 3;
 
 /// How objects of a repository are sealed.
 #[derive(Debug, Clone, Default)]
@@ -70,7 +56,7 @@ impl Sealer {
 
     /// Encodes `content` (at most 4 GiB) as an object to be stored under `name`.
     pub(crate) fn seal(&self, name: &str, content: &[u8]) -> Vec<u8> {
-        let packed = compress(content).ok().filter(|p| p.len() < content.len());
+        let packed = zstd::bulk::compress(content, LEVEL).ok().filter(|p| p.len() < content.len());
         let flags = if packed.is_some() { ZSTD } else { 0 }
             | if self.key.is_some() { ENCRYPTED } else { 0 };
         let body = packed.as_deref().unwrap_or(content);
