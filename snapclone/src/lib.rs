@@ -28,6 +28,7 @@
 mod backend;
 mod base;
 mod compare;
+mod compress;
 mod dir;
 mod error;
 mod export;

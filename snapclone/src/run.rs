@@ -9,6 +9,7 @@
 //! A failed run leaves its record and blocks. The volume's next backup adopts them, or they are
 //! collected.
 
+use crate::compress;
 use crate::error::{RepoError, RepoErrorKind};
 use crate::index::{Index, IndexKey, leaf_content, seal_index};
 use crate::layout::{
@@ -196,7 +197,7 @@ impl Run {
         throttle: &Throttle,
     ) -> Result<BlockRef, RepoError> {
         let this = self.clone();
-        let packed = tokio::task::spawn_blocking(move || this.pack(&content)).await;
+        let packed = compress::on_a_core(move || this.pack(&content)).await;
         let died = |e| {
             RepoError::new(RepoErrorKind::Failure, "pack", "block", "a thread ended").because(e)
         };

@@ -15,6 +15,7 @@
 //! key, derived from its name and a random 256-bit salt, so a fixed nonce is safe. The tag covers
 //! the header and, through the key, the name.
 
+use crate::compress::compress;
 use crate::error::RepoError;
 use crate::key_file::KeyFile;
 use crate::layout::Address;
@@ -29,8 +30,6 @@ const ENCRYPTED: u8 = 2;
 const HEAD: usize = 16;
 const SALT: usize = 32;
 const TAG: usize = 16;
-/// zstd's default. Level 1 saves a third of the CPU, and stores 6 % more of a Debian system.
-const LEVEL: i32 = 3;
 
 /// How objects of a repository are sealed.
 #[derive(Debug, Clone, Default)]
@@ -56,7 +55,7 @@ impl Sealer {
 
     /// Encodes `content` (at most 4 GiB) as an object to be stored under `name`.
     pub(crate) fn seal(&self, name: &str, content: &[u8]) -> Vec<u8> {
-        let packed = zstd::bulk::compress(content, LEVEL).ok().filter(|p| p.len() < content.len());
+        let packed = compress(content).filter(|p| p.len() < content.len());
         let flags = if packed.is_some() { ZSTD } else { 0 }
             | if self.key.is_some() { ENCRYPTED } else { 0 };
         let body = packed.as_deref().unwrap_or(content);

@@ -1,0 +1,63 @@
+//! Compresses objects with zstd. Any level reads back the same way, so none of this is format.
+
+use ogee_common::checksum::crc32c;
+use std::sync::{LazyLock, Mutex, PoisonError};
+use std::thread::available_parallelism;
+use tokio::sync::Semaphore;
+use tokio::task::JoinError;
+use zstd::bulk::Compressor;
+use zstd::zstd_safe::CParameter;
+
+/// zstd's level and shortest match for most objects.
+const QUICK: (i32, u32) = (4, 4);
+/// This stores 5 % less of a Debian system than [`QUICK`], in almost three times the CPU time.
+const THOROUGH: (i32, u32) = (6, 5);
+/// One object in this many is compressed thoroughly. With none, a backup can be larger than
+/// restic's, whose chunks also match data that has moved. With all, or at level 5, it is slower.
+const THOROUGH_EVERY: u32 = 3;
+
+/// Compressors that are not in use. The last one is the most likely to be in the CPU's cache.
+static IDLE: Mutex<Vec<Compressor<'static>>> = Mutex::new(Vec::new());
+
+/// Runs `work` on a blocking thread, one for each core at a time. More threads would push each
+/// other's tables out of the CPU's cache.
+pub(crate) async fn on_a_core<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    static CORES: LazyLock<Semaphore> =
+        LazyLock::new(|| Semaphore::new(available_parallelism().map_or(1, usize::from)));
+    let _core = CORES.acquire().await;
+    tokio::task::spawn_blocking(work).await
+}
+
+/// Returns one zstd frame, or `None` if zstd fails. Equal content gives an equal frame.
+pub(crate) fn compress(content: &[u8]) -> Option<Vec<u8>> {
+    let idle = || IDLE.lock().unwrap_or_else(PoisonError::into_inner);
+    let reused = idle().pop();
+    let mut compressor = reused.unwrap_or_default();
+    let is_thorough = crc32c(content).is_multiple_of(THOROUGH_EVERY);
+    let (level, min_match) = if is_thorough { THOROUGH } else { QUICK };
+    compressor.set_parameter(CParameter::CompressionLevel(level)).ok()?;
+    compressor.set_parameter(CParameter::MinMatch(min_match)).ok()?;
+    let frame = compressor.compress(content).ok()?;
+    idle().push(compressor);
+    Some(frame)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_compressor_that_changes_its_level_gives_the_same_frames_again() {
+        let text = |n: u32| (0..5000).flat_map(move |i| format!("{} ", i * i % n).into_bytes());
+        let contents: Vec<Vec<u8>> = (1000..1020).map(|n| text(n).collect()).collect();
+        let thorough = contents.iter().filter(|c| crc32c(c).is_multiple_of(THOROUGH_EVERY));
+        assert!((1..contents.len()).contains(&thorough.count()));
+        let frames: Vec<_> = contents.iter().map(|c| compress(c).expect("a frame")).collect();
+        for (content, frame) in contents.iter().zip(&frames).rev() {
+            assert_eq!(compress(content).as_ref(), Some(frame));
+            assert_eq!(&zstd::bulk::decompress(frame, content.len()).expect("content"), content);
+        }
+    }
+}
