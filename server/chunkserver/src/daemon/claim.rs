@@ -9,7 +9,7 @@
 //! - A process exits when it learns that another one has its identity.
 
 use super::config::ChunkserverConfig;
-use super::error::{DaemonError, DaemonErrorKind, DaemonErrorReason};
+use super::error::{Cause, DaemonError, DaemonErrorKind, DaemonErrorReason};
 use super::mds_channel::MdsChannel;
 use super::older_copy::Promises;
 use super::superblock::Superblock;
@@ -18,9 +18,10 @@ use ogee_common::id::ChunkserverId;
 use ogee_common::rng;
 use ogee_disk::{DataDir, StoreError};
 use ogee_proto::{ERROR_METADATA, FEATURE_LEVEL, MdsErrorKind, mds};
+use parking_lot::Mutex;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -106,6 +107,7 @@ impl IdentityClaim {
         mds: Arc<MdsChannel>,
     ) -> Self {
         let is_new = superblock.id.0 == 0;
+        let cluster = if is_new { &[] } else { &superblock.cluster[..] };
         let request = mds::RegisterChunkserverRequest {
             uuid: Bytes::copy_from_slice(&superblock.uuid),
             id: superblock.id.0,
@@ -114,11 +116,7 @@ impl IdentityClaim {
             zone: config.zone.clone(),
             host: config.host.clone(),
             capacity_bytes: config.capacity_bytes.unwrap_or(0),
-            cluster: if is_new {
-                Bytes::new()
-            } else {
-                Bytes::copy_from_slice(&superblock.cluster)
-            },
+            cluster: Bytes::copy_from_slice(cluster),
             incarnation: rng::nonzero_u64(),
             promised: 0,
             new_disk: options.new_disk,
@@ -142,21 +140,12 @@ impl IdentityClaim {
         }
     }
 
-    fn fail(
-        &self,
-        verb: &'static str,
-        source: Box<dyn std::error::Error + Send + Sync>,
-    ) -> DaemonError {
-        DaemonError {
-            kind: DaemonErrorKind::Identity,
-            verb,
-            path: self.config.data_dir.clone(),
-            source,
-        }
+    fn fail(&self, verb: &'static str, source: impl Into<Cause>) -> DaemonError {
+        DaemonErrorKind::Identity.error(verb, &self.config.data_dir, source)
     }
 
     fn refused(&self, status: &tonic::Status) -> DaemonError {
-        self.fail("register data directory", status.message().to_owned().into())
+        self.fail("register data directory", status.message())
     }
 
     /// The error to report when another process holds the identity.
@@ -165,28 +154,24 @@ impl IdentityClaim {
         let id = ChunkserverId(chunkserver);
         if self.request.id == 0 {
             let command = self.options.command.clone();
-            return self.fail(
-                "use empty data directory",
-                ClaimRefusal::Empty { id, addr, host, command }.into(),
-            );
+            let why = ClaimRefusal::Empty { id, addr, host, command };
+            return self.fail("use empty data directory", why);
         }
         let why = if addr == self.request.addr {
             ClaimRefusal::SameAddress { addr }
         } else {
             ClaimRefusal::Elsewhere { id, addr, host }
         };
-        self.fail("use data directory", why.into())
+        self.fail("use data directory", why)
     }
 
     async fn ask(
         &self,
         request: mds::RegisterChunkserverRequest,
     ) -> Result<ClaimReply, tonic::Status> {
-        let call = |mut client: ogee_proto::mds::mds_client::MdsClient<_>| {
-            let request = request.clone();
-            async move { client.register_chunkserver(request).await }
-        };
-        let reply = self.mds.call(call).await?;
+        let reply =
+            self.mds.call(&request, |mut mds, r| async move { mds.register_chunkserver(r).await });
+        let reply = reply.await?;
         if let Some(holder) = reply.holder {
             return Ok(ClaimReply::Held(holder));
         }
@@ -287,9 +272,7 @@ impl Identity {
             Ok(ClaimReply::Wait) | Err(_) => claim.ask_until_known(&request).await?,
         };
         if grant.id.0 != request.id || grant.cluster[..] != request.cluster[..] {
-            return Err(
-                claim.fail("register data directory", DaemonErrorReason::IdentityMismatch.into())
-            );
+            return Err(claim.fail("register data directory", DaemonErrorReason::IdentityMismatch));
         }
         identity.settle(&grant).map_err(|e| disk(claim, e))?;
         Ok(identity)
@@ -298,11 +281,8 @@ impl Identity {
     /// This process's registration request.
     pub(super) fn request(&self) -> mds::RegisterChunkserverRequest {
         let accept_older = self.claim.request.accept_older && !self.is_seen.load(Ordering::Relaxed);
-        mds::RegisterChunkserverRequest {
-            promised: self.promised(),
-            accept_older,
-            ..self.claim.request.clone()
-        }
+        let promised = self.promised();
+        mds::RegisterChunkserverRequest { promised, accept_older, ..self.claim.request.clone() }
     }
 
     /// Persists the MDS's verdict on the disk. Must run before any replica opens.
@@ -365,7 +345,7 @@ impl Identity {
     }
 
     fn end(&self, why: DaemonError) {
-        *self.lost.lock().unwrap_or_else(PoisonError::into_inner) = Some(why);
+        *self.lost.lock() = Some(why);
         self.ended.notify_one();
     }
 
@@ -375,9 +355,7 @@ impl Identity {
             Ok(ClaimReply::Granted(grant)) if grant.older_than > 0 => {
                 // The stale replicas are already serving. Put them aside and exit.
                 let why = match self.promises.put_aside(grant.older_than, &[]) {
-                    Ok(_) => {
-                        self.claim.fail("go on with data directory", ClaimRefusal::OlderCopy.into())
-                    }
+                    Ok(_) => self.claim.fail("go on with data directory", ClaimRefusal::OlderCopy),
                     Err(error) => disk(&self.claim, error),
                 };
                 self.end(why);
@@ -395,7 +373,7 @@ impl Identity {
     /// Waits until this process loses its identity and must exit. Supports only one caller.
     pub(super) async fn lost(&self) -> DaemonError {
         loop {
-            if let Some(why) = self.lost.lock().unwrap_or_else(PoisonError::into_inner).take() {
+            if let Some(why) = self.lost.lock().take() {
                 return why;
             }
             self.ended.notified().await;
@@ -404,13 +382,7 @@ impl Identity {
 }
 
 fn disk(claim: &IdentityClaim, error: StoreError) -> DaemonError {
-    let path = claim.config.data_dir.clone();
-    DaemonError {
-        kind: DaemonErrorKind::Disk,
-        verb: "note what was promised in",
-        path,
-        source: error.into(),
-    }
+    DaemonErrorKind::Disk.error("note what was promised in", &claim.config.data_dir, error)
 }
 
 #[cfg(test)]

@@ -109,13 +109,16 @@ fn default_metadata_cache_mib() -> u32 {
 }
 
 /// Why a configuration was rejected.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
+    #[error("cannot be read: {0}")]
     Read(std::io::ErrorKind),
     /// Not TOML, or unknown or missing keys; the text names line and key.
+    #[error("{}", .0.to_string().trim().replace('\n', " "))]
     Syntax(Box<toml::de::Error>),
     /// Some keys have invalid values.
+    #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
     Invalid(Vec<ConfigProblem>),
 }
 
@@ -148,21 +151,6 @@ pub enum ConfigProblem {
     #[error("metadata_cache_mib = {0}: at least 8")]
     CacheTooSmall(u32),
 }
-
-impl std::fmt::Display for ConfigError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Read(kind) => write!(f, "cannot be read: {kind}"),
-            Self::Syntax(e) => write!(f, "{}", e.to_string().trim().replace('\n', " ")),
-            Self::Invalid(problems) => {
-                let all: Vec<String> = problems.iter().map(ToString::to_string).collect();
-                f.write_str(&all.join("; "))
-            }
-        }
-    }
-}
-
-impl std::error::Error for ConfigError {}
 
 impl ChunkserverConfig {
     /// Reads and validates a file.

@@ -21,10 +21,11 @@ use ogee_proto::data::{Command, PROTOCOL_MAX, PROTOCOL_MIN, SealHead};
 use ogee_proto::mds::layer_task::Kind;
 use ogee_proto::{BUILD_VERSION, FEATURE_LEVEL, mds};
 use ogee_raft::AddressBook;
+use parking_lot::{Mutex, RwLock};
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use tokio::sync::Notify;
 
 /// Addresses of the other chunkservers, as last reported by the MDS.
@@ -33,38 +34,30 @@ pub(super) struct PeerBook(RwLock<HashMap<u32, SocketAddr>>);
 
 impl AddressBook for PeerBook {
     fn addr(&self, process: u32) -> Option<SocketAddr> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).get(&process).copied()
+        self.0.read().get(&process).copied()
     }
 }
 
 impl PeerBook {
     fn replace(&self, peers: &[mds::Peer]) {
-        let known =
-            peers.iter().filter_map(|p| Some((p.chunkserver, p.addr.parse().ok()?))).collect();
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = known;
+        self.restore(peers.iter().filter_map(|p| Some((p.chunkserver, p.addr.parse().ok()?))));
     }
 
     /// All addresses, sorted. They are saved so that a restart works without the MDS.
     pub(super) fn all(&self) -> Vec<(u32, SocketAddr)> {
-        let mut all: Vec<_> = self
-            .0
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .iter()
-            .map(|(k, v)| (*k, *v))
-            .collect();
+        let mut all: Vec<_> = self.0.read().iter().map(|(k, v)| (*k, *v)).collect();
         all.sort_unstable();
         all
     }
 
     /// Restores saved addresses.
-    pub(super) fn restore(&self, peers: Vec<(u32, SocketAddr)>) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = peers.into_iter().collect();
+    pub(super) fn restore(&self, peers: impl IntoIterator<Item = (u32, SocketAddr)>) {
+        *self.0.write() = peers.into_iter().collect();
     }
 }
 
 #[derive(Debug, Default)]
-struct LayerTasks {
+pub(super) struct LayerTasks {
     /// Tasks that are running, or done but not yet acknowledged by the MDS.
     known: HashSet<(u64, u32)>,
     done: Vec<mds::TaskDone>,
@@ -84,99 +77,18 @@ pub(super) struct Control {
     pub(super) book: Arc<PeerBook>,
     pub(super) wake: Arc<Notify>,
     pub(super) keeper: Arc<MetadataKeeper>,
-    reporting: AtomicBool,
-    scrub: Arc<Scrub>,
-    verify: Arc<Scrub>,
-    pub(super) copying: Arc<Copying>,
-    pub(super) load: Arc<LoadMeter>,
-    pub(super) space: Arc<Space>,
-    moves: Arc<Moves>,
-    tasks: Mutex<LayerTasks>,
-}
-
-/// Arguments of [`Control::new`].
-pub(super) struct ControlParts {
-    pub(super) own: u32,
-    pub(super) uuid: [u8; 16],
-    pub(super) identity: Arc<Identity>,
-    pub(super) addr: SocketAddr,
-    pub(super) capacity_bytes: Option<u64>,
-    pub(super) dir: DataDir,
-    pub(super) mds: Arc<MdsChannel>,
-    pub(super) copysets: Arc<Copysets>,
-    pub(super) store: Arc<ChunkStore>,
-    pub(super) book: Arc<PeerBook>,
-    pub(super) keeper: Arc<MetadataKeeper>,
+    /// A report to a metadata recovery is running.
+    pub(super) reporting: AtomicBool,
     pub(super) scrub: Arc<Scrub>,
     pub(super) verify: Arc<Scrub>,
     pub(super) copying: Arc<Copying>,
     pub(super) load: Arc<LoadMeter>,
+    pub(super) space: Arc<Space>,
+    pub(super) moves: Arc<Moves>,
+    pub(super) tasks: Mutex<LayerTasks>,
 }
 
 impl Control {
-    pub(super) fn new(parts: ControlParts) -> Arc<Self> {
-        let ControlParts {
-            own,
-            uuid,
-            identity,
-            addr,
-            capacity_bytes,
-            dir,
-            mds,
-            copysets,
-            store,
-            book,
-            keeper,
-            scrub,
-            verify,
-            copying,
-            load,
-        } = parts;
-        let wake = Arc::new(Notify::new());
-        let tasks = Mutex::default();
-        let moves = Arc::default();
-        let reporting = AtomicBool::new(false);
-        Arc::new(Self {
-            own,
-            uuid,
-            identity,
-            addr,
-            capacity_bytes,
-            dir,
-            mds,
-            copysets,
-            store,
-            book,
-            wake,
-            keeper,
-            reporting,
-            scrub,
-            verify,
-            copying,
-            load,
-            space: Arc::default(),
-            moves,
-            tasks,
-        })
-    }
-
-    pub(super) fn registration(&self) -> mds::RegisterChunkserverRequest {
-        self.identity.request()
-    }
-
-    /// Marks a recovery report as running. Returns `true` if one already was.
-    pub(super) fn begin_report(&self) -> bool {
-        self.reporting.swap(true, Ordering::AcqRel)
-    }
-
-    pub(super) fn end_report(&self) {
-        self.reporting.store(false, Ordering::Release);
-    }
-
-    fn tasks(&self) -> std::sync::MutexGuard<'_, LayerTasks> {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sends heartbeats until it is dropped.
     pub(super) async fn run(self: Arc<Self>) {
         let mut silent = false;
@@ -202,24 +114,17 @@ impl Control {
 
     async fn beat(self: &Arc<Self>) -> Result<(), tonic::Status> {
         let request = self.request();
-        let sent = request.done.clone();
-        let reply = self
-            .mds
-            .call(|mut client| {
-                let request = request.clone();
-                async move { client.heartbeat(request).await }
-            })
-            .await;
-        let reply = match self.believe(reply).await {
+        let reply = self.mds.call(&request, |mut mds, r| async move { mds.heartbeat(r).await });
+        let reply = match self.believe(reply.await).await {
             Ok(reply) => reply,
             Err(status) => {
-                self.tasks().done.extend(sent);
+                self.tasks.lock().done.extend(request.done);
                 return Err(status);
             }
         };
         {
-            let mut tasks = self.tasks();
-            for done in &sent {
+            let mut tasks = self.tasks.lock();
+            for done in &request.done {
                 tasks.known.remove(&(done.task, done.copyset));
             }
         }
@@ -310,7 +215,7 @@ impl Control {
             capacity_bytes: capacity,
             free_bytes: free.min(capacity),
             copysets: self.copysets.reports(),
-            done: std::mem::take(&mut self.tasks().done),
+            done: std::mem::take(&mut self.tasks.lock().done),
             disk_error,
             held: self.copysets.held(),
             failed: self.copysets.damaged(),
@@ -320,7 +225,7 @@ impl Control {
             full: self.refresh_space() == SpaceState::Full,
             seen: self.keeper.seen(),
             copy: self.keeper.copy(),
-            cluster: self.registration().cluster,
+            cluster: self.identity.request().cluster,
             incarnation: self.identity.incarnation(),
             promised: self.identity.promised(),
             space: self.space.report(),
@@ -338,7 +243,7 @@ impl Control {
             for (hosted, done) in self.to_start(task) {
                 let (control, order) = (self.clone(), order.clone());
                 tokio::spawn(async move {
-                    control.copied(control.copying.flatten(&hosted, done.task, &order).await, done)
+                    control.ended(control.copying.flatten(&hosted, done.task, &order).await, done)
                 });
             }
             return;
@@ -347,7 +252,7 @@ impl Control {
             for (hosted, done) in self.to_start(task) {
                 let control = self.clone();
                 tokio::spawn(async move {
-                    control.copied(control.copying.merge(&hosted, done.task, &order).await, done)
+                    control.ended(control.copying.merge(&hosted, done.task, &order).await, done)
                 });
             }
             return;
@@ -370,21 +275,21 @@ impl Control {
         let mut found = vec![];
         for copyset in &task.copysets {
             let Some(hosted) = self.copysets.get(CopysetId(*copyset)) else { continue };
-            if hosted.group.is_leader() && self.tasks().known.insert((task.id, *copyset)) {
+            if hosted.group.is_leader() && self.tasks.lock().known.insert((task.id, *copyset)) {
                 found.push((hosted, mds::TaskDone { task: task.id, copyset: *copyset }));
             }
         }
         found
     }
 
-    /// Records the outcome of a flatten or merge.
-    fn copied(&self, ended: CopyOutcome, done: mds::TaskDone) {
+    /// Records the outcome of a task.
+    fn ended(&self, ended: CopyOutcome, done: mds::TaskDone) {
         match ended {
             CopyOutcome::Done => {
-                self.tasks().done.push(done);
+                self.tasks.lock().done.push(done);
                 self.wake.notify_one();
             }
-            CopyOutcome::Broken => drop(self.tasks().known.remove(&(done.task, done.copyset))),
+            CopyOutcome::Broken => drop(self.tasks.lock().known.remove(&(done.task, done.copyset))),
         }
     }
 
@@ -395,13 +300,10 @@ impl Control {
         done: mds::TaskDone,
     ) {
         match hosted.group.propose(command, None).await {
-            Ok(_) => {
-                self.tasks().done.push(done);
-                self.wake.notify_one();
-            }
+            Ok(_) => self.ended(CopyOutcome::Done, done),
             Err(error) => {
                 tracing::debug!(copyset = %hosted.copyset, %error, "layer task is tried again with the next heartbeat");
-                self.tasks().known.remove(&(done.task, done.copyset));
+                self.ended(CopyOutcome::Broken, done);
             }
         }
     }

@@ -9,7 +9,7 @@
 
 use super::config::ChunkserverConfig;
 use super::copysets::HostedReplica;
-use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind};
+use crate::store::error::ChunkStoreErrorKind;
 use crate::store::pace::Pace;
 use crate::store::pages::PageSet;
 use crate::store::{FlattenOrder, SpaceState};
@@ -17,9 +17,9 @@ use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::PAGE_BYTES;
 use ogee_proto::data::{Ancestor, Command, DropVersionHead, MergeHead, NOBODY_READS, Status};
 use ogee_proto::mds;
+use parking_lot::Mutex;
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// Delay before retrying on a replica that is busy or out of space.
@@ -81,8 +81,7 @@ pub(super) const fn drop_version(layer: u64, order: &mds::DropVersion) -> DropVe
 
 impl Copying {
     pub(super) fn of_config(config: &ChunkserverConfig) -> Self {
-        let pace = Pace::new(u64::from(config.flatten_mib_per_second) << 20);
-        Self::at_pace(pace)
+        Self::at_pace(Pace::new(u64::from(config.flatten_mib_per_second) << 20))
     }
 
     fn at_pace(pace: Pace) -> Self {
@@ -103,11 +102,11 @@ impl Copying {
         let wanted = wanted
             .flat_map(|task| task.copysets.iter().map(|copyset| (task.id, *copyset)))
             .collect();
-        *self.ordered.lock().unwrap_or_else(PoisonError::into_inner) = wanted;
+        *self.ordered.lock() = wanted;
     }
 
     fn is_ordered(&self, task: u64, copyset: u32) -> bool {
-        self.ordered.lock().unwrap_or_else(PoisonError::into_inner).contains(&(task, copyset))
+        self.ordered.lock().contains(&(task, copyset))
     }
 
     /// Flattens a layer in a copyset that is led here.
@@ -119,8 +118,11 @@ impl Copying {
     ) -> CopyOutcome {
         let _turn = self.flattens.lock().await;
         let goes_on = || self.is_ordered(task, hosted.copyset.0) && hosted.group.is_leader();
+        // This fails for a deleted layer, and the MDS then withdraws the order.
+        let propose =
+            |chunk, row, pages| proposed(hosted, Command::Flatten(order.head(chunk, row, pages)));
         // Once this empty entry is applied, all earlier ones are too, and the ancestors are sealed.
-        if !goes_on() || !propose(hosted, order, ChunkIndex(0), 0, PageSet::EMPTY).await {
+        if !goes_on() || !propose(ChunkIndex(0), 0, PageSet::EMPTY).await {
             return CopyOutcome::Broken;
         }
         for (chunk, row) in hosted.store.flatten_rows(order) {
@@ -135,7 +137,7 @@ impl Copying {
                 continue;
             }
             let portion = self.pace.work(&hosted.store.process().guests);
-            if !goes_on() || !propose(hosted, order, chunk, row, pages).await {
+            if !goes_on() || !propose(chunk, row, pages).await {
                 return CopyOutcome::Broken;
             }
             drop(portion);
@@ -225,7 +227,9 @@ impl Copying {
         while goes_on() {
             match hosted.store.flatten_pages(order, chunk, row, &hosted.group.others()).await {
                 Ok(pages) => return Some(pages),
-                Err(error) if is_passing(&error) => tokio::time::sleep(PAUSE).await,
+                Err(error) if error.kind() == ChunkStoreErrorKind::Busy => {
+                    tokio::time::sleep(PAUSE).await
+                }
                 Err(error) => {
                     let error = &error as &dyn std::error::Error;
                     tracing::error!(copyset = %hosted.copyset, error, "look for pages to flatten");
@@ -240,22 +244,6 @@ impl Copying {
 /// A Merge of a nonexistent chunk. It copies nothing and only records the order in the copyset.
 const fn announcement(order: &DropVersionHead) -> MergeHead {
     MergeHead { order: *order, chunk: ChunkIndex(u32::MAX), row: None }
-}
-
-fn is_passing(error: &ChunkStoreError) -> bool {
-    error.kind() == ChunkStoreErrorKind::Busy
-}
-
-/// Proposes a Flatten and returns whether it succeeded. It fails for a deleted layer, and the MDS
-/// then withdraws the order.
-async fn propose(
-    hosted: &HostedReplica,
-    order: &FlattenOrder,
-    chunk: ChunkIndex,
-    row: u8,
-    pages: PageSet,
-) -> bool {
-    proposed(hosted, Command::Flatten(order.head(chunk, row, pages))).await
 }
 
 pub(super) async fn proposed(hosted: &HostedReplica, command: Command) -> bool {

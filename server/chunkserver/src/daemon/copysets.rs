@@ -10,7 +10,7 @@
 //! - A damaged or missing replica is *failed*. It stops while the disk's other replicas continue,
 //!   and the MDS has it deleted and rebuilt under a new id.
 
-use super::error::{DaemonError, DaemonErrorKind};
+use super::error::{Cause, DaemonError, DaemonErrorKind};
 use super::older_copy::{self, TABLE_ASIDE};
 use crate::copyset::{CopysetFetch, CopysetMachine};
 use crate::store::{ChunkStore, ChunkStoreError, ChunkStoreErrorKind, CopysetStore, ReplicaFault};
@@ -19,9 +19,10 @@ use ogee_common::{clock, sim};
 use ogee_disk::{Batch, Durability, MetaStore, Table};
 use ogee_proto::mds;
 use ogee_raft::{GroupStatus, Members, OpenError, RaftGroup, RaftProcess, WalError, WalErrorKind};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// Replicas of this process: key copyset id (4 bytes, big endian), value format version (1 byte)
 /// and replica id (8 bytes, little endian).
@@ -110,37 +111,33 @@ impl Copysets {
         Self { process, store, meta, path, table: Mutex::default() }
     }
 
-    fn table(&self) -> MutexGuard<'_, Replicas> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    fn fail(&self, verb: &'static str, source: impl Into<Cause>) -> DaemonError {
+        DaemonErrorKind::Disk.error(verb, &self.path, source)
     }
 
-    fn fail(
-        &self,
-        verb: &'static str,
-        source: Box<dyn std::error::Error + Send + Sync>,
-    ) -> DaemonError {
-        DaemonError { kind: DaemonErrorKind::Disk, verb, path: self.path.clone(), source }
+    fn write(&self, batch: Batch, verb: &'static str) -> Result<(), DaemonError> {
+        self.meta.write(batch, Durability::Synced).map_err(|e| self.fail(verb, e))
     }
 
     /// The replica of a copyset, if it is hosted and open.
     pub(super) fn get(&self, copyset: CopysetId) -> Option<HostedReplica> {
-        self.table().open.get(&copyset).cloned()
+        self.table.lock().open.get(&copyset).cloned()
     }
 
     /// Every open replica, in order.
     pub(super) fn all(&self) -> Vec<HostedReplica> {
-        self.table().open.values().cloned().collect()
+        self.table.lock().open.values().cloned().collect()
     }
 
     /// Counts replicas that stopped for a reason other than damage. If the disk has failed, the
     /// process is about to exit.
     pub(super) fn stopped(&self) -> usize {
-        self.table().open.values().filter(|h| h.has_failed() && !self.is_damaged(h)).count()
+        self.table.lock().open.values().filter(|h| h.has_failed() && !self.is_damaged(h)).count()
     }
 
     /// Replicas that are damaged or missing while the disk works: the MDS has them rebuilt.
     pub(super) fn damaged(&self) -> Vec<mds::FailedReplica> {
-        let table = self.table();
+        let table = self.table.lock();
         let failed = |copyset: &CopysetId, replica: ReplicaId, why: &str| mds::FailedReplica {
             copyset: copyset.0,
             replica: replica.0,
@@ -175,24 +172,21 @@ impl Copysets {
 
     /// Opens every replica in the table.
     pub(super) async fn open_all(&self) -> Result<(), DaemonError> {
-        let left = self.meta.scan_prefix(TABLE_DROPPING, &[], ROWS_MAX);
-        for (key, value) in left.map_err(|e| self.fail("list deleted replicas in", e.into()))? {
-            let (copyset, replica) = decode_row(&key, &value)
-                .ok_or_else(|| self.fail("decode replica row in", BadRow.into()))?;
+        let rows = |table, verb| {
+            self.meta.scan_prefix(table, &[], ROWS_MAX).map_err(|e| self.fail(verb, e))
+        };
+        let bad_row = || self.fail("decode replica row in", BadRow);
+        for (key, value) in rows(TABLE_DROPPING, "list deleted replicas in")? {
+            let (copyset, replica) = decode_row(&key, &value).ok_or_else(bad_row)?;
             self.delete(copyset, replica).await?;
         }
         let aside = older_copy::aside(&*self.meta)
-            .map_err(|e| self.fail("list replicas that are aside in", e.into()))?;
-        let rows = self
-            .meta
-            .scan_prefix(TABLE_REPLICA, &[], ROWS_MAX)
-            .map_err(|e| self.fail("list replicas in", e.into()))?;
-        for (key, value) in rows {
-            let (copyset, replica) = decode_row(&key, &value)
-                .ok_or_else(|| self.fail("decode replica row in", BadRow.into()))?;
+            .map_err(|e| self.fail("list replicas that are aside in", e))?;
+        for (key, value) in rows(TABLE_REPLICA, "list replicas in")? {
+            let (copyset, replica) = decode_row(&key, &value).ok_or_else(bad_row)?;
             if aside.get(&copyset) == Some(&value) {
                 let why = "the disk was restored from an older copy".to_owned();
-                self.table().broken.insert(copyset, BrokenReplica { replica, why });
+                self.table.lock().broken.insert(copyset, BrokenReplica { replica, why });
             } else if let Err(error) = self.open(copyset, replica).await {
                 self.set_aside(copyset, replica, error)?;
             }
@@ -212,7 +206,7 @@ impl Copysets {
         }
         let why = chain(&error);
         tracing::error!(%copyset, %replica, why, "a replica cannot be opened; the others go on");
-        self.table().broken.insert(copyset, BrokenReplica { replica, why });
+        self.table.lock().broken.insert(copyset, BrokenReplica { replica, why });
         Ok(())
     }
 
@@ -224,13 +218,10 @@ impl Copysets {
         let store = self.store.copyset(copyset);
         let machine = CopysetMachine::new(store.clone());
         let fetch = Arc::new(CopysetFetch::new(store.clone()));
-        let group = self
-            .process
-            .open_group(u64::from(copyset.0), replica, machine, fetch)
-            .await
-            .map_err(|e| self.fail("open copyset replica in", e.into()))?;
+        let group = self.process.open_group(u64::from(copyset.0), replica, machine, fetch).await;
+        let group = group.map_err(|e| self.fail("open copyset replica in", e))?;
         let hosted = HostedReplica { copyset, replica, group, store };
-        self.table().open.insert(copyset, hosted.clone());
+        self.table.lock().open.insert(copyset, hosted.clone());
         Ok(hosted)
     }
 
@@ -244,7 +235,7 @@ impl Copysets {
         let joining: HashSet<u32> = reply.join.iter().map(|j| j.copyset).collect();
         let wanted: Vec<&mds::Copyset> =
             reply.host.iter().filter(|c| !joining.contains(&c.id)).collect();
-        self.table().lost.retain(|id, _| wanted.iter().any(|c| c.id == id.0));
+        self.table.lock().lost.retain(|id, _| wanted.iter().any(|c| c.id == id.0));
         let began = clock::now();
         for copyset in wanted {
             let id = CopysetId(copyset.id);
@@ -264,31 +255,29 @@ impl Copysets {
                 None if may_create && began.elapsed() > MAKING => continue,
                 None if may_create => self.create(id, ReplicaId(mine.replica)).await?,
                 None => {
-                    if self.table().lost.insert(id, ReplicaId(mine.replica)).is_none() {
+                    if self.table.lock().lost.insert(id, ReplicaId(mine.replica)).is_none() {
                         tracing::error!(copyset = %id, replica = mine.replica, "the MDS expects a replica that is not on this disk");
                     }
                     continue;
                 }
             };
             if may_create {
-                let members: Members = copyset
-                    .replicas
-                    .iter()
-                    .map(|r| (ReplicaId(r.replica), r.chunkserver))
-                    .collect();
+                let members =
+                    copyset.replicas.iter().map(|r| (ReplicaId(r.replica), r.chunkserver));
+                let members: Members = members.collect();
                 if let Err(error) = hosted.group.initialize(members).await {
                     tracing::warn!(copyset = %id, %error, "initialise copyset");
                     continue;
                 }
             }
-            self.table().ready.insert(id);
+            self.table.lock().ready.insert(id);
         }
         Ok(())
     }
 
     /// Applies the operator's limit to the replicas that move here, and lifts it from all others.
     pub(super) fn limit_moves(&self, joins: &[mds::Join]) {
-        for hosted in self.table().open.values() {
+        for hosted in self.table.lock().open.values() {
             let join = joins.iter().find(|join| join.copyset == hosted.copyset.0);
             hosted.store.move_pace.set(join.map_or(0, |join| join.bytes_per_second));
         }
@@ -296,13 +285,8 @@ impl Copysets {
 
     /// Records which copysets have a replica on a full disk, local or remote.
     pub(super) fn note_full(&self, full: &[u32]) {
-        let table = self.table();
-        let changed = table
-            .open
-            .values()
-            .filter(|h| h.store.note_full_replica(full.contains(&h.copyset.0)))
-            .count();
-        drop(table);
+        let note = |h: &&HostedReplica| h.store.note_full_replica(full.contains(&h.copyset.0));
+        let changed = self.table.lock().open.values().filter(note).count();
         if changed > 0 {
             tracing::warn!(
                 copysets = full.len(),
@@ -313,7 +297,7 @@ impl Copysets {
 
     /// Whether a replica is being deleted or awaits deletion.
     fn is_going(&self, copyset: CopysetId) -> bool {
-        let table = self.table();
+        let table = self.table.lock();
         table.dropping.contains(&copyset) || table.broken.contains_key(&copyset)
     }
 
@@ -340,7 +324,7 @@ impl Copysets {
                     continue;
                 }
             }
-            self.table().ready.insert(id);
+            self.table.lock().ready.insert(id);
         }
         Ok(())
     }
@@ -351,7 +335,7 @@ impl Copysets {
             copyset: copyset.0,
             replica: replica.0,
         };
-        let table = self.table();
+        let table = self.table.lock();
         let open = table.open.values().map(|h| held(h.copyset, h.replica));
         open.chain(table.broken.iter().map(|(copyset, b)| held(*copyset, b.replica))).collect()
     }
@@ -361,7 +345,7 @@ impl Copysets {
     pub(super) async fn drop_replica(self: Arc<Self>, copyset: CopysetId, replica: ReplicaId) {
         let damaged = self.damaged().iter().any(|failed| failed.replica == replica.0);
         let hosted = {
-            let mut table = self.table();
+            let mut table = self.table.lock();
             let is_open = table.open.get(&copyset).is_some_and(|h| h.replica == replica);
             if !is_open && !table.remove_broken(copyset, replica) {
                 return;
@@ -377,7 +361,7 @@ impl Copysets {
             tracing::error!(%copyset, %replica, error, "delete replica; tried again at the next start");
             return;
         }
-        self.table().dropping.remove(&copyset);
+        self.table.lock().dropping.remove(&copyset);
         tracing::info!(%copyset, %replica, "replica deleted");
     }
 
@@ -392,9 +376,7 @@ impl Copysets {
         let mut batch = Batch::new();
         batch.delete(TABLE_REPLICA, &key);
         batch.put(TABLE_DROPPING, &key, &value);
-        self.meta
-            .write(batch, Durability::Synced)
-            .map_err(|e| self.fail("record deleted replica in", e.into()))?;
+        self.write(batch, "record deleted replica in")?;
         self.process.close_group(u64::from(copyset.0)).await;
         if let Some(hosted) = hosted {
             let store = Arc::downgrade(&hosted.store);
@@ -410,19 +392,16 @@ impl Copysets {
     /// Deletes a replica's log and data. Its group must be closed.
     async fn delete(&self, copyset: CopysetId, replica: ReplicaId) -> Result<(), DaemonError> {
         let removed = self.process.wal().remove_group(u64::from(copyset.0)).await;
-        removed.map_err(|e| self.fail("delete the log of a replica in", e.into()))?;
+        removed.map_err(|e| self.fail("delete the log of a replica in", e))?;
         let store = self.store.clone();
         let removed = sim::spawn_blocking(move || store.remove_copyset(copyset)).await;
-        let removed =
-            removed.map_err(|e| self.fail("delete the data of a replica in", e.into()))?;
-        removed.map_err(|e| self.fail("delete the data of a replica in", e.into()))?;
+        let removed = removed.map_err(|e| self.fail("delete the data of a replica in", e))?;
+        removed.map_err(|e| self.fail("delete the data of a replica in", e))?;
         let (key, _) = encode_row(copyset, replica);
         let mut batch = Batch::new();
         batch.delete(TABLE_DROPPING, &key);
         batch.delete(TABLE_ASIDE, &key);
-        self.meta
-            .write(batch, Durability::Synced)
-            .map_err(|e| self.fail("record deleted replica in", e.into()))
+        self.write(batch, "record deleted replica in")
     }
 
     async fn create(
@@ -433,16 +412,14 @@ impl Copysets {
         let mut batch = Batch::new();
         let (key, value) = encode_row(copyset, replica);
         batch.put(TABLE_REPLICA, &key, &value);
-        self.meta
-            .write(batch, Durability::Synced)
-            .map_err(|e| self.fail("record new replica in", e.into()))?;
+        self.write(batch, "record new replica in")?;
         tracing::info!(%copyset, %replica, "new copyset replica");
         self.open(copyset, replica).await
     }
 
     /// The replica reports for a heartbeat.
     pub(super) fn reports(&self) -> Vec<mds::CopysetReport> {
-        let table = self.table();
+        let table = self.table.lock();
         let ready = table.open.values().filter(|h| table.ready.contains(&h.copyset));
         ready
             .map(|h| {
@@ -468,13 +445,11 @@ impl Copysets {
 
 /// Whether the error was caused by damage to the replica's own records.
 fn is_damage(error: &DaemonError) -> bool {
-    let sources = std::iter::successors(std::error::Error::source(error), |e| e.source());
-    sources.into_iter().any(|e| {
-        let store = e
-            .downcast_ref::<ChunkStoreError>()
-            .is_some_and(|e| e.kind() == ChunkStoreErrorKind::Corrupt);
-        let log = e.downcast_ref::<WalError>().is_some_and(|e| e.kind() == WalErrorKind::Corrupt);
-        store || log || e.downcast_ref::<OpenError>().is_some_and(OpenError::is_gap)
+    std::iter::successors(std::error::Error::source(error), |e| e.source()).any(|e| {
+        let store =
+            e.downcast_ref().map(ChunkStoreError::kind) == Some(ChunkStoreErrorKind::Corrupt);
+        let log = e.downcast_ref().map(WalError::kind) == Some(WalErrorKind::Corrupt);
+        store || log || e.downcast_ref().is_some_and(OpenError::is_gap)
     })
 }
 

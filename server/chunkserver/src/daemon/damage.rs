@@ -7,7 +7,7 @@
 
 use super::error::{DaemonError, DaemonErrorKind, DaemonErrorReason};
 use ogee_disk::DataDir;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use tokio::sync::watch;
 
@@ -17,13 +17,8 @@ const FILE: &str = "damaged";
 /// Refuses a disk that is marked as damaged.
 pub(super) fn refuse_damaged(dir: &DataDir, path: &Path) -> Result<(), DaemonError> {
     if dir.holds(FILE) {
-        let source = DaemonErrorReason::Condemned.into();
-        return Err(DaemonError {
-            kind: DaemonErrorKind::DataDir,
-            verb: "use data directory with",
-            path: path.join(FILE),
-            source,
-        });
+        let (verb, why) = ("use data directory with", DaemonErrorReason::Condemned);
+        return Err(DaemonErrorKind::DataDir.error(verb, &path.join(FILE), why));
     }
     Ok(())
 }
@@ -40,17 +35,12 @@ pub(super) async fn found(damaged: &mut watch::Receiver<Option<Arc<str>>>) -> Ar
 }
 
 /// Marks the disk as damaged and returns the error to exit with.
-pub(super) fn condemn(dir: &DataDir, path: PathBuf, why: &str) -> DaemonError {
+pub(super) fn condemn(dir: &DataDir, path: &Path, why: &str) -> DaemonError {
     if let Err(error) = dir.write_small(FILE, format!("{why}\n").as_bytes()) {
         tracing::error!(error = &error as &dyn std::error::Error, "mark the damaged disk");
     }
     tracing::error!(target: "scrub", finding = "metadata", why, "the metadata of this disk is damaged; it can only come back empty, as a new one");
-    DaemonError {
-        kind: DaemonErrorKind::Disk,
-        verb: "trust the metadata of",
-        path,
-        source: why.into(),
-    }
+    DaemonErrorKind::Disk.error("trust the metadata of", path, why)
 }
 
 #[cfg(test)]
@@ -62,7 +52,7 @@ mod tests {
         let tmp = tempfile::tempdir().expect("a temporary directory");
         let dir = DataDir::open(tmp.path()).expect("open");
         assert!(refuse_damaged(&dir, tmp.path()).is_ok());
-        let error = condemn(&dir, tmp.path().to_owned(), "block checksum mismatch");
+        let error = condemn(&dir, tmp.path(), "block checksum mismatch");
         assert_eq!(error.kind, DaemonErrorKind::Disk);
         let refused = refuse_damaged(&dir, tmp.path()).expect_err("must be refused");
         assert_eq!(refused.kind, DaemonErrorKind::DataDir);

@@ -1,6 +1,6 @@
 //! Why a chunkserver does not start or stops.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// The category of a [`DaemonError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,6 +32,21 @@ pub struct DaemonError {
     /// Why it failed.
     #[source]
     pub source: Box<dyn std::error::Error + Send + Sync>,
+}
+
+/// Why something failed.
+pub(super) type Cause = Box<dyn std::error::Error + Send + Sync>;
+
+impl DaemonErrorKind {
+    /// A failure of this kind: `verb` was tried on `path`.
+    pub(super) fn error(
+        self,
+        verb: &'static str,
+        path: &Path,
+        source: impl Into<Cause>,
+    ) -> DaemonError {
+        DaemonError { kind: self, verb, path: path.to_owned(), source: source.into() }
+    }
 }
 
 /// Error causes with a fixed message.

@@ -7,8 +7,9 @@ use ogee_common::sim;
 use ogee_proto::load::probe_lag;
 use ogee_proto::mds::{DiskLoad, LoopLag};
 use ogee_raft::Wal;
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 pub(super) struct LoadMeter {
     started: Instant,
@@ -21,15 +22,11 @@ impl LoadMeter {
         Arc::new(Self { started: clock::now(), wal, lag: Mutex::default() })
     }
 
-    fn lag(&self) -> MutexGuard<'_, LoopLag> {
-        self.lag.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Must run on the loop that serves clients.
     pub(super) async fn run(self: Arc<Self>) {
         // Simulated timers are never late.
         if !sim::running() {
-            probe_lag(|delay| self.lag().record(delay)).await;
+            probe_lag(|delay| self.lag.lock().record(delay)).await;
         }
     }
 
@@ -38,7 +35,7 @@ impl LoadMeter {
         let (log, counters) = (self.wal.stats(), &store.counters);
         DiskLoad {
             micros: clock::micros(self.started.elapsed()),
-            lag: Some(*self.lag()),
+            lag: Some(*self.lag.lock()),
             flushes: log.flushes,
             flush_micros: log.flush_micros,
             reads: counters.reads.load(Relaxed),

@@ -8,9 +8,10 @@ use ogee_disk::DataDir;
 use ogee_proto::LEADER_METADATA;
 use ogee_proto::mds::mds_client::MdsClient;
 use ogee_proto::net::{Network, channel};
+use parking_lot::Mutex;
 use std::future::Future;
 use std::net::SocketAddr;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
@@ -37,13 +38,8 @@ pub(super) struct MdsChannel {
 
 impl MdsChannel {
     pub(super) fn new(configured: Vec<SocketAddr>, network: Network) -> Self {
-        Self {
-            configured,
-            told: Mutex::default(),
-            dir: OnceLock::new(),
-            network,
-            current: Mutex::new(None),
-        }
+        let (told, dir, current) = Default::default();
+        Self { configured, told, dir, network, current }
     }
 
     /// Loads the addresses that an earlier process saved in `dir`, and saves future ones there.
@@ -52,7 +48,7 @@ impl MdsChannel {
         let kept = dir.read_small(FILE, FILE_BYTES_MAX).ok().flatten().unwrap_or_default();
         let told =
             String::from_utf8_lossy(&kept).lines().filter_map(|line| line.parse().ok()).collect();
-        *self.told.lock().unwrap_or_else(PoisonError::into_inner) = told;
+        *self.told.lock() = told;
         // Called once.
         let _ = self.dir.set(dir);
     }
@@ -60,14 +56,14 @@ impl MdsChannel {
     /// Saves and adopts the node addresses that the MDS reports.
     pub(super) async fn learn(&self, addrs: &[String]) {
         let new: Vec<SocketAddr> = addrs.iter().filter_map(|addr| addr.parse().ok()).collect();
-        if new.is_empty() || *self.told.lock().unwrap_or_else(PoisonError::into_inner) == new {
+        if new.is_empty() || *self.told.lock() == new {
             return;
         }
         let text: String = new.iter().map(|addr| format!("{addr}\n")).collect();
         let Some(dir) = self.dir.get().cloned() else { return };
         match ogee_common::sim::spawn_blocking(move || dir.write_small(FILE, text.as_bytes())).await
         {
-            Ok(Ok(())) => *self.told.lock().unwrap_or_else(PoisonError::into_inner) = new,
+            Ok(Ok(())) => *self.told.lock() = new,
             Ok(Err(error)) => {
                 tracing::warn!(%error, "keep the addresses of the MDS; tried again with the next heartbeat")
             }
@@ -77,7 +73,7 @@ impl MdsChannel {
 
     /// All known addresses, without duplicates.
     fn addresses(&self) -> Vec<SocketAddr> {
-        let mut all = self.told.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut all = self.told.lock().clone();
         all.extend(
             self.configured.iter().filter(|addr| !all.contains(addr)).copied().collect::<Vec<_>>(),
         );
@@ -92,16 +88,20 @@ impl MdsChannel {
     }
 
     fn cached(&self) -> Option<(SocketAddr, MdsClient<Channel>)> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.lock().clone()
     }
 
     fn remember(&self, current: Option<(SocketAddr, MdsClient<Channel>)>) {
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = current;
+        *self.current.lock() = current;
     }
 
     /// Calls the leader, trying each address once and following redirects. Returns the leader's
     /// error immediately, or the last error if no leader was reached.
-    pub(super) async fn call<T, F>(&self, op: impl Fn(MdsClient<Channel>) -> F) -> Result<T, Status>
+    pub(super) async fn call<R: Clone, T, F>(
+        &self,
+        request: &R,
+        op: impl Fn(MdsClient<Channel>, R) -> F,
+    ) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
@@ -117,10 +117,9 @@ impl MdsChannel {
                     None => break,
                 },
             };
-            let attempt = tokio::time::timeout(CALL_TIMEOUT, op(client.clone())).await;
-            match attempt
-                .unwrap_or_else(|_| Err(Status::deadline_exceeded("the MDS does not answer")))
-            {
+            let attempt = tokio::time::timeout(CALL_TIMEOUT, op(client.clone(), request.clone()));
+            let silent = |_| Err(Status::deadline_exceeded("the MDS does not answer"));
+            match attempt.await.unwrap_or_else(silent) {
                 Ok(reply) => {
                     self.remember(Some((addr, client)));
                     return Ok(reply.into_inner());
@@ -133,15 +132,7 @@ impl MdsChannel {
                     };
                     last = status;
                 }
-                Err(status)
-                    if matches!(
-                        status.code(),
-                        Code::Unavailable
-                            | Code::DeadlineExceeded
-                            | Code::Unknown
-                            | Code::Cancelled
-                    ) =>
-                {
+                Err(status) if is_unreachable(status.code()) => {
                     self.remember(None);
                     last = status;
                     tokio::time::sleep(rng::jitter(RETRY_PAUSE)).await;
@@ -151,6 +142,10 @@ impl MdsChannel {
         }
         Err(last)
     }
+}
+
+fn is_unreachable(code: Code) -> bool {
+    matches!(code, Code::Unavailable | Code::DeadlineExceeded | Code::Unknown | Code::Cancelled)
 }
 
 fn is_redirect(status: &Status) -> bool {

@@ -18,8 +18,9 @@ use ogee_disk::meta::MetaStore;
 use ogee_disk::{DataDir, DiskError, DiskErrorKind};
 use ogee_proto::mds;
 use ogee_proto::metadata_copy::MetadataCopy;
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tonic::Status;
 
 const MARK_FILE: &str = "metadata-mark";
@@ -97,49 +98,44 @@ impl MetadataKeeper {
         let mut catalog = Catalog::new(meta);
         let mark =
             catalog.read().and_then(|bytes| Some(MetadataCopy::decode_head(&bytes).ok()?.mark));
-        self.lock().copy.take_if(|copy| Some(&*copy) != mark.as_ref());
-        *self.catalog.lock().unwrap_or_else(PoisonError::into_inner) = Some(catalog);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, MetadataMarks> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock().copy.take_if(|copy| Some(&*copy) != mark.as_ref());
+        *self.catalog.lock() = Some(catalog);
     }
 
     /// The newest mark that this disk has seen.
     pub(super) fn seen(&self) -> Option<mds::MetadataMark> {
-        self.lock().seen.clone()
+        self.known.lock().seen.clone()
     }
 
     /// Whether this disk knows that the cluster's upgrade to this build is finalised. Until then,
     /// the metadata has no mark.
     pub(super) fn is_finalised(&self) -> bool {
-        self.lock().seen.as_ref().is_some_and(|mark| mark.lead > 0)
+        self.known.lock().seen.as_ref().is_some_and(|mark| mark.lead > 0)
     }
 
     /// The mark of this disk's copy.
     pub(super) fn copy(&self) -> Option<mds::MetadataMark> {
-        self.lock().copy.clone()
+        self.known.lock().copy.clone()
     }
 
     /// Persists a mark. Any write error except a full disk returns `Unavailable`, and the caller
     /// must then ignore the MDS reply.
     pub(super) async fn remember(&self, mark: &mds::MetadataMark) -> Result<(), Status> {
-        if self.lock().seen.as_ref() == Some(mark) {
+        if self.known.lock().seen.as_ref() == Some(mark) {
             return Ok(());
         }
         let (dir, bytes) = (self.dir.clone(), encode_mark(mark));
         let written =
             ogee_common::sim::spawn_blocking(move || dir.write_small(MARK_FILE, &bytes)).await;
         match written.map_err(|e| Status::unavailable(e.to_string()))? {
-            Ok(()) => self.lock().seen = Some(mark.clone()),
+            Ok(()) => self.known.lock().seen = Some(mark.clone()),
             // The reply may carry orders that free space. Other chunkservers keep the mark.
             Err(error) if error.kind() == DiskErrorKind::NoSpace => {
                 tracing::warn!(%error, "the disk has no room to remember how new the metadata is; tried again with the next heartbeat");
             }
             Err(error) => {
-                return Err(Status::unavailable(format!(
-                    "remember how new the metadata is: {error}"
-                )));
+                let why = format!("remember how new the metadata is: {error}");
+                return Err(Status::unavailable(why));
             }
         }
         Ok(())
@@ -152,7 +148,7 @@ impl MetadataKeeper {
             return;
         }
         match self.try_fetch(&mds).await {
-            Ok(mark) => self.lock().copy = mark,
+            Ok(mark) => self.known.lock().copy = mark,
             Err(error) => {
                 tracing::info!(%error, "a copy of the metadata was not fetched; tried again later")
             }
@@ -161,9 +157,9 @@ impl MetadataKeeper {
     }
 
     async fn try_fetch(&self, mds: &MdsChannel) -> Result<Option<mds::MetadataMark>, Status> {
-        let ask = |copy, page| {
+        let ask = |copy, page| async move {
             let request = mds::CopyMetadataRequest { copy, page };
-            mds.call(move |mut client| async move { client.copy_metadata(request).await })
+            mds.call(&request, |mut mds, r| async move { mds.copy_metadata(r).await }).await
         };
         let first = ask(0, 0).await?;
         let mut pages = vec![first.page];
@@ -180,7 +176,7 @@ impl MetadataKeeper {
             let bytes = copy.encode();
             // Write the file first, so that a full disk fails before the store is touched.
             dir.write_small(COPY_FILE, &bytes)?;
-            let mut catalog = catalog.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut catalog = catalog.lock();
             Ok(catalog.as_mut().map_or(Ok(()), |catalog| catalog.write(&bytes))?)
         };
         let written = ogee_common::sim::spawn_blocking(write).await;
@@ -196,8 +192,7 @@ impl MetadataKeeper {
             let bytes = Bytes::from(dir.read_small(COPY_FILE, COPY_BYTES_MAX).ok()??);
             MetadataCopy::decode(&bytes).is_ok().then_some(bytes)
         };
-        let catalog =
-            move || catalog.lock().unwrap_or_else(PoisonError::into_inner).as_mut()?.read();
+        let catalog = move || catalog.lock().as_mut()?.read();
         ogee_common::sim::spawn_blocking(move || file().or_else(catalog)).await.ok()?
     }
 }

@@ -31,13 +31,10 @@ pub(super) struct Metrics {
 
 /// Starts the endpoint. A failure is only logged, and the chunkserver still serves data.
 pub(super) fn serve(addr: SocketAddr, metrics: Metrics) -> Option<MetricsServer> {
-    match MetricsServer::start(addr, Arc::new(metrics)) {
-        Ok(server) => Some(server),
-        Err(error) => {
-            tracing::error!(error = &error as &dyn std::error::Error, %addr, "there are no metrics");
-            None
-        }
-    }
+    let started = MetricsServer::start(addr, Arc::new(metrics)).inspect_err(|error| {
+        tracing::error!(error = error as &dyn std::error::Error, %addr, "there are no metrics");
+    });
+    started.ok()
 }
 
 impl fmt::Debug for Metrics {
@@ -75,33 +72,21 @@ impl Metrics {
         page.counter("wal_written_bytes", "Bytes written to the log, padding included", log.bytes)?;
         page.counter("wal_records", "Records in durable batches", log.records)?;
         page.counter("wal_entries", "Raft entries among the records", log.entries)?;
-        page.counter(
-            "wal_segments_created",
-            "Log segments that were created",
-            log.segments_created,
-        )?;
+        let meaning = "Log segments that were created";
+        page.counter("wal_segments_created", meaning, log.segments_created)?;
         page.counter("wal_segments_reused", "Log segments that were reused", log.segments_reused)?;
         let filled = log.segments_created * WAL_SEGMENT_BYTES;
-        page.counter(
-            "wal_filled_bytes",
-            "Zeros written to new segments of the log, before their use",
-            filled,
-        )?;
+        let meaning = "Zeros written to new segments of the log, before their use";
+        page.counter("wal_filled_bytes", meaning, filled)?;
         page.gauge("wal_bytes", "Bytes of the log that are still needed", pressure.bytes)?;
-        page.gauge(
-            "wal_queued_bytes",
-            "Payload bytes that wait for the log's writer",
-            count(pressure.queued_bytes),
-        )
+        let meaning = "Payload bytes that wait for the log's writer";
+        page.gauge("wal_queued_bytes", meaning, count(pressure.queued_bytes))
     }
 
     fn disk(&self, page: &mut Page<'_>) -> fmt::Result {
         let data = self.dir.data_counters();
-        page.counter(
-            "data_written_bytes",
-            "Bytes written to data files",
-            get(&data.written_bytes),
-        )?;
+        let meaning = "Bytes written to data files";
+        page.counter("data_written_bytes", meaning, get(&data.written_bytes))?;
         page.counter("data_syncs", "fdatasync calls on data files", get(&data.syncs))?;
         let Some(meta) = self.meta.counters() else { return Ok(()) };
         page.counter("meta_batches", "Batches applied to the metadata store", get(&meta.batches))?;
@@ -112,63 +97,30 @@ impl Metrics {
     fn chunks(&self, page: &mut Page<'_>) -> fmt::Result {
         let (store, c) = (&self.store, &self.store.counters);
         let gauge = |n: &AtomicUsize| count(n.load(Ordering::Relaxed));
-        page.counter(
-            "store_checkpoints",
-            "Checkpoints of copysets that wrote something",
-            get(&c.checkpoints),
-        )?;
-        page.counter(
-            "store_row_loads",
-            "Metadata rows read from the metadata store",
-            get(&c.row_loads),
-        )?;
-        page.counter(
-            "store_corrupt_pages",
-            "Pages that failed their checksum when read",
-            get(&c.corrupt_pages),
-        )?;
-        page.counter(
-            "store_flattened_pages",
-            "Pages copied from ancestors into their layer",
-            get(&c.flattened_pages),
-        )?;
-        page.counter(
-            "store_pasted_pages",
-            "Pages pasted from backups into their layer",
-            get(&c.pasted_pages),
-        )?;
-        page.counter(
-            "store_placed_pages",
-            "Pages of large writes, written once",
-            get(&c.placed_pages),
-        )?;
-        page.counter(
-            "store_repaired_pages",
-            "Damaged pages mended from another replica",
-            get(&c.repaired_pages),
-        )?;
+        let meaning = "Checkpoints of copysets that wrote something";
+        page.counter("store_checkpoints", meaning, get(&c.checkpoints))?;
+        let meaning = "Metadata rows read from the metadata store";
+        page.counter("store_row_loads", meaning, get(&c.row_loads))?;
+        let meaning = "Pages that failed their checksum when read";
+        page.counter("store_corrupt_pages", meaning, get(&c.corrupt_pages))?;
+        let meaning = "Pages copied from ancestors into their layer";
+        page.counter("store_flattened_pages", meaning, get(&c.flattened_pages))?;
+        let meaning = "Pages pasted from backups into their layer";
+        page.counter("store_pasted_pages", meaning, get(&c.pasted_pages))?;
+        let meaning = "Pages of large writes, written once";
+        page.counter("store_placed_pages", meaning, get(&c.placed_pages))?;
+        let meaning = "Damaged pages mended from another replica";
+        page.counter("store_repaired_pages", meaning, get(&c.repaired_pages))?;
         let unverified = "Partial writes of a replay onto pages that failed their checksum";
         page.counter("store_unverified_pages", unverified, get(&c.unverified_pages))?;
-        page.counter(
-            "store_no_space_pauses",
-            "Pauses because of a full disk",
-            get(&c.no_space_pauses),
-        )?;
-        page.gauge(
-            "store_dirty_rows",
-            "Changed metadata rows in memory",
-            gauge(&store.dirty_rows),
-        )?;
-        page.gauge(
-            "store_dirty_files",
-            "Data files with unflushed writes",
-            gauge(&store.dirty_files),
-        )?;
-        page.gauge(
-            "store_cached_rows",
-            "Clean metadata rows in memory",
-            count(store.cached_rows()),
-        )?;
+        let meaning = "Pauses because of a full disk";
+        page.counter("store_no_space_pauses", meaning, get(&c.no_space_pauses))?;
+        let meaning = "Changed metadata rows in memory";
+        page.gauge("store_dirty_rows", meaning, gauge(&store.dirty_rows))?;
+        let meaning = "Data files with unflushed writes";
+        page.gauge("store_dirty_files", meaning, gauge(&store.dirty_files))?;
+        let meaning = "Clean metadata rows in memory";
+        page.gauge("store_cached_rows", meaning, count(store.cached_rows()))?;
         page.gauge("store_open_files", "Clean data files kept open", count(store.cached_files()))?;
         let is_full = store.space_state() == SpaceState::Full;
         page.gauge("store_full", "1 if new data is refused for want of space", is_full.into())
@@ -176,21 +128,12 @@ impl Metrics {
 
     fn scrubs(&self, page: &mut Page<'_>) -> fmt::Result {
         let (c, now) = (&self.store.counters, self.scrub.report());
-        page.counter(
-            "scrub_pages",
-            "Pages that scrubs have read and verified",
-            get(&c.scrubbed_pages),
-        )?;
-        page.counter(
-            "scrub_bad_pages",
-            "Pages that scrubs found not to match their checksum",
-            get(&c.scrub_bad_pages),
-        )?;
-        page.counter(
-            "scrub_mended_pages",
-            "Of these, those mended from another replica",
-            get(&c.scrub_mended_pages),
-        )?;
+        let meaning = "Pages that scrubs have read and verified";
+        page.counter("scrub_pages", meaning, get(&c.scrubbed_pages))?;
+        let meaning = "Pages that scrubs found not to match their checksum";
+        page.counter("scrub_bad_pages", meaning, get(&c.scrub_bad_pages))?;
+        let meaning = "Of these, those mended from another replica";
+        page.counter("scrub_mended_pages", meaning, get(&c.scrub_mended_pages))?;
         let daily = self.compare.report();
         let of = "Records of pages that the deep scrub (or the daily comparison) that runs, or ran last, compared with another replica's";
         page.gauge("scrub_compared_records", of, now.compared)?;
@@ -198,29 +141,17 @@ impl Metrics {
         let of = "Own records that differ from another replica's, found by the deep scrub (or the daily comparison)";
         page.gauge("scrub_different_records", of, now.different)?;
         page.gauge("compare_different_records", of, daily.different)?;
-        page.gauge(
-            "compare_finished_seconds",
-            "Unix time at which a comparison last came to its end; 0: never",
-            daily.finished_unix_ms / 1000,
-        )?;
+        let meaning = "Unix time at which a comparison last came to its end; 0: never";
+        page.gauge("compare_finished_seconds", meaning, daily.finished_unix_ms / 1000)?;
         page.gauge("scrub_running", "1 while a scrub runs", now.running.into())?;
-        page.gauge(
-            "scrub_done_rows",
-            "Rows of 256 pages that this or the last scrub has done",
-            now.done_rows,
-        )?;
+        let meaning = "Rows of 256 pages that this or the last scrub has done";
+        page.gauge("scrub_done_rows", meaning, now.done_rows)?;
         page.gauge("scrub_total_rows", "Rows that there were when it began", now.total_rows)?;
-        page.gauge(
-            "scrub_finished_seconds",
-            "Unix time at which a scrub last came to its end; 0: never",
-            now.finished_unix_ms / 1000,
-        )?;
+        let meaning = "Unix time at which a scrub last came to its end; 0: never";
+        page.gauge("scrub_finished_seconds", meaning, now.finished_unix_ms / 1000)?;
         let damaged = count(self.copysets.damaged().len());
-        page.gauge(
-            "raft_groups_damaged",
-            "Replicas that are damaged or missing here and are to be rebuilt",
-            damaged,
-        )
+        let meaning = "Replicas that are damaged or missing here and are to be rebuilt";
+        page.gauge("raft_groups_damaged", meaning, damaged)
     }
 
     fn groups(&self, page: &mut Page<'_>) -> fmt::Result {
@@ -230,15 +161,9 @@ impl Metrics {
         let applied = all.iter().map(|hosted| hosted.group.applied_index()).sum();
         page.gauge("raft_groups", "Replicas of copysets that are open here", count(all.len()))?;
         page.gauge("raft_groups_led", "Of these, those that lead", count(led))?;
-        page.gauge(
-            "raft_groups_failed",
-            "Of these, those that stopped because of an error",
-            count(failed),
-        )?;
-        page.counter(
-            "raft_applied_entries",
-            "Raft entries applied, all replicas, since they were made",
-            applied,
-        )
+        let meaning = "Of these, those that stopped because of an error";
+        page.gauge("raft_groups_failed", meaning, count(failed))?;
+        let meaning = "Raft entries applied, all replicas, since they were made";
+        page.counter("raft_applied_entries", meaning, applied)
     }
 }

@@ -9,8 +9,9 @@ use super::copysets::HostedReplica;
 use ogee_common::id::{CopysetId, ReplicaId};
 use ogee_proto::mds;
 use ogee_raft::MembershipError;
+use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// A learner at most this many entries behind may become a voter.
 const CAUGHT_UP_ENTRIES: u64 = 256;
@@ -69,7 +70,7 @@ impl Moves {
     /// Takes the next step of an order, in a task of its own.
     pub(super) fn follow(self: &Arc<Self>, hosted: HostedReplica, order: &mds::MoveOrder) {
         let Some(added) = &order.added else { return };
-        if !hosted.group.is_leader() || !self.busy().insert(hosted.copyset) {
+        if !hosted.group.is_leader() || !self.0.lock().insert(hosted.copyset) {
             return;
         }
         let (process, this) = (added.chunkserver, self.clone());
@@ -83,12 +84,8 @@ impl Moves {
             if let Err(error) = take(&hosted, step, added, process).await {
                 tracing::info!(copyset = %hosted.copyset, %error, "change of members is tried again");
             }
-            this.busy().remove(&hosted.copyset);
+            this.0.lock().remove(&hosted.copyset);
         });
-    }
-
-    fn busy(&self) -> std::sync::MutexGuard<'_, HashSet<CopysetId>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -4,8 +4,11 @@
 
 use super::control::Control;
 use super::copysets::HostedReplica;
+use crate::store::LayerInventory;
+use ogee_common::id::LayerId;
 use ogee_proto::mds;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use tonic::Status;
 
 /// Approximate size of one message, a quarter of gRPC's limit.
@@ -16,7 +19,7 @@ const LAYER_BYTES: usize = 64;
 impl Control {
     /// Starts a report, unless one is already running.
     pub(super) fn report_to(self: &Arc<Self>, recovery: u64) {
-        if recovery == 0 || self.begin_report() {
+        if recovery == 0 || self.reporting.swap(true, Ordering::AcqRel) {
             return;
         }
         let this = self.clone();
@@ -25,7 +28,7 @@ impl Control {
             if let Err(status) = this.report(recovery).await {
                 tracing::warn!(%status, "the report for the recovery of the metadata broke off; it is sent again");
             }
-            this.end_report();
+            this.reporting.store(false, Ordering::Release);
         });
     }
 
@@ -33,7 +36,7 @@ impl Control {
         self.offer_copy(recovery).await?;
         let mut parts = vec![mds::RecoveryFacts {
             recovery,
-            identity: Some(self.registration()),
+            identity: Some(self.identity.request()),
             seen: self.keeper.seen(),
             ..mds::RecoveryFacts::default()
         }];
@@ -46,23 +49,18 @@ impl Control {
                     // Later parts carry only the chunkserver id as their identity.
                     let identity =
                         mds::RegisterChunkserverRequest { id: self.own, ..Default::default() };
-                    parts.push(mds::RecoveryFacts {
-                        recovery,
-                        identity: Some(identity),
-                        ..Default::default()
-                    });
+                    let identity = Some(identity);
+                    parts.push(mds::RecoveryFacts { recovery, identity, ..Default::default() });
                     bytes = 0;
                 }
             }
             parts.last_mut().expect("there is one").replicas.push(replica(&hosted));
         }
         parts.last_mut().expect("there is one").last = true;
-        for part in parts {
-            let send = |mut client: mds::mds_client::MdsClient<tonic::transport::Channel>| {
-                let part = part.clone();
-                async move { client.report_to_recovery(part).await }
-            };
-            self.mds.call(send).await?;
+        for part in &parts {
+            self.mds
+                .call(part, |mut mds, r| async move { mds.report_to_recovery(r).await })
+                .await?;
         }
         Ok(())
     }
@@ -78,11 +76,8 @@ impl Control {
                 bytes: copy.slice(offset..end),
                 last: end == copy.len(),
             };
-            let send = |mut client: mds::mds_client::MdsClient<tonic::transport::Channel>| {
-                let piece = piece.clone();
-                async move { client.offer_copy(piece).await }
-            };
-            if !self.mds.call(send).await?.wanted {
+            let reply = self.mds.call(&piece, |mut mds, r| async move { mds.offer_copy(r).await });
+            if !reply.await?.wanted {
                 break;
             }
         }
@@ -92,42 +87,36 @@ impl Control {
 
 fn replica(hosted: &HostedReplica) -> mds::ReplicaFacts {
     let voters = hosted.group.settled_members().map(|(voters, _)| voters).unwrap_or_default();
+    let voters =
+        voters.iter().map(|(id, host)| mds::GroupMember { replica: id.0, chunkserver: *host });
     mds::ReplicaFacts {
         copyset: hosted.copyset.0,
         replica: hosted.replica.0,
         term: hosted.group.leader().term.0,
         applied: hosted.group.applied_index(),
         leads: hosted.group.is_leader(),
-        voters: voters
-            .into_iter()
-            .map(|(id, host)| mds::GroupMember { replica: id.0, chunkserver: host })
-            .collect(),
+        voters: voters.collect(),
     }
 }
 
 fn layers_of(hosted: &HostedReplica) -> Vec<mds::LayerFacts> {
-    let layer =
-        |(id, layer): (ogee_common::id::LayerId, crate::store::LayerInventory)| mds::LayerFacts {
+    let layer = |(id, LayerInventory { info, newest_seq, chunks, .. }): (LayerId, _)| {
+        let chain = info.chain.iter().map(|a| mds::Ancestor { layer: a.layer.0, seq: a.seq.0 });
+        let spans = info.merged.spans();
+        mds::LayerFacts {
             copyset: hosted.copyset.0,
             layer: id.0,
-            fence: layer.info.fence.0,
-            min_seq: layer.info.min_seq.0,
-            gone: layer.info.gone,
-            chain: layer
-                .info
-                .chain
-                .iter()
-                .map(|a| mds::Ancestor { layer: a.layer.0, seq: a.seq.0 })
-                .collect(),
-            newest_seq: layer.newest_seq.0,
-            chunks: layer.chunks.iter().map(|chunk| chunk.0).collect(),
-            merged: layer
-                .info
-                .merged
-                .spans()
+            fence: info.fence.0,
+            min_seq: info.min_seq.0,
+            gone: info.gone,
+            chain: chain.collect(),
+            newest_seq: newest_seq.0,
+            chunks: chunks.iter().map(|chunk| chunk.0).collect(),
+            merged: spans
                 .iter()
                 .map(|s| mds::SeqSpan { first: *s.start(), last: *s.end() })
                 .collect(),
-        };
+        }
+    };
     hosted.store.inventory().into_iter().map(layer).collect()
 }

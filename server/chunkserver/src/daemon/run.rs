@@ -7,27 +7,25 @@
 
 use super::claim::{Identity as DiskIdentity, IdentityClaim, StartOptions};
 use super::config::ChunkserverConfig;
-use super::control::{Control, ControlParts, PeerBook};
+use super::control::{Control, PeerBook};
 use super::copying::Copying;
 use super::copysets::Copysets;
-use super::damage;
 use super::data_server::DataServer;
-use super::error::{DaemonError, DaemonErrorKind, DaemonErrorReason};
+use super::error::{Cause, DaemonError, DaemonErrorKind as Kind, DaemonErrorReason};
 use super::load::LoadMeter;
 use super::mds_channel::MdsChannel;
-use super::mender;
 use super::metadata_keeper::MetadataKeeper;
 use super::metrics::{self, Metrics};
 use super::older_copy::Promises;
-use super::reclaiming;
 use super::scrub::{Depth, Scrub};
 use super::sessions::Sessions;
 use super::superblock::Superblock;
 use super::upkeep::{Upkeep, checkpoint, load_book};
+use super::{damage, mender, reclaiming};
 use crate::store::{ChunkStore, StoreTuning};
 use futures_util::future::BoxFuture;
 use ogee_common::limits;
-use ogee_disk::{DataDir, MetaStore};
+use ogee_disk::DataDir;
 use ogee_metrics::MetricsServer;
 use ogee_proto::data::Role;
 use ogee_proto::link::serve;
@@ -103,33 +101,29 @@ struct Process {
 impl Process {
     async fn start(config: &ChunkserverConfig, options: StartOptions) -> Result<Self, DaemonError> {
         let path = config.data_dir.clone();
-        let fail = |kind, verb, source| DaemonError { kind, verb, path: path.clone(), source };
         let network = Network::new(config.tls.as_ref())
-            .map_err(|e| fail(DaemonErrorKind::Certificate, "read certificates for", e.into()))?;
+            .map_err(|e| Kind::Certificate.error("read certificates for", &path, e))?;
         let mds = Arc::new(MdsChannel::new(config.mds.clone(), network.clone()));
         let (dir, superblock, listener, claim, keeper) =
             take_place(config, options, mds.clone()).await?;
-        let own = superblock.id.0;
+        let (own, cluster) = (superblock.id.0, superblock.cluster);
         let meta = ogee_disk::open_meta(&dir.path("meta"))
-            .map_err(|e| fail(DaemonErrorKind::DataDir, "open metadata of", e.into()))?;
+            .map_err(|e| Kind::DataDir.error("open metadata of", &path, e))?;
         let wal = Wal::open(&dir, "wal", WalOptions::default())
             .await
-            .map_err(|e| fail(DaemonErrorKind::DataDir, "open write-ahead log of", e.into()))?;
+            .map_err(|e| Kind::DataDir.error("open write-ahead log of", &path, e))?;
         let book = Arc::new(PeerBook::default());
         book.restore(load_book(&*meta));
         let promises = Promises::load(meta.clone(), wal.clone())
-            .map_err(|e| fail(DaemonErrorKind::DataDir, "read what was promised from", e.into()))?;
+            .map_err(|e| Kind::DataDir.error("read what was promised from", &path, e))?;
         let disk_identity =
             Arc::new(DiskIdentity::establish(claim, promises, book.addr(own)).await?);
-        let identity = Identity {
-            process: own,
-            role: Role::Chunkserver,
-            cluster: superblock.cluster,
-            network: network.clone(),
-        };
+        let identity =
+            Identity { process: own, role: Role::Chunkserver, cluster, network: network.clone() };
         let raft = RaftProcess::new(identity, wal.clone(), book.clone(), RaftTuning::default());
         keeper.keep_catalog_in(meta.clone());
-        let store = store_of(config, &dir, meta.clone(), &keeper);
+        let store = ChunkStore::new(dir.clone(), meta.clone(), store_tuning(config, &dir));
+        store.write_for_older(!keeper.is_finalised());
         let copysets =
             Arc::new(Copysets::new(raft.clone(), store.clone(), meta.clone(), path.clone()));
         let (damaged, failed) = (store.damage(), store.failure());
@@ -151,14 +145,14 @@ impl Process {
             scrub: scrub.clone(),
             compare: compare.clone(),
         };
-        let server = Arc::new(DataServer {
+        let server = DataServer {
             own,
-            cluster: superblock.cluster,
+            cluster,
             process: raft.clone(),
             copysets: copysets.clone(),
             sessions,
-        });
-        let control = Control::new(ControlParts {
+        };
+        let control = Arc::new(Control {
             own,
             uuid: superblock.uuid,
             identity: disk_identity.clone(),
@@ -174,6 +168,11 @@ impl Process {
             verify: verify.clone(),
             copying: Arc::new(Copying::of_config(config)),
             load: LoadMeter::new(wal.clone()),
+            wake: Arc::default(),
+            reporting: false.into(),
+            space: Arc::default(),
+            moves: Arc::default(),
+            tasks: Default::default(),
         });
         let upkeep = {
             let (copysets, control, wal) = (copysets.clone(), control.clone(), wal.clone());
@@ -187,7 +186,7 @@ impl Process {
             dir,
             listener,
             network,
-            server,
+            server: Arc::new(server),
             copysets,
             control,
             upkeep,
@@ -219,29 +218,18 @@ impl Process {
         tasks.spawn(mender::run(self.copysets.clone()));
         tasks.spawn(accept_all(self.listener, self.network, self.server, self.own));
         let mut ended = self.wal.ended();
-        let (mut damaged, mut failed) = (self.damaged, self.failed);
+        let (mut damaged, mut failed, path) = (self.damaged, self.failed, &self.path);
         let outcome = tokio::select! {
             () = shutdown => Ok(()),
-            () = directory_gone(&self.dir) => Err(DaemonError {
-                kind: DaemonErrorKind::Disk,
-                verb: "go on in",
-                path: self.path,
-                source: DaemonErrorReason::DirectoryGone.into(),
-            }),
+            () = directory_gone(&self.dir) => {
+                Err(Kind::Disk.error("go on in", path, DaemonErrorReason::DirectoryGone))
+            }
             why = self.identity.lost() => Err(why),
-            why = damage::found(&mut damaged) => Err(damage::condemn(&self.dir, self.path, &why)),
-            why = damage::found(&mut failed) => Err(DaemonError {
-                kind: DaemonErrorKind::Disk,
-                verb: "go on with the disk of",
-                path: self.path,
-                source: why.as_ref().into(),
-            }),
-            why = log_end(&mut ended) => Err(DaemonError {
-                kind: DaemonErrorKind::Disk,
-                verb: "write log in",
-                path: self.path,
-                source: why,
-            }),
+            why = damage::found(&mut damaged) => Err(damage::condemn(&self.dir, path, &why)),
+            why = damage::found(&mut failed) => {
+                Err(Kind::Disk.error("go on with the disk of", path, &*why))
+            }
+            why = log_end(&mut ended) => Err(Kind::Disk.error("write log in", path, why)),
         };
         tasks.shutdown().await;
         for hosted in self.copysets.all() {
@@ -266,19 +254,8 @@ async fn open_replicas(
 ) -> Result<(), DaemonError> {
     copysets.open_all().await.map_err(|error| {
         let found = damaged.borrow().clone();
-        found.map_or(error, |why| damage::condemn(dir, path.to_owned(), &why))
+        found.map_or(error, |why| damage::condemn(dir, path, &why))
     })
-}
-
-fn store_of(
-    config: &ChunkserverConfig,
-    dir: &DataDir,
-    meta: Arc<dyn MetaStore>,
-    keeper: &MetadataKeeper,
-) -> Arc<ChunkStore> {
-    let store = ChunkStore::new(dir.clone(), meta, store_tuning(config, dir));
-    store.write_for_older(!keeper.is_finalised());
-    store
 }
 
 fn store_tuning(config: &ChunkserverConfig, dir: &DataDir) -> StoreTuning {
@@ -309,14 +286,9 @@ async fn take_place(
 ) -> Result<(DataDir, Superblock, net::Listener, IdentityClaim, Arc<MetadataKeeper>), DaemonError> {
     let path = config.data_dir.clone();
     let listen = || async {
-        let source = |e: std::io::Error| format!("{}: {e}", config.listen).into();
-        let fail = |e| DaemonError {
-            kind: DaemonErrorKind::Listen,
-            verb: "listen for the chunkserver of",
-            path: path.clone(),
-            source: source(e),
-        };
-        net::listen(config.listen).await.map_err(fail)
+        let listener =
+            net::listen(config.listen).await.map_err(|e| format!("{}: {e}", config.listen));
+        listener.map_err(|why| Kind::Listen.error("listen for the chunkserver of", &path, why))
     };
     let fresh = Superblock::fresh();
     let is_vacant = DataDir::is_vacant(&path);
@@ -326,13 +298,8 @@ async fn take_place(
         listener = Some(listen().await?);
         IdentityClaim::new(config, options.clone(), &fresh, mds.clone()).ask_for_new().await?;
     }
-    let fail = |verb, source| DaemonError {
-        kind: DaemonErrorKind::DataDir,
-        verb,
-        path: path.clone(),
-        source,
-    };
-    let dir = DataDir::open(&path).map_err(|e| fail("open data directory", e.into()))?;
+    let fail = |verb, error| Kind::DataDir.error(verb, &path, error);
+    let dir = DataDir::open(&path).map_err(|e| fail("open data directory", e))?;
     mds.keep_in(dir.clone());
     damage::refuse_damaged(&dir, &path)?;
     let mut superblock = Superblock::load_or_create(&dir, &path, fresh)?;
@@ -342,7 +309,7 @@ async fn take_place(
     };
     let mut claim = IdentityClaim::new(config, options, &superblock, mds);
     let keeper = MetadataKeeper::open(dir.clone())
-        .map_err(|e| fail("read what is known of the metadata in", e.into()))?;
+        .map_err(|e| fail("read what is known of the metadata in", e))?;
     claim.measure(&dir, keeper.seen());
     if superblock.id.0 == 0 {
         let is_fresh = superblock == fresh;
@@ -365,9 +332,7 @@ async fn directory_gone(dir: &DataDir) {
 }
 
 /// Waits until the log stops and returns the cause.
-async fn log_end(
-    ended: &mut watch::Receiver<Option<WalError>>,
-) -> Box<dyn std::error::Error + Send + Sync> {
+async fn log_end(ended: &mut watch::Receiver<Option<WalError>>) -> Cause {
     match ended.wait_for(Option::is_some).await {
         Ok(why) => why.clone().map_or_else(|| DaemonErrorReason::LogPoisoned.into(), Into::into),
         Err(_) => DaemonErrorReason::LogPoisoned.into(),

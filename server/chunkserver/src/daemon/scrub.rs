@@ -24,8 +24,9 @@ use ogee_common::id::{ChunkIndex, CopysetId, LayerId, VolumeSeq};
 use ogee_common::limits::PAGE_BYTES;
 use ogee_disk::{Batch, Durability, MetaStore, Table};
 use ogee_proto::mds;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -132,31 +133,19 @@ impl Scrub {
             started_unix_ms: clock::unix_ms(),
             ..ScrubProgress::default()
         });
-        let pace = Pace::new(bytes_per_second);
-        Arc::new(Self {
-            depth,
-            copysets,
-            meta,
-            pace,
-            interval,
-            progress: Mutex::new(progress),
-            wake: Notify::new(),
-        })
-    }
-
-    fn progress(&self) -> MutexGuard<'_, ScrubProgress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        let (pace, progress) = (Pace::new(bytes_per_second), Mutex::new(progress));
+        Arc::new(Self { depth, copysets, meta, pace, interval, progress, wake: Notify::new() })
     }
 
     /// The progress, unless a newer order has restarted or cancelled the scrub. A step of the old
     /// scrub must not move the position of the new one.
     fn progress_of(&self, order: u64) -> Option<MutexGuard<'_, ScrubProgress>> {
-        Some(self.progress()).filter(|p| p.order == order)
+        Some(self.progress.lock()).filter(|p| p.order == order)
     }
 
     /// The progress report for a heartbeat.
     pub(super) fn report(&self) -> mds::ScrubReport {
-        let p = self.progress();
+        let p = self.progress.lock();
         mds::ScrubReport {
             order: p.order,
             running: p.running,
@@ -175,12 +164,12 @@ impl Scrub {
 
     /// Carries out an MDS order. Ignores repeats.
     pub(super) fn obey(&self, order: &mds::ScrubOrder) {
-        let known = self.progress().order;
+        let known = self.progress.lock().order;
         if order.id <= known {
             return;
         }
         if order.cancel {
-            let mut p = self.progress();
+            let mut p = self.progress.lock();
             (p.order, p.running) = (order.id, false);
             tracing::info!(target: "scrub", done_rows = p.done_rows, "scrub cancelled");
         } else {
@@ -196,7 +185,7 @@ impl Scrub {
         let meant =
             |layer: LayerId| self.depth != Depth::Volume || layers.binary_search(&layer.0).is_ok();
         let total_rows = self.copysets.all().iter().map(|h| h.store.row_count(meant)).sum();
-        let mut p = self.progress();
+        let mut p = self.progress.lock();
         let finished_unix_ms = p.finished_unix_ms;
         let started_unix_ms = clock::unix_ms();
         *p = ScrubProgress {
@@ -212,14 +201,14 @@ impl Scrub {
     }
 
     fn is_due(&self) -> bool {
-        let since =
-            Duration::from_millis(clock::unix_ms().saturating_sub(self.progress().started_unix_ms));
+        let started_unix_ms = self.progress.lock().started_unix_ms;
+        let since = Duration::from_millis(clock::unix_ms().saturating_sub(started_unix_ms));
         !self.interval.is_zero() && since >= self.interval
     }
 
     fn keep(&self) {
         let mut value = vec![FORMAT];
-        value.extend(postcard::to_stdvec(&*self.progress()).expect("numbers always encode"));
+        value.extend(postcard::to_stdvec(&*self.progress.lock()).expect("numbers always encode"));
         let mut batch = Batch::new();
         batch.put(TABLE_SCRUB, self.depth.key(), &value);
         if let Err(error) = self.meta.write(batch, Durability::Deferred) {
@@ -235,9 +224,9 @@ impl Scrub {
         let mut kept = clock::now();
         let mut waiting: Option<Instant> = None;
         loop {
-            if !self.progress().running {
+            if !self.progress.lock().running {
                 if self.is_due() {
-                    let order = self.progress().order;
+                    let order = self.progress.lock().order;
                     self.begin(order, vec![]);
                 } else {
                     tokio::select! {
@@ -247,7 +236,7 @@ impl Scrub {
                     continue;
                 }
             }
-            let order = self.progress().order;
+            let order = self.progress.lock().order;
             match self.step(order).await {
                 _ if self.progress_of(order).is_none() => waiting = None,
                 ScrubStep::Done => waiting = None,
@@ -273,7 +262,7 @@ impl Scrub {
     /// The replica to scrub next, and its last finished row.
     fn turn(&self) -> Option<(HostedReplica, Option<RowKey>)> {
         let (copyset, after) = {
-            let p = self.progress();
+            let p = self.progress.lock();
             (p.copyset, p.after)
         };
         let hosted = self.copysets.all().into_iter().find(|h| h.copyset.0 >= copyset)?;
@@ -291,7 +280,7 @@ impl Scrub {
         if self.depth != Depth::Volume {
             return (after, hosted.store.rows_after(after, ROWS_AT_ONCE));
         }
-        let layers = self.progress().layers.clone();
+        let layers = self.progress.lock().layers.clone();
         for layer in layers {
             let front =
                 layer.checked_sub(1).map(|before| row_at((before, u32::MAX, u64::MAX, u8::MAX)));
@@ -308,7 +297,7 @@ impl Scrub {
     fn skip(&self) {
         if let Some((hosted, _)) = self.turn() {
             tracing::warn!(target: "scrub", copyset = %hosted.copyset, "a replica is not in order and is not scrubbed");
-            let mut p = self.progress();
+            let mut p = self.progress.lock();
             p.skipped += 1;
             (p.copyset, p.after) = (next(hosted.copyset), None);
         }
@@ -399,7 +388,7 @@ impl Scrub {
                 "the replicas' records of some pages differ"
             );
         }
-        let mut p = self.progress();
+        let mut p = self.progress.lock();
         p.compared += found.judged;
         p.different += found.different.len() as u64;
         drop(p);
@@ -411,7 +400,7 @@ impl Scrub {
     }
 
     fn finish(&self) {
-        let mut p = self.progress();
+        let mut p = self.progress.lock();
         if !p.running {
             return;
         }

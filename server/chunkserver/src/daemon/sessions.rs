@@ -6,8 +6,9 @@
 //! (`docs/internals/invariants.md`).
 
 use ogee_common::id::{ConnectionGeneration, SessionId};
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 #[derive(Debug, Default)]
 struct SessionGenerations {
@@ -18,12 +19,6 @@ struct SessionGenerations {
 /// All sessions of the process.
 #[derive(Debug, Default)]
 pub(super) struct Sessions(Mutex<HashMap<SessionId, SessionGenerations>>);
-
-fn lock(
-    m: &Mutex<HashMap<SessionId, SessionGenerations>>,
-) -> MutexGuard<'_, HashMap<SessionId, SessionGenerations>> {
-    m.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// One connection of a session. Dropping it unregisters the connection.
 #[derive(Debug)]
@@ -36,7 +31,7 @@ pub(super) struct SessionGuard {
 impl Sessions {
     /// Counts the live sessions and their connections.
     pub(super) fn count(&self) -> (usize, usize) {
-        let all = lock(&self.0);
+        let all = self.0.lock();
         (all.len(), all.values().map(|entry| entry.connections).sum())
     }
 
@@ -46,7 +41,7 @@ impl Sessions {
         id: SessionId,
         generation: ConnectionGeneration,
     ) -> Option<SessionGuard> {
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         let entry = all.entry(id).or_default();
         if generation.0 == 0 || generation.0 <= entry.newest {
             if entry.connections == 0 {
@@ -63,13 +58,13 @@ impl Sessions {
 impl SessionGuard {
     /// Whether this is the session's newest connection.
     pub(super) fn is_current(&self) -> bool {
-        lock(&self.all.0).get(&self.id).is_some_and(|e| e.newest == self.generation)
+        self.all.0.lock().get(&self.id).is_some_and(|e| e.newest == self.generation)
     }
 }
 
 impl Drop for SessionGuard {
     fn drop(&mut self) {
-        let mut all = lock(&self.all.0);
+        let mut all = self.all.0.lock();
         if let Some(entry) = all.get_mut(&self.id) {
             entry.connections -= 1;
             if entry.connections == 0 {
@@ -103,6 +98,6 @@ mod tests {
         );
         drop(first);
         drop(other);
-        assert!(lock(&sessions.0).is_empty(), "nothing is kept for sessions without connections");
+        assert!(sessions.0.lock().is_empty(), "nothing is kept for sessions without connections");
     }
 }

@@ -10,9 +10,10 @@ use ogee_common::clock;
 use ogee_common::id::{CopysetId, LayerId};
 use ogee_disk::DataDir;
 use ogee_proto::mds;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 /// Pause between two counts.
@@ -36,7 +37,7 @@ pub(super) struct Space {
 impl Space {
     /// Returns the report if this heartbeat should carry it.
     pub(super) fn report(&self) -> Option<mds::SpaceReport> {
-        let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = self.last.lock();
         let layers = last.as_ref()?.layers.len() as u64;
         let beat = self.beats.fetch_add(1, Ordering::Relaxed);
         beat.is_multiple_of(BEATS.max(layers / LAYERS_PER_BEAT)).then(|| last.clone())?
@@ -56,9 +57,7 @@ impl Space {
         for counts in 1_u32.. {
             let began = clock::now();
             match count(&dir, &copysets, &copying, &mut books).await {
-                Ok(report) => {
-                    *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(report)
-                }
+                Ok(report) => *self.last.lock() = Some(report),
                 Err(error) => {
                     tracing::warn!(error = &*error, "count the space that everything takes")
                 }

@@ -14,7 +14,7 @@
 //! the same id. A directory with files but no superblock is refused. Such a disk can only return
 //! empty, as a new chunkserver (INV: a replica id is never reused).
 
-use super::error::{DaemonError, DaemonErrorKind, DaemonErrorReason};
+use super::error::{Cause, DaemonError, DaemonErrorKind, DaemonErrorReason};
 use ogee_common::checksum::crc32c;
 use ogee_common::id::ChunkserverId;
 use ogee_common::rng;
@@ -102,15 +102,10 @@ impl Superblock {
         path: &Path,
         fresh: Self,
     ) -> Result<Self, DaemonError> {
-        let fail = |verb, source| DaemonError {
-            kind: DaemonErrorKind::DataDir,
-            verb,
-            path: path.join(FILE),
-            source,
-        };
-        if let Some(bytes) =
-            dir.read_small(FILE, BYTES as u64).map_err(|e| fail("read superblock", e.into()))?
-        {
+        let fail =
+            |verb, source: Cause| DaemonErrorKind::DataDir.error(verb, &path.join(FILE), source);
+        let found = dir.read_small(FILE, BYTES as u64);
+        if let Some(bytes) = found.map_err(|e| fail("read superblock", e.into()))? {
             return Self::decode(&bytes).map_err(|e| fail("read superblock", e.into()));
         }
         let names = dir.list("").map_err(|e| fail("list data directory of", e.into()))?;
@@ -135,12 +130,8 @@ impl Superblock {
 
     /// Writes the superblock durably.
     pub(super) fn store(&self, dir: &DataDir, path: &Path) -> Result<(), DaemonError> {
-        dir.write_small(FILE, &self.encode()).map_err(|e| DaemonError {
-            kind: DaemonErrorKind::DataDir,
-            verb: "write superblock",
-            path: path.join(FILE),
-            source: e.into(),
-        })
+        dir.write_small(FILE, &self.encode())
+            .map_err(|e| DaemonErrorKind::DataDir.error("write superblock", &path.join(FILE), e))
     }
 }
 

@@ -84,12 +84,8 @@ impl Upkeep {
     /// stalls all flushes meanwhile.
     async fn free_planes(&self, n: usize) {
         let all = self.copysets.all();
-        let mut most = all
-            .iter()
-            .map(|hosted| hosted.store.planes_due())
-            .sum::<usize>()
-            .div_ceil(n)
-            .min(PLANES_AT_ONCE);
+        let due: usize = all.iter().map(|hosted| hosted.store.planes_due()).sum();
+        let mut most = due.div_ceil(n).min(PLANES_AT_ONCE);
         for hosted in all {
             match hosted.store.free_planes(most).await {
                 Ok(freed) => most -= freed,
